@@ -61,7 +61,6 @@ def figures(results: Path) -> Figures:
         "groups": group_figures.figures(group_figures.read(results / "groups.jsonl")),
         "speedup": speedup_figures.pretraining(speedup_figures.read(results / "speedup.jsonl")),
         "lora_speedup": speedup_figures.lora(speedup_figures.read(results / "lora-speedup.jsonl")),
-        "learning": speedup_figures.learning(speedup_figures.read(results / "learning.jsonl")),
     }
     machines = sorted({machine for each in found.values() for machine in each["machines"]})
     letters = {machine: chr(ord("A") + index) for index, machine in enumerate(machines)}

@@ -12,7 +12,6 @@ from unittest import mock
 
 import fedgpt2
 from benchmarks import RESULTS
-from benchmarks.groups.figures import NAMED
 from benchmarks.home_links.speedup_groups import GROUPS, LORA_MODEL, LORA_SPEED, LORA_TOKENS, SPEED, Group
 from fedgpt2.config import Model
 
@@ -122,48 +121,6 @@ def lora(rows: Sequence[Row]) -> Row:
             if runs := matching(rows, model=model, group=str(machines)):
                 lines.append(["", str(machines), *loop.cells(runs), f"{_planned_lora(machines):.2f}"])
     return found | {"table": _table(lines)}
-
-
-def learning(rows: Sequence[Row]) -> Row:
-    """Return the figures of `groups/learning.py`."""
-    real = matching(rows, simulated=False)
-    alone = Baseline.of(matching(real, run="ordinary", group="none"))
-    ordinary = {name: matching(real, run="ordinary", group=name) for name in NAMED}
-    short = {
-        "none": matching(real, run="short", group="none"),
-        "an equal one, on links fifty times as fast": matching(real, run="short", link=50),
-        "an equal one, on home links": matching(real, run="short", group="one equal friend", link=1),
-    }
-    chat = {row["group"]: matching(real, run="chat", group=row["group"]) for row in matching(real, run="chat")}
-
-    def throughput(runs: list[Row]) -> str:
-        speed = mean(runs, "tokens") / mean(runs, "seconds")
-        return f"{speed * alone.seconds / mean(alone.runs, 'tokens'):.2f}"
-
-    def at_equal_tokens(groups: dict[str, list[Row]]) -> str:
-        return _table(
-            [name, str(len(runs)), f"{mean(runs, 'loss'):.3f}", f"{mean(runs, 'seconds'):,.0f}"]
-            for name, runs in groups.items()
-        )
-
-    return origin(rows) | {
-        "alone": alone,
-        "ordinary": _table([name, *alone.cells(runs), throughput(runs)] for name, runs in ordinary.items() if runs),
-        "short": at_equal_tokens(short),
-        "chat": at_equal_tokens(chat),
-        "agreement": _table(_beside_real(row, real) for row in matching(rows, simulated=True)),
-    }
-
-
-def _beside_real(simulated: Row, rows: Sequence[Row]) -> list[str]:
-    """Return the columns that compare a run of `simulate` with the same one of the real programs."""
-    (real,) = matching(rows, **{key: simulated[key] for key in ("run", "group", "link", "seed")})
-    return [
-        f"{real['run']}, with {real['group']}",
-        f"{real['link']:g}",
-        f"{real['loss']:.3f} after {real['seconds']:,} s",
-        f"{simulated['loss']:.3f} after {simulated['seconds']:,} s",
-    ]
 
 
 def _planned(group: Group) -> float:

@@ -184,7 +184,7 @@ def with_a_friend(train, tmp_path, leaves_after, ends_after, seen=None, **change
 @pytest.mark.parametrize("device", ["cpu", pytest.param("cpu,cpu", marks=pytest.mark.long)])
 def test_rounds_are_checked_for_as_long_as_a_friend_takes_part(train, tmp_path, monkeypatch, device):
     monkeypatch.setattr("fedgpt2.validator.direct.switch._RETURN_SECONDS", 0.0)
-    monkeypatch.setattr("fedgpt2.validator.plan.arrangement._MARGIN", 1e9)  # the planner keeps the friend, however slow
+    monkeypatch.setattr("fedgpt2.validator.plan.lineup.TRIAL_SECONDS", 1e9)  # the friend stays, however slow
     shared = []
     states = []
 

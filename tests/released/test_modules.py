@@ -23,7 +23,9 @@ SINCE_FIFTH = {
     # who takes part, and the quorum
     "aggregation.registry": "fewest",
     "observe.progress": "Progress",
-    "plan.choice": "choose",
+    "plan.choice": "Candidate Choice choose",
+    "plan.joining": "awaiting_return with_time_to_join",
+    "plan.streaming": "plan_streaming",
     "plan.workload": "UNNEEDED_SECONDS Workload",
     "validator.candidate": "candidate_weights",
     "validator.context": "RunContext",
@@ -35,7 +37,7 @@ SINCE_FIFTH = {
     "validator.run.summary": "summary_after",
     "validator.step.update": "choose_rule",
     # the laws of streaming
-    "plan.forecast": "outer_step",
+    "plan.forecast": "estimates outer_step",
     # the validation set and its schedule
     "data.spool": "Spool",
     "validator.direct.round": "DirectRound",
@@ -62,6 +64,19 @@ SINCE_SIXTH = {
     "tools.simulate.hostile_work": "HostileWork",
     "validator.context": "RunContext",
     "validator.followers.following": "Following",
+    # who works, and by which algorithm
+    "validator.miners.choosing": "Group choice_for closing_choice",
+    "validator.miners.planning": "plan_for",
+    "validator.miners.roster": "Known",
+    "validator.plan.arrangement": "arrange measured_gain to_recall",
+    "validator.plan.choice": "Candidate Choice Forecaster awaiting_return choose with_time_to_join",
+    "validator.plan.choosing": "Group choice_for closing_choice",
+    "validator.plan.forecast": "estimates",
+    "validator.plan.planning": "plan_for",
+    "validator.plan.results": "Results Stretch",
+    "validator.plan.roster": "Known",
+    "validator.plan.streaming": "plan_streaming",
+    "validator.run.summary": "Knowledge",
 }
 REPLACED = {"8fc1136": SINCE_FIFTH, "4d680da": SINCE_SIXTH}
 

@@ -35,7 +35,7 @@ async def test_the_ranking_goes_on_to_the_bit(running, opened, config, corpus, r
     with opened(config) as (directory, training, _):
         past = build_context(config, directory, training, corpus, SIGNER, None, None, Stop())
     assert past.ranking.table == live
-    assert (past.membership, past.results) == (run.membership, run.results)
+    assert (past.membership, past.gain) == (run.membership, run.gain)
 
 
 @RULES
@@ -50,7 +50,7 @@ async def test_a_restart_reads_no_rounds_before_the_newest_summary(running, open
     with opened(config) as (directory, training, _):
         past = build_context(config, directory, training, corpus, SIGNER, None, None, Stop())
         assert past.ranking == run.ranking
-        assert (past.membership, past.results) == (run.membership, run.results)
+        assert (past.membership, past.gain) == (run.membership, run.gain)
         assert past.workload.__dict__ == run.workload.__dict__
         monkeypatch.setattr(summary, "_VERSION", (0, 0))
         with pytest.raises(RunDirectoryError, match="record of round 1 is damaged"):  # another version reads all rounds

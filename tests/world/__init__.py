@@ -4,6 +4,7 @@
     hardware    devices, whose work takes virtual time, and links, whose bytes do
     machines    the programs on their machines, and the faults that they can suffer
     subnet      a chain on which they find and pay each other
+    library     texts, a base model, and the command lines that people type
     groups      groups drawn from a seed
     invariants  what must hold for every run
 

@@ -1,22 +1,38 @@
 """Groups of a host and its friends, named or drawn from a seed, and what they achieve."""
 
-import json
 import random
+import re
 from collections import Counter
+from contextlib import redirect_stderr
 from dataclasses import dataclass, field, replace
 from functools import partial
-from pathlib import Path
+from io import StringIO
 
 import fedgpt2
-from fedgpt2.data.page_source import Pool
-from fedgpt2.data.sample import SampleSource
 from fedgpt2.system.launch.local_miners import free_ports
 from tests.world import invariants
-from tests.world.machines import kind_of, play
+from tests.world.library import Library, Line
+from tests.world.machines import HOME, HOME_PARAMETERS, Costs, kind_of, play
 
-SEQUENCES = 8  # of one step, which takes the host a second
-FAULTS = ("kill", "leave", "sleep", "reset", "slow", "crash", "ctrl-c", "dies", "hangs", "crawls", "chokes")
+__all__ = ["LINES", "Fault", "Friend", "Group", "Library", "Outcome", "draw_group", "run_group"]
+
+LINES = (
+    Line("lora", characters=20_000),
+    Line("lora", epochs=4, characters=100_000),
+    Line("tune", characters=20_000),
+    Line("tune", epochs=3, characters=150_000),
+    Line("chat", epochs=4, characters=80_000),
+    Line("pretrain", tokens=500_000, characters=1_200_000),
+    Line("axons", tokens=500_000, characters=1_200_000),
+)
+FAULTS = ("kill", "leave", "flickers", "sleep", "reset", "slow", "crash", "ctrl-c", "dies", "hangs", "crawls", "chokes")
+HOST = -1  # in place of a friend's number
+_EVENTS = 280  # seconds in which arrivals, changes and faults happen; the host alone takes 400 to 700
+_LIMIT = 6000  # seconds, after which a run counts as endless
 _FOREVER = 1e6  # seconds
+_COSTS = Costs(first_gradient=2.0, step_tokens=32, checkpoint=0.5)
+_BUFFER_SECONDS = 1.6  # for which a home link is busy with the 4 MB that Linux buffers at most
+_JITTER = 0.1  # of the time of a pass
 
 
 @dataclass(frozen=True)
@@ -25,11 +41,27 @@ class Friend:
     link: float = 1.0  # in multiples of a home link
     arrival: float = 0.0  # seconds
     sends_junk: bool = False  # at once, in place of each gradient
+    delay: float = 0.01  # seconds to the backbone
+
+
+_IN_DATA_CENTRE = Friend(link=50)  # a home link cannot carry each round's gradients to a follower
+
+
+@dataclass(frozen=True)
+class Change:
+    """A machine's speed changes for good, which is no fault."""
+
+    time: float
+    machine: int  # a friend's number, or `HOST`
+    factor: float
 
 
 @dataclass(frozen=True)
 class Fault:
-    """The last four of `FAULTS` never heal. `crash` and `ctrl-c` strike the host, which is started again at once."""
+    """The last four of `FAULTS` never heal. `crash` and `ctrl-c` strike the host, which is started again at once.
+
+    A friend that `flickers` leaves and returns three times.
+    """
 
     time: float
     kind: str
@@ -39,172 +71,190 @@ class Fault:
 
 @dataclass(frozen=True)
 class Group:
+    line: Line
     friends: tuple[Friend, ...] = ()
-    steps: int = 600  # of the host alone
-    chat: bool = False
-    lora: bool = False
-    extra: str = ""  # follower or mirror
+    changes: tuple[Change, ...] = ()
     faults: tuple[Fault, ...] = ()
+    extra: str = ""  # follower or mirror
     seed: int = 0
     link: float = 1.0  # a factor for all links, the host's too
+    stop: float = 0.0  # the time of a Ctrl-C that ends the run; 0: none
 
     @property
     def alone(self):
-        """The same command without friends."""
-        return replace(self, friends=(), faults=(), seed=0)
+        """The same command without friends, on a host whose speed changes as before."""
+        changes = tuple(each for each in self.changes if each.machine == HOST)
+        return Group(self.line, changes=changes, extra=self.extra * (self.extra == "follower"))
 
 
 @dataclass
 class Outcome:
-    speed: float  # tokens a second, from the start of the command to its last round
-    first_loss: float
-    loss: float
+    seconds: float  # from the start of the command to its end
+    tokens: int
+    loss: float  # of the export, on the test text
+    curve: list[tuple[float, float]]  # times, and the lowest validation loss so far
+    advised: float  # the factor on its length that the host was last told; 0: none
     rounds: dict[str, int]
+    lost: float  # the share of the tokens whose steps never reached the model
     changes: int  # most of any friend; see `invariants.changes`
     weights: str  # digest
     problems: list[str] = field(default_factory=list)
 
 
 def draw_group(seed):
-    """Return a group; those of odd seeds have faults, and half the length."""
+    """Return a group; those of odd seeds have faults."""
     draw = random.Random(seed)  # noqa: S311
-    steps = 300 if seed % 2 else 600
+    line = LINES[seed // 2 % len(LINES)]
 
     def between(low, high):
         return round(low * (high / low) ** draw.random(), 3)
 
+    def moment():
+        return round(draw.uniform(5, _EVENTS))
+
     friends = tuple(
-        Friend(between(0.02, 8), between(0.1, 10), round(draw.choice([0, 0, draw.uniform(0, steps / 2)])))
-        for _ in range(draw.randint(1, 8))
+        Friend(between(0.02, 8), between(0.1, 10), draw.choice([0, 0, moment()]), delay=between(0.002, 0.05))
+        for _ in range(int(between(1, 17)))
     )
+    machines = [HOST] * len(friends) + [*range(len(friends))]
+    changes = [Change(moment(), draw.choice(machines), between(0.25, 2)) for _ in range(draw.choice([0, 0, 1, 2]))]
     faults = [
-        Fault(round(draw.uniform(5, steps / 2)), draw.choice(FAULTS), draw.randrange(len(friends)), draw.randint(2, 40))
+        Fault(moment(), draw.choice(FAULTS), draw.randrange(len(friends)), draw.randint(2, 40))
         for _ in range(draw.randint(3, 8) * (seed % 2))
     ]
-    chat = draw.random() < 0.3
-    lora = draw.random() < 0.3
     extra = draw.choices(["", "follower", "mirror"], [8, 1, 1])[0]
-    return Group(friends, steps, chat, lora, extra, tuple(sorted(faults, key=lambda each: each.time)), seed)
+    return Group(line, friends, tuple(changes), tuple(faults), extra, seed)
 
 
-class Library:
-    """The data sets and the base model, which are made in `folder` when they are first needed."""
-
-    def __init__(self, folder):
-        self.folder = Path(folder)
-        self.folder.mkdir(parents=True, exist_ok=True)
-
-    def text(self, characters=160_000):
-        """Return a file with the beginning of the embedded corpus."""
-        file = self.folder / f"text-{characters}.txt"
-        if not file.exists():
-            source = SampleSource.load()
-            pages = (source.documents(Pool.ASSIGN, page) for page in range(source.pools[Pool.ASSIGN]))
-            file.write_text("\n\n".join(text for page in pages for text in page)[:characters], encoding="utf-8")
-        return str(file)
-
-    def conversations(self, count):
-        """Return a file of conversations, each of which nearly fills a sequence of the base."""
-        file = self.folder / f"chat-{count}.jsonl"
-        if not file.exists():
-            text = " ".join(Path(self.text()).read_text(encoding="utf-8").split())
-            parts = [text[start : start + 60] for start in range(0, 60 * count, 60)]
-            turns = [[("user", part[:6]), ("assistant", part[6:])] for part in parts]
-            rows = [{"messages": [{"role": role, "content": words} for role, words in each]} for each in turns]
-            file.write_text("\n".join(map(json.dumps, rows)), encoding="utf-8")
-        return str(file)
-
-    def base(self):
-        """Return the folder of a model that has learnt a little."""
-        folder = self.folder / "base"
-        if not folder.exists():
-            flags = {"data.source": self.text(), "model.preset": "1x2x64x64x512", "tokens": 100_000}
-
-            async def pretrain(world):
-                await world.machine("pretraining", 1e6).train(flags).wait()
-
-            play(pretrain, self.folder)
-            fedgpt2.export(self.folder / "pretraining", folder)
-        return str(folder)
-
-    def flags(self, group):
-        """Return the flags of the host's command; none is about algorithm, codecs, gate or audits."""
-        if group.chat or group.lora:
-            batch = SEQUENCES * 64
-            flags = {"model.init": self.base(), "lora.rank": 16 * group.lora}
-        else:
-            batch = SEQUENCES * 16
-            flags = {"model.preset": "1x2x96x16x512", "optimizer.name": "adamw", "optimizer.lr": 1e-3}
-        if group.chat:
-            flags |= {"data.source": self.conversations(group.steps * 3), "epochs": 3}
-        else:
-            flags |= {"data.source": self.text(max(160_000, group.steps * 300)), "tokens": group.steps * batch}
-        return flags | {"optimizer.batch": batch, "optimizer.first_batch": batch, "run.patience": 0, "data.share": True}
-
-
-def run_group(group, library, folder, log=None, flags=None):
-    """Play a group in `folder`, and check the invariants. `flags`: those of the host, in place of the library's."""
-    flags = flags or library.flags(group)
-    host, friends, follower, outages = play(partial(_scene, group, flags), folder, group.seed, log)
-    hostile = {friend.hotkey for friend in friends if friend.sends_junk}
+def run_group(group, library, folder, log=None, more=None):
+    """Play a group in `folder`, and check the invariants. `more`: further flags of the host."""
+    flags = library.flags(group.line) | (more or {})
+    stage = play(partial(_scene, group, flags), folder, group.seed, log)
+    host = stage.host
+    hostile = {friend.hotkey for friend in stage.friends if friend.sends_junk}
     stored = list(fedgpt2.open_run(host.folder).records())
-    outcome = Outcome(
-        speed=sum(record.progress for record in stored) / host.times[-1],
-        first_loss=stored[0].initial_val_loss,
-        loss=stored[-1].val_loss,
+    epochs = None if group.stop or not isinstance(flags.get("epochs"), int) else flags["epochs"]
+    problems = [*host.world.errors, *host.world.failures, *invariants.safety(host, epochs, hostile)]
+    problems += invariants.steady_steps(host, stage.outages)
+    problems += invariants.keeps_pace(host, stage.host_rates, stage.outages)
+    problems += invariants.nothing_unsent(stored, excused=hostile | stage.struck)
+    if flags.get("validator.share_model"):
+        problems += invariants.all_have_the_model(stage.present)
+    if stage.follower:
+        problems += invariants.follower_agrees(stage.follower, host)
+    changes = max((invariants.changes(host, friend) for friend in stage.friends), default=0)
+    if not group.faults and changes > invariants.MAX_CHANGES + 2 * len(group.changes):
+        problems.append(f"a steady friend went in or out {changes} times")
+    with redirect_stderr(StringIO()):
+        loss = fedgpt2.evaluate(host.folder / "exported", library.test_text(group.line), device="cpu").loss
+    tokens = sum(record.progress for record in stored)
+    return Outcome(
+        seconds=round(stage.ended, 1),
+        tokens=tokens,
+        loss=round(loss, 4),
+        curve=_curve(host),
+        advised=_advised(host),
         rounds=dict(Counter("void" if record.is_void else kind_of(record) for record in stored)),
-        changes=max((invariants.changes(host, friend) for friend in friends), default=0),
+        lost=round(invariants.tokens_without_effect(stored) / tokens, 4),
+        changes=changes,
         weights=stored[-1].model,
-        problems=[*host.world.errors, *invariants.safety(host, flags.get("epochs"), hostile)],
+        problems=problems,
     )
-    outcome.problems += invariants.steady_steps(host, outages)
-    outcome.problems += invariants.nothing_unsent(host)
-    if follower:
-        outcome.problems += invariants.no_accusation(follower)
-    if not group.faults and outcome.changes > invariants.MAX_CHANGES:
-        outcome.problems.append(f"a steady friend went in or out {outcome.changes} times")
-    return outcome
+
+
+def _curve(host):
+    measured = [(time, each.val_loss) for time, each in zip(host.times, host.records, strict=True) if each.val_loss]
+    curve = [(0.0, round(host.records[0].initial_val_loss, 4))]
+    for time, loss in sorted(host.best_losses or measured):
+        curve.append((round(time, 1), round(min(loss, curve[-1][1]), 4)))
+    return curve
+
+
+def _advised(host):
+    def number(text):
+        return float(text.rstrip("kMG")) * {"k": 1e3, "M": 1e6, "G": 1e9}.get(text[-1], 1)
+
+    for line in reversed(host.lines):
+        if "worse model" in line:
+            typed, needed = re.findall(r"--(?:epochs|tokens) ([\d.]+[kMG]?)", line)
+            return round(number(needed) / number(typed), 3)
+    return 0.0
 
 
 async def _scene(group, flags, world):
-    speed = flags["optimizer.batch"]
-    host = world.machine("host", speed, group.link)
-    follower = None
-    if group.extra == "mirror":
-        flags = flags | await world.mirror(host)
-    if group.extra == "follower":
-        follower = world.machine("follower", speed, site=host.site)
-        (port,) = free_ports(1)
-        flags = flags | {"followers.port": port, "followers.hotkeys": [follower.hotkey]}
-        follower.validate({"follow": f"{host.hotkey}@127.0.0.1:{port}", "data.source": flags["data.source"]})
-    host.train(flags)
-    friends = [
-        world.machine(f"friend{i}", each.speed * speed, each.link * group.link) for i, each in enumerate(group.friends)
-    ]
-    consent = {"base.allow": [flags["model.init"]]} if group.lora else {}
-    stage = _Stage(host, flags, consent)
-    for friend, each in zip(friends, group.friends, strict=True):
-        friend.sends_junk = each.sends_junk
+    stage = _Stage(world, group, flags)
+    await stage.begin()
+    for friend, each in zip(stage.friends, group.friends, strict=True):
         stage.at(each.arrival, partial(stage.join, friend))
+    for change in group.changes:
+        stage.at(change.time, partial(stage.change, change))
     for fault in group.faults:
-        stage.at(fault.time, partial(stage.strike, fault, friends[fault.friend]))
+        stage.at(fault.time, partial(stage.strike, fault, stage.friends[fault.friend]))
+    if group.stop:
+        stage.at(group.stop, stage.host.end)
     await stage.run()
-    await host.wait(3 * group.steps)
-    if host.runs:
+    await stage.host.wait(_LIMIT - world.now)
+    if stage.host.runs:
         world.errors.append("the run does not end")
-    return host, friends, follower, stage.outages
+    await stage.finish()
+    return stage
 
 
 class _Stage:
-    """Carries out arrivals and faults at their times, for as long as the host runs."""
+    """Carries out arrivals, changes and faults at their times, for as long as the host runs."""
 
-    def __init__(self, host, flags, consent):
-        self.outages = []  # in which the host was down
-        self._host = host
+    def __init__(self, world, group, flags):
+        world.network.inflation = HOME_PARAMETERS / group.line.parameters
+        world.network.buffer_bytes = _BUFFER_SECONDS * HOME
+        self._world = world
+        self._group = group
         self._flags = flags
-        self._consent = consent
         self._events = []
         self._dead = set()
+        self._joined = {}  # friend -> the time
+        self.host = self._machine("host", _IN_DATA_CENTRE if group.extra == "follower" else Friend())
+        self.friends = [self._machine(f"friend{i}", each) for i, each in enumerate(group.friends)]
+        self.local = None  # the miner beside `validator --axons`
+        self.follower = None
+        self.outages = []  # in which the host was down
+        self.host_rates = [(0.0, self.host.device.rate)]  # times, and its tokens a second from then on
+        self.struck = set()  # the hotkeys of the miners that a fault may have cost their unsent steps
+        self.present = []  # the friends that have been connected and well for the last minute
+        self.ended = 0.0
+
+    def _machine(self, name, kind):
+        line = self._group.line
+        link = kind.link * self._group.link
+        machine = self._world.machine(name, kind.speed * line.speed, link)
+        machine.sends_junk = kind.sends_junk
+        machine.site.delay = kind.delay
+        machine.costs = _COSTS
+        machine.device.jitter = partial(random.Random(name).uniform, 1 - _JITTER, 1 + _JITTER)  # noqa: S311
+        return machine
+
+    async def begin(self):
+        """Start the host, and all that it has beside its friends."""
+        host = self.host
+        if self._group.extra == "mirror":
+            self._flags |= await self._world.mirror(host)
+        if self._group.extra == "follower":
+            self.follower = self._machine("follower", _IN_DATA_CENTRE)
+            (port,) = free_ports(1)
+            self._flags |= {"followers.port": port, "followers.hotkeys": [self.follower.hotkey]}
+            following = {"follow": f"{host.hotkey}@127.0.0.1:{port}", "data.source": self._flags["data.source"]}
+            self.follower.validate(following | self._consent())
+        if self._group.line.kind == "axons":
+            self.local = self._world.machine("local", site=host.site)
+            self.local.device = host.device
+            self.local.mine({"axon.host": "127.0.0.1", "data.source": self._flags["data.source"]})
+            self._flags |= {"axons": [str(self.local.port), *(friend.listed() for friend in self.friends)]}
+        self._start_host()
+
+    def _start_host(self):
+        (self.host.validate if self.local else self.host.train)(self._flags)
+
+    def _consent(self):
+        return {"base.allow": [self._flags["model.init"]]} if "lora.rank" in self._flags else {}
 
     def at(self, time, action):
         self._events.append((time, action))
@@ -213,25 +263,58 @@ class _Stage:
     async def run(self):
         while self._events:
             time, action = self._events.pop(0)
-            await self._host.wait(time - self._host.world.now)
-            if not self._host.runs:
+            await self.host.wait(time - self._world.now)
+            if not self.host.runs:
                 return
             await action()
 
+    async def finish(self):
+        """Note the end, and give the friends and the follower a moment for theirs."""
+        self.ended = self.host.times[-1]
+        staying = [each for each, time in self._joined.items() if time < self.ended - 60]
+        self.present = [each for each in staying if each.hotkey not in self.struck]
+        if self.follower:
+            await self.follower.wait(120)
+
     async def join(self, friend):
-        if not friend.runs and friend not in self._dead:
-            friend.join(self._host, self._consent)
+        await friend.gone()
+        if friend.runs or friend in self._dead:
+            return
+        self._joined[friend] = self._world.now
+        if self.local:
+            friend.mine({"axon.validators": [self.host.hotkey], "data.source": self._flags["data.source"]})
+        else:
+            friend.join(self.host, self._consent())
+
+    async def change(self, change):
+        machine = self.host if change.machine == HOST else self.friends[change.machine]
+        machine.notice(f"its speed changes by {change.factor}")
+        machine.device.rate *= change.factor
+        self.host_rates.append((self._world.now, self.host.device.rate))
 
     async def strike(self, fault, friend):
-        now = friend.world.now
+        now = self._world.now
         friend.notice(f"fault: {fault.kind}")
         if fault.kind in ("crash", "ctrl-c"):
-            await self._restart_host(self._host.kill if fault.kind == "crash" else self._host.end)
+            await self._restart_host(is_crash=fault.kind == "crash")
         elif not friend.runs or friend in self._dead:
             return
-        elif fault.kind in ("kill", "dies", "leave"):
-            await (friend.end() if fault.kind == "leave" else friend.kill())
+        elif fault.kind in ("leave", "flickers"):
+            friend.press_ctrl_c()
+            self._joined.pop(friend, None)
             self.at(now + fault.seconds, partial(self.join, friend))
+        else:
+            self.struck.add(friend.hotkey)
+            await self._harm(fault, friend)
+        if fault.kind == "flickers":
+            for times in (1, 2):
+                self.at(now + times * (fault.seconds + 30), partial(self.strike, replace(fault, kind="leave"), friend))
+
+    async def _harm(self, fault, friend):
+        healed = self._world.now + fault.seconds
+        if fault.kind in ("kill", "dies"):
+            await friend.kill()
+            self.at(healed, partial(self.join, friend))
         elif fault.kind in ("sleep", "hangs"):
             friend.sleep(fault.seconds if fault.kind == "sleep" else _FOREVER)
         elif fault.kind == "reset":
@@ -241,15 +324,17 @@ class _Stage:
         else:
             await _scale(friend.device, 0.1 if fault.kind == "slow" else 0.001)
         if fault.kind == "slow":
-            self.at(now + fault.seconds, partial(_scale, friend.device, 10))
+            self.at(healed, partial(_scale, friend.device, 10))
         if fault.kind in ("dies", "hangs"):
             self._dead.add(friend)
 
-    async def _restart_host(self, end):
-        began = self._host.world.now
-        await end()
-        self._host.train(self._flags)
-        self.outages.append((began, self._host.world.now))
+    async def _restart_host(self, *, is_crash):
+        began = self._world.now
+        await (self.host.kill() if is_crash else self.host.end())
+        if is_crash:
+            self.struck |= {miner.hotkey for record in self.host.records for miner in record.miners}
+        self._start_host()
+        self.outages.append((began, self._world.now))
 
 
 async def _scale(device, factor):

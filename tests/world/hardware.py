@@ -1,8 +1,11 @@
 """Devices and links. Whoever uses one at the same time shares it evenly, so the host's uplink is a real limit."""
 
 import asyncio
+import math
 import socket
+import sys
 import time
+from collections import Counter
 from contextlib import suppress
 
 FORWARD = 1 / 3  # the cost of a token's forward pass, relative to its gradient
@@ -17,6 +20,7 @@ class Resource:
     def __init__(self, rate):
         self.rate = rate
         self.free_at = 0.0
+        self.jitter = lambda: 1.0  # a factor for the work of each use
 
     def reserve(self, units):
         """Return when so many further units are served."""
@@ -28,6 +32,7 @@ class Resource:
 
     async def use(self, units, stop=None):
         """Return when the units are served, or soon after the event `stop` is set."""
+        units *= self.jitter()
         while units > 1e-9 and not (stop and stop.is_set()):
             part = min(units, self.rate * _SLICE_SECONDS)
             await asyncio.sleep(self.reserve(part) - time.monotonic())
@@ -40,6 +45,8 @@ class Site:
     def __init__(self, up, down):
         self.up = Resource(up)
         self.down = Resource(down)
+        self.delay = DELAY / 2  # seconds to the backbone
+        self.has_only_tensors = False  # whether all that it sends counts as such
         self.is_cut_off = False  # new connections fail
         self.connections = []
 
@@ -54,28 +61,53 @@ class Network:
 
     def __init__(self):
         self.sites = {}  # by the ports on which their programs listen
+        self.inflation = 1.0  # each byte of a tensor takes as long as so many other bytes
+        self.buffer_bytes = math.inf  # of inflated tensors that a sender can hand over before they have left
+        self._tensor_bytes = Counter()  # that are about to travel, by their two sites
         self._relays = set()
+
+    def announce(self, origin, target, size):
+        """Count the next `size` bytes from one site to another as those of a tensor."""
+        if origin is not target:
+            self._tensor_bytes[origin, target] += size
+
+    async def send_tensor(self, origin, target, data, write):
+        """Pass `data` to the coroutine function `write`, piece by piece as the buffers on the way take it."""
+        route = origin, target
+        piece = int(min(self.buffer_bytes / self.inflation / 2, sys.maxsize))
+        self._tensor_bytes[route] = min(self._tensor_bytes[route], piece)  # the rest was lost with its connection
+        for start in range(0, len(data), piece):
+            while self._tensor_bytes[route] > piece:  # noqa: ASYNC110  (the relays need not know of senders)
+                await asyncio.sleep(2 * _SLICE_SECONDS)
+            self.announce(origin, target, len(data[start : start + piece]))
+            await write(data[start : start + piece])
+
+    def weigh(self, origin, target, size):
+        """Return the bytes that take as long as the next `size` ones from one site to another."""
+        of_tensors = size if origin.has_only_tensors else min(size, self._tensor_bytes[origin, target])
+        self._tensor_bytes[origin, target] = max(0, self._tensor_bytes[origin, target] - size)
+        return size + of_tensors * (self.inflation - 1)
 
     async def connect(self, origin, sock, address):
         """Connect `sock` from the site `origin`; returns False if `address` is at the same site."""
         target = self.sites.get(address[1], origin)
         if target is origin:
             return False
-        await asyncio.sleep(2 * DELAY)
+        await asyncio.sleep(2 * (origin.delay + target.delay))
         if origin.is_cut_off or target.is_cut_off:
             raise ConnectionRefusedError
         far = socket.create_connection(address)
         with socket.create_server(("127.0.0.1", 0)) as entrance:
             sock.connect_ex(entrance.getsockname())
             near, _ = entrance.accept()
-        relay = asyncio.create_task(_relay(origin, near, target, far))
+        relay = asyncio.create_task(_relay(self, origin, near, target, far))
         self._relays.add(relay)
         relay.add_done_callback(self._relays.discard)
         relay.add_done_callback(lambda _task: (near.close(), far.close()))
         return True
 
 
-async def _relay(origin, near, target, far):
+async def _relay(network, origin, near, target, far):
     for sock in (near, far):  # or the system would delay small writes, in real time
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     from_origin, to_origin = await asyncio.open_connection(sock=near)
@@ -84,8 +116,8 @@ async def _relay(origin, near, target, far):
     origin.connections += ends
     try:
         await asyncio.gather(
-            _carry(from_origin, to_target, [origin.up, target.down]),
-            _carry(from_target, to_origin, [target.up, origin.down]),
+            _carry(network, from_origin, origin, to_target, target),
+            _carry(network, from_target, target, to_origin, origin),
         )
         await to_origin.wait_closed()
         await to_target.wait_closed()
@@ -97,9 +129,11 @@ async def _relay(origin, near, target, far):
             transport.abort()
 
 
-async def _carry(reader, writer, links):
+async def _carry(network, reader, origin, writer, target):
     """Pass on one direction. The sender's buffers are the system's, and so far too large, as in many home routers."""
     loop = asyncio.get_running_loop()
+    links = [origin.up, target.down]
+    delay = origin.delay + target.delay
 
     def deliver(data):
         if not writer.is_closing():
@@ -107,11 +141,12 @@ async def _carry(reader, writer, links):
 
     with suppress(OSError):
         while not writer.is_closing():
-            slice_bytes = int(min(link.rate for link in links) * _SLICE_SECONDS)
+            slice_bytes = int(min(link.rate for link in links) * _SLICE_SECONDS / network.inflation)
             data = await reader.read(max(_PACKET_BYTES, slice_bytes))
             if not data:
                 break
-            await asyncio.sleep(max([link.reserve(len(data)) for link in links]) - loop.time())
-            loop.call_later(DELAY, deliver, data)
-    await asyncio.sleep(2 * DELAY)
+            size = network.weigh(origin, target, len(data))
+            await asyncio.sleep(max([link.reserve(size) for link in links]) - loop.time())
+            loop.call_later(delay, deliver, data)
+    await asyncio.sleep(2 * delay)
     writer.close()

@@ -5,10 +5,15 @@ from itertools import pairwise
 from statistics import median
 
 import fedgpt2
+from tests.world.machines import kind_of
 
 MAX_IDLE_ROUNDS = 5
 MAX_CHANGES = 4
-_DIRECT_SECONDS = 5.0  # of a direct round, except in the warm-up and before an evaluation
+_CHANGE_SECONDS = 15.0  # for a direct round, a checkpoint, and the start of the host's miner
+_START_SECONDS = 15.0
+_MAX_UNSENT = 0.01
+_WINDOW = 30  # rounds
+_MIN_PACE = 0.5
 _NEARBY = 10  # rounds on each side from which the usual length of a round is taken
 
 
@@ -42,10 +47,41 @@ def safety(host, epochs, hostile=()):
     fedgpt2.export(host.folder, host.folder / "exported")
 
 
-def nothing_unsent(host):
-    last = host.records[-1].plan
-    if last and last.streaming and last.streaming.fragments > 1:
-        yield "the run has ended with steps that its miners have not sent"
+def unsent_tokens(records):
+    """Return for each miner the tokens that count as trained, but whose local steps never reached the model."""
+    lost = Counter()
+    pending = {}  # the tokens of each miner's last five answers, of which 5/6 to 1/6 are unsent
+    for record, following in pairwise([*records, None]):
+        stream = record.plan.streaming if record.plan else None
+        for miner in record.miners:
+            if stream and miner.admitted and not record.is_void:
+                pending[miner.hotkey] = [] if stream.is_closing else [*pending.get(miner.hotkey, []), miner.tokens][-5:]
+        if following is None or kind_of(following) != "streaming":
+            for hotkey, orders in pending.items():
+                lost[hotkey] += sum(tokens * (5 - age) / 6 for age, tokens in enumerate(reversed(orders)))
+            pending = {}
+    return lost
+
+
+def tokens_without_effect(records):
+    """Return the tokens that count as trained, but were not sent, had no weight, or belong to a skipped step."""
+    answers = [(each, miner) for each in records if not each.is_void for miner in each.miners if miner.admitted]
+    unused = sum(miner.tokens for record, miner in answers if not (record.applied and miner.weight))
+    return unused + unsent_tokens(records).total()
+
+
+def nothing_unsent(records, excused=()):
+    """Check that the steps of all but the `excused` miners have reached the model, up to a hundredth of the run."""
+    lost = sum(tokens for hotkey, tokens in unsent_tokens(records).items() if hotkey not in excused)
+    share = lost / sum(record.progress for record in records)
+    if share > _MAX_UNSENT:
+        yield f"the steps on {share:.1%} of the tokens were never sent"
+
+
+def all_have_the_model(friends):
+    for friend in friends:
+        if not any((friend.folder / "models").glob("*/*.safetensors")):
+            yield f"{friend.name} did not get the model"
 
 
 def no_accusation(follower):
@@ -53,24 +89,51 @@ def no_accusation(follower):
         yield f"the follower reports its honest leader: {report.name}"
 
 
+def follower_agrees(follower, leader):
+    yield from no_accusation(follower)
+    if not follower.records or follower.records[-1].model != leader.records[-1].model:
+        yield "the follower has not kept up"
+
+
 def steady_steps(host, outages=()):
     """Check that no five usual rounds pass without a step, except in `outages`, pairs of a beginning and an end.
 
-    The time in which the host evaluates does not count, because it takes no step then if it is alone either.
+    The time in which the host evaluates does not count, because it takes no step then if it is alone either. A step
+    that the loss gate has skipped is none. `keeps_pace` finds a lasting slowdown.
     """
-    stepped = [each for each in zip(host.times, host.records, strict=True) if each[1].reason != "too_few"]
+    stepped = [each for each in zip(host.times, host.records, strict=True) if each[1].applied]
     steps = [committed - _judging_seconds(record) for committed, record in stepped]
     gaps = [later - earlier for earlier, later in pairwise(steps)]
+    if steps[0] > _START_SECONDS + MAX_IDLE_ROUNDS * median(gaps[:_NEARBY] or [0.0]):
+        yield f"the first step comes after {steps[0]:.1f} s"
     for index, gap in enumerate(gaps):
         before = gaps[max(0, index - _NEARBY) : index] or [0.0]
         after = gaps[index + 1 : index + 1 + _NEARBY] or [0.0]
-        usual = max(median(before), median(after))
+        allowed = MAX_IDLE_ROUNDS * max(median(before), median(after))
         if any(record.is_direct for _, record in stepped[index : index + 2]):
-            usual = max(usual, _DIRECT_SECONDS)
+            allowed = max(allowed, _CHANGE_SECONDS)
         is_excused = any(began <= steps[index + 1] and steps[index] <= ended for began, ended in outages)
         evaluating = stepped[index][1].seconds.evaluate
-        if gap - evaluating > MAX_IDLE_ROUNDS * usual and not is_excused:
-            yield f"no step for {gap:.1f} s from {steps[index]:.1f} s on, where a round takes {usual:.1f} s"
+        if gap - evaluating > allowed and not is_excused:
+            yield f"no step for {gap:.1f} s from {steps[index]:.1f} s on, where {allowed:.1f} s are allowed"
+
+
+def keeps_pace(host, rates, outages=()):
+    """Check that any 30 rounds without an outage train at least half of the tokens that the host's device could.
+
+    `rates`: pairs of a time and the tokens a second of that device from then on.
+    """
+    for first in range(len(host.records) - _WINDOW):
+        began = host.times[first]
+        ended = host.times[first + _WINDOW]
+        rate = min(
+            rate for (since, rate), (until, _) in pairwise([*rates, (ended, 0)]) if since <= ended and until >= began
+        )
+        tokens = sum(record.progress for record in host.records[first + 1 : first + _WINDOW + 1])
+        share = tokens / (rate * (ended - began))
+        if share < _MIN_PACE and not any(down <= ended and began <= up for down, up in outages):
+            yield f"from {began:.0f} to {ended:.0f} s, the run has {share:.2f} of the host's speed"
+            return
 
 
 def _judging_seconds(record):

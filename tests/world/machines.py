@@ -10,6 +10,7 @@ from contextlib import ExitStack, asynccontextmanager
 from functools import partial, partialmethod
 from pathlib import Path
 from types import SimpleNamespace
+from typing import NamedTuple
 from unittest import mock
 
 import bittensor_core
@@ -23,14 +24,20 @@ from fedgpt2.api.validator import serve_validator
 from fedgpt2.batch import Batch
 from fedgpt2.config import MinerConfig, TrainConfig, ValidatorConfig, conditions
 from fedgpt2.config.network import is_loopback
+from fedgpt2.config.programs import JoinConfig
 from fedgpt2.event_loop import Stop, Threads
 from fedgpt2.miner.kept_states import KeptStates
 from fedgpt2.miner.program import run_miner
 from fedgpt2.network.link import client
+from fedgpt2.protocol.messages import MANIFEST_CODEC, PAGE_CODEC
 from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.settings import part_of
+from fedgpt2.system import machine as identity
 from fedgpt2.system.launch.local_miners import free_ports
 from fedgpt2.training.gradient.strategy import Exact, Result
+from fedgpt2.training.optim.flat import FlatOptimizer
 from fedgpt2.validator.run import directory
+from fedgpt2.validator.step.best import BestWeights
 from fedgpt2.validator.step.evaluation import Evaluation
 from tests.world.clock import Clock, VirtualLoop, Workers, spend
 from tests.world.hardware import FORWARD, Network, Resource, Site
@@ -38,9 +45,11 @@ from tests.world.hardware import FORWARD, Network, Resource, Site
 HOME = 40_000  # bytes a second up: 20 Mbit/s, scaled as the adapters of a 1B model to the test's 160,000 parameters
 ASYMMETRY = 5  # a link downloads so many times as fast as it uploads
 START_SECONDS = 3.0  # of the process of the host's own miner
+HOME_PARAMETERS = 160_000  # the tensors of a drawn group travel as slowly as if it trained so many
 REMOTE = "127.0.0.2"  # the host of all axons: on loopback, but a validator takes it for another machine
 
 _machine = contextvars.ContextVar("machine")
+_tensor_for = contextvars.ContextVar("tensor_for")  # the site to which a tensor is being uploaded
 
 
 def play(scene, folder, seed=0, log=None):
@@ -71,6 +80,14 @@ def play(scene, folder, seed=0, log=None):
         (random.SystemRandom, "randbytes", secret),
         (directory, "_evaluation_key", inspect.unwrap(directory._evaluation_key)),  # the seed decides, not the folder
         (KeptStates, "close", partialmethod(_unless_killed, KeptStates.close)),
+        (identity, "_identity", lambda: str(id(present_machine().site))),
+        (BestWeights, "keep", partialmethod(_noting_best, BestWeights.keep)),
+        (FlatOptimizer, "update", partialmethod(_timed_step, FlatOptimizer.update)),
+        (FlatOptimizer, "step", partialmethod(_timed_step, FlatOptimizer.step)),
+        (directory.RunDirectory, "save", partialmethod(_timed_save, directory.RunDirectory.save)),
+        (client.AxonClient, "put_blob", partialmethod(_announced_put, client.AxonClient.put_blob)),
+        (client._Upload, "write", partialmethod(_paced_write, client._Upload.write)),
+        (client.AxonClient, "get_blob", partialmethod(_announced_get, client.AxonClient.get_blob)),
         (Exact, "_compute", partialmethod(_timed_gradient, Exact._compute)),
         (Evaluation, "loss_of", partialmethod(_timed_loss, Evaluation.loss_of)),
         (Evaluation, "parts_of", partialmethod(_timed_loss, Evaluation.parts_of)),
@@ -108,6 +125,9 @@ def _timed_gradient(strategy, compute, model, pieces, note, out, stop):
             note(piece, out.flat.normal_(generator=machine.noise), 1.0)
         out.flat.div_(out.flat.norm())
         return Result(1.0, tokens)
+    if machine.is_cold and machine.costs.first_gradient:
+        spend(partial(asyncio.sleep, machine.costs.first_gradient))
+    machine.is_cold = False
     spend(partial(machine.device.use, tokens, stop))
     return compute(strategy, model, pieces, note, out, stop)
 
@@ -117,6 +137,66 @@ def _timed_loss(evaluation, compute, weights, windows, *more):
     return compute(evaluation, weights, windows, *more)
 
 
+async def _announced_put(axon, put, blob, have):
+    is_tensor = blob.ref.codec not in (PAGE_CODEC, MANIFEST_CODEC)
+    _tensor_for.set(_site_of(axon, present_machine()) if is_tensor else None)
+    await put(axon, blob, have)
+
+
+async def _paced_write(upload, write, writer):
+    here = present_machine()
+
+    async def write_piece(piece):
+        await writer.write(piece)
+        upload._count(len(piece))
+        upload.progress()
+
+    if (target := _tensor_for.get(None)) is None:
+        await write(upload, writer)
+        return
+    upload._begun = True
+    upload.progress()
+    for part in upload._slices:
+        await here.world.network.send_tensor(here.site, target, part, write_piece)
+
+
+async def _announced_get(axon, get, incoming):
+    here = present_machine()
+    here.world.network.announce(_site_of(axon, here), here.site, incoming.ref.length - incoming.have)
+    return await get(axon, incoming)
+
+
+def _site_of(axon, caller):
+    return next((each.site for each in caller.world.machines if each.hotkey == axon.receiver), caller.site)
+
+
+def _timed_step(optimizer, step, *args, **kwargs):
+    machine = present_machine()
+    if machine.costs.step_tokens:
+        spend(partial(machine.device.use, machine.costs.step_tokens))
+    return step(optimizer, *args, **kwargs)
+
+
+def _timed_save(run_directory, save, *args):
+    if seconds := present_machine().costs.checkpoint:
+        spend(partial(asyncio.sleep, seconds))
+    return save(run_directory, *args)
+
+
+def _noting_best(best, keep, state):
+    keep(best, state)
+    machine = present_machine()
+    machine.best_losses.append((machine.world.now, state.loss))
+
+
+class Costs(NamedTuple):
+    """What a machine spends besides its passes through the model."""
+
+    first_gradient: float = 0.0  # seconds, in which a program allocates memory and loads libraries
+    step_tokens: float = 0.0  # that take as long as an optimizer step
+    checkpoint: float = 0.0  # seconds
+
+
 class World:
     def __init__(self, folder, log):
         self.folder = folder
@@ -124,6 +204,7 @@ class World:
         self.network = Network()
         self.machines = []
         self.errors = []  # of tasks that nobody awaits
+        self.failures = []  # of programs that have ended with an exception
         self.bucket = None
         self.patches = ExitStack()  # which last as long as the world
 
@@ -139,9 +220,10 @@ class World:
 
     async def mirror(self, host):
         """Start a bucket in a data centre, and return the flags with which `host` uses it."""
-        self.bucket = Bucket(host.site)
+        self.bucket = Bucket(host.site, self.network.inflation)
         port = await self.bucket.serve()
         self.network.sites[port] = Site(1000 * HOME, 1000 * HOME)
+        self.network.sites[port].has_only_tensors = True
         return {"mirror.store": "memory:///", "mirror.url": f"http://127.0.0.1:{port}"}
 
     async def stage(self, scene):
@@ -173,7 +255,10 @@ class Machine(Observer):
         self.task = None
         self.records = []
         self.times = []  # at which the `records` were committed
+        self.best_losses = []  # pairs of a time and the validation loss of the weights that it would export
         self.lines = []
+        self.costs = Costs()
+        self.is_cold = True  # whether its program has yet to compute a gradient
         self.link = asyncio.get_running_loop().create_future()  # that it has printed for friends
         self.sends_junk = False  # at once, in place of each gradient
         self.noise = torch.Generator().manual_seed(len(world.machines))
@@ -195,7 +280,9 @@ class Machine(Observer):
         self.times.append(self.world.now)
         orders = [f"{each.hotkey[1:4]}:{each.tokens}{'' if each.admitted else '!'}" for each in record.miners]
         reasons = [each.reason for each in record.miners if each.reason]
-        self._log(" ".join([str(record.round), kind_of(record), *orders, *reasons, record.reason or ""]))
+        stream = record.plan.streaming if record.plan else None
+        kind = f"{stream.answers.name} of {stream.seconds} s" if stream else kind_of(record)
+        self._log(" ".join([str(record.round), kind, *orders, *reasons, record.reason or ""]))
 
     def _log(self, line):
         if self.world.log:
@@ -228,7 +315,8 @@ class Machine(Observer):
 
         async def joined(stop):
             given = self._own() | {"validator": await asyncio.shield(host.link), "name": self.name} | (flags or {})
-            await run_miner(from_python(MinerConfig(), None, _nested(given)), stop, self.notice)
+            config = from_python(JoinConfig(), None, _nested(given | {"keep": str(self.folder / "models")}))
+            await run_miner(part_of(config, MinerConfig), stop, self.notice)
 
         return self.start(joined)
 
@@ -237,14 +325,19 @@ class Machine(Observer):
 
         `parts`: an `encoder` or a `strategy`, as `run_miner` takes them.
         """
-        self.port = self.port or free_ports(1)[0]
-        self.world.network.sites[self.port] = self.site
-        self.axon = f"{self.hotkey}@{REMOTE}:{self.port}"
+        self.listed()
         given = self._own() | {"axon.host": REMOTE, "axon.port": self.port, "name": self.name}
         if flags and flags.get("chain.netuid"):
             given["chain.axon"] = f"{REMOTE}:{self.port}"
         config = from_python(MinerConfig(), None, _nested(given | (flags or {})))
         return self.start(partial(run_miner, config, say=self.notice, **parts))
+
+    def listed(self):
+        """Return its entry for `--axons`."""
+        self.port = self.port or free_ports(1)[0]
+        self.world.network.sites[self.port] = self.site
+        self.axon = f"{self.hotkey}@{REMOTE}:{self.port}"
+        return self.axon
 
     def _own(self):
         return {
@@ -265,10 +358,16 @@ class Machine(Observer):
         """Run the coroutine function `main(stop)` on this machine."""
         self._stop = Stop()
         self.site.is_cut_off = False
+        self.is_cold = True
         context = contextvars.copy_context()
         context.run(_machine.set, self)
         self.task = asyncio.create_task(main(self._stop), context=context)
+        self.task.add_done_callback(self._note_end)
         return self
+
+    def _note_end(self, task):
+        if not task.cancelled() and task.exception():
+            self.world.failures.append(f"{self.name} has failed: {task.exception()!r}")
 
     # --- waiting, and faults ---
 
@@ -289,9 +388,16 @@ class Machine(Observer):
         await self.until(lambda: False, seconds)
 
     async def end(self):
-        """Ctrl-C."""
+        """Press Ctrl-C, and wait for the end."""
+        self.press_ctrl_c()
+        await self.gone()
+
+    def press_ctrl_c(self):
         self._stop.set()
-        if self.runs:
+
+    async def gone(self):
+        """Wait for the end of a program that has got a Ctrl-C."""
+        if self.runs and self._stop.is_set():
             await self.task
 
     async def kill(self):
@@ -339,7 +445,8 @@ class _OwnMachine(LocalMachine):
 class Bucket:
     """Object storage with the methods of obstore that a mirror calls. An upload takes the `site`'s uplink."""
 
-    def __init__(self, site):
+    def __init__(self, site, inflation):
+        self._inflation = inflation
         self._site = site
         self._objects = {}
         self.runner = None
@@ -359,7 +466,7 @@ class Bucket:
 
     async def put_async(self, path, body, **_options):
         body = bytes(body)
-        await self._site.up.use(len(body))
+        await self._site.up.use(self._inflation * len(body))
         self._objects[path] = body
 
     async def delete_async(self, path):

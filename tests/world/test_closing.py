@@ -8,7 +8,7 @@ from fedgpt2.errors import Reason, Refused
 from fedgpt2.training.optim.diloco import OwnWeights
 from tests.platforms import needs_world
 from tests.world import invariants
-from tests.world.test_groups import together, works
+from tests.world.test_groups import together, why_idle, works
 
 pytestmark = needs_world
 
@@ -68,3 +68,75 @@ def test_a_host_sends_its_steps_before_it_trains_directly_again(run, flags, caus
 
     last_ones = [one for one, other in pairwise(run(scene)) if fragments_of(one) and not fragments_of(other)]
     assert [(fragments_of(record), record.applied) for record in last_ones] == [(1, True)]
+
+
+async def streaming_group(world, flags, friends):
+    host = world.machine("host", 128, link=4).train(flags)
+    others = [world.machine(f"friend{number}", 128).join(host) for number in range(friends)]
+    await together(host, others[-1], 8)
+    assert fragments_of(host.records[-1]) == 6
+    return host, others
+
+
+@pytest.mark.parametrize("who", ["host", "friend", "both"])
+@pytest.mark.parametrize("friends", [1, 3])
+def test_ctrl_c_collects_the_unsent_steps_within_a_minute(run, flags, who, friends):
+    async def scene(world):
+        host, others = await streaming_group(world, flags, friends)
+        began = world.now
+        stopped = {"host": [host], "friend": others[:1], "both": [host, *others]}[who]
+        for machine in stopped:
+            machine.press_ctrl_c()
+        for machine in stopped:
+            await machine.gone()
+        seconds = world.now - began
+        await host.wait(10)
+        return list(host.records), others, seconds
+
+    records, others, seconds = run(scene)
+    unsent = invariants.unsent_tokens(records)
+    assert seconds < 60
+    assert not (unsent[others[0].hotkey] if who == "friend" else unsent.total())
+    assert not any("lost" in line for line in others[0].lines)
+    if (who, friends) == ("friend", 3):
+        assert fragments_of(records[-1]) == 6
+        assert all(works(each, records[-1]) for each in others[1:])
+
+
+def test_a_friend_that_is_left_out_hands_in_its_steps_first(run, flags):
+    async def scene(world):
+        host, (slowed, _) = await streaming_group(world, flags | {"tokens": 60_000}, 2)
+        slowed.device.rate /= 20
+        assert await host.until(lambda: why_idle(slowed), 200)
+        await host.wait(5)
+        return list(host.records), slowed
+
+    records, slowed = run(scene)
+    assert "faster device" in why_idle(slowed)
+    assert not invariants.unsent_tokens(records)[slowed.hotkey]
+
+
+def test_an_early_stop_collects_the_unsent_steps(run, flags, library):
+    async def scene(world):
+        short = {"data.source": library.text(3_000), "optimizer.lr": 0.01, "run.patience": 2, "tokens": 0}
+        host, _ = await streaming_group(world, flags | short | {"round.streaming": "on"}, 1)
+        await host.wait(1000)
+        return host
+
+    host = run(scene)
+    assert any("early stopping" in line for line in host.lines)
+    assert fragments_of(host.records[-1]) == 1
+    assert not invariants.unsent_tokens(host.records).total()
+
+
+def test_nobody_waits_over_a_minute_for_a_machine_that_hangs(run, flags):
+    async def scene(world):
+        host, (friend,) = await streaming_group(world, flags, 1)
+        await host.kill()
+        began = world.now
+        await friend.end()
+        return friend, world.now - began
+
+    friend, seconds = run(scene)
+    assert seconds < 60
+    assert any("lost" in line for line in friend.lines)

@@ -8,6 +8,7 @@ from fedgpt2.validator.audit.budget import gate_tokens
 from tests.platforms import needs_world
 from tests.world import invariants
 from tests.world.groups import Fault, Friend, Group, run_group
+from tests.world.library import Line
 from tests.world.machines import kind_of
 
 pytestmark = needs_world
@@ -33,7 +34,8 @@ def why_idle(machine):
 @pytest.mark.usefixtures("short_samples")
 def test_a_seed_repeats_a_run_with_faults_that_keeps_all_invariants(library, tmp_path):
     faults = (Fault(14, "reset", 0, 0), Fault(18, "kill", 1, 3), Fault(24, "crash", 0, 0), Fault(31, "hangs", 1, 0))
-    group = Group((Friend(2, 10), Friend(1, 10)), steps=24, faults=faults, seed=1)
+    line = Line("pretrain", tokens=50_000, characters=160_000)
+    group = Group(line, (Friend(2, 10), Friend(1, 10)), faults=faults, seed=1)
     first, second = (run_group(group, library, tmp_path / name) for name in "ab")
     assert first.problems == []
     assert first.rounds.keys() > {"direct"}
@@ -80,6 +82,7 @@ def test_a_much_faster_friend_gets_most_of_the_work_and_both_are_told_the_gain(r
         host = world.machine("host", 128).train(flags | {"tokens": 100_000})
         fast = world.machine("fast", 512, link=2).join(host)
         assert await host.until(lambda: any("--tokens" in line and "worse" in line for line in host.lines), 300)
+        assert await host.until(lambda: sum(bool(record.gain) for record in host.records) >= 14, 300)
         await host.wait(6)
         return host, fast
 
@@ -106,7 +109,7 @@ def test_the_host_goes_back_to_training_alone_if_that_was_faster(run, flags):
         return host, friend
 
     host, friend = run(scene)
-    assert "times as fast without it" in why_idle(friend)
+    assert "host alone reaches a loss sooner" in why_idle(friend)
     assert invariants.changes(host, friend) == 2
 
 

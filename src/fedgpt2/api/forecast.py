@@ -24,12 +24,14 @@ from fedgpt2.settings import Auto
 from fedgpt2.training.algorithms import algorithm_of_strategy
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.audit.budget import gate_tokens
+from fedgpt2.validator.plan.algorithm import Candidate, Forecaster
+from fedgpt2.validator.plan.best_group import best_group, why_not, without_stragglers
 from fedgpt2.validator.plan.check_cost import exact_check_seconds
-from fedgpt2.validator.plan.choice import Candidate, Choice, Forecaster, choose
-from fedgpt2.validator.plan.choosing import body_bytes, run_of
 from fedgpt2.validator.plan.forecast import Machine, Run, shared_link
+from fedgpt2.validator.plan.lineup import Lineup
 from fedgpt2.validator.plan.link import ROUND_TRIPS
 from fedgpt2.validator.plan.quorum import is_safe
+from fedgpt2.validator.plan.run_size import body_bytes, run_of
 from fedgpt2.validator.program import open_text
 from fedgpt2.validator.ranking.table import check_ranking
 from fedgpt2.validator.ranking.verified.accounts import PROBATION
@@ -72,6 +74,8 @@ def forecast(
     if not speeds:
         raise UsageError("--speeds is missing: give each machine's tokens per second, such as --speeds 110000 55000")
     check_ranking(Ranking(proof=given.ranking.proof))
+    if given.round.streaming not in ("planned", "on", "off"):
+        raise UsageError(f"--round.streaming {given.round.streaming}: not one of planned, on, off")
     validator = ValidatorConfig(model=planned_model(given), codec=Codec(profile="lan"))
     validator = with_data(replace(validator, tokens=given.tokens, data=given.data, optimizer=given.optimizer), given)
     resolved = resolve(validator)
@@ -86,7 +90,7 @@ def forecast(
     mirrored = _choice(run, given, speeds, replace(given.validator, mirror=True))
     unlimited = _choice(run, given, speeds, ValidatorLink(0.0, 0.0))
 
-    def of_checks(chosen: Choice) -> float:
+    def of_checks(chosen: Lineup) -> float:
         if given.ranking.proof != EXACT:
             return 0.0
         return exact_check_seconds(run, chosen, resolved.ranking.period, has_base=has_base) / 3600
@@ -116,7 +120,7 @@ def _hours_alone(run: Run, speed: float, step_tokens: float) -> float:
     return run.tokens * (1 + step_tokens / run.batch) / speed / 3600
 
 
-def _hours(run: Run, choice: Choice, weights: int, step_tokens: float) -> float:
+def _hours(run: Run, choice: Lineup, weights: int, step_tokens: float) -> float:
     """Return the time of the whole run, with optimizer steps, checks and the first download of `weights` bytes."""
     estimate = choice.estimate
     machines = choice.machines.values()
@@ -132,7 +136,7 @@ def _hours(run: Run, choice: Choice, weights: int, step_tokens: float) -> float:
     return (download + estimate.seconds + stepping + probation) / 3600
 
 
-def _choice(run: Run, given: ForecastSettings, speeds: list[float], validator: ValidatorLink) -> Choice:
+def _choice(run: Run, given: ForecastSettings, speeds: list[float], validator: ValidatorLink) -> Lineup:
     downs = _each("--down", given.down, len(speeds))
     ups = _each("--up", given.up, len(speeds))
     shared = Emulation(
@@ -140,17 +144,22 @@ def _choice(run: Run, given: ForecastSettings, speeds: list[float], validator: V
         validator_up=ups[0] if isinstance(validator.up, Auto) else validator.up,
         mirror=validator.mirror,
     )
-    candidates = {_HOST: Candidate(Machine(speeds[0] * (1 - CHECK_BUDGET)), loopback=True)}
+    candidates = {_HOST: Candidate(Machine(speeds[0] * (1 - CHECK_BUDGET)), is_local=True, is_host=True)}
     for place, (speed, down, up) in enumerate(zip(speeds[1:], downs[1:], ups[1:], strict=True), 2):
         seconds_down, seconds_up = shared_link(replace(shared, down=down, up=up), len(speeds) - 1)
         machine = Machine(speed, seconds_down, seconds_up, ROUND_TRIPS * given.delay / 1000)
         candidates[Hotkey(str(place))] = Candidate(machine, sharers=len(speeds) - 1)
     safe = partial(is_safe, own=[_HOST], n_miners=len(speeds))
-    longer = run
+    forecaster = Forecaster(run, candidates, run.tokens, given.round.streaming)
     for _ in range(_PASSES):  # the group needs more tokens, and a longer run needs fewer more
-        choice = choose(Forecaster(longer, candidates, longer.tokens, is_safe=safe))
-        longer = replace(run, tokens=round(run.tokens * choice.estimate.token_factor))
-    return choose(Forecaster(longer, candidates, longer.tokens, is_safe=safe))
+        group = best_group(forecaster, [*candidates][1:], safe)
+        tokens = round(run.tokens * forecaster.estimate(group).token_factor)
+        forecaster = replace(forecaster, run=replace(run, tokens=tokens), left=tokens)
+    group = without_stragglers(forecaster, best_group(forecaster, [*candidates][1:], safe), [*candidates][1:], safe)
+    left_out = {hotkey: why_not(forecaster, hotkey, group) for hotkey in candidates if hotkey not in group}
+    if len(group) == 1:  # `train` then never streams
+        forecaster = replace(forecaster, streaming="off")
+    return Lineup(forecaster.estimate(group), forecaster.machines(group), left_out=left_out)
 
 
 def _each(flag: str, words: tuple[str, ...], machines: int) -> list[float]:

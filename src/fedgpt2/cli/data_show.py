@@ -22,7 +22,7 @@ from fedgpt2.data.prepared import PreparedSource
 from fedgpt2.errors import UsageError
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.protocol.deal import Deck, Range, Ranges
-from fedgpt2.validator.plan.planner import FIRST_WINDOWS
+from fedgpt2.validator.plan.gradient_orders import FIRST_WINDOWS
 
 __all__ = ["show"]
 

@@ -31,8 +31,8 @@ def register() -> None:
     # these modules are slow to import, so they are extended only if a program needs them
     on_import("fedgpt2.training.codec", _add_codecs)
     on_import("fedgpt2.training.algorithms", _add_algorithms)
-    on_import("fedgpt2.validator.plan.planner", _add_codec_planner)
-    on_import("fedgpt2.validator.plan.planning", _add_offers)
+    on_import("fedgpt2.validator.plan.gradient_orders", _add_codec_planner)
+    on_import("fedgpt2.validator.plan.round_plan", _add_offers)
 
 
 def _add_codecs() -> None:
@@ -53,12 +53,12 @@ def _add_algorithms() -> None:
 
 
 def _add_codec_planner() -> None:
-    from fedgpt2.validator.plan.planner import CODEC_PLANNERS
+    from fedgpt2.validator.plan.gradient_orders import CODEC_PLANNERS
 
     CODEC_PLANNERS.register_lazily(PLANNED, "fedgpt2.compat.planner.orders:plan_with_codecs")
 
 
 def _add_offers() -> None:
-    from fedgpt2.validator.plan.planning import OFFERS
+    from fedgpt2.validator.plan.round_plan import OFFERS
 
     OFFERS.register_lazily(PLANNED, "fedgpt2.compat.planner.offers:offer_of")

@@ -13,6 +13,7 @@ __all__ = [
     "ALWAYS",
     "BELOW_SMALL",
     "BY_TOKENS",
+    "COULD_STREAM",
     "EMULATED",
     "FIXED_ORDERS",
     "FROM_SCRATCH",
@@ -35,6 +36,7 @@ __all__ = [
     "SIMULATED",
     "TOKENS_GIVEN",
     "TUNING",
+    "UNFOLLOWED",
     "downloads_outlast_rounds",
     "equals",
     "may_share_memory",
@@ -115,6 +117,10 @@ def _only_invites(config: RunConfig) -> bool:
     return isinstance(config, ValidatorConfig) and config.validator.invite and not config.axons.addresses
 
 
+def _has_no_followers(config: RunConfig) -> bool:
+    return not (isinstance(config, ValidatorConfig) and config.followers.port)
+
+
 def _is_emulated(config: RunConfig) -> bool:
     return isinstance(config, SimulationConfig) and config.emulate.speed > 0
 
@@ -139,6 +145,7 @@ ON_CPU = Condition("the device is a CPU", lambda config: config.device == "cpu")
 ON_SUBNET = Condition("the run is on a subnet", _on_subnet)
 REMOTE = Condition("miners are remote", _is_remote)
 ONLY_INVITED = Condition("all miners join by invitation", _only_invites)
+UNFOLLOWED = Condition("`--followers.port` is not set", _has_no_followers)
 SIMULATED = Condition("the run is a simulation", lambda config: isinstance(config, SimulationConfig))
 EMULATED = Condition("`--emulate.speed` is set", _is_emulated)
 
@@ -154,6 +161,7 @@ LOCAL_STEPS = Condition("`--optimizer.local_steps` is above 0", lambda config: b
 GRADIENTS = Condition("`--optimizer.local_steps` is 0", lambda config: not LOCAL_STEPS.holds(config))
 FIXED_ORDERS = Condition("`--data.windows` is set", _has_fixed_orders)
 PLANNED_ORDERS = Condition("`--data.windows` is not set", lambda config: not _has_fixed_orders(config))
+COULD_STREAM = Condition("no setting rules out streaming", lambda config: streaming_obstacle(config) is None)
 NO_STREAMING = Condition("the run cannot use Streaming DiLoCo", lambda config: not may_stream(config))
 REMOTE_STREAMING = Condition("remote miners may use Streaming DiLoCo", _expects_streaming)
 PLANNED_CODECS = Condition("a codec is `planned`", lambda config: config.codec.planned)

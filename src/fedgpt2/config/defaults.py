@@ -14,6 +14,7 @@ from fedgpt2.config.conditions import (
     ALWAYS,
     BELOW_SMALL,
     BY_TOKENS,
+    COULD_STREAM,
     EMULATED,
     FIXED_ORDERS,
     FROM_SCRATCH,
@@ -35,6 +36,7 @@ from fedgpt2.config.conditions import (
     SIMULATED,
     TOKENS_GIVEN,
     TUNING,
+    UNFOLLOWED,
     equals,
     not_given,
 )
@@ -145,6 +147,9 @@ _NO_PROFILE = equals("codec.profile", "").called("`--codec.profile` is not set")
 _EXACT_WEIGHTS = equals("codec.state", "fp32")
 _NO_CODEC = (_NO_PROFILE & not_given("codec.gradient", "codec.update") & _EXACT_WEIGHTS).called("no codec is set")
 _FREE_WARMUP = not_given("optimizer.warmup", "optimizer.warmup_tokens").called("no warm-up is set")
+_OWN_RATE = (not_given("optimizer.lr") & COULD_STREAM & UNFOLLOWED).called(
+    "`--optimizer.lr` and `--followers.port` are not set, and no setting rules out Streaming DiLoCo"
+)
 _NO_FIRST_BATCH = Condition("`--optimizer.first_batch` is 0", lambda config: not config.optimizer.first_batch)
 _BY_PERIODS = Condition("`--ranking.period` is above 0", lambda config: config.ranking.period > 0)
 _ADAMW = equals("optimizer.name", "adamw")
@@ -160,7 +165,9 @@ _LINKS = (  # these rows need no model, so they are known before it is loaded
     Default({"data.windows": 0}, EMULATED, "each miner's batch size follows its emulated speed"),
 )
 
-_EXCHANGES = (  # before all rows that set a warm-up
+_EXCHANGES = (  # before all rows that set a warm-up or a learning rate
+    Default({"optimizer.decay": "level"}, _OWN_RATE, "one machine then has the schedule of a group, and ends no worse"),
+    Default({"optimizer.decay": "cosine"}, ALWAYS, "your learning rate is its peak, and released followers expect it"),
     Default(
         {"optimizer.warmup_exchanges": 9}, FROM_SCRATCH & _FREE_WARMUP, "copies of a young model drift apart quickly"
     ),

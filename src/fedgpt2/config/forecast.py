@@ -7,7 +7,7 @@ from fedgpt2.config.model import Lora, ModelSize
 from fedgpt2.config.training import Optimizer
 from fedgpt2.settings import Settings, auto, setting
 
-__all__ = ["ForecastSettings", "PlannedModel", "PlannedRanking", "ValidatorLink"]
+__all__ = ["ForecastSettings", "PlannedModel", "PlannedRanking", "PlannedRound", "ValidatorLink"]
 
 
 @dataclass(frozen=True)
@@ -47,6 +47,13 @@ class PlannedRanking(Settings):
 
 
 @dataclass(frozen=True)
+class PlannedRound(Settings):
+    """How the run exchanges its work."""
+
+    streaming: str = setting("planned", "use Streaming DiLoCo: planned (when it is estimated to be faster), on or off")
+
+
+@dataclass(frozen=True)
 class ForecastSettings(Settings):
     """Settings of `fedgpt2 plan`."""
 
@@ -80,6 +87,7 @@ class ForecastSettings(Settings):
     epochs: float = setting(0.0, "passes over --data.source, in place of --tokens; 0: one if you name it", least=0)
     optimizer: Optimizer = Optimizer()  # noqa: RUF009
     ranking: PlannedRanking = PlannedRanking()
+    round: PlannedRound = PlannedRound()
 
     def __post_init__(self) -> None:
         model: object = self.model

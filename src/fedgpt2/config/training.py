@@ -196,14 +196,14 @@ class Optimizer(Settings):
         note="See [automatic values](#automatic-values).",
         least=0,
     )
-    min_lr_factor: float = setting(auto(0.1), "learning rate after the cosine decay, as a fraction of `lr`", least=0)
+    min_lr_factor: float = setting(auto(0.1), "learning rate after the decay, as a fraction of `lr`", least=0)
     warmup: int = setting(
         auto(10),
         "rounds of linear warm-up",
         note="It ends earlier if `--optimizer.warmup_tokens` are reached.",
         least=0,
     )
-    horizon: int = setting(0, "last round of the cosine decay; 0: the end of the run; without one, no decay", least=0)
+    horizon: int = setting(0, "last round of the decay; 0: the end of the run; without one, no decay", least=0)
     momentum: float = setting(
         auto(0.8),
         "momentum; for adamw, the decay rate of the first moment",
@@ -260,6 +260,11 @@ class Optimizer(Settings):
         "under Streaming DiLoCo, the warm-up lasts at least until each weight is exchanged so often",
         note="It takes at most a quarter of `--tokens`.",
         least=0,
+    )
+    decay: str = setting(
+        auto("cosine"),
+        "shape of the learning rate's decay: level (for half of the run, then a line, as in streaming) or cosine",
+        note="See planning.md.",
     )
 
 

@@ -52,6 +52,8 @@ from fedgpt2.network.link.http_server import authenticated, connection_of, is_re
 from fedgpt2.protocol.base_model import BaseOffer
 from fedgpt2.protocol.identity.signing import Authenticator, Signer, announced_digest
 from fedgpt2.protocol.messages import PROTOCOL_VERSION, READS_EXT, Download, Envelope, Info, decode
+from fedgpt2.protocol.streaming import LEAVING
+from fedgpt2.system.machine import machine_proof
 from fedgpt2.training import codec
 from fedgpt2.types import Hotkey
 
@@ -107,6 +109,7 @@ class InfoWriter:
             "duplex": True,
             "optimizer": True,
             "split": True,
+            "machine": machine_proof(challenge),
             "memory": self._miner.usable_memory,
             "log": self._miner.writes_log,
             "states": self._miner.writes_log,
@@ -175,6 +178,7 @@ class Axon:
     def app(self) -> web.Application:
         """Return the application with its routes."""
         app = web.Application(middlewares=[self._respond_to_failures])
+        app.on_response_prepare.append(self._say_if_leaving)
         route = app.router.add_route
         route("GET", "/v1/info", self._info)
         route("POST", "/v1/work", self._take, expect_handler=hold_body)
@@ -190,6 +194,10 @@ class Axon:
         route("POST", "/v1/base", self._offer_base, expect_handler=hold_body)
         route("PUT", "/v1/base/{digest}/{offset}", self._put_base, expect_handler=hold_body)
         return app
+
+    async def _say_if_leaving(self, _request: web.Request, response: web.StreamResponse) -> None:
+        if self._miner.unsent.is_leaving:
+            response.headers[LEAVING] = "1"
 
     async def _info(self, request: web.Request) -> web.Response:
         self._authenticator.check_forwarded(request.headers)

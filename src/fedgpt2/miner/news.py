@@ -107,6 +107,8 @@ class NewsReader:
                 await off_loop(download.expect_weights, shape)
                 self._screen.notice(f"receiving the model, {volume(model.weights.length)}")
             if download.lacks:
+                for incoming in download.blobs.values():
+                    incoming.claim()  # a transfer that the validator has given up must not write any more
                 return download.lacks
             await self._write(download, self._folder / f"run-{news.run_id[:8]}")
         return ()

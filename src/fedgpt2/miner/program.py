@@ -252,7 +252,8 @@ async def serve(
             if ready:
                 ready(address)
             with suppress(Stopped):
-                await until_stopped(stop, miner.failed)
+                await until_stopped(stop, asyncio.shield(miner.failed))
+            await miner.unsent.hand_in(say)
     finally:
         for task in background:
             task.cancel()
@@ -265,6 +266,7 @@ async def serve(
 
 def _news_reader(config: MinerConfig, miner: Miner, stop: Stop, screen: MinerScreen) -> NewsReader:
     def ended(_validator: Hotkey) -> None:
+        miner.unsent.forget()
         if _is_guest(config):
             asyncio.get_running_loop().call_later(_LAST_RECEIPT_SECONDS, stop.set)
 

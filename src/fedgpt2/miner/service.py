@@ -11,6 +11,7 @@ from fedgpt2.event_loop import off_loop
 from fedgpt2.miner.bases import Bases
 from fedgpt2.miner.job import Job, MinerContext
 from fedgpt2.miner.journal import OrderJournal
+from fedgpt2.miner.leaving import UnsentSteps
 from fedgpt2.miner.metrics import MinerMetrics
 from fedgpt2.miner.orders import Plan, check_order, check_shape, largest_model
 from fedgpt2.miner.scheduler import Scheduler
@@ -56,6 +57,7 @@ class Miner:
         `bases` fetches the frozen bases of LoRA runs; without it, the miner takes no orders with adapters.
         """
         self.testimonies = Testimonies()
+        self.unsent = UnsentSteps()
         self.shares_memory = False  # whether `shared_server` listens
         self.bases = bases
         self.downloader = context.downloader
@@ -152,6 +154,7 @@ class Miner:
         plan = self._checked(order, name)
         self.testimonies.ordered(envelope, order)
         job = await self._scheduler.schedule(plan, connection)
+        self.unsent.ordered(order)
         if order.pages:
             await job.check_text()  # a miner that has the text itself lacks no pages
         return job.accepted()
@@ -207,6 +210,7 @@ class Miner:
 
     def answer_sent(self, job: Job) -> None:
         """Note that the validator has the whole answer of `job`. It counts only once the miner has the update, too."""
+        self.unsent.answered(job.plan.order)
         job.inputs.when_received(partial(self._scheduler.end_turn, job))
         job.inputs.when_received(partial(self.testimonies.sent, job.plan.work_id))
 
@@ -227,9 +231,12 @@ class Miner:
         if receipt.receiver != self.hotkey:
             raise Refused(Reason.WRONG_RECEIVER, f"the receipt is for {receipt.receiver[:60]}")
         if receipt.run_id == NO_RUN:
+            if self.last_order and self.last_order.sender == caller:
+                self.unsent.forget()
             say = self._say if self._exclusions.is_news(caller, receipt.detail or "") else self._routine
             say(printable(f"validator {caller[:12]} has no orders for this miner: {receipt.detail}"))
             return
+        self.unsent.receipted(receipt.round)
         if await off_loop(self._journal.keep_receipt, envelope, receipt.run_id):  # False if it was stored before
             self._metrics.count_receipt(receipt)
             self._show_receipt(receipt, caller)

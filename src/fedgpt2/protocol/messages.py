@@ -351,6 +351,12 @@ class Info(Message, frozen=True, kw_only=True):
         return _entry(self.ext, "shared_memory") is True
 
     @property
+    def machine(self) -> str | None:
+        """A digest of `challenge` and the miner's machine: `machine` of `ext`; None if it does not say."""
+        stated = _entry(self.ext, "machine")
+        return stated if isinstance(stated, str) else None
+
+    @property
     def knows_terms(self) -> bool:
         """Whether the miner refuses a validator that another has replaced: `terms` of `ext`."""
         return _entry(self.ext, "terms") is True

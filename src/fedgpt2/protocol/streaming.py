@@ -10,11 +10,24 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from fedgpt2.errors import ProtocolError
 from fedgpt2.protocol.messages import Order
 
-__all__ = ["BITS", "BLOCK", "FRAGMENTS", "STREAMING", "Fragment", "OptimizerName", "StreamRequest", "stream_request"]
+__all__ = [
+    "BITS",
+    "BLOCK",
+    "FRAGMENTS",
+    "LEAVING",
+    "LEAVING_SECONDS",
+    "STREAMING",
+    "Fragment",
+    "OptimizerName",
+    "StreamRequest",
+    "stream_request",
+]
 
 STREAMING = "streaming"  # `Order.strategy`; a miner that offers it also knows the codecs of all fragments
 BLOCK = 64  # consecutive weights that belong to the same fragment, and share a scale
 FRAGMENTS = 6  # into which the planner divides the weights; an order may name another number
+LEAVING = "X-Fedgpt2-Leaving"  # header of the responses of a miner that goes once it has handed in all of its steps
+LEAVING_SECONDS = 60.0  # for which a program that is stopped waits for the round that collects all unsent steps
 BITS = (1, 2, 4)  # that a value of a fragment may have
 
 OptimizerName = Literal["muon", "muon_whitened", "adamw"]  # no plugins: an order must not name code to import

@@ -12,8 +12,8 @@ from fedgpt2.types import Hotkey
 from fedgpt2.validator.audit.exact.open_checks import OpenChecks
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.orders import OrderBook
+from fedgpt2.validator.plan.gain import GainMeter
 from fedgpt2.validator.plan.membership import Membership
-from fedgpt2.validator.plan.results import Results
 from fedgpt2.validator.plan.workload import Workload
 from fedgpt2.validator.roles import RoundListener
 from fedgpt2.validator.run.directory import RunDirectory
@@ -38,7 +38,7 @@ class RunContext:
     stop: Stop = field(default_factory=Stop)
     membership: Membership = field(default_factory=Membership)
     workload: Workload = field(default_factory=Workload)
-    results: Results = field(default_factory=Results)
+    gain: GainMeter = field(default_factory=GainMeter)
     ranking: RankingState = field(default_factory=RankingState)
     mirror: Mirror | None = None  # copies of the weights for the miners
     timed: bool = True  # whether the miners' times count; simulated miners share one machine
@@ -48,3 +48,6 @@ class RunContext:
     first_pass: int = 0  # tokens of one pass over the data, in a run with direct rounds; see `evaluation_due`
     checks: OpenChecks = field(default_factory=OpenChecks)  # the exact ones of streaming miners
     sampled_at: float = -math.inf  # when the model last wrote a text, by the monotonic clock
+    outside: dict[Hotkey, float] = field(default_factory=dict)  # seconds; see `time_outside`
+    named_length: float = 1.0  # the factor on the run's length that the operator was last advised to give
+    is_ending: bool = False  # whether the next round only collects unsent steps

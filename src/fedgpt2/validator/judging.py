@@ -21,7 +21,7 @@ from fedgpt2.reporting.observe.text import loss as loss_text
 from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.types import Hotkey, Trust, WorkId
 from fedgpt2.validator.aggregation.registry import rule_of
-from fedgpt2.validator.audit.budget import is_host
+from fedgpt2.validator.audit.budget import is_unaudited
 from fedgpt2.validator.audit.logs.checks import is_exact
 from fedgpt2.validator.audit.measuring import MeasuredRound
 from fedgpt2.validator.audit.meters import measure
@@ -54,7 +54,7 @@ def trust_of(ctx: RunContext, miners: Collection[ConnectedMiner]) -> Mapping[Hot
     if not (rule_named(config.ranking.rule).weighs(config.ranking) and rule_of(config.aggregation.rule).follows_trust):
         return None
     trust = trust_in(ctx.ranking.table.under(config.ranking), [miner.hotkey for miner in miners])
-    return trust | {miner.hotkey: _FULL_TRUST for miner in miners if is_host(config, miner)}
+    return trust | {miner.hotkey: _FULL_TRUST for miner in miners if is_unaudited(config, miner)}
 
 
 @one_at_a_time()
@@ -145,7 +145,7 @@ def note_round(ctx: RunContext, record: RoundRecord) -> None:
 
 
 def _knowledge(ctx: RunContext) -> Knowledge:
-    return Knowledge(ctx.membership, ctx.workload, ctx.results, ctx.ranking)
+    return Knowledge(ctx.membership, ctx.workload, ctx.gain, ctx.ranking)
 
 
 def commit_round(

@@ -23,6 +23,7 @@ from fedgpt2.reporting.observe.progress import RECENT, Progress
 from fedgpt2.reporting.observe.text import some_of, stall_line
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.plan.queue import DOWNLOADS
 from fedgpt2.validator.ranking.rank import by_place
 from fedgpt2.validator.ranking.table import Table, ranks
 from fedgpt2.validator.run.usage import stored_usage
@@ -129,7 +130,13 @@ class Newsroom(Observer):
         own = {miner.hotkey for miner in ctx.collector.miners if miner.own}
         model, blobs = await off_loop(final_model, ctx)
         news = await self._sealed([*readers], state, model)
-        results = await asyncio.gather(*(send_model(*each, blobs) for each in zip(readers.values(), news, strict=True)))
+        turns = asyncio.Semaphore(DOWNLOADS)
+
+        async def send(client: AxonClient, envelope: Envelope) -> str | None:
+            async with turns:
+                return await send_model(client, envelope, blobs)
+
+        results = await asyncio.gather(*map(send, readers.values(), news))
 
         names = Names(await off_loop(ctx.directory.ledger.names))
         by_failure: dict[str | None, list[str]] = {}

@@ -17,15 +17,19 @@ from fedgpt2.protocol.following import RoundFeatures
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import Gain
 from fedgpt2.training.algorithms import algorithm_of
-from fedgpt2.types import Hotkey
-from fedgpt2.validator.audit.budget import is_host
+from fedgpt2.types import Hotkey, Trust
+from fedgpt2.validator.audit.budget import is_unaudited
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.judging import trust_of
 from fedgpt2.validator.miners.collector import Collector
-from fedgpt2.validator.plan.arrangement import measured_gain, to_recall
-from fedgpt2.validator.plan.choosing import Group
-from fedgpt2.validator.plan.planner import Plan
-from fedgpt2.validator.plan.planning import (
+from fedgpt2.validator.plan.candidates import Group
+from fedgpt2.validator.plan.gradient_orders import Plan
+from fedgpt2.validator.plan.lineup import time_outside
+from fedgpt2.validator.plan.queue import queued
+from fedgpt2.validator.plan.retrial import is_on_retrial
+from fedgpt2.validator.plan.roster import Known, Roster, select
+from fedgpt2.validator.plan.round_plan import (
+    Request,
     encode_plan,
     fair_orders,
     offers_of,
@@ -34,14 +38,13 @@ from fedgpt2.validator.plan.planning import (
     run_for,
     stored_plan,
 )
-from fedgpt2.validator.plan.retrial import is_on_retrial
-from fedgpt2.validator.plan.roster import Known, Roster, select
 from fedgpt2.validator.plan.schedule import Position, instructions, is_over
 from fedgpt2.validator.plan.speed import Lead
 from fedgpt2.validator.plan.supply import Supply
 from fedgpt2.validator.plan.waiting import may_wait, reasons_to_wait, verified_work
 from fedgpt2.validator.ranking.table import doubts_in
 from fedgpt2.validator.round_state import Clock, RoundState
+from fedgpt2.validator.run.short_run import length_notice, length_to_advise
 from fedgpt2.validator.speculation import NextRound, Speculator
 from fedgpt2.validator.step.snapshot import Snapshot
 
@@ -80,10 +83,14 @@ async def prepare_round(ctx: RunContext, now: RoundState, *, everyone: bool) -> 
     downloading = {hotkey for hotkey, download in downloads.items() if not download.is_complete}
     # each selected miner gets a slot and the next sequences of the epoch; its speed and link decide how many
     selection = await now.work("snapshot", _select, ctx, now, connected, downloading, everyone=everyone)
+    if not ctx.config.chain.netuid:  # a stranger could ask for a closing round again and again
+        selection = dataclasses.replace(selection, leaving=ctx.collector.leaving())
     plan = await now.work("snapshot", selection.plan)
     deal = await now.work("snapshot", selection.deal, ctx.workload.deck, plan)
 
     # encode the weights once for all miners, and write the orders
+    if plan.record.streaming and selection.roster.having(MinerStatus.JOINING):  # their downloads must outlast the round
+        await now.work("snapshot", ctx.training.follow, plan.record)
     snapshot = await now.work("snapshot", ctx.training.snapshot, selection.miners)
     orders = await now.work(
         "snapshot", selection.orders, Position(now.number, ctx.workload.tokens), plan, deal, snapshot
@@ -91,7 +98,10 @@ async def prepare_round(ctx: RunContext, now: RoundState, *, everyone: bool) -> 
     left_out = plan.record.left_out
     _tell_excluded(selection, connected, left_out)
     _note_waiting(ctx, connected, plan)
-    roster = selection.roster.without(ctx.waiting).with_orders({issued.miner.hotkey for issued in orders}, left_out)
+    _note_forecast(ctx, plan)
+    asked = {issued.miner.hotkey for issued in orders}
+    is_closing = plan.record.streaming and plan.record.streaming.is_closing  # it waits for all that hold steps
+    roster = selection.roster.without(ctx.waiting).with_orders(asked, left_out, () if is_closing else plan.outside)
     return PreparedRound(dataclasses.replace(selection, roster=roster), plan, deal, snapshot, orders)
 
 
@@ -108,6 +118,7 @@ class Selection:
     downloading: Collection[Hotkey]  # those whose last orders are still open, and which get no new ones
     everyone: bool  # see `prepare_round`
     gain: Gain | None  # of the group in the rounds before
+    leaving: Collection[Hotkey] = ()  # the miners that have asked to hand in their steps, and to go
 
     @property
     def speculator(self) -> Speculator | None:
@@ -132,38 +143,40 @@ class Selection:
         miners = self.miners
         speculator = self.speculator
         audited = ctx.training.meter.audits(miners)
-        has_host = any(is_host(ctx.config, miner) for miner in miners)
-        checked = doubts_in(ctx.ranking.table.under(ctx.config.ranking)).checked if has_host else None
-        table = ctx.ranking.table.under(ctx.config.ranking)  # no newer than the one that `_verified` reads
-        verified = _verified(ctx, miners)
-        failed = {hotkey: self.roster.members[hotkey] for hotkey, share in verified.items() if not share}
-        records = ctx.directory.ledger.records
-        group = Group(
-            miners,
-            self.roster,
-            ctx.membership,
-            ctx.results,
-            verified,
-            checked,
-            ctx.directory.direct,
-            may_wait=() if self.everyone else _may_wait(ctx, miners),
-            on_retrial=[hotkey for hotkey, member in failed.items() if is_on_retrial(hotkey, member, table, records)],
-        )
-        return plan_for(
-            ctx.config,
-            dataclasses.replace(ctx.workload, tokens=position.before),
-            self._supply(),
-            number=position.round,
+        request = Request(
+            position.round,
+            group=self._group() if _adapts(ctx, self.features) else None,
             timed=ctx.timed,
             trust=trust_of(ctx, miners) or {},
             offers=offers_of(ctx.config, miners),
             bounds=fair_orders(ctx.config, miners) if audited else {},
-            audited=audited,
-            features=self.features,
-            may_close=not self.everyone,
-            group=group if _adapts(self.ctx, self.features) else None,
-            downloading=self.downloading,
             overheads=speculator.overheads if speculator else None,
+            downloading=self.downloading,
+            audited=audited,
+            may_close=not self.everyone,
+            stops=ctx.is_ending,
+            features=self.features,
+        )
+        return plan_for(ctx.config, dataclasses.replace(ctx.workload, tokens=position.before), self._supply(), request)
+
+    def _group(self) -> Group:
+        ctx = self.ctx
+        miners = self.miners
+        table = ctx.ranking.table.under(ctx.config.ranking)  # no newer than the one that `_trust_by_logs` reads
+        trust = _trust_by_logs(ctx, miners)
+        failed = {hotkey: self.roster.members[hotkey] for hotkey, each in trust.items() if not each.share}
+        records = ctx.directory.ledger.records
+        return Group(
+            miners,
+            self.roster,
+            ctx.membership,
+            ctx.gain,
+            trust,
+            checked=doubts_in(table).checked if any(is_unaudited(ctx.config, miner) for miner in miners) else None,
+            may_wait=() if self.everyone else _may_wait(ctx, miners),
+            on_retrial=[hotkey for hotkey, member in failed.items() if is_on_retrial(hotkey, member, table, records)],
+            outside=ctx.outside,
+            leaving=self.leaving,
         )
 
     def _supply(self) -> Supply:
@@ -255,20 +268,18 @@ def _select(
     if adapts and ctx.workload.stream and not everyone:
         waiting = _may_wait(ctx, connected.values())
         connected = {hotkey: miner for hotkey, miner in connected.items() if hotkey not in waiting}
-    recalled: set[Hotkey] = set()
     gain = None
     if adapts:
-        run = run_for(ctx.config, ctx.workload, ctx.corpus)
-        verified = _verified(ctx, connected.values())
-        recalled = to_recall(ctx.results, run, connected.keys(), verified)
-        gain = measured_gain(ctx.results, ctx.workload, run, verified)
+        later = queued([*connected.values()], ctx.membership, ctx.config.round.min_miners) if now.number > 1 else ()
+        connected = {hotkey: miner for hotkey, miner in connected.items() if hotkey not in later}
+        verified = {hotkey: each.share for hotkey, each in _trust_by_logs(ctx, connected.values()).items()}
+        gain = ctx.gain.gain(run_for(ctx.config, ctx.workload, ctx.corpus), verified)
     awaited = [hotkey for hotkey, miner in connected.items() if miner.loopback or not adapts]
     known = Known(
         membership=ctx.membership,
         table=ctx.ranking.table,
         own={hotkey for hotkey, miner in connected.items() if miner.own},
         awaited=[] if ctx.membership.rules.planned else awaited,
-        recalled=recalled,
         leases=ledger.leases(),
         planned=planned_miners(ledger.plan(now.number)),
     )
@@ -290,10 +301,9 @@ def _adapts(ctx: RunContext, features: RoundFeatures) -> bool:
     return ctx.membership.rules.adapts and features.streaming
 
 
-def _verified(ctx: RunContext, miners: Collection[ConnectedMiner]) -> dict[Hotkey, float]:
-    """Return the share of its work that checks confirm, for each miner with a log; traces are too noisy."""
-    trust = trust_of(ctx, [miner for miner in miners if miner.writes_log]) or {}
-    return {hotkey: each.share for hotkey, each in trust.items()}
+def _trust_by_logs(ctx: RunContext, miners: Collection[ConnectedMiner]) -> Mapping[Hotkey, Trust]:
+    """Return what checks have shown of each miner with a log; traces are too noisy."""
+    return trust_of(ctx, [miner for miner in miners if miner.writes_log]) or {}
 
 
 def _may_wait(ctx: RunContext, miners: Collection[ConnectedMiner]) -> Collection[Hotkey]:
@@ -314,6 +324,15 @@ def _note_waiting(ctx: RunContext, connected: Mapping[Hotkey, ConnectedMiner], p
         ctx.collector.tell(connected[hotkey], waiting[hotkey], with_notice=True)
     ctx.waiting.clear()
     ctx.waiting.update(waiting)
+
+
+def _note_forecast(ctx: RunContext, plan: Plan) -> None:
+    """Note which miners `plan` would rather do without, and say if the run is too short for its group."""
+    kept = {hotkey: seconds for hotkey, seconds in ctx.outside.items() if hotkey not in plan.record.left_out}
+    ctx.outside = time_outside(kept, plan.outside, ctx.workload.seconds)
+    if length := length_to_advise(ctx.config, plan, ctx.workload.tokens, ctx.named_length):
+        ctx.named_length = length
+        ctx.collector.notice(length_notice(ctx.config, length))
 
 
 def _tell_excluded(
@@ -347,7 +366,7 @@ def first_miners(config: ValidatorConfig, connected: Sequence[ConnectedMiner]) -
     """
     listed = {str(address) for address in map(parse, config.axons.addresses)}
     first = [miner for miner in connected if miner.axon in listed]
-    has_host = any(miner.own and miner.loopback for miner in first)
+    has_host = any(miner.is_host for miner in first)
     if has_host and len(first) >= config.round.min_miners:
         return first
     return connected

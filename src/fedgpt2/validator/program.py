@@ -262,7 +262,7 @@ async def _train_on(
             return False  # this validator goes on as a follower
         if unfinished is not None:
             observer.notice(f"stopped before the end of round {unfinished}; start again to go on from there")
-        if ctx.stop.is_set():
+        if ctx.stop.is_set() or ctx.is_ending:
             await evaluate_latest(ctx, observer)
         if ctx.training.best and ctx.training.best.state:
             observer.announce(best_notice(ctx.training.best.state))
@@ -319,7 +319,8 @@ async def _run(
             raise
         if leadership.tenure.valid():
             await off_loop(ctx.directory.save_last, ctx.training, keep)  # news can take long
-            if ctx.stop.is_set() and ctx.config.validator.share_model:  # miners must get the weights of the export
+            is_unevaluated = ctx.stop.is_set() or ctx.is_ending
+            if is_unevaluated and ctx.config.validator.share_model:  # miners must get the weights of the export
                 await evaluate_latest(ctx, Both(observer, newsroom))
             await newsroom.close("ended" if unfinished is None else "stopped", observer.announce)
     return unfinished

@@ -25,7 +25,7 @@ from fedgpt2.network.link.shared.client import SharedMemory
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.protocol.shared_memory import Candidate, Draft
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.plan.planner import Plan
+from fedgpt2.validator.plan.gradient_orders import Plan
 from fedgpt2.validator.plan.schedule import Overheads, Position
 
 __all__ = ["NextRound", "Speculator"]

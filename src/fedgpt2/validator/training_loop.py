@@ -1,15 +1,19 @@
 """Run rounds until the run is over or the program is told to stop; report each round."""
 
 import asyncio
+import math
 import time
-from collections.abc import Mapping
+from collections.abc import Awaitable, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
+from typing import TypeVar
 
 from fedgpt2.errors import CorpusError, NoMinersError, Reason
-from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
+from fedgpt2.event_loop import Stopped, off_loop, until_stopped
 from fedgpt2.model.hardware import trim_heap_if_due
 from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.protocol.streaming import LEAVING_SECONDS
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.audit.logs.short_answers import has_short_answers
@@ -27,6 +31,10 @@ from fedgpt2.validator.step.update import SkipReason
 
 __all__ = ["run_rounds"]
 
+T = TypeVar("T")
+
+_UNSENT = "the model lacks the miners' steps of up to six rounds"
+
 
 async def run_rounds(
     ctx: RunContext, done: int, observer: Observer, *, first_pause: float = FIRST_PAUSE, switch: Switch | None = None
@@ -34,57 +42,164 @@ async def run_rounds(
     """Run the rounds after round `done`; returns None once `--rounds`, `--tokens` or `--run.patience` end the run.
 
     If told to stop, it returns the number of the next round. A round in progress is then abandoned, unless its
-    optimizer step was already taken. `first_pause`: seconds before a round that failed is first tried again.
+    optimizer step was already taken. But if streaming miners hold unsent steps, a stop or an early end first collects
+    these, within a minute.
+    `first_pause`: seconds before a round that failed is first tried again.
     With a `switch`, the rounds are direct ones while no other machine takes part.
     """
     attempt = await off_loop(ctx.directory.ledger.attempt)
-    over = is_over(ctx.config, Position(done, ctx.workload.tokens)) or has_stalled(_best(ctx), ctx.config.run.patience)
-    number = done + 1
-    judged = None
     watch = Watch(ctx.config, observer, short_answers=await off_loop(has_short_answers, ctx.corpus))
+    rounds = _Rounds(ctx, observer, watch, done + 1, attempt, first_pause, switch)
+    rounds.is_over = is_over(ctx.config, Position(done, ctx.workload.tokens))
+    rounds.has_stalled = has_stalled(_best(ctx), ctx.config.run.patience)
     _recall_names(await off_loop(ctx.directory.ledger.names), observer)
     _announce(ctx, done, observer)
-    saying = asyncio.create_task(_say_saving(ctx.stop, observer))
-    outage = None
+    saying = asyncio.create_task(_say_stopping(ctx, observer))
     try:
-        while not over:
-            began, stepped = time.monotonic(), ctx.training.optimizer.steps > 0
-            outage = outage or Outage(
-                ctx.config, observer.notice, began=began, stepped=stepped, first_pause=first_pause
-            )
-            direct = await switch.direct_round(number, attempt, judged, outage) if switch else None
-            pending = direct or await _next_round(ctx, number, attempt, judged, outage)
-            record = pending.record
-            stale = any(each.reason == Reason.STALE_ORDER for each in record.miners)
-            attempt = await _raised(ctx, attempt_after_refusal(record.attempt)) if stale else record.attempt
-            over = is_over(ctx.config, pending.position)
-            may_stall = _may_stall(ctx, pending.position)
-            judged = asyncio.create_task(_judge(ctx, pending, watch))
-            no_quorum = NoQuorumError(record) if record.reason == SkipReason.TOO_FEW else None
-            del direct, pending  # they refer to buffers that the `switch` may have to free
-            if not ctx.config.round.overlap or over or may_stall:
-                await judged
-                over = over or _report_stall(ctx, observer)
-            number += 1
-            if no_quorum and not over and ctx.timed:
-                pause = outage.pause_after(no_quorum, now=time.monotonic(), miners=ctx.collector.expected)
-                await until_stopped(ctx.stop, asyncio.sleep(pause))
-            else:
-                outage = None
-            if ctx.stop.is_set() and not over:
-                raise Stopped
+        while not (rounds.is_over or rounds.has_stalled):
+            await rounds.play()
+            if ctx.stop.is_set():
+                break
+        if rounds.number > done + 1 and not rounds.is_over:
+            await rounds.collect_unsent()
     except Stopped:
-        return number
+        pass  # `rounds` knows where
     finally:
         try:
-            if judged is not None:
-                await judged
+            if rounds.judged is not None:
+                await rounds.judged
         finally:
             saying.cancel()
+    if not (rounds.is_over or rounds.has_stalled):
+        return rounds.number
     with suppress(Stopped):
         await until_stopped(ctx.stop, ctx.listener.finish())
     await off_loop(ctx.directory.reveal_key)
     return None
+
+
+@dataclass
+class _Rounds:
+    """What one round of `run_rounds` leaves for the next."""
+
+    ctx: RunContext
+    observer: Observer
+    watch: Watch
+    number: int  # of the next round
+    attempt: int
+    first_pause: float
+    switch: Switch | None
+    judged: Judged | None = None  # the second half of the last round
+    outage: Outage | None = None  # while rounds fail
+    is_over: bool = False  # by its length
+    has_stalled: bool = False
+    deadline: float = math.inf  # for the unsent steps, by the event loop's clock
+
+    async def play(self) -> None:
+        """Run a round up to its step, and begin its second half. Raises Stopped, and what an outage ends with."""
+        ctx = self.ctx
+        stepped = ctx.training.optimizer.steps > 0
+        outage = self.outage or Outage(
+            ctx.config, self.observer.notice, began=time.monotonic(), stepped=stepped, first_pause=self.first_pause
+        )
+        direct = await self.switch.direct_round(self.number, self.attempt, self.judged, outage) if self.switch else None
+        pending = direct or await self._checked_round(outage)
+        no_quorum = NoQuorumError(pending.record) if pending.record.reason == SkipReason.TOO_FEW else None
+        may_stall = _may_stall(ctx, pending.position)
+        judged = await self._begin_judging(pending)
+        del direct, pending  # they refer to buffers that the `switch` may have to free
+        if not ctx.config.round.overlap or self.is_over or may_stall:
+            await judged
+            self.has_stalled = not self.is_over and _report_stall(ctx, self.observer)
+        self.outage = outage if no_quorum and ctx.timed else None
+        if no_quorum and ctx.timed and not (self.is_over or self.has_stalled):
+            pause = outage.pause_after(no_quorum, now=time.monotonic(), miners=ctx.collector.expected)
+            await until_stopped(ctx.stop, asyncio.sleep(pause))
+
+    async def collect_unsent(self) -> None:
+        """Run a closing round if miners hold unsent steps; say so if it fails. Raises Stopped when the minute is up."""
+        ctx = self.ctx
+        if not _has_unsent(ctx):
+            return
+        ctx.is_ending = True
+        now = RoundState(self.number, self.attempt)
+        try:
+            role, decided = await self._within_a_minute(lead_round(ctx, now, self.judged))
+        except (CorpusError, NoGradientError, NoMinersError) as error:
+            self.observer.notice(f"{_UNSENT}: {error}")
+            return
+        stepped = await take_step(ctx, role, decided)
+        pending = PendingRound(now, stepped.record, stepped.position, partial(judge_round, ctx, role, stepped))
+        await (await self._begin_judging(pending))
+
+    async def _begin_judging(self, pending: PendingRound) -> Judged:
+        """Note that the step of a round is taken, and start its second half."""
+        ctx = self.ctx
+        record = pending.record
+        is_stale = any(each.reason == Reason.STALE_ORDER for each in record.miners)
+        self.attempt = await _raised(ctx, attempt_after_refusal(record.attempt)) if is_stale else record.attempt
+        self.is_over = is_over(ctx.config, pending.position)
+        self.number += 1
+        self.judged = asyncio.create_task(_judge(ctx, pending, self.watch))
+        return self.judged
+
+    async def _checked_round(self, outage: Outage) -> PendingRound:
+        """Run a round with its step. If text, miners or gradients are missing, try again while `outage` allows it."""
+        ctx = self.ctx
+        failed = False
+        while True:
+            now = RoundState(self.number, self.attempt)
+            try:
+                role, decided = await self._unless_stopped(lead_round(ctx, now, self.judged, everyone=failed))
+            except (CorpusError, NoGradientError, NoMinersError) as error:
+                if self.judged is not None and self.judged.done():
+                    self.judged.result()  # raises if it was the round before that failed, which cannot be repeated
+                failed = True
+                pause = outage.pause_after(error, now=time.monotonic(), miners=ctx.collector.expected)
+                await until_stopped(ctx.stop, asyncio.sleep(pause))
+                if isinstance(error, NoGradientError):
+                    self.attempt = await _raised(ctx, await _next_attempt(ctx, self.number, self.attempt, error))
+            else:
+                stepped = await take_step(ctx, role, decided)
+                return PendingRound(now, stepped.record, stepped.position, partial(judge_round, ctx, role, stepped))
+
+    async def _unless_stopped(self, leading: Awaitable[T]) -> T:
+        """Return the result of `leading`. A stop raises Stopped, unless the round must end for a closing one."""
+        task = asyncio.ensure_future(leading)
+        try:
+            with suppress(Stopped):
+                return await until_stopped(self.ctx.stop, asyncio.shield(task))
+            if not _has_unsent(self.ctx):
+                raise Stopped
+            return await self._within_a_minute(task)
+        finally:
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+
+    async def _within_a_minute(self, leading: Awaitable[T]) -> T:
+        """Return the result of `leading`. Raises Stopped a minute after the first call.
+
+        That call first saves the last round, because a second Ctrl-C ends the program at once.
+        """
+        ctx = self.ctx
+        if self.deadline == math.inf:
+            self.deadline = asyncio.get_running_loop().time() + LEAVING_SECONDS
+            if self.judged is not None:
+                await self.judged
+            await off_loop(ctx.directory.save_last, ctx.training, ctx.config.checkpoint.keep)
+        try:
+            async with asyncio.timeout_at(self.deadline) as limit:
+                return await leading
+        except TimeoutError:
+            if not limit.expired():
+                raise
+            self.observer.notice(f"{_UNSENT}: they have not arrived within {LEAVING_SECONDS:g} s")
+            raise Stopped from None
+
+
+def _has_unsent(ctx: RunContext) -> bool:
+    """Whether a connected miner holds local steps that the model lacks, and this validator may still collect them."""
+    return ctx.collector.may_order and any(miner.hotkey in ctx.workload.unsent for miner in ctx.collector.miners)
 
 
 def _recall_names(names: Mapping[Hotkey, str], observer: Observer) -> None:
@@ -94,9 +209,11 @@ def _recall_names(names: Mapping[Hotkey, str], observer: Observer) -> None:
         observer.named(hotkey, name)
 
 
-async def _say_saving(stop: Stop, observer: Observer) -> None:
-    await stop.wait()
+async def _say_stopping(ctx: RunContext, observer: Observer) -> None:
+    await ctx.stop.wait()
     observer.announce("stopping: saving the last finished round, please wait")
+    if _has_unsent(ctx):
+        observer.announce("collecting the miners' last steps, within a minute; Ctrl-C again leaves at once")
 
 
 def _best(ctx: RunContext) -> Best | None:
@@ -121,28 +238,6 @@ def _report_stall(ctx: RunContext, observer: Observer) -> bool:
         return False
     observer.announce(stalled_notice(best))
     return True
-
-
-async def _next_round(
-    ctx: RunContext, number: int, attempt: int, judged: Judged | None, outage: Outage
-) -> PendingRound:
-    """Run a round, including its step. If text, miners or gradients are missing, try again while `outage` allows it."""
-    failed = False
-    while True:
-        now = RoundState(number, attempt)
-        try:
-            role, decided = await until_stopped(ctx.stop, lead_round(ctx, now, judged, everyone=failed))
-        except (CorpusError, NoGradientError, NoMinersError) as error:
-            if judged is not None and judged.done():
-                judged.result()  # raises if it was the round before that failed, which cannot be repeated
-            failed = True
-            pause = outage.pause_after(error, now=time.monotonic(), miners=ctx.collector.expected)
-            await until_stopped(ctx.stop, asyncio.sleep(pause))
-            if isinstance(error, NoGradientError):
-                attempt = await _raised(ctx, await _next_attempt(ctx, number, attempt, error))
-        else:
-            stepped = await take_step(ctx, role, decided)
-            return PendingRound(now, stepped.record, stepped.position, partial(judge_round, ctx, role, stepped))
 
 
 async def _next_attempt(ctx: RunContext, number: int, attempt: int, error: NoGradientError) -> int:

@@ -43,7 +43,7 @@ def test_a_plan_decides_the_way_of_its_round():
 
 
 def test_the_planner_asks_the_ways_without_loading_torch():
-    program = "import sys, fedgpt2.validator.plan.planner\n"
+    program = "import sys, fedgpt2.validator.plan.gradient_orders\n"
     program += "assert 'fedgpt2.training.algorithms' in sys.modules and 'torch' not in sys.modules"
     subprocess.run([sys.executable, "-c", program], check=True, timeout=TIMEOUT)
 

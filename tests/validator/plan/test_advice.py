@@ -5,8 +5,8 @@ import pytest
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.protocol.round_record import Evidence, PlanRecord, Trace
 from fedgpt2.reporting.observe.text import Lines
-from fedgpt2.validator.plan.planner import Plan
-from fedgpt2.validator.plan.planning import plan_for
+from fedgpt2.validator.plan.gradient_orders import Plan
+from fedgpt2.validator.plan.round_plan import Request, plan_for
 from fedgpt2.validator.plan.supply import Supply
 from fedgpt2.validator.plan.workload import Workload
 from fedgpt2.validator.program import open_text
@@ -57,7 +57,7 @@ def test_fewer_slots_have_more_of_a_small_text_for_a_released_miner(words, tmp_p
         config = flags(f"--model.preset tiny --data.source {words} --data.cache {tmp_path} --data.windows 500 {more}")
         corpus = open_text(config)
         try:
-            return config, plan_for(config, Workload(), Supply(corpus, {"a": 0}), number=1)
+            return config, plan_for(config, Workload(), Supply(corpus, {"a": 0}), Request(1))
         finally:
             corpus.close()
 

@@ -10,11 +10,12 @@ from fedgpt2.config.conditions import may_stream
 from fedgpt2.config.defaults import resolve
 from fedgpt2.config.training import PLANNED, PLANNED_ANSWERS, PLANNED_UPDATES
 from fedgpt2.network.link.base import ConnectedMiner, Substitutes
-from fedgpt2.validator.plan.choosing import Group
+from fedgpt2.validator.plan.candidates import Group
+from fedgpt2.validator.plan.gain import GainMeter
+from fedgpt2.validator.plan.lineup import time_outside
 from fedgpt2.validator.plan.membership import Membership, Rules
-from fedgpt2.validator.plan.planning import fair_orders, offers_of, plan_for
-from fedgpt2.validator.plan.results import Results
 from fedgpt2.validator.plan.roster import Known, select
+from fedgpt2.validator.plan.round_plan import Request, fair_orders, offers_of, plan_for
 from fedgpt2.validator.plan.supply import Supply
 from fedgpt2.validator.plan.waiting import may_wait, reasons_to_wait, verified_work
 from fedgpt2.validator.plan.workload import Workload
@@ -22,7 +23,7 @@ from fedgpt2.validator.ranking.table import Table
 from tests.records import miner_record, round_record
 
 SEQ_LEN = 16
-ROUNDS = 24  # the first review is after 20
+ROUNDS = 24
 BODY = 50_000  # bytes of each transfer
 CODECS = {
     "default": Codec(),
@@ -93,7 +94,8 @@ def test_any_mix_of_miners_gets_a_plan(corpus, preset, codec, seed):
     adapts = may_stream(config)
     membership = Membership(Rules(config.round.deadline, updates=True, planned=config.codec.planned, adapts=adapts))
     workload = Workload()
-    results = Results()
+    gain = GainMeter()
+    outside = {}
     for number in range(1, ROUNDS + 1):
         connected = {hotkey: each.miner for hotkey, each in machines.items() if number in each.rounds}
         own = {hotkey for hotkey, miner in connected.items() if miner.own}
@@ -102,16 +104,14 @@ def test_any_mix_of_miners_gets_a_plan(corpus, preset, codec, seed):
         unable = reasons_to_wait(miners, audited=True)
         work = verified_work(Ranking(rule="off"), Table(), membership)
         waiting = unable if may_wait(miners, unable, membership, work, min_miners=1) else ()
-        plan = plan_for(
-            config,
-            workload,
-            Supply(corpus, roster.slots, dealt_to=connected),
-            number=number,
+        request = Request(
+            number,
+            group=Group(miners, roster, membership, gain, may_wait=waiting, outside=outside) if adapts else None,
             offers=offers_of(config, miners),
             bounds=fair_orders(config, miners),
-            group=Group(miners, roster, membership, results, may_wait=waiting) if adapts else None,
             audited=True,
         )
+        plan = plan_for(config, workload, Supply(corpus, roster.slots, dealt_to=connected), request)
 
         working = [miner for miner in miners if plan.windows[miner.hotkey]]
         assert plan.windows.keys() == roster.slots.keys()
@@ -126,7 +126,8 @@ def test_any_mix_of_miners_gets_a_plan(corpus, preset, codec, seed):
         record = round_record(number, answers, plan=plan.record)
         seconds = max(answer.seconds for answer in answers)
         membership.add(record, seconds)
-        results.add(record, seconds, has_newcomers=membership.has_newcomers)
         workload.add_round(record)
+        gain.add(record, workload, has_newcomers=membership.has_newcomers)
+        outside = time_outside(outside, plan.outside, seconds)
         if plan.record.limit == "end":
             break

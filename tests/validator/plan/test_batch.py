@@ -7,7 +7,7 @@ import pytest
 
 from fedgpt2.config import Optimizer, ValidatorConfig
 from fedgpt2.config.defaults import DEFAULTS, resolve
-from fedgpt2.validator.plan.planner import plan_round
+from fedgpt2.validator.plan.gradient_orders import plan_round
 from fedgpt2.validator.plan.schedule import Overheads, fastest_batch, token_factor
 from fedgpt2.validator.plan.speed import Speed
 from fedgpt2.validator.plan.workload import Workload

@@ -11,13 +11,17 @@ from fedgpt2.cli.main import main
 from fedgpt2.config import Codec, Model, Optimizer, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.errors import UsageError
-from fedgpt2.validator.plan.choice import Candidate, Forecaster, choose
-from fedgpt2.validator.plan.choosing import forecast_of, run_of
+from fedgpt2.validator.plan.algorithm import Candidate, Forecaster
+from fedgpt2.validator.plan.best_group import best_group, why_not, without_stragglers
 from fedgpt2.validator.plan.forecast import Machine, speculation_estimate
+from fedgpt2.validator.plan.lineup import Lineup
+from fedgpt2.validator.plan.round_plan import forecast_of
+from fedgpt2.validator.plan.run_size import run_of
 from fedgpt2.validator.plan.schedule import Overheads, round_tokens
+from fedgpt2.validator.plan.workload import max_outliers
 
 SPEED = 110_000
-LOCAL = Candidate(Machine(SPEED, 1e-9, 1e-9), loopback=True)
+LOCAL = Candidate(Machine(SPEED, 1e-9, 1e-9), is_local=True, is_host=True)
 
 
 def remote(down=100, up=20, speed=SPEED, **more):
@@ -29,15 +33,25 @@ def run(preset="small", tokens=2_500_000_000, **more):
     return run_of(config, 0.5)
 
 
-def chosen(candidates, what=None, **more):
+def chosen(candidates, what=None, min_miners=1, **more):
+    """Return the best lineup. Without a host, a quarter of the miners may be left out."""
     what = what or run(codec=Codec(gradient="planned", update="planned"))
-    return choose(Forecaster(what, dict(enumerate(candidates)), what.tokens, **more))
+    forecaster = Forecaster(what, dict(enumerate(candidates)), what.tokens, **more)
+    remote = [key for key, each in enumerate(candidates) if not each.is_local]
+    least = max(min_miners, 1 if LOCAL in candidates else len(candidates) - max_outliers(len(candidates)))
+
+    def allows(group):
+        return len(group) >= least
+
+    group = without_stragglers(forecaster, best_group(forecaster, remote, allows), remote, allows)
+    left_out = {key: why_not(forecaster, key, group) for key in remote if key not in group}
+    return Lineup(forecaster.estimate(group), forecaster.machines(group), left_out=left_out)
 
 
 def test_home_links_stream_and_local_miners_send_gradients():
     assert chosen([remote()] * 8).estimate.exchange is not None
     assert chosen([LOCAL] * 8).estimate.exchange is None
-    assert chosen([LOCAL] * 8, forced=True).estimate.exchange is not None
+    assert chosen([LOCAL] * 8, streaming="on").estimate.exchange is not None
 
 
 def test_the_forecast_credits_miners_that_compute_while_the_validator_checks():
@@ -88,16 +102,34 @@ def test_a_friend_helps_a_long_run_and_is_told_why_not_a_short_one():
     assert "25 Mbit/s down and 5 up" in short.left_out[1]
 
 
-def test_a_few_miners_that_cannot_stream_are_left_out_and_many_keep_the_gradients():
-    few, many = (chosen([remote(streams=False)] * old + [remote()] * (8 - old)) for old in (2, 3))
-    assert few.estimate.exchange is not None
-    assert few.left_out.keys() == {0, 1}
-    assert "update" in few.left_out[0]
-    assert (many.estimate.exchange, many.left_out) == (None, {})
+def test_a_miner_that_adds_little_makes_no_round_wait_for_its_one_sequence():
+    laptop = remote(speed=SPEED / 3000)
+    pair = chosen([LOCAL, remote()])
+    with_laptop = chosen([LOCAL, remote(), laptop])
+    assert with_laptop.estimate == pair.estimate
+    assert "faster device" in with_laptop.left_out[2]
 
 
-def test_a_miner_that_looks_infinitely_fast_does_not_get_the_run_to_itself():
-    assert len(chosen([remote(1e6, 1e6, speed=1e9), *[remote()] * 7]).machines) >= 6
+def test_a_round_is_as_long_as_the_sequence_of_a_slow_miner_that_cannot_be_spared():
+    slow = remote(speed=SPEED / 3000)
+    lineup = chosen([remote(), slow, slow, slow], streaming="on")
+    assert lineup.estimate.period >= run().seq_len / slow.machine.speed
+
+
+@pytest.mark.parametrize("trained", [0, 10**5, 10**6, 10**9])
+def test_a_run_without_a_length_is_planned_to_last_at_least_as_long_again(trained):
+    config = resolve(ValidatorConfig(model=Model("small")))
+    assert run_of(config, 0.5, lambda: 10**4, trained).tokens >= max(2 * trained, 3 * 10**4)
+
+
+def test_the_command_takes_the_algorithm():
+    group = {"speeds": [str(SPEED)] * 3, "down": ["10000"], "up": ["10000"]}
+    on, off = (fedgpt2.forecast(**group, round={"streaming": each}) for each in ("on", "off"))
+    assert "local steps" in on.way
+    assert "gradient" in off.way
+    assert fedgpt2.forecast(**group).hours <= min(on.hours, off.hours)
+    with pytest.raises(UsageError, match="planned, on, off"):
+        fedgpt2.forecast(**group, round={"streaming": "yes"})
 
 
 def test_enough_miners_stay():

@@ -3,12 +3,12 @@
 import pytest
 
 from fedgpt2.protocol.round_record import PhaseSeconds
-from fedgpt2.validator.plan.choice import machines_of
+from fedgpt2.validator.plan.candidates import machines_of
 from fedgpt2.validator.plan.forecast import Exchange
 from fedgpt2.validator.plan.speed import Speed
-from fedgpt2.validator.plan.streaming import plan_streaming
 from fedgpt2.validator.plan.workload import Workload
 from tests.records import miner_record
+from tests.validator.plan.plans import streaming_plan
 from tests.validator.plan.test_slow_machines import CONFIG, FULL, RUN
 
 HOTKEYS = ("a", "b", "c", "delayed")
@@ -19,8 +19,8 @@ def rounds(*, order_delay=0.0, answer_delay=0.0):
     workload = Workload(speeds=dict.fromkeys(HOTKEYS, Speed(paces=(1 / FULL,) * 3, most=FULL)))
     began = dict.fromkeys(HOTKEYS, 0.0)  # their present orders, in seconds since the round's beginning
     for number in range(1, 13):
-        more = {"number": number, "seq_len": 10, "room": {}, "histories": None}
-        plan = plan_streaming(CONFIG, workload, RUN, machines_of(workload, HOTKEYS), Exchange(6, 2, 4), 1.0, **more)
+        more = {"number": number, "seq_len": 10}
+        plan = streaming_plan(CONFIG, workload, RUN, machines_of(workload, HOTKEYS), Exchange(6, 2, 4), 1.0, **more)
         records = []
         for hotkey in HOTKEYS:
             is_delayed = hotkey == "delayed" and number == 3

@@ -4,7 +4,7 @@ import pytest
 
 from fedgpt2.config import Data, ValidatorConfig
 from fedgpt2.protocol.round_record import PhaseSeconds
-from fedgpt2.validator.plan.planner import plan_round
+from fedgpt2.validator.plan.gradient_orders import plan_round
 from fedgpt2.validator.plan.workload import Workload
 from tests.records import miner_record
 

@@ -9,17 +9,18 @@ from fedgpt2.config.defaults import resolve
 from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.protocol.messages import MAX_UPDATES
 from fedgpt2.protocol.round_record import PhaseSeconds
-from fedgpt2.validator.plan.choosing import Group as Miners
-from fedgpt2.validator.plan.choosing import choice_for, run_of
+from fedgpt2.validator.plan.candidates import Group as Miners
+from fedgpt2.validator.plan.lineup import lineup_for
 from fedgpt2.validator.plan.link import Link
 from fedgpt2.validator.plan.roster import Known, select
+from fedgpt2.validator.plan.run_size import run_of
 from fedgpt2.validator.plan.speed import Speed
-from fedgpt2.validator.plan.streaming import plan_streaming
 from fedgpt2.validator.plan.workload import Workload
 from tests.records import membership_after, miner_record, round_record
+from tests.validator.plan.plans import streaming_plan
 
 UPLINK = 20e6 / 8  # bytes a second
-HOST = ConnectedMiner("host", "8091", streams=True, duplex=True, loopback=True)
+HOST = ConnectedMiner("host", "8091", streams=True, duplex=True, loopback=True, own=True)
 
 
 class Group:
@@ -40,13 +41,15 @@ class Group:
         choice = self.choice()
         self.usual = choice.estimate
         chosen = (self.run, choice.machines, self.usual.exchange, self.usual.period)
-        plan = plan_streaming(self.config, self.workload, *chosen, number=1, seq_len=1024, room={}, histories=None)
+        plan = streaming_plan(self.config, self.workload, *chosen, number=1, seq_len=1024)
         self.plan = plan.record
 
     def choice(self):
         hotkeys = [each.hotkey for each in self.miners]
         roster = select(self.config, hotkeys, self.membership.round + 1, Known(self.membership, own={"host"}))
-        return choice_for(self.config, self.workload, self.run, Miners(self.miners, roster, self.membership))
+        return lineup_for(
+            self.config, self.workload, self.run, Miners(self.miners, roster, self.membership), able=hotkeys
+        )
 
     def add(self, records, seconds=1.0):
         self.workload.add(records, PhaseSeconds(), self.plan)
@@ -106,4 +109,4 @@ def test_nobody_is_left_out_for_a_small_share_of_the_hosts_uplink():
     ]
     for _ in range(5):
         group.add([miner_record("host"), *records], seconds=10.0)
-        assert not group.choice().left_out
+        assert not group.choice().outside

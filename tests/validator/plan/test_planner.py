@@ -12,7 +12,7 @@ from fedgpt2.config.defaults import resolve
 from fedgpt2.protocol.round_record import PhaseSeconds
 from fedgpt2.types import Trust
 from fedgpt2.validator.aggregation.registry import rule_of
-from fedgpt2.validator.plan.planner import plan_round
+from fedgpt2.validator.plan.gradient_orders import plan_round
 from fedgpt2.validator.plan.workload import Workload
 from tests.records import miner_record
 

@@ -18,6 +18,7 @@ from fedgpt2.validator.plan.schedule import (
     is_over,
     learning_rate,
     round_tokens,
+    streaming_rate,
 )
 
 BATCH = 1 << 19
@@ -97,7 +98,7 @@ def test_a_run_keeps_the_defaults_that_it_began_with():
 
 
 def test_the_rate_follows_tokens_however_many_rounds_they_take():
-    config = flags("--tokens 2.5B")
+    config = flags("--tokens 2.5B --optimizer.decay cosine")
     for before in (2 * 10**6, 10**8, 2 * 10**9):
         at = Position(3, before, BATCH)
         assert learning_rate(config, at) == learning_rate(config, replace(at, round=5))
@@ -105,6 +106,20 @@ def test_the_rate_follows_tokens_however_many_rounds_they_take():
     assert rates[:10] == pytest.approx([3.6e-4 * step for step in range(1, 11)])
     assert all(later <= earlier for earlier, later in pairwise(rates[9:]))
     assert rates[-1] == pytest.approx(3.6e-4, rel=1e-3)
+
+
+@pytest.mark.parametrize("given", ["", "--model.init x", "--model.preset nano"])
+def test_one_machine_has_the_rates_of_a_group(given):
+    config = flags(f"--tokens 2.5B {given}")
+    rounds = [Position(100, before, BATCH) for before in range(10**8, 25 * 10**8, 10**8)]
+    rates = [learning_rate(config, at) for at in rounds]
+    assert rates == [streaming_rate(config, at, steps=1, miners=1) for at in rounds]
+    assert rates[0] == rates[10] > rates[-1]
+
+
+@pytest.mark.parametrize("given", ["--optimizer.lr 0.001", "--followers.port 9000", "--data.windows 4"])
+def test_a_typed_rate_and_a_run_that_released_followers_may_check_keep_the_cosine(given):
+    assert flags(given).optimizer.decay == "cosine"
 
 
 def test_with_small_batches_the_warm_up_ends_after_twenty_rounds():

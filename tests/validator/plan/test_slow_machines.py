@@ -5,13 +5,13 @@ import pytest
 from fedgpt2.config import Model, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.protocol.round_record import PhaseSeconds
-from fedgpt2.validator.plan.choice import machines_of
+from fedgpt2.validator.plan.candidates import machines_of
 from fedgpt2.validator.plan.forecast import Exchange, Run
 from fedgpt2.validator.plan.membership import Membership, Rules
 from fedgpt2.validator.plan.speed import Speed
-from fedgpt2.validator.plan.streaming import plan_streaming
 from fedgpt2.validator.plan.workload import Workload
 from tests.records import miner_record, round_record
+from tests.validator.plan.plans import streaming_plan
 
 CONFIG = resolve(ValidatorConfig(model=Model("tiny")))
 RUN = Run(10**6, 10**9, batch=2000, pause=0.0, weights_bytes=1, gradient_bytes=1)
@@ -32,8 +32,8 @@ class Group:
         """Return the friend's admitted tokens, if it has this share of its speed."""
         self.number += 1
         machines = machines_of(self.workload, ["host", "friend"])
-        more = {"number": self.number, "seq_len": 10, "room": {}, "histories": None}
-        plan = plan_streaming(CONFIG, self.workload, RUN, machines, Exchange(4, 2, 4), 1.0, **more)
+        more = {"number": self.number, "seq_len": 10}
+        plan = streaming_plan(CONFIG, self.workload, RUN, machines, Exchange(4, 2, 4), 1.0, **more)
         host = self.answer("host", 10 * plan.windows["host"], 1.0, None)
         friend = self.answer("friend", 10 * plan.windows["friend"], speed, failure)
         self.workload.add([host, friend], PhaseSeconds(), plan.record)

@@ -10,12 +10,12 @@ from msgspec import UNSET, structs
 from fedgpt2.config import Axons, Model, Optimizer, ValidatorConfig
 from fedgpt2.config.defaults import DEFAULTS, resolve
 from fedgpt2.training.optim.streaming_laws import is_moderate
-from fedgpt2.validator.plan.choosing import run_of
 from fedgpt2.validator.plan.forecast import Exchange, Machine, streaming_estimate
+from fedgpt2.validator.plan.run_size import run_of
 from fedgpt2.validator.plan.schedule import Position, instructions, learning_rate, streaming_rate
 from fedgpt2.validator.plan.speed import Speed
-from fedgpt2.validator.plan.streaming import plan_streaming
 from fedgpt2.validator.plan.workload import Workload
+from tests.validator.plan.plans import streaming_plan
 
 TOKENS = 6 * 10**9
 SPEED = 110_000
@@ -33,7 +33,7 @@ def planned(config, shares, trained, **more):
     machines = {str(number): Machine(SPEED * share) for number, share in enumerate(shares)}
     workload = Workload(trained, dict.fromkeys(machines, Speed(most=TOKENS)), current=tuple(machines))
     chosen = (run_of(config, 0.5), machines, EXCHANGE, 10.0)
-    plan = plan_streaming(config, workload, *chosen, number=1000, seq_len=1024, room={}, histories=None, **more)
+    plan = streaming_plan(config, workload, *chosen, number=1000, seq_len=1024, **more)
     tokens = 1024 * sum(plan.windows.values())
     steps = instructions(config, Position(1000, trained, tokens), plan.record).ext["stream"]
     scheduled = learning_rate(config, Position(1000, trained, tokens // steps["steps"]))
@@ -115,7 +115,7 @@ def test_a_host_with_small_orders_spares_only_its_planned_share():
     machines = {"host": Machine(0.9 * 1024), "friend": Machine(1024)}
     workload = Workload(speeds=dict.fromkeys(machines, Speed(paces=(1 / 1024,), most=TOKENS)), current=tuple(machines))
     chosen = (config, workload, run_of(config, 0.5), machines, EXCHANGE, 3.0)
-    plans = [plan_streaming(*chosen, number=number, seq_len=1024, room={}, histories=None) for number in range(100)]
+    plans = [streaming_plan(*chosen, number=number, seq_len=1024) for number in range(100)]
     orders = [plan.record.next_tokens for plan in plans]
     assert all(each["host"] <= each["friend"] == 3 * 1024 for each in orders)
     assert sum(each["host"] for each in orders) == pytest.approx(0.9 * 300 * 1024, rel=0.01)
@@ -128,7 +128,5 @@ def test_a_round_has_more_sequences_than_the_batch_only_if_the_exchange_needs_th
     workload = Workload(speeds=dict.fromkeys(machines, Speed(most=TOKENS)), current=tuple(machines))
     run = replace(run_of(config, pause), batch=4 * 1024)
     period = streaming_estimate(run, [*machines.values()], EXCHANGE).period
-    plan = plan_streaming(
-        config, workload, run, machines, EXCHANGE, period, number=1, seq_len=1024, room={}, histories=None
-    )
+    plan = streaming_plan(config, workload, run, machines, EXCHANGE, period, number=1, seq_len=1024)
     assert plan.windows["friend"] == sequences

@@ -16,10 +16,10 @@ from fedgpt2.config.training import PLANNED, PLANNED_ANSWERS, PLANNED_UPDATES
 from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.protocol.round_record import PhaseSeconds
 from fedgpt2.validator.aggregation.registry import rule_of
+from fedgpt2.validator.plan.gradient_orders import plan_round
 from fedgpt2.validator.plan.link import Link
 from fedgpt2.validator.plan.membership import Membership, Rules
-from fedgpt2.validator.plan.planner import plan_round
-from fedgpt2.validator.plan.planning import fair_orders, offers_of
+from fedgpt2.validator.plan.round_plan import fair_orders, offers_of
 from fedgpt2.validator.plan.speed import Speed
 from fedgpt2.validator.plan.workload import Workload
 from tests.records import miner_record, round_record

@@ -5,8 +5,8 @@ from fedgpt2.config.training import PLANNED, PLANNED_ANSWERS, PLANNED_UPDATES
 from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.protocol.messages import REQUIRED_CODEC, ROUNDED_CODEC
 from fedgpt2.training import codec
-from fedgpt2.validator.plan.choosing import body_bytes
 from fedgpt2.validator.plan.offers import Offer
+from fedgpt2.validator.plan.run_size import body_bytes
 
 __all__ = ["offer_of"]
 

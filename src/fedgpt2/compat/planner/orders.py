@@ -12,8 +12,7 @@ from fedgpt2.compat.planner.transfers import Transfers, plan_transfers, with_fin
 from fedgpt2.protocol.round_record import TransferRecord
 from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.plan.offers import Bound, Offer
-from fedgpt2.validator.plan.planner import (
+from fedgpt2.validator.plan.gradient_orders import (
     COMPUTING,
     DEADLINE_SHARE,
     Plan,
@@ -23,6 +22,7 @@ from fedgpt2.validator.plan.planner import (
     limited,
     plan_orders,
 )
+from fedgpt2.validator.plan.offers import Bound, Offer
 from fedgpt2.validator.plan.schedule import largest_round, round_tokens
 from fedgpt2.validator.plan.workload import Workload
 

@@ -21,9 +21,9 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.protocol.messages import MAX_UPDATES
 from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.types import Hotkey
+from fedgpt2.validator.plan.gradient_orders import COMPUTING
 from fedgpt2.validator.plan.link import ROUND_TRIPS
 from fedgpt2.validator.plan.offers import Bound, Offer
-from fedgpt2.validator.plan.planner import COMPUTING
 from fedgpt2.validator.plan.workload import Workload, max_outliers
 
 __all__ = ["COMPUTING", "Bound", "Offer", "Transfers", "plan_transfers", "with_finer_codecs"]

@@ -79,13 +79,20 @@ class ConnectedMiner:
     writes_log: bool = field(default=False, compare=False)  # whether it sends a work log that this validator can take
     streams: bool = field(default=False, compare=False)  # whether it takes streaming local steps, and reads fragments
     duplex: bool = field(default=False, compare=False)  # whether it follows `StreamRequest.patience`
-    loopback: bool = field(default=False, compare=False)  # whether the validator calls it on its own machine
+    loopback: bool = field(
+        default=False, compare=False
+    )  # whether it is on the validator's machine, not behind a tunnel
     downloads: bool = field(default=False, compare=False)  # whether it takes the URL of each blob at a mirror
     gets_text: bool | None = field(default=None, compare=False)  # by its link; None: as `--data.share` says
     reads_optimizer: bool = field(default=False, compare=False)  # whether its steps follow `optimizer` in an order
     knows_epochs: bool = field(default=True, compare=False)  # whether it reads orders in data scheme 4
     own: bool = field(default=False, compare=False)  # whether the validator's operator runs it (`--axons.own`)
     logs_states: bool = field(default=False, compare=False)  # whether it can name and upload the weights of its steps
+
+    @property
+    def is_host(self) -> bool:
+        """Whether it is the *host*: the operator's own miner, on the validator's machine."""
+        return self.own and self.loopback
 
     def reads(self, name: str) -> bool:
         """Whether it knows the codec `name`, if that is one which the run may use."""

@@ -46,6 +46,7 @@ from fedgpt2.protocol.messages import (
     decode,
     encode,
 )
+from fedgpt2.protocol.streaming import LEAVING
 from fedgpt2.types import Hotkey
 
 __all__ = ["Address", "AxonClient", "InterceptedError", "open_session", "parse", "require_pins"]
@@ -154,6 +155,7 @@ class AxonClient:
         self.bytes_sent = 0  # bytes of blobs and messages, without HTTP headers
         self.bytes_received = 0
         self.takes_tickets = False  # whether the miner's info says that the two clocks may differ
+        self.is_leaving = False  # whether its last short response had the header `LEAVING`
         self._tickets = TicketHolder()
         self._session = session
         self._signer = signer
@@ -308,6 +310,7 @@ class AxonClient:
         headers = {"Content-Type": content_type} if body else None
         async with self._exchange(method, target, allowed, body, headers=headers, signed=signed) as (response, _):
             self._dated = response.headers.get("Date", ""), sent, time.time()
+            self.is_leaving = LEAVING in response.headers
             data = await _read(response, self._limits.message_bytes)
         self.bytes_sent += len(body)
         self.bytes_received += len(data)

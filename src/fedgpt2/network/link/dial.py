@@ -95,6 +95,11 @@ class DialLink:
         self._liveness = Liveness(hung_up)
         self._held: str | None = None  # digest of the last weights that the miner got over this link
 
+    @property
+    def is_leaving(self) -> bool:
+        """Whether the miner's last response has said that it goes once it has handed in its unsent steps."""
+        return self._client.is_leaving
+
     async def offer(
         self, issued: IssuedOrder, blobs: Mapping[Digest, Blob], traffic: Traffic, lease: Lease
     ) -> ReceivedContribution:

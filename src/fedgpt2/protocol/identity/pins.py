@@ -43,6 +43,10 @@ class KeyBook:
         self._recorded[address] = shown
         return shown != old
 
+    def key_of(self, address: str) -> Hotkey | None:
+        """Return the hotkey that `address` has last shown; None if it has shown none."""
+        return self._recorded.get(address)
+
     def release(self, address: str) -> None:
         """Disconnect the hotkey at `address`, so that another address may show it; the record for `address` stays."""
         self._connected = {hotkey: holder for hotkey, holder in self._connected.items() if holder != address}

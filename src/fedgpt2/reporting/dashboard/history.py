@@ -174,6 +174,7 @@ class Pace(Struct, frozen=True):
     seconds_left: float | None
     round_seconds: float | None
     stall_seconds: float | None
+    throughput: float | None = None
 
 
 class Update(Struct, frozen=True):

@@ -43,6 +43,11 @@ class Progress:
         return self.gain.speedup if self.gain else None
 
     @property
+    def throughput(self) -> float | None:
+        """The group's tokens a second, in multiples of one machine's; see `gain`."""
+        return self.gain.throughput if self.gain else None
+
+    @property
     def tokens(self) -> int:
         """Tokens of all rounds of the run."""
         return self.start.trained + self._tokens

@@ -306,7 +306,7 @@ def speedup_line(speedup: float, token_factor: float = 1.0) -> str:
     measured = f"the group has {speedup * token_factor:.1f} times the tokens a second of one machine"
     if round(token_factor, 1) == 1:
         return measured
-    return f"{measured}; it needs about {token_factor:.1f} times the tokens, so it learns {speedup:.1f} times as fast"
+    return f"{measured}; for the same loss, it needs an estimated {token_factor:.1f} times the tokens"
 
 
 def stall_line(progress: Progress, seconds: float) -> str:

@@ -50,7 +50,7 @@ from fedgpt2.protocol.streaming import STREAMING, Fragment, OptimizerName, Strea
 from fedgpt2.training.algorithms.base import Algorithm, Instructions, Work
 from fedgpt2.training.algorithms.miner_settings import changed_settings, stated_optimizer
 from fedgpt2.training.algorithms.steps import take_steps
-from fedgpt2.training.optim.streaming_laws import LAWS
+from fedgpt2.training.optim.streaming_laws import DECAYS, LAWS
 
 if TYPE_CHECKING:
     from fedgpt2.batch import Batch
@@ -87,6 +87,7 @@ class Streaming(Algorithm):
     def check(self, config: RunConfig, *, raw_answers: bool) -> None:
         """Raise UsageError for an unknown value of a streaming setting, or if streaming is forced but impossible."""
         LAWS.get(config.optimizer.outer_step, "--optimizer.outer_step")
+        DECAYS.get(config.optimizer.decay, "--optimizer.decay")
         if config.round.streaming not in ("planned", "on", "off"):
             raise UsageError(f"{self.flag} {config.round.streaming}: one of planned, on, off")
         if config.round.streaming == "on" and (obstacle := streaming_obstacle(config)):

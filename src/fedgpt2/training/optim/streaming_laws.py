@@ -4,7 +4,7 @@ An *exchange* is one pass over the fragments. studies/streaming.md has the measu
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Protocol
 
 from msgspec import UNSET, UnsetType
@@ -14,7 +14,7 @@ from fedgpt2.registry import Registry
 if TYPE_CHECKING:  # `import fedgpt2` loads this module, and `--help` should not wait for the records
     from fedgpt2.protocol.round_record import StreamRecord
 
-__all__ = ["LAWS", "Laws", "equal_miners", "is_moderate"]
+__all__ = ["DECAYS", "LAWS", "Laws", "equal_miners", "is_moderate"]
 
 _MAX_MOMENTUM = 0.75  # sixteen miners learnt less with more
 _TAPER = 4.0  # the outer momentum's memory is at most the exchanges that are left, divided by this
@@ -66,11 +66,23 @@ class _Tapered:
         return 1.0, 1 / math.sqrt(lengthening)
 
     def decay(self, done: float, optimizer: str) -> float:
-        # The miners' mean removes noise, so their rate can stay high for longer than one machine's. Muon's largest
-        # steps would drive them apart, so its rates only add up to those of one machine's cosine.
-        plateau = 1.0 if optimizer == "adamw" else 2 / 3
-        return plateau * min(1.0, 2 * (1 - done))
+        return _level(done, optimizer)
 
+
+def _level(done: float, optimizer: str) -> float:
+    # Muon's largest steps would drive miners apart, so its rates only add up to those of a cosine.
+    plateau = 1.0 if optimizer == "adamw" else 2 / 3
+    return plateau * min(1.0, 2 * (1 - done))
+
+
+def _cosine(done: float, _optimizer: str) -> float:
+    return 0.5 * (1 + math.cos(math.pi * done))
+
+
+DECAYS: Registry[Callable[[float, str], float]] = Registry("decay")
+"""The shapes of the learning rate outside streaming rounds, with the arguments and the result of `Laws.decay`."""
+DECAYS.register("level", _level)
+DECAYS.register("cosine", _cosine)
 
 LAWS: Registry[Laws] = Registry("outer step")
 LAWS.register("tapered", _Tapered())

@@ -22,7 +22,7 @@ from fedgpt2.validator.audit.logs.checks import check_tokens, usual_chance
 from fedgpt2.validator.audit.seed import RoundSeed
 from fedgpt2.validator.ranking.rule import Doubts
 
-__all__ = ["FORWARD", "GATE_TARGETS", "Chances", "Checks", "chances", "draw_checks", "gate_tokens", "is_host"]
+__all__ = ["FORWARD", "GATE_TARGETS", "Chances", "Checks", "chances", "draw_checks", "gate_tokens", "is_unaudited"]
 
 _UNCHECKED_GROWTH = 1.5  # the share of a miner that stops working doubles; otherwise it varies by less than this
 
@@ -61,13 +61,16 @@ class Checks:
     """Which checks a round gets. By default, its step is tested, and work logs are checked as often as usual."""
 
     gate: bool = True  # whether the loss gate tests the step
-    hosts: tuple[Hotkey, ...] = ()  # the admitted miners whose work counts without an audit; see `is_host`
+    hosts: tuple[Hotkey, ...] = ()  # the admitted miners whose work counts without an audit; see `is_unaudited`
     log_chances: Mapping[Hotkey, float] = field(default_factory=dict)  # of a check; they replace the usual ones
 
 
-def is_host(config: ValidatorConfig, miner: ConnectedMiner) -> bool:
-    """Whether a miner is the operator's own on the validator's machine, in a run whose checks have a budget."""
-    return miner.own and miner.loopback and config.run.check_budget < 1
+def is_unaudited(config: ValidatorConfig, miner: ConnectedMiner) -> bool:
+    """Whether a miner's work counts without an audit: it is the host, in a run whose checks have a budget."""
+    return miner.is_host and config.run.check_budget < 1
+
+
+is_host = is_unaudited  # its released name
 
 
 def draw_checks(
@@ -81,16 +84,16 @@ def draw_checks(
 ) -> Checks:
     """Draw whether the loss gate tests a round's step, and set the probability that each work log is checked.
 
-    If no contribution is from a host (`is_host`), there is no budget, and the result is the default `Checks()`.
+    If no contribution is from a host (`is_unaudited`), there is no budget, and the result is the default `Checks()`.
     `gradients`: the round's admitted contributions.
     `seed`: the round's secret.
     `doubts`, `trust`: what the audits of earlier rounds have shown.
     `is_alert`: whether the step must be tested, whoever has contributed.
     """
-    hosts = [each for each in gradients if is_host(config, each.issued.miner)]
+    hosts = [each for each in gradients if is_unaudited(config, each.issued.miner)]
     if not hosts:
         return Checks()
-    strangers = [each for each in gradients if not is_host(config, each.issued.miner)]
+    strangers = [each for each in gradients if not is_unaudited(config, each.issued.miner)]
     order = hosts[0].issued.order
     # Checks at other weights than the miner's mean something only beside those of an honest miner.
     needs_reference = not algorithm_of_order(order).is_gradient

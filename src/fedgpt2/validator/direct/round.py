@@ -34,8 +34,8 @@ from fedgpt2.types import Digest, WorkId
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.judging import commit_round, evaluate_round, note_round
 from fedgpt2.validator.leading import Judged
-from fedgpt2.validator.plan.planner import FIRST_WINDOWS, Plan
-from fedgpt2.validator.plan.planning import encode_plan, stored_plan
+from fedgpt2.validator.plan.gradient_orders import FIRST_WINDOWS, Plan
+from fedgpt2.validator.plan.round_plan import encode_plan, stored_plan
 from fedgpt2.validator.plan.schedule import Position, evaluation_due, learning_rate, round_tokens
 from fedgpt2.validator.ranking.table import no_evidence
 from fedgpt2.validator.round_state import PendingRound, RoundState

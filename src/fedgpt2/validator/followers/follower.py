@@ -120,7 +120,7 @@ class Follower:
         known = read_rounds(ctx.config, ctx.directory.ledger)
         ctx.ranking.table = known.ranking.table
         ctx = replace(ctx, checks=OpenChecks())  # it would miss the ends of the open ones
-        self.ctx = replace(ctx, membership=known.membership, workload=known.workload, results=known.results)
+        self.ctx = replace(ctx, membership=known.membership, workload=known.workload, gain=known.gain)
 
     async def _load(self, checkpoint: SignedCheckpoint) -> None:
         try:

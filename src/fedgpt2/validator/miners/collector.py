@@ -16,6 +16,7 @@ from typing import NamedTuple
 from fedgpt2.errors import Culprit, NetworkError, NoMinersError, PeerError, Reason, Refused
 from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, Link, OrderResult, Traffic, culprit
 from fedgpt2.network.link.blobs import Blob
+from fedgpt2.network.link.dial import DialLink
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import NO_WEIGHTS_YET, Envelope
 from fedgpt2.reporting.ledger.receipts import Outbox
@@ -67,7 +68,7 @@ class Collector:
         self._signer = signer
         self._outbox = outbox
         self._lease = lease
-        self._notice = notice
+        self.notice = notice
         self._wait_seconds = wait_seconds
         self._deadlines = deadlines
         self._tenure = tenure
@@ -123,7 +124,7 @@ class Collector:
         """
         before = self._absent.get(axon)
         if not quiet and not (before and before.why == why):
-            self._notice(f"{axon}: {why}; going on without it")
+            self.notice(f"{axon}: {why}; going on without it")
         self._axons[axon] = _Absence(why, is_running=running, has_left=bool(before and before.has_left))
         self._changed.set()
 
@@ -156,7 +157,7 @@ class Collector:
     def forget(self, axon: str) -> None:
         """Stop using `axon`; writes a notice if its miner was connected. An order that it works on goes on."""
         if axon in self._links:
-            self._notice(f"{axon}: no longer listed; going on without it")
+            self.notice(f"{axon}: no longer listed; going on without it")
         self._axons.pop(axon, None)
         self._changed.set()
 
@@ -164,6 +165,15 @@ class Collector:
     def miners(self) -> list[ConnectedMiner]:
         """The connected miners, in the order in which `expect` or `connect` first got their axons."""
         return [link.miner for link in self._links.values()]
+
+    def leaving(self) -> set[Hotkey]:
+        """Return the connected miners that have said that they go once they have handed in their unsent steps."""
+        return {link.miner.hotkey for link in self._links.values() if isinstance(link, DialLink) and link.is_leaving}
+
+    @property
+    def may_order(self) -> bool:
+        """Whether this validator still leads its run."""
+        return self._tenure.valid()
 
     @property
     def expected(self) -> int:
@@ -343,7 +353,7 @@ class Collector:
         `with_notice`: tell the operator too.
         """
         if with_notice:
-            self._notice(f"{miner.hotkey} gets no orders: {why}")
+            self.notice(f"{miner.hotkey} gets no orders: {why}")
         if (link := self._link(miner)) is not None:
             self.spawn(_tell(link, left_out_receipt(self._signer, miner.hotkey, why)))
 

@@ -26,6 +26,7 @@ from fedgpt2.protocol.messages import Info
 from fedgpt2.protocol.names import clean_name
 from fedgpt2.protocol.work_log import MOST_PARTS, log_bytes
 from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.system.machine import machine_proof
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.miners.agreement import (
     can_log_states,
@@ -253,6 +254,9 @@ class Discovery:
         if self._book.check(axon.name, pinned, hotkey, self._accept_new):
             await off_loop(self._record, axon.name, hotkey)
         connected = [miner.hotkey for miner in self._collector.miners]
+        if axon.name not in self._own:  # the operator's miners keep their slots while they are not running
+            absent = self._own.difference(miner.axon for miner in self._collector.miners)
+            connected = [*(self._book.key_of(name) or Hotkey(name) for name in sorted(absent)), *connected]
         why = await off_loop(self._check_miner, info, connected)
         if why is not None:
             self._book.release(axon.name)
@@ -285,7 +289,7 @@ class Discovery:
             duplex=info.duplex,
             knows_epochs=info.reads_scheme(EPOCHS),
             reads_optimizer=info.reads_optimizer,
-            loopback=parse(axon.name).loopback,
+            loopback=parse(axon.name).loopback and info.machine in (None, machine_proof(info.challenge)),
             own=axon.name in self._own,
             downloads=info.downloads,
             gets_text=self._gets_text(hotkey),

@@ -35,7 +35,7 @@ from fedgpt2.protocol.terms import NO_TERM, Term
 from fedgpt2.training import codec
 from fedgpt2.training.algorithms.base import Instructions
 from fedgpt2.types import Digest, Hotkey
-from fedgpt2.validator.audit.budget import is_host
+from fedgpt2.validator.audit.budget import is_unaudited
 from fedgpt2.validator.audit.logs.parts import asking_for_log
 from fedgpt2.validator.ranking.table import checks_exactly
 from fedgpt2.validator.step.snapshot import state_for
@@ -138,14 +138,15 @@ class OrderBook:
         for miner, data in dealt:
             named = (brief or {}).get(miner.hotkey) or state
             sent = state_for(miner, named, substitutes)
-            is_local = miner.own and miner.loopback  # a loopback address alone may be a tunnel to another machine
             shares_blobs = {*sent} <= {*named} and not miner.substitutes.state
-            mirror = mirrors.get(miner.hotkey) if mirrors and shares_blobs and not is_local else None
+            mirror = mirrors.get(miner.hotkey) if mirrors and shares_blobs and not miner.is_host else None
             # Released miners know only public folders. It is named even while the store fails, so that orders repeat.
             copies = mirror.public_folder if mirror and miner.reads_ext and not miner.downloads else ""
             order, pages = self._order(number, attempt, parent, sent, miner, data, instructions, copies, transfers)
             if logs and miner.hotkey in logs:
-                states = miner.logs_states and checks_exactly(self._config.ranking) and not is_host(self._config, miner)
+                states = (
+                    miner.logs_states and checks_exactly(self._config.ranking) and not is_unaudited(self._config, miner)
+                )
                 order = asking_for_log(order, self._corpus.manifest.seq_len, logs[miner.hotkey], states=states)
             orders.append(self._issue(miner, order, pages, mirror))
         return orders

@@ -181,7 +181,7 @@ class QuorumWait:
             if self._limit.lasting or are_on_trial:
                 return 0.0
             # If they are many, a few quick miners could keep the run to themselves.
-            if len(alive) <= max_outliers(len(self._orders)):
+            if len(alive) <= max_outliers(len(self._orders)) or any(each.miner.is_host for each in self._given):
                 return _JOINING_SECONDS
         if are_on_trial and not any(each.traffic.described for each in alive):
             return OVERTIME * self._answered

@@ -1,1 +1,35 @@
-"""What the next round will be: the text for each miner, and the learning rate. Pure: no clock, no I/O, no torch."""
+"""The planner: who works in the next round, by which algorithm, and on how much text. No sockets and no clocks.
+
+Its rules:
+
+1. The *host* is the operator's own miner on the validator's machine. Only miners on other machines are left out.
+2. Rounds are sized for the group that is forecast to reach a loss soonest, at the speeds and links of the present.
+3. That group sends gradients, unless streaming is faster or a newcomer's download needs more than a round.
+4. A miner goes if it stays outside that group for 20 seconds, keeps missing its orders, or fails its audits.
+5. All of them go if the run is measured to be slower than the host alone, at the speed that the host has now.
+6. Whoever holds unsent steps hands them in first.
+
+Each module answers one question:
+
+    round_plan         What is the plan of this round? It asks the others.
+    lineup             Who gets an order, and by which algorithm? Rules 2 to 5.
+    best_group         Which miners help, and why do the others not?
+    algorithm          Gradients or streaming, for a given group?
+    closing            When do miners hand in all of their steps? Rule 6.
+    gradient_orders    How large is each order in a round of gradients?
+    streaming_orders   How large is it in a streaming round?
+    forecast           How long would a run take on given machines?
+    run_size           How long is the run, and how large are its transfers?
+    candidates         Which speed and link is each miner believed to have?
+    workload           What have the rounds measured? `speed` and `link` do that for one miner.
+    gain               What has the group gained against one machine?
+    membership         In which state is each miner?
+    roster             Who has a slot? `rotation` decides if there are too few.
+    queue              Which newcomers must wait for their download?
+    quorum             How many answers does a step need?
+    waiting, retrial   Must a miner that cannot stream wait? Does one that failed its audits get another chance?
+    supply             Is there enough data?
+    schedule           Which batch size and learning rate are due?
+    check_cost         How much time do exact checks add?
+    offers             Which codecs could a released run choose?
+"""

@@ -4,15 +4,15 @@ import math
 from statistics import fmean
 
 from fedgpt2.protocol.step_log import STATE, upload_share
-from fedgpt2.validator.plan.choice import Choice
 from fedgpt2.validator.plan.forecast import Run
+from fedgpt2.validator.plan.lineup import Lineup
 
 __all__ = ["exact_check_seconds"]
 
 _ROUNDING_TOKENS = 2700  # take as long as rounding and hashing the weights of a step (benchmarks/gpus/states.py)
 
 
-def exact_check_seconds(run: Run, choice: Choice, period_rounds: int, *, has_base: bool) -> float:
+def exact_check_seconds(run: Run, choice: Lineup, period_rounds: int, *, has_base: bool) -> float:
     """Return the seconds in which miners round their weights, or wait for an upload that their links cannot hide.
 
     `run`: its sizes.

@@ -1,4 +1,4 @@
-"""Estimate how long some machines take for a run with either algorithm, and how much its tokens then teach.
+"""How long would a run take on given machines, with either algorithm, and how much would its tokens then teach?
 
 With gradients, a token teaches as much as on one machine, but the miners wait after each batch for the gap: their
 upload, the validator's pause, their download. With streaming local steps they never wait, but need more tokens:
@@ -24,7 +24,7 @@ from fedgpt2.protocol.round_record import StreamRecord
 from fedgpt2.protocol.streaming import BITS, FRAGMENTS, Fragment
 from fedgpt2.training.optim.streaming_laws import equal_miners
 from fedgpt2.validator.plan.schedule import Overheads, fastest_batch, token_factor
-from fedgpt2.validator.plan.workload import max_outliers
+from fedgpt2.validator.plan.workload import upper_quartile
 
 __all__ = [
     "Estimate",
@@ -51,7 +51,6 @@ _ANSWER_BITS = {1: 1.3, 2: 1.02, 4: 1.0}  # -> factor of the further tokens
 _UPDATE_BITS = {1: 1.45, 2: 1.15, 4: 1.0}
 _MAX_PARTS = 5  # into which miners divide one machine's batch; steps on less are mostly noise
 _MAX_STEPS = 20  # of a round; MuLoCo has trained with up to 120 between two exchanges of a weight
-_MIN_EXCHANGES = 8  # with fewer, the miners would hardly learn from each other
 _MARGIN = 1.1  # a round is this much longer than its transfers, so that few updates are late
 
 
@@ -100,6 +99,10 @@ class Exchange:
         when = " at the same time" if self.duplex else ""
         return f"local steps that exchange one of {self.fragments} fragments a round, in {bits}{when}"
 
+    def lag(self, period: float) -> float:
+        """Return the mean seconds until the others have a miner's step: half a pass over the fragments, and a round."""
+        return (self.fragments / 2 + 1) * period
+
     def bytes(self, parameters: int) -> tuple[int, int]:
         """Return the most bytes of an update and of an answer."""
         update = Fragment(0, self.fragments, self.update_bits)
@@ -145,29 +148,17 @@ def gap(run: Run, machine: Machine, update_bytes: int, answer_bytes: int) -> flo
     return sending + run.pause + machine.latency + receiving
 
 
-def estimates(
-    run: Run, machines: Sequence[Machine], *, streaming: bool = True, duplex: bool = True, forced: bool = False
-) -> Iterator[Estimate]:
+def estimates(run: Run, machines: Sequence[Machine], *, duplex: bool = True) -> Iterator[Estimate]:
     """Yield the estimate of a `run` on these `machines` with gradients, and then one for each form of streaming.
 
-    `streaming`: whether all miners can stream.
     `duplex`: whether they can upload and download at once.
-    `forced`: also yield the forms that would leave the run too few exchanges.
     """
     longest = max(gap(run, each, run.weights_bytes, run.gradient_bytes) for each in machines)
-    speeds = sorted(each.speed for each in machines)
-    outliers = max_outliers(len(machines))
-    period = max(run.batch / sum(speeds), min(run.seq_len, run.batch) / speeds[len(speeds) // 4]) + longest
+    one_sequence = upper_quartile([min(run.seq_len, run.batch) / each.speed for each in machines])
+    period = max(run.batch / sum(each.speed for each in machines), one_sequence) + longest
     yield Estimate(run.tokens / run.batch * period, period)
-    if not streaming:
-        return
-    # Cap speeds at the upper quartile, so that instant junk cannot make the run look short.
-    credible = speeds[-1 - outliers]
-    length = run.tokens / sum(min(each.speed, credible) for each in machines)
     for is_duplex, answer_bits, update_bits in product([False, True] if duplex else [False], BITS, BITS):
-        found = streaming_estimate(run, machines, Exchange(FRAGMENTS, answer_bits, update_bits, is_duplex))
-        if forced or length >= _MIN_EXCHANGES * FRAGMENTS * found.period:
-            yield found
+        yield streaming_estimate(run, machines, Exchange(FRAGMENTS, answer_bits, update_bits, is_duplex))
 
 
 def speculation_estimate(run: Run, machines: Collection[Machine], overheads: Overheads, most: float) -> Estimate:
@@ -183,10 +174,14 @@ def speculation_estimate(run: Run, machines: Collection[Machine], overheads: Ove
 
 
 def min_period(run: Run, machines: Collection[Machine], exchange: Exchange) -> float:
-    """Return the seconds of the shortest streaming round in which no miner waits for its link, plus a 10% margin."""
+    """Return the seconds of the shortest streaming round: each miner computes a sequence, and none waits for its link.
+
+    The transfers get a margin of a tenth.
+    """
     update_bytes, answer_bytes = exchange.bytes(run.parameters)
     transfers = [(update_bytes, 0), (0, answer_bytes)] if exchange.duplex else [(update_bytes, answer_bytes)]
-    return _MARGIN * max(gap(run, each, down, up) for each in machines for down, up in transfers)
+    one_sequence = run.seq_len / min(each.speed for each in machines)
+    return max(one_sequence, _MARGIN * max(gap(run, each, down, up) for each in machines for down, up in transfers))
 
 
 def streaming_estimate(run: Run, machines: Sequence[Machine], exchange: Exchange) -> Estimate:
@@ -194,12 +189,12 @@ def streaming_estimate(run: Run, machines: Sequence[Machine], exchange: Exchange
     update_bytes, answer_bytes = exchange.bytes(run.parameters)
     longest_gap = max(gap(run, each, update_bytes, answer_bytes) for each in machines)
     speeds = [each.speed for each in machines]
-    transfers = min_period(run, machines, exchange)
-    period = max(transfers, _min_step(speeds, run.batch) / sum(speeds))
+    shortest = min_period(run, machines, exchange)
+    period = max(shortest, _min_step(speeds, run.batch) / sum(speeds))
     steps = local_steps([speed * period for speed in speeds], run.batch)
 
     # Slow miners lengthen a step, but the others' larger batches make up for that. So the lag is that of equal miners.
-    lag = (exchange.fragments / 2 + 1) * max(transfers, _min_step([1] * len(speeds), run.batch) / sum(speeds))
+    lag = exchange.lag(max(shortest, _min_step([1] * len(speeds), run.batch) / sum(speeds)))
     if longest_gap > period:  # the update arrives during a step of the next round, and counts from the step after that
         step = period / steps
         lag += step * math.ceil((longest_gap - period) / step)

@@ -1,4 +1,4 @@
-"""What the last transfers tell about a miner's link. All times are those of the validator's clock.
+"""How fast is a miner's link? Its last transfers tell. All times are those of the validator's clock.
 
 A transfer takes some round trips, and some seconds for each byte. Only a complete transfer measures these. Buffers on
 the way can take megabytes at once, so an unfinished download shows only that the link is no faster.
@@ -61,6 +61,11 @@ class Link:
     def up(self) -> float | None:
         """Seconds per byte from the miner; None if not known."""
         return median_high(self.ups) if self.ups else None
+
+    @property
+    def most_sharers(self) -> int:
+        """The most miners that shared the validator's uplink during one of the last downloads; at least 1."""
+        return max(self.sharers, default=1)
 
     def after(self, miner: MinerRecord, update: int = 0, answer: int = 0, sharers: int = 1) -> "Link":
         """Return a copy that also holds the round trip and the transfer rates that were measured in one more round.

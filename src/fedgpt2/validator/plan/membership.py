@@ -1,7 +1,6 @@
-"""Who takes part in a run: one state for each miner, which the records of the rounds change by `TRANSITIONS`. No I/O.
+"""In which state is each miner? The records of the rounds change it by `TRANSITIONS`. No I/O.
 
-Orders, quorum, time limit, the change to direct rounds and the screens all read these states, through `roster`. A
-*host* is a miner of the validator's own operator.
+Orders, quorum, time limit, the change to direct rounds and the screens all read these states, through `roster`.
 
     state      order  the round waits for it
     joining    yes    no: it downloads the weights, over as many rounds as that takes
@@ -14,19 +13,15 @@ Orders, quorum, time limit, the change to direct rounds and the screens all read
 These times are sums of the rounds' seconds, and no miner is left out for more than a day at a time. A suspension lasts
 3 rounds again after 62 rounds without one, and always in streaming rounds.
 
-The planner leaves a remote miner out if it `keeps_failing`, or if audits confirm none of its work beside a host
-(`choice_for` in `choosing.py`). It also does so if the miner's link is hopeless, if a review or a far better forecast
-prefers a group without it, or if hostile miners could be the majority (`arrange` in `arrangement.py`). Under `planned`
-codecs, a miner also goes if even the sparsest does not fit its link, or if the complete weights would take it over 63
-rounds (`compat/planner/`). The planner always keeps `--round.min_miners`, and without a host about three
-quarters of the miners. Besides the planner, only a host that cannot begin checked rounds leaves miners out: all others
-(`direct/switch.py`).
+`lineup` decides who is left out. Under `planned` codecs, a miner also goes if even the sparsest does not fit its link,
+or if the complete weights would take it over 63 rounds (`compat/planner/`). Besides the planner, only a host that
+cannot begin checked rounds leaves miners out: all others (`direct/switch.py`).
 
 A miner that cannot stream is not left out for that, but *waits* while the run streams (`waiting`).
 
-The miner joins again when its pause ends, when one that worked beside it leaves, or when the planner recalls it
-(`to_recall` in `arrangement.py`). All return when a round has failed, would have too few miners, or could have a
-hostile majority without a host (`select` in `roster.py`).
+The miner joins again when its pause ends, when one that worked beside it leaves, or when the host has become slower.
+All return when a round has failed, would have too few miners, or could have a hostile majority without a host (`select`
+in `roster.py`).
 
 An answer that is missing or late delays a round, whoever is at fault. It also harms the round, unless the planner can
 help by a smaller order: then it does so from the third miss in a row, and in streaming rounds, which wait only while
@@ -46,9 +41,19 @@ from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.plan.rotation import Stay
-from fedgpt2.validator.plan.workload import OVERTIME, late_after
+from fedgpt2.validator.plan.workload import OVERTIME, late_after, quarter
 
-__all__ = ["NEWCOMERS", "TRANSITIONS", "Event", "Member", "Membership", "Rules", "still_receiving"]
+__all__ = [
+    "NEWCOMERS",
+    "TRANSITIONS",
+    "TRIAL_ROUNDS",
+    "TRIAL_SECONDS",
+    "Event",
+    "Member",
+    "Membership",
+    "Rules",
+    "still_receiving",
+]
 
 
 class Event(Enum):
@@ -99,9 +104,9 @@ _FORGIVEN = 62  # a suspension that begins more than so many rounds after the la
 _FIRST_PAUSE = 600.0  # seconds for which a miner is left out
 _PAUSE_GROWTH = 4  # each trial of `train` costs two checkpoints and a download of the weights
 _MAX_PAUSE = 86_400.0
-_TRIAL_SECONDS = 20.0  # before a newcomer is judged; its first order also allocates memory and loads libraries
-_TRIAL_ROUNDS = 3
-_FAILING_SECONDS = 60.0  # of missed orders, before a miner that has worked is given up
+_SLOWED = 0.8  # of the speed that the host had when a miner was left out; below it, that miner is tried again
+TRIAL_SECONDS = 20.0  # before a newcomer is judged; its first order also allocates memory and loads libraries
+TRIAL_ROUNDS = 3
 _PATIENCE = 2 * MAX_UPDATES  # rounds for a download; the weights that it began with may be replaced meanwhile
 _SLOW = frozenset({None, Reason.LATE, Reason.TIMED_OUT, Reason.UNREACHABLE, Reason.CUT_OFF})  # or away; None: admitted
 _LAST_MOMENT = 0.8  # an answer after this fraction of the time limit is late
@@ -141,6 +146,12 @@ class Member:
     beside: tuple[Hotkey, ...] = ()  # the miners that worked when it was left out; it may replace one that leaves
     stay: Stay = field(default_factory=Stay)
     returned_in: int = 0  # the round in which its last time left out has ended; 0 if there was none
+    host_speed: float = 0.0  # `Membership.host_speed` when it was left out
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether it has had an order in its present status."""
+        return self.stay.last >= max(1, self.since[0])
 
     def on(self, event: Event, number: int, seconds: float) -> "Member":
         """Return the member with the status to which `event` leads.
@@ -161,6 +172,7 @@ class Membership:
     seconds: float = 0.0  # of all rounds; a restarted validator finds the same, which a clock would not give it
     is_streaming: bool = False  # whether the last round was
     host: Hotkey | None = None  # the miner of the direct rounds
+    host_speed: float = 0.0  # its tokens a second in the last of them
 
     # --- before a round ---
 
@@ -177,7 +189,8 @@ class Membership:
             recall |= number > member.suspended_until
         elif member.status is MinerStatus.LEFT_OUT:
             has_vacancy = connected is not None and any(other not in connected for other in member.beside)
-            recall |= has_vacancy or self.seconds >= member.left_out_until
+            has_slowed = self.host_speed < _SLOWED * member.host_speed
+            recall |= has_vacancy or has_slowed or self.seconds >= member.left_out_until
             member = replace(member, returned_in=number) if recall else member
         if recall:
             member = member.on(Event.PAUSE_ENDED, number, self.seconds)
@@ -196,8 +209,8 @@ class Membership:
         is_present = member.ordered_at >= seconds
         return (
             is_present
-            and self.round + 1 - number >= trials * _TRIAL_ROUNDS
-            and self.seconds - seconds >= trials * _TRIAL_SECONDS
+            and self.round + 1 - number >= trials * TRIAL_ROUNDS
+            and self.seconds - seconds >= trials * TRIAL_SECONDS
         )
 
     def keeps_failing(self, member: Member) -> bool:
@@ -205,9 +218,8 @@ class Membership:
         if member.status is MinerStatus.JOINING and self._has_updates:
             return self.round - member.since[0] > _PATIENCE >= self.round - member.stay.last
         if member.status is MinerStatus.JOINING:  # each round's download begins anew
-            return member.downloads >= _TRIAL_ROUNDS and self.has_had_time(member)
-        patience = _TRIAL_SECONDS if member.status is MinerStatus.ON_TRIAL else _FAILING_SECONDS
-        return member.missed >= _TRIAL_ROUNDS and self.seconds - member.missing_since >= patience
+            return member.downloads >= TRIAL_ROUNDS and self.has_had_time(member)
+        return member.missed >= TRIAL_ROUNDS and self.seconds - member.missing_since >= TRIAL_SECONDS
 
     @property
     def _has_updates(self) -> bool:
@@ -277,12 +289,13 @@ class Membership:
             left_out_until=self.seconds + pause,
             why=why,
             beside=tuple(working),
+            host_speed=self.host_speed,
         )
 
     def _after_order(self, member: Member, miner: MinerRecord, record: RoundRecord, limits: "_Limits") -> Member:
         number = record.round
         is_streaming = bool(record.plan and record.plan.streaming)
-        may_download = self.rules.planned or is_streaming or member.status is MinerStatus.JOINING
+        may_download = self.rules.planned or is_streaming or member.status in NEWCOMERS
         lacks_weights = may_download and miner.reason == Reason.TIMED_OUT and not miner.sent
         # where rounds wait for a download, it does harm, but brings no suspension while it makes progress
         is_receiving = self.rules.updates and still_receiving(
@@ -354,7 +367,7 @@ def _usual(seconds: Sequence[float], orders: int) -> float:
 
     `seconds`: the duration of each answer.
     """
-    count = orders - orders // 4
+    count = orders - quarter(orders)
     return sorted(seconds)[count - 1] if 0 < count <= len(seconds) else math.inf
 
 

@@ -1,7 +1,7 @@
 """Decide whether a miner that returns after failed audits still has the benefit of the doubt. Blocking.
 
-Checks never age, and only further ones restore a miner's trust, for which it needs orders. So it stays until a check
-since its return has failed. While its trust is 0, its orders have one sequence, and its answers no weight.
+Checks never age, and only further ones restore a miner's trust, for which it needs orders. So it stays until checks
+since its return have failed. While its trust is 0, its orders have one sequence, and its answers no weight.
 """
 
 from collections.abc import Callable, Iterable
@@ -19,7 +19,9 @@ __all__ = ["is_on_retrial"]
 def is_on_retrial(
     hotkey: Hotkey, member: Member, table: Table, records_after: Callable[[int], Iterable[RoundRecord]]
 ) -> bool:
-    """Whether a miner has returned after it was left out, and its last check has passed or is from before that.
+    """Whether a miner has returned after it was left out, and has passed one of its last two checks or had none since.
+
+    An honest miner that streams fails a single check now and then.
 
     `hotkey`, `member`: the miner, and its state.
     `table`: the ranking, which may be some rounds behind.
@@ -28,7 +30,7 @@ def is_on_retrial(
     if not member.returned_in:
         return False
     account = table.accounts.get(hotkey)
-    has_passed = isinstance(account, Account) and account.log and account.log.judged[-1].passed
+    has_passed = isinstance(account, Account) and account.log and any(each.passed for each in account.log.judged[-2:])
     if has_passed or table.round < member.returned_in:
         return True
     ranked = takewhile(lambda record: record.round <= table.round, records_after(member.returned_in - 1))

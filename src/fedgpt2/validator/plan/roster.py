@@ -1,4 +1,4 @@
-"""The miners of one round: the status of each connected miner, the slots of those with orders, and the quorum. No I/O.
+"""Who has a slot in a round, and which status does each connected miner have in it? No I/O.
 
 `select` reads the states of `membership`, and lets miners take turns if there are too few slots (`rotation`). The plan
 of the round and the audits of the round before are known only later; `Roster` has a method for each.
@@ -31,7 +31,6 @@ class Known:
     table: Table = field(default_factory=Table)
     own: Collection[Hotkey] = ()  # the operator's
     awaited: Collection[Hotkey] = ()  # the round waits for their weights, even if they are new
-    recalled: Collection[Hotkey] = ()  # the planner wants them back
     leases: Sequence[Lease] = ()
     planned: Collection[Hotkey] = ()  # the miners of this round's stored plan, if the round is repeated
 
@@ -91,13 +90,16 @@ class Roster:
         statuses = {key: MinerStatus.WAITING if key in waiting else each for key, each in self.statuses.items()}
         return replace(self, statuses=statuses, slots=slots)
 
-    def with_orders(self, asked: Collection[Hotkey], left_out: Collection[Hotkey]) -> "Roster":
+    def with_orders(
+        self, asked: Collection[Hotkey], left_out: Collection[Hotkey], outside: Collection[Hotkey] = ()
+    ) -> "Roster":
         """Return a copy in which only the `asked` miners have a slot.
 
         Of those that lose theirs, the `left_out` ones get that status, active ones are waiting, and the rest keep their
-        status.
+        status. Active ones that are `outside` the best group are on trial again, so the round does not rely on them.
         """
         statuses = dict(self.statuses)
+        statuses |= dict.fromkeys(self.having(MinerStatus.ACTIVE).intersection(outside, asked), MinerStatus.ON_TRIAL)
         for hotkey in self.slots.keys() - set(asked):
             if hotkey in left_out:
                 statuses[hotkey] = MinerStatus.LEFT_OUT
@@ -132,7 +134,7 @@ def select(
     data = config.data
     membership = known.membership
     present = set(connected)
-    members = {key: membership.member(key, present, recall=everyone or key in known.recalled) for key in connected}
+    members = {key: membership.member(key, present, recall=everyone) for key in connected}
     wanted = _without(MinerStatus.LEFT_OUT, connected, members)
     # a host makes its group safe by leaving out more miners, if need be all
     if len(wanted) < config.round.min_miners or not (known.own or is_safe(wanted, known.own, len(connected))):

@@ -1,4 +1,4 @@
-"""What follows the progress of a run: the size of the batch, the learning rate, evaluations, and the end.
+"""Which batch size and learning rate are due, and is an evaluation or the end?
 
 Progress is counted in tokens; a setting that is given in rounds counts rounds. All settings must be resolved
 (`config.defaults.resolve`).
@@ -15,7 +15,8 @@ from fedgpt2.protocol.round_record import PlanRecord
 from fedgpt2.protocol.streaming import FRAGMENTS
 from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.training.algorithms.base import Instructions
-from fedgpt2.training.optim.streaming_laws import LAWS
+from fedgpt2.training.optim.streaming_laws import DECAYS, LAWS
+from fedgpt2.validator.plan.workload import upper_quartile
 
 __all__ = [
     "Overheads",
@@ -161,23 +162,26 @@ def decays(config: ValidatorConfig) -> bool:
 def learning_rate(config: ValidatorConfig, at: Position) -> float:
     """Return the learning rate of a round. The algorithm decides who uses it, validator or miners.
 
-    It rises linearly to its peak, then falls along a cosine to `min_lr_factor` times the peak, and stays there
-    (Loshchilov and Hutter, "SGDR", 2017, https://arxiv.org/abs/1608.03983, eq. 5 without restarts).
+    It rises linearly, and then decays to `min_lr_factor` times the peak, where it stays. With `--optimizer.decay level`
+    it does so as in streaming rounds. Otherwise it follows a cosine (Loshchilov and Hutter, "SGDR", 2017,
+    https://arxiv.org/abs/1608.03983, eq. 5 without restarts).
     """
-    cosine = 0.5 * (1 + math.cos(math.pi * _decayed(config, at)))
-    return _rate(config, at, _warmed(config, at), cosine)
+    done = _decayed(config, at)
+    height = DECAYS.get(config.optimizer.decay, "--optimizer.decay")(done, config.optimizer.name)
+    return _rate(config, at, _warmed(config, at), height)
 
 
-def streaming_rate(config: ValidatorConfig, at: Position, steps: int) -> float:
+def streaming_rate(config: ValidatorConfig, at: Position, steps: int, miners: float = math.inf) -> float:
     """Return the learning rate of the miners' inner optimizer in a streaming round with `steps` local steps each.
 
     It may warm up for longer than `learning_rate`, and decays as `--optimizer.outer_step` says.
+    `miners`: the number of equal ones that the group amounts to; below two, the longer warm-up shrinks to none.
     """
     step = replace(at, tokens=at.tokens // steps)
     warm = _warmed(config, step)
     # Until they have met a few times, the miners' copies of a young model would each learn other features.
     max_warmup = _MAX_WARMUP * (config.tokens or config.rounds * at.tokens or math.inf)
-    warmup = min(config.optimizer.warmup_exchanges * FRAGMENTS * at.tokens, max_warmup)
+    warmup = min(config.optimizer.warmup_exchanges * FRAGMENTS * at.tokens, max_warmup) * min(1.0, miners - 1)
     if warmup:
         warm = min(warm, step.after / warmup)
     height = LAWS[config.optimizer.outer_step].decay(_decayed(config, step), config.optimizer.name)
@@ -204,7 +208,7 @@ def instructions(config: ValidatorConfig, at: Position, plan: PlanRecord) -> Ins
     algorithm = algorithm_of(config, plan)
     steps = algorithm.round_steps(plan)
     if plan.streaming:
-        return algorithm.instructions(config, plan, streaming_rate(config, at, steps))
+        return algorithm.instructions(config, plan, plan.streaming.lr or streaming_rate(config, at, steps))
     return algorithm.instructions(config, plan, learning_rate(config, replace(at, tokens=at.tokens // steps)))
 
 
@@ -263,8 +267,7 @@ class Overheads:
         The cycle varies with the audits, and waiting for the validator costs about four times as much as computing for
         longer than it needs.
         """
-        cycles = sorted(each.cycle for each in rounds)
-        return cls(median_low(each.pause for each in rounds), cycles[3 * (len(cycles) - 1) // 4])
+        return cls(median_low(each.pause for each in rounds), upper_quartile([each.cycle for each in rounds]))
 
 
 def token_factor(multiple: float) -> float:

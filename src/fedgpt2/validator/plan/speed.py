@@ -38,7 +38,7 @@ _ENCODING = 0.15  # seconds that a miner may need besides computing
 _ENCODING_SHARE = 0.05  # or this share of a round, if that is more
 _LONGEST_ENCODING = 0.2  # share of a round that a miner with a slow host may need
 _AT_ONCE = 0.25  # most share of the time between two answers that follows the order, if the miner was idle
-_JUMP = 1.5  # a streaming miner that is so many times as fast as before has changed; older times no longer count
+_JUMP = 1.5  # if an order is so many times as large as before, or a miner as fast, older times no longer count
 _UNFINISHED = frozenset({Reason.LATE, Reason.CANCELLED})  # failures of miners that were not finished in time
 
 
@@ -96,7 +96,7 @@ class Speed:
             pace, speedup = _pace_ahead(miner.tokens, miner.sent, computing, lead)
         if miner.admitted:
             # small orders seem slow, because each has some fixed costs
-            grown = self.most is not None and 4 * miner.tokens > 3 * self.most
+            grown = self.most is not None and GROWTH * miner.tokens > _JUMP * self.most
             earlier = tuple(min(each, pace) for each in self.paces) if grown else self.paces
             paces = (pace,) if self.is_guess else remembered(earlier, pace)
             now = replace(now, speedups=remembered(self.speedups, speedup), is_guess=False)

@@ -1,4 +1,4 @@
-"""What the rounds so far tell about the work: tokens trained, the speed of each miner, and the validator's own time."""
+"""What have the rounds measured? The tokens trained, the speed and link of each miner, and the validator's own time."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -19,7 +19,7 @@ from fedgpt2.types import Hotkey
 from fedgpt2.validator.plan.link import Download, with_even_rates, with_even_shares
 from fedgpt2.validator.plan.speed import Lead, Speed, remembered
 
-__all__ = ["OVERTIME", "Workload", "late_after", "max_outliers"]
+__all__ = ["OVERTIME", "Workload", "late_after", "max_outliers", "quarter", "upper_quartile"]
 
 
 OVERTIME = 1.25  # periods after which a streaming miner's answer keeps the others from computing
@@ -37,7 +37,17 @@ def max_outliers(miners: int) -> int:
 
     Hostile miners can fake both, so it is the quarter that the aggregation tolerates, or one of three.
     """
-    return max(miners // 4, miners >= 3)
+    return max(quarter(miners), miners >= 3)
+
+
+def quarter(miners: int) -> int:
+    """Return the number of so many miners that may be hostile."""
+    return miners // 4
+
+
+def upper_quartile(values: Sequence[float]) -> float:
+    """Return the largest of the `values` that is left without the largest quarter."""
+    return sorted(values)[-1 - quarter(len(values))]
 
 
 @dataclass
@@ -62,6 +72,8 @@ class Workload:
     seconds: float = 0.0  # of the last round
     downloads: int = 0  # that went on beside it
     reduced_in: int | None = None  # the last round whose step the loss gate has reduced or skipped
+    unchecked_pauses: tuple[float, ...] = ()  # `pauses` without the loss gate and the audits
+    unsent: tuple[Hotkey, ...] = ()  # the streaming miners whose steps the model does not contain in full
 
     def add_round(self, record: RoundRecord) -> None:
         """Add the tokens, times, failures and sampler state of a round.
@@ -108,6 +120,7 @@ class Workload:
         own = seconds.snapshot + seconds.admit + seconds.aggregate + seconds.gate + seconds.step
         # Longer streaming rounds would hide no audits: these are rare, and their cost grows with the orders.
         self.pauses = remembered(self.pauses, own if stream else own + seconds.rank_wait)
+        self.unchecked_pauses = remembered(self.unchecked_pauses, own - seconds.gate)
         self.ahead = {}
         pause = own + seconds.rank_wait + seconds.checkpoint_wait if self.stated_pause is None else self.stated_pause
         self.seconds = max((miner.seconds for miner in miners), default=0.0) + pause
@@ -116,6 +129,8 @@ class Workload:
             self._add_transfers(miners, plan.transfers, self.seconds)
         self.stream = None if plan and plan.stops_streaming else stream
         self._add_vanished(miners)
+        holders = {*self.unsent, *(miner.hotkey for miner in miners if miner.admitted)}
+        self.unsent = tuple(sorted(holders)) if stream and not stream.is_closing else ()
         in_time = [miner for miner in miners if miner.status != "failed"]
         self.leads = _leads(in_time, stream.next_tokens if stream else {}, self.seconds)
         self.current = tuple(miner.hotkey for miner in miners if miner.sent is not None or miner.admitted)
@@ -176,6 +191,11 @@ class Workload:
         This is `stated_pause` if that is set, otherwise the median of the last three rounds, or 0 before the first.
         """
         return median_low(self.pauses or [0.0]) if self.stated_pause is None else self.stated_pause
+
+    @property
+    def unchecked_pause(self) -> float:
+        """The same in a round without checks."""
+        return median_low(self.unchecked_pauses or [0.0]) if self.stated_pause is None else self.stated_pause
 
 
 def _leads(miners: Sequence[MinerRecord], tokens: Mapping[Hotkey, int], seconds: float) -> dict[Hotkey, Lead]:

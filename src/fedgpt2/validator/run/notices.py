@@ -8,11 +8,11 @@ from fedgpt2.errors import Culprit
 from fedgpt2.protocol.round_record import Limit, PlanRecord, RoundRecord, TransferRecord
 from fedgpt2.reporting.observe.exclusions import Exclusions
 from fedgpt2.reporting.observe.observer import Observer
-from fedgpt2.reporting.observe.text import count, loss, many, speedup_line
+from fedgpt2.reporting.observe.text import loss, many, speedup_line
 from fedgpt2.training import codec
 from fedgpt2.training.algorithms import algorithm_of, all_algorithms
-from fedgpt2.validator.plan.forecast import Exchange, length_for_same_loss
-from fedgpt2.validator.plan.planner import DEADLINE_SHARE
+from fedgpt2.validator.plan.forecast import Exchange
+from fedgpt2.validator.plan.gradient_orders import DEADLINE_SHARE
 from fedgpt2.validator.plan.schedule import Position, learning_rate
 from fedgpt2.validator.run.fallbacks import fallback_notices
 from fedgpt2.validator.run.lora_advice import link_advice
@@ -36,8 +36,7 @@ _SHORT_ANSWERS = (
     "miners neither stream nor compute ahead, and those without a work log may go unpaid; if you trust all miners, "
     "--ranking.audits 0 lifts both limits"
 )
-_REVIEWED = 12  # rounds with a measured gain, after which the planner has reviewed the group and kept it
-_WORSE = 1.05  # a run that should be at least so many times as long for one machine's loss gets a notice
+_MEASURED = 12  # rounds with a gain, after which it is reported
 _JUMP = 1.5  # a learning rate that a restart multiplies by more than this gets a notice
 
 
@@ -64,7 +63,6 @@ class Watch:
         self._choices: str | None = None
         self._streams = False
         self._measured = 0  # rounds in a row whose records have a gain
-        self._has_named_length = False
         self._exclusions = Exclusions()
         self._slow_rounds: Counter[str] = Counter()  # that bear out each advice of the planner
         self._about_settings: set[str] = set()
@@ -96,7 +94,10 @@ class Watch:
             change = f'the aggregation rule "{record.rule}" combines the work of {miners}'
             self._observer.notice(f"from round {record.round} on, {change}")
         seconds = record.seconds
-        planned = record.plan and record.plan.forecast and (record.plan.streaming or record.plan.left_out)
+        is_undecided = not all(miner.admitted for miner in record.miners)  # the planner may yet choose streaming
+        planned = (
+            record.plan and record.plan.forecast and (record.plan.streaming or record.plan.left_out or is_undecided)
+        )
         if (
             self._advise
             and not planned
@@ -183,23 +184,11 @@ class Watch:
         return lines
 
     def _gain(self, record: RoundRecord) -> list[str]:
-        """Say what a group gains once it has passed its first review, and once which length makes up for streaming."""
+        """Say what a group gains, once that is well measured."""
         self._measured = self._measured + 1 if record.gain else 0
-        if not record.gain or self._measured != _REVIEWED:
+        if not record.gain or self._measured != _MEASURED:
             return []
-        lines = [speedup_line(record.gain.speedup, record.gain.token_factor)]
-        config = self._config
-        length = length_for_same_loss(record.gain.token_factor) if self._streams else 1.0
-        if config.tokens and length >= _WORSE and not self._has_named_length:
-            self._has_named_length = True
-            typed, needed = f"--tokens {count(config.tokens)}", f"--tokens {count(round(length * config.tokens))}"
-            if config.epochs:
-                typed, needed = f"--epochs {config.epochs:g}", f"--epochs {length * config.epochs:.3g}"
-            lines.append(
-                f"with {typed}, this group will end sooner than one machine, but with a worse model, because it learns "
-                f"less from each token; to make up for that, press Ctrl-C and start again with about {needed}"
-            )
-        return lines
+        return [speedup_line(record.gain.speedup, record.gain.token_factor)]
 
     def _small_orders(self, record: RoundRecord) -> list[str]:
         plan = record.plan

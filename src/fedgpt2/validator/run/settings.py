@@ -51,6 +51,7 @@ _END = ("rounds", "tokens", "epochs")
 _PAIRS = (_END, ("optimizer.warmup", "optimizer.warmup_tokens"), ("ranking.rule", "ranking.tokens"))
 _OF_PERIODS = ("ranking.period", "ranking.proof", "ranking.discount")
 _FOLLOWING = {  # if the user gives one of these, the others get their defaults again
+    "followers.port": ("optimizer.decay",),
     "optimizer.batch": ("optimizer.critical_batch",),
     "optimizer.first_batch": ("optimizer.critical_batch",),
     "ranking.memory": _OF_PERIODS,

@@ -16,8 +16,8 @@ from fedgpt2.config.conditions import downloads_outlast_rounds, may_stream
 from fedgpt2.protocol.pay import Period
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.validator.plan.gain import GainMeter
 from fedgpt2.validator.plan.membership import Membership, Rules
-from fedgpt2.validator.plan.results import Results
 from fedgpt2.validator.plan.workload import Workload
 from fedgpt2.validator.ranking.replay import replay
 from fedgpt2.validator.ranking.rule import REVISION
@@ -26,7 +26,7 @@ from fedgpt2.validator.ranking.table import Table, with_account_types
 __all__ = ["Knowledge", "RankingState", "read_rounds", "summary_after"]
 
 _EVERY = 100  # rounds between summaries
-_VERSION = (16, REVISION)  # raise the first number if the same rounds give another summary
+_VERSION = (17, REVISION)  # raise the first number if the same rounds give another summary
 
 
 @dataclasses.dataclass
@@ -42,14 +42,15 @@ class Knowledge(NamedTuple):
 
     membership: Membership
     workload: Workload
-    results: Results
+    gain: GainMeter
     ranking: RankingState
 
     def note(self, record: RoundRecord) -> None:
         """Add a round whose step is taken, without its audits: the next round needs this for its roster and plan."""
         self.workload.add_round(record)
         self.membership.add(record, self.workload.seconds)
-        self.results.add(record, self.workload.seconds, has_newcomers=self.membership.has_newcomers)
+        self.gain.add(record, self.workload, has_newcomers=self.membership.has_newcomers)
+        self.membership.host_speed = self.gain.direct
 
 
 class _Summary(msgspec.Struct, frozen=True):
@@ -59,14 +60,14 @@ class _Summary(msgspec.Struct, frozen=True):
     table: Table
     membership: Membership
     workload: Workload
-    results: Results
+    gain: GainMeter
 
 
 def summary_after(table: Table, known: Knowledge) -> str | None:
     """Return a summary of all rounds if one is due after the round of `table`; else None."""
     if table.round % _EVERY:
         return None
-    summary = _Summary(_VERSION, table, known.membership, known.workload, known.results)
+    summary = _Summary(_VERSION, table, known.membership, known.workload, known.gain)
     return msgspec.json.encode(summary).decode()
 
 
@@ -82,10 +83,10 @@ def read_rounds(config: ValidatorConfig, ledger: Ledger, *, timed: bool = True, 
         planned=downloads_outlast_rounds(config),
         adapts=direct or may_stream(config),
     )
-    known = Knowledge(Membership(rules), Workload(), Results(), RankingState())
+    known = Knowledge(Membership(rules), Workload(), GainMeter(), RankingState())
     if summary := _decode(ledger.summary()):
         membership = dataclasses.replace(summary.membership, rules=rules)
-        known = Knowledge(membership, summary.workload, summary.results, RankingState(summary.table))
+        known = Knowledge(membership, summary.workload, summary.gain, RankingState(summary.table))
     for table, record in replay(ledger.records(known.ranking.table.round), table=known.ranking.table):
         known.note(record)
         known.ranking.table = table

@@ -22,7 +22,7 @@ class Tiles {
     const recent = data.rounds.slice(-RECENT);
     const last = recent.at(-1);
     const computing = mean(recent.map((row) => row.computing).filter((share) => share !== null));
-    const { tokens, epochs, speed, speedup } = data.pace;
+    const { tokens, epochs, speed, throughput } = data.pace;
     const left = over ? 0 : data.pace.seconds_left;
     const until = data.start.rounds ? `of ${data.start.rounds}` : data.start.tokens ? `until ${count(data.start.tokens)} tokens` : "until stopped";
     const tiles = [
@@ -32,9 +32,9 @@ class Tiles {
       ["Tokens per second", speed ? count(speed) : "–", `${count(tokens)} tokens so far${epochs >= 0.01 ? `, ${fixed(epochs, 2)} epochs` : ""}`],
       ["Miners compute", computing === null ? "–" : percent(computing), last?.direct ? "of the time; the rest is evaluating and saving" : "of the time; when streaming, also during transfers"],
     ];
-    if (last && (left || speedup)) {
+    if (last && (left || throughput)) {
       const spent = data.rounds.reduce((sum, row) => sum + row.seconds, 0);
-      const about = speedup ? `the group learns ${fixed(speedup, 1)} times as fast as one machine` : `${seconds(spent)} so far`;
+      const about = throughput ? `the group has ${fixed(throughput, 1)} times the tokens a second of one machine` : `${seconds(spent)} so far`;
       tiles.push([left ? "Whole run" : "Time trained", `≈ ${roughly(spent + (left ?? 0))}`, about]);
     }
     this.element.replaceChildren(...tiles.map(([name, value, about]) =>

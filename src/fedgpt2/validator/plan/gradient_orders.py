@@ -1,4 +1,4 @@
-"""Decide how much text each miner gets in a round.
+"""How much text does each miner get in a round of gradients?
 
 Each order is sized from the miner's measured speed, so that all miners finish together and compute for nine tenths of
 the round. These limits come first; `PlanRecord.limit` names the one that kept the miners waiting:
@@ -34,7 +34,7 @@ from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.plan.offers import Bound, Offer
 from fedgpt2.validator.plan.schedule import Overheads, fastest_batch, largest_round, round_tokens
 from fedgpt2.validator.plan.speed import Speed
-from fedgpt2.validator.plan.workload import Workload, late_after
+from fedgpt2.validator.plan.workload import Workload, late_after, upper_quartile
 
 __all__ = [
     "CODEC_PLANNERS",
@@ -69,11 +69,13 @@ _RANKED = 3  # from so many miners on, they are compared and audited
 _LEAST = 0.5  # least fraction of the windows if miners are ranked; with less, an honest gradient may look like a fake
 
 
-class Plan(Struct, frozen=True):
+class Plan(Struct, frozen=True, omit_defaults=True):
     """The orders of a round: the number of windows for each miner, 0 if it has no text or is left out."""
 
     windows: dict[Hotkey, int]
     record: PlanRecord
+    outside: tuple[Hotkey, ...] = ()  # the miners that the planner would rather do without; see `lineup`
+    token_factor: float = 1.0  # the tokens that the others are expected to need for a loss, relative to one machine
 
 
 @dataclass(frozen=True)
@@ -243,12 +245,12 @@ def _sized(terms: RoundTerms, miners: Sequence[Worker], batch: int) -> tuple[lis
     transfer = median_high(each.transfer for each in known)
     # the length of a round in which transfers and pause leave the share `COMPUTING` for computing
     goal = transfer + (transfer + workload.pause) * COMPUTING / (1 - COMPUTING)
-    goal = max(goal, _upper_quartile([each.finish(1) for each in known]))
+    goal = max(goal, upper_quartile([each.finish(1) for each in known]))
     if terms.whole_batch:
         goal = max(goal, min(each.finish(useful) for each in known))
     # the last quarter of the miners must not be late for a round in which the others could get no more text
     longest = min(
-        goal, DEADLINE_SHARE * config.round.deadline, _upper_quartile([each.finish(each.most) for each in known])
+        goal, DEADLINE_SHARE * config.round.deadline, upper_quartile([each.finish(each.most) for each in known])
     )
     if in_batch(longest) > total:  # bisect for the length of the round whose orders just fill the batch
         low = -max(each.head * (each.seconds or 0.0) for each in miners)
@@ -288,11 +290,6 @@ def _bounded(miners: Sequence[Worker], wanted: Sequence[int]) -> list[int]:
     return bounded(wanted, [each.history for each in miners])
 
 
-def _upper_quartile(values: Sequence[float]) -> float:
-    """Return the least value that three quarters of `values` do not exceed."""
-    return sorted(values)[len(values) - len(values) // 4 - 1]
-
-
 def _fixed(windows: int, workload: Workload, hotkeys: Sequence[Hotkey], seq_len: int) -> list[int]:
     """Return the size of each order under `--data.windows`: `windows` sequences, or fewer for a slow miner.
 
@@ -300,7 +297,7 @@ def _fixed(windows: int, workload: Workload, hotkeys: Sequence[Hotkey], seq_len:
     """
     tokens = windows * seq_len
     paces = [pace for hotkey in workload.asked if (pace := workload.speed(hotkey).pace) is not None]
-    usual = math.inf if not paces else _upper_quartile(paces) if len(paces) > _RANKED else median_low(paces)
+    usual = math.inf if not paces else upper_quartile(paces) if len(paces) > _RANKED else median_low(paces)
     allowed = max(_ENOUGH, late_after(tokens * usual))
     least = _LEAST if len(workload.asked) >= _RANKED else 0.0
 
@@ -326,7 +323,7 @@ def _record(miners: Sequence[Worker], windows: Sequence[int], pause: float, limi
     computing = fmean(count * (each.seconds or 0.0) for each, count in known)
     whole = max(each.finish(count) for each, count in known) + pause
     return PlanRecord(
-        limit=limit, seconds=round(_upper_quartile(waited_for), 4), computing=round(min(1.0, computing / whole), 3)
+        limit=limit, seconds=round(upper_quartile(waited_for), 4), computing=round(min(1.0, computing / whole), 3)
     )
 
 

@@ -1,4 +1,4 @@
-"""Size the orders of a round of streaming local steps.
+"""How much text does each miner get in a streaming round, and which steps does it take?
 
 Each miner gets the text that it computes in one period, and all take the same number of steps, so that their changes
 are equally long (`forecast.local_steps`). An order names the next one, which the miner begins at once;
@@ -6,22 +6,24 @@ so this round's plan decides the sizes of the next.
 """
 
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
 
 from msgspec import UNSET, structs
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.protocol.round_record import Limit, PlanRecord, StreamRecord
-from fedgpt2.protocol.streaming import BITS, Fragment
-from fedgpt2.training.optim.streaming_laws import LAWS
+from fedgpt2.protocol.streaming import BITS, LEAVING_SECONDS, Fragment
+from fedgpt2.training.optim.streaming_laws import LAWS, equal_miners
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.plan.forecast import Exchange, Machine, Run, gap, local_steps, min_period, patience
-from fedgpt2.validator.plan.planner import DEADLINE_SHARE, FIRST_WINDOWS, Plan, bounded
+from fedgpt2.validator.plan.forecast import Machine, Run, gap, local_steps, min_period, patience
+from fedgpt2.validator.plan.gradient_orders import DEADLINE_SHARE, FIRST_WINDOWS, Plan, bounded
+from fedgpt2.validator.plan.lineup import Lineup
 from fedgpt2.validator.plan.schedule import Position, exchanges_left, is_over, round_tokens, streaming_rate
 from fedgpt2.validator.plan.speed import GROWTH, Lead, Speed
 from fedgpt2.validator.plan.workload import Workload
 
-__all__ = ["plan_streaming"]
+__all__ = ["StreamTerms", "plan_streaming"]
 
 _ROUNDING = 0.1  # windows; measured speeds differ a little, so a number that is missed by less counts as reached
 _CLOSING_PERIODS = 3.0  # that the upload of all fragments should take at most
@@ -29,44 +31,41 @@ _IN_STEP = 0.25  # periods by which a miner may answer later than most
 _CATCHING_UP = 1 / 3  # of the rest, in each round; a smaller order shows two rounds later, so more would overshoot
 
 
-def plan_streaming(
-    config: ValidatorConfig,
-    workload: Workload,
-    run: Run,
-    machines: Mapping[Hotkey, Machine],
-    exchange: Exchange,
-    period: float,
-    *,
-    number: int,
-    seq_len: int,
-    room: Mapping[Hotkey, int],
-    histories: Mapping[Hotkey, float] | None,
-    free_rate: bool = True,
-    stops: bool = False,
-    may_close: bool = True,
-) -> Plan:
+@dataclass(frozen=True)
+class StreamTerms:
+    """The settings and measurements by which all orders of a streaming round are sized."""
+
+    config: ValidatorConfig  # resolved
+    workload: Workload  # has the tokens so far, the measured speeds, and what the last orders have announced
+    run: Run
+    number: int  # of the round
+    histories: Mapping[Hotkey, float] | None = None  # see `Trust.history`; None: shares have no bound
+    hosts: Collection[Hotkey] = ()  # a miner that has answered may at once get as large an order as these
+    free_rate: bool = True  # whether the followers can read `StreamRecord.outer_lr`
+    may_close: bool = True  # whether the last streaming round exchanges all fragments
+    closes: bool = False  # whether this round does so, although the run's length is not reached
+    goes_on: bool = True  # whether the run streams after this round
+
+
+def plan_streaming(terms: StreamTerms, lineup: Lineup, room: Mapping[Hotkey, int]) -> Plan:
     """Return the plan of a streaming round: each miner's sequences now and next, and the inner and outer step.
 
-    `config`: the resolved settings.
-    `workload`: the tokens so far, the measured speeds, and what the last orders have announced.
-    `run`: the sizes of the run.
-    `machines`: the miners that work.
-    `exchange`: the fragments and their precision.
-    `period`: the seconds that the round should take.
-    `number`: the round.
-    `seq_len`: the tokens of a sequence.
+    `terms`: the round's settings and measurements.
+    `lineup`: the miners that work, their exchange, and the seconds that the round should take.
     `room`: the most sequences that some miners can get.
-    `histories`: how far audits have lifted the bound on each miner's share, 0 to 1; None: shares have no bound.
-    `free_rate`: whether the followers can read `StreamRecord.outer_lr`.
-    `stops`: whether the run goes on with another algorithm after this round.
-    `may_close`: whether the last streaming round exchanges all fragments.
     """
-    period = _whole_period(period, min_period(run, machines.values(), exchange), machines.values(), seq_len)
-    period = min(period, DEADLINE_SHARE * config.round.deadline)
-    update_bytes, answer_bytes = exchange.bytes(run.parameters)
-    full = {key: _full_order(each, workload.speed(key), period, seq_len, number) for key, each in machines.items()}
+    workload = terms.workload
+    seq_len = terms.run.seq_len
+    machines = lineup.machines
+    exchange = lineup.exchange
+    inside = lineup.inside.values()
+    period = _whole_period(lineup.estimate.period, min_period(terms.run, inside, exchange), inside, seq_len)
+    period = min(period, DEADLINE_SHARE * terms.config.round.deadline)
+    full = {
+        key: _full_order(each, workload.speed(key), period, seq_len, terms.number) for key, each in machines.items()
+    }
     named = {key: lead.tokens // seq_len for key, lead in workload.leads.items() if key in machines}
-    gaps = {hotkey: gap(run, machine, update_bytes, answer_bytes) for hotkey, machine in machines.items()}
+    gaps = {key: gap(terms.run, each, *exchange.bytes(terms.run.parameters)) for key, each in machines.items()}
     wanted = _present_orders(workload, machines, gaps=gaps, full=full, named=named, period=period, seq_len=seq_len)
     windows = {hotkey: min(count, room.get(hotkey, count)) for hotkey, count in wanted.items()}
     asked = {hotkey: count for hotkey, count in windows.items() if count}
@@ -74,38 +73,18 @@ def plan_streaming(
         return Plan(windows, PlanRecord(limit="text"))
 
     # the next round, which these orders name
-    sizes = {key: _next_windows(workload.speed(key), count, full[key], seq_len) for key, count in asked.items()}
-    following = _in_step(workload, _following(workload, sizes, histories), period)
-    at = Position(number, workload.tokens, seq_len * sum(asked.values()))
-    following = _until_end(config, at.after, following, seq_len)
+    of_host = max((count for hotkey, count in asked.items() if hotkey in terms.hosts), default=0)
+    grown = {hotkey: max(GROWTH * count, of_host * (hotkey in workload.unsent)) for hotkey, count in asked.items()}
+    sizes = {key: _next_windows(workload.speed(key), grown[key], full[key], seq_len) for key in asked}
+    following = _in_step(workload, _following(workload, sizes, terms.histories), period)
+    at = Position(terms.number, workload.tokens, seq_len * sum(asked.values()))
+    following = _until_end(terms.config, at.after, following, seq_len)
+    stream = _steps(terms, lineup, at, period, asked=asked, following=following, full=full)
 
-    # the inner and the outer step
-    batch = round_tokens(config, workload.tokens) / seq_len
-    steps = workload.stream.next_steps if named and workload.stream else local_steps([*asked.values()], batch)
-    working = [full[hotkey] for hotkey in asked if hotkey in workload.current]
-    left = 0.0 if stops else exchanges_left(config, at)
-    momentum, outer_lr = LAWS[config.optimizer.outer_step].outer(working or [1], left, may_state_rate=free_rate)
-    stream = StreamRecord(
-        fragment=number % exchange.fragments,
-        fragments=exchange.fragments,
-        answer_bits=exchange.answer_bits,
-        update_bits=exchange.update_bits,
-        steps=steps,
-        momentum=momentum,
-        outer_lr=outer_lr,
-        seconds=round(period, 3),
-        next_steps=local_steps([*following.values()], batch),
-        next_tokens={hotkey: count * seq_len for hotkey, count in following.items()},
-        update_bytes=update_bytes,
-        patience=round(patience(run, machines.values(), exchange, period), 3) if exchange.duplex else UNSET,
-        lr=streaming_rate(config, at, steps),
-    )
-    if may_close and not left:
-        stream = _closing(stream, run, [machines[hotkey] for hotkey in asked])
-
-    limit = "end" if is_over(config, at) else _limit(asked, full, following, room)
-    busy = [count * seq_len / machines[hotkey].speed for hotkey, count in asked.items()]
-    longest_gap = max(gaps[hotkey] for hotkey in asked)
+    limit = "end" if is_over(terms.config, at) else _limit(asked, full, following, room)
+    awaited = [hotkey for hotkey in asked if hotkey not in lineup.outside] or [*asked]
+    busy = [asked[hotkey] * seq_len / machines[hotkey].speed for hotkey in awaited]
+    longest_gap = max(gaps[hotkey] for hotkey in awaited)
     if named:  # the miners have begun their orders, and compute during the transfers
         transfers = period if exchange.duplex else longest_gap
         length = max(*busy, transfers)
@@ -113,6 +92,59 @@ def plan_streaming(
         length = max(busy) + longest_gap
     computing = round(sum(busy) / len(busy) / length, 3)
     return Plan(windows, PlanRecord(limit=limit, seconds=round(max(busy), 4), computing=computing, streaming=stream))
+
+
+def _steps(
+    terms: StreamTerms,
+    lineup: Lineup,
+    at: Position,
+    period: float,
+    *,
+    asked: Mapping[Hotkey, int],
+    following: Mapping[Hotkey, int],
+    full: Mapping[Hotkey, int],
+) -> StreamRecord:
+    """Return the inner and the outer step of the round `at`, which takes `period` seconds.
+
+    `asked`, `following`: the sequences of each miner's order, and of its next one.
+    `full`: those that it computes in a round.
+    """
+    config = terms.config
+    workload = terms.workload
+    run = terms.run
+    exchange = lineup.exchange
+    batch = round_tokens(config, workload.tokens) / run.seq_len
+
+    def steps_for(orders: Mapping[Hotkey, int]) -> int:
+        return local_steps([count for hotkey, count in orders.items() if hotkey not in lineup.outside], batch)
+
+    has_begun = workload.stream and any(hotkey in workload.leads for hotkey in lineup.machines)
+    steps = workload.stream.next_steps if workload.stream and has_begun else steps_for(asked)
+    working = [full[hotkey] for hotkey in asked if hotkey in workload.current]
+    left = exchanges_left(config, at) if terms.goes_on else 0.0
+    momentum, outer_lr = LAWS[config.optimizer.outer_step].outer(working or [1], left, may_state_rate=terms.free_rate)
+    update_bytes, _ = exchange.bytes(run.parameters)
+    inside = lineup.inside.values()
+    # after a closing round, the miners first download all fragments
+    catching_up = 0.0 if workload.stream else max(0, workload.update_bytes - update_bytes) * max(m.down for m in inside)
+    stream = StreamRecord(
+        fragment=terms.number % exchange.fragments,
+        fragments=exchange.fragments,
+        answer_bits=exchange.answer_bits,
+        update_bits=exchange.update_bits,
+        steps=steps,
+        momentum=momentum,
+        outer_lr=outer_lr,
+        seconds=round(period + catching_up, 3),
+        next_steps=steps_for(following),
+        next_tokens={hotkey: count * run.seq_len for hotkey, count in following.items()},
+        update_bytes=update_bytes,
+        patience=round(patience(run, inside, exchange, period), 3) if exchange.duplex else UNSET,
+        lr=streaming_rate(config, at, steps, equal_miners(working or [1])),
+    )
+    if terms.closes or (terms.may_close and not left):
+        return _closing(stream, run, inside, is_last=not left)
+    return stream
 
 
 def _present_orders(
@@ -161,21 +193,22 @@ def _whole_period(period: float, transfers: float, machines: Collection[Machine]
     return window * max(1, covering, round(period / window))
 
 
-def _closing(stream: StreamRecord, run: Run, machines: Sequence[Machine]) -> StreamRecord:
-    """Return `stream` as a last streaming round, which exchanges the whole model so that no local step is lost.
+def _closing(stream: StreamRecord, run: Run, machines: Collection[Machine], *, is_last: bool) -> StreamRecord:
+    """Return `stream` as a closing round, which exchanges the whole model so that no local step is lost.
 
-    The update gets the largest bit width. The answers get the largest that all `machines` can upload within three
-    round lengths, or else the smallest. The round is lengthened by that upload, and announces no next orders.
+    The round is lengthened by that upload, and announces no next orders. If it `is_last`, no later round makes up for
+    the rounding. The update then gets the largest bit width, and the answers the largest that all `machines` can upload
+    within three round lengths.
     """
 
     def upload_seconds(bits: int) -> float:
         size = Fragment(0, 1, bits).data_bytes(run.parameters)
         return max(gap(run, each, 0, size) for each in machines)
 
-    # No later round makes up for the rounding, so it is as fine as the time allows.
-    affordable = [bits for bits in BITS if upload_seconds(bits) <= _CLOSING_PERIODS * stream.seconds]
+    allowed = min(_CLOSING_PERIODS * stream.seconds, LEAVING_SECONDS / _CLOSING_PERIODS)
+    affordable = [bits for bits in BITS if upload_seconds(bits) <= allowed and (is_last or bits <= stream.answer_bits)]
     answer_bits = max(affordable, default=min(BITS))
-    update = Fragment(0, 1, max(BITS))
+    update = Fragment(0, 1, max(BITS) if is_last else stream.update_bits)
     return structs.replace(
         stream,
         fragment=update.index,
@@ -213,14 +246,14 @@ def _grown(workload: Workload, hotkey: Hotkey, seq_len: int) -> int:
     return FIRST_WINDOWS if most is None else _windows(most, seq_len)
 
 
-def _next_windows(speed: Speed, present: int, full: int, seq_len: int) -> int:
-    """Return the number of sequences in a miner's next order: `full`, a round's work, but at most twice `present`.
+def _next_windows(speed: Speed, grown: int, full: int, seq_len: int) -> int:
+    """Return the number of sequences in a miner's next order: `full`, a round's work, but at most `grown`.
 
     The order may also be as large as the miner's largest earlier one. It is half of `full` while `speed` is a guess.
     """
     if speed.is_guess:  # it may be slower still
         return max(1, full // GROWTH)
-    return min(full, max(GROWTH * present, speed.largest // seq_len))
+    return min(full, max(grown, speed.largest // seq_len))
 
 
 def _following(

@@ -1,0 +1,306 @@
+"""What is the plan of a round? Who works, how large their orders should be, and what the data allows. Blocking.
+
+A plan depends on measured times. A restarted validator repeats the rounds after its last checkpoint, and would measure
+other times. So it follows the stored plans, as long as the same miners take part, and trains on the same text again.
+"""
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from statistics import median_low
+
+import msgspec
+
+from fedgpt2.config import ValidatorConfig
+from fedgpt2.config.conditions import may_stream
+from fedgpt2.config.training import PLANNED, PLANNED_ANSWERS
+from fedgpt2.data.corpus import Corpus
+from fedgpt2.network.link.base import ConnectedMiner
+from fedgpt2.protocol.following import RoundFeatures
+from fedgpt2.protocol.miner_status import MinerStatus
+from fedgpt2.protocol.round_record import ForecastRecord, PlanRecord
+from fedgpt2.registry import Registry, announce_import
+from fedgpt2.training.algorithms import algorithm_of
+from fedgpt2.types import Hotkey, Trust
+from fedgpt2.validator.aggregation.registry import rule_of
+from fedgpt2.validator.audit.logs.short_answers import has_short_answers
+from fedgpt2.validator.audit.traces.estimate import fair_tokens
+from fedgpt2.validator.audit.traces.spans import manner_for
+from fedgpt2.validator.plan.algorithm import WORTH
+from fedgpt2.validator.plan.candidates import Group, as_believed
+from fedgpt2.validator.plan.closing import closing_lineup
+from fedgpt2.validator.plan.forecast import Run, speculation_estimate
+from fedgpt2.validator.plan.gradient_orders import Plan, plan_round
+from fedgpt2.validator.plan.lineup import Lineup, lineup_for
+from fedgpt2.validator.plan.offers import Bound, Offer
+from fedgpt2.validator.plan.run_size import run_of
+from fedgpt2.validator.plan.schedule import Overheads
+from fedgpt2.validator.plan.speed import Speed
+from fedgpt2.validator.plan.streaming_orders import StreamTerms, plan_streaming
+from fedgpt2.validator.plan.supply import Supply
+from fedgpt2.validator.plan.waiting import TRIED, reasons_to_wait
+from fedgpt2.validator.plan.workload import Workload
+
+__all__ = [
+    "OFFERS",
+    "Request",
+    "encode_plan",
+    "fair_orders",
+    "forecast_of",
+    "offers_of",
+    "plan_for",
+    "planned_miners",
+    "run_for",
+    "stored_plan",
+]
+
+_ALL_FEATURES = RoundFeatures()
+_SETTLED = TRIED + 2  # rounds after which the miners that can stream have had their chance to
+_UPLINK = (
+    "miners receive more slowly than they send, so this validator's uplink seems to be the limit: "
+    "run it on a faster one, or upload each update once with --mirror.store"
+)
+_CANNOT_STREAM = (
+    "transfers slow this run, and some of its miners keep it from Streaming DiLoCo; to allow it, update them, or give "
+    "them a work log (--gradient.log on) and enough memory"
+)
+
+OFFERS: Registry[Callable[[ValidatorConfig, ConnectedMiner], Offer]] = Registry("source of offers")
+"""Its entry `planned`, which `compat` adds, serves `offers_of`."""
+announce_import(__name__)
+
+
+@dataclass(frozen=True)
+class Request:
+    """What the validator tells the planner about a round, beside its settings and measurements."""
+
+    number: int  # of the round
+    group: Group | None = None  # without it, all miners work, and none streams
+    timed: bool = True  # this and the next four: see `plan_round`
+    trust: Mapping[Hotkey, Trust] = field(default_factory=dict)
+    offers: Mapping[Hotkey, Offer] = field(default_factory=dict)
+    bounds: Mapping[Hotkey, Bound] = field(default_factory=dict)
+    overheads: Overheads | None = None
+    downloading: Collection[Hotkey] = ()  # the miners that still receive the weights, and so get no order
+    audited: bool = False  # if so, and the data `has_short_answers`, miners neither stream nor compute ahead
+    may_close: bool = True  # whether streaming ends with a round that exchanges all fragments
+    stops: bool = False  # whether the validator ends after this round
+    features: RoundFeatures = _ALL_FEATURES  # what the round's peers support
+
+
+def plan_for(config: ValidatorConfig, workload: Workload, supply: Supply, request: Request) -> Plan:
+    """Return the plan of a round: who works, by which algorithm, and on how many sequences.
+
+    `config`: the resolved settings.
+    `workload`: the tokens so far, and the measured speeds and links.
+    `supply`: the miners with a slot, and the data that they can get.
+    `request`: all else that is known of the round.
+
+    Raises CorpusError if the text cannot be read.
+    """
+    corpus = supply.corpus
+    group = request.group
+    run = run_for(config, workload, corpus)
+    same_weights = request.audited and has_short_answers(corpus)
+    can_stream = may_stream(config) and not same_weights
+
+    # who works, and by which algorithm
+    lineup = None
+    closing = None
+    if group:
+        workload = as_believed(workload, group, run.seq_len)
+        able = [
+            each.hotkey for each in group.miners if can_stream and each.streams and each.hotkey not in request.bounds
+        ]
+        lineup = lineup_for(config, workload, run, group, able=able, duplex=request.features.duplex)
+    if group and lineup and can_stream and request.may_close:
+        closing = closing_lineup(lineup, workload, run, group, stops=request.stops)
+    working = closing or lineup
+
+    # how large their orders should be
+    size_orders: Callable[..., Plan]
+    if lineup and working and working.estimate.exchange:
+        goes_on = bool(lineup.estimate.exchange) and not request.stops
+        terms = _stream_terms(config, workload, run, request, working)
+        size_orders = partial(plan_streaming, replace(terms, closes=bool(closing), goes_on=goes_on), working)
+    else:
+        asked = [hotkey for hotkey in supply.slots if not lineup or hotkey in lineup.machines]
+        unawaited = {key: Speed(most=run.seq_len) for key in (lineup.outside if lineup else ())}  # as if they were new
+        workload = replace(workload, speeds=workload.speeds | unawaited)
+        size_orders = _gradient_orders(config, workload, request, asked, run.seq_len, may_work_ahead=not same_weights)
+
+    # how large they can be with the data that is left
+    left = -((workload.tokens - config.tokens) // run.seq_len) if config.epochs else None
+    plan = _within_text(size_orders, supply, request.number, left, request.downloading)
+    if not (group and lineup and working):
+        return plan
+    forecast = _forecast(config, run, request, group, working)
+    if can_stream and request.number > _SETTLED:
+        forecast = _with_obstacle(forecast, group, plan, audited=request.audited)
+    record = msgspec.structs.replace(plan.record, forecast=forecast)
+    unwanted = (*lineup.outside, *(hotkey for hotkey in lineup.left_out if hotkey not in working.left_out))
+    return Plan(plan.windows, record, unwanted, round(working.token_factor, 3))
+
+
+def _stream_terms(
+    config: ValidatorConfig, workload: Workload, run: Run, request: Request, lineup: Lineup
+) -> StreamTerms:
+    histories = {hotkey: request.trust.get(hotkey, Trust()).history for hotkey in lineup.machines}
+    hosts = [each.hotkey for each in request.group.miners if each.is_host] if request.group else []
+    histories |= dict.fromkeys(hosts, 1.0)
+    return StreamTerms(
+        config,
+        workload,
+        run,
+        request.number,
+        histories if rule_of(config.aggregation.rule).robust else None,
+        hosts=hosts,
+        free_rate=request.features.outer_lr,
+        may_close=request.may_close,
+    )
+
+
+def _gradient_orders(
+    config: ValidatorConfig,
+    workload: Workload,
+    request: Request,
+    asked: Sequence[Hotkey],
+    seq_len: int,
+    *,
+    may_work_ahead: bool,
+) -> Callable[..., Plan]:
+    """Return `plan_round` for the `asked` miners, with all arguments but `room`."""
+    offers = {key: each for key, each in request.offers.items() if key in asked}
+    return partial(
+        plan_round,
+        config,
+        workload,
+        asked,
+        seq_len,
+        timed=request.timed,
+        robust=rule_of(config.aggregation.rule).robust,
+        trust=request.trust,
+        offers=offers if may_work_ahead else {key: replace(each, ahead=False) for key, each in offers.items()},
+        bounds={key: each for key, each in request.bounds.items() if key in asked},
+        overheads=request.overheads,
+        whole_batch=bool(request.group and request.group.gain.alone),
+    )
+
+
+def _within_text(
+    size_orders: Callable[..., Plan], supply: Supply, number: int, left: int | None, without_order: Collection[Hotkey]
+) -> Plan:
+    """Return a plan for round `number` whose orders fit the data, by planning again with caps where they do not.
+
+    `size_orders`: returns a plan for the keyword `room`, the most sequences that some miners can get.
+    `supply`: the data that each miner can get.
+    `left`: the sequences until the end of the run's last epoch; None if epochs do not end the run.
+    `without_order`: the miners that get no order.
+    """
+    room = dict.fromkeys(without_order, 0)
+    while True:  # only the pages that a plan needs are read, so what a slot lacks shows only then
+        plan = size_orders(room=room)
+        found = supply.available(number, plan.windows, left)
+        if found == plan.windows:
+            later = None if left is None else left - sum(found.values())
+            record = _within_next_text(plan.record, supply, number + 1, later)
+            return Plan(dict.fromkeys(supply.slots, 0) | found, record)
+        room |= {hotkey: windows for hotkey, windows in found.items() if windows < plan.windows[hotkey]}
+
+
+def run_for(config: ValidatorConfig, workload: Workload, corpus: Corpus) -> Run:
+    """Return what forecasts need of a run on `corpus`: its parameters, tokens, batch size, and bytes."""
+    epoch = corpus.training_tokens if config.model.init else None
+    return replace(run_of(config, workload.pause, epoch, workload.tokens), seq_len=corpus.manifest.seq_len)
+
+
+def _forecast(config: ValidatorConfig, run: Run, request: Request, group: Group, lineup: Lineup) -> ForecastRecord:
+    """Return the expected duration of the run with `lineup`, and all miners that are left out, for the record."""
+    estimate = lineup.estimate
+    if request.overheads and not estimate.exchange:
+        estimate = speculation_estimate(run, lineup.inside.values(), request.overheads, config.optimizer.batch_stretch)
+    roster = group.roster
+    earlier = {hotkey: roster.members[hotkey].why for hotkey in sorted(roster.having(MinerStatus.LEFT_OUT))}
+    lineup = replace(lineup, estimate=estimate, left_out={**earlier, **lineup.left_out})
+    return forecast_of(run, lineup, mirror=bool(config.mirror.store))
+
+
+def forecast_of(run: Run, choice: Lineup, *, mirror: bool = False) -> ForecastRecord:
+    """Return the run's expected seconds and any advice, for a round's record. `mirror`: whether the run has one."""
+    machines = choice.machines.values()
+    # at home a download is faster than an upload; the host's miner, and one friend, say nothing about a shared uplink
+    is_shared = len(machines) > 2 and median_low(WORTH * each.down - each.up for each in machines) > 0.0
+    return ForecastRecord(
+        seconds=round(choice.estimate.seconds, 1),
+        alone=round(run.tokens / choice.estimate.token_factor / max(each.speed for each in machines), 1),
+        left_out=dict(choice.left_out),
+        advice=_UPLINK if is_shared and choice.estimate.exchange and not mirror else "",
+    )
+
+
+def _with_obstacle(forecast: ForecastRecord, group: Group, plan: Plan, *, audited: bool) -> ForecastRecord:
+    """Return `forecast` with the advice to change the miners, if some with an order in `plan` cannot stream."""
+    working = [miner for miner in group.miners if plan.windows[miner.hotkey]]
+    if not reasons_to_wait(working, audited=audited):
+        return forecast
+    return msgspec.structs.replace(forecast, advice=_CANNOT_STREAM)
+
+
+def fair_orders(config: ValidatorConfig, miners: Collection[ConnectedMiner]) -> dict[Hotkey, Bound]:
+    """Return for each miner without a work log, and each codec, the most tokens of an order that can be audited."""
+    run = config.codec
+    shape = config.model.shape
+    algorithm = algorithm_of(config)
+    names = PLANNED_ANSWERS if run.gradient == PLANNED else [run.gradient]
+
+    def tokens(miner: ConnectedMiner, name: str) -> int:
+        ordered = run.finest.gradient if name in miner.lacks or miner.substitutes.gradient else name
+        return fair_tokens(shape, manner_for(shape, algorithm, ordered))
+
+    return {miner.hotkey: {name: tokens(miner, name) for name in names} for miner in miners if not miner.writes_log}
+
+
+def offers_of(config: ValidatorConfig, miners: Collection[ConnectedMiner]) -> dict[Hotkey, Offer]:
+    """Return the bytes that each miner would move in each codec; none without `planned` codecs or `--round.ahead`."""
+    planned = config.codec.planned or algorithm_of(config).overlap(config).least
+    return {miner.hotkey: OFFERS[PLANNED](config, miner) for miner in miners} if planned else {}
+
+
+def encode_plan(plan: Plan) -> str:
+    """Return a plan as the JSON that the ledger stores."""
+    return msgspec.json.encode(plan).decode()
+
+
+def stored_plan(text: str | None, miners: Collection[Hotkey]) -> Plan | None:
+    """Return the plan that is stored as `text`; None if there is none, or if it is not for exactly these `miners`."""
+    plan = msgspec.json.decode(text or "null", type=Plan | None)
+    return plan if plan is not None and set(plan.windows) == set(miners) else None
+
+
+def planned_miners(text: str | None) -> set[Hotkey]:
+    """Return the miners of the plan that is stored as `text`; none if there is no plan."""
+    return set(msgspec.json.decode(text, type=Plan).windows) if text else set()
+
+
+def _within_next_text(record: PlanRecord, supply: Supply, number: int, left: int | None) -> PlanRecord:
+    """Return `record` with the tokens that it announces for round `number` cut to the available data.
+
+    A miner whose order differs from the announced one counts as not having begun it, and would seem to need no time.
+    The record's `limit` becomes "text" if a streaming run lacks data before its end, and "end" if nothing is `left`.
+    `left`: the sequences until the end of the run's last epoch; None if epochs do not end the run.
+    """
+    seq_len = supply.corpus.manifest.seq_len
+
+    def available(tokens: Mapping[Hotkey, int]) -> dict[Hotkey, int]:
+        found = supply.available(number, {hotkey: count // seq_len for hotkey, count in tokens.items()}, left)
+        return {hotkey: count * seq_len for hotkey, count in found.items() if count}
+
+    if record.streaming and (tokens := available(record.streaming.next_tokens)) != record.streaming.next_tokens:
+        is_last = left is not None and sum(tokens.values()) >= left * seq_len
+        stream = msgspec.structs.replace(record.streaming, next_tokens=tokens)
+        record = msgspec.structs.replace(record, streaming=stream, limit=record.limit if is_last else "text")
+    if record.transfers and left is not None:
+        record = msgspec.structs.replace(
+            record, transfers=replace(record.transfers, ahead=available(record.next_tokens))
+        )
+    return msgspec.structs.replace(record, limit="end") if left is not None and left <= 0 else record

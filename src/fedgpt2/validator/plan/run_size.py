@@ -1,0 +1,52 @@
+"""How long is a run, and how large are its transfers?"""
+
+from collections.abc import Callable
+from functools import cache
+
+from fedgpt2.config import ValidatorConfig
+from fedgpt2.training import codec
+from fedgpt2.training.codec.base import Role
+from fedgpt2.types import ModelShape
+from fedgpt2.validator.plan.forecast import Run
+from fedgpt2.validator.plan.schedule import round_tokens
+
+__all__ = ["body_bytes", "run_of"]
+
+_TOKENS_PER_PARAMETER = 20  # of pretraining (Hoffmann et al., 2022, https://arxiv.org/abs/2203.15556)
+_EPOCHS = 10  # of fine-tuning, until early stopping ends it
+
+
+def run_of(
+    config: ValidatorConfig, pause: float, text_tokens: Callable[[], int] | None = None, trained: int = 0
+) -> Run:
+    """Return the sizes of a run that forecasts need.
+
+    A run without a length is taken to last at least as long again as it has so far, and as long as such runs usually
+    do: ten epochs of fine-tuning, or 20 tokens a parameter of pretraining.
+    `config`: the resolved settings.
+    `pause`: the validator's seconds between two rounds.
+    `text_tokens`: returns the tokens of one pass over the data, if the run fine-tunes.
+    `trained`: the tokens so far.
+    """
+    shape = config.model.shape
+    finest = config.codec.finest
+    parameters = shape.spec().parameters
+    usual = _EPOCHS * text_tokens() if text_tokens and not config.tokens else _TOKENS_PER_PARAMETER * parameters
+    tokens = config.tokens or max(usual, 2 * trained)
+    sent: tuple[str, Role] = (finest.update, "update") if finest.sends_updates else (finest.state, "state")
+    return Run(
+        parameters=parameters,
+        tokens=tokens,
+        batch=round_tokens(config, tokens // 2),
+        pause=pause,
+        weights_bytes=body_bytes(shape, *sent),
+        gradient_bytes=body_bytes(shape, finest.gradient, "gradient"),
+        seq_len=config.data.seq_len or shape.window,
+        is_pretrained=bool(config.model.init),
+    )
+
+
+@cache
+def body_bytes(shape: ModelShape, name: str, role: Role = "gradient") -> int:
+    """Return the most bytes of a model's weights, update or gradient in the codec `name`."""
+    return codec.get(name, role).longest_body(shape.schema())

@@ -1,0 +1,182 @@
+"""Groups that people form with the README's lines, and machines whose speed or presence changes."""
+
+from itertools import pairwise
+
+import pytest
+
+from tests.platforms import needs_world
+from tests.world import invariants
+from tests.world.machines import kind_of
+from tests.world.test_groups import speed_since, together, why_idle, works
+
+pytestmark = needs_world
+
+
+@pytest.fixture
+def typed(library):
+    """Returns the flags of a README's line, on a base that is quickly made."""
+
+    def flags(kind, **length):
+        source = library.text(50_000)
+        shared = {
+            "data.source": source,
+            "model.init": library.base(),
+            "data.share": True,
+            "validator.share_model": True,
+        }
+        return shared | length | ({"lora.rank": 16} if kind == "lora" else {})
+
+    return flags
+
+
+@pytest.mark.parametrize("kind", ["lora", "tune"])
+def test_an_equal_friend_on_a_home_link_works_in_a_run_without_a_length(run, typed, kind):
+    flags = typed(kind)
+
+    async def scene(world):
+        host = world.machine("host", 1024).train(flags)
+        friend = world.machine("friend", 1024).join(host, {"base.allow": [flags["model.init"]]})
+        await together(host, friend, 16)
+        await host.end()
+        return host, friend
+
+    host, friend = run(scene)
+    assert not why_idle(friend)
+    assert speed_since(host, len(host.records) - 8) > 1.2 * 1024
+    assert not [*invariants.all_have_the_model([friend])]
+
+
+def test_a_length_that_is_too_short_for_the_group_is_named_with_the_first_answers(run, typed):
+    flags = typed("tune", epochs=6)
+
+    async def scene(world):
+        host = world.machine("host", 1024, link=3).train(flags)
+        friends = [world.machine(f"friend{number}", 1024, link=3).join(host) for number in range(3)]
+        assert await host.until(lambda: any("worse model" in line for line in host.lines), 100)
+        return host, [sum(works(friend, record) for record in host.records) for friend in friends]
+
+    host, answers = run(scene)
+    assert max(answers) <= 2
+    advice = next(line for line in host.lines if "worse model" in line)
+    assert float(advice.rpartition("--epochs ")[2]) > 6
+
+
+def test_the_host_has_a_slot_however_many_friends_come_first(run, flags):
+    async def scene(world):
+        host = world.machine("host", 128, link=10).train(flags | {"data.max_slots": 4})
+        friends = [world.machine(f"friend{number}", 128, link=10).join(host) for number in range(4)]
+        assert await host.until(lambda: host.records and len(host.records[-1].miners) == 4, 60)
+        return host, friends
+
+    host, friends = run(scene)
+    assert host.miner_hotkey in {miner.hotkey for miner in host.records[-1].miners}
+    assert sum("slots" in (why_idle(friend) or "") for friend in friends) == 1
+    assert not [*invariants.steady_steps(host)]
+
+
+def test_a_host_sends_the_weights_to_few_friends_at_a_time_so_that_the_first_work_soon(run, flags):
+    async def scene(world):
+        host = world.machine("host", 128).train(flags)
+        friends = [world.machine(f"friend{number}", 128).join(host) for number in range(6)]
+        assert await host.until(lambda: any(works(each, record) for record in host.records for each in friends), 100)
+        first = world.now
+        assert await host.until(
+            lambda: all(any(works(each, record) for record in host.records) for each in friends), 200
+        )
+        return first, world.now
+
+    first, last = run(scene)
+    assert first < last / 2
+
+
+def test_a_host_that_slows_down_keeps_the_friend_that_now_does_most_of_the_work(run, flags):
+    async def scene(world):
+        host = world.machine("host", 64).train(flags)
+        friend = world.machine("friend", 38).join(host)
+        await together(host, friend, 16)
+        host.device.rate /= 4
+        first = len(host.records)
+        await together(host, friend, 50)
+        return host, friend, first
+
+    host, friend, first = run(scene)
+    assert not why_idle(friend)
+    assert speed_since(host, first) > 2 * 16
+
+
+def test_a_friend_that_was_too_slow_returns_when_the_host_slows_down(run, flags):
+    async def scene(world):
+        host = world.machine("host", 256, link=10).train(flags)
+        friend = world.machine("friend", 8, link=10).join(host)
+        assert await host.until(lambda: why_idle(friend) and host.records[-1].is_direct, 100)
+        host.device.rate = 8
+        first = len(host.records)
+        assert await host.until(lambda: sum(works(friend, each) for each in host.records[first:]) >= 3, 200)
+
+    run(scene)
+
+
+def test_a_friend_that_comes_and_goes_streams_each_time_and_costs_nothing(run, flags):
+    async def scene(world):
+        host = world.machine("host", 64).train(flags)
+        friend = world.machine("friend", 64)
+        for _ in range(3):
+            friend.join(host)
+            await host.wait(30)
+            await friend.end()
+            await host.wait(20)
+        return host, friend
+
+    host, friend = run(scene)
+    assert {kind_of(record) for record in host.records if works(friend, record)} == {"streaming"}
+    assert speed_since(host, 0) > 64
+    assert not invariants.unsent_tokens(host.records).total()
+
+
+def test_slow_miners_that_cannot_be_spared_cost_a_listed_fast_one_little(run, flags):
+    async def scene(world):
+        validator = world.machine("validator", 1e4)
+        local = world.machine("local", 64, site=validator.site)
+        slow = [world.machine(f"miner{number}", 2, link=0.1) for number in range(3)]
+        text = {"data.source": flags["data.source"]}
+        local.mine(text | {"axon.host": "127.0.0.1"})
+        for each in slow:
+            each.mine(text | {"axon.validators": [validator.hotkey]})
+        validator.validate(flags | {"axons": [str(local.port), *(each.axon for each in slow)], "data.share": False})
+        assert await validator.until(lambda: len(validator.records) >= 24, 400)
+        return validator
+
+    validator = run(scene)
+    assert speed_since(validator, 16) > 0.9 * 64
+
+
+@pytest.mark.parametrize("is_tunnel", [True, False])
+def test_a_loopback_address_that_leads_to_another_machine_is_remote(run, flags, is_tunnel):
+    async def scene(world):
+        validator = world.machine("validator", 1e4)
+        miners = [world.machine(name, 128, site=None if is_tunnel else validator.site) for name in "ab"]
+        for each in miners:
+            each.mine({"axon.host": "127.0.0.1", "data.source": flags["data.source"]})
+        validator.validate(flags | {"axons": [str(each.port) for each in miners], "data.share": False})
+        assert await validator.until(lambda: len(validator.records) >= 4, 100)
+        return validator.records[-1]
+
+    assert kind_of(run(scene)) == ("streaming" if is_tunnel else "gradients")
+
+
+def test_short_rounds_do_not_wait_for_a_newcomer_that_catches_up(run, flags):
+    """A friend that is eight times as fast makes the rounds short; a second one, on a poor link, arrives late."""
+
+    async def scene(world):
+        host = world.machine("host", 128, link=10).train(flags)
+        fast = world.machine("fast", 1024, link=10).join(host)
+        await together(host, fast, 20)
+        first = len(host.records)
+        late = world.machine("late", 128, link=0.2).join(host)
+        assert await host.until(lambda: why_idle(late) or sum(works(late, each) for each in host.records) >= 4, 200)
+        return host, first
+
+    host, first = run(scene)
+    assert all(record.applied for record in host.records[first:])
+    assert max(later - earlier for earlier, later in pairwise(host.times[first:])) < 10
+    assert not [*invariants.steady_steps(host)]
