@@ -21,7 +21,10 @@ def length_to_advise(config: ValidatorConfig, plan: Plan, trained: int, named: f
     if not (config.tokens and plan.record.streaming):
         return None
     rest = max(0.0, 1 - trained / config.tokens)
-    length = length_for_same_loss(1 + rest * (plan.token_factor - 1))
+    # The forecast is for steady rounds. Those of joining and probation are about twice as long, which matters the more,
+    # the shorter the run is for its group; so the further tokens are scaled by the factor once more.
+    further = (plan.token_factor - 1) * plan.token_factor
+    length = length_for_same_loss(1 + rest * further)
     return length if length >= (_AGAIN * named if named > 1 else _WORSE) else None
 
 
