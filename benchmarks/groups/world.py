@@ -43,11 +43,12 @@ class Bench:
     table: Path
     library: Library
     logs: Path | None
+    compares: bool  # whether a group without faults is compared with its host alone
     is_thorough: bool  # whether a miss is checked with further seeds
 
     def judge(self, name: str, group: Group) -> None:
         """Play a group and, unless it has faults, all that it is compared with."""
-        if group.faults:
+        if group.faults or not self.compares:
             self.row(name, group, "group", group, 0)
             return
         runs = self.compared(name, group, 0)
@@ -116,13 +117,15 @@ def main() -> int:
     parser.add_argument("--library", type=Path, default="runs/world", help="keeps the texts and the base model")
     parser.add_argument("--log", type=Path, help="write what the programs of each run print to this folder")
     parser.add_argument("--once", action="store_true", help="play no further seeds for a group that misses a target")
+    parser.add_argument("--invariants", action="store_true", help="check only these, and play no host alone")
     arguments = parser.parse_args()
     os.environ["HF_HUB_OFFLINE"] = "1"
     torch.set_num_threads(1)
     gc.freeze()  # or a third of the time would go into collecting garbage
     gc.set_threshold(20_000)
     first, last, *step = arguments.seeds
-    bench = Bench(arguments.table, Library(arguments.library.resolve()), arguments.log, not arguments.once)
+    library = Library(arguments.library.resolve())
+    bench = Bench(arguments.table, library, arguments.log, not arguments.invariants, not arguments.once)
     for seed in range(first, last + 1, *step):
         bench.judge(f"seed {seed}", draw_group(seed))
     found = figures(read(arguments.table))

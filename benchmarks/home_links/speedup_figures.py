@@ -1,4 +1,4 @@
-"""The speed-ups that follow from the runs of `speedup.py`, `lora_speedup.py` and `groups/learning.py`."""
+"""The speed-ups that follow from the runs of `speedup.py` and `lora_speedup.py`."""
 
 import json
 import math
