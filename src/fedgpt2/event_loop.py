@@ -11,7 +11,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from concurrent.futures import Future
 from functools import partial
 from queue import Empty, PriorityQueue, SimpleQueue
@@ -22,6 +22,7 @@ __all__ = [
     "Stopped",
     "Threads",
     "beside",
+    "cancel_all",
     "entered_off_loop",
     "new_loop",
     "off_loop",
@@ -32,6 +33,7 @@ __all__ = [
 
 _INTERRUPTED = 130
 _REPEATED = 2.0  # seconds in which a further SIGINT is the same Ctrl-C: wrappers such as `uv run` pass it on once more
+_CANCEL_SECONDS = 1.0
 _OPEN_FILES = 1 << 16
 
 P = ParamSpec("P")
@@ -77,6 +79,19 @@ async def beside(earlier: asyncio.Future[Any], work: Awaitable[T]) -> T:
         if not task.done():
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
+
+
+async def cancel_all(tasks: Collection[asyncio.Future[Any]]) -> None:
+    """Cancel the `tasks`, and wait until all have ended; their errors stay in them.
+
+    A task that goes on is cancelled again each second. Before Python 3.13, a `TaskGroup` drops a cancellation that
+    arrives together with the error of one of its tasks.
+    """
+    ending = asyncio.gather(*tasks, return_exceptions=True)
+    while not ending.done():
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait([ending], timeout=_CANCEL_SECONDS)
 
 
 class Threads:

@@ -82,3 +82,10 @@ def test_all_other_hosts_need_validators(host):
     with pytest.raises(UsageError, match=r"--axon\.validators"):
         require_validators(host, ())
     require_validators(host, ("k1",))
+
+
+def test_an_address_keeps_its_last_key_while_it_is_disconnected():
+    book = KeyBook({})
+    book.check(A, None, "k1", False)
+    book.release(A)
+    assert (book.key_of(A), book.key_of(B)) == ("k1", None)

@@ -14,6 +14,7 @@ from functools import partial
 from typing import NamedTuple
 
 from fedgpt2.errors import Culprit, NetworkError, NoMinersError, PeerError, Reason, Refused
+from fedgpt2.event_loop import cancel_all
 from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, Link, OrderResult, Traffic, culprit
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.network.link.dial import DialLink
@@ -87,10 +88,7 @@ class Collector:
             async with asyncio.timeout(_CLOSING_SECONDS):
                 while self._outbox and (self._courier.delivering or not self._all_known()):
                     await self._change()
-        tasks = list(self._tasks)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(list(self._tasks))
 
     def spawn(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
         """Run `work` in the background until `close`, and return its task. If it fails, `present` raises its error."""
@@ -258,10 +256,7 @@ class Collector:
                     results[issued.miner.hotkey] = _still_downloading(issued, each.traffic)
                     self.downloads.keep(issued, each.task, each.traffic)
         finally:
-            ending = [each.task for each in awaited if each.miner.hotkey not in results]
-            for task in ending:
-                task.cancel()
-            await asyncio.gather(*ending, return_exceptions=True)
+            await cancel_all([each.task for each in awaited if each.miner.hotkey not in results])
             self._offers = []  # frees the contributions' buffers, to which the tasks refer
         for issued, task, spent in zip(orders, tasks, traffic, strict=True):
             if issued.miner.hotkey not in results:

@@ -8,6 +8,7 @@ import asyncio
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
+from fedgpt2.event_loop import cancel_all
 from fedgpt2.network.link.base import IssuedOrder, OrderResult, Traffic
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.plan.link import Download
@@ -68,6 +69,4 @@ class Downloads:
     async def cancel(self, keep: Collection[Hotkey] = ()) -> None:
         """End the downloads of all miners but those in `keep`."""
         ended = [self._open.pop(hotkey) for hotkey in list(self._open) if hotkey not in keep]
-        for each in ended:
-            each.task.cancel()
-        await asyncio.gather(*(each.task for each in ended), return_exceptions=True)
+        await cancel_all([each.task for each in ended])
