@@ -8,6 +8,7 @@ from fedgpt2.validator.plan.gradient_orders import Plan
 __all__ = ["length_notice", "length_to_advise"]
 
 _WORSE = 1.05  # a run that should be so many times as long gets a notice
+_DOUBLED_ROUNDS = 1.6  # times the further tokens that rounds of twice the length cost, by the forecast's law
 _AGAIN = 1.25  # and another when the group has come to need so many times the length that the last one has named
 
 
@@ -22,8 +23,8 @@ def length_to_advise(config: ValidatorConfig, plan: Plan, trained: int, named: f
         return None
     rest = max(0.0, 1 - trained / config.tokens)
     # The forecast is for steady rounds. Those of joining and probation are about twice as long, which matters the more,
-    # the shorter the run is for its group; so the further tokens are scaled by the factor once more.
-    further = (plan.token_factor - 1) * plan.token_factor
+    # the shorter the run is for its group.
+    further = (plan.token_factor - 1) * min(plan.token_factor, _DOUBLED_ROUNDS)
     length = length_for_same_loss(1 + rest * further)
     return length if length >= (_AGAIN * named if named > 1 else _WORSE) else None
 
