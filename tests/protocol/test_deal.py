@@ -129,3 +129,10 @@ def test_a_miner_takes_masks_only_if_it_says_so(ext, takes):
 def test_a_late_miner_keeps_its_order_and_what_it_has_begun_after_it():
     deal = Deal({0: (Range(0, 0, 2),)}, Deck(1, reserved={0: (Range(0, 2, 4),)}))
     assert deal.deck_after((), late={0}) == Deck(1, held={0: (Range(0, 0, 4),)})
+
+
+@pytest.mark.parametrize(("ext", "machine"), [({"machine": "ab"}, "ab"), ({"machine": 1}, None), (msgspec.UNSET, None)])
+def test_a_miner_names_its_machine_only_by_a_string(ext, machine):
+    offers = {"versions": (1,), "state_codecs": (), "gradient_codecs": (), "strategies": ()}
+    info = Info(hotkey="m", package="p", message_bytes=1 << 20, challenge=HEX, ext=ext, **offers)
+    assert info.machine == machine

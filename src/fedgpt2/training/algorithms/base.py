@@ -8,7 +8,7 @@ methods of the objects that they are given. A *window* is one sequence of traini
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, ClassVar
 
 from msgspec import UNSET, UnsetType
@@ -54,6 +54,13 @@ class Instructions:
     optimizer: Mapping[str, object] = field(
         default_factory=dict
     )  # `Algorithm.miner_settings`, for miners that read them
+
+    def with_rate(self, factor: float) -> "Instructions":
+        """Return a copy whose streaming steps, if it has any, have `factor` times the learning rate."""
+        stream = self.ext.get("stream")
+        if factor == 1 or not isinstance(stream, dict):
+            return self
+        return replace(self, ext={**self.ext, "stream": stream | {"lr": factor * stream["lr"]}})
 
 
 @dataclass

@@ -14,9 +14,10 @@ from fedgpt2.registry import Registry
 if TYPE_CHECKING:  # `import fedgpt2` loads this module, and `--help` should not wait for the records
     from fedgpt2.protocol.round_record import StreamRecord
 
-__all__ = ["DECAYS", "LAWS", "Laws", "equal_miners", "is_moderate"]
+__all__ = ["DECAYS", "LAWS", "Laws", "equal_miners", "is_moderate", "rate_factor"]
 
 _MAX_MOMENTUM = 0.75  # sixteen miners learnt less with more
+_SMALL_ORDER = 0.25  # of the mean order
 _TAPER = 4.0  # the outer momentum's memory is at most the exchanges that are left, divided by this
 
 
@@ -98,6 +99,18 @@ def is_moderate(stream: "StreamRecord", n_miners: int) -> bool:
         if stream.momentum <= momentum and (stream.outer_lr or 0.0) <= (rate or 0.0):
             return True
     return False
+
+
+def rate_factor(order: int, orders: Sequence[int]) -> float:
+    """Return the factor on the learning rate of a miner whose `order` is one of a round's `orders`.
+
+    It is 1, unless the order is less than a quarter of the mean. Steps on so little are mostly noise, and would raise
+    the miner's own loss. Its rate then falls with the square root of its batch size.
+
+    >>> rate_factor(100, [100, 100, 400]), rate_factor(10, [10, 150, 320])
+    (1.0, 0.5)
+    """
+    return min(1.0, math.sqrt(order * len(orders) / (_SMALL_ORDER * sum(orders))))
 
 
 def equal_miners(orders: Sequence[int] | Sequence[float]) -> float:

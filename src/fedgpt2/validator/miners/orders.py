@@ -34,6 +34,7 @@ from fedgpt2.protocol.tensors import work_id
 from fedgpt2.protocol.terms import NO_TERM, Term
 from fedgpt2.training import codec
 from fedgpt2.training.algorithms.base import Instructions
+from fedgpt2.training.optim.streaming_laws import rate_factor
 from fedgpt2.types import Digest, Hotkey
 from fedgpt2.validator.audit.budget import is_unaudited
 from fedgpt2.validator.audit.logs.parts import asking_for_log
@@ -134,6 +135,7 @@ class OrderBook:
                 dealt.append((miner, data))
         if chosen and not dealt:
             raise EmptyShareError(f"round {number}: none of the slots' shards holds text; lower --data.span")
+        sizes = {miner.hotkey: (windows or {}).get(miner.hotkey, 1) for miner, _ in dealt}
         orders = []
         for miner, data in dealt:
             named = (brief or {}).get(miner.hotkey) or state
@@ -142,7 +144,10 @@ class OrderBook:
             mirror = mirrors.get(miner.hotkey) if mirrors and shares_blobs and not miner.is_host else None
             # Released miners know only public folders. It is named even while the store fails, so that orders repeat.
             copies = mirror.public_folder if mirror and miner.reads_ext and not miner.downloads else ""
-            order, pages = self._order(number, attempt, parent, sent, miner, data, instructions, copies, transfers)
+            # the checks of the others are compared with those of an unaudited miner, so it keeps their rate
+            factor = 1.0 if is_unaudited(self._config, miner) else rate_factor(sizes[miner.hotkey], [*sizes.values()])
+            own = instructions.with_rate(factor)
+            order, pages = self._order(number, attempt, parent, sent, miner, data, own, copies, transfers)
             if logs and miner.hotkey in logs:
                 states = (
                     miner.logs_states and checks_exactly(self._config.ranking) and not is_unaudited(self._config, miner)
