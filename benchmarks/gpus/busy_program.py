@@ -43,7 +43,10 @@ from fedgpt2.training.gradient.strategy import Exact, Result, check_stop
 from fedgpt2.training.optim.flat import FlatOptimizer
 from fedgpt2.training.state import versions
 from fedgpt2.validator import judging, leading, ordering, speculation
-from fedgpt2.validator.plan import planner
+from fedgpt2.validator.plan import gradient_orders
+from fedgpt2.validator.plan.round_plan import Request
+from fedgpt2.validator.plan.supply import Supply
+from fedgpt2.validator.plan.workload import Workload
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.run.directory import RunDirectory
 from fedgpt2.validator.step.evaluation import Evaluation
@@ -227,11 +230,11 @@ def skip_through_schedule(rounds: int) -> None:
     plan_for = ordering.plan_for
     batches: list[int] = []
 
-    def at_stage(config: ValidatorConfig, *args: object, number: int, **kwargs: object) -> object:
+    def at_stage(config: ValidatorConfig, workload: Workload, supply: Supply, request: Request) -> object:
         if not batches:
             batches.extend(stage.batch(config) for stage in STAGES)
-        planner.round_tokens = lambda _config, _before: batches[stage_of(number, rounds)]
-        return plan_for(config, *args, number=number, **kwargs)
+        gradient_orders.round_tokens = lambda _config, _before: batches[stage_of(request.number, rounds)]
+        return plan_for(config, workload, supply, request)
 
     ordering.plan_for = at_stage
     judging.evaluation_due = lambda _config, at, *_: at.round == _EVALUATED

@@ -61,7 +61,7 @@ def test_every_automatic_setting_has_a_row_that_always_fits():
 def test_all_that_a_number_of_windows_changes_is_named():
     without, with_windows = (values_of(resolve(typed(REMOTE_NANO + more))) for more in ("", " --data.windows 8"))
     differing = {key: value for key, value in with_windows.items() if value != without[key] and key != "data.windows"}
-    assert len(differing) == 4
+    assert len(differing) == 5
     assert changes(f"{REMOTE_NANO} --data.windows 8") == changes(REMOTE_NANO) | {
         key: (value, "--data.windows 8") for key, value in differing.items()
     }

@@ -29,8 +29,9 @@ class FixedPlanner:
         self._settings = settings
         self._works_ahead = works_ahead
 
-    def __call__(self, _config, _workload, supply, *, number, **_measured):
+    def __call__(self, _config, _workload, supply, request):
         self.corpus = supply.corpus
+        number = request.number
         settings = self._settings
         windows = dict(zip(supply.slots, ORDERS, strict=True))
         fragments = settings.fragments if number < ROUNDS else 1

@@ -13,6 +13,7 @@ from fedgpt2.system.launch.local_miners import free_ports
 from fedgpt2.training.codec.distance import round_distance
 from fedgpt2.training.gradient.strategy import Exact, Result
 from fedgpt2.training.optim.diloco import OwnWeights
+from fedgpt2.validator.audit.exact.upload import Upload
 from tests.platforms import needs_world
 from tests.world import invariants
 from tests.world.machines import present_machine
@@ -52,6 +53,11 @@ def start(world, flags, **parts):
 def openings(validator, miner):
     ended = (each for record in validator.records for each in record.evidence.openings or ())
     return [each for each in ended if each.hotkey == miner.hotkey]
+
+
+def uploads_held():
+    """Let no state arrive. So small a one would be complete before a stopped program has handed in its steps."""
+    return mock.patch.object(Upload, "pull", mock.AsyncMock())
 
 
 def is_just_drawn(validator, miner):
@@ -123,13 +129,14 @@ def test_a_miner_that_is_stopped_or_killed_after_its_draw_uploads_when_it_return
     async def scene(world):
         validator, first, second, own = start(world, streaming)
         assert await validator.until(partial(is_just_drawn, validator, first), 100)
-        await first.until(lambda: any(first.folder.glob("*/states/*.open.*")))
-        await first.end()
+        with uploads_held():
+            await first.until(lambda: any(first.folder.glob("*/states/*.open.*")))
+            await first.end()
         assert any("an exact check is still open" in line for line in first.lines)
-        await second.until(lambda: any(second.folder.glob("*/states/*.open.*")))
+        first.mine(own)
+        assert await second.until(lambda: any(second.folder.glob("*/states/*.open.*")))
         await second.kill()
-        for miner in (first, second):
-            miner.mine(own)
+        second.mine(own)
         assert await validator.until(lambda: openings(validator, first) and openings(validator, second), 300)
         await validator.end()
         return validator, first, second
@@ -142,7 +149,8 @@ def test_a_restart_of_the_validator_cancels_its_open_checks_at_no_cost(run, stre
     async def scene(world):
         validator, first, _, _ = start(world, streaming)
         assert await validator.until(partial(is_just_drawn, validator, first), 100)
-        await validator.end()
+        with uploads_held():
+            await validator.end()
         assert await validator.validate(streaming).until(partial(openings, validator, first), 100)
         await validator.end()
         return validator, first

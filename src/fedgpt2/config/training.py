@@ -263,8 +263,8 @@ class Optimizer(Settings):
     )
     decay: str = setting(
         auto("cosine"),
-        "shape of the learning rate's decay: level (for half of the run, then a line, as in streaming) or cosine",
-        note="See planning.md.",
+        "shape of the learning rate's decay: level or cosine",
+        note="`level` holds the rate for half of the run, and then lowers it in a line. See planning.md.",
     )
 
 

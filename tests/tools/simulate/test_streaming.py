@@ -125,8 +125,10 @@ def test_a_miner_that_replaces_another_delays_only_the_round_of_its_first_answer
 
     monkeypatch.setattr(Collector, "present", changing)
     run(miners=3, told=told, round={"streaming": "on", "min_miners": 2})
-    usual = length(told.records[7])
-    *others, longest = sorted(map(length, told.records[8:-1]))  # the last one exchanges all fragments
+    # The miner that stays has the whole batch during the download, so it is the time per token that must not grow.
+    paces = [length(record) / record.miners[0].tokens for record in told.records]
+    usual = paces[7]
+    *others, longest = sorted(paces[8:-1])  # the last round exchanges all fragments
     assert all(record.plan.streaming for record in told.records[1:])
     assert max(others) < 1.3 * usual
     assert longest < 2.5 * usual

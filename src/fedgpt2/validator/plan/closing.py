@@ -9,7 +9,7 @@ from dataclasses import replace
 from fedgpt2.protocol.streaming import BITS, LEAVING_SECONDS, Fragment
 from fedgpt2.validator.plan.candidates import Group, machines_of
 from fedgpt2.validator.plan.forecast import Exchange, Run, gap
-from fedgpt2.validator.plan.lineup import Lineup
+from fedgpt2.validator.plan.lineup import UNCONFIRMED, Lineup
 from fedgpt2.validator.plan.workload import Workload
 
 __all__ = ["closing_lineup"]
@@ -18,8 +18,8 @@ __all__ = ["closing_lineup"]
 def closing_lineup(lineup: Lineup, workload: Workload, run: Run, group: Group, *, stops: bool) -> Lineup | None:
     """Return the lineup of a closing round if one must come before the next round's `lineup`; else None.
 
-    Only miners that hold unsent steps take part, and nobody is left out yet unless it is failing. The round does not
-    wait for a miner that would need over a minute, and there is none if hostile miners could be the majority in it.
+    Only miners that hold unsent steps take part, unless audits confirm none of their work. The round does not wait for
+    a miner that would need over a minute, and there is none if hostile miners could be the majority in it.
     `workload`: knows who holds unsent steps.
     `run`: the sizes of the run.
     `group`: the miners with a slot.
@@ -30,7 +30,8 @@ def closing_lineup(lineup: Lineup, workload: Workload, run: Run, group: Group, *
         return None
     local = [each.hotkey for each in group.miners if each.loopback]
     present = [each.hotkey for each in group.miners if each.streams and each.hotkey in workload.current]
-    measured = machines_of(workload, [hotkey for hotkey in present if hotkey not in lineup.failing], local)
+    credible = [hotkey for hotkey in present if lineup.left_out.get(hotkey) != UNCONFIRMED]
+    measured = machines_of(workload, credible, local)
     least_bytes = Fragment(0, 1, min(BITS)).data_bytes(run.parameters)
     holders = {
         hotkey: lineup.machines.get(hotkey, machine)

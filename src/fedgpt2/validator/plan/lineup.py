@@ -43,7 +43,6 @@ class Lineup:
     machines: Mapping[Hotkey, Machine]  # of the miners that get an order
     outside: Collection[Hotkey] = ()  # those of them for which the round is not sized
     left_out: Mapping[Hotkey, str] = field(default_factory=dict)  # with the reasons
-    failing: Collection[Hotkey] = ()  # those of the left-out miners whose answers are not worth waiting for
     token_factor: float = 1.0  # that the miners inside are expected to have, as far as they have answered
 
     @property
@@ -111,7 +110,6 @@ def lineup_for(
     return replace(
         _sized(forecaster, group, outside),
         left_out=failing | left_out,
-        failing=tuple(failing),
         token_factor=judge.estimate(answered).token_factor if answered else 1.0,
     )
 
