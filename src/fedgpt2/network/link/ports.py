@@ -10,6 +10,7 @@ import aiohappyeyeballs
 
 from fedgpt2.errors import PortInUseError, SetupError
 from fedgpt2.event_loop import off_loop
+from fedgpt2.network.link.interfaces import interfaces
 
 __all__ = ["QUEUE", "accept", "connect", "host_and_port", "listen", "reachable"]
 
@@ -52,10 +53,7 @@ def reachable(host: str) -> str:
     """Return an address under which other machines of the same network reach a server that listens on `host`."""
     if host not in ("0.0.0.0", "::"):  # noqa: S104  (this only compares)
         return host
-    with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        probe.connect(("10.255.255.255", 1))  # sends nothing, but chooses the network interface
-        return str(probe.getsockname()[0])
-    return socket.gethostname()
+    return next((str(each.address.ip) for each in interfaces()), socket.gethostname())
 
 
 def listen(host: str, port: int, flag: str) -> socket.socket:

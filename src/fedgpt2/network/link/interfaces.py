@@ -1,0 +1,73 @@
+"""The addresses of this machine, and which of them other machines most likely reach. Nothing here sends a packet."""
+
+import ipaddress
+import socket
+from contextlib import suppress
+from typing import NamedTuple
+
+import psutil
+
+__all__ = ["Interface", "has_address", "interfaces", "is_nearby", "is_private"]
+
+_FAR_AWAY = ("198.51.100.1", 1)  # only the default route leads there (RFC 5737)
+_OF_CONTAINERS = ("docker", "br-", "virbr", "cni", "podman", "lxc", "lxd")  # how the names of their bridges begin
+
+
+class Interface(NamedTuple):
+    """A network interface that is up, with one of its IPv4 addresses."""
+
+    name: str
+    address: ipaddress.IPv4Interface
+
+
+def interfaces() -> list[Interface]:
+    """Return the interfaces that lead to other machines, the likeliest first.
+
+    That is the one of the default route, unless it is a tunnel: a VPN takes that route, but friends are not in it.
+    """
+    states = {name: state for name, state in psutil.net_if_stats().items() if state.isup}
+    found = [
+        Interface(name, ipaddress.IPv4Interface(f"{each.address}/{each.netmask or 32}"))
+        for name, addresses in psutil.net_if_addrs().items()
+        for each in addresses
+        if each.family == socket.AF_INET and name in states
+    ]
+    default = _default_address()
+
+    def rank(each: Interface) -> tuple[bool, bool]:
+        return "pointopoint" in states[each.name].flags, str(each.address.ip) != default
+
+    def leads_out(each: Interface) -> bool:
+        is_inner = each.address.is_loopback or each.address.is_link_local or each.name.startswith(_OF_CONTAINERS)
+        return not is_inner or str(each.address.ip) == default
+
+    return sorted(filter(leads_out, found), key=rank)
+
+
+def has_address(host: str) -> bool:
+    """Whether `host` is the IPv4 address of one of the `interfaces`."""
+    return any(str(each.address.ip) == host for each in interfaces())
+
+
+def is_private(host: str) -> bool:
+    """Whether `host` is an IP address that the internet does not route, such as a home's, a carrier's or loopback."""
+    try:
+        return not ipaddress.ip_address(host).is_global
+    except ValueError:
+        return False
+
+
+def is_nearby(host: str) -> bool:
+    """Whether `host` is an IPv4 address in one of this machine's own networks."""
+    try:
+        address = ipaddress.IPv4Address(host)
+    except ValueError:
+        return False
+    return any(address in each.address.network for each in interfaces())
+
+
+def _default_address() -> str | None:
+    with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        probe.connect(_FAR_AWAY)  # which only chooses the interface
+        return str(probe.getsockname()[0])
+    return None
