@@ -80,7 +80,12 @@ def start_miner(
     chosen = from_python(MinerConfig(), config, settings)
     say = (observer or lines_for(sys.stdout, chosen.log.format)).notice
     address: Future[Any] = Future()
-    background = Background(lambda stop: program.run_miner(chosen, stop, say, ready=address.set_result))
+
+    def ready(entry: str) -> None:
+        if not address.done():  # a miner with a link is ready again if it has had to take another key
+            address.set_result(entry)
+
+    background = Background(lambda stop: program.run_miner(chosen, stop, say, ready=ready))
     background.wait(address)
     if not address.done():
         background.ended.result()  # raises the reason

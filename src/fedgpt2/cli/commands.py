@@ -335,7 +335,7 @@ COMMANDS: Mapping[str, Command] = {
         "Contribute this machine to the run that an invitation link names, until the run ends.",
         "fedgpt2://HOTKEY@HOST:PORT/SECRET --name Ada",
         "LINK",
-        shown="name device run.threads keep data.source base.allow",
+        shown="name device run.threads keep data.source base.allow use_relay",
     ),
     "plan": Command(
         ForecastSettings(),

@@ -1,5 +1,7 @@
 """`fedgpt2 invite`: make, list and withdraw the links to a run, also while it goes on."""
 
+import asyncio
+import shlex
 import sys
 from contextlib import closing
 from pathlib import Path
@@ -11,6 +13,8 @@ from fedgpt2.network.link.calling import checked_place
 from fedgpt2.reporting.ledger.invitations import FILE, Invitation, Invitations, changing, read_invitations
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.observe.text import many
+from fedgpt2.validator.miners.link_notices import dead_links_line, reach_line
+from fedgpt2.validator.miners.relay import checked_relay, relay_for
 
 __all__ = ["run"]
 
@@ -18,11 +22,13 @@ __all__ = ["run"]
 def run(settings: InviteSettings) -> int:
     """Print the command with which a machine joins, and nothing else, on standard output. Raises UsageError."""
     folder = _run_with_invitations(settings.run_dir)
+    if settings.relay:
+        _set_relay(folder, checked_relay(settings.relay, "--relay"))
     if settings.withdraw:
         _withdraw(folder, settings.withdraw)
     if settings.list:
         _list(folder)
-    if not (settings.withdraw or settings.list):
+    if not (settings.withdraw or settings.list or settings.relay == "off"):
         _make(folder, settings)
     return 0
 
@@ -42,6 +48,19 @@ def _run_with_invitations(run_dir: str) -> Path:
     return latest
 
 
+def _set_relay(folder: Path, setting: str) -> None:
+    before = read_invitations(folder)
+    relay = asyncio.run(relay_for(setting, before, _say))
+    with changing(folder) as invitations:
+        invitations.relay = relay
+    if line := dead_links_line(before, invitations, _command(folder)):
+        _say(line)
+
+
+def _command(folder: Path) -> str:
+    return shlex.join(["fedgpt2", "invite", "--run.dir", str(folder)])
+
+
 def _make(folder: Path, settings: InviteSettings) -> None:
     place = settings.address and checked_place(settings.address, "--address")
     if settings.text and settings.own_copy:
@@ -54,6 +73,8 @@ def _make(folder: Path, settings: InviteSettings) -> None:
     print(invitations.command(made))
     if invitations.private_text and not invitations.gives_text(made):
         _say("on that machine, --data.source must name a copy of the data set")
+    if not invitations.relay and (line := reach_line(made.place or invitations.place, (), _command(folder))):
+        _say(line)
     _say(f"{_described(invitations, made)}; fedgpt2 invite --withdraw {made.number} ends it")
 
 
@@ -75,7 +96,7 @@ def _list(folder: Path) -> None:
     for each in invitations.links:
         if each.miners or not each.plain:
             print(_described(invitations, each))
-        if each.is_open and not each.plain:
+        if not (each.withdrawn or each.plain):  # its miners may need it again, with a new address
             print(f"  {invitations.command(each)}")
         for miner in each.miners:
             print(f"  used by {miner} {names.get(miner, '')}".rstrip())

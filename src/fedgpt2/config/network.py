@@ -88,10 +88,15 @@ class ReversePort(Settings):
         0, "port on which miners connect to the validator (with --validator or join); 0: none", least=0, most=65535
     )
     host: str = setting("::", "address to bind; :: stands for all addresses, of IPv4 and IPv6")
-    proxies: bool = setting(False, "accept connections that came through a reverse proxy")
+    proxies: bool = setting(False, "accept connections that came through a reverse proxy; a run with links always does")
     invite: bool = setting(False, "accept miners that have an invitation link, and print one", note="See join.md.")
     address: str = setting("", "public HOST:PORT to put into invitation links; empty: this machine's address")
     share_model: bool = setting(False, "send miners the model when the run ends or is stopped")
+    relay: str = setting(
+        "",
+        "make links work from any network: public (a third party's relays), a relay's URL, or off",
+        note="Empty: as at the run's last start, and off in a new run. See join.md.",
+    )
 
 
 @dataclass(frozen=True)
@@ -202,3 +207,4 @@ class InviteSettings:
     address: str = setting("", "public HOST:PORT of the validator")
     list: bool = setting(False, "list the run's links and who has used them")
     withdraw: tuple[str, ...] = setting((), "numbers of the links to withdraw; their miners are removed from the run")
+    relay: str = setting("", "make links work from any network: public (a third party's relays), a relay's URL, or off")

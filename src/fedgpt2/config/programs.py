@@ -43,6 +43,7 @@ class MinerConfig(Settings):
     keep: str = setting("", "folder for final models that validators send; empty: take none")
     _: KW_ONLY
     base: BaseConsent = BaseConsent()
+    use_relay: bool = setting(True, "use the relay that a link names, if its address cannot be reached")
 
 
 @dataclass(frozen=True)

@@ -116,6 +116,8 @@ class InfoWriter:
             "name": "" if readable and self._offers["tls"] else self._name,
             **self._offers,
         }
+        if self._miner.is_on_cpu:
+            ext["cpu"] = True
         if self._miner.takes_masks:
             ext["masks"] = True
         if self._miner.shares_memory:

@@ -15,7 +15,10 @@ from fedgpt2.config import Model
 from fedgpt2.config.model import preset_of
 from fedgpt2.errors import FedGPT2Error, Reason, Refused, printable
 from fedgpt2.event_loop import off_loop
+from fedgpt2.miner.keeping import lack_of_space
 from fedgpt2.miner.service import Miner
+from fedgpt2.model.pretrained.bases.keeping import KEPT, keep_beside
+from fedgpt2.model.pretrained.bases.origin import describe
 from fedgpt2.model.pretrained.extras import Usage
 from fedgpt2.model.pretrained.generation import known_settings
 from fedgpt2.model.pretrained.writing import write_model
@@ -50,6 +53,7 @@ class NewsReader:
         self._download: _Download | None = None
         self._taking = asyncio.Lock()  # repeated news must not write the same folder twice at once
         self._saved: tuple[str, FinalModel] | None = None  # the last model that was written, with the id of its run
+        self._checked_run = ""  # for whose model the free space was checked
         self._said = ""  # the last line about a model; validators repeat their news
 
     async def read(self, envelope: Envelope, caller: Hotkey) -> Accepted:
@@ -61,6 +65,7 @@ class NewsReader:
         if news.state == "running":
             self.closing.discard(caller)
             self._said = ""
+            await self._check_space(news)
             if self._download and self._download.news.sender == caller:  # the run has resumed before it was complete
                 self._download = None
             return Accepted(work_id=news.run_id, lacks=())
@@ -80,6 +85,12 @@ class NewsReader:
         """Return what receives the blob `digest`, if that is a part of a final model."""
         download = self._download
         return download.blobs.get(digest) if download and download.news.sender == caller else None
+
+    async def _check_space(self, news: News) -> None:
+        if self._folder and news.parameters and news.run_id != self._checked_run:
+            self._checked_run = news.run_id
+            if warning := await off_loop(lack_of_space, self._folder, news.parameters):
+                self._screen.notice(warning)
 
     def _say(self, line: str) -> None:
         if line != self._said:
@@ -192,10 +203,14 @@ class _Download:
 
     def write(self, folder: Path) -> list[str]:
         """Write the model for transformers, or an adapter for peft; returns lines on how to use it. Blocking."""
-        adapter = bool(self._settings.shape.lora)
+        lora = self._settings.shape.lora
         usage = self._usage()
-        write_model(folder, self._settings, self._tokenizer(), self._weights, usage, adapter=adapter)
-        saved = "the adapter for peft" if adapter else "the model for transformers"
+        if lora and not describe(lora.base).repository:  # peft gets that from the hub again
+            keep_beside(lora.base, folder)
+        write_model(
+            folder, self._settings, self._tokenizer(), self._weights, usage, adapter=bool(lora), base=folder / KEPT
+        )
+        saved = "the adapter for peft" if lora else "the model for transformers"
         chat = ["--chat"] if usage.learnt_template else []
         command = shlex.join(["fedgpt2", "sample", "--model", str(folder), *chat])
         return [f"saved {saved} in {folder}", f"try it with: {command}"]

@@ -3,11 +3,12 @@
 import asyncio
 import signal
 import time
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 
-from fedgpt2.config import MinerConfig, path_of
+from fedgpt2.config import MinerConfig, Wallet, path_of
 from fedgpt2.config.network import is_loopback
 from fedgpt2.data.sources import check_source, corpus_for
 from fedgpt2.errors import CorpusError, UsageError
@@ -17,6 +18,7 @@ from fedgpt2.miner.bases import Bases
 from fedgpt2.miner.corpus import MinerCorpus, default_source
 from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal
+from fedgpt2.miner.keeping import check_kept
 from fedgpt2.miner.kept_states import KeptStates
 from fedgpt2.miner.local_state import LocalState
 from fedgpt2.miner.metrics import MinerMetrics
@@ -30,6 +32,7 @@ from fedgpt2.model import hardware
 from fedgpt2.model.pretrained.bases.fetching import check_consent
 from fedgpt2.network.chain.subnet import Subnet, open_subnet, poll
 from fedgpt2.network.link.calling import (
+    HotkeyInUseError,
     ValidatorAddress,
     keep_connected,
     take_leave,
@@ -39,6 +42,8 @@ from fedgpt2.network.link.calling import (
 from fedgpt2.network.link.download import Downloader
 from fedgpt2.network.link.http_server import Server
 from fedgpt2.network.link.ports import host_and_port, reachable
+from fedgpt2.network.link.relay.dialling import Dialler
+from fedgpt2.network.link.relay.endpoint import disclosure, require_iroh
 from fedgpt2.network.link.shared.answers import SharedAnswers
 from fedgpt2.network.link.shared.channel import SUPPORTED
 from fedgpt2.network.link.tls import server_context
@@ -91,8 +96,38 @@ async def run_miner(
     Raises, before the port opens: DeviceError, UsageError (validators, model, strategy or wallet), CorpusError,
     RunDirectoryError, PortInUseError; later DeviceError, DiskFullError or RunDirectoryError.
     """
-    device = hardware.prepare(config.device, config.run.threads)
+    mine = partial(_mine, encoder=encoder, strategy=strategy, processes=processes, subnet=subnet, ready=ready)
     check_network(config)
+    await off_loop(check_kept, config.keep)
+    if any(each.via for each in _called(config)) and config.use_relay:
+        require_iroh("add --use_relay false, which works in the host's own network")
+    wallet = config.wallet
+    number = 1
+    while True:
+        try:
+            return await mine(replace(config, wallet=wallet), stop, say, screen=screen)
+        except HotkeyInUseError:
+            if not _is_guest(config) or config.wallet.hotkey != Wallet().hotkey:  # the user has chosen this key
+                raise
+        number += 1
+        wallet = replace(wallet, hotkey=f"{config.wallet.hotkey}-{number}")
+        say(f"another machine works for this run with the same key, so this one takes --wallet.hotkey {wallet.hotkey}")
+
+
+async def _mine(
+    config: MinerConfig,
+    stop: Stop,
+    say: Callable[[str], None],
+    *,
+    encoder: AnswerEncoder | None,
+    strategy: Strategy | None,
+    processes: Processes | None,
+    subnet: Subnet | None,
+    ready: Callable[[str], None] | None,
+    screen: MinerScreen | None,
+) -> int:
+    """Build the parts of a miner with the hotkey of `config.wallet`, and `serve`."""
+    device = hardware.prepare(config.device, config.run.threads)
     await off_loop(check_consent, config.base)
     subnet = subnet or await off_loop(open_subnet, config.chain)
     _ = config.model.shape  # raises UsageError for an unknown preset
@@ -207,6 +242,7 @@ async def serve(
     metrics = MinerMetrics()
     with hardware.device_errors(context.trainer.device):
         memory = await off_loop(hardware.usable_memory, context.trainer.device)
+    for_bases = max(0, memory - hardware.INTERPRETER_BYTES) if context.trainer.device.type == "cpu" else memory
     miner = Miner(
         context,
         journal,
@@ -217,9 +253,9 @@ async def serve(
         memory,
         routine=screen.routine,
         waiting=screen.waiting,
-        bases=Bases(config, context.trainer, memory, say),
+        bases=Bases(config, context.trainer, for_bases, say),
     )
-    called = _called(config)
+    called = {each: Dialler(each.via) if each.via and config.use_relay else None for each in _called(config)}
     # on a subnet, nobody is accepted until the chain has named its validators
     allowed = frozenset((*config.axon.validators, *(each.hotkey for each in called))) or (
         frozenset() if subnet else None
@@ -243,8 +279,10 @@ async def serve(
         address = await _open(config, server, miner.hotkey, say)
         if context.answers:
             spawn(serve_shared(miner, context.answers, authenticator, server.port, say))
-        for validator in called:
-            spawn(keep_connected(server, context.signer, validator, say, news.closing))
+        for validator, relay in called.items():
+            if relay:
+                say(f"{disclosure(relay.via.url)}; to refuse that, press Ctrl-C and add --use_relay false")
+            spawn(keep_connected(server, context.signer, validator, say, news.closing, relay=relay))
         if subnet:
             registration = Registration(config, subnet, context.signer, authenticator, miner.turns, server.port, say)
             spawn(poll(subnet, registration.update, say))
@@ -273,10 +311,11 @@ def _news_reader(config: MinerConfig, miner: Miner, stop: Stop, screen: MinerScr
     return NewsReader(miner, path_of("--keep", config.keep) if config.keep else None, screen, ended)
 
 
-async def _leave(server: Server, signer: Signer, called: Sequence[ValidatorAddress]) -> None:
+async def _leave(server: Server, signer: Signer, called: Mapping[ValidatorAddress, Dialler | None]) -> None:
     # The server begins to stop first, or a validator would connect the miner again. Its open requests may take another
     # second. A validator that was told only then would already have taken the closed connections for a crash.
-    await asyncio.gather(server.stop(), *(take_leave(signer, each) for each in called))
+    await asyncio.gather(server.stop(), *(take_leave(signer, each, relay=relay) for each, relay in called.items()))
+    await asyncio.gather(*(relay.close() for relay in called.values() if relay))
 
 
 async def _open(config: MinerConfig, server: Server, hotkey: Hotkey, say: Callable[[str], None]) -> str:

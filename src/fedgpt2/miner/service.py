@@ -102,6 +102,11 @@ class Miner:
         return tuple(dict.fromkeys(algorithm.strategy for algorithm in usable))
 
     @property
+    def is_on_cpu(self) -> bool:
+        """Whether the miner computes on a CPU."""
+        return self._context.trainer.device.type == "cpu"
+
+    @property
     def writes_log(self) -> bool:
         """Whether the miner offers a work log."""
         return self._context.trainer.writes_log

@@ -28,6 +28,7 @@ from fedgpt2.model import nvidia
 from fedgpt2.system.storage.mps import one_at_a_time, serialise
 
 __all__ = [
+    "INTERPRETER_BYTES",
     "NO_GPU",
     "check_alive",
     "device_errors",
@@ -53,6 +54,7 @@ __all__ = [
     "why_no_gpu",
 ]
 
+INTERPRETER_BYTES = 700_000_000  # of Python with torch
 NO_GPU = "this machine has no GPU"
 
 _GROUPS, _MOUNT = Path("/proc/self/cgroup"), Path("/sys/fs/cgroup")

@@ -325,6 +325,11 @@ class Info(Message, frozen=True, kw_only=True):
         return stated if isinstance(stated, int) and 0 <= stated < 2**63 else math.inf
 
     @property
+    def is_on_cpu(self) -> bool:
+        """Whether the miner computes on a CPU, where it would not survive a lack of memory: `cpu` of `ext`."""
+        return _entry(self.ext, "cpu") is True
+
+    @property
     def reads_optimizer(self) -> bool:
         """Whether the miner's steps follow `optimizer` in an order: `optimizer` of `ext`."""
         return _entry(self.ext, "optimizer") is True

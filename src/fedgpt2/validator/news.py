@@ -37,12 +37,18 @@ _BASE_SECONDS = 60.0  # for miners to load the base model, without which they ca
 _STOP_SECONDS = 600.0  # for sending the model after a stop, so that no miner can keep the program from ending
 _RESEND = "start this command again with --validator.share_model while their `fedgpt2 join` waits"
 
+Readers = Callable[[], Mapping[Hotkey, AxonClient]]
+
 
 class Newsroom(Observer):
     """Sends news every few seconds, also while the run stalls. A miner that misses one gets the next."""
 
-    def __init__(self, ctx: RunContext, done: int, readers: Callable[[], Mapping[Hotkey, AxonClient]]) -> None:
-        """`done`: the last round so far; `readers` returns the connected miners that want news."""
+    def __init__(self, ctx: RunContext, done: int, readers: Readers, bystanders: Readers = dict) -> None:
+        """`done`: the last round so far; `readers` returns the connected miners that want news.
+
+        `bystanders` returns those that cannot work for the run. They get only the last news.
+        """
+        self._bystanders = bystanders
         self._ctx = ctx
         self._readers = readers
         self._round = done
@@ -106,8 +112,11 @@ class Newsroom(Observer):
             for task in busy.values():
                 task.cancel()
 
+    def _everyone(self) -> dict[Hotkey, AxonClient]:
+        return {**self._bystanders(), **self._readers()}
+
     async def _tell_all(self, state: RunState) -> None:
-        readers = self._readers()
+        readers = self._everyone()
         news = await self._sealed([*readers], state)
         await asyncio.gather(*map(_tell, readers.values(), news))
 
@@ -126,7 +135,7 @@ class Newsroom(Observer):
         skipped = "that and the export" if ctx.stop.is_set() else "that"
         say(f"sending the model to the miners that want it (Ctrl-C skips {skipped})")
         await self._await_miners(guests)
-        readers = self._readers()
+        readers = self._everyone()
         own = {miner.hotkey for miner in ctx.collector.miners if miner.own}
         model, blobs = await off_loop(final_model, ctx)
         news = await self._sealed([*readers], state, model)
@@ -155,7 +164,7 @@ class Newsroom(Observer):
     async def _await_miners(self, guests: set[Hotkey]) -> None:
         """Give miners the time to connect after a restart, until all `guests` have, and then to load the base model."""
         while time.monotonic() < self._returned_by:
-            if guests and guests <= self._readers().keys():
+            if guests and guests <= self._everyone().keys():
                 break
             await asyncio.sleep(_POLL_SECONDS)
         loaded_by = time.monotonic() + _BASE_SECONDS

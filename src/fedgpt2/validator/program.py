@@ -39,6 +39,7 @@ from fedgpt2.validator.miners.connections import connected_miners
 from fedgpt2.validator.miners.discovery import Discovery
 from fedgpt2.validator.miners.epoch_pay import open_epoch_pay
 from fedgpt2.validator.miners.invitation import public_place
+from fedgpt2.validator.miners.links import with_port_of_links
 from fedgpt2.validator.miners.outage import NoGradientError, NoQuorumError
 from fedgpt2.validator.miners.payment import Payment
 from fedgpt2.validator.miners.ports import addresses_of, forwarding_line, open_listener
@@ -191,6 +192,7 @@ async def _train(
         loopback = all(address.loopback for address in addresses) and subnet is None
         signer = Signer(await off_loop(open_hotkey, config.wallet, create=loopback, notice=observer.notice))
         config = replace(config, validator=typed.validator)  # `open_listener` must see whether the user chose the port
+        config = await off_loop(with_port_of_links, config)
         _say_addresses(config, addresses, signer, observer)
 
         # miners that connect themselves can be asked only through this port, and keep their connections for the run
@@ -304,7 +306,7 @@ async def _run(
     ctx: RunContext, done: int, discovery: Discovery, observer: Observer, leadership: Leadership
 ) -> int | None:
     """Run the rounds, save the last one, and tell the miners of the end; returns as `run_rounds` does."""
-    newsroom = Newsroom(ctx, done, discovery.readers)
+    newsroom = Newsroom(ctx, done, discovery.readers, discovery.bystanders)
     switch = Switch(ctx, leadership.machine, discovery, observer) if leadership.machine else None
     told = Both(_Attendance(ctx, observer), Both(observer, newsroom))
     keep = ctx.config.checkpoint.keep

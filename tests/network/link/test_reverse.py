@@ -167,13 +167,19 @@ async def test_silent_callers_do_not_keep_a_miner_out(listener, address, monkeyp
         ("https://example.org", "https://example.org:443"),
         ("https://[::1]/a", "https://[::1]:443/a"),
         ("https://example.org:8443/a", "https://example.org:8443/a"),
+        ("HTTPS://example.org/", "https://example.org:443"),
+        ("http://example.org", "example.org:80"),
+        ("http://example.org:8089/", "example.org:8089"),
+        ("tcp://0.tcp.example.org:12345", "0.tcp.example.org:12345"),
     ],
 )
 def test_a_validators_address(written, printed):
     assert str(validator_address(f"{VALIDATOR.hotkey}@{written}")) == printed
 
 
-@pytest.mark.parametrize("written", ["", "https://", "http://example.org", "https://example.org:0/a"])
+@pytest.mark.parametrize(
+    "written", ["", "https://", "tcp://example.org", "ftp://example.org", "https://example.org:0/a"]
+)
 def test_a_wrong_address_of_a_validator(written):
     with pytest.raises(UsageError, match="--validator"):
         validator_address(f"{VALIDATOR.hotkey}@{written}" if written else "")

@@ -2,22 +2,29 @@
 
 import asyncio
 import re
+import uuid
 from collections.abc import Callable, Container
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 
-from fedgpt2.errors import NetworkError, PeerError, ProtocolError, Reason, Refused, SetupError, UsageError
+from fedgpt2.errors import NetworkError, PeerError, ProtocolError, Reason, Refused, SetupError, UsageError, printable
 from fedgpt2.network.link.client import Address, parse
 from fedgpt2.network.link.http_server import OpenConnection, Server
+from fedgpt2.network.link.interfaces import is_private
 from fedgpt2.network.link.ports import connect, host_and_port
+from fedgpt2.network.link.relay.dialling import Dialler
+from fedgpt2.network.link.relay.streams import PATH_SECONDS
+from fedgpt2.network.link.remedies import NotAValidatorError, why_not_connected, why_not_relayed
 from fedgpt2.network.link.reverse import CONNECTIONS, HEAD_BYTES, PATH, PROOF, SECONDS, UPGRADE, keep_alive
-from fedgpt2.protocol.identity.links import SCHEME, proof_of, split_link, without_secret
+from fedgpt2.network.link.twins import INSTANCE
+from fedgpt2.protocol.identity.links import SCHEME, Via, proof_of, split_link, split_via, without_secret
 from fedgpt2.protocol.identity.signing import Signer, parse_hotkey
 from fedgpt2.protocol.identity.tickets import TICKET, StaleRequestError, TicketHolder
 from fedgpt2.protocol.messages import RefusalBody, decode
 from fedgpt2.types import Hotkey
 
 __all__ = [
+    "HotkeyInUseError",
     "ValidatorAddress",
     "checked_place",
     "keep_connected",
@@ -30,6 +37,9 @@ __all__ = [
 _PAUSES = (1.0, 2.0, 4.0)  # seconds before a miner tries again; the last one is repeated
 _REDIAL_PAUSES = (0.05, 0.1, 0.2, 0.4)  # seconds after the first connections in a row that did not last
 _LEAVE_SECONDS = 2.0
+_NEARBY_SECONDS = 4.0  # for the address of a link that also has a relay
+_OTHER_RUN = "has no link to this run"  # what a released validator says of a link that it does not know
+_DEFAULT_PORTS = {"https": 443, "http": 80}
 _OFFERED_TICKET = re.compile(rf"\r\n{TICKET}: *(\w+)", re.IGNORECASE)
 
 
@@ -43,6 +53,10 @@ class ValidatorAddress:
     prefix: str = field(default="", repr=False)  # path under which a reverse proxy serves the port
     encrypted: bool = False  # whether that proxy uses TLS
     secret: str = field(default="", repr=False)  # of the link that names this address
+    via: Via | None = field(default=None, repr=False)  # the relay of that link
+    instance: str = field(
+        default_factory=lambda: uuid.uuid4().hex, init=False, repr=False, compare=False
+    )  # see `twins`
     tickets: TicketHolder = field(default_factory=TicketHolder, init=False, repr=False, compare=False)
 
     @property
@@ -54,19 +68,32 @@ class ValidatorAddress:
         return without_secret(f"{'https://' if self.encrypted else ''}{self.place}{self.prefix}")
 
 
+class HotkeyInUseError(SetupError):
+    """Another machine works for the validator under this miner's hotkey."""
+
+
 async def keep_connected(
-    server: Server, signer: Signer, to: ValidatorAddress, say: Callable[[str], None], closing: Container[Hotkey] = ()
+    server: Server,
+    signer: Signer,
+    to: ValidatorAddress,
+    say: Callable[[str], None],
+    closing: Container[Hotkey] = (),
+    *,
+    relay: Dialler | None = None,
 ) -> None:
     """Keep connections to a validator open until cancelled; `server` responds to the requests that arrive on them.
 
     `closing`: the validators that have announced their end by now, so that their absence is no news.
-    Raises SetupError if the validator does not, or no longer, accept the link.
+    `relay`: is used whenever the validator's address fails.
+    Raises SetupError if the link is withdrawn or used up, and HotkeyInUseError.
     """
     said = _Said(f"validator {to}", say)
     try:
         async with asyncio.TaskGroup() as group:
             for _ in range(CONNECTIONS):
-                group.create_task(_keep_one(server, signer, to, said, closing))
+                group.create_task(_keep_one(server, signer, to, said, closing, relay))
+            if relay:
+                group.create_task(_report_path(relay, said))
     except ExceptionGroup as failures:
         raise failures.exceptions[0] from None
 
@@ -77,45 +104,82 @@ class _Said:
     def __init__(self, name: str, say: Callable[[str], None]) -> None:
         self._name = name
         self._say = say
-        self._last = ""
+        self.last = ""
 
     def __call__(self, state: str) -> None:
-        if state != self._last:
+        if state != self.last:
             self._say(f"{self._name}: {state}")
-        self._last = state
+        self.last = state
+
+
+async def _report_path(relay: Dialler, said: _Said) -> None:
+    while True:
+        await asyncio.sleep(PATH_SECONDS)
+        if relay.path and said.last.startswith("connected"):
+            said(f"connected, {relay.path}")
 
 
 async def _keep_one(
-    server: Server, signer: Signer, to: ValidatorAddress, said: _Said, closing: Container[Hotkey]
+    server: Server, signer: Signer, to: ValidatorAddress, said: _Said, closing: Container[Hotkey], relay: Dialler | None
 ) -> None:
     loop = asyncio.get_running_loop()
     pauses = iter(_PAUSES)
     redial_pauses = iter(_REDIAL_PAUSES)
     while True:
         try:
-            opened = await open_connection(signer, to)
+            opened = await (_open_either(signer, to, relay) if relay else open_connection(signer, to))
         except (PeerError, OSError) as error:
-            if to.secret and isinstance(error, Refused) and error.reason is Reason.UNKNOWN_CALLER:
-                raise SetupError(f"validator {to}: {error.detail}; ask its operator for a new link") from error
+            if final := _final(error, to):
+                raise final from error
             if to.hotkey not in closing:
-                why = "no run listens there at present" if isinstance(error, ConnectionRefusedError) else error
-                said(f"cannot connect: {why}; trying again")
+                said(f"cannot connect: {_why(error, to, relay)}; trying again")
             await asyncio.sleep(next(pauses, _PAUSES[-1]))
             continue
-        said("connected")
+        said(f"connected, {relay.path or 'direct'}" if relay else "connected")
         began = loop.time()
         pauses = iter(_PAUSES)
         await server.adopt(opened)
         if loop.time() - began > _PAUSES[0]:
             redial_pauses = iter(_REDIAL_PAUSES)
-        else:  # another miner may use the same hotkey, and the two would displace each other without end
+        else:  # a released validator lets two miners with one hotkey displace each other without end
             await asyncio.sleep(next(redial_pauses, _PAUSES[0]))
 
 
-async def take_leave(signer: Signer, to: ValidatorAddress) -> None:
+def _why(error: PeerError | OSError, to: ValidatorAddress, relay: Dialler | None) -> str:
+    if relay:
+        return why_not_relayed(error, relay.via.url, has_relay=relay.has_relay)
+    if to.via and is_private(to.host) and not isinstance(error, Refused):
+        return "the link's own address does not respond; from another network, it needs --use_relay true"
+    return why_not_connected(error, to.host)
+
+
+def _final(error: PeerError | OSError, to: ValidatorAddress) -> SetupError | None:
+    """Return the error with which a miner ends after a failure to connect; None if it should try again."""
+    if not isinstance(error, Refused):
+        return None
+    if error.reason is Reason.DUPLICATE_HOTKEY:
+        return HotkeyInUseError(f"validator {to}: {error.detail}; choose another --wallet.hotkey")
+    if to.secret and error.reason is Reason.UNKNOWN_CALLER and _OTHER_RUN not in error.detail:
+        return SetupError(f"validator {to}: {error.detail}; ask its operator for a new link")
+    return None
+
+
+async def _open_either(signer: Signer, to: ValidatorAddress, relay: Dialler) -> OpenConnection:
+    """Open a connection at the validator's address, or else through the relay. Raises as `open_connection` does."""
+    if not relay.is_connected:
+        try:
+            return await _call("GET", signer, to, "101", _NEARBY_SECONDS)
+        except (PeerError, OSError) as error:
+            if _final(error, to):
+                raise
+    return await _call("GET", signer, to, "101", SECONDS, relay)
+
+
+async def take_leave(signer: Signer, to: ValidatorAddress, *, relay: Dialler | None = None) -> None:
     """Tell the validator that it need not wait for this miner. If that fails, it finds out by itself."""
+    way = relay if relay and relay.is_connected else None
     with suppress(PeerError, OSError):
-        (await _call("DELETE", signer, to, "204", _LEAVE_SECONDS)).transport.close()
+        (await _call("DELETE", signer, to, "204", _LEAVE_SECONDS, way)).transport.close()
 
 
 async def open_connection(signer: Signer, to: ValidatorAddress) -> OpenConnection:
@@ -123,26 +187,31 @@ async def open_connection(signer: Signer, to: ValidatorAddress) -> OpenConnectio
     return await _call("GET", signer, to, "101", SECONDS)
 
 
-async def _call(method: str, signer: Signer, to: ValidatorAddress, wanted: str, seconds: float) -> OpenConnection:
+async def _call(
+    method: str, signer: Signer, to: ValidatorAddress, wanted: str, seconds: float, relay: Dialler | None = None
+) -> OpenConnection:
     """Make an `_attempt`, and a second one with a ticket if the validator's clock differs from this machine's."""
     try:
-        return await _attempt(method, signer, to, wanted, seconds)
+        return await _attempt(method, signer, to, wanted, seconds, relay)
     except StaleRequestError as refusal:
         if not to.tickets.renew(refusal.ticket):
             raise
-    return await _attempt(method, signer, to, wanted, seconds)
+    return await _attempt(method, signer, to, wanted, seconds, relay)
 
 
-async def _attempt(method: str, signer: Signer, to: ValidatorAddress, wanted: str, seconds: float) -> OpenConnection:
+async def _attempt(
+    method: str, signer: Signer, to: ValidatorAddress, wanted: str, seconds: float, relay: Dialler | None
+) -> OpenConnection:
     """Connect, send a request, and return the connection if the response has the status `wanted`."""
     loop, reader = asyncio.get_running_loop(), asyncio.StreamReader(HEAD_BYTES)
+    to_proxy = to.encrypted and not relay
     try:
         async with asyncio.timeout(seconds):
             transport, _ = await loop.create_connection(
                 lambda: asyncio.StreamReaderProtocol(reader),
-                sock=await connect(to.host, to.port),
-                ssl=to.encrypted or None,
-                server_hostname=to.host if to.encrypted else None,
+                sock=await (relay.connect() if relay else connect(to.host, to.port)),
+                ssl=to_proxy or None,
+                server_hostname=to.host if to_proxy else None,
             )
             with ExitStack() as failing:
                 failing.callback(transport.abort)
@@ -167,6 +236,7 @@ async def _attempt(method: str, signer: Signer, to: ValidatorAddress, wanted: st
 
 def _request(method: str, signer: Signer, to: ValidatorAddress) -> bytes:
     headers = signer.headers(method, PATH, receiver=to.hotkey, nonce=to.tickets.nonce(), ticket=to.tickets.ticket)
+    headers[INSTANCE] = to.instance
     if to.secret:
         headers[PROOF] = proof_of(to.secret, to.hotkey, signer.hotkey)
     lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
@@ -178,7 +248,7 @@ def _reason(status: str, head: str, body: bytes) -> PeerError:
     try:
         refused = decode(body, RefusalBody)
     except ProtocolError:
-        return NetworkError(Reason.UNREACHABLE, f"status {status}, not from a validator")
+        return NotAValidatorError(printable(status))
     if refused.reason == Reason.STALE_REQUEST:
         offered = _OFFERED_TICKET.search(head)
         return StaleRequestError(refused.detail, offered[1] if offered else "")
@@ -194,12 +264,13 @@ def validator_addresses(text: str) -> list[ValidatorAddress]:
 
 def validator_address(text: str) -> ValidatorAddress:
     """Parse a link, `HOTKEY@HOST:PORT`, the same with `/PATH`, or `HOTKEY@https://HOST/PATH`. Raises UsageError."""
-    named, secret = split_link(text) if text.startswith(SCHEME) else (text, "")
+    named, secret = split_link(text) if SCHEME in text else (text, "")
+    named, via = split_via(named)
     key, at, place = named.partition("@")
     if not (at and place):
         raise UsageError("--validator: not HOTKEY@HOST:PORT, nor a link")
     address, prefix, encrypted = _parse_place(place, "--validator")
-    return ValidatorAddress(parse_hotkey(key), address.host, address.port, prefix, encrypted, secret)
+    return ValidatorAddress(parse_hotkey(key), address.host, address.port, prefix, encrypted, secret, via)
 
 
 def checked_place(text: str, flag: str) -> str:
@@ -212,11 +283,12 @@ def checked_place(text: str, flag: str) -> str:
 
 def _parse_place(text: str, flag: str) -> tuple[Address, str, bool]:
     """Return host and port, a proxy's path, and whether the proxy uses TLS."""
-    encrypted = text.startswith("https://")
-    place, slash, path = text.removeprefix("https://").partition("/")
-    if encrypted and not place.rpartition(":")[2].isdecimal():
-        place = f"{place}:443"
+    found = re.match(r"(https?|tcp)://", text.strip(), re.IGNORECASE)  # as browsers and tunnels print addresses
+    scheme = found[1].lower() if found else ""
+    place, slash, path = text.strip()[found.end() if found else 0 :].partition("/")
+    if scheme in _DEFAULT_PORTS and not place.rpartition(":")[2].isdecimal():
+        place = f"{place}:{_DEFAULT_PORTS[scheme]}"
     address = parse(place, flag)
     if address.connects_itself or not (path.isascii() and path.isprintable()) or " " in path:
         raise UsageError(f"{flag}: not HOST:PORT, with or without a path")
-    return address, (slash + path).rstrip("/"), encrypted
+    return address, (slash + path).rstrip("/"), scheme == "https"

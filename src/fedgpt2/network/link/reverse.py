@@ -25,6 +25,7 @@ from fedgpt2.errors import PeerError, ProtocolError, Reason, Refused
 from fedgpt2.network.link.floods import connection_to_close, max_strangers, network_of
 from fedgpt2.network.link.http_bodies import http_status
 from fedgpt2.network.link.ports import accept, listen
+from fedgpt2.network.link.twins import INSTANCE, Instances
 from fedgpt2.protocol.identity.signing import Authenticator
 from fedgpt2.protocol.identity.tickets import TICKET, StaleRequestError
 from fedgpt2.protocol.messages import RefusalBody, encode
@@ -44,6 +45,8 @@ _ACCEPT_PAUSE = 1.0  # seconds after a connection could not be accepted
 _UNREAD_MS = 60_000  # after this time, the kernel closes a connection whose other side does not respond
 _EMPTY = hashlib.sha256(b"").hexdigest()  # digest of an empty body
 
+_Handshake = asyncio.Task[Hotkey | None]
+
 
 class Guest(NamedTuple):
     """An authenticated caller that is not named, and what it shows of an invitation; both may be anything."""
@@ -59,13 +62,15 @@ class ReverseListener:
     def __init__(self, receiver: Hotkey, miners: Iterable[Hotkey], *, proxies: bool) -> None:
         """`receiver`: the validator's hotkey; `miners`: hotkeys that may connect; `proxies`: as in `Authenticator`."""
         self.welcome: Callable[[Guest], Awaitable[None]] | None = None  # raises Refused unless the guest is invited
+        self.refused: Callable[[str, Refused], None] = lambda _address, _error: None  # gets the callers that were
         self.port = 0  # until it has started
         self._left: Callable[[Hotkey], None] | None = None
         self._named = allowed = frozenset(miners)
         self._authenticator = Authenticator(receiver, allowed=allowed, proxies=proxies)
         # by lower-case hotkey, because the host names of URLs have no capitals
         self._idle: dict[str, asyncio.Queue[socket.socket]] = {miner.lower(): asyncio.Queue() for miner in allowed}
-        self._handshakes: dict[asyncio.Task[None], tuple[socket.socket, str]] = {}  # with the address; the oldest first
+        self._handshakes: dict[_Handshake, tuple[socket.socket, str]] = {}  # with the address; the oldest first
+        self._instances = Instances(self.hang_up)
         self._most = max_strangers()  # maximum number of handshakes at a time
         self._accepting: asyncio.Task[None] | None = None
 
@@ -95,9 +100,9 @@ class ReverseListener:
         finally:
             self._left, self.welcome = None, None
 
-    def hang_up(self, miner: Hotkey) -> None:
-        """Close the idle connections of a miner."""
-        _close_oldest(self._idle.get(miner.lower(), asyncio.Queue()), 0)
+    def hang_up(self, miner: Hotkey) -> bool:
+        """Close the idle connections of a miner; returns whether any was still open."""
+        return _close_oldest(self._idle.get(miner.lower(), asyncio.Queue()), 0)
 
     def serves(self, host: str) -> bool:
         """Whether `host`, the host name of a URL in small letters, stands for a miner that connects itself."""
@@ -111,8 +116,26 @@ class ReverseListener:
                 return found
             found.close()
 
+    async def take(self, caller: socket.socket, address: str) -> _Handshake:
+        """Begin to authenticate a caller; the task gives the hotkey of a miner that stays connected.
+
+        If there are too many callers at once, one is dropped, so that no `address` blocks the others.
+        """
+        if len(self._handshakes) >= self._most:
+            dropped = connection_to_close({task: network for task, (_, network) in self._handshakes.items()})
+            dropped.cancel()
+            try:
+                await asyncio.wait([dropped])
+            except asyncio.CancelledError:
+                caller.close()
+                raise
+        network = network_of(address)
+        task = asyncio.create_task(self._admit(caller, network))
+        self._handshakes[task] = caller, network
+        task.add_done_callback(self._end_handshake)
+        return task
+
     async def _accept(self, listening: socket.socket) -> None:
-        """Authenticate each caller. If there are too many at once, drop one, so that none blocks the others."""
         with listening:
             while True:
                 try:
@@ -120,25 +143,15 @@ class ReverseListener:
                 except OSError:  # too many open files, or the caller is gone
                     await asyncio.sleep(_ACCEPT_PAUSE)
                     continue
-                if len(self._handshakes) >= self._most:
-                    dropped = connection_to_close({task: address for task, (_, address) in self._handshakes.items()})
-                    dropped.cancel()
-                    try:
-                        await asyncio.wait([dropped])
-                    except asyncio.CancelledError:
-                        caller.close()
-                        raise
-                task = asyncio.create_task(self._admit(caller))
-                self._handshakes[task] = caller, network_of(address[0])
-                task.add_done_callback(self._end_handshake)
+                await self.take(caller, address[0])
 
-    def _end_handshake(self, task: asyncio.Task[None]) -> None:
+    def _end_handshake(self, task: _Handshake) -> None:
         caller, _ = self._handshakes.pop(task)
         if task.cancelled():  # perhaps before it began
             caller.close()
 
-    async def _admit(self, caller: socket.socket) -> None:
-        """Authenticate a caller; keep its connection, or respond and close it."""
+    async def _admit(self, caller: socket.socket, address: str) -> Hotkey | None:
+        """Authenticate a caller; keep its connection and return its hotkey, or respond and close it."""
         loop = asyncio.get_running_loop()
         with ExitStack() as failing, suppress(OSError, TimeoutError):
             failing.enter_context(caller)
@@ -147,24 +160,29 @@ class ReverseListener:
                     keep_alive(caller)
                     hotkey = await self._caller(await _request(caller))
                 except PeerError as error:
+                    if isinstance(error, Refused):
+                        self.refused(address, error)
                     await loop.sock_sendall(caller, _refusal(error))
-                    return
+                    return None
                 await loop.sock_sendall(caller, _SWITCHING if hotkey else _FAREWELL)
             if hotkey and (waiting := self._idle.get(hotkey.lower())):
                 failing.pop_all()
                 _close_oldest(waiting, CONNECTIONS - 1)  # the miner has opened others since, so these may be broken
                 waiting.put_nowait(caller)
+                return hotkey
+        return None
 
     async def _caller(self, request: bytes) -> Hotkey | None:
         """Return the hotkey of a named or invited miner that connects; None if one leaves. Raises PeerError."""
         method, prefix, headers = _parse(request)
         welcome, proof, secret = self.welcome, headers.get(PROOF.lower(), ""), prefix.rpartition("/")[2]
+        instance = headers.get(INSTANCE.lower(), "")
         if proof and not welcome:  # its link may well be valid in a moment, or after a restart
             raise Refused(Reason.BUSY, "the validator takes no invitations at present")
         self._authenticator.allowed = None if welcome and (proof or secret) else self._named
         hotkey = self._authenticator.verify(headers, _EMPTY, method, PATH)
         if method == "DELETE":
-            if self.serves(hotkey.lower()):
+            if self.serves(hotkey.lower()) and self._instances.holds(hotkey, instance):
                 self.hang_up(hotkey)
                 if self._left:
                     self._left(hotkey)
@@ -172,16 +190,23 @@ class ReverseListener:
         if welcome and hotkey not in self._named:
             await welcome(Guest(hotkey, proof, secret))
             self._idle.setdefault(hotkey.lower(), asyncio.Queue())
+        await self._instances.claim(hotkey, instance)
         return hotkey
 
 
-def _close_oldest(waiting: asyncio.Queue[socket.socket], keep: int) -> None:
+def _close_oldest(waiting: asyncio.Queue[socket.socket], keep: int) -> bool:
+    """Close all connections but the newest `keep`; returns whether any of them was still open."""
+    was_open = False
     while waiting.qsize() > keep:
-        waiting.get_nowait().close()
+        with waiting.get_nowait() as connection:
+            was_open |= _is_open(connection)
+    return was_open
 
 
 def keep_alive(connection: socket.socket) -> None:
     """Let the kernel close a connection if the other side is gone for about a minute."""
+    if connection.family == socket.AF_UNIX:  # it stands for a stream of `link.relay`, and QUIC does the same
+        return
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     options = {
         "TCP_NODELAY": 1,

@@ -87,6 +87,8 @@ async def encrypt(wire: asyncio.Transport, context: Vouched, seconds: float | No
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await ended.wait()
+        if not ended.is_set():
+            raise NoTlsError(Reason.TIMED_OUT, "the handshake had no response: the link is slow, or a proxy drops TLS")
         _check(transport.certificate, context.hotkey)
         on_failure.pop_all()
     return transport

@@ -8,16 +8,17 @@ import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import Annotated
 
 import msgspec
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from fedgpt2.errors import RunDirectoryError
-from fedgpt2.protocol.identity.links import link_of, new_secret
+from fedgpt2.protocol.identity.links import Via, link_of, new_secret
 from fedgpt2.system.storage.files import disk_errors, write_durably
 from fedgpt2.types import Hotkey
 
-__all__ = ["FILE", "Invitation", "Invitations", "changing", "join_command", "read_invitations"]
+__all__ = ["FILE", "Invitation", "Invitations", "Relay", "changing", "join_command", "read_invitations"]
 
 FILE = "invitations.json"
 
@@ -41,6 +42,16 @@ class Invitation(Struct, kw_only=True):
         return not self.withdrawn and len(self.miners) < self.people
 
 
+class Relay(Struct, kw_only=True, frozen=True):
+    """The relay that a run's links name."""
+
+    setting: str  # `public`, or the URL
+    url: str
+    endpoint: str  # the public key of the run's endpoint, as hex
+    key: Annotated[str, Meta(pattern="^[0-9a-f]{64}$")]  # its secret key
+    after: int = 0  # the links up to this number are older, so they may have been sent without it
+
+
 class Invitations(Struct, kw_only=True):
     """All invitations, and what a link must say of the run; the validator writes that at each start."""
 
@@ -50,6 +61,8 @@ class Invitations(Struct, kw_only=True):
     private_text: bool = False  # whether the text is in files of the validator's machine
     text_flags: list[str] = []  # with which a miner reads the text itself
     links: list[Invitation] = []
+    listening: str = ""  # this machine's own HOST:PORT, to which `place` may be forwarded; earlier releases lack it
+    relay: Relay | None = None
 
     def add(self, people: int, *, place: str = "", text: bool | None = None, note: str = "") -> Invitation:
         """Make a link."""
@@ -64,13 +77,21 @@ class Invitations(Struct, kw_only=True):
 
     def command(self, invitation: Invitation) -> str:
         """Return the line with which a machine joins by this link."""
-        link = link_of(self.hotkey, invitation.place or self.place, invitation.secret)
+        via = Via(self.relay.endpoint, self.relay.url) if self.relay else None
+        link = link_of(self.hotkey, invitation.place or self.place, invitation.secret, via)
         return shlex.join(["fedgpt2", "join", link, *([] if self.gives_text(invitation) else self.text_flags)])
 
     def usable(self) -> Invitation | None:
         """Return the oldest open link that needs no copy of the text."""
-        links = (each for each in self.links if each.is_open and not each.plain)
-        return next((each for each in links if self.gives_text(each) or not self.private_text), None)
+        return next((each for each in self.links if each.is_open and self._is_printed(each)), None)
+
+    def handed_out(self) -> list[Invitation]:
+        """Return the valid links that somebody may have got."""
+        valid = (each for each in self.links if not (each.withdrawn or each.plain))
+        return [each for each in valid if each.miners or each.text is not None or self._is_printed(each)]
+
+    def _is_printed(self, invitation: Invitation) -> bool:
+        return not invitation.plain and (self.gives_text(invitation) or not self.private_text)
 
 
 def read_invitations(run_dir: Path) -> Invitations:

@@ -14,7 +14,7 @@ from fedgpt2.config import Gradient, MinerConfig, Model
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import SetupError
 from fedgpt2.event_loop import off_loop
-from fedgpt2.model.hardware import check_alive, first_line, out_of_memory, physical_memory, select
+from fedgpt2.model.hardware import INTERPRETER_BYTES, check_alive, first_line, out_of_memory, physical_memory, select
 from fedgpt2.model.lora.frozen import random_base
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.model.tokenizer.base import token_dtype
@@ -30,7 +30,6 @@ from fedgpt2.types import ModelShape
 __all__ = ["check_gradient", "measure_speed"]
 
 _MODEL_COPIES = 6  # memory of a miner in fp32 models: weights, gradient, the next weights, …
-_INTERPRETER_BYTES = 700_000_000  # of Python with torch
 _COMPARED_TOKENS = 128  # of the one window on which device and CPU are compared; few, because the CPU is slow
 _TOLERANCE = {"bf16": 1e-1, "fp16": 1e-1, "fp32": 1e-2}  # for `difference`; the last allows for TF32
 
@@ -66,7 +65,7 @@ def _measure(
     """Compute a full micro-batch of random tokens in each process. Raises SetupError if the model does not fit."""
     preset = config.model.preset or Model().preset
     shape = Model(preset).shape
-    needed, memory = _INTERPRETER_BYTES + _MODEL_COPIES * decoded_bytes(shape.schema()), physical_memory()
+    needed, memory = INTERPRETER_BYTES + _MODEL_COPIES * decoded_bytes(shape.schema()), physical_memory()
     if device.type == "cpu" and needed > memory:
         raise SetupError(
             f"a miner of {preset} needs {volume(needed)} of memory, this machine has {volume(memory)}; "

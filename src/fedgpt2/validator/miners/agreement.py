@@ -111,7 +111,20 @@ def unsupported(config: ValidatorConfig, info: Info, scheme: int = 1) -> str | N
     parameters = config.model.shape.spec().parameters
     if parameters > info.largest_model:
         return f"it accepts models of up to {info.largest_model:,} parameters; this one has {parameters:,}"
-    return None
+    return _lacks_memory(config, info)
+
+
+def _lacks_memory(config: ValidatorConfig, info: Info) -> str | None:
+    """A miner on a GPU recomputes its activations if it must, and one with adapters checks the base itself."""
+    if not info.is_on_cpu or config.model.shape.lora:
+        return None
+    needed = miner_bytes(config, 1, algorithm_of(config))
+    if needed <= info.memory:
+        return None
+    return (
+        f"this run needs {volume(needed)} of memory for one sequence, and the miner has {volume(info.memory)}: "
+        "use a larger machine, or begin a run with a smaller model, --lora.rank or a shorter --data.seq_len"
+    )
 
 
 def _lacks_adapters(shape: ModelShape, info: Info) -> str | None:

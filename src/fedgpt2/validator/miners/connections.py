@@ -1,6 +1,5 @@
 """Put together what connects a leader with its miners: the named ones, and those that have a link."""
 
-import shlex
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager, nullcontext
 from dataclasses import replace
@@ -12,7 +11,6 @@ from fedgpt2.event_loop import off_loop
 from fedgpt2.network.link.client import Address, open_session, parse
 from fedgpt2.network.link.reverse import ReverseListener
 from fedgpt2.network.link.shared.client import SharedMemory
-from fedgpt2.network.link.wsl import wsl_advice
 from fedgpt2.protocol.identity.pins import KeyBook
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.reporting.ledger.ledger import Ledger
@@ -21,8 +19,10 @@ from fedgpt2.types import Hotkey
 from fedgpt2.validator.miners.base_supply import BaseSupply, offer_of
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.discovery import Discovery, check_miner
-from fedgpt2.validator.miners.invitation import Door, invitation_line, open_invitations
+from fedgpt2.validator.miners.invitation import Door
+from fedgpt2.validator.miners.links import keep_links, open_door
 from fedgpt2.validator.miners.ports import addresses_of
+from fedgpt2.validator.miners.refusals import RefusalLog
 from fedgpt2.validator.miners.tenure import Tenure
 from fedgpt2.validator.run.directory import RunDirectory
 from fedgpt2.validator.step.admission import Lease
@@ -45,7 +45,7 @@ async def connected_miners(
     collector = Collector(signer, directory.outbox, lease, observer.notice, wait_seconds=wait, tenure=tenure)
     if listener:  # links must name the port that it has really got
         config = replace(config, validator=replace(config.validator, port=listener.port))
-    door = await _open_door(config, signer, directory, observer) if listener and config.validator.invite else None
+    door = await open_door(config, signer, directory, observer) if listener and config.validator.invite else None
     shares = may_share_memory(config)
     shared = SharedMemory(signer, observer.notice, config.limits.progress_seconds) if shares else None
     offer = offer_of(config, directory, tenure.term)
@@ -72,7 +72,9 @@ async def connected_miners(
         discovery.follow(addresses)
         if listener and door:
             listener.welcome, door.changed = door.welcome, partial(_follow_guests, addresses, door, listener, discovery)
-            collector.spawn(door.watch())
+            keep_links(config, directory, door, listener, collector, observer)
+        if listener:
+            listener.refused = RefusalLog(observer.notice)
         try:
             with listener.reporting(partial(discovery.release, why="has left")) if listener else nullcontext():
                 yield collector, discovery
@@ -80,15 +82,6 @@ async def connected_miners(
             await collector.close()
             if shared:
                 shared.close()
-
-
-async def _open_door(config: ValidatorConfig, signer: Signer, directory: RunDirectory, observer: Observer) -> Door:
-    invitations = await off_loop(open_invitations, directory.path, config, signer.hotkey)
-    observer.announce(invitation_line(invitations, shlex.join(["fedgpt2", "invite", "--run.dir", config.run.dir])))
-    own = None if config.validator.address else parse(invitations.place)
-    if own and not own.loopback and (advice := await off_loop(wsl_advice, own.host, own.port)):
-        observer.announce(advice)
-    return Door(directory.path, invitations, observer.notice)
 
 
 def _follow_guests(

@@ -80,6 +80,7 @@ class _Axon:
     quiet: bool = False  # its absence is no news, because its miner is still starting or has taken leave
     fetching: bool = False  # whether its miner is getting the base model
     reader: AxonClient | None = None  # for the news, if its miner wants them
+    bystander: AxonClient | None = None  # the same for a miner that responds, but cannot work for this run
 
     def allowed(self, pins: frozenset[Hotkey]) -> bool:
         """Whether the miner's hotkey is one of `pins`, or none is pinned."""
@@ -172,6 +173,7 @@ class Discovery:
         """Disconnect a miner, by its axon, that has taken leave or is no longer wanted; `quiet`: without a notice."""
         for axon in [each for each in self._axons if each.name == miner]:
             axon.quiet = True
+            axon.bystander = None
             axon.missing.set()
             self._book.release(axon.name)
             self._collector.release(axon.name, why, quiet=quiet)
@@ -179,6 +181,11 @@ class Discovery:
     def readers(self) -> dict[Hotkey, AxonClient]:
         """Return the miners that want news, if they are connected or fetch the base model."""
         clients = (axon.reader for axon in self._axons if axon.fetching or not axon.missing.is_set())
+        return {client.receiver: client for client in clients if client and client.receiver}
+
+    def bystanders(self) -> dict[Hotkey, AxonClient]:
+        """Return the miners that want news and respond, but cannot work for this run."""
+        clients = (axon.bystander for axon in self._axons if axon.missing.is_set())
         return {client.receiver: client for client in clients if client and client.receiver}
 
     async def _watch(self, axon: _Axon) -> None:
@@ -199,14 +206,17 @@ class Discovery:
         """Try once to connect the miner at `axon`; on failure, report the reason to the collector."""
         try:
             info = await axon.client.introduce()
+            axon.bystander = copy.copy(axon.client) if info.reads_news and info.hotkey in axon.pins else None
             with self._collector.preparing(axon.name) as waiting:
                 why = await self._provide_base(axon, info, waiting) or await self._admit(axon, info)
         except BaseModelError as error:  # the miner has printed the same line
             self._collector.disconnect(axon.name, str(error), running=True)
             return
         except InterceptedError as error:
+            axon.bystander = None
             why = error.detail
         except PeerError as error:
+            axon.bystander = None
             axon.told, running = None, not isinstance(error, NetworkError)
             self._collector.disconnect(axon.name, str(error), running=running, quiet=axon.quiet and not running)
             return
@@ -266,6 +276,7 @@ class Discovery:
         hotkey, client = Hotkey(info.hotkey), copy.copy(axon.client)  # which later introductions do not change
         axon.missing.clear()
         axon.quiet = False
+        axon.bystander = None
         axon.reader = copy.copy(client) if info.reads_news else None  # so that news do not count as an order's bytes
         remarks = (
             differences(self._codecs, info),

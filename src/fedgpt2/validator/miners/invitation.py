@@ -11,23 +11,27 @@ from pathlib import Path
 
 from fedgpt2.config import DataSource, MinerConfig, ValidatorConfig
 from fedgpt2.config.flags import changed_flags
+from fedgpt2.config.network import ReversePort
 from fedgpt2.errors import Reason, Refused, SetupError
 from fedgpt2.event_loop import off_loop
 from fedgpt2.network.link.calling import checked_place
 from fedgpt2.network.link.client import Address
-from fedgpt2.network.link.ports import reachable
+from fedgpt2.network.link.interfaces import has_address, interfaces
+from fedgpt2.network.link.ports import host_and_port, reachable
 from fedgpt2.network.link.reverse import Guest
 from fedgpt2.protocol.identity.links import new_secret, proof_of
-from fedgpt2.reporting.ledger.invitations import FILE, Invitation, Invitations, changing, read_invitations
+from fedgpt2.reporting.ledger.invitations import FILE, Invitation, Invitations, Relay, changing, read_invitations
 from fedgpt2.settings import part_of
 from fedgpt2.system.storage.files import disk_errors, write_durably
 from fedgpt2.types import Hotkey
+from fedgpt2.validator.miners.link_notices import listening_of
 
-__all__ = ["Door", "invitation_line", "open_invitations", "public_place"]
+__all__ = ["Door", "has_moved", "invitation_line", "move_invitations", "open_invitations", "public_place"]
 
 _PLAIN_FILE = "invitation.key"  # has the secret with which miners of version 0.2 join
 _OF_MACHINE = ("--data.cache", "--data.cache_gb")
 _POLL_SECONDS = 0.5
+_OTHER_RUN = "the run that listens now does not know this link, which is for another run of the host, or miscopied"
 
 
 def public_place(config: ValidatorConfig) -> str:
@@ -37,18 +41,47 @@ def public_place(config: ValidatorConfig) -> str:
     return checked_place(port.address, "--validator.address") if port.address else str(own)
 
 
-def open_invitations(run_dir: Path, config: ValidatorConfig, hotkey: Hotkey) -> Invitations:
+def open_invitations(run_dir: Path, config: ValidatorConfig, hotkey: Hotkey, relay: Relay | None = None) -> Invitations:
     """Store what links must say of this start of the run; at the first one, make a link for many. Blocking."""
     data = config.data
     source = changed_flags(MinerConfig(data=part_of(data, DataSource)))
     with changing(run_dir) as invitations:
-        invitations.hotkey, invitations.place, invitations.shares_text = hotkey, public_place(config), data.share
+        _place(invitations, config.validator)
+        invitations.hotkey = hotkey
+        invitations.relay = relay
+        invitations.shares_text = data.share
         invitations.private_text = data.source not in ("sample", "refinedweb") and "hf://" not in data.source
         invitations.text_flags = [flag for flag in source if flag.partition("=")[0] not in _OF_MACHINE]
         if not invitations.links:
             invitations.add(data.max_slots)
         _renew_plain(invitations, _plain_secret(run_dir), data.max_slots)
     return invitations
+
+
+def move_invitations(run_dir: Path, port: ReversePort) -> Invitations:
+    """Store this machine's present address for the links. Blocking."""
+    with changing(run_dir) as invitations:
+        _place(invitations, port)
+    return invitations
+
+
+def has_moved(invitations: Invitations, port: ReversePort) -> bool:
+    """Whether this machine has lost the address that the links name, and has another."""
+    return invitations.listening != _listening(invitations, port)
+
+
+def _place(invitations: Invitations, port: ReversePort) -> None:
+    invitations.listening = _listening(invitations, port)
+    invitations.place = checked_place(port.address, "--validator.address") if port.address else invitations.listening
+
+
+def _listening(invitations: Invitations, port: ReversePort) -> str:
+    """Return this machine's HOST:PORT. It keeps the links' address while it has that, or has none at all."""
+    host = reachable(port.host)
+    earlier = listening_of(invitations).rpartition(":")[0]
+    if earlier and host != port.host and (has_address(earlier) or not interfaces()):
+        host = earlier
+    return host_and_port(host, port.port)
 
 
 def _plain_secret(run_dir: Path) -> str:
@@ -82,6 +115,7 @@ class Door:
 
     def __init__(self, run_dir: Path, invitations: Invitations, notice: Callable[[str], None]) -> None:
         self.changed: Callable[[Collection[Hotkey]], None] = lambda _gone: None  # gets those that were sent away
+        self.reread: Callable[[Invitations], None] = lambda _invitations: None  # gets them when the file has changed
         self._run_dir = run_dir
         self._invitations = invitations
         self._notice = notice
@@ -94,12 +128,17 @@ class Door:
         """Those that have connected since the start, and are still invited."""
         return [*self._inside]
 
+    @property
+    def invitations(self) -> Invitations:
+        """As they were last read."""
+        return self._invitations
+
     def gets_text(self, miner: Hotkey) -> bool | None:
         """Whether a miner's link shares the text; None if `--data.share` decides."""
         return next((each.text for each in self._invitations.links if each.number == self._inside.get(miner)), None)
 
     async def welcome(self, guest: Guest) -> None:
-        """Let a guest in. Raises Refused: unknown_caller, or busy if this machine cannot store that now."""
+        """Let a guest in. Raises Refused: unknown_caller, unknown_work, or busy if that cannot be stored now."""
         async with self._busy:
             await self._refresh()
             invitation = _shown(self._invitations, guest)
@@ -135,6 +174,7 @@ class Door:
             self._invitations = await off_loop(read_invitations, self._run_dir)
         except SetupError as error:
             self._notice(str(error))
+        self.reread(self._invitations)
         valid = {each.number for each in self._invitations.links if not each.withdrawn}
         if gone := [miner for miner, number in self._inside.items() if number not in valid]:
             self._inside = {miner: number for miner, number in self._inside.items() if number in valid}
@@ -149,8 +189,10 @@ def _version_of(file: Path) -> object:
 
 
 def _shown(invitations: Invitations, guest: Guest) -> Invitation:
-    """Return the invitation that a guest shows. Raises Refused(unknown_caller) unless it lets the guest in."""
+    """Return the invitation that a guest shows. Raises Refused unless it lets the guest in."""
     found = next((each for each in invitations.links if _fits(each, invitations.hotkey, guest)), None)
+    if found is None and guest.proof:  # not as an unknown caller, for which a miner would give up its link
+        raise Refused(Reason.UNKNOWN_WORK, _OTHER_RUN)
     if found is None:
         raise Refused(Reason.UNKNOWN_CALLER, f"{guest.hotkey} is not among its miners, and has no link to this run")
     if found.withdrawn:

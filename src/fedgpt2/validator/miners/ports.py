@@ -10,6 +10,7 @@ from fedgpt2.network.link.client import Address, parse, require_pins
 from fedgpt2.network.link.reverse import ReverseListener
 from fedgpt2.settings import Auto
 from fedgpt2.types import Hotkey
+from fedgpt2.validator.miners.relay import checked_relay
 
 __all__ = ["addresses_of", "forwarding_line", "open_listener"]
 
@@ -24,6 +25,8 @@ def addresses_of(config: ValidatorConfig) -> list[Address]:
         raise UsageError("--validator.invite: on a subnet, miners join by registering; leave it out")
     if config.validator.invite and not config.validator.port:
         raise UsageError("--validator.invite needs a port for the miners, such as --validator.port 8089")
+    if checked_relay(config.validator.relay, "--validator.relay") not in ("", "off") and not config.validator.invite:
+        raise UsageError("--validator.relay is for links, and this run makes none; see --validator.invite")
     if config.validator.address:
         checked_place(config.validator.address, "--validator.address")
     if not addresses and not config.chain.netuid and not config.validator.invite:
@@ -62,8 +65,9 @@ async def open_listener(
     if not miners and not config.validator.invite:
         yield None
         return
-    listener = ReverseListener(receiver, miners, proxies=config.validator.proxies)
     wanted = config.validator
+    # `fedgpt2 invite` may name a proxy at any time, and no caller of this port is trusted for its address
+    listener = ReverseListener(receiver, miners, proxies=wanted.proxies or wanted.invite)
     try:
         await listener.start(wanted.host, wanted.port)
     except PortInUseError:

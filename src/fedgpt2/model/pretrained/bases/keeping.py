@@ -12,10 +12,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from fedgpt2.protocol.base_model import base_digest
-from fedgpt2.system.storage.bases import base_folder, hashed, locate, register
+from fedgpt2.system.storage.bases import base_folder, copies, hashed, locate, register
 from fedgpt2.system.storage.files import disk_errors
 
-__all__ = ["KEPT", "keep_in_run", "link_file", "new_folder", "set_aside", "set_aside_as"]
+__all__ = ["KEPT", "keep_beside", "keep_in_run", "link_file", "new_folder", "set_aside", "set_aside_as"]
 
 _LOGGER = logging.getLogger(__name__)
 
@@ -36,6 +36,18 @@ def keep_in_run(digest: str, run: Path, *, again: bool) -> None:
             shutil.rmtree(kept)
     if (source / "run.json").is_file() and not kept.exists():
         _link_model(source, kept)
+
+
+def keep_beside(digest: str, adapter: Path) -> None:
+    """Link a base into the folder of an adapter if it was sent here, and so is in the cache alone.
+
+    Blocking. Raises SetupError.
+    """
+    cache = base_folder(digest).resolve()
+    folders = [Path(copy[0].path).parent.resolve() for copy in copies(digest)]
+    received = [folder for folder in folders if folder.is_relative_to(cache)]
+    if received and not (adapter / KEPT).exists():
+        _link_model(received[0], adapter / KEPT)
 
 
 def set_aside(folder: Path) -> None:

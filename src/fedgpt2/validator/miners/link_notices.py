@@ -1,0 +1,58 @@
+"""What a host is told about its links: where they work, and which of them no longer do. No I/O."""
+
+from collections.abc import Sequence
+
+from fedgpt2.network.link.interfaces import Interface, is_private
+from fedgpt2.reporting.ledger.invitations import Invitation, Invitations
+from fedgpt2.reporting.observe.text import some_of
+
+__all__ = ["dead_links_line", "listening_of", "reach_line"]
+
+
+def reach_line(place: str, others: Sequence[Interface], invite: str) -> str | None:
+    """Return what to know of a link without a relay, if its `place` is a private address.
+
+    `others`: this machine's interfaces. `invite`: the command that makes a link to this run.
+    """
+    host, _, port = place.partition("/")[0].rpartition(":")
+    if not is_private(host.strip("[]")):
+        return None
+    line = (
+        f"{host} is a private address, so this link works only in your own network; for friends elsewhere, "
+        f"use --validator.relay public, or enter now: {invite} --relay public"
+    )
+    further = [f"{each.address.ip}:{port} ({each.name})" for each in others if str(each.address.ip) != host]
+    return f"{line}\nfor your other networks, invite takes --address {' or '.join(further)}" if further else line
+
+
+def listening_of(invitations: Invitations) -> str:
+    """Return the HOST:PORT at which the run has listened last; empty if that is unknown."""
+    host, _, port = invitations.place.rpartition(":")
+    was_own = is_private(host) and port.isdecimal()  # earlier releases have stored only the place
+    return invitations.listening or (invitations.place if was_own else "")
+
+
+def dead_links_line(before: Invitations, now: Invitations, invite: str) -> str | None:
+    """Return which links of `before` no longer work `now`, why, and what helps; None if all do."""
+    links = before.handed_out()
+    resend = f"send the new links that this shows: {invite} --list"
+    if links and before.hotkey != now.hotkey:
+        return (
+            f"{_named(links)}: the hotkey was {before.hotkey}, and is now another; "
+            f"start again with its wallet (--wallet.path, --wallet.name and --wallet.hotkey), or {resend}"
+        )
+    relayed = [each for each in links if before.relay and each.number > before.relay.after]
+    has_lost_relay = before.relay and not (now.relay and now.relay.url == before.relay.url)
+    listened = listening_of(before)
+    if listened not in ("", now.listening) and (lost := [key for key in links if has_lost_relay or key not in relayed]):
+        is_forwarded = any((each.place or before.place) != listened for each in lost)
+        forward = "let your router or tunnel forward there, or " if is_forwarded else ""
+        return f"{_named(lost)}: the run has moved from {listened} to {now.listening}; {forward}{resend}"
+    if has_lost_relay and links and before.relay:
+        return f"{_named(links)} through the relay {before.relay.url}; for friends in other networks, {resend}"
+    return None
+
+
+def _named(links: Sequence[Invitation]) -> str:
+    names = some_of([f"{each.number} ({each.note})" if each.note else str(each.number) for each in links])
+    return f"link {names} no longer works" if len(links) == 1 else f"the links {names} no longer work"

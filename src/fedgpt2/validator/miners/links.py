@@ -1,0 +1,94 @@
+"""Keep a run's links working from its start to its end, and tell the host when some cannot."""
+
+import asyncio
+import shlex
+from dataclasses import replace
+
+from fedgpt2.config import ValidatorConfig, path_of
+from fedgpt2.errors import SetupError
+from fedgpt2.event_loop import off_loop
+from fedgpt2.network.link.client import parse
+from fedgpt2.network.link.interfaces import interfaces
+from fedgpt2.network.link.relay.endpoint import disclosure
+from fedgpt2.network.link.reverse import ReverseListener
+from fedgpt2.network.link.wsl import wsl_advice
+from fedgpt2.protocol.identity.signing import Signer
+from fedgpt2.reporting.ledger.invitations import Invitations, read_invitations
+from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.settings import Auto, auto
+from fedgpt2.validator.miners.collector import Collector
+from fedgpt2.validator.miners.invitation import Door, has_moved, invitation_line, move_invitations, open_invitations
+from fedgpt2.validator.miners.link_notices import dead_links_line, listening_of, reach_line
+from fedgpt2.validator.miners.relay import RelayKeeper, checked_relay, relay_for
+from fedgpt2.validator.run.directory import RunDirectory
+
+__all__ = ["keep_links", "open_door", "with_port_of_links"]
+
+_ADDRESS_SECONDS = 10.0  # between two looks at this machine's addresses
+
+
+def with_port_of_links(config: ValidatorConfig) -> ValidatorConfig:
+    """Return `config` with the port that the run's links name, unless the user has chosen one. Blocking."""
+    port = config.validator
+    if not (port.invite and isinstance(port.port, Auto)):
+        return config
+    earlier = listening_of(read_invitations(path_of("--run.dir", config.run.dir))).rpartition(":")[2]
+    return replace(config, validator=replace(port, port=auto(int(earlier)))) if earlier.isdecimal() else config
+
+
+async def open_door(config: ValidatorConfig, signer: Signer, directory: RunDirectory, observer: Observer) -> Door:
+    """Store what the links say of this start, and tell the host how others join. Raises SetupError."""
+    before = await off_loop(read_invitations, directory.path)
+    relay = await relay_for(checked_relay(config.validator.relay, "--validator.relay"), before, observer.announce)
+    invitations = await off_loop(open_invitations, directory.path, config, signer.hotkey, relay)
+    invite = _invite_command(config)
+    lines = [dead_links_line(before, invitations, invite), invitation_line(invitations, invite)]
+    own = None if config.validator.address else parse(invitations.place)
+    if own and not (own.loopback or relay):
+        if invitations.usable():
+            lines.append(reach_line(invitations.place, interfaces(), invite))
+        lines.append(await off_loop(wsl_advice, own.host, own.port))
+    for line in filter(None, lines):
+        observer.announce(line)
+    return Door(directory.path, invitations, observer.notice)
+
+
+def keep_links(
+    config: ValidatorConfig,
+    directory: RunDirectory,
+    door: Door,
+    listener: ReverseListener,
+    collector: Collector,
+    observer: Observer,
+) -> None:
+    """Until the collector is closed, follow what `fedgpt2 invite` changes, and this machine's address."""
+    keeper = RelayKeeper(listener, collector, observer.notice)
+
+    def follow_relay(invitations: Invitations) -> None:
+        if invitations.relay and invitations.relay != keeper.relay:
+            observer.announce(disclosure(invitations.relay.url))
+        keeper.use(invitations.relay)
+
+    keeper.use(door.invitations.relay)
+    door.reread = follow_relay
+    collector.spawn(door.watch())
+    collector.spawn(_follow_address(config, directory, door, observer))
+
+
+async def _follow_address(config: ValidatorConfig, directory: RunDirectory, door: Door, observer: Observer) -> None:
+    while True:
+        await asyncio.sleep(_ADDRESS_SECONDS)
+        before = door.invitations
+        if not (before.listening and has_moved(before, config.validator)):
+            continue
+        try:
+            now = await off_loop(move_invitations, directory.path, config.validator)
+        except SetupError as error:
+            observer.notice(f"this machine has a new address, which the links cannot get: {error}")
+            return
+        if line := dead_links_line(before, now, _invite_command(config)):
+            observer.announce(line)
+
+
+def _invite_command(config: ValidatorConfig) -> str:
+    return shlex.join(["fedgpt2", "invite", "--run.dir", config.run.dir])

@@ -1,0 +1,57 @@
+"""Two machines with one hotkey, and one machine that restarts."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+from aiohttp import web
+
+from fedgpt2.network.link.calling import HotkeyInUseError, ValidatorAddress, keep_connected, open_connection, take_leave
+from fedgpt2.network.link.http_server import Server
+from fedgpt2.network.link.reverse import CONNECTIONS, ReverseListener
+from tests.network.link.test_reverse import MINER, VALIDATOR
+
+
+@pytest.fixture
+async def listener():
+    made = ReverseListener(VALIDATOR.hotkey, [MINER.hotkey], proxies=False)
+    await made.start("127.0.0.1", 0)
+    yield made
+    await made.close()
+
+
+@pytest.fixture
+def first(listener):
+    return ValidatorAddress(VALIDATOR.hotkey, "127.0.0.1", listener.port)
+
+
+async def test_the_second_machine_is_refused_and_cannot_take_leave_for_the_first(listener, first):
+    server = Server(web.Application(), "", 0)
+    await server.prepare()
+    lines = asyncio.Queue()
+    left = []
+    working = asyncio.create_task(keep_connected(server, MINER, first, lines.put_nowait))
+    await lines.get()
+    second = replace(first)
+    with listener.reporting(left.append):
+        with pytest.raises(HotkeyInUseError, match=r"--wallet\.hotkey"):
+            await keep_connected(server, MINER, second, lines.put_nowait)
+        await take_leave(MINER, second)
+    assert not left
+    assert not working.done()
+    (await listener.connection(MINER.hotkey.lower())).close()
+    working.cancel()
+    await server.stop()
+
+
+@pytest.mark.parametrize("is_silent", [False, True])
+async def test_a_restarted_miner_replaces_its_earlier_self(listener, first, is_silent):
+    earlier = [await open_connection(MINER, first) for _ in range(CONNECTIONS)]
+    for each in () if is_silent else earlier:  # a machine that has lost its power closes nothing
+        each.transport.abort()
+    restarted = replace(first)
+    later = await asyncio.gather(*(open_connection(MINER, restarted) for _ in range(CONNECTIONS)))
+    with await listener.connection(MINER.hotkey.lower()) as found:
+        assert found.getpeername() in [each.transport.get_extra_info("sockname") for each in later]
+    for each in (*earlier, *later):
+        each.transport.abort()
