@@ -34,7 +34,7 @@ from fedgpt2.validator.plan.gradient_orders import Plan, plan_round
 from fedgpt2.validator.plan.lineup import Lineup, lineup_for
 from fedgpt2.validator.plan.offers import Bound, Offer
 from fedgpt2.validator.plan.run_size import run_of
-from fedgpt2.validator.plan.schedule import Overheads
+from fedgpt2.validator.plan.schedule import Overheads, round_tokens
 from fedgpt2.validator.plan.speed import Speed
 from fedgpt2.validator.plan.streaming_orders import StreamTerms, plan_streaming
 from fedgpt2.validator.plan.supply import Supply
@@ -211,7 +211,9 @@ def _within_text(
 def run_for(config: ValidatorConfig, workload: Workload, corpus: Corpus) -> Run:
     """Return what forecasts need of a run on `corpus`: its parameters, tokens, batch size, and bytes."""
     epoch = corpus.training_tokens if config.model.init else None
-    return replace(run_of(config, workload.pause, epoch, workload.tokens), seq_len=corpus.manifest.seq_len)
+    run = replace(run_of(config, workload.pause, epoch, workload.tokens), seq_len=corpus.manifest.seq_len)
+    # A run without a length may be stopped at any time, long before its batch has grown enough to hide transfers.
+    return run if config.tokens else replace(run, batch=round_tokens(config, workload.tokens))
 
 
 def _forecast(config: ValidatorConfig, run: Run, request: Request, group: Group, lineup: Lineup) -> ForecastRecord:
