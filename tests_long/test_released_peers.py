@@ -378,3 +378,17 @@ def test_a_released_miner_passes_the_required_checks(peers, release):
     assert result["passed"]
     assert result["offers"]["local steps"] == (release != FIRST)
     assert all(check["passed"] for check in result["checks"]) == (release not in (FIRST, SECOND))
+
+
+@pytest.mark.parametrize(("host", "friend"), [(TODAY, SIXTH), (SIXTH, TODAY)])
+def test_a_friend_joins_by_the_link_of_another_release(peers, host, friend):
+    port = ("--validator.invite", "--validator.host", "127.0.0.1", "--validator.port", free_port())
+    run = ("--model.preset", "tiny", "--data.source", "sample", "--data.share", "--validator.share_model")
+    own = ("--rounds", ROUNDS, "--run.dir", peers.folder / "run", "--wallet.name", "validator")
+    validator = peers.run("host", host, "validator", *port, *run, *own, *peers.common())
+    link = validator.wait_for("fedgpt2://").split()[-1]
+    kept = peers.folder / "models"
+    own = ("--keep", kept, "--run.dir", peers.folder / "friend", "--wallet.name", "friend")
+    peers.run("friend", friend, "join", link, *own, *peers.common()).wait_for("fedgpt2 sample")
+    validator.wait_for("got the model")
+    assert any(kept.glob("*/model.safetensors"))
