@@ -51,6 +51,7 @@ def test_dead_links_are_named_with_a_remedy(before, change, named, spared):
     [
         ({}, {}),
         ({}, {"relay": RELAY}),
+        ({"listening": ""}, {"relay": RELAY}),  # `invite` on a released run
         ({"relay": RELAY}, {"listening": THERE}),
         ({"shares_text": False, "private_text": True}, {"listening": THERE, "hotkey": "OTHER"}),  # none was printed
     ],

@@ -22,7 +22,7 @@ async def listener():
 
 @pytest.fixture
 def first(listener):
-    return ValidatorAddress(VALIDATOR.hotkey, "127.0.0.1", listener.port)
+    return ValidatorAddress(VALIDATOR.hotkey, "127.0.0.1", listener.port, instance="first")
 
 
 async def test_the_second_machine_is_refused_and_cannot_take_leave_for_the_first(listener, first):
@@ -32,7 +32,7 @@ async def test_the_second_machine_is_refused_and_cannot_take_leave_for_the_first
     left = []
     working = asyncio.create_task(keep_connected(server, MINER, first, lines.put_nowait))
     await lines.get()
-    second = replace(first)
+    second = replace(first, instance="second")
     with listener.reporting(left.append):
         with pytest.raises(HotkeyInUseError, match=r"--wallet\.hotkey"):
             await keep_connected(server, MINER, second, lines.put_nowait)
@@ -49,7 +49,7 @@ async def test_a_restarted_miner_replaces_its_earlier_self(listener, first, is_s
     earlier = [await open_connection(MINER, first) for _ in range(CONNECTIONS)]
     for each in () if is_silent else earlier:  # a machine that has lost its power closes nothing
         each.transport.abort()
-    restarted = replace(first)
+    restarted = replace(first, instance="restarted")
     later = await asyncio.gather(*(open_connection(MINER, restarted) for _ in range(CONNECTIONS)))
     with await listener.connection(MINER.hotkey.lower()) as found:
         assert found.getpeername() in [each.transport.get_extra_info("sockname") for each in later]

@@ -6,7 +6,8 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.protocol.round_record import Evidence, PlanRecord, Trace
 from fedgpt2.reporting.observe.text import Lines
 from fedgpt2.validator.plan.gradient_orders import Plan
-from fedgpt2.validator.plan.round_plan import Request, plan_for
+from fedgpt2.validator.plan.round_plan import Request, plan_for, run_for
+from fedgpt2.validator.plan.schedule import round_tokens
 from fedgpt2.validator.plan.supply import Supply
 from fedgpt2.validator.plan.workload import Workload
 from fedgpt2.validator.program import open_text
@@ -93,3 +94,13 @@ def test_audits_that_verify_nobody_get_one_notice(given, pay, notices, codec):
     size = "--data.windows" if "wan" in given else "--optimizer.batch"  # this profile fixes the size of the orders
     assert sum(f"lower {size}" in line for line in lines) == notices
     assert any("--codec.gradient bf16" in line for line in lines) == codec
+
+
+@pytest.mark.parametrize(("length", "planned_for"), [("", 0), ("--tokens 10M", 5 * 10**6)])
+def test_only_a_run_with_a_length_is_planned_for_a_later_batch(words, tmp_path, length, planned_for):
+    config = flags(f"--model.preset tiny --data.source {words} --data.cache {tmp_path} {length}")
+    corpus = open_text(config)
+    batch = run_for(config, Workload(), corpus).batch
+    corpus.close()
+    assert batch == round_tokens(config, planned_for)
+    assert round_tokens(config, 0) < round_tokens(config, 5 * 10**6)

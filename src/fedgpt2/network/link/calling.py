@@ -5,7 +5,7 @@ import re
 import uuid
 from collections.abc import Callable, Container
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from fedgpt2.errors import NetworkError, PeerError, ProtocolError, Reason, Refused, SetupError, UsageError, printable
 from fedgpt2.network.link.client import Address, parse
@@ -54,9 +54,7 @@ class ValidatorAddress:
     encrypted: bool = False  # whether that proxy uses TLS
     secret: str = field(default="", repr=False)  # of the link that names this address
     via: Via | None = field(default=None, repr=False)  # the relay of that link
-    instance: str = field(
-        default_factory=lambda: uuid.uuid4().hex, init=False, repr=False, compare=False
-    )  # see `twins`
+    instance: str = field(default="", repr=False, compare=False)  # names this start of the miner; see `twins`
     tickets: TicketHolder = field(default_factory=TicketHolder, init=False, repr=False, compare=False)
 
     @property
@@ -236,7 +234,8 @@ async def _attempt(
 
 def _request(method: str, signer: Signer, to: ValidatorAddress) -> bytes:
     headers = signer.headers(method, PATH, receiver=to.hotkey, nonce=to.tickets.nonce(), ticket=to.tickets.ticket)
-    headers[INSTANCE] = to.instance
+    if to.instance:
+        headers[INSTANCE] = to.instance
     if to.secret:
         headers[PROOF] = proof_of(to.secret, to.hotkey, signer.hotkey)
     lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
@@ -259,7 +258,8 @@ def _reason(status: str, head: str, body: bytes) -> PeerError:
 def validator_addresses(text: str) -> list[ValidatorAddress]:
     """Parse the value of `--validator`: addresses, separated by commas or spaces. Raises UsageError."""
     parts = re.split(rf"[,\s]+(?=(?:{SCHEME})?\w+@)", text.strip(", "))  # a path may have commas, too
-    return [validator_address(part) for part in dict.fromkeys(parts)]
+    instance = uuid.uuid4().hex  # one for all, since two addresses may lead to the same validator
+    return [replace(validator_address(part), instance=instance) for part in dict.fromkeys(parts)]
 
 
 def validator_address(text: str) -> ValidatorAddress:

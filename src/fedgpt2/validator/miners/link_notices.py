@@ -44,10 +44,11 @@ def dead_links_line(before: Invitations, now: Invitations, invite: str) -> str |
     relayed = [each for each in links if before.relay and each.number > before.relay.after]
     has_lost_relay = before.relay and not (now.relay and now.relay.url == before.relay.url)
     listened = listening_of(before)
-    if listened not in ("", now.listening) and (lost := [key for key in links if has_lost_relay or key not in relayed]):
-        is_forwarded = any((each.place or before.place) != listened for each in lost)
+    stranded = [each for each in links if has_lost_relay or each not in relayed]
+    if stranded and listened not in ("", listening_of(now)):
+        is_forwarded = any((each.place or before.place) != listened for each in stranded)
         forward = "let your router or tunnel forward there, or " if is_forwarded else ""
-        return f"{_named(lost)}: the run has moved from {listened} to {now.listening}; {forward}{resend}"
+        return f"{_named(stranded)}: the run has moved from {listened} to {now.listening}; {forward}{resend}"
     if has_lost_relay and links and before.relay:
         return f"{_named(links)} through the relay {before.relay.url}; for friends in other networks, {resend}"
     return None
