@@ -39,7 +39,7 @@ def tcp_rate(homes: Homes) -> float:
     homes.forward_port(_PORT)
     server.wait_for("Serving")
     url = f"http://{PUBLIC['host']}:{_PORT}/zeros"
-    return 8e-6 * float(homes.run("friend", f"curl --noproxy * -sS -o /dev/null -w %{{speed_download}} {url}"))
+    return 8e-6 * float(homes.run("friend", f"curl --noproxy * -sSm 60 -o /dev/null -w %{{speed_download}} {url}"))
 
 
 def when_received(size: float, programs: list[Program]) -> tuple[float, list[float]]:

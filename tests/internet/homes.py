@@ -38,7 +38,7 @@ _ROOT = Path(__file__).parents[2]
 _ROUTER = """
 table ip router {{
   chain input {{ type filter hook input priority 0; iifname wan ct state new drop; }}
-  chain forward {{ type filter hook forward priority 0; {udp} iifname wan ct state new ct status != dnat drop; }}
+  chain forward {{ type filter hook forward priority 0; {udp} ct status dnat accept; iifname wan ct state new drop; }}
   chain inward {{ type nat hook prerouting priority -100; }}
   chain outward {{ type nat hook postrouting priority 100; oifname wan masquerade {ports}; }}
 }}
