@@ -56,6 +56,7 @@ def measure(path: str, folder: Path) -> dict[str, float]:
         homes.start_relay()
         host = homes.start("host", "fedgpt2", "validator", *_RUN, *_INVITING, "--rounds", 1, *_QUIET)
         friend = homes.start("friend", "fedgpt2", "join", host.wait_for(r"fedgpt2://\S+(?=\s)")[0], *_QUIET)
+        friend.wait_for("connected")
         began, before = when_received(0.25 * _BYTES, [host, friend])
         ended, after = when_received(0.75 * _BYTES, [host, friend])
         host.wait_for(f"connected, {path}")
