@@ -16,6 +16,7 @@ __all__ = ["PATH_SECONDS", "Tasks", "as_socket", "path_of"]
 
 PATH_SECONDS = 2.0  # between two looks at the path of a connection
 _PIECE = 1 << 18  # most bytes of one call of the library
+_GATHER_SECONDS = 0.01  # after a short read; otherwise each packet would cost a call, and a turn of the event loop
 
 
 class Tasks:
@@ -72,6 +73,8 @@ async def _splice(stream: "iroh.BiStream", inner: socket.socket) -> None:
             while data := await receiving.read(_PIECE):
                 with suppress(OSError):  # it is closed; `outward` ends once it has sent what is left
                     await loop.sock_sendall(inner, data)
+                if len(data) < _PIECE:
+                    await asyncio.sleep(_GATHER_SECONDS)
 
     directions = Tasks()
     try:
