@@ -7,7 +7,7 @@ import pytest
 from fedgpt2.validator.audit.budget import gate_tokens
 from tests.platforms import needs_world
 from tests.world import invariants
-from tests.world.groups import Fault, Friend, Group, run_group
+from tests.world.groups import Fault, Friend, Group, draw_group, run_group
 from tests.world.library import Line
 from tests.world.machines import kind_of
 
@@ -111,6 +111,12 @@ def test_the_host_goes_back_to_training_alone_if_that_was_faster(run, flags):
     host, friend = run(scene)
     assert "host alone reaches a loss sooner" in why_idle(friend)
     assert invariants.changes(host, friend) == 2
+
+
+@pytest.mark.usefixtures("short_samples")
+def test_friends_that_have_handed_in_their_steps_to_be_left_out_are_left_out(library, tmp_path):
+    """They are close to the limit, so that the round which collects their steps changes the forecast."""
+    assert run_group(draw_group(214), library, tmp_path).problems == []
 
 
 def test_a_friend_keeps_the_batch_and_checks_keep_their_budget(run, flags):

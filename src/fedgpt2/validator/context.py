@@ -49,5 +49,6 @@ class RunContext:
     checks: OpenChecks = field(default_factory=OpenChecks)  # the exact ones of streaming miners
     sampled_at: float = -math.inf  # when the model last wrote a text, by the monotonic clock
     outside: dict[Hotkey, float] = field(default_factory=dict)  # seconds; see `time_outside`
+    parting: dict[Hotkey, str] = field(default_factory=dict)  # see `Plan.parting`, of the last round
     named_length: float = 1.0  # the factor on the run's length that the operator was last advised to give
     is_ending: bool = False  # whether the next round only collects unsent steps

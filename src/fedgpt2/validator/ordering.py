@@ -177,6 +177,7 @@ class Selection:
             on_retrial=[hotkey for hotkey, member in failed.items() if is_on_retrial(hotkey, member, table, records)],
             outside=ctx.outside,
             leaving=self.leaving,
+            parting=ctx.parting,
         )
 
     def _supply(self) -> Supply:
@@ -330,6 +331,7 @@ def _note_forecast(ctx: RunContext, plan: Plan) -> None:
     """Note which miners `plan` would rather do without, and say if the run is too short for its group."""
     kept = {hotkey: seconds for hotkey, seconds in ctx.outside.items() if hotkey not in plan.record.left_out}
     ctx.outside = time_outside(kept, plan.outside, ctx.workload.seconds)
+    ctx.parting = plan.parting
     if length := length_to_advise(ctx.config, plan, ctx.workload.tokens, ctx.named_length):
         ctx.named_length = length
         ctx.collector.notice(length_notice(ctx.config, length))

@@ -40,6 +40,7 @@ class Group:
     on_retrial: Collection[Hotkey] = ()  # those whose failed audits are no reason to leave them out now; see `retrial`
     outside: Mapping[Hotkey, float] = field(default_factory=dict)  # seconds; see `lineup.time_outside`
     leaving: Collection[Hotkey] = ()  # those that go as soon as they have handed in their steps
+    parting: Mapping[Hotkey, str] = field(default_factory=dict)  # see `Plan.parting`, of the round before
 
     @property
     def receiving(self) -> set[Hotkey]:

@@ -76,6 +76,7 @@ class Plan(Struct, frozen=True, omit_defaults=True):
     record: PlanRecord
     outside: tuple[Hotkey, ...] = ()  # the miners that the planner would rather do without; see `lineup`
     token_factor: float = 1.0  # the tokens that the others are expected to need for a loss, relative to one machine
+    parting: dict[Hotkey, str] = {}  # the miners that hand in their steps now and are left out then, with the reasons
 
 
 @dataclass(frozen=True)

@@ -145,7 +145,7 @@ def _has_host(candidates: Mapping[Hotkey, Candidate]) -> bool:
 
 
 def _failing(config: ValidatorConfig, forecaster: Forecaster, group: Group) -> dict[Hotkey, str]:
-    """Return the remote miners that keep missing their orders or whose work no audit confirms, with the reasons.
+    """Return the remote miners that are parting, keep missing their orders or fail their audits, with the reasons.
 
     A miner stays if the others would be too few without it. Beside a host, `_unhelpful` makes the rest safe.
     """
@@ -154,7 +154,9 @@ def _failing(config: ValidatorConfig, forecaster: Forecaster, group: Group) -> d
     failing: dict[Hotkey, str] = {}
     for hotkey, candidate in candidates.items():
         member = group.roster.members[hotkey]
-        if group.roster.own and not group.verified.get(hotkey, 1.0) and hotkey not in group.on_retrial:
+        if hotkey in group.parting:  # judged anew, it could be spared after each closing round, and cause the next one
+            why = group.parting[hotkey]
+        elif group.roster.own and not group.verified.get(hotkey, 1.0) and hotkey not in group.on_retrial:
             why = UNCONFIRMED
         elif group.membership.keeps_failing(member) and not (can_outlast and hotkey in group.receiving):
             why = _why_failing(member, group.membership)

@@ -138,8 +138,8 @@ def plan_for(config: ValidatorConfig, workload: Workload, supply: Supply, reques
     if can_stream and request.number > _SETTLED:
         forecast = _with_obstacle(forecast, group, plan, audited=request.audited)
     record = msgspec.structs.replace(plan.record, forecast=forecast)
-    unwanted = (*lineup.outside, *(hotkey for hotkey in lineup.left_out if hotkey not in working.left_out))
-    return Plan(plan.windows, record, unwanted, round(working.token_factor, 3))
+    parting = {hotkey: why for hotkey, why in lineup.left_out.items() if hotkey not in working.left_out}
+    return Plan(plan.windows, record, tuple(lineup.outside), round(working.token_factor, 3), parting)
 
 
 def _stream_terms(
