@@ -208,6 +208,8 @@ class Axon:
 
     async def _take(self, request: web.Request) -> web.Response:
         caller, envelope = await self._signed(request)
+        if self._news:  # a resumed run's first orders come before its first news
+            self._news.closing.discard(caller)
         accepted = await self._miner.take(envelope, caller, request.transport)
         if (agent := request.headers.get("User-Agent")) != USER_AGENT:
             software = f"runs {printable(agent[:60])}" if agent else "does not name its version"

@@ -45,7 +45,7 @@ class NewsReader:
 
     def __init__(self, miner: Miner, folder: Path | None, screen: MinerScreen, ended: Callable[[Hotkey], None]) -> None:
         """`folder`: for final models, None: take none. `ended` gets the validator whose run is over for this miner."""
-        self.closing: set[Hotkey] = set()  # validators whose last news said that their run is stopped or over
+        self.closing: set[Hotkey] = set()  # validators whose last word was that their run is stopped or over
         self._miner = miner
         self._folder = folder
         self._screen = screen
