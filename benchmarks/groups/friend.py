@@ -131,7 +131,8 @@ def main() -> int:
         for name, row in rows.items():
             row["loss"] = loss_on(whole[cut:], folder / name / "host" / "runs" / "friends" / "export")
     ratio = round(rows["friend"]["tokens"] / rows["alone"]["tokens"], 3)
-    result = {"commit": commit(), "hardware": hardware(), "minutes": given.minutes, "ratio": ratio, "rows": rows}
+    named = [{"name": name, **row} for name, row in rows.items()]
+    result = {"commit": commit(), "hardware": hardware(), "minutes": given.minutes, "ratio": ratio, "rows": named}
     print(json.dumps(result) if given.json else json.dumps(result, indent=1))
     return int(ratio < MIN_TOKENS or rows["friend"]["loss"] >= rows["alone"]["loss"])
 
