@@ -102,9 +102,9 @@ def test_a_finished_run_sends_its_model_to_waiting_friends_without_orders(group)
 
 
 def test_both_sides_learn_that_a_friend_cannot_write_the_model(group):
-    (group.folder / "secret-name").touch()
     group.join("Ada", host(group, share_model=True), keep=group.folder / "secret-name")
     until(lambda: group.seen.rounds)
+    (group.folder / "secret-name").touch()  # at the start, `join` would have refused it
     group.running.stop()
     assert announced(group, "Ada", "did not get", "write")
     assert not announced(group, "secret-name")

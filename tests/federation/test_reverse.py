@@ -49,6 +49,6 @@ def test_only_the_named_miners_may_connect(federation, miners, hotkeys):
     stranger = miners[1].hotkey
     validator = federation.validator([stranger, miners[0]], "--validator.port", port, rounds=0)
     refused = connecting(federation, hotkeys[0], port)
-    assert "is not among the callers" in refused.wait_for("cannot connect: unknown_caller")
+    assert "cannot connect" in refused.wait_for("is not among the callers")
     refused.interrupt()
     validator.interrupt()

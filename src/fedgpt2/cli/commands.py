@@ -321,7 +321,7 @@ COMMANDS: Mapping[str, Command] = {
         "Train or fine-tune a language model on this machine's CPU or GPUs, and export the best weights.",
         "--data.source my.txt --model.init distilbert/distilgpt2",
         shown=f"{_TRAINING} rounds run.dir device optimizer.lr optimizer.batch data.seq_len data.held_out run.patience "
-        "data.share base.share validator.share_model",
+        "data.share base.share validator.share_model validator.relay",
     ),
     "invite": Command(
         InviteSettings(),
