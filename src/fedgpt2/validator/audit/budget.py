@@ -111,7 +111,9 @@ def draw_checks(
     is_in_doubt = False
     for each in strangers:
         min_chance = doubts.chances.get(each.hotkey, 1.0)
-        if each.issued.tokens / host_tokens > _UNCHECKED_GROWTH * doubts.checked.get(each.hotkey, math.inf):
+        has_grown = each.issued.tokens / host_tokens > _UNCHECKED_GROWTH * doubts.checked.get(each.hotkey, math.inf)
+        is_unused = min_chance > 0 and not trust.get(each.hotkey, Trust()).share  # until checks clear it or it goes
+        if has_grown or is_unused:
             min_chance = 1.0
         is_in_doubt |= not trust.get(each.hotkey, Trust()).proven
         if each.hotkey in parts:

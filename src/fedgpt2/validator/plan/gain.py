@@ -112,7 +112,8 @@ class GainMeter:
         stretch = self.present
         if not self.alone or stretch.age < _WARM_UP + 2 * FRAGMENTS:
             return False
-        slowing = max(1.0, stretch.tokens_alone / stretch.seconds / self.alone)
+        present = min([self.alone, *(GROWTH * speed for speed in self.recent[-1:])])  # the verdict is final
+        slowing = max(1.0, stretch.tokens_alone / stretch.seconds / present)
         return gain.speedup * slowing * (1 + _LOST_ROUNDS / stretch.rounds) < 1
 
 

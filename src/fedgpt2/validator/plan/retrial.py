@@ -19,9 +19,9 @@ __all__ = ["is_on_retrial"]
 def is_on_retrial(
     hotkey: Hotkey, member: Member, table: Table, records_after: Callable[[int], Iterable[RoundRecord]]
 ) -> bool:
-    """Whether a miner has returned after it was left out, and has passed one of its last two checks or had none since.
+    """Whether a miner has returned after it was left out, and has not failed two checks in a row since.
 
-    An honest miner that streams fails a single check now and then.
+    An honest miner that streams fails a single check now and then, most of all with an order of one sequence.
 
     `hotkey`, `member`: the miner, and its state.
     `table`: the ranking, which may be some rounds behind.
@@ -34,4 +34,4 @@ def is_on_retrial(
     if has_passed or table.round < member.returned_in:
         return True
     ranked = takewhile(lambda record: record.round <= table.round, records_after(member.returned_in - 1))
-    return not any(check.hotkey == hotkey for record in ranked for check in record.evidence.checks or ())
+    return sum(check.hotkey == hotkey for record in ranked for check in record.evidence.checks or ()) < 2
