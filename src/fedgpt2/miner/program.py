@@ -8,6 +8,8 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
+import torch
+
 from fedgpt2.config import MinerConfig, Wallet, path_of
 from fedgpt2.config.network import is_loopback
 from fedgpt2.data.sources import check_source, corpus_for
@@ -96,7 +98,8 @@ async def run_miner(
     Raises, before the port opens: DeviceError, UsageError (validators, model, strategy or wallet), CorpusError,
     RunDirectoryError, PortInUseError; later DeviceError, DiskFullError or RunDirectoryError.
     """
-    mine = partial(_mine, encoder=encoder, strategy=strategy, processes=processes, subnet=subnet, ready=ready)
+    device = hardware.prepare(config.device, config.run.threads)
+    mine = partial(_mine, device, encoder=encoder, strategy=strategy, processes=processes, subnet=subnet, ready=ready)
     check_network(config)
     await off_loop(check_kept, config.keep)
     if any(each.via for each in _called(config)) and config.use_relay:
@@ -115,6 +118,7 @@ async def run_miner(
 
 
 async def _mine(
+    device: torch.device,
     config: MinerConfig,
     stop: Stop,
     say: Callable[[str], None],
@@ -127,7 +131,6 @@ async def _mine(
     screen: MinerScreen | None,
 ) -> int:
     """Build the parts of a miner with the hotkey of `config.wallet`, and `serve`."""
-    device = hardware.prepare(config.device, config.run.threads)
     await off_loop(check_consent, config.base)
     subnet = subnet or await off_loop(open_subnet, config.chain)
     _ = config.model.shape  # raises UsageError for an unknown preset
