@@ -19,6 +19,7 @@ from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
 
+import psutil
 import torch
 import torch.distributed as dist
 
@@ -51,6 +52,7 @@ __all__ = [
     "trim_heap_if_due",
     "usable_cores",
     "usable_memory",
+    "why_dead",
     "why_no_gpu",
 ]
 
@@ -141,7 +143,7 @@ def why_no_gpu() -> str:
     Raises DeviceError if torchrun has started more processes than there are GPUs.
     """
     if nvidia.count():
-        return _why_dead(resolve("cuda"))
+        return why_dead(resolve("cuda"))
     if torch.backends.mps.is_available():
         return "the GPU of a Mac is used only with --device mps"
     return nvidia.why_none() or NO_GPU
@@ -164,11 +166,11 @@ def check_alive(device: torch.device) -> None:
 
     After an error such as an illegal address, every CUDA call fails until the process ends.
     """
-    if device.type != "cpu" and (cause := _why_dead(device)):
+    if device.type != "cpu" and (cause := why_dead(device)):
         raise DeviceError(cause)
 
 
-def _why_dead(device: torch.device) -> str:
+def why_dead(device: torch.device) -> str:
     """Run one kernel on `device`; return why that fails, with advice. Empty if it works, or if the device is full."""
     try:
         with warnings.catch_warnings(action="ignore"):  # torch has twenty lines for a GPU without kernels
@@ -242,7 +244,10 @@ def peak_memory() -> int:
 def usable_memory(device: torch.device) -> int:
     """Return the bytes that this process can use on `device`: on a GPU, those that other programs leave at present."""
     if device.type == "cuda":
-        return int(torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device))
+        # for a GPU that shares the host's memory, CUDA counts the cache of files as used
+        is_integrated = getattr(torch.cuda.get_device_properties(device), "is_integrated", False)
+        free = psutil.virtual_memory().available if is_integrated else torch.cuda.mem_get_info(device)[0]
+        return int(free + torch.cuda.memory_reserved(device))
     return int(torch.mps.recommended_max_memory()) if device.type == "mps" else physical_memory()
 
 

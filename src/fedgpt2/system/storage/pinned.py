@@ -2,10 +2,12 @@
 
 import ctypes
 import logging
+import os
 import threading
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
+from functools import cache
 
 import torch
 from torch import Tensor
@@ -24,13 +26,19 @@ def host_buffer(size: int, device: torch.device | None = None) -> Tensor:
     If the driver pins no more, which under WSL2 may be after 0.5 to 1 GiB, the memory is ordinary, and copies slower.
     """
     if device is not None and device.type == "cuda":
+        _pin_exact_sizes()
         try:
             return torch.empty(size, dtype=torch.uint8, pin_memory=True)
-        except RuntimeError as error:
-            if "out of memory" not in str(error):
-                raise
+        except RuntimeError:  # drivers say "out of memory" or "invalid argument"; a dead GPU fails at its next kernel
             _LOGGER.info("the driver pins no further %d bytes; copies to and from %s take longer", size, device)
     return torch.empty(size, dtype=torch.uint8)
+
+
+@cache
+def _pin_exact_sizes() -> None:
+    """Keep torch from caching large pinned buffers, for which it rounds them up to a power of two."""
+    own = os.environ.get("PYTORCH_CUDA_ALLOC_CONF") or os.environ.get("PYTORCH_ALLOC_CONF")
+    torch._C._accelerator_setAllocatorSettings(",".join(filter(None, ("pinned_max_cached_size_mb:256", own))))
 
 
 def pin_in_place(memory: "ctypes.Array[ctypes.c_uint8]", device: torch.device, *, writable: bool) -> None:

@@ -194,6 +194,7 @@ class Muon:
 
 
 _TALL = 16  # an embedding with so many times more rows than columns is that of the tokens
+_MPS_TERMS = 16_384
 _DAMPING = 1e-3  # times the mean eigenvalue; no direction is amplified more than 30 times
 
 
@@ -232,7 +233,10 @@ def _of_tokens(weights: Stack, role: Role) -> bool:
 
 def _whitened(gradient: Float32[Tensor, "k m n"]) -> Float32[Tensor, "k m n"]:
     """Return G (C + damping I)^(-1/2), where C is G^T G divided by its mean eigenvalue; of about the norm of G."""
-    values, vectors = torch.linalg.eigh((gradient.mT @ gradient).nan_to_num().cpu().double())  # mps has no eigh
+    # On M1 and M2, torch sums over 32,767 terms or more wrongly (https://github.com/pytorch/pytorch/issues/195163).
+    blocks = torch.split(gradient, _MPS_TERMS, 1) if gradient.device.type == "mps" else [gradient]
+    products = reduce(torch.add, (block.mT @ block for block in blocks))
+    values, vectors = torch.linalg.eigh(products.nan_to_num().cpu().double())  # mps has no eigh
     relative = values.clamp(min=0.0) / values.mean(-1, keepdim=True).clamp(min=torch.finfo(torch.float64).tiny)
     root = (vectors * (relative + _DAMPING).rsqrt()[:, None]) @ vectors.mT
     white: Tensor = gradient @ root.float().to(gradient.device)
