@@ -9,8 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import torch
-
+from fedgpt2.api.devices import Devices, choose_devices
 from fedgpt2.api.miner_thread import MinerThread
 from fedgpt2.api.own_machine import LocalMachine
 from fedgpt2.api.run_export import current_export, last_export, with_exported_init
@@ -35,9 +34,9 @@ from fedgpt2.config.data import OFF
 from fedgpt2.config.direct import one_step_flags, why_checked
 from fedgpt2.config.flags import changed_flags
 from fedgpt2.config.training import CHEAP
-from fedgpt2.errors import SetupError, UsageError
+from fedgpt2.errors import SetupError
 from fedgpt2.event_loop import Stop
-from fedgpt2.model.hardware import NO_GPU, resolve, usable_cores, why_no_gpu
+from fedgpt2.model.hardware import resolve, usable_cores
 from fedgpt2.reporting.observe.factory import lines_for
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.text import many
@@ -49,7 +48,7 @@ from fedgpt2.validator.program import open_text
 from fedgpt2.validator.run.length import longest_sequence, with_length
 from fedgpt2.validator.step.device_memory import leaving
 
-__all__ = ["programs_of", "train"]
+__all__ = ["devices_of", "programs_of", "train"]
 
 _START_SECONDS = 300.0  # time limit for the start of the miners on a busy machine
 _POLL_SECONDS = 0.2  # between two looks at the miners' processes
@@ -62,7 +61,7 @@ def train(
     handle_signals: bool = False,
     **settings: Any,  # noqa: ANN401  (each has the type of its setting)
 ) -> StoredRun:
-    """Train on the devices of this machine, by default on all GPUs, as `fedgpt2 train` does.
+    """Train on the devices of this machine, by default on all GPUs that can help, as `fedgpt2 train` does.
 
     While no other machine takes part, this is a plain training loop, unless a setting asks for checks (see `direct`).
     The run ends at `epochs`, `tokens` or `rounds`, or else when the validation loss stops falling. The best weights are
@@ -71,20 +70,19 @@ def train(
     run, with its error.
     """
     chosen = from_python(TrainConfig(), config, settings)
-    devices = _devices(chosen.device)
-    cause = why_no_gpu() if chosen.device == "auto" else ""
-    chosen = replace(chosen, device=devices[0])
     folder = path_of("--run.dir", chosen.run.dir)
     last = observer or lines_for(sys.stdout, chosen.log.format)
     chosen = with_exported_init(chosen, last.notice)
+    devices, notices = devices_of(chosen)
+    chosen = replace(chosen, device=devices[0])
     validator, miners = programs_of(chosen, devices)
     with exclusive(folder / "logs", "is in use by another run; choose another --run.dir"), ExitStack() as shares:
         if chosen.direct == "off":
             validator, miners = _sharing(validator, miners, shares, last)
         try:  # the export comes after the live display has ended, so that its line is the last one
             with observing(observer, sys.stdout, chosen.log.format, chosen.run.scalars) as shown:
-                if cause and cause != NO_GPU:  # a GPU that could be used
-                    shown.notice(cause)
+                for line in notices:
+                    shown.notice(line)
                 if chosen.validator.invite and _trains_on_all(chosen):
                     shown.notice("with --data.held_out off, a run invites friends only if it begins with --data.share")
                 if not (chosen.run.patience or chosen.epochs or chosen.tokens or chosen.rounds):
@@ -99,6 +97,11 @@ def train(
             raise
         _export(folder, last)
     return trained_run(chosen)
+
+
+def devices_of(config: TrainConfig) -> Devices:
+    """Return the devices on which `train` computes. Raises DeviceError or UsageError. Blocking."""
+    return choose_devices(config, lambda on_one: resolved(programs_of(on_one, [on_one.device])[0]))
 
 
 def programs_of(config: TrainConfig, devices: Sequence[str]) -> tuple[ValidatorConfig, list[MinerConfig]]:
@@ -156,20 +159,6 @@ def _export(folder: Path, shown: Observer) -> None:
         shown.announce(f"saved the adapter for peft in {out}; `fedgpt2 export` merges it into its base")
     else:
         shown.announce(f"saved the model for transformers in {out}")
-
-
-def _devices(name: str) -> list[str]:
-    """Return the miners' devices: all GPUs, unless `name` lists some. Raises DeviceError if one is missing."""
-    if "," in name:
-        listed = [device for each in name.split(",") for device in _devices(each.strip())]
-        gpus = {device for device in listed if device.startswith("cuda")}
-        if len(gpus) != len(listed) and set(listed) != {"cpu"}:
-            raise UsageError(f"--device {name}: list different GPUs, such as cuda:0,cuda:2")
-        return listed
-    device = resolve(name)
-    if device.type == "cuda" and ":" not in name:
-        return [f"cuda:{number}" for number in range(torch.cuda.device_count())]
-    return [str(device) if device.type == "cuda" else device.type]
 
 
 def _sharing(

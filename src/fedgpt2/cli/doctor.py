@@ -6,8 +6,9 @@ from pathlib import Path
 
 from fedgpt2.api.run_export import with_exported_init
 from fedgpt2.api.settings import warn
-from fedgpt2.api.train import programs_of
+from fedgpt2.api.train import devices_of, programs_of
 from fedgpt2.compat.runs import readable
+from fedgpt2.model import nvidia
 from fedgpt2.protocol.identity.links import split_link
 from fedgpt2.tools.doctor import miner, train, validator
 from fedgpt2.tools.doctor.settings import DoctorJoinSettings, DoctorTrainSettings, DoctorValidatorSettings
@@ -24,9 +25,15 @@ def run(settings: DoctorValidatorSettings) -> int:
 
 
 def run_train(settings: DoctorTrainSettings) -> int:
-    """Do the same for `fedgpt2 train`, on the first of its devices."""
-    device = settings.device.partition(",")[0]
-    config, _ = programs_of(with_exported_init(replace(settings, device=device), warn), [device])
+    """Do the same for `fedgpt2 train`, on the first of its devices, and say which GPUs it leaves out."""
+    settings = with_exported_init(settings, warn)
+    device = settings.device
+    if nvidia.count() > 1:  # with fewer, the checks of the device and the model say it all
+        (device, *_), notices = devices_of(settings)
+        for line in notices:
+            warn(line)
+    device = device.partition(",")[0]
+    config, _ = programs_of(replace(settings, device=device), [device])
     with readable(Path(expanduser(settings.run.dir)), warn) as stored:
         config = replace(config, run=replace(config.run, dir=str(stored)))
         return train.run(config, settings.gradient, direct=settings.direct == "on", as_json=settings.json)

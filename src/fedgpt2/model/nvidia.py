@@ -4,6 +4,7 @@ PyPI's torch is built for CUDA 13, which has no kernels for GPUs below compute c
 driver 580. With an older driver torch sees no GPU at all, so these functions ask the driver's own program.
 """
 
+import math
 import subprocess
 import sys
 import warnings
@@ -11,7 +12,7 @@ from pathlib import Path
 
 import torch
 
-__all__ = ["count", "why_no_kernels", "why_none"]
+__all__ = ["count", "free_memory", "has_kernels", "why_no_kernels", "why_none"]
 
 _LEAST_DRIVER = {12: 525, 13: 580}  # by CUDA's major version; from the release notes of NVIDIA's toolkit
 # The capabilities that each of PyTorch's builds runs on, oldest CUDA first; from PYTORCH_RELEASES_CODE_CC in torch.cuda
@@ -23,6 +24,21 @@ def count() -> int:
     """Count the GPUs that torch sees. Without torch's warning about the driver: `why_none` says it in one line."""
     with warnings.catch_warnings(action="ignore"):
         return torch.cuda.device_count() if torch.cuda.is_available() else 0
+
+
+def has_kernels(device: torch.device) -> bool:
+    """Whether this torch is built for the GPU, as far as its compute capability tells. It opens no context there."""
+    with warnings.catch_warnings(action="ignore"):
+        major, minor = torch.cuda.get_device_capability(device)
+    least, most = _BUILDS.get(torch.version.cuda or "", (math.inf, 0.0))
+    return least <= major + minor / 10 <= most
+
+
+def free_memory(device: torch.device) -> int | None:
+    """Return the free bytes of a GPU by the driver, without a context, which would keep some; None if unknown."""
+    uuid = getattr(torch.cuda.get_device_properties(device), "uuid", "")
+    mebibytes = _ask("memory.free", f"--id=GPU-{uuid}").removesuffix(" MiB")
+    return int(mebibytes) << 20 if mebibytes.isdecimal() else None
 
 
 def why_none() -> str:
@@ -70,9 +86,9 @@ def _least_driver(cuda: str) -> int:
     return _LEAST_DRIVER.get(int(major or 0), max(_LEAST_DRIVER.values()))
 
 
-def _ask(field: str) -> str:
+def _ask(field: str, *options: str) -> str:
     """Return what nvidia-smi says about the first GPU; empty if there is no such program, driver, GPU or field."""
-    command = ["nvidia-smi", f"--query-gpu={field}", "--format=csv,noheader"]
+    command = ["nvidia-smi", f"--query-gpu={field}", "--format=csv,noheader", *options]
     try:
         answer = subprocess.run(command, capture_output=True, text=True, timeout=_SMI_SECONDS, check=True)  # noqa: S603
     except (OSError, subprocess.SubprocessError):

@@ -1,13 +1,13 @@
 """Compute each gradient in several processes, one for each GPU; see `processes` for how they are connected.
 
 The process with rank 0 runs the miner, the others only compute. For each gradient, rank 0 divides the windows of text
-among all processes, and sends them the weights. Each process computes the mean gradient over its windows. The sum of
-these gradients, weighted by the number of targets, arrives at rank 0.
+by the speed of the processes, and sends them the weights. Each process computes the mean gradient over its windows. The
+sum of these gradients, weighted by the number of targets, arrives at rank 0.
 """
 
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from multiprocessing.connection import Connection, wait
 from typing import cast
 
@@ -23,6 +23,7 @@ from fedgpt2.errors import PeerError, Reason, Refused, SetupError
 from fedgpt2.model.hardware import check_alive, first_line, trim_heap_if_due
 from fedgpt2.model.network import Network, build_network
 from fedgpt2.model.state import FlatState
+from fedgpt2.training.gradient.balance import Balance
 from fedgpt2.training.gradient.log_writer import sketched
 from fedgpt2.training.gradient.processes import Processes, transfer
 from fedgpt2.training.gradient.sketch import Sketcher
@@ -68,6 +69,7 @@ class _PartResult(Struct, frozen=True):
     targets: int = 0
     reason: Reason | None = None
     detail: str = ""
+    seconds: float = 0.0
     sketches: dict[int, list[float]] = {}  # of its share of each piece
 
 
@@ -83,6 +85,7 @@ class Distributed:
         self._alone = alone
         self._strategy = for_batches(strategy)
         self._processes = processes
+        self._balance = Balance(processes.size)
         self._loaded: ModelShape | None = None  # the model that the other processes have
 
     def __call__(self, model: Network, windows: BatchLike, *, out: FlatState, stop: threading.Event) -> Result:
@@ -91,38 +94,58 @@ class Distributed:
         alone = min(1, self._alone) if model.shape.lora else self._alone
         if 0 < len(windows) <= alone:
             return self._strategy(model, windows, out=out, stop=stop)
-        return _together(self._divide(model, windows, [None] * self._processes.size, out, stop))
+        sizes = self._sizes(model, len(windows))
+        return _together(self._divide(model, windows, sizes, [None] * len(sizes), out, stop))
 
     def sketched(
         self, model: Network, pieces: Sequence[Batch], sketcher: Sketcher, *, out: FlatState, stop: threading.Event
     ) -> tuple[Result, Float32[Tensor, "p k"]]:
         """See `log_writer.sketched`. Each process sketches its own windows, so gradients are added up only once."""
         numbers = np.repeat(np.arange(len(pieces)), [len(piece) for piece in pieces])
-        shares = np.array_split(numbers, self._processes.size)
+        sizes = self._sizes(model, len(numbers))
+        shares = np.split(numbers, np.cumsum(sizes[:-1]))
         logs = [_Log(sketcher.seed, sketcher.round, share.tolist()) for share in shares]
-        results = self._divide(model, Batch.join(pieces), logs, out, stop)
+        results = self._divide(model, Batch.join(pieces), sizes, logs, out, stop)
         sums = []
         for number in range(len(pieces)):
             found = sorted(each.sketches[number] for each in results if number in each.sketches)  # whoever came first
             sums.append(torch.tensor(found).sum(0))
         return _together(results), torch.stack(sums)
 
+    def _sizes(self, model: Network, windows: int) -> list[int]:
+        """Return the windows of each process. On CPUs they are equal, so that a run repeats to the bit."""
+        balance = Balance(self._processes.size) if model.device.type == "cpu" else self._balance
+        return balance.divide(windows)
+
     def _divide(
-        self, model: Network, windows: Batch, logs: Sequence[_Log | None], out: FlatState, stop: threading.Event
+        self,
+        model: Network,
+        windows: Batch,
+        sizes: Sequence[int],
+        logs: Sequence[_Log | None],
+        out: FlatState,
+        stop: threading.Event,
     ) -> list[_PartResult]:
-        """Let all processes compute, each with its entry of `logs`, and write the mean gradient to `out`."""
+        """Let each process compute its entries of `sizes` and `logs`, and write the mean gradient to `out`."""
         check_stop(stop)
         if not len(windows):
             raise Refused(Reason.COMPUTE_FAILED, "no sequences to compute on")
-        own, *others = windows.split(self._processes.size)
+        began = time.monotonic()
+        own, *others = windows.split(np.cumsum(sizes[:-1]).tolist())
         targets = max(1, windows.n_targets)
         # first, because the others would wait for a rank 0 that has no memory
         gradient = out if out.device == model.device else model.weights.empty_like()
-        self._send(model, others, logs[1:], targets)
-        results = self._gather(_compute(self._strategy, model, own, logs[0], gradient, stop), stop)
-        _add_up(gradient, own.n_targets / targets)
+        if any(sizes[1:]):
+            self._send(model, others, logs[1:], targets)
+            results = self._gather(_compute(self._strategy, model, own, logs[0], gradient, stop), stop)
+            _add_up(gradient, own.n_targets / targets)
+            gradient.flat[0].item()  # NCCL returns before the sum has arrived
+        else:
+            results = [_compute(self._strategy, model, own, logs[0], gradient, stop), *[_PartResult()] * len(others)]
+            _check_results(results, stop)
         if gradient is not out:
             out.copy_(gradient)
+        self._balance.note(sizes, [result.seconds for result in results], time.monotonic() - began)
         return results
 
     def _send(self, model: Network, parts: list[Batch], logs: Sequence[_Log | None], total: int) -> None:
@@ -145,25 +168,34 @@ class Distributed:
 
         If one has failed or `stop` is set, tell them to stop instead, wait until they have, and raise Refused.
         """
-        results, size = [own], self._processes.size
-        while not (failed := stop.is_set() or any(result.reason for result in results)) and len(results) < size:
-            results += self._receive()
+        results = {0: own}
+        size = self._processes.size
+        while not (failed := stop.is_set() or any(each.reason for each in results.values())) and len(results) < size:
+            results |= self._receive()
         self._processes.tell(_SKIP if failed else _ADD)
         end = time.monotonic() + _STOP_SECONDS
         while len(results) < size:
             if time.monotonic() > end:
                 raise SetupError(f"another process of this miner did not stop within {_STOP_SECONDS:g} s")
-            results += self._receive()
+            results |= self._receive()
         if failed:
-            check_stop(stop)
-            raise next(Refused(result.reason, result.detail) for result in results if result.reason)
-        return results
+            _check_results(results.values(), stop)  # in the order of their arrival, so the first cause is raised
+        return [results[place] for place in range(size)]
 
-    def _receive(self) -> list[_PartResult]:
-        """Return the results that have arrived; if there are none, wait a moment for the first."""
+    def _receive(self) -> dict[int, _PartResult]:
+        """Return the results that have arrived, by the place of their process; or wait a moment for the first."""
+        connections = self._processes.connections
         with transfer():
-            ready = cast("list[Connection]", wait(self._processes.connections, _CHECK_SECONDS))
-            return [msgpack.decode(connection.recv_bytes(), type=_PartResult) for connection in ready]
+            ready = cast("list[Connection]", wait(connections, _CHECK_SECONDS))
+            return {1 + connections.index(each): msgpack.decode(each.recv_bytes(), type=_PartResult) for each in ready}
+
+
+def _check_results(results: Iterable[_PartResult], stop: threading.Event) -> None:
+    """Raise Refused if `stop` is set, or for the first process that has failed."""
+    check_stop(stop)
+    for result in results:
+        if result.reason:
+            raise Refused(result.reason, result.detail)
 
 
 def _together(results: Sequence[_PartResult]) -> Result:
@@ -248,10 +280,11 @@ def _compute(
     if not len(windows):
         gradient.flat.zero_()
         return _PartResult()
+    began = time.monotonic()
     try:
         if log is None:
             result = strategy(model, windows, out=gradient, stop=stop)
-            return _PartResult(result.loss, result.tokens, windows.n_targets)
+            return _PartResult(result.loss, result.tokens, windows.n_targets, seconds=time.monotonic() - began)
         numbers, starts = np.unique(log.pieces, return_index=True)
         pieces = windows.split(starts[1:].tolist())
         result, sketches = sketched(strategy, model, pieces, Sketcher(log.seed, log.round), out=gradient, stop=stop)
@@ -261,7 +294,9 @@ def _compute(
     except (MemoryError, RuntimeError) as error:  # torch raises RuntimeError if a device is out of memory
         check_alive(model.device)
         return _PartResult(reason=Reason.COMPUTE_FAILED, detail=f"{type(error).__name__}: {first_line(error)}")
-    return _PartResult(result.loss, result.tokens, windows.n_targets, sketches=by_piece)
+    return _PartResult(
+        result.loss, result.tokens, windows.n_targets, seconds=time.monotonic() - began, sketches=by_piece
+    )
 
 
 def _add_up(gradient: FlatState, share: float) -> None:

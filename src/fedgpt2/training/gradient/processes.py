@@ -12,11 +12,14 @@ import secrets
 import socket
 import struct
 import sys
+import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from multiprocessing.connection import Connection
 from typing import Any
 
@@ -25,12 +28,14 @@ import torch
 import torch.distributed as dist
 
 from fedgpt2.errors import SetupError
-from fedgpt2.model.hardware import resolve, select
+from fedgpt2.model.hardware import check_alive, first_line, resolve, select
 
 __all__ = ["LocalRank", "Processes", "connected", "connected_locally", "transfer"]
 
 _END = b""  # message of rank 0 when it ends
 _LIMIT = timedelta(minutes=10)  # for the start of all processes, and for each transfer of weights or gradients
+_TRIAL_SECONDS = 30.0  # NCCL needs a few to start
+_TRIAL_NUMBERS = 1 << 20
 _RETRY_SECONDS = 0.1
 _SECRET_SECONDS = 10.0  # for a process that has connected to rank 0 to send the secret
 _ADDRESS = "fedgpt2"  # name of the value in torchrun's key-value store that says how to connect to rank 0
@@ -140,6 +145,7 @@ def _connect_locally(device: torch.device, place: LocalRank) -> Processes | None
 
 
 def _connect(device: torch.device, store: Any, rank: int, size: int, *, local: bool) -> Processes:  # noqa: ANN401
+    check_alive(device)
     with transfer():
         if rank:
             secret, connections = _call(store, _LOOPBACK if local else store.host)
@@ -149,9 +155,45 @@ def _connect(device: torch.device, store: Any, rank: int, size: int, *, local: b
         store = dist.PrefixStore(secret, store)
         backend = dist.get_default_backend_for_device(device)
         select(device)
-        own = device if device.type == "cuda" else None  # without it, NCCL may guess and use GPU 0
-        dist.init_process_group(backend, store=store, rank=rank, world_size=size, timeout=_LIMIT, device_id=own)
+        join = partial(dist.init_process_group, backend, store=store, rank=rank, world_size=size, timeout=_LIMIT)
+        if device.type == "cuda":
+            store.set(f"ready {rank}", "")
+            store.wait([f"ready {each}" for each in range(size)])  # so that no slow start counts as a hang
+            _try_nccl(partial(join, device_id=device), device)  # without it, NCCL may guess and use GPU 0
+        else:
+            join()
     return Processes(rank, size, connections)
+
+
+def _try_nccl(join: Callable[[], None], device: torch.device) -> None:
+    """Join the group, and add up a few numbers. Raises SetupError if that fails, or hangs in a call of NCCL."""
+    done: Future[None] = Future()
+
+    def attempt() -> None:
+        try:
+            select(device)
+            join()
+            numbers = torch.ones(_TRIAL_NUMBERS, device=device)
+            dist.all_reduce(numbers)
+            numbers[0].item()
+        except RuntimeError as error:
+            done.set_exception(error)
+        else:
+            done.set_result(None)
+
+    threading.Thread(target=attempt, name="NCCL", daemon=True).start()
+    try:
+        done.result(_TRIAL_SECONDS)
+    except TimeoutError:
+        raise SetupError(
+            f"the GPUs exchanged nothing within {_TRIAL_SECONDS:g} s, as happens with IOMMU or ACS: set "
+            "NCCL_P2P_DISABLE=1, or use one GPU with --device cuda:0"
+        ) from None
+    except RuntimeError as error:
+        raise SetupError(
+            f"NCCL cannot connect the GPUs ({first_line(error)}): in Docker, add --shm-size=1g --ulimit memlock=-1, "
+            "or use one GPU with --device cuda:0"
+        ) from error
 
 
 def _answer(store: Any, others: int, host: str) -> tuple[str, list[Connection]]:  # noqa: ANN401
