@@ -8,10 +8,11 @@ from typing import Literal
 
 __all__ = ["ModelSpec", "TensorRole", "TensorSpec"]
 
-TensorRole = Literal["embedding", "head", "positions", "matrix", "vector"]
+TensorRole = Literal["embedding", "head", "positions", "table", "matrix", "vector"]
 """`embedding` and `head`: [vocabulary, width], to read and to predict tokens; a model without `head` uses `embedding`
-for both. `positions`: [context, width]. `matrix`: a linear layer of a block. `vector`: a bias, a gain,
-or the few rows of an embedding that are trained beside adapters."""
+for both. `positions`: [context, width], of a GPT-2. `table`: any other matrix whose rows are looked up. `matrix`: a
+linear layer of a block. `vector`: all else, such as a bias, a gain, a short convolution, or the few rows of an
+embedding that are trained beside adapters."""
 
 
 @dataclass(frozen=True)
@@ -42,6 +43,8 @@ class ModelSpec:
     attention_width: int  # values of a token's queries, summed over the blocks
     activation_bytes: int  # that a token leaves for the backward pass in fp32, without the logits; an estimate
     frozen: Mapping[str, TensorSpec] = field(default_factory=dict)  # the base below adapters
+    head_bias: str | None = None  # the name of the tensor that is added to the logits
+    published: Mapping[str, str] = field(default_factory=dict)  # the names in checkpoints, where they differ
 
     @cached_property
     def schema(self) -> Mapping[str, tuple[int, ...]]:

@@ -5,11 +5,14 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from fedgpt2.config.model import ModelSize
 from fedgpt2.model.chat.template import PLAIN, ChatTemplate
-from fedgpt2.model.families.options import FAMILIES
+from fedgpt2.model.pretrained.config import model_config
 from fedgpt2.model.scores.score import Score
 from fedgpt2.system.storage.files import write_durably
+from fedgpt2.types import ModelShape
 
 __all__ = ["card", "is_export", "show_scores"]
 
@@ -84,9 +87,9 @@ def card(
     losses = [f"{facts['initial_loss']:.3f} (before training)", *losses] if facts["initial_loss"] else losses
     model, source = facts["settings"]["model"], facts["settings"]["data"].get("source", "unknown")
     init, preset = model.get("init"), ModelSize(model.get("preset", "unknown")).title
-    model_type = preset.partition(":")[0]
-    family = FAMILIES.get(model_type)
-    model_class = family.model_class if family else "GPT2LMHeadModel"
+    config = model_config(msgspec.convert(facts["model"], ModelShape).without_lora())
+    (model_class,) = config["architectures"]
+    family = "GPT-2" if config["model_type"] == "gpt2" else re.sub("(ForCausalLM|LMHeadModel)$", "", model_class)
     imports = f"from transformers import AutoTokenizer, {model_class}"
     if adapter:
         model_class = "AutoPeftModelForCausalLM"
@@ -99,8 +102,8 @@ def card(
         origin=(f"base_model: {init}" if "/" in init else "license: other") if init else "license: mit",
         start=f" It is fine-tuned from `{init}`, whose licence applies." if init else "",
         preset=preset,
-        model_type=model_type if family else "gpt2",
-        family=family.title if family else "GPT-2",
+        model_type=config["model_type"],
+        family=family,
         model_class=model_class,
         losses=" → ".join(losses[:1] + losses[1:][-1:]) or "not measured",
         scores=_scores(scores),

@@ -7,11 +7,13 @@ from fedgpt2.config.training import PLANNED, PLANNED_ANSWERS, PLANNED_UPDATES
 from fedgpt2.registry import on_import
 from fedgpt2.settings import FORMER_FORMS
 from fedgpt2.training.optim.streaming_laws import LAWS
+from fedgpt2.types import ARCHITECTURES
 from fedgpt2.validator.ranking import registry as ranking
 
 __all__ = ["register"]
 
 _SPARSE_CODECS = ("top512", "top128", "top64", "top32", *PLANNED_ANSWERS[1:], *PLANNED_UPDATES[1:])
+_FAMILIES = ("llama", "mistral", "ministral", "qwen2", "qwen3", "gemma", "gemma2", "gemma3_text", "phi3", "smollm3")
 
 
 def register() -> None:
@@ -25,6 +27,8 @@ def register() -> None:
     TABLES.register_lazily("5", "fedgpt2.compat.defaults:FIFTH")
     TABLES.register_lazily("6", "fedgpt2.compat.defaults:SIXTH")
     LAWS.register_lazily("constant", "fedgpt2.compat.streaming_laws:CONSTANT")
+    for name in _FAMILIES:
+        ARCHITECTURES.register_lazily(name, "fedgpt2.compat.families.spec:RELEASED")
     ranking.RULES.register_lazily("contribution", "fedgpt2.compat.places.rule:PLACES")
     ranking.PREDECESSORS["off"] = (8, "contribution")  # it was that rule without measurements
     ranking.FURTHER_KEYS.register_lazily("contribution", "fedgpt2.compat.places.description:former_keys")

@@ -48,6 +48,8 @@ MOVED: Mapping[str, str] = {
     "launch": "system.launch",
     "ledger": "reporting.ledger",
     "link": "network.link",
+    "model.families.options": "compat.families.options",
+    "model.pretrained.family_config": "compat.families.config",
     "miner.info": "miner.axon",
     "miner.workspaces": "miner.workspace",
     "network.loop": "event_loop",

@@ -7,7 +7,7 @@ from typing import Protocol
 
 import torch
 
-from fedgpt2.errors import Reason, Refused
+from fedgpt2.errors import DeviceError, Reason, Refused, SetupError
 from fedgpt2.miner.kept_states import KeptStates
 from fedgpt2.miner.local_state import LocalState
 from fedgpt2.miner.orders import answer_codec
@@ -162,7 +162,12 @@ class Trainer:
         kept = self.model
         weights = weights.to(self.device)
         if kept.network is None or kept.network.shape != shape:
-            kept.network = build_network(shape, weights)
+            try:
+                kept.network = build_network(shape, weights)
+            except DeviceError:
+                raise
+            except SetupError as error:
+                raise Refused(Reason.UNSUPPORTED_MODEL, str(error)) from error  # the miner may have other validators
         # binding takes milliseconds, in which a GPU is idle; a plugin may have changed the parameters
         bound = kept.network.weights is weights and (kept.untouched or isinstance(self.strategy, Exact))
         return kept.network if bound else kept.network.bind(weights)

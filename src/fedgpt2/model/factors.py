@@ -19,7 +19,6 @@ from torch import Tensor, nn
 
 from fedgpt2.batch import Batch, BatchLike
 from fedgpt2.model.device_batch import DeviceBatch
-from fedgpt2.model.head import head_loss
 from fedgpt2.model.network import Kernels, Network
 
 __all__ = ["Factors", "token_factors"]
@@ -70,27 +69,25 @@ def _factors(
     written: dict[str, list[Tensor]] = {name: [] for name in names}
 
     def at_chosen(*calls: Tensor) -> Tensor:
-        values = calls[0] if len(calls) == 1 else torch.cat(calls, 1)
-        return values.flatten(0, 1).index_select(0, places)
+        rows = [each.flatten(0, -2) for each in calls]
+        return (rows[0] if len(rows) == 1 else torch.cat(rows)).index_select(0, places)
 
     def keep(name: str, _module: nn.Module, inputs: tuple[Tensor], output: Tensor) -> Tensor:
         output = output if output.requires_grad else output.detach().requires_grad_()
         if name in read:  # and not when the backward pass computes the block again
             read[name].append(inputs[0].detach())
             written[name].append(output)
-        return output
+        return output.clone() if model.shape.architecture else output  # some of transformers' change it in place
 
     with model.turn(), ExitStack() as hooks, torch.enable_grad():
         for name in names:
             module = model.get_submodule(name.rpartition(".")[0])
             hooks.enter_context(module.register_forward_hook(partial(keep, name)))
         hidden = at_chosen(model(batch.tokens[:, :-1], kernels=kernels, positions=batch.positions))[None]
-        targets = at_chosen(batch.tokens[:, 1:])[None]
+        targets = at_chosen(batch.tokens[:, 1:, None]).T
         inputs = {name: at_chosen(*read.pop(name)) for name in names}
         scores = model.scores(torch.float32)
-        loss = head_loss(
-            hidden, model.head, targets, divisor=1, scores=scores, cap=model.logit_cap, trained=model.trained_rows
-        )
+        loss = model.loss(hidden, targets, divisor=1, scores=scores)
         errors = iter(torch.autograd.grad(loss, [output for name in names for output in written[name]]))
     factors = {}
     for name in names:

@@ -72,13 +72,14 @@ def head_loss(
     boost: float = 1.0,
     cap: float | None = None,
     trained: TrainedRows | None = None,
+    bias: Float[Tensor, " v"] | None = None,
 ) -> Float[Tensor, ""]:
     """Sum -log softmax(hidden @ weight.T)[target], and divide by `divisor`; matmuls in `dtype`, softmax in fp32.
 
     Computes `chunk` tokens at a time (0: by `scores` or `dtype`) and calls `check` before each. `scores` is memory
     for the logits of a chunk; its width says how far the head is padded. `softmax`: a compiled `softmax_gradient`.
     `boost` multiplies the logits' gradient while it is in `dtype`, so that fp16 keeps small probabilities.
-    With `cap`, each logit z becomes cap * tanh(z / cap), as in Gemma 2.
+    `bias` is added to the logits. With `cap`, each logit z becomes cap * tanh(z / cap), as in Gemma 2.
     A frozen `weight` may have 16 bits, and `trained` rows.
     """
     size = chunk or (CHUNK[dtype] if scores is None else len(scores))
@@ -89,7 +90,7 @@ def head_loss(
     offsets = rows @ trained.values.T if trained else None
     columns = trained.tokens if trained else None
     loss: Tensor = _Head.apply(  # type: ignore[no-untyped-call]
-        rows, weight, offsets, columns, targets.flatten(), divisor, scores, size, check, softmax, boost, cap
+        rows, weight, bias, offsets, columns, targets.flatten(), divisor, scores, size, check, softmax, boost, cap
     )
     return loss
 
@@ -108,6 +109,7 @@ class _Head(torch.autograd.Function):
         ctx: Any,  # noqa: ANN401  (torch's context has no type of its own)
         hidden: Float[Tensor, "n c"],
         weight: Float[Tensor, "v c"],
+        bias: Float[Tensor, " v"] | None,
         offsets: Float[Tensor, "n k"] | None,
         columns: Int[Tensor, " k"] | None,
         targets: Int[Tensor, " n"],
@@ -123,13 +125,14 @@ class _Head(torch.autograd.Function):
         loss = new_sum(hidden.device)
         d_hidden = torch.empty_like(hidden) if any(ctx.needs_input_grad) else None
         d_weight = weight.new_zeros(head.shape) if ctx.needs_input_grad[1] else None
+        d_bias = torch.zeros_like(bias) if bias is not None and ctx.needs_input_grad[2] else None
         d_offsets = None if offsets is None else torch.empty_like(offsets)
         for first in range(0, len(hidden), chunk):
             if check is not None:
                 check()
             rows = slice(first, first + chunk)
             part = hidden[rows].to(scores.dtype)
-            z = _logits(part, head, out=scores[: len(part)])
+            z = _logits(part, head, bias, out=scores[: len(part)])
             if offsets is not None and columns is not None:
                 z.index_add_(1, columns, offsets[rows].to(z.dtype))
             slope = None if cap is None else _apply_cap(z, cap)
@@ -147,28 +150,35 @@ class _Head(torch.autograd.Function):
                 d_hidden[rows] = _hidden_gradient(z, head)
             if d_offsets is not None and columns is not None:
                 d_offsets[rows] = z.index_select(1, columns)
+            if d_bias is not None:
+                d_bias += z[:, : len(d_bias)].sum(0, dtype=torch.float32)
             if d_weight is not None:
                 _add_products(d_weight, z, part)
         ctx.divisor, ctx.vocab_size = divisor * boost, len(weight)
-        ctx.save_for_backward(d_hidden, d_weight, d_offsets)
+        ctx.save_for_backward(d_hidden, d_weight, d_bias, d_offsets)
         return (loss / divisor).float()
 
     @staticmethod
     def backward(ctx: Any, d_loss: Float[Tensor, ""]) -> tuple[Tensor | None, ...]:  # noqa: ANN401
-        d_hidden, d_weight, d_offsets = ctx.saved_tensors
+        d_hidden, d_weight, *d_addends = ctx.saved_tensors
         scale = d_loss / ctx.divisor
         d_head = None if d_weight is None else d_weight.mul_(scale)[: ctx.vocab_size]
-        return d_hidden * scale, d_head, None if d_offsets is None else d_offsets * scale, *[None] * 9
+        return d_hidden * scale, d_head, *[None if each is None else each * scale for each in d_addends], *[None] * 9
 
 
-def _logits(hidden: Float[Tensor, "m c"], head: Tensor, out: Float[Tensor, "m w"]) -> Float[Tensor, "m w"]:
-    """Write hidden @ head.T to `out`. A head of another type or without padding is multiplied block by block."""
+def _logits(
+    hidden: Float[Tensor, "m c"], head: Tensor, bias: Tensor | None, out: Float[Tensor, "m w"]
+) -> Float[Tensor, "m w"]:
+    """Write hidden @ head.T + bias to `out`. A head of another type or without padding is multiplied block by block."""
     if head.dtype == out.dtype and len(head) == out.shape[1]:
-        return torch.mm(hidden, head.T, out=out)
-    for first in range(0, len(head), FROZEN_ROWS):
-        block = head[first : first + FROZEN_ROWS].to(out.dtype)
-        out[:, first : first + len(block)] = hidden @ block.T
-    out[:, len(head) :].zero_()
+        torch.mm(hidden, head.T, out=out)
+    else:
+        for first in range(0, len(head), FROZEN_ROWS):
+            block = head[first : first + FROZEN_ROWS].to(out.dtype)
+            out[:, first : first + len(block)] = hidden @ block.T
+        out[:, len(head) :].zero_()
+    if bias is not None:
+        out[:, : len(bias)].add_(bias)
     return out
 
 

@@ -16,7 +16,7 @@ from torch import Tensor
 from fedgpt2.batch import Batch, BatchLike
 from fedgpt2.errors import UsageError
 from fedgpt2.model.device_batch import DeviceBatch
-from fedgpt2.model.head import Check, head_loss, new_sum
+from fedgpt2.model.head import Check, new_sum
 from fedgpt2.model.network import Kernels, Network
 from fedgpt2.model.state import FlatState
 
@@ -61,9 +61,8 @@ def window_loss(
     dtype = dtype_of(precision)
     # The head is computed only for the targets. Under a mask their number varies, and each would be compiled anew.
     softmax = kernels.softmax if kernels and not batch.is_masked else None
-    return head_loss(
+    return model.loss(
         batch.at_targets(hidden),
-        model.head,
         batch.at_targets(batch.tokens[:, 1:]),
         divisor=divisor,
         dtype=dtype,
@@ -71,8 +70,6 @@ def window_loss(
         check=check,
         softmax=softmax,
         boost=boost,
-        cap=model.logit_cap,
-        trained=model.trained_rows,
     )
 
 
@@ -143,15 +140,7 @@ def part_losses(model: Network, batch: Batch, sizes: Sequence[int], *, micro_bat
             states = torch.split(rows.at_targets(hidden).flatten(0, 1), counts.tolist())
             targets = torch.split(rows.at_targets(rows.tokens[:, 1:]).flatten(), counts.tolist())
             for part, state, wanted in zip(parts.tolist(), states, targets, strict=True):
-                losses[part] += head_loss(
-                    state[None],
-                    model.head,
-                    wanted[None],
-                    divisor=sum(sizes),
-                    scores=model.scores(dtype),
-                    cap=model.logit_cap,
-                    trained=model.trained_rows,
-                )
+                losses[part] += model.loss(state[None], wanted[None], divisor=sum(sizes), scores=model.scores(dtype))
     return losses.cpu().tolist()
 
 

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
+from typing import Any
 
 import torch
 import torch.nn.functional as F
@@ -17,7 +18,16 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from fedgpt2.errors import UsageError
-from fedgpt2.model.head import CHUNK, FROZEN_ROWS, Check, Softmax, TrainedRows, logits_width, softmax_gradient
+from fedgpt2.model.head import (
+    CHUNK,
+    FROZEN_ROWS,
+    Check,
+    Softmax,
+    TrainedRows,
+    head_loss,
+    logits_width,
+    softmax_gradient,
+)
 from fedgpt2.model.state import FlatState
 from fedgpt2.types import ModelShape, architecture_of
 
@@ -75,6 +85,7 @@ class Network(nn.Module, ABC):
     """
 
     weights: FlatState
+    logit_scale = 1.0  # multiplies the logits, before the cap
     logit_cap: float | None = None  # see `head.head_loss`
     logit_tokens: Mapping[torch.dtype, int] = CHUNK  # whose logits are in memory at once
     can_compile = True
@@ -142,6 +153,12 @@ class Network(nn.Module, ABC):
         return self.get_parameter(self.shape.spec().head)
 
     @property
+    def head_bias(self) -> Float[Tensor, " v"] | None:
+        """What is added to the logits, if anything."""
+        name = self.shape.spec().head_bias
+        return None if name is None else self.get_parameter(name)
+
+    @property
     def trained_rows(self) -> TrainedRows | None:
         """What is added to a few rows of a frozen `head`."""
         return None
@@ -206,7 +223,7 @@ class Network(nn.Module, ABC):
         def run(block: nn.Module, x: Tensor, **context: object) -> Tensor:
             result = apply(block, x, **context)
             if check is not None:
-                _attach(check, result)
+                _attach(check, result if isinstance(result, Tensor) else result[0])  # older blocks return more
             return result
 
         return self.hidden_states(tokens, run) if positions is None else self.packed_states(tokens, positions, run)
@@ -221,8 +238,26 @@ class Network(nn.Module, ABC):
             logits = torch.cat([F.linear(hidden, rows.float()) for rows in torch.split(self.head, FROZEN_ROWS)], -1)
         if trained := self.trained_rows:
             logits = logits.index_add(-1, trained.tokens, F.linear(hidden, trained.values))
+        if (bias := self.head_bias) is not None:
+            logits = logits + bias
+        logits = logits if self.logit_scale == 1.0 else self.logit_scale * logits
         cap = self.logit_cap
         return logits if cap is None else cap * torch.tanh(logits / cap)
+
+    def loss(
+        self,
+        hidden: Float[Tensor, "b t c"],
+        targets: Int[Tensor, "b t"],
+        **options: Any,  # noqa: ANN401
+    ) -> Float[Tensor, ""]:
+        """Return `head_loss` for the `logits` of these hidden states. `options`: its further arguments."""
+        bias = self.head_bias
+        if self.logit_scale != 1.0:  # the factors are far smaller than their product
+            hidden = self.logit_scale * hidden
+            bias = None if bias is None else self.logit_scale * bias
+        return head_loss(
+            hidden, self.head, targets, bias=bias, cap=self.logit_cap, trained=self.trained_rows, **options
+        )
 
     def scores(self, dtype: torch.dtype) -> Float[Tensor, "n w"]:
         """Return memory for the logits that `window_loss` computes at once.

@@ -10,6 +10,7 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
 from fedgpt2.errors import UsageError
+from fedgpt2.model_spec import ModelSpec
 from fedgpt2.types import ModelShape
 
 __all__ = ["HEAD", "StoredTensors", "open_tensors", "published_name"]
@@ -20,7 +21,7 @@ _WRAPPERS = ("module.", "_orig_mod.", "transformer.")  # of DistributedDataParal
 
 
 class StoredTensors:
-    """The tensors in a model's files, under the names that they have in the published checkpoints."""
+    """The tensors in a model's files, under the names of `ModelShape.spec()`."""
 
     def __init__(self, files: Sequence[Path], shape: ModelShape, *, any_vocabulary: bool = False) -> None:
         """Raises UsageError if a file is missing or damaged, or if the tensors are not those of `shape`.
@@ -36,9 +37,10 @@ class StoredTensors:
             with open_tensors(file) as opened:
                 self._places |= {published_name(name): (file, name) for name in opened.offset_keys()}
         spec = shape.spec()
+        self._rename(spec)
         if not spec.names("head"):
             self._tie(shape)
-        self._check(shape, spec.names("embedding", "head") if any_vocabulary else ())
+        self._check(shape, (*spec.names("embedding", "head"), spec.head_bias) if any_vocabulary else ())
 
     @property
     def weight_map(self) -> dict[str, str]:
@@ -55,7 +57,9 @@ class StoredTensors:
         Rows of an embedding beyond `out` are left out. Missing rows are the mean of the others, so that their tokens
         start as unlikely ones.
         """
-        stored = self.mapped(name)[: len(out)]
+        if not out.ndim:
+            return self.read_into(name, out[None])[0]
+        stored = self.mapped(name).reshape(-1, *out.shape[1:])[: len(out)]
         out[: len(stored)] = stored
         if len(stored) < len(out):
             out[len(stored) :] = stored.float().mean(0)
@@ -71,6 +75,14 @@ class StoredTensors:
             tensor: Tensor = opened.get_tensor(stored_name)
         return tensor
 
+    def _rename(self, spec: ModelSpec) -> None:
+        """Give the tensors the names of their modules. A model that was saved without its head lacks a prefix."""
+        for name in (*spec.tensors, HEAD):
+            published = spec.published.get(name, name)
+            known = (published_name(published), published_name(name), published.partition(".")[2])
+            if found := next((each for each in known if each in self._places), None):
+                self._places[name] = self._places.pop(found)
+
     def _tie(self, shape: ModelShape) -> None:
         """Give the tied matrix the embedding's name. Raises UsageError if the output head is another matrix."""
         if HEAD not in self._places:
@@ -82,7 +94,7 @@ class StoredTensors:
             untied = f"{HEAD} is not tied to {name}"
             raise UsageError(f"{self._folder}: {untied}; set tie_word_embeddings to false in config.json")
 
-    def _check(self, shape: ModelShape, any_rows: Sequence[str]) -> None:
+    def _check(self, shape: ModelShape, any_rows: Sequence[str | None]) -> None:
         schema = shape.schema()
         for name, size in schema.items():
             if name not in self._places:
@@ -92,6 +104,8 @@ class StoredTensors:
             if value.shape[first:] != size[first:] or not value.is_floating_point():
                 found = f"{value.dtype} {tuple(value.shape)}"
                 raise UsageError(f"{self._folder}: {name} is {found}, not {size} as config.json says")
+        if shape.architecture == "transformers":  # which also ignores spare tensors, such as those of draft layers
+            return
         for name in self._places:
             if name.startswith(_BLOCKS) and name.endswith("weight") and name not in schema:
                 raise UsageError(f"{self._folder}: has the tensor {name}, which the model of its config.json lacks")

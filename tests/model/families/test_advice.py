@@ -17,7 +17,7 @@ from fedgpt2.model.chat.template import MOST_BYTES
 from fedgpt2.model.families.spec import INSTALL
 from fedgpt2.model.pretrained.folder import initial_tokenizer, sized
 from tests.documents import ROOT
-from tests.model.families.models import MODELS, copy_of, in_transformers
+from tests.model.families.models import copy_of, in_transformers
 from tests.model.families.test_refusals import CODE
 from tests.model.pretrained.folders import change_json
 
@@ -66,10 +66,9 @@ def test_remove_a_template_that_is_too_long(copy, original):
     assert_is(copy, original)
 
 
-def test_name_a_listed_type(copy):
-    change_json(copy / "config.json", model_type="mamba")
-    listed = advice(copy, "one of these: (.*)")[1].split(", ")
-    assert set(listed) == {"gpt2", *(model["model_type"] for model in MODELS.values())}  # test_computing.py opens each
+def test_update_transformers_for_a_type_that_it_lacks(copy):
+    change_json(copy / "config.json", model_type="next_year")
+    advice(copy, "pip install -U .transformers")
 
 
 def test_untie_the_head(copy, original):

@@ -1,5 +1,6 @@
-"""Llama and its relatives, computed by the modules of transformers.
+"""Any dense causal language model of transformers, computed by the library's own modules.
 
-`options` lists the families and checks their configuration, and `spec` names their tensors. Neither imports torch or
-transformers, so a model is checked and planned for before anything is built. `adapter` builds it.
+Nothing here knows a single family. `examination` has a model built without weights in a process of its own, where
+`tensors` lists what it has and `probe` finds out how it computes. The result is a `description`, from which `spec`
+gives the sizes without torch or transformers, and `adapter` the network.
 """

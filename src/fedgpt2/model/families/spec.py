@@ -1,24 +1,38 @@
-"""The tensors of the models of `FAMILIES`, named and shaped as in their checkpoints. No torch.
+"""The architecture `transformers`, and the check that the library is installed. No torch."""
 
-It states only what the modules of transformers have; `adapter` refuses to build a model whose modules differ.
-"""
-
+import os
 import re
-from functools import cache, partial
+from collections.abc import Mapping
+from functools import cache
 from importlib import import_module, metadata, util
-from typing import TYPE_CHECKING
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
-from fedgpt2.errors import SetupError
-from fedgpt2.model.families.options import FAMILIES, Family, Options, options_of
-from fedgpt2.model_spec import ModelSpec, TensorSpec
-from fedgpt2.types import Architecture, ModelShape
+import msgspec
+
+from fedgpt2.errors import SetupError, UsageError, printable
+from fedgpt2.model.families.description import description_of, spec_of, tensors_of
+from fedgpt2.model.families.examination import Traits, examine
+from fedgpt2.model_spec import ModelSpec
+from fedgpt2.types import ARCHITECTURES, ModelShape
 
 if TYPE_CHECKING:
     from fedgpt2.model.network import Network
     from fedgpt2.model.state import FlatState
 
-__all__ = ["ARCHITECTURE", "INSTALL", "import_library", "is_installed", "require_library"]
+__all__ = [
+    "ARCHITECTURE",
+    "INSTALL",
+    "Family",
+    "family_named",
+    "family_of",
+    "import_library",
+    "is_installed",
+    "is_of_library",
+    "require_library",
+]
 
+_NAME = "transformers"  # in `ARCHITECTURES`
 INSTALL = (  # a validator also gives this advice to its miners, and does not know how they were installed
     'run python -m pip install -e ".[transformers]" in the project\'s folder, or give uvx --with "transformers<6"'
 )
@@ -42,6 +56,7 @@ def _has_library() -> bool:
 @cache
 def import_library() -> None:
     """Import what transformers imports if it is there. Raises SetupError if that was built for another torch."""
+    os.environ.setdefault("USE_HUB_KERNELS", "NO")  # some models would download code
     for package in filter(util.find_spec, ("torchvision", "torchaudio")):
         try:
             import_module(package)
@@ -55,33 +70,69 @@ def import_library() -> None:
 def require_library(architecture: str) -> None:
     """Raise SetupError unless transformers is installed. It is not imported, which would take seconds."""
     if not _has_library():
-        raise SetupError(f"a {FAMILIES[architecture].title} model needs transformers 5.23 or a later 5: {INSTALL}")
+        kind = "this model" if architecture == _NAME else f"a model of the type {architecture}"
+        raise SetupError(f"{kind} needs transformers 5.23 or a later 5: {INSTALL}")
 
 
-class _FamilyArchitecture:
-    """See `Architecture`; one object serves all families."""
+class Family:
+    """An `Architecture` whose models transformers computes. `compat` derives one for the types of released orders."""
+
+    can_compile = False  # the trial of the compiler cuts a model to a few layers, which no description allows
 
     def available(self) -> bool:
+        """See `Architecture`."""
         return _has_library()
 
+    def stated(self, file: Path, config: Mapping[str, Any]) -> ModelShape:
+        """Return the model that `config`, the content of `file`, describes. Blocking.
+
+        Raises UsageError for one that cannot be trained, and SetupError without transformers.
+        """
+        require_library(config["model_type"])
+        try:
+            found = examine(config)
+            options = msgspec.json.encode(found.description).decode()
+            shape = ModelShape(*found.sizes, architecture=_NAME, options=options)
+            shape.spec()
+        except UsageError as error:
+            kind = printable(config["model_type"])
+            raise UsageError(f"{file}: this {kind} is refused: {error}; name another model") from error
+        return shape
+
     def spec(self, shape: ModelShape) -> ModelSpec:
-        family, options = FAMILIES[str(shape.architecture)], options_of(shape)
-        tensors = {
-            "model.embed_tokens.weight": TensorSpec((shape.vocab_size, shape.n_embd), "embedding"),
-            "model.norm.weight": TensorSpec((shape.n_embd,), "vector"),
-        }
-        if not options.tie_word_embeddings:
-            tensors["lm_head.weight"] = TensorSpec((shape.vocab_size, shape.n_embd), "head")
-        for layer in range(shape.n_layer):
-            block = _block(shape, family, options, layer)
-            tensors |= {f"model.layers.{layer}.{name}": tensor for name, tensor in block.items()}
-        return ModelSpec(
-            tensors,
-            attention_width=shape.n_layer * shape.n_head * options.head_dim,
-            activation_bytes=shape.n_layer * _activation_bytes(shape, family, options),
-        )
+        """See `Architecture`."""
+        return spec_of(shape)
+
+    def config(self, shape: ModelShape) -> dict[str, Any]:
+        """Return the content of config.json. Raises UsageError."""
+        described = description_of(shape)
+        return described.config | {"architectures": [described.model_class], "vocab_size": shape.vocab_size}
+
+    def end_tokens(self, shape: ModelShape) -> list[int]:
+        """Return the tokens that end a generation by `config`, whatever the tokeniser says of them."""
+        return []
+
+    def is_wrapped(self, shape: ModelShape) -> bool:
+        """Whether transformers keeps a checkpoint's layers for images or sound if it opens it for text."""
+        return description_of(shape).wrapped
+
+    def traits(self, shape: ModelShape) -> Traits:
+        """Return how this machine computes the model. Raises SetupError if it cannot, or not alike. Blocking."""
+        described = description_of(shape)
+        installed = metadata.version("transformers")
+        advice = f'python -m pip install "transformers=={described.version}"'
+        if installed == described.version:
+            advice = "the run must begin anew, from an unchanged model"
+        try:
+            found = examine(self.config(shape))
+        except UsageError as error:
+            raise SetupError(f"transformers {installed} cannot train the run's model: {error}; {advice}") from error
+        if tensors_of(found.description, shape.vocab_size) != shape.spec().tensors:
+            raise SetupError(f"transformers {installed} gives the run's model other tensors; {advice}")
+        return found.traits
 
     def network(self, shape: ModelShape, weights: "FlatState") -> "Network":
+        """See `Architecture`. Raises SetupError."""
         require_library(str(shape.architecture))
         import_library()
         from fedgpt2.model.families.adapter import Adapter
@@ -89,49 +140,28 @@ class _FamilyArchitecture:
         return Adapter(shape, weights)
 
     def initialise(self, shape: ModelShape, seed: int) -> "FlatState":
+        """See `Architecture`. Raises SetupError."""
+        require_library(str(shape.architecture))
+        import_library()
         from fedgpt2.model.families.adapter import initialise
 
         return initialise(shape, seed)
 
 
-def _block(shape: ModelShape, family: Family, options: Options, layer: int) -> dict[str, TensorSpec]:
-    width, inner = shape.n_embd, options.intermediate_size
-    queries, keys = shape.n_head * options.head_dim, options.num_key_value_heads * options.head_dim
-    linear = {  # [out, in]
-        "self_attn.q_proj": (queries, width),
-        "self_attn.k_proj": (keys, width),
-        "self_attn.v_proj": (keys, width),
-        "self_attn.o_proj": (width, queries),
-        "mlp.gate_proj": (inner, width),
-        "mlp.up_proj": (inner, width),
-        "mlp.down_proj": (width, inner),
-    }
-    if family.fused:
-        linear = {
-            "self_attn.qkv_proj": (queries + 2 * keys, width),
-            "self_attn.o_proj": (width, queries),
-            "mlp.gate_up_proj": (2 * inner, width),
-            "mlp.down_proj": (width, inner),
-        }
-    vector = partial(TensorSpec, role="vector", layer=layer)
-    norms = ("input_layernorm", "post_attention_layernorm", *family.norms)
-    tensors = {f"{name}.weight": vector((width,)) for name in norms}
-    if family.head_norms:
-        tensors |= {f"self_attn.{name}.weight": vector((options.head_dim,)) for name in ("q_norm", "k_norm")}
-    for name, size in linear.items():
-        part, _, leaf = name.partition(".")
-        residual = leaf in ("o_proj", "down_proj")
-        tensors[f"{name}.weight"] = TensorSpec(size, "matrix", layer, output_axis=0, residual=residual)
-        if leaf in family.biases or (options.mlp_bias if part == "mlp" else options.attention_bias):
-            tensors[f"{name}.bias"] = vector(size[:1], residual=residual)
-    return tensors
+ARCHITECTURE = Family()
 
 
-def _activation_bytes(shape: ModelShape, family: Family, options: Options) -> int:
-    """Estimate what a token leaves in a block: three vectors for each norm, and four each in attention and MLP."""
-    queries = shape.n_head * options.head_dim
-    normalised = (2 + len(family.norms)) * shape.n_embd + (2 * queries if family.head_norms else 0)
-    return 4 * (3 * normalised + 4 * queries + 4 * options.intermediate_size)
+def family_named(model_type: str) -> Family:
+    """Return the family for the `model_type` of a config.json."""
+    registered = ARCHITECTURES[model_type] if model_type in ARCHITECTURES.names else None
+    return registered if isinstance(registered, Family) else ARCHITECTURE
 
 
-ARCHITECTURE: Architecture = _FamilyArchitecture()
+def is_of_library(shape: ModelShape) -> bool:
+    """Whether transformers computes the model, or the base of its adapters. That excludes GPT-2."""
+    return isinstance(ARCHITECTURES[shape.architecture or "gpt2"], Family)
+
+
+def family_of(shape: ModelShape) -> Family:
+    """Return the family of a model that `is_of_library`."""
+    return family_named(str(shape.architecture))

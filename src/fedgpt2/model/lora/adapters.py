@@ -3,7 +3,7 @@
 from fedgpt2.errors import UsageError
 from fedgpt2.types import Adapters, ModelShape
 
-__all__ = ["NEW_TOKENS", "NF4_BLOCK", "adapters_of", "factor_names"]
+__all__ = ["NEW_TOKENS", "NF4_BLOCK", "adapters_of", "factor_names", "target_modules"]
 
 NF4_BLOCK = 64  # values that share a scale
 NEW_TOKENS = {"embedding": "new_tokens.embedding", "head": "new_tokens.head"}
@@ -14,6 +14,16 @@ def factor_names(matrix: str) -> tuple[str, str]:
     """Return the names of A and B for the frozen `matrix`, as peft names them in a module."""
     layer = matrix.removesuffix(".weight")
     return f"{layer}.lora_A.default.weight", f"{layer}.lora_B.default.weight"
+
+
+def target_modules(shape: ModelShape) -> list[str]:
+    """Return the layers with adapters as peft selects them: by their last name, unless other modules have that too."""
+    tensors = shape.without_lora().spec().tensors
+    layers = {name.rpartition(".")[0] for name, tensor in tensors.items() if tensor.role == "matrix"}
+    others = {name.rpartition(".")[0] for name in tensors} - layers
+    parents = {path.rpartition(".")[0] for path in layers}
+    taken = {part for path in others | parents for part in path.split(".")}
+    return sorted({path if (leaf := path.rpartition(".")[2]) in taken else leaf for path in layers})
 
 
 def adapters_of(shape: ModelShape) -> Adapters:

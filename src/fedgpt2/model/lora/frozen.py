@@ -82,7 +82,7 @@ class FrozenBase:
 
     device: torch.device
     matrices: dict[str, Tensor | Quantised]  # of the blocks, each [out, in]
-    others: dict[str, Tensor]  # embedding and head in `base_dtype`, the small ones in fp32
+    others: dict[str, Tensor]  # embedding, head and tables in `base_dtype`, the small ones in fp32
     turn: threading.Lock = field(default_factory=threading.Lock)  # see `Network.turn`
 
 
@@ -186,7 +186,7 @@ def _read(shape: ModelShape, device: torch.device, read_into: Callable[[str, Ten
                 quantised(adapters_of(shape).base, name, matrix, device) if is_quantised else matrix.to(device)
             )
         else:
-            is_large = spec.role in ("embedding", "head")
+            is_large = spec.role in ("embedding", "head", "table")
             values = read_into(name, torch.empty(spec.shape, dtype=dtype if is_large else torch.float32))
             base.others[name] = values.to(device)
     return base

@@ -16,7 +16,7 @@ def base_bytes(shape: ModelShape, item_bytes: int = 2) -> int:
     if not shape.lora:
         return 0
     matrix = 0.5 + 4 / NF4_BLOCK if shape.lora.bits == 4 else item_bytes
-    by_role = {"matrix": matrix, "embedding": item_bytes, "head": item_bytes}
+    by_role = {"matrix": matrix, "embedding": item_bytes, "head": item_bytes, "table": item_bytes}
     return int(sum(tensor.size * by_role.get(tensor.role, 4) for tensor in shape.spec().frozen.values()))
 
 

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from fedgpt2.errors import SetupError
 from fedgpt2.model.hardware import held_memory, physical_memory, usable_memory
 from fedgpt2.model.head import CHUNK, TrainedRows
-from fedgpt2.model.lora.adapters import NEW_TOKENS, adapters_of, factor_names
+from fedgpt2.model.lora.adapters import NEW_TOKENS, adapters_of, factor_names, target_modules
 from fedgpt2.model.lora.frozen import FrozenBase, FrozenEmbedding, FrozenLinear, base_dtype, load_base
 from fedgpt2.model.lora.memory import LOGIT_TOKENS, base_bytes, fit_pass
 from fedgpt2.model.network import Network, Reader, RunBlock, build_network
@@ -38,6 +38,7 @@ class LoraNetwork(Network):
         super().__init__(shape)
         spec = shape.without_lora().spec()
         plain = build_network(shape.without_lora(), FlatState(spec.schema, torch.empty(spec.parameters, device="meta")))
+        self.logit_scale = plain.logit_scale
         self.logit_cap = plain.logit_cap
 
         self.new_tokens: nn.Module | None = None
@@ -49,6 +50,8 @@ class LoraNetwork(Network):
             path = name.removesuffix(".weight")
             scale = float(getattr(plain.get_submodule(path), "embed_scale", 1.0))
             plain.set_submodule(path, FrozenEmbedding(scale, self.new_tokens))
+        for name in spec.names("table"):  # it may be held in 16 bits
+            plain.get_submodule(name.removesuffix(".weight")).register_forward_hook(lambda _, _read, rows: rows.float())
         for name in spec.names("matrix"):
             matrix = spec.tensors[name]
             inputs = matrix.shape[1 - matrix.output_axis]
@@ -130,8 +133,7 @@ def peft_config(shape: ModelShape, **more: object) -> Any:  # noqa: ANN401  (a c
     from peft import LoraConfig
 
     adapters = adapters_of(shape)
-    layers = {name.split(".")[-2] for name in shape.without_lora().spec().names("matrix")}
-    return LoraConfig(r=adapters.rank, lora_alpha=adapters.alpha, target_modules=sorted(layers), **more)
+    return LoraConfig(r=adapters.rank, lora_alpha=adapters.alpha, target_modules=target_modules(shape), **more)
 
 
 def _inject_adapters(plain: Network, shape: ModelShape) -> None:

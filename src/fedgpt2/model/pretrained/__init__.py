@@ -1,1 +1,1 @@
-"""GPT-2 models in the folders that transformers reads and writes."""
+"""Models in the folders that transformers reads and writes."""

@@ -12,7 +12,8 @@ from safetensors.torch import save
 from torch import Tensor
 
 from fedgpt2.errors import UsageError
-from fedgpt2.model.lora.adapters import NEW_TOKENS, adapters_of, factor_names
+from fedgpt2.model.families.spec import family_of
+from fedgpt2.model.lora.adapters import NEW_TOKENS, adapters_of, factor_names, target_modules
 from fedgpt2.model.lora.frozen import quantised, stored_base
 from fedgpt2.model.lora.spec import require_libraries
 from fedgpt2.model.network import random_weights
@@ -27,6 +28,7 @@ from fedgpt2.types import ModelShape
 __all__ = ["TrainedOn", "adapter_files", "changes_base", "merged_tensors", "read_adapter", "tensor_name", "trained_on"]
 
 _PEFT = "base_model.model."  # before the path of a layer in transformers' model
+_UNUSED = ("vision_tower.", "visual.", "audio_tower.", "multi_modal_projector.", ".original_module.")
 _ROWS = "token_adapter.trainable_tokens_delta"
 
 
@@ -67,10 +69,11 @@ def adapter_files(
     `kept`: the folder to name as the base, if it has a copy.
     """
     adapters = adapters_of(shape)
-    is_multimodal = any("language_model." in name for name in stored_base(shape).weight_map)
+    has_wrapper = any("language_model." in name for name in stored_base(shape).weight_map)
+    is_multimodal = has_wrapper and family_of(shape).is_wrapped(shape)
     tokens = list(adapters.tokens)
     tensors = {}
-    targets = set()
+    targets = target_modules(shape)
     token_layers = {}
     for name, spec in shape.spec().frozen.items():
         layer = _layer(shape, name)
@@ -81,7 +84,6 @@ def adapter_files(
             a, b = factor_names(name)
             tensors[f"{layer}.lora_A.weight"] = weights.views[a]
             tensors[f"{layer}.lora_B.weight"] = weights.views[b]
-            targets.add(leaf)
         elif spec.role in NEW_TOKENS and tokens:
             tensors[f"{layer}.{_ROWS}"] = _base_rows(shape, name, tokens) + weights.views[NEW_TOKENS[spec.role]]
             token_layers[leaf] = tokens
@@ -97,12 +99,13 @@ def adapter_files(
         "revision": base.revision or None,
         "r": adapters.rank,
         "lora_alpha": int(adapters.alpha) if float(adapters.alpha).is_integer() else adapters.alpha,
-        "target_modules": sorted(targets),
-        "fan_in_fan_out": not shape.architecture,
+        "target_modules": targets,
+        "fan_in_fan_out": any(each.role == "matrix" and each.output_axis for each in shape.spec().frozen.values()),
         "bias": "none",
     }
     if is_multimodal:  # the layers for images have the same names
-        config["target_modules"] = rf".*language_model\..*\.({'|'.join(sorted(targets))})"
+        endings = "|".join(each.removeprefix("model.") for each in targets)
+        config["target_modules"] = rf".*language_model\.(.*\.)?({endings})"
     if token_layers:
         config["trainable_token_indices"] = token_layers if len(token_layers) > 1 else tokens
     notes = {"format": "pt", "base_digest": adapters.base, "base_bits": str(adapters.bits)}
@@ -140,7 +143,7 @@ def read_adapter(folder: Path, config: AdapterConfig, shape: ModelShape) -> Flat
 
     state = random_weights(shape, 0)
     for name, spec in shape.spec().frozen.items():
-        stem = name.removesuffix(".weight")
+        stem = published_name(name).removesuffix(".weight")
         layer = _layer(shape, name)
         if spec.role == "matrix" and f"{stem}.lora_A.weight" in unread:
             a, b = (state.views[factor] for factor in factor_names(name))
@@ -175,7 +178,7 @@ def changes_base(name: str) -> bool:
 
 def _is_unused(name: str) -> bool:
     """Whether a tensor has no effect on text: it belongs to a layer for images, or to one that peft has replaced."""
-    return any(part in name for part in ("vision_tower.", "multi_modal_projector.", ".original_module."))
+    return any(part in name for part in _UNUSED)
 
 
 def _file(folder: Path) -> Path:

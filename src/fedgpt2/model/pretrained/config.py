@@ -7,11 +7,10 @@ from typing import Any
 import torch
 from msgspec import structs
 
-from fedgpt2.errors import UsageError
-from fedgpt2.model.families.options import FAMILIES, library_config
+from fedgpt2.errors import UsageError, printable
+from fedgpt2.model.families.spec import ARCHITECTURE, family_named, family_of, import_library, require_library
 from fedgpt2.model.gpt2_spec import UNTIED
 from fedgpt2.model.pretrained.adapter_config import ADAPTER_CONFIG, MERGE
-from fedgpt2.model.pretrained.family_config import family_shape
 from fedgpt2.model.pretrained.json_files import read_json
 from fedgpt2.model.stored import HEAD, open_tensors, published_name
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
@@ -19,7 +18,6 @@ from fedgpt2.types import ModelShape
 
 __all__ = ["model_config", "read_config", "stated_shape"]
 
-_TYPES = ("gpt2", *FAMILIES)
 _MOST_BYTES = 16 << 20
 # settings that change what a GPT-2 computes, with their values in the published models
 _FIXED: Mapping[str, object] = {
@@ -42,7 +40,7 @@ _SIZES = (
 
 
 def read_config(folder: Path, name: str = "config.json") -> dict[str, Any]:
-    """Read config.json. Raises UsageError unless it describes one of `FAMILIES`, or a GPT-2 as published."""
+    """Read config.json. Raises UsageError unless it names a type of transformers, or a GPT-2 as published."""
     config = read_json(folder / name, dict[str, Any], _MOST_BYTES)
     if config is None and (folder / ADAPTER_CONFIG).is_file():
         raise UsageError(f"{folder} holds an adapter, where a whole model is needed; {MERGE}")
@@ -51,18 +49,32 @@ def read_config(folder: Path, name: str = "config.json") -> dict[str, Any]:
     if config.get("model_type") == "gemma3" and isinstance(text := config.get("text_config"), dict):
         config |= {**text, "model_type": "gemma3_text"}  # without the layers for images
     kind = config.get("model_type")
-    if kind not in _TYPES:
-        raise UsageError(f"{folder}: model_type is {kind!r:.40}; name a model of one of these: {', '.join(_TYPES)}")
+    if not (isinstance(kind, str) and _is_known(kind)):
+        raise UsageError(
+            f"{folder}: model_type is {kind!r:.40}, which is no language model of the installed transformers; "
+            'if it is a new one, run python -m pip install -U "transformers<6"'
+        )
     if config.get("auto_map") and kind not in ("gpt2", "phi3"):  # transformers too ignores the code that Phi-3 names
         raise UsageError(
             f"{folder}: auto_map in config.json names code of the model's own, which is never run; "
-            f"if the model is a plain {FAMILIES[kind].title}, remove that entry in a copy of it"
+            f"if the model is a plain {kind}, remove that entry in a copy of it"
         )
     if config.get("quantization_config"):
         raise UsageError(f"{folder}: the weights are quantised; name the model from which they were made")
     if kind == "gpt2":
         _check_gpt2(folder, config)
     return config
+
+
+def _is_known(kind: str) -> bool:
+    """Whether a `model_type` is a causal language model, or wraps one. Raises SetupError without transformers."""
+    if kind == "gpt2" or family_named(kind) is not ARCHITECTURE:
+        return True
+    require_library(printable(kind[:40]))
+    import_library()
+    from transformers.models.auto import modeling_auto as types
+
+    return kind in types.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES or kind in types.MODEL_FOR_MULTIMODAL_LM_MAPPING_NAMES
 
 
 def _check_gpt2(folder: Path, config: Mapping[str, Any]) -> None:
@@ -77,8 +89,8 @@ def _check_gpt2(folder: Path, config: Mapping[str, Any]) -> None:
 def stated_shape(folder: Path, config: Mapping[str, Any], name: str = "config.json") -> ModelShape:
     """Return the sizes in `config`, the file `name` of `folder`. Raises UsageError for impossible ones."""
     file = folder / name
-    if config["model_type"] in FAMILIES:
-        return family_shape(file, config)
+    if config["model_type"] != "gpt2":
+        return family_named(config["model_type"]).stated(file, config)
     sizes = {key: config.get(other, config.get(key, default)) for key, other, default in _SIZES}
     for key, size in sizes.items():
         if type(size) is not int or not 0 < size < (1000 if key == "n_layer" else 1 << 20):
@@ -104,7 +116,7 @@ def _repeats_embedding(file: Path) -> bool:
 def model_config(shape: ModelShape) -> dict[str, Any]:
     """Return the content of config.json, without the weights' type and the tokens that begin and end a text."""
     if shape.architecture:
-        return library_config(shape)
+        return family_of(shape).config(shape)
     return {
         **{name: _FIXED[name] for name in ("model_type", "activation_function", "layer_norm_epsilon")},
         **dict.fromkeys(("attn_pdrop", "embd_pdrop", "resid_pdrop"), 0.0),

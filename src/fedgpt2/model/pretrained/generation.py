@@ -6,7 +6,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta, Struct
 
-from fedgpt2.model.families.options import FAMILIES, options_of
+from fedgpt2.model.families.spec import family_of, is_of_library
 from fedgpt2.model.pretrained.tokenizer import added_ids, role_ids
 from fedgpt2.model.pretrained.tokenizer_files import Roles
 from fedgpt2.model.tokenizer.base import Tokenizer
@@ -62,6 +62,6 @@ def end_tokens(shape: ModelShape, tokenizer: Tokenizer, roles: Roles, generation
     ends = [token for token in listed if token in added]
     # Training puts `end_of_text` between documents, also if the model has an end token of its own.
     ends += [role_ids(tokenizer, roles).get("eos_token", tokenizer.end_of_text), tokenizer.end_of_text]
-    if shape.architecture in FAMILIES:
-        ends += options_of(shape).eos_token_id
+    if is_of_library(shape):
+        ends += family_of(shape).end_tokens(shape)
     return list(dict.fromkeys(ends))

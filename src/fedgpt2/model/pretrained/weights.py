@@ -79,21 +79,29 @@ def read_weights(folder: Path, config: Mapping[str, Any], stored: ModelShape, sh
     return state
 
 
-def write_weights(folder: Path, schema: Schema, tensors: Iterable[torch.Tensor], dtype: str) -> None:
+def write_weights(
+    folder: Path,
+    schema: Schema,
+    tensors: Iterable[torch.Tensor],
+    dtype: str,
+    published: Mapping[str, str] | None = None,
+) -> None:
     """Write model.safetensors in one of `DTYPES`. Raises DiskFullError or RunDirectoryError.
 
     `tensors`: the values of `schema` in its order. A tied output head is left out, as in the published checkpoints.
+    `published`: the names in the file, where they differ.
     """
-    header = _file_header(schema, "BF16" if DTYPES[dtype] == torch.bfloat16 else "F32")
+    header = _file_header(schema, "BF16" if DTYPES[dtype] == torch.bfloat16 else "F32", published or {})
     # rounded one by one, so that no second model is in memory
     parts = (part for tensor in tensors for part in torch.split(tensor.detach().flatten(), 1 << 24))
     values = (part.to(DTYPES[dtype]).view(torch.uint8).numpy().data for part in parts)
     replace_durably(folder / SINGLE, chain([header], values))
 
 
-def _file_header(schema: Schema, dtype: str) -> bytes:
+def _file_header(schema: Schema, dtype: str, published: Mapping[str, str]) -> bytes:
     """Return the bytes before the values in model.safetensors, with the `format` that transformers requires."""
-    entries = json.loads(write_header(schema, dtype)[PREFIX:])
+    canonical = json.loads(write_header(schema, dtype)[PREFIX:])
+    entries = {published.get(name, name): entry for name, entry in canonical.items()}
     text = json.dumps({"__metadata__": {"format": "pt"}, **entries}, separators=(",", ":")).encode()
     text += b" " * (-(PREFIX + len(text)) % 64)
     return struct.pack("<Q", len(text)) + text

@@ -11,7 +11,7 @@ from fedgpt2.config.model import Model
 from fedgpt2.errors import ChatTemplateError, UsageError
 from fedgpt2.model.chat.stops import end_of_turn
 from fedgpt2.model.chat.template import ChatTemplate
-from fedgpt2.model.families.options import FAMILIES
+from fedgpt2.model.families.spec import is_of_library
 from fedgpt2.model.pretrained.adapter_config import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from fedgpt2.model.pretrained.adapter_weights import adapter_files, merged_tensors
 from fedgpt2.model.pretrained.bases.keeping import set_aside
@@ -51,7 +51,7 @@ def write_model(
     Raises DiskFullError or RunDirectoryError, and UsageError for an architecture that is not of transformers.
     """
     shape = model.shape.without_lora()
-    if shape.architecture and shape.architecture not in FAMILIES:
+    if shape.architecture and not is_of_library(shape):
         raise UsageError(f"only a model of transformers can be exported, and this one is a {shape.architecture}")
     usage = usage or Usage()
     roles = stated_roles(tokenizer, model.token_roles)
@@ -82,7 +82,7 @@ def write_model(
         folder.mkdir(parents=True, exist_ok=True)
         if not adapter:
             tensors = merged_tensors(model.shape, weights) if model.shape.lora else [weights.flat]
-            write_weights(folder, shape.schema(), tensors, dtype)
+            write_weights(folder, shape.schema(), tensors, dtype, shape.spec().published)
         # an earlier export may have been of the other kind, or have had another tokeniser
         other_kind = (SINGLE, "config.json") if adapter else (ADAPTER_WEIGHTS, ADAPTER_CONFIG)
         for name in {*other_kind, *FILES, *FOREIGN} - files.keys():

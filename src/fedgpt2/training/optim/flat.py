@@ -24,6 +24,7 @@ _ROLES: Mapping[TensorRole, Role] = {
     "embedding": "embedding",
     "head": "embedding",
     "positions": "embedding",
+    "table": "embedding",
     "matrix": "matrix",
     "vector": "vector",
 }

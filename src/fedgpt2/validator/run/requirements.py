@@ -14,8 +14,7 @@ import torch
 from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.config.conditions import may_share_memory
 from fedgpt2.errors import DeviceError, SetupError
-from fedgpt2.model.families.options import FAMILIES
-from fedgpt2.model.families.spec import require_library
+from fedgpt2.model.families.spec import is_of_library, require_library
 from fedgpt2.model.hardware import physical_memory
 from fedgpt2.model.lora.frozen import base_dtype
 from fedgpt2.model.lora.memory import base_bytes, pass_bytes
@@ -214,7 +213,7 @@ def check_model(config: ValidatorConfig, device: torch.device, *, direct: bool =
     It needs neither the text nor the weights, so it can precede their download. Blocking.
     """
     config = replace(config, codec=config.codec.finest)
-    if config.model.shape.architecture in FAMILIES:
+    if is_of_library(config.model.shape):
         require_library(str(config.model.shape.architecture))
     if adapters := config.model.shape.lora:
         require_libraries(adapters)

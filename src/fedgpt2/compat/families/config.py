@@ -6,8 +6,8 @@ from typing import Any
 
 import msgspec
 
+from fedgpt2.compat.families.options import FAMILIES, LAYER_TYPES, Options, options_of
 from fedgpt2.errors import UsageError, printable
-from fedgpt2.model.families.options import FAMILIES, LAYER_TYPES, Options, options_of
 from fedgpt2.model.families.spec import import_library, require_library
 from fedgpt2.model.pretrained.json_files import read_json
 from fedgpt2.types import MOST_LAYERS, MOST_WIDTH, ModelShape

@@ -1,0 +1,67 @@
+"""Have a model of transformers examined in a process of its own, within limits. No torch.
+
+Its configuration is untrusted: a number in it may make the library allocate or loop without end. A model is built in
+this process only after that one has built and run it.
+"""
+
+import os
+from collections.abc import Mapping
+from functools import lru_cache
+from typing import Any
+
+import msgspec
+from msgspec import Struct
+
+from fedgpt2.errors import SetupError, UsageError, printable
+from fedgpt2.model.families.description import Description, harmless
+from fedgpt2.system.launch.child import DEVNULL, PIPE, Child, python_command, with_same_imports
+
+__all__ = ["Findings", "Traits", "examine"]
+
+_ISOLATED = {"HF_HUB_OFFLINE": "1", "USE_HUB_KERNELS": "NO", "CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": "1"}
+
+
+class Traits(Struct, frozen=True):
+    """How a model is computed with the installed transformers. A logit is cap * tanh(scale * z / cap)."""
+
+    attention: str  # the name of its kernel in transformers
+    logit_scale: float = 1.0
+    logit_cap: float | None = None
+    packs: bool = True  # whether a position 0 keeps a document from seeing the one before
+    caches: bool = True  # whether it can write with a `DynamicCache`
+
+
+class Findings(Struct, frozen=True):
+    """All that an examination has found out about a model that can be trained."""
+
+    sizes: tuple[int, int, int, int, int]  # those of `ModelShape`
+    description: Description
+    traits: Traits
+
+
+def examine(config: Mapping[str, Any]) -> Findings:
+    """Examine the model with this config.json. It takes some seconds, once in each process. Blocking.
+
+    Raises UsageError with the reason if the model cannot be trained, and SetupError if no process can be started.
+    """
+    found = _findings(msgspec.json.encode(harmless(dict(config)), order="sorted"))
+    if isinstance(found, str):
+        raise UsageError(printable(found))
+    return found
+
+
+@lru_cache(maxsize=16)
+def _findings(config: bytes) -> Findings | str:
+    command = python_command("fedgpt2.model.families.examiner")
+    try:
+        child = Child(
+            command, stdin=PIPE, stdout=PIPE, stderr=DEVNULL, environment=with_same_imports(os.environ) | _ISOLATED
+        )
+    except OSError as error:
+        raise SetupError(f"the process that examines a model cannot be started: {error.strerror}") from error
+    with child:
+        reply, _ = child.process.communicate(config)
+    if child.process.returncode:
+        return "building it takes more memory or time than any published model needs"
+    found: Findings | str = msgspec.json.decode(reply, type=Findings | str)
+    return found

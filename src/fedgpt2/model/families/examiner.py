@@ -1,0 +1,105 @@
+"""The process of `examination`. It reads a config.json, and prints its `Findings` or why the model is refused."""
+
+import resource
+import signal
+import sys
+from collections.abc import Mapping
+from contextlib import redirect_stdout
+from typing import Any
+
+import msgspec
+import transformers
+from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
+
+from fedgpt2.errors import UsageError
+from fedgpt2.model.families.building import blocks_of, config_of, without_weights
+from fedgpt2.model.families.description import Description, harmless
+from fedgpt2.model.families.examination import Findings
+from fedgpt2.model.families.probe import probe
+from fedgpt2.model.families.tensors import check_structure, entries_of, head_bias_of, published_names
+from fedgpt2.model.hardware import first_line
+from fedgpt2.types import MOST_WIDTH
+
+__all__ = ["reply_to"]
+
+_SECONDS = 120.0  # of a processor; published models need a few
+_MEMORY = 4 << 30  # bytes beside those of the libraries
+_CONTEXTS = ("max_position_embeddings", "max_seq_len", "max_target_positions")  # a model with none has no limit
+
+
+def reply_to(stated: Mapping[str, Any]) -> Findings | str:
+    """Return the findings about the model of a config.json, or why it cannot be trained."""
+    try:
+        return _findings_of(stated)
+    except UsageError as error:
+        return str(error)
+    except MemoryError:
+        return "building it takes more memory than any published model needs"
+    except Exception as error:  # any of the library's models may fail in any way
+        return f"transformers cannot build or run it ({type(error).__name__}: {first_line(error)[:150]})"
+
+
+def _findings_of(stated: Mapping[str, Any]) -> Findings:
+    """Build and probe the text model of a config.json. Raises UsageError, or any error of transformers."""
+    text, wrapped = _text_model(stated)
+    model = without_weights(text, "eager")
+    check_structure(model)
+    config = model.config
+    limits = [limit for name in _CONTEXTS if (limit := getattr(config, name, None)) and limit > 0]
+    context = min([MOST_WIDTH, *limits[:1]])
+    traits, use = probe(text, context)
+
+    tokens, width = model.get_input_embeddings().weight.shape
+    layers = len(blocks_of(model)[1])
+    heads = getattr(config, "num_attention_heads", 1)
+    description = Description(
+        config=text,
+        model_class=type(model).__name__,
+        version=transformers.__version__,
+        tensors=entries_of(model, use.matrices),
+        attention_width=layers * width,
+        activation_bytes=use.activation_bytes,
+        head_bias=head_bias_of(model),
+        published=published_names(model),
+        wrapped=wrapped,
+    )
+    return Findings((layers, 1 if width % heads else heads, width, context, tokens), description, traits)
+
+
+def _text_model(stated: Mapping[str, Any]) -> tuple[dict[str, Any], bool]:
+    """Return the configuration of the model that reads text, and `Description.wrapped`."""
+    whole = config_of(stated)
+    text = getattr(whole, "text_config", whole)
+    if text.model_type not in MODEL_FOR_CAUSAL_LM_MAPPING_NAMES:
+        raise UsageError("it is no causal language model")
+    if text is whole:
+        return dict(stated), False
+    own = harmless(msgspec.json.decode(text.to_json_string()))
+    classes = MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
+    wrapped = classes.get(whole.model_type) != classes[text.model_type]
+    if wrapped and hasattr(whole, "tie_word_embeddings"):  # the head belongs to the wrapper
+        own["tie_word_embeddings"] = whole.tie_word_embeddings
+    return own, wrapped
+
+
+def _limit() -> None:
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    signal.setitimer(signal.ITIMER_PROF, _SECONDS)
+    if sys.platform == "linux":  # macOS does not apply this limit
+        with open("/proc/self/statm", encoding="ascii") as counts:
+            memory = int(counts.read().split()[0]) * resource.getpagesize() + _MEMORY
+        hard = resource.getrlimit(resource.RLIMIT_AS)[1]
+        resource.setrlimit(resource.RLIMIT_AS, (memory if hard == resource.RLIM_INFINITY else min(memory, hard), hard))
+
+
+def main() -> None:
+    """Examine the model whose configuration is on the standard input."""
+    stated = msgspec.json.decode(sys.stdin.buffer.read())
+    _limit()
+    with redirect_stdout(sys.stderr):
+        reply = reply_to(stated)
+    sys.stdout.buffer.write(msgspec.json.encode(reply))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,122 @@
+"""Models that only transformers knows are computed as it does, or refused with the reason."""
+
+import json
+
+import msgspec
+import pytest
+import torch
+from transformers import AutoModelForImageTextToText
+
+import fedgpt2
+from fedgpt2.api.models import open_any
+from fedgpt2.config import Model
+from fedgpt2.errors import Reason, Refused, SetupError, UsageError
+from fedgpt2.miner.work import Trainer
+from fedgpt2.model.families.description import description_of
+from fedgpt2.model.pretrained.folder import sized
+from fedgpt2.model.state import FlatState
+from fedgpt2.training.gradient.strategy import Exact
+from tests.miner.test_orders import check, model
+from tests.model.families.any_type import check_adapters, check_full_training, save_random, small_config
+from tests.model.families.models import copy_of, in_transformers
+from tests.model.families.test_runs import Records
+
+pytestmark = pytest.mark.filterwarnings("ignore:fan_in_fan_out", "ignore:Model (has|with) `tie_word_embeddings")
+
+
+@pytest.fixture(scope="module")
+def random_model(tmp_path_factory):
+    root = tmp_path_factory.mktemp("types")
+
+    def folder_of(kind):
+        auto = {"auto": AutoModelForImageTextToText} if kind == "qwen3_5" else {}  # with its layers for images
+        return root / kind if (root / kind).exists() else save_random(root / kind, small_config(kind), **auto)
+
+    return folder_of
+
+
+def with_options(shape, **changes):
+    described = msgspec.structs.replace(description_of(shape), **changes)
+    return msgspec.structs.replace(shape, options=msgspec.json.encode(described).decode())
+
+
+# a wrapper with recurrent layers that mix packed documents; a bias in the head; scaled logits
+@pytest.mark.parametrize("kind", ["qwen3_5", "phi", "granite"])
+def test_all_weights_and_adapters_train_as_in_the_library(random_model, kind, tmp_path):
+    check_full_training(random_model(kind), tmp_path / "full")
+    check_adapters(random_model(kind), tmp_path)
+
+
+@pytest.mark.usefixtures("short_samples")
+@pytest.mark.parametrize("lora", [{}, {"rank": 4, "bits": 4}], ids=["all weights", "4 bits"])
+def test_a_run_learns_passes_its_audits_and_is_exported(random_model, words, tmp_path, monkeypatch, lora):
+    monkeypatch.setattr("fedgpt2.validator.parts._SMALL_PAGES", 0)
+    text = tmp_path / "words.txt"
+    text.write_text(words.read_text()[:100_000])
+    records = Records()
+    result = fedgpt2.run_simulation(
+        observer=records,
+        miners=2,
+        rounds=6,
+        model={"init": str(random_model("phi"))},
+        lora=lora,
+        data={"source": str(text), "cache": str(tmp_path), "max_slots": 5},
+        gradient={"precision": "fp32"},
+        optimizer={"lr": 0.01},
+        run={"dir": str(tmp_path / "run"), "threads": 1, "eval_windows": 4},
+    )
+    assert result.final_val_loss < records.rounds[0].initial_val_loss - 0.1
+    assert [miner.pay for miner in result.miners] == pytest.approx([0.5, 0.5], rel=0.05)
+    fedgpt2.export(tmp_path / "run", tmp_path / "export")
+    ours = open_any(tmp_path / "run").network
+    tokens = torch.arange(12)[None]
+    torch.testing.assert_close(ours.logits(ours(tokens)), in_transformers(tmp_path / "export")(tokens).logits)
+    assert "PhiForCausalLM" in (tmp_path / "export" / "README.md").read_text()
+
+
+@pytest.mark.parametrize(
+    ("config", "why"),
+    [
+        ({"model_type": "qwen3_moe", "num_hidden_layers": 1}, "experts"),
+        pytest.param({"model_type": "bert", "num_hidden_layers": 1}, "causal|block by block", marks=pytest.mark.long),
+        ({"model_type": "gemma3n_text", "num_hidden_layers": 10**9}, "memory"),
+    ],
+    ids=["experts", "not causal", "huge"],
+)
+def test_a_model_is_refused_in_one_line_by_its_configuration_alone(tmp_path, config, why):
+    (tmp_path / "config.json").write_text(json.dumps(config))
+    with pytest.raises(UsageError, match=why) as refused:
+        sized(Model(config=str(tmp_path)))
+    assert len(str(refused.value).splitlines()) == 1
+
+
+def test_entries_that_name_kernels_or_code_reach_transformers_neither_from_a_file_nor_from_an_order(
+    random_model, tmp_path
+):
+    naming = {"_attn_implementation": "owner/kernel", "attn_implementation": "owner/kernel", "architectures": ["Own"]}
+    shape = sized(Model(init=str(random_model("phi")))).shape
+    assert sized(Model(init=str(copy_of(random_model("phi"), tmp_path, **naming)))).shape == shape
+    config = description_of(shape).config
+    hostile = with_options(shape, config=config | naming | {"auto_map": {"AutoModelForCausalLM": "own.Model"}})
+    assert description_of(hostile).config == config
+
+
+def test_a_miner_whose_library_builds_other_tensors_names_the_version_to_install(random_model):
+    shape = sized(Model(init=str(random_model("phi")))).shape
+    other = with_options(shape, version="5.99.0", tensors=description_of(shape).tensors[:-3], head_bias="")
+    with pytest.raises(Refused, match=r"transformers==5\.99\.0") as refused:
+        Trainer(torch.device("cpu"), Exact(1, "fp32")).model_with(other, FlatState(other.schema()))
+    assert refused.value.reason is Reason.UNSUPPORTED_MODEL
+
+
+@pytest.mark.parametrize("options", ["{}", "[" * 5000, " " * 100_000 + "{}", '{"config": {}, "tensors": [["a"]]}'])
+def test_a_miner_refuses_a_malformed_description(options):
+    with pytest.raises(Refused) as refused:
+        check(model(architecture="transformers", options=options))
+    assert refused.value.reason is Reason.UNSUPPORTED_MODEL
+
+
+def test_without_transformers_the_extra_is_named(random_model, monkeypatch):
+    monkeypatch.setattr("fedgpt2.model.families.spec._has_library", lambda: False)
+    with pytest.raises(SetupError, match=r"\.\[transformers\]"):
+        fedgpt2.sample(random_model("phi"))
