@@ -1,6 +1,7 @@
 """Train on this machine: a validator in this process, the machine's devices as its miners, and an export."""
 
 import asyncio
+import gc
 import os
 import sys
 from collections.abc import Callable, Sequence
@@ -8,6 +9,8 @@ from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+
+import torch
 
 from fedgpt2.api.devices import Devices, choose_devices
 from fedgpt2.api.miner_thread import MinerThread
@@ -36,7 +39,7 @@ from fedgpt2.config.flags import changed_flags
 from fedgpt2.config.training import CHEAP
 from fedgpt2.errors import SetupError
 from fedgpt2.event_loop import Stop
-from fedgpt2.model.hardware import resolve, usable_cores
+from fedgpt2.model.hardware import release_memory, resolve, usable_cores
 from fedgpt2.reporting.observe.factory import lines_for
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.text import many
@@ -149,6 +152,8 @@ def _export(folder: Path, shown: Observer) -> None:
     """Export the run if it has weights."""
     if not (holds_run(folder) and (stored := open_run(folder)).checkpoints):
         return
+    gc.collect()  # the run's buffers, beside which the export would set the peak of memory
+    release_memory(torch.device("cpu"))
     out = current_export(folder)
     if last := last_export(folder, max(stored.checkpoints)):
         shown.announce(

@@ -47,7 +47,8 @@ def read_config(folder: Path, name: str = "config.json") -> dict[str, Any]:
     if config is None:
         raise UsageError(f"{folder} holds no model: config.json is missing; name another folder")
     if config.get("model_type") == "gemma3" and isinstance(text := config.get("text_config"), dict):
-        config |= {**text, "model_type": "gemma3_text"}  # without the layers for images
+        # without the layers for images; transformers caps the logits only of a Gemma 3 that never had them
+        config |= {**text, "model_type": "gemma3_text", "final_logit_softcapping": None}
     kind = config.get("model_type")
     if not (isinstance(kind, str) and _is_known(kind)):
         raise UsageError(
