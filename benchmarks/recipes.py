@@ -139,7 +139,7 @@ def fine_tune(model: str, folder: Path) -> Row:
     loop["loss"] = loop["losses"][-1]
     slower = ours["seconds"] / loop["seconds"]
     larger = ours["gb"] / loop["gb"]
-    holds = slower <= 1.15 and larger <= 1.5 and abs(ours["loss"] - loop["loss"]) <= 0.02
+    holds = slower <= 1.0 and larger <= 1.15 and abs(ours["loss"] - loop["loss"]) <= 0.02
     remark = f"on the CPU; loss {ours['loss']:.3f}, the loop's {loop['loss']:.3f}"
     return Row(slower, larger, holds, remark, {"train": ours, "loop": loop})
 

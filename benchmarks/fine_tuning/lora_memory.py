@@ -42,6 +42,7 @@ from fedgpt2.cli.parsing import parse
 from fedgpt2.config import Gradient, Lora, Model, ReversePort, TrainConfig, ValidatorConfig
 from fedgpt2.miner.core import TrainingCore
 from fedgpt2.miner.work import HonestEncoder, Trainer
+from fedgpt2.model.families.spec import family_named
 from fedgpt2.model.hardware import peak_memory
 from fedgpt2.model.pretrained.config import model_config
 from fedgpt2.model.pretrained.folder import initial_tokenizer, sized, with_base
@@ -65,6 +66,12 @@ MODELS = {
     "1.0B": 'llama:16x32x2048x8192x16384{"num_key_value_heads":8}',  # the next one with a smaller vocabulary
     "1B": 'llama:16x32x2048x8192x128256{"num_key_value_heads":8}',  # Llama-3.2-1B
     "8B": 'llama:32x32x4096x8192x128256{"intermediate_size":14336,"num_key_value_heads":8,"tie_word_embeddings":false}',
+}
+_VOCABULARY = {"vocab_size": 100_352, "hidden_size": 2048, "pad_token_id": None}
+CONFIGS = {  # models that transformers describes, in about the sizes of their published ones of 1B parameters
+    "gpt_neox": {"hidden_size": 2048, "intermediate_size": 8192, "num_hidden_layers": 16, "num_attention_heads": 8},
+    "olmo2": _VOCABULARY | {"intermediate_size": 8192, "num_hidden_layers": 16, "num_attention_heads": 16},
+    "granite": _VOCABULARY | {"intermediate_size": 4096, "num_hidden_layers": 32, "num_key_value_heads": 8},
 }
 MACHINES = 4
 HOST_GB = 32
@@ -161,12 +168,15 @@ def main() -> int:
     """Measure and print."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("device", choices=["gpu", "sample", "cpu"])
-    parser.add_argument("model", choices=MODELS)
+    parser.add_argument("model", choices=[*MODELS, *CONFIGS])
     parser.add_argument("--bits", type=int, default=16)
     parser.add_argument("--card", type=float, default=24.0, help="GB of the GPU")
     parser.add_argument("--seq_len", type=int, default=32, help="on the CPU")
     given = parser.parse_args()
-    shape = Model(MODELS[given.model]).shape
+    if given.model in CONFIGS:
+        shape = family_named(given.model).stated(Path(), {"model_type": given.model, **CONFIGS[given.model]})
+    else:
+        shape = Model(MODELS[given.model]).shape
     document = {"commit": commit(), "hardware": hardware(), "parameters": shape.spec().parameters, "bits": given.bits}
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)

@@ -37,6 +37,7 @@ __all__ = [
     "TOKENS_GIVEN",
     "TUNING",
     "UNFOLLOWED",
+    "UNTUNED",
     "downloads_outlast_rounds",
     "equals",
     "may_share_memory",
@@ -154,6 +155,9 @@ BELOW_SMALL = Condition("the model is not large", lambda config: not LARGE.holds
 FROM_SCRATCH = Condition("the run trains from scratch", lambda config: not config.model.init)
 TUNING = Condition("the run fine-tunes", lambda config: bool(config.model.init))
 LORA = (TUNING & Condition("", lambda config: bool(config.model.shape.lora))).called("the run fine-tunes with LoRA")
+UNTUNED = (TUNING & Condition("", lambda config: config.model.shape.architecture == "transformers")).called(
+    "the model is no GPT-2, Llama, Mistral, Qwen 2 to 3, Gemma 1 to 3, Phi-3 or SmolLM"
+)
 _SCALE_SHAPE = Condition("the preset is `scale`", lambda config: config.model.shape == PRESETS["scale"])
 SCALE = (FROM_SCRATCH & _SCALE_SHAPE).called(_SCALE_SHAPE.text)
 

@@ -37,6 +37,7 @@ from fedgpt2.config.conditions import (
     TOKENS_GIVEN,
     TUNING,
     UNFOLLOWED,
+    UNTUNED,
     equals,
     not_given,
 )
@@ -271,6 +272,7 @@ TABLE: Sequence[Default] = (
         {"optimizer.name": "muon_whitened"}, ALWAYS, "whitening speeds up the training of a small model's embedding"
     ),
     Default({"optimizer.lr": _LORA_RATE}, LORA, "LoRA needs ten times the learning rate of full fine-tuning"),
+    Default({"optimizer.lr": 2e-5}, UNTUNED, "TRL's learning rate; GPT-2's makes some models diverge"),
     Default({"optimizer.lr": _TUNING_RATE}, TUNING, "the best learning rate measured for fine-tuning"),
     Default(
         {"optimizer.lr": 0.0},
