@@ -48,6 +48,9 @@ def _findings_of(stated: Mapping[str, Any]) -> Findings:
     limits = [limit for name in _CONTEXTS if (limit := getattr(config, name, None)) and limit > 0]
     context = min([MOST_WIDTH, *limits[:1]])
     traits, use = probe(text, context)
+    is_plain = traits.logit_scale == 1.0 and traits.logit_cap is None
+    if not (is_plain or stated["model_type"] in MODEL_FOR_CAUSAL_LM_MAPPING_NAMES):
+        raise UsageError("its text model changes its logits, which the whole model with its own head may not do")
 
     tokens, width = model.get_input_embeddings().weight.shape
     layers = len(blocks_of(model)[1])
