@@ -5,6 +5,7 @@ import json
 import msgspec
 import pytest
 import torch
+from peft import LoraConfig, get_peft_model
 from transformers import AutoModelForImageTextToText
 
 import fedgpt2
@@ -13,11 +14,18 @@ from fedgpt2.config import Model
 from fedgpt2.errors import Reason, Refused, SetupError, UsageError
 from fedgpt2.miner.work import Trainer
 from fedgpt2.model.families.description import description_of
+from fedgpt2.model.network import build_network
 from fedgpt2.model.pretrained.folder import sized
 from fedgpt2.model.state import FlatState
 from fedgpt2.training.gradient.strategy import Exact
 from tests.miner.test_orders import check, model
-from tests.model.families.any_type import check_adapters, check_full_training, save_random, small_config
+from tests.model.families.any_type import (
+    assert_same_logits,
+    check_adapters,
+    check_full_training,
+    save_random,
+    small_config,
+)
 from tests.model.families.models import copy_of, in_transformers
 from tests.model.families.test_runs import Records
 
@@ -107,6 +115,29 @@ def test_a_miner_whose_library_builds_other_tensors_names_the_version_to_install
     with pytest.raises(Refused, match=r"transformers==5\.99\.0") as refused:
         Trainer(torch.device("cpu"), Exact(1, "fp32")).model_with(other, FlatState(other.schema()))
     assert refused.value.reason is Reason.UNSUPPORTED_MODEL
+
+
+def test_a_miner_refuses_longer_sequences_than_the_model_reads(random_model):
+    shape = msgspec.structs.replace(sized(Model(init=str(random_model("phi")))).shape, block_size=4096)
+    with pytest.raises(SetupError, match="at most"):
+        build_network(shape)
+
+
+def test_a_miner_builds_no_layers_for_images(random_model):
+    """Their sizes are not examined, so they could exhaust its memory."""
+    folder = random_model("qwen3_5")
+    shape = with_options(sized(Model(init=str(folder))).shape, config=json.loads((folder / "config.json").read_text()))
+    with pytest.raises(SetupError, match="text model"):
+        build_network(shape)
+
+
+def test_an_adapter_keeps_a_trained_head_whose_checkpoints_have_another_name(random_model, tmp_path):
+    settings = LoraConfig(target_modules=["dense"], modules_to_save=["lm_head"], task_type="CAUSAL_LM")
+    theirs = get_peft_model(in_transformers(random_model("gpt_neox")), settings).eval()
+    for parameter in theirs.parameters():
+        parameter.data += 0.1 * parameter.requires_grad * torch.randn_like(parameter)
+    theirs.save_pretrained(tmp_path)
+    assert_same_logits(open_any(tmp_path).network, theirs)
 
 
 @pytest.mark.parametrize("options", ["{}", "[" * 5000, " " * 100_000 + "{}", '{"config": {}, "tensors": [["a"]]}'])

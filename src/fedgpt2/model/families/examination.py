@@ -18,7 +18,13 @@ from fedgpt2.system.launch.child import DEVNULL, PIPE, Child, python_command, wi
 
 __all__ = ["Findings", "Traits", "examine"]
 
-_ISOLATED = {"HF_HUB_OFFLINE": "1", "USE_HUB_KERNELS": "NO", "CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": "1"}
+_ISOLATED = {
+    "HF_HUB_OFFLINE": "1",
+    "USE_HUB_KERNELS": "NO",
+    "CUDA_VISIBLE_DEVICES": "",
+    "OMP_NUM_THREADS": "1",
+    "MALLOC_MMAP_THRESHOLD_": "65536",  # or the heap would keep gigabytes of freed activations
+}
 
 
 class Traits(Struct, frozen=True):

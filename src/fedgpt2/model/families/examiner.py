@@ -22,7 +22,7 @@ from fedgpt2.types import MOST_WIDTH
 
 __all__ = ["reply_to"]
 
-_SECONDS = 120.0  # of a processor; published models need a few
+_SECONDS = 120.0  # of a processor; published models need 1 to 30
 _MEMORY = 4 << 30  # bytes beside those of the libraries
 _CONTEXTS = ("max_position_embeddings", "max_seq_len", "max_target_positions")  # a model with none has no limit
 
@@ -80,8 +80,8 @@ def _text_model(stated: Mapping[str, Any]) -> tuple[dict[str, Any], bool]:
     own = harmless(msgspec.json.decode(text.to_json_string()))
     classes = MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
     wrapped = classes.get(whole.model_type) != classes[text.model_type]
-    if wrapped and hasattr(whole, "tie_word_embeddings"):  # the head belongs to the wrapper
-        own["tie_word_embeddings"] = whole.tie_word_embeddings
+    if wrapped and "tie_word_embeddings" in stated:  # the head belongs to the wrapper
+        own["tie_word_embeddings"] = stated["tie_word_embeddings"]
     return own, wrapped
 
 

@@ -1,7 +1,7 @@
 """Find out how a model of transformers computes, by running it on a few tokens.
 
 The model has its real sizes, but no real weights: all its tensors overlap in one short row of random numbers, and each
-output of a linear layer reads only two inputs. So a model of billions of parameters takes a second and little memory.
+output of a linear layer copies one of its inputs. So a model of billions of parameters takes seconds and little memory.
 """
 
 import math
@@ -34,6 +34,7 @@ __all__ = ["Use", "probe"]
 
 _LENGTH = 16  # tokens of a test
 _MEASURED = 256  # tokens whose activations are counted; recurrent layers pad fewer to their chunks
+_LARGE = 32 * 2048  # layers times width, beyond which a quarter of those tokens must do
 _USUAL_LENGTH = 1024  # for which the matrices of a plain attention are estimated
 _ROUNDING = 1e-4  # between two ways to compute the same, relative to the largest value
 _FAILURES = (ArithmeticError, AssertionError, AttributeError, LookupError, RuntimeError, TypeError, ValueError)
@@ -63,7 +64,8 @@ def probe(config: Mapping[str, Any], context: int) -> tuple[Traits, Use]:
         # LongRoPE chooses its frequencies by the longest document of a batch
         packs = "longrope" not in str(config) and _packs(model, tokens)
         traits = Traits(attention, scale, cap, packs=packs, caches=_caches(model, tokens))
-    return traits, _use(model, min(_MEASURED, context))
+    is_large = len(blocks_of(model)[1]) * model.get_input_embeddings().weight.shape[1] > _LARGE
+    return traits, _use(model, min(_MEASURED // 4 if is_large else _MEASURED, context))
 
 
 def _stand_in(config: Mapping[str, Any], attention: str) -> LibraryModel:
@@ -82,13 +84,13 @@ def _stand_in(config: Mapping[str, Any], attention: str) -> LibraryModel:
         setattr(module, leaf, nn.Parameter(values) if isinstance(tensor, nn.Parameter) else values)
     for module in model.modules():
         if type(module) is nn.Linear:
-            inputs = torch.randint(module.in_features, (2, module.out_features), generator=generator)
+            inputs = torch.randint(module.in_features, (module.out_features,), generator=generator)
             module.forward = partial(_sparse_product, inputs)  # type: ignore[method-assign]
     return model
 
 
 def _sparse_product(inputs: Tensor, x: Tensor) -> Tensor:
-    return 0.6 * x[..., inputs[0]] - 0.8 * x[..., inputs[1]]
+    return x.gather(-1, inputs.expand(*x.shape[:-1], -1))
 
 
 def _tokens(model: LibraryModel, rows: int, length: int) -> Tensor:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from fedgpt2.errors import SetupError, UsageError, printable
-from fedgpt2.model.families.description import description_of, spec_of, tensors_of
+from fedgpt2.model.families.description import description_of, harmless, spec_of, tensors_of
 from fedgpt2.model.families.examination import Traits, examine
 from fedgpt2.model_spec import ModelSpec
 from fedgpt2.types import ARCHITECTURES, ModelShape
@@ -123,10 +123,15 @@ class Family:
         advice = f'python -m pip install "transformers=={described.version}"'
         if installed == described.version:
             advice = "the run must begin anew, from an unchanged model"
+        config = self.config(shape)
         try:
-            found = examine(self.config(shape))
+            found = examine(config)
         except UsageError as error:
             raise SetupError(f"transformers {installed} cannot train the run's model: {error}; {advice}") from error
+        if found.description.config != harmless(config):  # of a wrapper, only the text model has been examined
+            raise SetupError("the run's configuration is not that of a text model")
+        if shape.block_size > found.sizes[3]:
+            raise SetupError(f"the run's model reads {found.sizes[3]:,} tokens at most, not {shape.block_size:,}")
         if tensors_of(found.description, shape.vocab_size) != shape.spec().tensors:
             raise SetupError(f"transformers {installed} gives the run's model other tensors; {advice}")
         return found.traits

@@ -91,17 +91,22 @@ def _changed(base: Path, adapter: Path, changes: dict[str, Tensor]) -> Path:
     stored = StoredTensors(files, shape)
     spec = shape.spec()
     (embedding,) = spec.names("embedding")
-    tensors = {embedding: stored.mapped(embedding), HEAD: stored.mapped(spec.head)} | changes
+    head = HEAD if spec.head == embedding else spec.head
+    own = {published_name(name): name for name in spec.tensors}
+    own |= {published_name(stored_name): name for name, stored_name in spec.published.items()}
+    tensors = {embedding: stored.mapped(embedding), head: stored.mapped(spec.head)}
+    tensors |= {own.get(name, name): values for name, values in changes.items()}
     _merge_factors(tensors, embedding, adapter)
-    sizes = {**spec.schema, **dict.fromkeys((embedding, HEAD), (len(tensors[embedding]), shape.n_embd))}
+    sizes = {**spec.schema, **dict.fromkeys((embedding, head), (len(tensors[embedding]), shape.n_embd))}
     for name, values in tensors.items():
         if sizes.get(name) != values.shape:
             raise UsageError(f"{adapter / ADAPTER_WEIGHTS}: {name[:100]} fits no tensor of its base; {MERGE}")
-    is_tied = spec.head == embedding and torch.equal(tensors[HEAD].float(), tensors[embedding].float())
+    is_tied = spec.head == embedding and torch.equal(tensors[head].float(), tensors[embedding].float())
     if is_tied:
-        del tensors[HEAD]
+        del tensors[head]
+    published = {published_name(spec.published.get(name, name)): values for name, values in tensors.items()}
     with new_folder(out) as draft:
-        _write(base, files, tensors, draft)
+        _write(base, files, published, published_name(spec.published.get(head, head)), draft)
         whole = read_json(base / "config.json", dict[str, Any]) or {}
         whole["tie_word_embeddings"] = is_tied
         whole.get("text_config", whole).update(vocab_size=len(tensors[embedding]), tie_word_embeddings=is_tied)
@@ -124,8 +129,8 @@ def _merge_factors(tensors: dict[str, Tensor], embedding: str, adapter: Path) ->
                 raise UsageError(f"{adapter}: the factors of {layer} do not fit its base; {MERGE}") from error
 
 
-def _write(base: Path, files: list[Path], tensors: dict[str, Tensor], out: Path) -> None:
-    """Copy a model to `out` with some other `tensors`, and without a head that is not among them. Raises OSError."""
+def _write(base: Path, files: list[Path], tensors: dict[str, Tensor], head: str, out: Path) -> None:
+    """Copy a model to `out` with some other `tensors`; its `head` goes unless it is among them. Raises OSError."""
     for file in base.iterdir():
         if file.suffix in (".json", ".txt", ".jinja", ".model") and ".index." not in file.name:
             shutil.copyfile(file, out / file.name)
@@ -135,10 +140,10 @@ def _write(base: Path, files: list[Path], tensors: dict[str, Tensor], out: Path)
         written = {}
         for key, values in shard.items():
             name = published_name(key)
-            if name != HEAD:
+            if name != head:
                 written[key] = tensors[name].clone() if name in tensors else values
-        if file is files[-1] and HEAD in tensors:
-            written[HEAD] = tensors[HEAD].clone()
+        if file is files[-1] and head in tensors:
+            written[head] = tensors[head].clone()
         if written.keys() == shard.keys() and all(written[key] is shard[key] for key in shard):
             link_file(file, out)
         elif written:

@@ -55,7 +55,7 @@ def read_config(folder: Path, name: str = "config.json") -> dict[str, Any]:
             f"{folder}: model_type is {kind!r:.40}, which is no language model of the installed transformers; "
             'if it is a new one, run python -m pip install -U "transformers<6"'
         )
-    if config.get("auto_map") and kind not in ("gpt2", "phi3"):  # transformers too ignores the code that Phi-3 names
+    if config.get("auto_map") and kind not in ("gpt2", "phi3", "falcon"):  # whose code transformers has taken over
         raise UsageError(
             f"{folder}: auto_map in config.json names code of the model's own, which is never run; "
             f"if the model is a plain {kind}, remove that entry in a copy of it"
