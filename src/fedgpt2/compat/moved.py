@@ -67,6 +67,7 @@ MOVED: Mapping[str, str] = {
     "plan.streaming": "validator.plan.streaming_orders",
     "plan.transfers": "compat.planner.transfers",
     "pretrained": "model.pretrained",
+    "pretrained.family_config": "compat.families.config",
     "protocol.standing": "protocol.following",
     "protocol.statuses": "network.link.http_bodies",
     "ranking": "validator.ranking",

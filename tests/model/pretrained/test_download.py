@@ -103,8 +103,8 @@ def test_shards_and_added_tokens_are_fetched_and_then_cached(hub, monkeypatch, w
 
 
 def test_the_shards_of_another_architecture_are_not_fetched(hub):
-    change_json(hub.folder / "config.json", model_type="mamba")
-    with pytest.raises(UsageError, match="mamba"):
+    change_json(hub.folder / "config.json", model_type="vit")
+    with pytest.raises(UsageError, match="'vit'"):
         open_any(NAME)
     assert not any("-of-" in name for name in hub.fetched)
 

@@ -114,7 +114,7 @@ def pickled(folder):
 
 
 FAULTS = {
-    "model_type is 'mamba'": configured(model_type="mamba"),
+    "model_type is 'vit'": configured(model_type="vit"),
     "activation_function is 'relu'": configured(activation_function="relu"),
     "vocab_size is 32,000": configured(vocab_size=32000),
     "a multiple of its heads": configured(n_head=3),

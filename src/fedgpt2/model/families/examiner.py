@@ -17,7 +17,7 @@ from fedgpt2.model.families.description import Description, harmless
 from fedgpt2.model.families.examination import Findings
 from fedgpt2.model.families.probe import probe
 from fedgpt2.model.families.tensors import check_structure, entries_of, head_bias_of, published_names
-from fedgpt2.model.hardware import first_line
+from fedgpt2.registry import plugin_errors
 from fedgpt2.types import MOST_WIDTH
 
 __all__ = ["reply_to"]
@@ -30,13 +30,14 @@ _CONTEXTS = ("max_position_embeddings", "max_seq_len", "max_target_positions")  
 def reply_to(stated: Mapping[str, Any]) -> Findings | str:
     """Return the findings about the model of a config.json, or why it cannot be trained."""
     try:
-        return _findings_of(stated)
+        with plugin_errors(UsageError):  # any of the library's models may fail in any way
+            return _findings_of(stated)
     except UsageError as error:
-        return str(error)
-    except MemoryError:
-        return "building it takes more memory than any published model needs"
-    except Exception as error:  # any of the library's models may fail in any way
-        return f"transformers cannot build or run it ({type(error).__name__}: {first_line(error)[:150]})"
+        if isinstance(error.__cause__, UsageError):
+            return str(error.__cause__)
+        if isinstance(error.__cause__, MemoryError):
+            return "building it takes more memory than any published model needs"
+        return f"transformers cannot build or run it ({str(error)[:180]})"
 
 
 def _findings_of(stated: Mapping[str, Any]) -> Findings:

@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 
 from fedgpt2.errors import BaseModelError, BaseUnavailableError, UsageError, WrongBaseError
-from fedgpt2.model.pretrained.config import read_config
+from fedgpt2.model.pretrained.config import read_config, stated_shape
 from fedgpt2.model.pretrained.download import reporting_to
 from fedgpt2.protocol.base_model import BaseRef
 
@@ -34,7 +34,7 @@ def missing_bytes(base: BaseRef) -> int:
 
 
 def check(base: BaseRef, *, with_token: bool) -> None:
-    """Ask the hub itself, never the cache, whether it gives out these files, and as a model of a listed family.
+    """Ask the hub itself, never the cache, whether it gives out these files, and as a model that can be trained.
 
     Without the token, success proves that the base is public. Blocking. Raises BaseModelError.
     """
@@ -56,7 +56,8 @@ def check(base: BaseRef, *, with_token: bool) -> None:
             base.repository, "config.json", revision=base.revision, token=token, tqdm_class=unshown
         )
     try:
-        read_config(Path(config).parent)
+        folder = Path(config).parent
+        stated_shape(folder, read_config(folder))
     except UsageError as error:
         raise WrongBaseError(f"{base.repository} is no model of a supported family; see docs/models.md") from error
 
