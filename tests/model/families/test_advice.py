@@ -68,7 +68,8 @@ def test_remove_a_template_that_is_too_long(copy, original):
 
 def test_update_transformers_for_a_type_that_it_lacks(copy):
     change_json(copy / "config.json", model_type="next_year")
-    advice(copy, "pip install -U .transformers")
+    kind, package = advice(copy, r"model_type is '(\w+)'.*pip install -U .(\w+)").groups()
+    assert (kind, package) == ("next_year", "transformers")
 
 
 def test_untie_the_head(copy, original):

@@ -22,7 +22,7 @@ from fedgpt2.types import MOST_WIDTH
 
 __all__ = ["reply_to"]
 
-_SECONDS = 120.0  # of a processor; published models need 1 to 30
+_SECONDS = 120.0  # of CPU time
 _MEMORY = 4 << 30  # bytes beside those of the libraries
 _CONTEXTS = ("max_position_embeddings", "max_seq_len", "max_target_positions")  # a model with none has no limit
 
