@@ -8,4 +8,4 @@ repos:
       - {id: codespell, name: codespell, entry: .venv/bin/codespell, language: system, types: [text]}
       - {id: mypy, name: mypy, entry: .venv/bin/mypy, language: system, pass_filenames: false, types: [python]}
       - {id: imports, name: import-linter, entry: .venv/bin/lint-imports, language: system, pass_filenames: false, types: [python]}
-      - {id: layout, name: layout, entry: .venv/bin/python -m pytest -q tests/test_layout.py, language: system, pass_filenames: false}
+      - {id: layout, name: layout, entry: .venv/bin/python -m pytest -q tests/project/test_layout.py, language: system, pass_filenames: false}

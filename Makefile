@@ -1,4 +1,4 @@
-# make install | demo | test | test-long | test-gpu | check | bench | recipes | docs | site
+# make install | demo | test | test-slow | test-long | test-gpu | check | bench | recipes | results | docs | site
 #     PYTHON names the interpreter to start from (3.11 to 3.13); ARGS go to the program; JOBS: tests at a time
 
 PYTHON ?= python3
@@ -15,7 +15,7 @@ LONG_STAMP := $(VENV)/.installed-long
 # the tests start hundreds of processes, and each would compile the package anew
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: install demo test test-long test-gpu check unit bench recipes docs site clean
+.PHONY: install demo test test-slow test-long test-gpu check unit bench recipes results docs site clean
 
 install: $(RUN_STAMP)
 
@@ -34,12 +34,16 @@ check: $(TEST_STAMP)
 	$(BIN)/zensical build --strict
 
 unit: $(TEST_STAMP)
-	$(BIN)/python -m pytest -n $(JOBS) -m "not long" --durations=20 $(or $(ARGS),--guarded)
+	$(BIN)/python -m pytest -n $(JOBS) -m "not slow" --durations=20 $(or $(ARGS),--guarded)
 
-# a browser and other programs of Debian take part in tests_long; scripts/test-packages.sh installs them
+# further cases and large numbers of examples; CI runs them after `make test`
+test-slow: $(TEST_STAMP)
+	$(BIN)/python -m pytest -n $(JOBS) -m "slow and not slow(ci=False)" --durations=20 $(ARGS)
+
+# a browser and other programs of Debian take part in tests_integration; scripts/test-packages.sh installs them
 test-long: $(LONG_STAMP)
-	$(BIN)/python -m pytest tests_long $(ARGS)
-	$(BIN)/python -m pytest -n 2 -m long $(ARGS)
+	$(BIN)/python -m pytest tests_integration $(ARGS)
+	$(BIN)/python -m pytest -n 2 -m "slow(ci=False)" $(ARGS)
 
 # the scenarios that `make test` runs on emulated GPUs, on the real one of this machine
 test-gpu: $(TEST_STAMP)
@@ -55,6 +59,10 @@ bench: $(TEST_STAMP)
 # the README's commands beside a plain PyTorch loop
 recipes: $(TEST_STAMP)
 	$(BIN)/python -m benchmarks.recipes $(ARGS)
+
+# measures docs/results.md; stop it at any time, and call it again to go on
+results: $(TEST_STAMP)
+	$(BIN)/python -m benchmarks.summary $(ARGS)
 
 docs: $(RUN_STAMP)
 	$(BIN)/python scripts/write_reference.py
@@ -82,8 +90,8 @@ $(RUN_STAMP): $(BIN)/python requirements.txt pyproject.toml
 	$(BIN)/python -m compileall -q src
 	touch $@
 
-$(LONG_STAMP): $(TEST_STAMP) requirements-long.txt
-	$(BIN)/python -m pip install --quiet -r requirements-long.txt
+$(LONG_STAMP): $(TEST_STAMP) requirements-integration.txt
+	$(BIN)/python -m pip install --quiet -r requirements-integration.txt
 	touch $@
 
 $(TEST_STAMP): $(RUN_STAMP) requirements-test.txt

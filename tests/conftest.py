@@ -14,10 +14,10 @@ import torch
 from hypothesis import settings
 from hypothesis.internal.conjecture import providers
 
-from tests.guarded import GuardedCode
-from tests.signatures import check_signatures, forget_calls
-from tests.sources import PACKAGE
-from tests.waiting import TIMEOUT
+from tests.support.guarded import GuardedCode
+from tests.support.signatures import check_signatures, forget_calls
+from tests.support.sources import PACKAGE
+from tests.support.waiting import TIMEOUT
 
 TESTS = Path(__file__).parent
 GOLDEN = TESTS / "golden"
@@ -116,9 +116,9 @@ def _arithmetic() -> None:
 
 @pytest.fixture(autouse=True, scope="session")
 def _prepared_process() -> None:
-    from tests.ports import use_own_ports  # after the import hook is installed
-    from tests.seeded import seed_secrets
-    from tests.shortcuts import take_shortcuts
+    from tests.support.ports import use_own_ports  # after the import hook is installed
+    from tests.support.seeded import seed_secrets
+    from tests.support.shortcuts import take_shortcuts
 
     take_shortcuts()
     use_own_ports()
@@ -127,7 +127,7 @@ def _prepared_process() -> None:
 
 @pytest.fixture(autouse=True)
 def _seeded_generators() -> None:
-    from tests.seeded import seed_generators
+    from tests.support.seeded import seed_generators
 
     seed_generators()
 
@@ -155,10 +155,10 @@ def tmp_path(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
 def preset(request: pytest.FixtureRequest) -> str:
     """The model `tiny`, but with 300 tokens: with GPT-2's, its embedding has 99 % of its parameters.
 
-    Tests marked `gpt2_vocabulary` get `tiny` itself, and so do the long ones.
+    Tests marked `gpt2_vocabulary` get `tiny` itself, and so do those of `make test-long`.
     """
-    marks = {mark.name for mark in request.node.iter_markers()}
-    return "tiny" if marks & {"gpt2_vocabulary", "long"} else "2x2x16x64x300"
+    is_long = any(mark.kwargs.get("ci") is False for mark in request.node.iter_markers("slow"))
+    return "tiny" if is_long or request.node.get_closest_marker("gpt2_vocabulary") else "2x2x16x64x300"
 
 
 @pytest.fixture(scope="session")
@@ -189,12 +189,12 @@ def _one_thread_again(thread_counts: list[int]) -> Iterator[None]:
 @pytest.fixture
 def virtual_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     """Only waiting takes time, for `time.monotonic` and the event loop; see virtual_clock.py."""
-    from tests.virtual_clock import use_virtual_clock
+    from tests.support.virtual_clock import use_virtual_clock
 
     use_virtual_clock(monkeypatch)
 
 
-@pytest.fixture(params=["eventually", pytest.param("in time", marks=pytest.mark.long)])
+@pytest.fixture(params=["eventually", pytest.param("in time", marks=pytest.mark.slow(ci=False))])
 def promised(request: pytest.FixtureRequest) -> Callable[[float], float]:
     """Gives the limit for a promised time. `make test-long` holds the program to it; `make test` only to `TIMEOUT`."""
     return lambda seconds: seconds if request.param == "in time" else TIMEOUT

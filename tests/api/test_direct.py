@@ -128,7 +128,7 @@ def test_typed_rounds_are_steps(train):
     assert state["optimizer_steps"] == 12
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.federation
 def test_two_processes_train_as_one_does(train):
     before = set(psutil.Process().children())
@@ -138,7 +138,7 @@ def test_two_processes_train_as_one_does(train):
     assert not [each for each in set(psutil.Process().children()) - before if "miner" in each.cmdline()]
 
 
-@pytest.mark.parametrize("direct", ["on", pytest.param("off", marks=pytest.mark.long)])
+@pytest.mark.parametrize("direct", ["on", pytest.param("off", marks=pytest.mark.slow(ci=False))])
 def test_ctrl_c_exports_the_latest_weights_if_they_are_the_best(train, direct):
     seen = Seen(lambda record: record.round == 25 and os.kill(os.getpid(), signal.SIGTERM))
     run = train(
@@ -181,7 +181,7 @@ def with_a_friend(train, tmp_path, leaves_after, ends_after, seen=None, **change
 
 
 @pytest.mark.federation
-@pytest.mark.parametrize("device", ["cpu", pytest.param("cpu,cpu", marks=pytest.mark.long)])
+@pytest.mark.parametrize("device", ["cpu", pytest.param("cpu,cpu", marks=pytest.mark.slow(ci=False))])
 def test_rounds_are_checked_for_as_long_as_a_friend_takes_part(train, tmp_path, monkeypatch, device):
     monkeypatch.setattr("fedgpt2.validator.direct.switch._RETURN_SECONDS", 0.0)
     monkeypatch.setattr("fedgpt2.validator.plan.lineup.TRIAL_SECONDS", 1e9)  # the friend stays, however slow

@@ -19,7 +19,7 @@ def python(*words, folder):
     return subprocess.run([sys.executable, *words], cwd=folder, env=environment, capture_output=True, text=True)
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.federation
 def test_the_examples_of_the_manual_run(tmp_path):
     ran = python("-m", "doctest", "-v", "-o", "ELLIPSIS", str(ROOT / "docs" / "python.md"), folder=tmp_path)

@@ -20,7 +20,7 @@ from fedgpt2.reporting.observe.board import Board
 from fedgpt2.reporting.observe.observer import Both
 from fedgpt2.validator.news import final_model
 from tests.api.test_join import Seen, party, until  # noqa: F401
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.usefixtures("short_samples")
 
@@ -115,8 +115,8 @@ def test_both_sides_learn_that_a_friend_cannot_write_the_model(group):
     ("shape", "why"),
     [
         ({"n_layer": 10**9}, "n_layer"),
-        pytest.param({"n_embd": 8}, "shape", marks=pytest.mark.long),
-        pytest.param({"n_head": "many"}, "malformed", marks=pytest.mark.long),
+        pytest.param({"n_embd": 8}, "shape", marks=pytest.mark.slow(ci=False)),
+        pytest.param({"n_head": "many"}, "malformed", marks=pytest.mark.slow(ci=False)),
     ],
 )
 def test_a_friend_without_an_order_checks_the_shape_that_the_host_states(group, monkeypatch, shape, why):

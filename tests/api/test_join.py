@@ -23,7 +23,7 @@ from tests.federation.federation import free_port
 from tests.model.chat.templates import CHATML
 from tests.model.pretrained.folders import bare_model
 from tests.network.link.test_tls import Middle, answer_with, ordinary_context, strip
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.usefixtures("short_samples")
 
@@ -158,7 +158,7 @@ def test_friends_come_and_go_while_the_run_goes_on(party):
     assert not any(each.said("encrypt") for each in (party.seen, *party.friends.values()))
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize(("allowed", "vocabulary"), [(True, 0), (True, 300), (False, 0)])
 def test_a_friend_sees_the_end_and_keeps_the_model_if_allowed(party, allowed, vocabulary):
     ada = party.join("Ada", party.host(3, share=True, share_model=allowed, model={"vocabulary": vocabulary}))
@@ -174,7 +174,7 @@ def test_a_friend_sees_the_end_and_keeps_the_model_if_allowed(party, allowed, vo
     assert all(file.read_bytes() == (exported / file.name).read_bytes() for file in kept)
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_a_friends_copy_has_the_template_and_the_known_generation_settings(party):
     initial = party.folder / "initial"
     bare_model(initial)

@@ -15,7 +15,7 @@ from fedgpt2.cli.main import main
 from fedgpt2.model.scores.score import Score, add_scores
 from fedgpt2.reporting.ledger.ledger import Ledger
 from tests.model.pretrained.folders import bare_model
-from tests.named import RIVAL, is_harmless
+from tests.support.hostile_names import RIVAL, is_harmless
 
 STORY, PAD = 50257, 50258
 SCORE = Score("lambada_openai", "acc", 0.3256, 0.0065, 500, 5153, "passages.jsonl", "0.4.13")
@@ -72,7 +72,7 @@ def test_evaluate_counts_an_added_token_once_and_takes_what_a_small_text_has(hom
     assert found.bytes / found.tokens > 7  # spelled out, its 9 bytes are 5 tokens
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_a_run_that_began_without_added_tokens_goes_on_without(tmp_path):
     bare_model(tmp_path / "initial", 50304)
     write_stories(tmp_path)

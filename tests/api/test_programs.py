@@ -13,7 +13,7 @@ import pytest
 
 import fedgpt2
 from fedgpt2.errors import PortInUseError, SetupError
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 SOURCE = str(Path(fedgpt2.__file__).parents[1])
 
@@ -54,7 +54,7 @@ def test_a_stopped_miner_frees_its_port_and_hotkey(small, tmp_path):
         socket.create_connection(("127.0.0.1", port))
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.federation
 def test_the_error_of_a_local_miner_ends_the_training(small, tmp_path):
     before = psutil.Process().children()
@@ -73,7 +73,7 @@ except KeyboardInterrupt:
 """
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.federation
 def test_ctrl_c_ends_the_training_and_the_command_resumes_it(tmp_path):
     environment = os.environ | {"HOME": str(tmp_path), "PYTHONPATH": SOURCE, "FEDGPT2_DASHBOARD__PORT": "0"}

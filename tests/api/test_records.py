@@ -1,4 +1,4 @@
-"""Training data from memory. tests_long/test_tables.py has pandas and datasets."""
+"""Training data from memory. tests_integration/test_tables.py has pandas and datasets."""
 
 import datetime
 import json

@@ -97,7 +97,7 @@ def by_every_way(defaults, values, file):
     }
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize("defaults", PROGRAMS, ids=lambda defaults: type(defaults).__name__)
 @settings(max_examples=40, derandomize=True, deadline=None, suppress_health_check=[*HealthCheck])
 @given(data=st.data())
@@ -126,7 +126,10 @@ AMBIGUOUS = ("optimizer.lr", "ranking.tokens")  # their 0 has a test of its own,
 
 @pytest.mark.parametrize(
     "defaults",
-    [MinerConfig(), *(pytest.param(each, marks=pytest.mark.long) for each in (TrainConfig(), SimulationConfig()))],
+    [
+        MinerConfig(),
+        *(pytest.param(each, marks=pytest.mark.slow(ci=False)) for each in (TrainConfig(), SimulationConfig())),
+    ],
     ids=lambda defaults: type(defaults).__name__,
 )
 def test_every_setting_arrives_by_every_way(defaults, tmp_path):

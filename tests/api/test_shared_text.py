@@ -68,7 +68,7 @@ def models(run):
     return [record.model for record in run.records()]
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_both_ways_out_give_the_same_model_and_restarts_lose_nothing(pair):
     axon = {"port": 0, "validators": [pair.validator]}
     with pair.miner(axon=axon) as miner:

@@ -8,7 +8,7 @@ from safetensors.torch import load_file
 import fedgpt2
 from fedgpt2.reporting.observe.observer import Observer
 from tests.federation.federation import write_corpus
-from tests.records import edit_entry
+from tests.support.records import edit_entry
 
 
 @pytest.fixture

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 import fedgpt2
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
-pytestmark = [pytest.mark.long, pytest.mark.federation]
+pytestmark = [pytest.mark.slow(ci=False), pytest.mark.federation]
 
 
 @contextmanager

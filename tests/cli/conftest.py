@@ -10,7 +10,7 @@ import psutil
 import pytest
 
 from tests.federation.program import MAIN, Forked, start_server
-from tests.waiting import FOREVER, TIMEOUT
+from tests.support.waiting import FOREVER, TIMEOUT
 
 SRC = Path(__file__).parents[2] / "src"
 
@@ -52,7 +52,7 @@ def running(folder: Path) -> list[psutil.Process]:
     return found
 
 
-@pytest.fixture(scope="session", params=["small", pytest.param("as shipped", marks=pytest.mark.long)])
+@pytest.fixture(scope="session", params=["small", pytest.param("as shipped", marks=pytest.mark.slow(ci=False))])
 def shown(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Shown:
     """A demo of six rounds: too few to learn, enough for every one of the hostile miner's lies."""
     start_server()

@@ -7,7 +7,7 @@ from fedgpt2.cli import demo
 from fedgpt2.cli.main import main as run_command
 from fedgpt2.config import Model
 from tests.released.archives import write_hotkey
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 
 def main(argv):

@@ -32,7 +32,7 @@ from fedgpt2.system.storage.files import exclusive
 from fedgpt2.validator.program import addresses_of, check_names
 from fedgpt2.validator.run import notices
 from tests.federation.federation import free_port
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.usefixtures("short_samples")
 
@@ -157,7 +157,7 @@ def test_a_lost_hotkey_is_replaced(wallet, half):
     assert hotkey(wallet, create=True, notice=str).ss58_address != address
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_a_lost_hotkey_is_restored(wallet, half, tmp_path, monkeypatch):
     address, seed, said = half
     monkeypatch.setenv("HOME", str(tmp_path))
@@ -284,7 +284,7 @@ def run(trained, port, tmp_path, capsys):
     return copy
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize(
     ("mistake", "pattern", "corrected"),
     [
@@ -302,7 +302,7 @@ def test_a_validator_that_cannot_train(run, taken, mistake, pattern, corrected):
     assert run.rounds(values["new"] if "--run.dir" in corrected else None) == 3
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_a_run_directory_in_use(run):
     with exclusive(run.path, ""):
         flag = advice(r"choose another (\S+)", run.validator(code=1))
@@ -310,7 +310,7 @@ def test_a_run_directory_in_use(run):
     assert run.rounds(f"{run.path}-2") == 3
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize("lost", ["ledger.sqlite", "config.json", "checkpoints"])
 def test_a_lost_part_of_a_run(run, lost):
     aside = (run.path / lost).rename(run.path.with_name("aside"))
@@ -323,7 +323,7 @@ def test_a_lost_part_of_a_run(run, lost):
     assert run.rounds() == run.rounds(f"{run.path}-2") == 3
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_damaged_checkpoints_are_removed_but_never_the_last_one(run, trained):
     for file in run.path.glob("checkpoints/*/model.safetensors"):
         file.write_bytes(file.read_bytes()[:-1])
@@ -336,7 +336,7 @@ def test_damaged_checkpoints_are_removed_but_never_the_last_one(run, trained):
     assert run.rounds() == 3
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_a_damaged_evaluation_key(run):
     (run.path / "evaluation.key").write_text("short")
     Path(advice(r"(\S+) is damaged.*remove it", run.validator(code=1))).unlink()
@@ -344,7 +344,7 @@ def test_a_damaged_evaluation_key(run):
     assert run.rounds() == 3
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_a_ledger_of_a_later_version_names_where_its_version_stands(run):
     with closing(sqlite3.connect(run.path / "ledger.sqlite")) as ledger, ledger:
         ledger.execute("UPDATE meta SET value = '99' WHERE key = 'format'")
@@ -352,7 +352,7 @@ def test_a_ledger_of_a_later_version_names_where_its_version_stands(run):
     assert json.loads((run.path / file).read_text())["versions"]["fedgpt2"] == fedgpt2.__version__
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_no_miner_then_another_key_then_no_free_slot(run, miner):
     port, quick = free_port(), "--axons.wait_seconds 0.5 --run.give_up_seconds 0.1"
     assert "start miners first" in run.validator(f"--axons {port} {quick}", 1)
@@ -367,7 +367,7 @@ def test_no_miner_then_another_key_then_no_free_slot(run, miner):
     assert run.rounds() == 4
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_a_miner_that_works_for_another_validator(run, miner):
     with miner(f"--axon.validators {ALICE}") as address:
         said = run.validator(f"--axons {address} --data.max_slots 2", 1)
@@ -376,7 +376,7 @@ def test_a_miner_that_works_for_another_validator(run, miner):
     assert run.rounds() == 3
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_slow_transfers(run, monkeypatch):
     monkeypatch.setattr(notices, "_SLOW_SECONDS", 0.0)
     monkeypatch.setattr(notices, "_SLOW_SHARE", 0.0)
@@ -387,7 +387,7 @@ def test_slow_transfers(run, monkeypatch):
     assert last.bytes.down + last.bytes.up < (first.bytes.down + first.bytes.up) / 4
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize(
     ("mistake", "code", "pattern", "corrected"),
     [

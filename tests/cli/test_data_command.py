@@ -89,7 +89,7 @@ def test_show_names_pages_windows_and_text(hub: LoopbackHub, tmp_path: Path, cap
     assert "window 2: " not in said
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_the_embedded_corpus_is_shown_too(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     assert main(["data", "verify", *flags(tmp_path, "sample")]) == 0
     assert main(["data", "show", "1", "0", *flags(tmp_path, "sample")]) == 0
@@ -100,7 +100,7 @@ def test_the_embedded_corpus_is_shown_too(tmp_path: Path, capsys: pytest.Capture
     assert " shares; this data set is not cached" in said
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_missing_row_groups_leave_no_slot_without_text(serve, tmp_path: Path, capsys: pytest.CaptureFixture[str]):  # noqa: F811
     serve(repository([[2, 2]] + [[2]] * 33 + [[2, 2]] * 33 + [[2, 2], [2, 2]], pieces=1))
     words = ["--slots", "12", "--rounds", "1", "--data.max_slots", "12", "--data.max_pages", "1", "--data.seq_len", "8"]
@@ -108,7 +108,7 @@ def test_missing_row_groups_leave_no_slot_without_text(serve, tmp_path: Path, ca
     assert " tokens for 12 shares" in capsys.readouterr().out
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_a_run_ends_with_the_epochs_that_verify_counts_and_show_reads_its_records(tmp_path, capsys, short_samples):
     pairs = [json.dumps({"question": f"What follows {n}?", "answer": f"It is {n + 1}."}) for n in range(50)]
     (tmp_path / "a.jsonl").write_text("\n".join(pairs))

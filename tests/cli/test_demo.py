@@ -29,8 +29,8 @@ from fedgpt2.reporting.observe.board import Board
 from fedgpt2.reporting.observe.observer import RunStart
 from fedgpt2.system.launch.local_miners import ADMISSIBLE, CYCLE
 from tests.cli.conftest import Shown, demo, environment, running
-from tests.records import miner_record, round_record
-from tests.waiting import TIMEOUT
+from tests.support.records import miner_record, round_record
+from tests.support.waiting import TIMEOUT
 
 TEXT = "The state of the Union is strong, naïve\n\n  and 1,234 tokens long."
 
@@ -104,7 +104,7 @@ def test_sampling_is_a_function_of_its_seed(shown: Shown, capsys: pytest.Capture
     assert said[0] == said[1] != said[2]
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_on_a_terminal_it_asks_for_prompts_until_ctrl_d(shown: Shown) -> None:
     ours, theirs = pty.openpty()
     command = [sys.executable, "-m", "fedgpt2", "sample", "--run.dir", str(shown.folder), "--tokens", "3"]
@@ -259,7 +259,7 @@ def test_a_folder_that_holds_something_is_left_alone(tmp_path: Path, capsys: pyt
 
 
 @pytest.mark.parametrize(
-    "number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.long), signal.SIGKILL]
+    "number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.slow(ci=False)), signal.SIGKILL]
 )
 def test_whatever_ends_the_demo_ends_its_children(
     number: signal.Signals, tmp_path: Path, promised: Callable[[float], float]

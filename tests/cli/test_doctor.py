@@ -77,7 +77,7 @@ def test_too_little_memory(findings: Findings) -> None:
     assert "choose a smaller --model.preset" in findings("miner", *huge)["speed"]
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_an_unreachable_hub(findings: Findings, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("huggingface_hub.constants.ENDPOINT", f"http://127.0.0.1:{closed_port()}")
     hub = ("--data.source", "refinedweb", "--data.cache", str(tmp_path / "cache"))

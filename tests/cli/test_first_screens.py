@@ -8,8 +8,8 @@ import pytest
 from fedgpt2.cli.commands import COMMANDS, SECTIONS
 from fedgpt2.cli.main import main
 from fedgpt2.config.flags import flags_of
-from tests.documents import ROOT
-from tests.sums import write_conversations
+from tests.support.documents import ROOT
+from tests.support.sum_conversations import write_conversations
 
 GUIDES = ("README.md", *(f"docs/{name}.md" for name in ("tutorial", "fine-tune", "lora", "join", "conversations")))
 

@@ -20,7 +20,7 @@ from fedgpt2.config import MinerConfig
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.protocol.identity.signing import parse_hotkey
 from fedgpt2.system.launch.process import importing
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 HEAVY = {"torch", "bittensor", "aiohttp", "numpy", "rich", "tiktoken"}
 SRC = Path(__file__).parents[2] / "src"
@@ -111,7 +111,7 @@ def test_a_home_that_is_none_is_one_line(words: list[str], capsys: pytest.Captur
     assert capsys.readouterr().err == f"fedgpt2 {command}: {flag} {value}: no such home directory\n"
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_an_attack_that_is_none_is_one_line() -> None:
     answer = python("-m", "fedgpt2.cli.hostile", "--attack", "nosuch", "--device", "cpu")
     assert answer.returncode == 2
@@ -129,7 +129,7 @@ def test_an_encoding_without_a_character_gets_its_number(encoding: str, said: by
     assert (done.stdout.strip(), done.stderr) == (said, b"")
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_a_program_started_without_output_runs_all_the_same() -> None:
     line = f'"{sys.executable}" -m fedgpt2 sample --run.dir /nosuch >&- 2>&-'
     done = subprocess.run(line, shell=True, env={"PYTHONPATH": str(SRC)}, check=False)  # noqa: S602
@@ -250,7 +250,7 @@ def test_a_process_without_other_threads_ends_the_usual_way() -> None:
     assert python("-c", code).stdout == "bye\n"
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize(
     ("command", "module"), [("miner", "cli.parsing"), ("miner", "miner.program"), ("validator", "validator.program")]
 )

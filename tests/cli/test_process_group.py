@@ -7,7 +7,7 @@ import pytest
 
 from fedgpt2.system.launch import process_group
 from fedgpt2.system.launch.process_group import ProcessGroup
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 
 @pytest.fixture(autouse=True)

@@ -23,7 +23,7 @@ from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.validator.ranking.table import ranks
 from tests.cli.conftest import environment
-from tests.named import ADA, NAMES, RIVAL, is_harmless, write_named_run
+from tests.support.hostile_names import ADA, NAMES, RIVAL, is_harmless, write_named_run
 from tests.validator.ranking.runs import SENDER, edit, write_run
 from tests.validator.ranking.worlds import noisy_rounds, refused, with_evidence
 

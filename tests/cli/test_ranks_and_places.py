@@ -6,7 +6,7 @@ from fedgpt2.cli.main import main
 from fedgpt2.config import Ranking
 from fedgpt2.protocol.round_record import Check
 from fedgpt2.validator.ranking.table import no_evidence
-from tests.records import miner_record, round_record
+from tests.support.records import miner_record, round_record
 from tests.validator.ranking.runs import write_run
 
 

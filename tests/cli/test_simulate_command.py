@@ -26,8 +26,8 @@ from fedgpt2.reporting.observe.observer import RunStart
 from fedgpt2.tools.simulate.participants import Participants
 from fedgpt2.tools.simulate.result import Result, summarise
 from fedgpt2.types import Hotkey
-from tests.records import miner_record, round_record
-from tests.waiting import TIMEOUT
+from tests.support.records import miner_record, round_record
+from tests.support.waiting import TIMEOUT
 
 SRC = Path(__file__).parents[2] / "src"
 
@@ -54,7 +54,7 @@ def start(*flags: str, cwd: Path) -> "subprocess.Popen[str]":
     )
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_json_is_all_of_stdout_and_progress_goes_to_stderr(small: tuple[str, ...], tmp_path: Path) -> None:
     attacked = ("--miners", "4", "--byzantine", "1", "--attack", "nan")
     with start(*small, *attacked, "--rounds", "2", "--json", cwd=tmp_path) as child:
@@ -70,7 +70,7 @@ def test_json_is_all_of_stdout_and_progress_goes_to_stderr(small: tuple[str, ...
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_interrupted_it_says_so_and_leaves_nothing_behind(
     small: tuple[str, ...], tmp_path: Path, promised: Callable[[float], float]
 ) -> None:

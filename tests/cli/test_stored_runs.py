@@ -24,7 +24,7 @@ from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.run.directory import open_run_directory
 from fedgpt2.validator.step.training import Training
-from tests.records import round_record
+from tests.support.records import round_record
 
 Write = Callable[..., tuple[Path, FlatState]]
 

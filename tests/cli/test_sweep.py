@@ -46,7 +46,7 @@ def test_the_process_of_a_variant_gets_its_settings(more: list[str]) -> None:
     assert parse(SimulateSettings(), variant.flags(), prog="").config() == variant.config
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_a_sweep_gives_the_results_of_single_simulations(
     words: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

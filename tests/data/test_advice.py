@@ -14,7 +14,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from fedgpt2.errors import CorpusError, UsageError
-from tests.platforms import TAR_FILTER
+from tests.support.platforms import TAR_FILTER
 
 from .hub import LoopbackHub
 from .writers import arrow, documents_of, has_tokens_of, json_lines, lines, opened, parquet, save, table

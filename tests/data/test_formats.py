@@ -38,7 +38,7 @@ DOCUMENTS = documents_of(0)
 PLAIN = documents_of(0, odd=["café"])
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 40))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow(ci=False)) for seed in range(1, 40))])
 def test_one_corpus_gives_the_same_tokens_in_every_format_and_variant(tmp_path, monkeypatch, seed):
     draw, documents = random.Random(seed), [*documents_of(seed), *documents_of(~seed, 2, (1500, 3000))]  # noqa: S311
     draw.shuffle(documents)

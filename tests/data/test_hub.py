@@ -13,7 +13,7 @@ from fedgpt2.data.page_source import SourceFile
 from fedgpt2.data.shards import fixed_folder
 from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 from .hub import Fault, LoopbackHub, _Handler
 

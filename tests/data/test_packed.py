@@ -72,7 +72,7 @@ def test_offsets_are_those_of_the_library():
         assert [*map(tuple, offsets.tolist())] == theirs.offsets
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(each, marks=pytest.mark.long) for each in (1, 2, 3))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(each, marks=pytest.mark.slow(ci=False)) for each in (1, 2, 3))])
 def test_each_conversation_is_once_in_the_pages_whole_and_with_its_answers_marked(tmp_path, seed):
     rng = np.random.default_rng(seed)
     conversations = [

@@ -26,7 +26,7 @@ from fedgpt2.data.parquet import REFINEDWEB_COMMIT, ParquetSource, Place
 from fedgpt2.data.sources import open_corpus, open_source
 from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError, EmptyShareError, Reason, Refused, UsageError
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 from .hub import Fault, LoopbackHub
 from .refinedweb import repository, rows, shard
@@ -391,7 +391,7 @@ for page in range(4):
 """
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_killed_while_it_fetches_a_process_leaves_nothing_wrong(hub: LoopbackHub, tmp_path: Path):
     environment = {**os.environ, "HF_ENDPOINT": hub.url, "PYTHONPATH": os.pathsep.join(p for p in sys.path if p)}
     argv = [sys.executable, "-c", FETCH, str(tmp_path / "killed")]

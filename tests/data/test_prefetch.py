@@ -8,7 +8,7 @@ from pathlib import Path
 from fedgpt2.data.corpus import Corpus, Prefetcher
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.errors import CorpusError
-from tests.waiting import FOREVER, TIMEOUT
+from tests.support.waiting import FOREVER, TIMEOUT
 
 from .refinedweb import repository
 from .test_parquet_source import UNEVEN, config_of

@@ -23,7 +23,7 @@ from fedgpt2.data.text import open_text
 from fedgpt2.errors import CorpusError, Refused
 from fedgpt2.model.tokenizer.gpt2 import EOT, GPT2Tokenizer, load
 from fedgpt2.types import AddedToken
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 from .hub import LoopbackHub
 from .writers import config_of, documents_of, every_text, json_lines, opened, parquet, save, table, texts
@@ -48,7 +48,7 @@ def as_released(path, cache, seq_len=32):
     return divide(open_text(files.listing.shards(), files.store), config, seq_len, seed=1)
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 20))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow(ci=False)) for seed in range(1, 20))])
 def test_text_that_is_cut_on_request_keeps_scheme_1_and_its_variants_have_its_manifest(tmp_path, monkeypatch, seed):
     draw = random.Random(seed)  # noqa: S311
     monkeypatch.setattr("fedgpt2.data.formats.base._BLOCK_BYTES", draw.randrange(500, 20_000))

@@ -19,7 +19,7 @@ from fedgpt2.protocol.messages import Receipt, encode
 from fedgpt2.reporting.ledger.ledger import Admission
 from fedgpt2.types import Digest, Hotkey, WorkId
 from fedgpt2.validator.run.directory import open_run_directory
-from tests.records import round_record
+from tests.support.records import round_record
 
 ROUNDS, NEXT, WINDOWS = 6, 7, 4
 HOTKEYS = [Hotkey(f"5miner{n}") for n in range(3)]

@@ -23,7 +23,7 @@ from fedgpt2.data.sources import open_corpus
 from fedgpt2.data.store import Store
 from fedgpt2.data.tokens import TokenCache, Tokens, identity
 from fedgpt2.errors import CorpusError, Reason, Refused
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 from .test_text_source import write_corpus
 from .test_tokens import CountingSource

@@ -77,7 +77,9 @@ def pages_of(documents, *, new):
     return [divide(assign, max(16, min(64, len(assign) >> 12), len(assign) >> 16)), score, report]
 
 
-@pytest.mark.parametrize("seed", [0, 1, 2, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 60))])
+@pytest.mark.parametrize(
+    "seed", [0, 1, 2, *(pytest.param(seed, marks=pytest.mark.slow(ci=False)) for seed in range(3, 60))]
+)
 @pytest.mark.parametrize("new", [False, True], ids=["scheme 2", "scheme 3"])
 def test_pages_are_those_of_the_document(tmp_path, monkeypatch, seed, new):
     draw = random.Random(seed)  # noqa: S311

@@ -10,7 +10,7 @@ from fedgpt2.config import Data
 from fedgpt2.data.page_source import PageSource, Pool
 from fedgpt2.data.sources import open_corpus, open_source
 from fedgpt2.errors import CorpusError, UsageError
-from tests.platforms import linux_only
+from tests.support.platforms import linux_only
 
 FIRST = "The quick brown fox number {} jumps over the lazy dog. "
 REST = "It goes on its way home, over the hills and the fields, and is not seen again. " * 25

@@ -18,7 +18,7 @@ from dataclasses import asdict, dataclass
 from statistics import median
 
 from fedgpt2.reporting.ledger.ledger import Ledger
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 from .federation import Federation, write_corpus
 from .program import start_server, wait_until

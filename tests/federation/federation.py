@@ -7,7 +7,7 @@ import random
 import sqlite3
 
 from fedgpt2.system.launch.local_miners import free_ports
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 from .program import HERE, MAIN, Forked, wait_until
 

@@ -9,9 +9,9 @@ from fedgpt2.data.sample import SampleSource
 from fedgpt2.model.hardware import native_precision, route_fp32
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
 from fedgpt2.reporting.ledger.run_info import package_versions
-from tests.ports import use_own_ports
-from tests.seeded import seed_generators, seed_secrets
-from tests.shortcuts import take_shortcuts
+from tests.support.ports import use_own_ports
+from tests.support.seeded import seed_generators, seed_secrets
+from tests.support.shortcuts import take_shortcuts
 
 torch.set_num_threads(1)  # OpenMP's threads would not survive a fork
 untouched = torch.backends.mkldnn.matmul.fp32_precision

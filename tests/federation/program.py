@@ -17,7 +17,7 @@ from runpy import run_path
 
 import pytest
 
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 __all__ = ["HERE", "MAIN", "Forked", "Program", "Spawned", "start_server", "wait_until"]
 

@@ -20,7 +20,7 @@ from fedgpt2.tools.chaos.faults import LINK
 from fedgpt2.tools.chaos.relay import Relay
 from fedgpt2.validator.followers.takeover.election import in_step
 from fedgpt2.validator.followers.takeover.peers import Peers
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 from .federation import Federation, write_corpus
 from .program import HERE, start_server

@@ -12,7 +12,7 @@ def copied(federation, *flags, **how):
     return int(program.out.split()[-1])
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_a_run_continues_from_a_copy_that_was_made_while_it_went_on(federation, miners):
     validator = federation.validator(miners, "--codec.update", "int4", rounds=0)
     validator.wait_for("round 4 ")

@@ -105,7 +105,7 @@ def test_what_cannot_work_is_refused_at_once(federation, case):
     assert not (federation.folder / ".bittensor").exists()
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize("device", ["cuda", "cpu"])
 def test_the_founding_commands_as_people_start_them(federation, device):
     """On this machine without a GPU each ends at once, naming the way out, and then the next one."""
@@ -187,7 +187,7 @@ def flip(path):
     path.write_bytes(data)
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize("name", ["model.safetensors", "optimizer.safetensors", "state.json", "manifest.json"])
 def test_a_damaged_checkpoint_is_named_and_the_one_before_usable(federation, miners, run, name):
     flip(federation.checkpoint(2) / name)
@@ -203,7 +203,7 @@ def test_a_damaged_checkpoint_is_named_and_the_one_before_usable(federation, min
         assert [row["round"] for row in federation.rows()] == [1, 2, 3]
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_a_checkpoint_of_another_model(federation, shared, miners, run):
     other = shared.validator([miners[0]], "--model.preset", "nano", rounds=2, run="nano")
     other.ended()

@@ -20,7 +20,7 @@ def conformance(federation, axon, *flags):
     return federation.start("conformance", ["conformance", "--axon", axon, *wallet, *flags])
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_the_miner_of_the_package_passes(federation):
     federation.source = "sample"
     checking = conformance(federation, federation.miner("C1").port)

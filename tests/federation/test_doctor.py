@@ -18,7 +18,7 @@ def doctor(federation):
     return run
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_a_trial_round_measures_the_miners(doctor, miners, federation):
     out = doctor(miners, "--codec.profile", "lan")
     assert "ok    round: takes about " in out

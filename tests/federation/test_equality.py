@@ -30,7 +30,7 @@ def _train(federation, precise, setting, optimizer, miners):
     return federation.folder / run
 
 
-@pytest.mark.long  # the next test compares the same way
+@pytest.mark.slow(ci=False)  # the next test compares the same way
 @pytest.mark.parametrize("miners", [1, 2, 4])
 def test_sgd_is_the_big_batch_parameter_by_parameter(federation, precise, setting, miners):
     run = _train(federation, precise, setting, equality.SGD, miners)
@@ -40,7 +40,7 @@ def test_sgd_is_the_big_batch_parameter_by_parameter(federation, precise, settin
     assert found.holds
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_unequal_orders_are_the_big_batch_too(federation, setting):
     miners = [miner(federation, f"U{speed}", "paced", speed) for speed in (40, 160, 640)]
     planned = replace(setting, rounds=10, data=replace(setting.data, windows=0, span=1))
@@ -51,7 +51,7 @@ def test_unequal_orders_are_the_big_batch_too(federation, setting):
     assert found.holds
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize("name", ["ADAMW", "MUON"])
 def test_others_reach_the_big_batch_s_loss(federation, precise, setting, name):
     optimizer = getattr(equality, name)

@@ -10,7 +10,7 @@ from .federation import free_port
 from .followed import followed_run, hotkey_of, reported
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_a_follower_ends_with_the_run_and_its_folder_leads_on(federation, miners):
     port, leading, following = free_port(), hotkey_of(federation, "default"), hotkey_of(federation, "follower")
     own = ["validator", "--wallet.name", "validator", "--wallet.hotkey", "follower", *federation.common()]
@@ -32,7 +32,7 @@ def test_a_follower_ends_with_the_run_and_its_folder_leads_on(federation, miners
     assert (last["round"], last["parent"], last["tokens"]) == (5, rows[-1]["model"], rows[-1]["tokens"])
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 async def test_miners_and_the_other_follower_expose_a_leader(federation, miners, short_samples):
     cheats = {"hidden_order": 1, "false_delay": 2, "two_records": 4}
     flags = "--followers.wait_seconds", 1, "--aggregation.gate", "false", "--model.preset", "1x1x8x16"
@@ -44,7 +44,7 @@ async def test_miners_and_the_other_follower_expose_a_leader(federation, miners,
         assert fedgpt2.check_evidence(folder).result == ("proven" if "two_records" in folder.name else "suspected")
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize("profile", ["loopback", "lan"])
 async def test_a_leader_in_bf16_with_more_threads_is_not_accused(federation, miners, profile):
     flags = "--run.threads", 2, "--codec.profile", profile

@@ -31,7 +31,7 @@ def test_no_room_for_a_checkpoint(federation, miners):
     assert federation.ledger("SELECT DISTINCT attempt FROM entries") == [(0,), (1,)]
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @needs_dev_full
 def test_no_room_for_the_journal(federation, gate):
     slow = federation.gated_miner(gate)
@@ -58,7 +58,7 @@ def test_no_room_to_begin(federation):
     assert complaint == f"fedgpt2 validator: no space left to write {federation.folder / 'run' / 'manifest.json'}{LINE}"
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @needs_dev_full
 def test_no_room_for_a_miners_receipt(federation, miners):
     poor = federation.miner("M1")
@@ -89,7 +89,7 @@ def small_disk(tmp_path):
     subprocess.run(["umount", "--lazy", folder], check=True)
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_a_disk_that_is_really_full(federation, miners, small_disk):
     """It was large enough at the start, and somebody else filled it after the first round."""
     subprocess.run(["mount", "-o", "remount,size=96m", small_disk], check=True)

@@ -38,7 +38,7 @@ def test_each_lie_meets_what_stops_it(federation, three):
     liar.interrupt()
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize("name", ["late", "slow_drip"])
 def test_who_never_finishes_costs_no_step_and_is_left_out(federation, three, name, promised):
     liar = federation.miner("L2", "--attack", name, program=HOSTILE)

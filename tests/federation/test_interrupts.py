@@ -9,7 +9,7 @@ from .federation import free_port
 from .program import Spawned, wait_until
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_in_the_middle_of_real_arithmetic(federation, promised):
     """As people start them, while torch computes in both processes' threads."""
     sample = ("--data.source", "sample")
@@ -54,7 +54,7 @@ def test_nothing_is_lost_in_the_middle_of_a_round(federation, miners, gate, prom
 LOST = "output lost (Broken pipe); the program goes on without it"
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_nothing_is_lost_when_nobody_reads_what_is_said(federation, miners, promised):
     """Ctrl-C on `validator | tee log` ends tee first."""
     validator = federation.validator(miners, "--checkpoint.every", 1000, rounds=0, program="gone_reader:main")
@@ -64,7 +64,7 @@ def test_nothing_is_lost_when_nobody_reads_what_is_said(federation, miners, prom
     assert federation.checkpoint(len(federation.rows())).is_dir()
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_a_miner_serves_on_when_nobody_reads_what_it_says(federation, miners, promised):
     silent = free_port()
     flags = ("--wallet.name", "miners", "--wallet.hotkey", "M1", "--run.dir", federation.folder / "M1")
@@ -77,7 +77,7 @@ def test_a_miner_serves_on_when_nobody_reads_what_it_says(federation, miners, pr
     assert miner.complaint(1, promised(5)) == LOST
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_a_miner_whose_computation_does_not_end_ends_all_the_same(federation, miners, gate, promised):
     slow = federation.gated_miner(gate)
     validator = federation.validator([miners[0], slow], rounds=0)

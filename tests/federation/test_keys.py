@@ -6,7 +6,7 @@ from bittensor_core import Keypair
 STRANGER = Keypair.create_from_uri("//Stranger").ss58_address
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_another_key_on_an_axon_is_refused_until_it_is_accepted(federation, miners):
     first = federation.miner("A")
     validator = federation.validator([miners[0], first], rounds=0)
@@ -42,7 +42,7 @@ def test_another_key_on_an_axon_is_refused_until_it_is_accepted(federation, mine
     assert federation.rows()[-1]["miners"][0]["status"] == "admitted"
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_a_pinned_key_that_does_not_answer_is_gone_on_without(federation, miners):
     good, wrong = miners
     pinned = f"{STRANGER}@127.0.0.1:{wrong.port}"

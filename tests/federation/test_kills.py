@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from tests.waiting import FOREVER
+from tests.support.waiting import FOREVER
 
 ROUND_SECONDS = ("--round.deadline", FOREVER)
 
@@ -38,7 +38,7 @@ def test_a_miner_killed_mid_round_costs_its_share_and_is_used_again(federation, 
     assert any(share["status"] == "admitted" for share in of(rows, slow.hotkey) if share)
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize("codecs", [(), ("--codec.update", "int4")], ids=["weights", "updates"])
 def test_a_killed_validator_collects_the_answers_already_computed(federation, miners, gate, codecs):
     slow, fast = federation.gated_miner(gate), federation.miner("M1")
@@ -68,7 +68,7 @@ def test_a_killed_validator_collects_the_answers_already_computed(federation, mi
     assert federation.ledger("SELECT * FROM admissions") == []  # every round they were for is committed
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_rounds_after_the_last_checkpoint_run_again_to_the_same_weights(federation, miners, gate):
     slow, honest = federation.gated_miner(gate), miners[0]
     flags = (*ROUND_SECONDS, "--checkpoint.every", 3)
@@ -101,7 +101,7 @@ def test_rounds_after_the_last_checkpoint_run_again_to_the_same_weights(federati
         assert filecmp.cmp(resumed, uninterrupted, shallow=False)  # pytest would take minutes to show a difference
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_a_round_is_judged_while_the_next_one_is_computed(federation, gate):
     slow = federation.gated_miner(gate)
     gate.let(1)

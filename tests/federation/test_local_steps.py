@@ -22,7 +22,7 @@ def keep_key(config):
     config.write_text(json.dumps(facts))
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_neither_kills_nor_overlap_change_a_weight(federation):
     first, second = federation.miner("L1", program="unbudgeted_miner:main"), federation.miner("L2")
     federation.same_key("steady", "broken")

@@ -4,14 +4,14 @@ import platform
 
 import pytest
 
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 from .fragmented import FREED_MB
 from .program import wait_until
 from .soak import sample
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="glibc's malloc")
 def test_validator_and_miner_keep_freed_memory_until_the_tenth_round(federation, gate):
     miner = federation.gated_miner(gate, program="fragmented:main")

@@ -19,9 +19,9 @@ from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.system.storage import checkpoints
 from fedgpt2.types import ModelShape
 from tests.cli.test_stored_runs import read_only  # noqa: F401  (a fixture)
-from tests.records import edit_entry
 from tests.released.archives import unpack as unpack_archive
-from tests.waiting import TIMEOUT
+from tests.support.records import edit_entry
+from tests.support.waiting import TIMEOUT
 
 from .test_full_disk import small_disk  # noqa: F401  (a fixture)
 
@@ -98,7 +98,7 @@ def test_other_folders_are_left_alone_without_loading_torch(tmp_path):
     assert content(tmp_path) == before
 
 
-@pytest.mark.parametrize("every_step", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.parametrize("every_step", [False, pytest.param(True, marks=pytest.mark.slow(ci=False))])
 def test_a_kill_loses_nothing(federation, original, migrated, every_step):
     def killed(step):
         folder = shutil.copytree(original, federation.folder / f"run-{step}")

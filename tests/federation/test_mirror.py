@@ -50,9 +50,11 @@ def web_server(folder, faults=()):
     ("faults", "from_mirror"),
     [
         ((), [True, True]),
-        pytest.param(("cut",), [True, True], marks=pytest.mark.long),
+        pytest.param(("cut",), [True, True], marks=pytest.mark.slow(ci=False)),
         (("wrong",), [False, False]),  # after a failure, the miner does not use the mirror for some time
-        pytest.param(("short",) * 3, [True, False], marks=pytest.mark.long),  # it sends only the missing bytes
+        pytest.param(
+            ("short",) * 3, [True, False], marks=pytest.mark.slow(ci=False)
+        ),  # it sends only the missing bytes
     ],
 )
 @pytest.mark.gpt2_vocabulary
@@ -73,7 +75,7 @@ def test_the_validator_sends_only_what_the_mirror_did_not_deliver(federation, tm
     assert ("getting them from the validator" in miner.out) == (False in from_mirror)
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_an_unusable_mirror_only_costs_its_advantage(federation):
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))

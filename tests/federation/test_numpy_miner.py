@@ -25,7 +25,7 @@ def numpy_miner(federation, program=PROGRAM):
     return started
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize(
     ("codecs", "ratio"),  # it knows only fp32; `ratio`: of its bytes to those of the other miner
     [

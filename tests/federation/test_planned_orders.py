@@ -15,7 +15,7 @@ def miner(federation, name, function, speed=0):
     return federation.miner(name, *plugin, environment=environment)
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_three_of_twelve_that_answer_at_once_with_noise_stay_within_a_third(federation):
     fakers = [miner(federation, f"N{number}", "noise") for number in range(3)]
     miners = [*fakers, *(miner(federation, f"S{number}", "paced", 50) for number in range(9))]

@@ -84,7 +84,7 @@ def test_a_miner_says_why_it_cannot_read_the_data_set(federation, serve):  # noq
     assert "row groups" in miner_of(federation, hub.url).complaint()
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_an_epoch_trains_on_all_that_is_fetched(federation, serve, tmp_path):  # noqa: F811
     hub = serve(repository(SHAPE, pieces=1))
     corpus = open_corpus(Data(cache=str(tmp_path / "apart"), **SETTINGS), SEQ_LEN, 1337)
@@ -135,7 +135,7 @@ def cost_what_they_hold(asked, sent, requests, corpus, pages):
     assert requests / len(assigned + held_out) <= 6
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_without_network_both_end_at_once_with_the_way_out(federation):
     begun = [miner_of(federation, NOWHERE), validator_of(federation, NOWHERE, [free_port()], 3)]
     for program in begun:
@@ -144,7 +144,7 @@ def test_without_network_both_end_at_once_with_the_way_out(federation):
         assert "fedgpt2 data prefetch" in said
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize("which", ["miner", "validator"])
 def test_interrupted_while_the_text_is_opened(federation, serve, which):  # noqa: F811
     hub = serve(repository(SHAPE, pieces=1))
@@ -155,7 +155,7 @@ def test_interrupted_while_the_text_is_opened(federation, serve, which):  # noqa
     program.interrupt()
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_interrupted_while_the_first_pages_come(federation, serve):  # noqa: F811
     hub = serve(repository(SHAPE, pieces=1))
     port = free_port()

@@ -11,7 +11,7 @@ import pytest
 from safetensors.torch import load_file
 
 from tests.released.archives import ARCHIVES, FIRST_FLAGS, FOURTH_FLAGS, HONEST, THIRD_FLAGS, unpack, write_hotkey
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 from .federation import Federation, free_port, write_corpus
 from .program import wait_until
@@ -163,7 +163,7 @@ def test_the_page_shows_its_rounds_and_miners(federation, name):
     assert get("settings")["settings"]["model"]["preset"] == then["settings"]["model"]["preset"]
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_its_model_is_sampled_evaluated_and_backed_up(federation, name):
     assert output(federation, "sample", "--run.dir", name, "--tokens", 3, "--device", "cpu").strip()
     flags = ("--data.source", "text:corpus.txt", "--windows", 2, "--device", "cpu", "--json")
@@ -209,8 +209,8 @@ def scheduled(row):
     [
         ("first", True),
         ("default", False),
-        *(pytest.param(*case, marks=pytest.mark.long) for case in [("first", False), ("default", True)]),
-        *(pytest.param("wan", bare, marks=pytest.mark.long) for bare in (False, True)),
+        *(pytest.param(*case, marks=pytest.mark.slow(ci=False)) for case in [("first", False), ("default", True)]),
+        *(pytest.param("wan", bare, marks=pytest.mark.slow(ci=False)) for bare in (False, True)),
     ],
     indirect=["name"],
 )
@@ -243,7 +243,7 @@ def test_it_goes_on_as_its_version_did(federation, name, bare):
 
 @pytest.mark.parametrize(
     "name",
-    ["planned", *(pytest.param(run, marks=pytest.mark.long) for run in ("third", "leader", "follower"))],
+    ["planned", *(pytest.param(run, marks=pytest.mark.slow(ci=False)) for run in ("third", "leader", "follower"))],
     indirect=True,
 )
 def test_a_run_with_planned_orders_goes_on_as_its_version_did(federation, name):
@@ -268,7 +268,9 @@ def test_a_run_with_planned_orders_goes_on_as_its_version_did(federation, name):
     check_outputs(federation, name, begun, then[done:], done)
 
 
-@pytest.mark.parametrize("name", ["streaming", "trained", pytest.param("llama", marks=pytest.mark.long)], indirect=True)
+@pytest.mark.parametrize(
+    "name", ["streaming", "trained", pytest.param("llama", marks=pytest.mark.slow(ci=False))], indirect=True
+)
 def test_a_run_on_whole_documents_goes_on_by_the_command_that_began_it(federation, name):
     then = read(federation, f"{name}.resumed.jsonl")
     begun = read(federation, f"{name}/config.json")

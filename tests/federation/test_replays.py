@@ -36,7 +36,7 @@ def test_an_answer_is_refused_in_the_next_round_though_the_weights_did_not_move(
     replaying.wait_for("round 3: failed by")
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_an_answer_to_a_round_that_was_taken_back_is_refused_when_it_runs_again(federation, miners):
     replaying = federation.miner(program=REPLAYING)
     first = federation.validator([miners[0], replaying], "--checkpoint.every", 100, rounds=0)

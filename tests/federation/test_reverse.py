@@ -30,7 +30,7 @@ def connecting(federation, validator, port, **how):
     return federation.start("R1", flags, **how)
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_it_trains_beside_one_that_the_validator_reaches(federation, miners, hotkeys):
     port = free_port()
     miner = connecting(federation, hotkeys[0], port)

@@ -14,7 +14,7 @@ import pytest
 from fedgpt2.network.link.shared.channel import connect
 from fedgpt2.protocol.messages import encode
 from fedgpt2.protocol.shared_memory import Copied, Hello
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 from .federation import Federation
 from .program import SRC, Spawned, wait_until
@@ -60,7 +60,7 @@ def over_http(tmp_path_factory, corpus, shared):
         return trajectory(federation)
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_speculation_changes_no_bit_and_is_dropped_if_the_gate_changes_the_step(federation, over_http):
     miners = train(federation)
     assert trajectory(federation) == over_http
@@ -78,7 +78,7 @@ def test_shared_bytes_that_the_miner_has_not_signed_never_reach_the_model(federa
     assert not honest.lines("speculation kept")
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_without_segments_each_side_falls_back_to_http_with_one_line(federation):
     miner = start_miner(federation, "M1", "no_memory")
     validator = start_validator(federation, [miner], *GPU, fault="no_memory", rounds=3)
@@ -131,7 +131,7 @@ class WithFullDevShm(Spawned):
         return [*self.PREFIX, sys.executable, "-c", code + "e.exit_process(p.main(sys.argv[1:]))", *self.argv]
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_a_full_dev_shm_does_no_harm(federation):
     if subprocess.run([*WithFullDevShm.PREFIX, "true"], capture_output=True, check=False).returncode:
         pytest.skip("a mount namespace needs root")
@@ -148,7 +148,7 @@ def segments(program):
     return {line.split()[4] for line in lines if "memfd:fedgpt2" in line}
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_thirty_kills_lose_no_committed_round_and_leave_no_shared_memory(federation):
     draw = random.Random(1)  # noqa: S311
     files = set(Path("/dev/shm").iterdir())  # noqa: S108

@@ -2,12 +2,12 @@
 
 import pytest
 
-from tests.platforms import needs_loopback_range
+from tests.support.platforms import needs_loopback_range
 
 from .sharing import share
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @needs_loopback_range
 def test_two_validators_both_get_rounds_and_send_their_complete_weights_once(federation):
     found = share(federation, (2, 1), miners=2, rounds=6, seconds=0.3)
@@ -16,7 +16,7 @@ def test_two_validators_both_get_rounds_and_send_their_complete_weights_once(fed
     assert (found["blamed"], found["left_out"], found["with_complete_weights"]) == (0, 0, 4)
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @needs_loopback_range
 def test_three_validators_get_their_shares_of_the_rounds(federation):
     found = share(federation, (4, 2, 1), miners=6, rounds=70, seconds=2.0)

@@ -35,7 +35,7 @@ def slow_disk(tmp_path_factory):
     return {"LD_PRELOAD": str(library), "PYTHONPATH": str(SRC), "FSYNC_DELAY_MS": delay}
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.skipif(not sys.platform.startswith("linux") or COMPILER is None, reason="needs Linux and a C compiler")
 def test_no_event_loop_waits_for_the_disk(federation, slow_disk):
     how = {"kind": Probed, "environment": slow_disk}

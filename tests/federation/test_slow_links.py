@@ -12,7 +12,7 @@ from .federation import Gate, free_port, write_corpus
 PLANNED = ("--codec.gradient", "planned", "--codec.update", "planned", "--run.eval_every", 100)
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_a_miner_computes_ahead_on_text_that_the_validator_sends(federation, tmp_path):
     gate, other = Gate(tmp_path / "gate"), write_corpus(tmp_path / "other.txt")
     other.write_text(other.read_text().upper())
@@ -34,7 +34,7 @@ def limited(mbits):
     return delayed
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 async def test_slow_links_get_sparse_codecs_and_a_much_slower_one_holds_up_no_round(federation):
     miners, ports = [federation.miner(f"M{number}") for number in range(4)], [free_port() for _ in range(4)]
     relays = [Relay(port, miner.port) for port, miner in zip(ports, miners, strict=True)]

@@ -7,7 +7,7 @@ from fedgpt2.system.launch.local_miners import free_ports
 from .program import Spawned
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_miners_first(federation, miners):
     validator = federation.validator(miners)
     validator.ended()

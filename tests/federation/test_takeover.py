@@ -5,14 +5,14 @@ import shlex
 
 import pytest
 
-from tests.platforms import needs_loopback_range
+from tests.support.platforms import needs_loopback_range
 
 from .takeovers import open_pair, takeovers
 
 pytestmark = needs_loopback_range
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 async def test_the_leader_dies_for_good_twice_and_is_cut_off_once(federation):
     found = await takeovers(federation, 2, 1, 0, "--takeover.lease", 4)
     assert max(kill["repeated"] for kill in found["kills"]) <= 1

@@ -23,7 +23,7 @@ def test_miners_receive_the_weights_once_and_then_updates(federation, miners):
         assert [received(row, miner.hotkey) for row in others] == ["updates"] * 4
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_only_a_restarted_miner_receives_the_weights_again(federation, miners):
     steady, first = miners[0], federation.miner("R1")
     seed = ("--run.seed", 78)
@@ -40,7 +40,7 @@ def test_only_a_restarted_miner_receives_the_weights_again(federation, miners):
     assert [received(row, again.hotkey) for row in rows[before:]] == ["updates"] * 3
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_a_run_may_begin_and_end_to_send_updates(federation, miners):
     for rounds, codec in ((2, "none"), (4, "int4"), (6, "none")):
         federation.validator(miners, "--codec.update", codec, "--run.seed", 79, rounds=rounds).ended()
@@ -50,7 +50,7 @@ def test_a_run_may_begin_and_end_to_send_updates(federation, miners):
     assert got[5] == "weights"
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_a_run_that_sent_bf16_goes_on_with_the_profile_lan_and_exports_both_parts(federation, miners):
     federation.validator(miners, "--codec.state", "bf16", rounds=1).ended()
     federation.validator(miners, "--codec.profile", "lan", rounds=2).ended()

@@ -40,7 +40,7 @@ def assigned_tokens(run, source):
     ]
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_it_reaches_miners_and_followers_and_stays_with_the_run(federation):
     federation.source = str(write_text(federation.folder / "text.txt"))
     miner_port, follower_port = free_port(), free_port()

@@ -9,7 +9,7 @@ import torch
 
 from tests.federation.federation import Federation
 from tests.federation.program import MAIN, SRC, Forked, Spawned
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 __all__ = ["EMULATED", "KINDS", "REAL", "OnGpus", "kinds"]
 
@@ -20,7 +20,9 @@ EMULATED = pytest.mark.skipif(bool(REAL), reason="needs the emulator")
 
 def kinds(*short):
     """Run a test on each kind of GPU; in `make test` only on those named, if any are."""
-    marked = [pytest.param(kind, marks=pytest.mark.long if short and kind not in short else ()) for kind in KINDS]
+    marked = [
+        pytest.param(kind, marks=pytest.mark.slow(ci=False) if short and kind not in short else ()) for kind in KINDS
+    ]
     return pytest.mark.parametrize("kind", marked)
 
 

@@ -48,7 +48,7 @@ def test_a_gpu_trains_as_the_cpu_does_and_copies_its_weights_once_a_round():
     assert second_device.sizes["other"]["d2h"].count(weights[0].nbytes) == 1 + rounds < 24
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @isolated
 def test_a_smaller_card_gives_up_the_average_and_then_the_optimizers_state():
     second_device.install(numbers=False)

@@ -7,7 +7,7 @@ import pytest
 from tests.gpu.federation import EMULATED, REAL, kinds
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @kinds("cuda")
 def test_a_miner_out_of_memory_halves_its_micro_batch(gpus):
     """The logits take 206 MB in any case, and their softmax 13 MB more for each window."""
@@ -52,7 +52,7 @@ def test_a_validator_without_memory_says_one_line(gpus):
     assert gpus.rows() == []
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @EMULATED
 @kinds("cuda")
 def test_a_miner_without_a_compiler_says_so_and_computes(gpus):
@@ -61,7 +61,7 @@ def test_a_miner_without_a_compiler_says_so_and_computes(gpus):
     assert len(miner.lines("torch.compile is not used: RuntimeError: Cannot find a working triton")) == 1
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @kinds()
 def test_a_miner_serves_the_next_run_after_an_order_was_too_late(gpus):
     miner = gpus.miner("M1", "--gradient.micro_batch", 1, "--gradient.compile", "off")
@@ -73,7 +73,7 @@ def test_a_miner_serves_the_next_run_after_an_order_was_too_late(gpus):
     gpus.train([miner], rounds=2)
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @kinds("cuda")
 def test_the_doctor_finds_a_small_and_wrong_gpu(gpus):
     argv = ["doctor", "miner", *gpus.common(), "--device", gpus.second, "--axon.port", 0, "--model.preset", "tiny"]
@@ -85,7 +85,7 @@ def test_the_doctor_finds_a_small_and_wrong_gpu(gpus):
     assert "computes a wrong gradient" in found["gradient"][1]
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @kinds("cuda")
 def test_evaluate_and_sample_on_a_full_or_missing_gpu_name_the_cpu(gpus):
     gpus.train([gpus.miner()], rounds=1)

@@ -48,7 +48,7 @@ def test_the_padded_head_gives_the_gradient_of_the_cpu(device, precision, error)
     assert GPT2(SHAPE, initialise(SHAPE, 0).to(device)).scores(torch.float32).shape[1] == 50_304
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @isolated
 def test_a_plugin_serves_a_miner_on_a_gpu():
     second_device.install()
@@ -70,7 +70,7 @@ def test_the_host_waits_no_more_often_for_more_micro_batches():
     assert eight["syncs"] == one["syncs"] == 4  # weights and tokens to the device, loss and gradient back
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize("device", ["cuda:1", "mps"])
 @isolated
 def test_a_micro_batch_that_does_not_fit_is_halved_for_good(device):

@@ -17,7 +17,7 @@ from tests.gpu.test_train import started
 from tests.model.families.models import save_model
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @isolated
 def test_longer_conversations_leave_the_validator_less_of_the_gpu():
     disable_progress_bar()

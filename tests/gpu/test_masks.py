@@ -8,10 +8,10 @@ from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.types import ModelShape
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated
-from tests.packed import error, gradient_of, unequal
+from tests.support.packed_conversations import error, gradient_of, unequal
 
 SHAPE = ModelShape(n_layer=1, n_head=2, n_embd=16, block_size=16, vocab_size=257)
-LONG = pytest.mark.long
+LONG = pytest.mark.slow(ci=False)
 
 
 @pytest.mark.parametrize(

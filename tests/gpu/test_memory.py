@@ -72,7 +72,7 @@ def test_a_lean_run_takes_the_same_steps_and_audits_alike():
     assert (found[-1] - wanted[-1]).norm() < 0.03 * wanted[-1].norm()  # the CPU may be faster in bf16
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @EMULATED
 @kinds("cuda")
 def test_a_lean_validator_audits_pays_and_resumes(gpus):

@@ -18,7 +18,7 @@ from fedgpt2.validator.step.training import Training
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated
 from tests.gpu.test_memory import CONFIG, WINDOWS
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 CHANCE = 0.3  # seconds for the second thread to reach the device; on a slow machine the test then only shows less
 

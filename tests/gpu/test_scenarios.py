@@ -60,7 +60,7 @@ def test_the_commands_of_the_readme(gpus):
         check_miner(miner, (2, 3, 4), most=1)
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @kinds("cuda")
 def test_a_run_goes_on_on_the_cpu_and_back_and_the_tools_read_it(gpus):
     miners = [gpus.miner()]
@@ -78,7 +78,7 @@ def test_a_run_goes_on_on_the_cpu_and_back_and_the_tools_read_it(gpus):
     assert texts[1] == texts[0]
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @kinds("cuda")
 def test_four_miners_are_audited_and_paid(gpus):
     miners = [gpus.miner(f"M{number}", "--gradient.log", "on" if number % 2 else "off") for number in range(4)]
@@ -88,7 +88,7 @@ def test_four_miners_are_audited_and_paid(gpus):
     assert [miner["pay"] for miner in gpus.rows()[-1]["miners"]] == [0.25] * 4
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @kinds()
 def test_four_miners_are_ranked_by_places(gpus):
     miners = [gpus.miner(f"M{number}") for number in range(4)]
@@ -97,13 +97,13 @@ def test_four_miners_are_ranked_by_places(gpus):
     assert all(miner["rating"] is not None for miner in gpus.rows()[-1]["miners"])
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @kinds("mps")
 def test_the_profile_lan_trains_and_resumes(gpus):
     check_profile(gpus, "lan")
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @kinds("cuda")
 def test_the_profile_wan_trains_and_resumes(gpus):
     check_profile(gpus, "wan")
@@ -121,7 +121,7 @@ def check_profile(gpus, profile):
     assert bool(list(gpus.folder.glob("M1/*/runs/*/round-000004"))) is (profile == "wan")
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @kinds("cuda")
 def test_bf16_both_ways_halves_the_copies(gpus):
     """The default for `small` and larger."""
@@ -130,7 +130,7 @@ def test_bf16_both_ways_halves_the_copies(gpus):
     check_miner(miners[0], (2, 3, 4), most=0.5)
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @kinds()
 @pytest.mark.parametrize(
     "flags",
@@ -150,7 +150,7 @@ def test_every_codec_and_optimizer(gpus, flags):
     assert len({row["model"] for row in gpus.rows()}) == 3
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @kinds()
 def test_an_export_starts_another_run(gpus):
     miners, exported = [gpus.miner()], gpus.folder / "exported"
@@ -160,7 +160,7 @@ def test_an_export_starts_another_run(gpus):
     assert gpus.rows("tuned")[0]["initial_val_loss"] < gpus.rows()[0]["initial_val_loss"]
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @kinds("mps")
 @pytest.mark.parametrize(
     "flags",
@@ -184,7 +184,7 @@ def test_the_doctor_tries_the_micro_batch_and_compares_with_the_cpu(gpus):
     assert "ok    gradient: differs from the CPU's by" in printed
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @kinds()
 def test_the_doctor_of_a_validator(gpus):
     doctor = gpus.validator([gpus.miner()], command=("doctor", "validator"))
@@ -192,7 +192,7 @@ def test_the_doctor_of_a_validator(gpus):
     assert doctor.out.endswith("ready\n")
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @kinds()
 def test_the_best_weights_of_a_gpu_outlast_a_restart(gpus):
     miners, flags = [gpus.miner()], ("--run.patience", 5, "--run.eval_every", 1)
@@ -203,7 +203,7 @@ def test_the_best_weights_of_a_gpu_outlast_a_restart(gpus):
     assert (gpus.folder / "run/checkpoints/round-000003/best.safetensors").exists()
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @kinds()
 @pytest.mark.parametrize(("family", "rank"), [("llama", 4), ("qwen3", 0)])
 def test_other_families_are_tuned_and_used_with_and_without_adapters(gpus, family, rank):

@@ -25,7 +25,7 @@ from fedgpt2.validator.step import evaluation
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated
 from tests.gpu.test_kernels import SHAPE, WINDOWS, gradient
-from tests.waiting import FOREVER, TIMEOUT
+from tests.support.waiting import FOREVER, TIMEOUT
 
 
 @contextmanager

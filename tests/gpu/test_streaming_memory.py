@@ -103,7 +103,7 @@ def test_a_streaming_miner_on_a_gpu_passes_exact_checks(gpus):
     assert all("state" in each and each["cosine"] > 0.995 for each in openings), openings
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @kinds("cuda")
 def test_miners_with_room_stream_to_a_validator_on_a_gpu(gpus):
     gpus.validator([gpus.miner("M0"), gpus.miner("M1")], *STREAMING, rounds=4).ended(0)

@@ -115,7 +115,7 @@ def peak_of_a_round(config):
     return second_device.state.peak
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize("precision", ["bf16", "fp32"])
 @pytest.mark.parametrize("free", [FREE_OF_8_GB, 11_800_000_000, 16_000_000_000])
 @isolated

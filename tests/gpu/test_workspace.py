@@ -16,7 +16,7 @@ from fedgpt2.training.state.versions import WeightVersions
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated
 from tests.miner.test_orders import ORDER, SCHEMA
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 
 def on_gpu():

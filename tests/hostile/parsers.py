@@ -1,4 +1,4 @@
-"""Everything that reads bytes of others, as functions of any bytes, for `test_corpus.py` and `tests_long/fuzz.py`.
+"""All that reads bytes of others, as functions of any bytes, for `test_corpus.py` and `tests_integration/fuzz.py`.
 
 They may refuse the bytes by a PeerError or CorpusError. Any other error is a fault, also one that is only logged.
 """

@@ -32,7 +32,7 @@ from fedgpt2.reporting.dashboard.live import LiveRun
 from fedgpt2.reporting.dashboard.server import serve
 from fedgpt2.reporting.observe.observer import RunStart
 from fedgpt2.training.gradient.registry import build
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 __all__ = ["OWN", "PEER", "PORTS", "STRANGER", "Port"]
 

@@ -1,4 +1,4 @@
-"""Inputs that `tests_long/fuzz.py` found: none of them causes an error that is no refusal."""
+"""Inputs that `tests_integration/fuzz.py` found: none of them causes an error that is no refusal."""
 
 from pathlib import Path
 

@@ -9,16 +9,16 @@ import pytest
 
 from fedgpt2.config import Limits
 from fedgpt2.network.link.client import Address, AxonClient, open_session
-from tests.platforms import needs_loopback_range
+from tests.support.platforms import needs_loopback_range
 
 from .ports import OWN, PEER, PORTS, STRANGER
 from .sending import attack, request
 
 FORGED = {"X-Bittensor-Signature": "0x" + "ab" * 64}
-PAGES = [pytest.param(name, marks=pytest.mark.long) for name in ("page", "metrics")]  # served like the axon
+PAGES = [pytest.param(name, marks=pytest.mark.slow(ci=False)) for name in ("page", "metrics")]  # served like the axon
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize("name", ["axon", "validator", *PAGES])
 async def test_unfinished_requests_make_room(name, while_serving):
     """Each of 1,000 connections sends a byte every 0.2 s; the server closes the oldest of them."""
@@ -27,7 +27,7 @@ async def test_unfinished_requests_make_room(name, while_serving):
         assert await while_serving(port.ask, sending) == {0: 744}
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize("name", ["axon", "validator"])
 async def test_unknown_keys_are_refused(name, while_serving):
     async with PORTS[name]() as port:

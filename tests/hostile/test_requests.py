@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 from .ports import PEER, PORTS
 from .sending import attack, request
@@ -36,7 +36,7 @@ ALIKE = ("deflate bomb", "br bomb", "zstd bomb")  # refused by the same line as 
 
 
 @pytest.mark.parametrize(
-    "case", [pytest.param(case, marks=pytest.mark.long) if case in ALIKE else case for case in CASES]
+    "case", [pytest.param(case, marks=pytest.mark.slow(ci=False)) if case in ALIKE else case for case in CASES]
 )
 async def test_a_hostile_request_is_refused(case, while_serving):
     method, headers, more, statuses, reason = CASES[case]
@@ -56,7 +56,7 @@ ENDS = {  # seconds from byte to byte, how the connection ends, status, reason
 }
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize("case", ENDS)
 async def test_a_body_that_does_not_arrive_is_given_up(case, while_serving):
     """Each is the start of a large order, with the validator's valid signature."""

@@ -14,7 +14,7 @@ from fedgpt2.network.link.client import Address, AxonClient, open_session
 from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.tools.bench.worker import forget_peak, memory
 from fedgpt2.training import codec
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 from .load import BODIES_MB
 from .ports import OWN, PEER, PORTS
@@ -67,7 +67,8 @@ SPARSER -= {"top32", "sparse16", "signs32"}
 
 
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=pytest.mark.long) if name in SPARSER else name for name in codec.CODECS.names]
+    "name",
+    [pytest.param(name, marks=pytest.mark.slow(ci=False)) if name in SPARSER else name for name in codec.CODECS.names],
 )
 def test_a_body_decodes_to_no_more_than_the_model(name):
     """The receiver takes the sizes from the model; a header with others is refused before memory is allocated."""

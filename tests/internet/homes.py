@@ -21,7 +21,7 @@ from contextlib import ExitStack, contextmanager
 from itertools import count
 from pathlib import Path
 
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 RELAY_HOST = "11.0.0.1"  # these must count as public; they exist only in the namespaces
 PUBLIC = {"host": "11.0.0.2", "friend": "11.0.0.3"}

@@ -32,7 +32,7 @@ from fedgpt2.protocol.tensors import PREFIX, model_digest, work_id
 from fedgpt2.training import codec
 from fedgpt2.training.gradient import registry
 from fedgpt2.types import ModelShape
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 SHAPE = ModelShape(n_layer=1, n_head=1, n_embd=8, block_size=16)
 CPU = torch.device("cpu")

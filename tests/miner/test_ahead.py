@@ -17,7 +17,7 @@ from fedgpt2.training.gradient.sketch import Sketcher
 from fedgpt2.training.gradient.strategy import check_stop
 from fedgpt2.training.state.versions import WeightVersions
 from fedgpt2.validator.audit.logs.compare import cosine
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 from .conftest import EXACT, SHAPE
 

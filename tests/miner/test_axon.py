@@ -14,7 +14,7 @@ from fedgpt2.miner.service import Miner
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.network.link.http_server import Server
 from fedgpt2.protocol.messages import encode
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.usefixtures("virtual_clock")
 

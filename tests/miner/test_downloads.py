@@ -20,11 +20,11 @@ from fedgpt2.network.link.dial import DialLink
 from fedgpt2.network.link.download import Downloader
 from fedgpt2.network.link.mirror import Mirror
 from fedgpt2.protocol.tensors import work_id
-from tests.waiting import FOREVER, TIMEOUT
+from tests.support.waiting import FOREVER, TIMEOUT
 
 
 class Bucket:
-    """Answers obstore's requests. It checks no signatures; tests_long/test_object_storage.py has a server that does."""
+    """Answers obstore's requests. It checks no signatures, unlike the server of the integration tests."""
 
     def __init__(self):
         self.objects = {}

@@ -14,7 +14,7 @@ from fedgpt2.network.link.dial import DialLink
 from fedgpt2.protocol.messages import Contribution
 from fedgpt2.protocol.streaming import STREAMING, StreamRequest
 from fedgpt2.protocol.tensors import work_id
-from tests.waiting import FOREVER, TIMEOUT
+from tests.support.waiting import FOREVER, TIMEOUT
 
 from .test_ahead import AHEAD, Run, Watched
 from .test_downloads import open_bucket

@@ -30,7 +30,7 @@ from fedgpt2.protocol.messages import Caps, Contribution
 from fedgpt2.training.gradient import registry
 from fedgpt2.training.gradient.strategy import Result
 from fedgpt2.types import ModelShape
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 from .conftest import CPU, DATA, EXACT, SHAPE, Validator
 
@@ -329,7 +329,7 @@ async def test_a_miner_that_ends_in_the_middle_of_its_work_has_not_failed(rig, s
     assert [error.reason for error in said] == [Reason.CUT_OFF]
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 async def test_a_real_computation_is_cancelled_within_a_block(rig, source, signers):
     shape = ModelShape(n_layer=4, n_head=4, n_embd=64, block_size=64)
     corpus = Corpus(source, build_manifest(source, DATA, 64, 7))

@@ -86,7 +86,7 @@ def test_a_run_that_goes_far_back_keeps_its_oldest_state(tmp_path: Path, steady:
     assert [path.name for path in tmp_path.glob("far/*/*")] == ["round-000001"]
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("unused", [{1}, {3}, {1, 3}, {1, 2, 3, 4}, {2, 4}])
 def test_unused_answers_take_nothing_from_the_next_ones(tmp_path: Path, unused: set[int], *, restarts: bool) -> None:

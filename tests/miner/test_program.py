@@ -21,7 +21,7 @@ from fedgpt2.event_loop import Stop
 from fedgpt2.miner import program
 from fedgpt2.miner.program import run_miner
 from fedgpt2.model import hardware
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 ROOT = Path(__file__).parents[2]
 
@@ -117,7 +117,7 @@ def start(tmp_path, *flags):
     )
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_the_program_makes_its_key_listens_and_ends_on_ctrl_c(tmp_path, promised):
     process = start(tmp_path)
     try:

@@ -13,7 +13,7 @@ from fedgpt2.miner.local_state import LocalState
 from fedgpt2.system.storage import checkpoints
 from fedgpt2.system.storage.budget import WriteBudget
 from tests.miner.test_local_state import CPU, at, contents, receipt, state, work
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 NEVER, ALWAYS = math.inf, -math.inf  # when the miner began, so that a write is never or always due
 
@@ -36,7 +36,7 @@ def on_disk(tmp_path: Path):
     return sorted(int(path.name[-6:]) for path in tmp_path.glob("timed/*/round-*"))
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize("began", [NEVER, ALWAYS])
 @pytest.mark.parametrize("unused", [set(), {1}, {2, 3, 6}])
 def test_repeated_rounds_and_unused_answers_are_as_with_a_write_per_round(tmp_path, timed, began, unused):

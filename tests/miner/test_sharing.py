@@ -10,7 +10,7 @@ from fedgpt2.errors import Reason
 from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, Traffic
 from fedgpt2.network.link.dial import DialLink
 from fedgpt2.protocol.tensors import work_id
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 from .test_jobs import refused, slow, started  # noqa: F401
 

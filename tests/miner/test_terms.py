@@ -6,7 +6,7 @@ import threading
 import pytest
 
 from fedgpt2.errors import Reason, Refused
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 from .conftest import EXACT
 

@@ -64,7 +64,7 @@ def test_tokens_are_as_wide_as_the_largest_id_needs(size, dtype):
     ("name", "cause"),
     [
         ("backtracking", "takes more than"),
-        pytest.param("endless growth", "takes more than|too much memory", marks=pytest.mark.long),
+        pytest.param("endless growth", "takes more than|too much memory", marks=pytest.mark.slow(ci=False)),
         ("tenfold growth", "too long"),
         ("panic", "cannot encode"),
     ],

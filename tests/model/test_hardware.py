@@ -13,7 +13,7 @@ import fedgpt2
 from fedgpt2.errors import DeviceError, UsageError
 from fedgpt2.model import hardware
 from fedgpt2.model.loss import arithmetic
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 FAULTS = """
 import resource, threading, torch
@@ -168,7 +168,7 @@ def test_fp32_stays_fp32_on_its_faster_route():
         switch.fp32_precision = before
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="glibc's malloc")
 def test_a_thread_computes_in_memory_it_freed_before():
     done = subprocess.run(

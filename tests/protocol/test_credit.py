@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import Trace, Work
-from tests.records import miner_record
+from tests.support.records import miner_record
 
 RELEASED = Work(tokens=2048, verified=0.98, low=0.9, high=1.0, paid=1.0)
 

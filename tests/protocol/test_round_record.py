@@ -10,7 +10,7 @@ from fedgpt2.protocol.tensors import write_header
 from fedgpt2.training.codec import get
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.followers.versions import shared_record
-from tests.records import miner_record, round_record
+from tests.support.records import miner_record, round_record
 
 NOTHING = Evidence(revision=1, rule=Ranking())
 A, B = miner_record("a", norm=0.1 + 0.2), miner_record("b", reason="late")

@@ -8,7 +8,7 @@ import pytest
 from fedgpt2.errors import ProtocolError
 from fedgpt2.protocol.round_record import ForecastRecord, PlanRecord, StreamRecord
 from fedgpt2.protocol.streaming import Fragment, stream_request
-from tests.records import round_record
+from tests.support.records import round_record
 
 REQUEST = {
     "steps": 5,

@@ -9,8 +9,8 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import fedgpt2
 from fedgpt2.data.corpus import Corpus
-from tests.platforms import needs_world
 from tests.references import plain
+from tests.support.platforms import needs_world
 from tests.world.machines import play
 
 pytestmark = needs_world

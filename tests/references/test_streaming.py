@@ -9,8 +9,8 @@ from transformers import AutoModelForCausalLM
 import fedgpt2
 from fedgpt2.protocol.round_record import PlanRecord, StreamRecord
 from fedgpt2.validator.plan.gradient_orders import Plan
-from tests.platforms import needs_world
 from tests.references import diloco, plain
+from tests.support.platforms import needs_world
 from tests.world.machines import play
 
 pytestmark = needs_world

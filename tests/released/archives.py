@@ -8,7 +8,7 @@ from pathlib import Path
 
 from bittensor import sp_core
 
-from tests.platforms import TAR_FILTER
+from tests.support.platforms import TAR_FILTER
 
 HERE = Path(__file__).parent
 FOURTH = "38efb05-runs"

@@ -14,7 +14,7 @@ from tests.model.adapters.bases import save_base
 from tests.released.archives import FIFTH, FIFTH_FLAGS, FIFTH_ROUNDS, HERE, HONEST, write_hotkey
 from tests.released.make_fourth import MORE, TRAIN
 from tests.released.make_third import command, record_outputs, start_miner, validator
-from tests.sums import write_conversations
+from tests.support.sum_conversations import write_conversations
 
 
 def train(name, folder, rounds, axons):

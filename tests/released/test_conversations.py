@@ -9,7 +9,7 @@ import pytest
 import fedgpt2
 from fedgpt2.data.manifest import Manifest, read_manifest
 from fedgpt2.data.sources import corpus_for, open_corpus
-from tests.platforms import TAR_FILTER
+from tests.support.platforms import TAR_FILTER
 
 from .make_conversations import ARCHIVE, DATA, TEMPLATES
 from .make_texts import SEED, SEQ_LEN, tokens_digest

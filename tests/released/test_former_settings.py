@@ -76,7 +76,8 @@ def test_the_run_chooses_for_auto_and_for_a_zero_beside_a_later_setting(line):
 
 
 @pytest.mark.parametrize(
-    ("rule", "measured"), [("contribution", "products"), pytest.param("auto", "traces", marks=pytest.mark.long)]
+    ("rule", "measured"),
+    [("contribution", "products"), pytest.param("auto", "traces", marks=pytest.mark.slow(ci=False))],
 )
 def test_a_run_that_began_with_an_automatic_zero_keeps_it(tmp_path, rule, measured):
     first = simulated(tmp_path, "run", f"--optimizer.horizon 9 --ranking.rule {rule}")

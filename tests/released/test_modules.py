@@ -8,9 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from fedgpt2.compat.moved import todays_path
+from fedgpt2.compat.moved import stubs, todays_path
 from tests.released.make_modules import parameters, spelled
-from tests.sources import PACKAGE
 
 HERE = Path(__file__).parent
 MODULES = {
@@ -110,9 +109,10 @@ def test_only_the_internals_of_replaced_mechanisms_differ(release):
 
 def test_a_former_path_gives_todays_objects_in_each_form_of_import():
     import fedgpt2.ledger.ledger
+    from fedgpt2.simulate import peers
+
     from fedgpt2 import codec
     from fedgpt2.reporting.ledger.ledger import Ledger
-    from fedgpt2.simulate import peers
     from fedgpt2.tools.simulate.miners import SimulatedMiners
     from fedgpt2.training.codec import CODECS
 
@@ -144,6 +144,6 @@ def test_type_checkers_find_the_documented_paths():
     named = {path for path in offering if re.search(rf"^python {re.escape(path)}\.\w+(\(|$)", surfaces, re.MULTILINE)}
     files = {path for path in named if todays_path(path)}
     assert len(files) > 5
+    texts = {".".join(file.with_suffix("").parts).removesuffix(".__init__"): text for file, text in stubs().items()}
     for path in files:
-        stub = (PACKAGE.parent / path.replace(".", "/")).with_suffix(".pyi")
-        assert f"from {todays_path(path)} import *" in stub.read_text()
+        assert f"from {todays_path(path)} import *" in texts[path]

@@ -6,7 +6,7 @@ import pytest
 
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.sources import check_source, corpus_for, open_corpus
-from tests.platforms import TAR_FILTER
+from tests.support.platforms import TAR_FILTER
 
 from .make_texts import ARCHIVE, SEED, SEQ_LEN, settings_of, tokens_digest
 

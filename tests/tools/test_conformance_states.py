@@ -19,7 +19,7 @@ from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.training.optim.diloco import OwnWeights
 from tests.federation.test_conformance import anchors
 from tests.miner.conftest import CPU, corpus, rig, signers, source  # noqa: F401
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 
 @pytest.fixture

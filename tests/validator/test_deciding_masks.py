@@ -15,7 +15,7 @@ from fedgpt2.validator.run.directory import open_run_directory
 from fedgpt2.validator.run.masks import NamedPeer, decide_masks, requires_masks, with_loss_on_all
 from fedgpt2.validator.run.settings import resolve_for_run
 from fedgpt2.validator.run.validation import needs_former_split
-from tests.sums import write_conversations
+from tests.support.sum_conversations import write_conversations
 
 from .test_compatibility import INFO
 

@@ -122,7 +122,7 @@ def test_pinned_memory_for_receiving_does_not_grow_with_the_miners():
     assert lease("0", BODY + 1).nbytes == BODY + 1
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize("codecs", [{}, {"state": "bf16"}, {"update": "int4"}])
 @isolated
 def test_the_estimate_covers_what_gpt2_small_takes_on_the_device(codecs):
@@ -158,7 +158,7 @@ def audit_gpt2_small(times):
     return requirements.device_bytes(config)
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @isolated
 def test_the_estimate_covers_the_audits_of_gpt2_small():
     estimate = audit_gpt2_small(1)

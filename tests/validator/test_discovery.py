@@ -17,7 +17,7 @@ from fedgpt2.validator.miners import discovery
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.discovery import Discovery
 from fedgpt2.validator.miners.time_limit import WaitLimit
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 from .conftest import MINERS, SIGNER, order_book, receipt_for
 

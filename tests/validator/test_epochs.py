@@ -79,7 +79,7 @@ def every_sequence(corpus):
 
 
 @pytest.mark.parametrize(
-    "miners", [n if n in (1, 4) else pytest.param(n, marks=pytest.mark.long) for n in range(1, 21)]
+    "miners", [n if n in (1, 4) else pytest.param(n, marks=pytest.mark.slow(ci=False)) for n in range(1, 21)]
 )
 async def test_one_epoch_trains_on_every_sequence_once(opened, one_epoch, corpus, miners):
     rng = random.Random(miners)  # noqa: S311

@@ -6,7 +6,7 @@ from fedgpt2.cli.parsing import parse
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.validator.run.notices import Watch
-from tests.records import miner_record, round_record
+from tests.support.records import miner_record, round_record
 from tests.validator.test_complaints import Listener
 
 LORA = '--model.preset nano+lora{"rank":4}'

@@ -14,7 +14,7 @@ from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.validator import training_loop
 from fedgpt2.validator.miners.outage import NoGradientError, Outage
 from fedgpt2.validator.step.training import Training
-from tests.records import miner_record, round_record
+from tests.support.records import miner_record, round_record
 
 from .conftest import MINERS, FailingCorpus, answer, gone, nan, noisy, order_book, with_settings
 

@@ -5,7 +5,7 @@ import pytest
 import fedgpt2
 from fedgpt2.errors import NothingLearntError
 from fedgpt2.validator.run.outcome import why_nothing_learnt
-from tests.records import round_record
+from tests.support.records import round_record
 
 
 def rounds(*losses, first=4.0, **changes):

@@ -122,7 +122,7 @@ async def test_orders_that_no_miner_finishes_become_smaller(running, planned):
     assert orders(records) == [[2]]
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 async def test_waiting_for_a_checkpoint_is_booked_as_that(running, planned, monkeypatch):
     save, due = checkpoints.save, iter([False, True, False, False])
     monkeypatch.setattr(WriteBudget, "due", lambda *_: next(due))

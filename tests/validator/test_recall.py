@@ -17,8 +17,8 @@ from fedgpt2.validator.program import build_context
 from fedgpt2.validator.ranking.table import Table
 from fedgpt2.validator.run import summary
 from fedgpt2.validator.step import evaluation
-from tests.records import edit_entry
-from tests.waiting import FOREVER, TIMEOUT
+from tests.support.records import edit_entry
+from tests.support.waiting import FOREVER, TIMEOUT
 
 from .conftest import MINERS, SIGNER, answer, gone, run_row, with_settings, wrong_order
 

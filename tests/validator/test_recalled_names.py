@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from fedgpt2.reporting.observe.board import Board
 from fedgpt2.validator.training_loop import run_rounds
-from tests.named import ADA, RIVAL
+from tests.support.hostile_names import ADA, RIVAL
 
 from .conftest import MINERS, answer
 

@@ -19,8 +19,8 @@ from fedgpt2.validator.round import judge_round, lead_round, take_step
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.step.evaluation import Evaluation
 from fedgpt2.validator.step.training import Training
-from tests.records import miner_record, round_record
-from tests.waiting import FOREVER, TIMEOUT
+from tests.support.records import miner_record, round_record
+from tests.support.waiting import FOREVER, TIMEOUT
 
 from .conftest import MINERS, FailingCorpus, answer, gone, nan, run_row, with_settings
 

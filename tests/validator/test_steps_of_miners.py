@@ -14,7 +14,7 @@ from fedgpt2.validator.miners.agreement import limits_of_steps, unsupported
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.discovery import Discovery
 from tests.miner.conftest import corpus, rig, signers, source  # noqa: F401
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 
 @pytest.fixture(autouse=True)

@@ -6,7 +6,7 @@ import pytest
 
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.training.optim.diloco import OwnWeights
-from tests.platforms import needs_world
+from tests.support.platforms import needs_world
 from tests.world import invariants
 from tests.world.test_groups import together, why_idle, works
 

@@ -14,7 +14,7 @@ from fedgpt2.training.codec.distance import round_distance
 from fedgpt2.training.gradient.strategy import Exact, Result
 from fedgpt2.training.optim.diloco import OwnWeights
 from fedgpt2.validator.audit.exact.upload import Upload
-from tests.platforms import needs_world
+from tests.support.platforms import needs_world
 from tests.world import invariants
 from tests.world.machines import present_machine
 

@@ -5,7 +5,7 @@ from itertools import pairwise
 import pytest
 
 from fedgpt2.validator.audit.budget import gate_tokens
-from tests.platforms import needs_world
+from tests.support.platforms import needs_world
 from tests.world import invariants
 from tests.world.groups import Fault, Friend, Group, draw_group, run_group
 from tests.world.library import Line

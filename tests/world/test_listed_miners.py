@@ -1,7 +1,7 @@
 """A validator without a miner of its own, and the remote miners that its `--axons` lists."""
 
 from fedgpt2.config import Model
-from tests.platforms import needs_world
+from tests.support.platforms import needs_world
 from tests.world.machines import kind_of
 from tests.world.test_groups import why_idle, works
 

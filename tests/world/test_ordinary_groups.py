@@ -4,7 +4,7 @@ from itertools import pairwise
 
 import pytest
 
-from tests.platforms import needs_world
+from tests.support.platforms import needs_world
 from tests.world import invariants
 from tests.world.machines import kind_of
 from tests.world.test_groups import speed_since, together, why_idle, works

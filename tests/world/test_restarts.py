@@ -4,7 +4,7 @@ from itertools import pairwise
 from statistics import median
 
 import fedgpt2
-from tests.platforms import needs_world
+from tests.support.platforms import needs_world
 from tests.world.test_groups import together, works
 
 pytestmark = needs_world

@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from fedgpt2.system.launch.local_miners import free_ports
-from tests.platforms import needs_world
+from tests.support.platforms import needs_world
 from tests.world.machines import kind_of
 from tests.world.subnet import WorldSubnet
 
@@ -63,7 +63,7 @@ def test_pay_follows_the_tokens_also_for_a_miner_that_works_only_before_the_chai
     assert any("the run has ended; staying" in line for line in validator.lines)
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_the_same_command_pays_the_rest_also_for_a_follower_whose_leader_is_gone(run, data):
     (port,) = free_ports(1)
     flags = data | {"model.preset": "1x1x32x16x300", "tokens": 1000, "followers.port": port}
@@ -93,7 +93,7 @@ def test_the_same_command_pays_the_rest_also_for_a_follower_whose_leader_is_gone
         assert [epoch.weights.get(validator, {}).keys() for epoch in epochs].count(miners) == 1
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_miners_on_home_links_stream_and_one_that_is_deregistered_is_dropped(run, data):
     async def scene(world):
         subnet = WorldSubnet(world, tempo=10)

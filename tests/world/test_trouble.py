@@ -5,7 +5,7 @@ import pytest
 import fedgpt2
 from fedgpt2.errors import SetupError
 from fedgpt2.system.launch.local_miners import free_ports
-from tests.platforms import needs_world
+from tests.support.platforms import needs_world
 from tests.world import invariants
 from tests.world.test_groups import together, why_idle
 

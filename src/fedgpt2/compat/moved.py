@@ -1,19 +1,19 @@
 """Let released programs import modules and names by their former paths.
 
-`MOVED` is the table. So that Python needs no import hook, each of its outermost paths has a file in `former_paths`,
-which calls `forward`. Type checkers run no code, so the paths that a manual has named also have a stub (`.pyi`) at
-their former place.
+`MOVED` is the table, and an import hook serves it. Type checkers run no code, so `setup.py` writes the same table into
+the wheel as stubs (`.pyi`). It runs this file before any dependency is installed, so import only the standard library.
 """
 
 import importlib
-import importlib.util
 import pkgutil
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
 from pathlib import Path
+from types import ModuleType
 
-__all__ = ["MOVED", "add_former_names_of", "add_former_paths", "add_former_paths_of", "forward", "todays_path"]
+__all__ = ["MOVED", "add_former_names_of", "add_former_paths", "forward", "stubs", "todays_path"]
 
 MOVED: Mapping[str, str] = {
     # packages, with all that is in them, and modules
@@ -164,8 +164,7 @@ MOVED: Mapping[str, str] = {
 """Former place -> today's, below `fedgpt2`. The longest path that fits a module counts."""
 
 _ROOT = "fedgpt2."
-_COMPAT = Path(__file__).parent
-_SLOW = ("fedgpt2.training.algorithms", "fedgpt2.training.codec")  # to import; `door` extends them when they are used
+_SOURCE = Path(__file__).parents[2]
 
 
 def todays_path(former: str) -> str | None:
@@ -184,22 +183,14 @@ def todays_path(former: str) -> str | None:
 
 
 def add_former_paths() -> None:
-    """Call `add_former_paths_of` for each package that has lost a module, unless it is slow to import."""
-    parents = {(_ROOT + former).rpartition(".")[0] for former in MOVED}
-    for parent in sorted(parents.difference(_SLOW)):
-        if not todays_path(parent):
-            add_former_paths_of(parent)
-
-
-def add_former_paths_of(package: str) -> None:
-    """Let a package that has lost a module also search its folder in `former_paths`."""
-    folder = _COMPAT.joinpath("former_paths", *package.split(".")[1:])
-    importlib.import_module(package).__path__.append(str(folder))
+    """Install the import hook."""
+    # first, or Python would take a folder of stubs for a namespace package
+    sys.meta_path.insert(0, _FormerPaths())
 
 
 def add_former_names_of(module: str) -> None:
     """Let a module that still exists look up the names that it has lost."""
-    renamed = _rows_of(module, ":")
+    renamed = _rows_of(module)
 
     def look_up(name: str) -> object:
         if name not in renamed:
@@ -210,11 +201,9 @@ def add_former_names_of(module: str) -> None:
 
 
 def forward(former: str) -> None:
-    """Put a former module, and all that were in it, into `sys.modules`. Each loads today's when it is first used."""
+    """Let the empty module `sys.modules[former]` offer the names of today's, which it loads when one is first used."""
     today = str(todays_path(former))
-    folder = _COMPAT.parent.joinpath(*today.split(".")[1:])
-    module = importlib.util.module_from_spec(ModuleSpec(former, None, is_package=folder.is_dir()))
-    renamed = _rows_of(former, ":")
+    renamed = _rows_of(former)
 
     def names() -> list[str]:
         return [*getattr(importlib.import_module(today), "__all__", ()), *renamed]
@@ -224,18 +213,64 @@ def forward(former: str) -> None:
             return names()
         if name.startswith("__"):  # `inspect` and `warnings` ask every module for some of these
             raise AttributeError(f"module {former!r} has no attribute {name!r}")
-        return pkgutil.resolve_name(_ROOT + renamed[name] if name in renamed else f"{today}:{name}")
+        if name in renamed:
+            return pkgutil.resolve_name(_ROOT + renamed[name])
+        if _todays_file(f"{former}.{name}"):
+            return importlib.import_module(f"{former}.{name}")
+        return pkgutil.resolve_name(f"{today}:{name}")
 
-    vars(module).update(__doc__=f"The former path of `{today}`.", __getattr__=look_up, __dir__=names)
-    sys.modules[former] = module
-    children = [each.name for each in pkgutil.iter_modules([str(folder)])]
-    for child in (*children, *_rows_of(former, ".")):
-        forward(f"{former}.{child}")
-        setattr(module, child, sys.modules[f"{former}.{child}"])
+    vars(sys.modules[former]).update(__doc__=f"The former path of `{today}`.", __getattr__=look_up, __dir__=names)
 
 
-def _rows_of(former: str, separator: str) -> dict[str, str]:
-    """Return the rows of `MOVED` for the names (":") or the submodules (".") of a former module, by their last word."""
-    prefix = former.removeprefix(_ROOT) + separator
-    below = {path.removeprefix(prefix): place for path, place in MOVED.items() if path.startswith(prefix)}
-    return {name: place for name, place in below.items() if name.isidentifier()}
+def stubs() -> dict[Path, str]:
+    """Return the text of a stub for each former module, by its path from the folder that holds the package."""
+    outermost = [_ROOT + path for path in MOVED if ":" not in path]
+    texts = {}
+    for former in {each for path in outermost for each in _with_submodules(path)}:
+        lines = [f"from {todays_path(former)} import *"]
+        for name, place in _rows_of(former).items():
+            module, _, todays_name = place.partition(":")
+            lines += [f"from {_ROOT}{module} import {todays_name} as _{name}", f"{name} = _{name}"]
+        place_in_wheel = Path(*former.split("."))
+        file = place_in_wheel / "__init__.pyi" if _is_package(former) else place_in_wheel.with_suffix(".pyi")
+        texts[file] = "\n".join(lines) + "\n"
+    return texts
+
+
+class _FormerPaths(MetaPathFinder, Loader):
+    """Finds the modules of `MOVED`, and leaves all others to the next finder."""
+
+    def find_spec(self, fullname: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        if not _todays_file(fullname):
+            return None
+        return ModuleSpec(fullname, self, is_package=_is_package(fullname))
+
+    def exec_module(self, module: ModuleType) -> None:
+        forward(module.__name__)
+
+
+def _todays_file(former: str) -> Path | None:
+    """Return the source file to which a module has moved; None if it has not, or if there is no such module."""
+    today = todays_path(former)
+    if today is None:
+        return None
+    place = _SOURCE.joinpath(*today.split("."))
+    return next((file for file in (place / "__init__.py", place.with_suffix(".py")) if file.is_file()), None)
+
+
+def _is_package(former: str) -> bool:
+    file = _todays_file(former)
+    return file is not None and file.stem == "__init__"
+
+
+def _with_submodules(former: str) -> Iterator[str]:
+    yield former
+    if (file := _todays_file(former)) and _is_package(former):
+        for child in pkgutil.iter_modules([str(file.parent)]):
+            yield from _with_submodules(f"{former}.{child.name}")
+
+
+def _rows_of(former: str) -> dict[str, str]:
+    """Return the rows of `MOVED` for the names that a module has lost, by those names."""
+    prefix = former.removeprefix(_ROOT) + ":"
+    return {path.removeprefix(prefix): place for path, place in MOVED.items() if path.startswith(prefix)}

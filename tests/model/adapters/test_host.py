@@ -43,7 +43,7 @@ def bases(monkeypatch):
     return numbers
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.federation
 def test_the_own_miner_of_checked_rounds_computes_with_the_validators_base(train, lora, bases):
     run = train(direct="off", rounds=2, **lora)
@@ -52,7 +52,7 @@ def test_the_own_miner_of_checked_rounds_computes_with_the_validators_base(train
     assert set(bases) == {0}
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.federation
 @pytest.mark.parametrize("device", ["cpu", "cpu,cpu"])
 def test_the_base_stays_when_a_friend_comes_and_goes(train, lora, bases, tmp_path, monkeypatch, device):
@@ -75,7 +75,7 @@ def test_the_base_stays_when_a_friend_comes_and_goes(train, lora, bases, tmp_pat
     assert set(bases) == {0}
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize("kind", ["cuda", "mps"])
 @isolated
 def test_a_gpu_computes_the_gradient_of_the_cpu(kind):
@@ -98,7 +98,7 @@ def test_a_gpu_computes_the_gradient_of_the_cpu(kind):
                 assert torch.dist(found, on_cpu) < (1e-4 if precision == "fp32" else 0.1) * on_cpu.norm()
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_two_processes_share_the_first_steps_and_train_as_one_does(tmp_path, words, monkeypatch):
     flags = {"model__init": save_base(tmp_path / "shared base"), "lora__rank": 2, "data__source": words, "rounds": 2}
     flags |= {"optimizer__first_batch": 128, "gradient__precision": "fp32"}

@@ -42,8 +42,8 @@ def test_a_run_learns_and_is_resumed_only_with_its_own_adapters(simulated, base,
     ("attack", "settings"),
     [
         ("log_half_windows", {"rounds": 6, "data": {"windows": 4}}),
-        pytest.param("log_half_windows", {"tokens": 12_000, **STREAMING}, marks=pytest.mark.long),
-        pytest.param("half_windows", {"rounds": 16, "data": {"windows": 4}}, marks=pytest.mark.long),
+        pytest.param("log_half_windows", {"tokens": 12_000, **STREAMING}, marks=pytest.mark.slow(ci=False)),
+        pytest.param("half_windows", {"rounds": 16, "data": {"windows": 4}}, marks=pytest.mark.slow(ci=False)),
     ],
     ids=["log", "streaming", "trace"],
 )
@@ -55,7 +55,7 @@ def test_honest_work_is_credited_and_half_of_it_at_most_half(simulated, base, at
         assert credit <= 0.55 if miner.hostile else credit >= 0.99
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_the_aggregation_leaves_out_a_hostile_miner(simulated, base):
     result, _ = simulated(base, lora=LORA, miners=5, byzantine=1, attack="sign_flip", rounds=6, data={"windows": 4})
     assert max(each.hostile_share for each in result.rounds[3:]) < 0.05
@@ -70,7 +70,7 @@ def test_the_tokens_of_the_template_and_those_without_a_row_are_trained(tmp_path
     assert sized(model, Lora(rank=4, embeddings="missing")).shape.lora.tokens == (272, 273)
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_a_model_learns_to_end_its_answers_with_a_token_that_it_has_never_seen(simulated, tmp_path):
     model = save_chat_model(tmp_path / "base")
     data = {"source": str(write_conversations(tmp_path / "chats.jsonl"))}

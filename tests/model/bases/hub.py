@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from http.server import ThreadingHTTPServer
 
 from tests.model.pretrained.test_download import COMMIT, NAME, Handler
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 __all__ = ["COMMIT", "NAME", "TOKEN", "serving"]
 

@@ -70,7 +70,7 @@ def saved_by_peft(base, rows=None, **options):
 
 
 @pytest.mark.parametrize(
-    "name", [*QUICK, *(pytest.param(name, marks=pytest.mark.long) for name in MODELS if name not in QUICK)]
+    "name", [*QUICK, *(pytest.param(name, marks=pytest.mark.slow(ci=False)) for name in MODELS if name not in QUICK)]
 )
 def test_adapter_and_merged_export_give_the_logits_of_the_run(tmp_path, name):
     base = save_base(tmp_path / "base", name)
@@ -101,7 +101,7 @@ def test_adapters_on_four_bits_keep_their_logits(base, tmp_path):
 @pytest.mark.parametrize(
     "options",
     [
-        pytest.param({}, marks=pytest.mark.long),
+        pytest.param({}, marks=pytest.mark.slow(ci=False)),
         {"target_modules": "all-linear", "use_rslora": True, "trainable_token_indices": [7, 3]},
         {"layers_to_transform": [1], "rank_pattern": {"q_proj": 3}, "alpha_pattern": {"1.self_attn.v_proj": 5}},
     ],

@@ -38,7 +38,7 @@ def test_doctor_names_adapters_for_a_model_that_is_too_large(hub, doctor):
     assert "--lora.rank" in doctor("miner", "--axon.port", 0, code=1)["memory"]
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_only_the_trial_of_a_validator_downloads_the_base(hub, doctor, tmp_path, words):
     with Group(tmp_path, words) as group:
         flags = ["--lora.rank", 2, "--axons", group.miner("friend").miner.address]

@@ -22,7 +22,7 @@ from tests.federation.program import MAIN, SRC, Spawned, wait_until
 from tests.model.adapters.bases import save_base
 from tests.model.bases.hub import NAME, serving
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.slow(ci=False), pytest.mark.timeout(1800)]
 
 HALF = str(Path(__file__).with_name("half_miner.py"))
 AUDITED_ROUNDS = 60

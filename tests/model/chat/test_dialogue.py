@@ -64,7 +64,7 @@ def test_the_model_reads_its_template_and_only_its_answer_is_returned(model, mon
     assert prompts == [f"{turns}<|im_start|>assistant\n"]
 
 
-@pytest.mark.parametrize("exported", [pytest.param(False, marks=pytest.mark.long), True])
+@pytest.mark.parametrize("exported", [pytest.param(False, marks=pytest.mark.slow(ci=False)), True])
 def test_a_conversation_in_a_terminal_keeps_its_turns(model, monkeypatch, capsys, exported):
     if exported:
         (model / "chat_template.jinja").write_text(PLAIN.source)

@@ -1,4 +1,4 @@
-"""The template for Ollama. tests_long/test_ollama.py gives it to the real program."""
+"""The template for Ollama. tests_integration/test_ollama.py gives it to the real program."""
 
 import ast
 import re

@@ -89,7 +89,7 @@ def write_conversations(file):
     file.write_text("".join(json.dumps({"messages": each}) + "\n" for each in turns))
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_a_run_refuses_a_looping_template_and_the_advice_gives_the_plain_tokens(tmp_path, capsys):
     bare_model(tmp_path / "initial")
     write_conversations(tmp_path / "a.txt")

@@ -21,7 +21,7 @@ from fedgpt2.model.state import FlatState
 from fedgpt2.training.gradient.strategy import Exact
 from tests.model.families.models import CONTEXT, in_transformers, save_tokenizer
 from tests.model.families.test_masks import with_kernels
-from tests.packed import conversations, error, gradient_of, unequal
+from tests.support.packed_conversations import conversations, error, gradient_of, unequal
 
 TOLERANCE = 2e-4  # of a whole gradient, relative to its norm
 _WIDTH = (

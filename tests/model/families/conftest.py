@@ -17,6 +17,8 @@ def folder(request, saved):
     return saved(request.param)
 
 
-@pytest.fixture(params=[name if name == "untied" else pytest.param(name, marks=pytest.mark.long) for name in MODELS])
+@pytest.fixture(
+    params=[name if name == "untied" else pytest.param(name, marks=pytest.mark.slow(ci=False)) for name in MODELS]
+)
 def some_folder(request, saved):
     return saved(request.param)

@@ -16,10 +16,10 @@ from fedgpt2.errors import SetupError, UsageError
 from fedgpt2.model.chat.template import MOST_BYTES
 from fedgpt2.model.families.spec import INSTALL
 from fedgpt2.model.pretrained.folder import initial_tokenizer, sized
-from tests.documents import ROOT
 from tests.model.families.models import copy_of, in_transformers
 from tests.model.families.test_refusals import CODE
 from tests.model.pretrained.folders import change_json
+from tests.support.documents import ROOT
 
 TEXT = "Zoë counts 12 sheep."
 
@@ -123,7 +123,10 @@ def test_convert_pickled_weights(copy, original):
 
 @pytest.mark.parametrize(
     "content",
-    [pytest.param(b"", marks=pytest.mark.long), b"version https://git-lfs.github.com/spec/v1\noid sha256:00\nsize 5\n"],
+    [
+        pytest.param(b"", marks=pytest.mark.slow(ci=False)),
+        b"version https://git-lfs.github.com/spec/v1\noid sha256:00\nsize 5\n",
+    ],
 )
 def test_fetch_damaged_weights_again(copy, original, content):
     (copy / "model.safetensors").write_bytes(content)

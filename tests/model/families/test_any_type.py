@@ -86,7 +86,9 @@ def test_a_run_learns_passes_its_audits_and_is_exported(random_model, words, tmp
     ("config", "why"),
     [
         ({"model_type": "qwen3_moe", "num_hidden_layers": 1}, "experts"),
-        pytest.param({"model_type": "bert", "num_hidden_layers": 1}, "causal|block by block", marks=pytest.mark.long),
+        pytest.param(
+            {"model_type": "bert", "num_hidden_layers": 1}, "causal|block by block", marks=pytest.mark.slow(ci=False)
+        ),
         ({"model_type": "gemma3n_text", "num_hidden_layers": 10**9}, "memory"),
     ],
     ids=["experts", "not causal", "huge"],

@@ -59,7 +59,7 @@ def test_the_gradient_in_bf16_is_near_that_in_fp32(pair):
     assert 0 < (rounded.flat - exact.flat).norm() < 0.05 * exact.flat.norm()
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_each_block_is_traced_whole_and_blocks_of_one_kind_only_once(pair, monkeypatch):
     monkeypatch.setattr(jaxtyping.config, "jaxtyping_disable", True)  # the tests' type checks would be traced too
     graphs = []

@@ -14,7 +14,7 @@ from fedgpt2.model.network import Kernels, Network
 from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.types import ModelShape
 from tests.model.families.models import CONTEXT, MODELS, in_transformers
-from tests.packed import conversations, error, gradient_of, packed, unequal
+from tests.support.packed_conversations import conversations, error, gradient_of, packed, unequal
 
 SHAPE = ModelShape(n_layer=2, n_head=2, n_embd=16, block_size=300, vocab_size=257)  # two blocks of queries
 
@@ -63,7 +63,7 @@ def test_a_batch_equals_its_conversations_one_by_one(pair):
     assert error(with_kernels(ours, batch, Kernels.recomputing()), wanted.flat) < 1e-5
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.filterwarnings("ignore:The .grad attribute")  # torch's compiler causes it, and hides it from users
 def test_other_boundaries_are_not_compiled_anew(pair, monkeypatch):
     monkeypatch.setattr(jaxtyping.config, "jaxtyping_disable", True)  # the tests' type checks cannot be traced

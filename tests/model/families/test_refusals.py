@@ -55,7 +55,7 @@ runpy.run_module("fedgpt2", run_name="__main__")
 """
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize("why", HOSTILE)
 def test_train_refuses_under_a_cap_on_memory_and_time(saved, tmp_path, why):
     folder = copy_of(saved("llama"), tmp_path, **HOSTILE[why])

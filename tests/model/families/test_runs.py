@@ -75,7 +75,7 @@ def test_a_run_learns_is_resumed_and_its_export_works_in_transformers(simulated,
     assert after < before - 0.5
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_the_planner_fits_codecs_to_slow_links(simulated, some_folder):
     gradients = {"codec": {"gradient": "planned", "update": "planned"}, "optimizer": {"batch": 256}}
     result, rounds = simulated(some_folder, miners=2, rounds=6, emulate=SLOW_LINK, **gradients)
@@ -84,7 +84,7 @@ def test_the_planner_fits_codecs_to_slow_links(simulated, some_folder):
     assert result.final_val_loss < rounds[0].initial_val_loss - 0.5
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_local_steps_learn_and_are_paid(simulated, some_folder):
     local = {"codec": {"profile": "wan"}, "data": {"windows": 6}}
     result, rounds = simulated(some_folder, miners=2, rounds=4, **local)
@@ -92,7 +92,7 @@ def test_local_steps_learn_and_are_paid(simulated, some_folder):
     assert [miner.pay for miner in result.miners] == pytest.approx([0.5, 0.5], rel=0.05)
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_streaming_learns_from_random_weights(simulated, some_folder):
     result, rounds = simulated(
         {"config": str(some_folder / "config.json")},
@@ -109,7 +109,10 @@ def test_streaming_learns_from_random_weights(simulated, some_folder):
 
 @pytest.mark.parametrize(
     ("attack", "rounds"),
-    [("log_half_windows", 6), pytest.param("half_windows", 16, marks=pytest.mark.long)],  # traces need more evidence
+    [
+        ("log_half_windows", 6),
+        pytest.param("half_windows", 16, marks=pytest.mark.slow(ci=False)),
+    ],  # traces need more evidence
 )
 def test_half_of_the_work_earns_at_most_half(simulated, some_folder, attack, rounds):
     result, _ = simulated(some_folder, miners=3, byzantine=1, attack=attack, rounds=rounds, data={"windows": 4})
@@ -119,14 +122,14 @@ def test_half_of_the_work_earns_at_most_half(simulated, some_folder, attack, rou
     assert lazy <= 0.55 * min(honest)
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_the_aggregation_leaves_out_a_hostile_miner(simulated, some_folder):
     result, rounds = simulated(some_folder, miners=5, byzantine=1, attack="sign_flip", rounds=6, data={"windows": 4})
     assert np.mean([each.hostile_share for each in result.rounds[2:]]) < 0.05
     assert result.final_val_loss < rounds[0].initial_val_loss - 0.5
 
 
-@pytest.mark.parametrize("origin", [pytest.param("init", marks=pytest.mark.long), "config"])
+@pytest.mark.parametrize("origin", [pytest.param("init", marks=pytest.mark.slow(ci=False)), "config"])
 async def test_a_follower_without_the_models_files_follows_and_leads_on(some_folder, origin, words, tmp_path):
     files = copy_of(some_folder, tmp_path)
     text = {"data.source": str(words), "data.cache": str(words.parent)}
@@ -151,7 +154,7 @@ def test_a_configuration_alone_trains_with_a_vocabulary_of_the_text(simulated, s
     assert (found.network.shape.architecture, found.tokenizer.size) == ("llama", 272)
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_a_long_context_is_used_only_if_asked_for(simulated, words, tmp_path):
     folder = save_model(tmp_path, "untied", max_position_embeddings=131_072)
     for data, tokens in [({}, 1024), ({"seq_len": 1100}, 1100)]:

@@ -21,7 +21,7 @@ from fedgpt2.model.pretrained.folder import sized
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.validator.run.initial_weights import fetch_initial_weights
 from tests.model.pretrained.folders import bare_model, change_json
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 COMMIT, NAME = "c" * 40, "owner/model"
 

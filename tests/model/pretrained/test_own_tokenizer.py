@@ -93,7 +93,7 @@ def test_tokens_and_loss_are_those_of_transformers(published):
 
 @pytest.mark.parametrize(
     "published",
-    [russian, *(pytest.param(each, marks=pytest.mark.long) for each in (older_russian, korean))],
+    [russian, *(pytest.param(each, marks=pytest.mark.slow(ci=False)) for each in (older_russian, korean))],
     indirect=True,
 )
 def test_a_run_keeps_the_tokeniser_and_exports_it(published, tmp_path):

@@ -2,7 +2,7 @@
 
 It has the rules of a real subnet on which this package depends, as https://github.com/opentensor/subtensor had them in
 June 2026 (commit 14bc6f9): who may publish an address, a commitment or weights, and how often; the reveal of committed
-weights; permits, activity and pay at an epoch. `tests_long/test_runtime.py` checks how a real chain encodes its data.
+weights; permits, activity and pay at an epoch. `tests_integration/test_runtime.py` checks a real chain's encoding.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ import bittensor_core
 from bittensor import Balance, ChainError
 from bittensor.result import ExtrinsicResult
 
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 __all__ = ["BLOCK_SECONDS", "NETUID", "OWNER", "Epoch", "FakeChain", "FakeNeuron", "offline_client"]
 

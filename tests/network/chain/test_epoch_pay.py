@@ -16,7 +16,7 @@ from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.validator.miners.epoch_pay import EpochPay, stored_payout
 from fedgpt2.validator.ranking.table import advance, no_evidence
 from fedgpt2.validator.run.summary import RankingState
-from tests.records import miner_record, round_record
+from tests.support.records import miner_record, round_record
 
 POLL = 30  # blocks
 BOTH_MODES = pytest.mark.parametrize("commit_reveal", [False, True], ids=["plain", "commit-reveal"])

@@ -10,7 +10,7 @@ from fedgpt2.errors import ChainError
 from fedgpt2.validator.miners.payment import PayWeights
 from fedgpt2.validator.ranking.table import advance
 from fedgpt2.validator.run.summary import RankingState
-from tests.records import miner_record, round_record
+from tests.support.records import miner_record, round_record
 
 
 class Validator:

@@ -36,8 +36,8 @@ from fedgpt2.validator.followers import roles
 from fedgpt2.validator.ranking.rank import to_u16
 from fedgpt2.validator.ranking.replay import replay
 from fedgpt2.validator.ranking.table import ranks
-from tests.platforms import needs_loopback_range
-from tests.waiting import TIMEOUT
+from tests.support.platforms import needs_loopback_range
+from tests.support.waiting import TIMEOUT
 
 from .fake_chain import NETUID, FakeChain
 
@@ -202,7 +202,7 @@ async def test_miners_are_found_on_the_chain_and_their_pay_is_set_as_weights(cha
     assert all(sent.keys() <= working and max(sent.values()) == 65535 for _, _, sent in chain.weights)
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.usefixtures("_one_process")
 async def test_miners_come_and_go_and_the_chain_hangs_in_the_middle_of_a_run(chain, keys, config, words, tmp_path):
     """8 miners register, two leave, one changes its address, and the chain hangs for some minutes."""
@@ -253,7 +253,7 @@ async def test_miners_come_and_go_and_the_chain_hangs_in_the_middle_of_a_run(cha
     assert max(expected) == 65535
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.usefixtures("_one_process")
 async def test_eight_miners_on_four_slots_all_get_work_and_pay(chain, keys, config, words, tmp_path):
     miners, subnet, stop = Miners(chain, words, tmp_path), CountedSubnet(config.chain, chain), Stop()

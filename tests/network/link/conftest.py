@@ -30,7 +30,7 @@ from fedgpt2.network.link.http_server import Server
 from fedgpt2.protocol.identity.signing import Authenticator, Signer, announced_digest
 from fedgpt2.protocol.messages import Accepted, Envelope, Info, Lack, WorkStatus, decode, encode
 from fedgpt2.protocol.tensors import write_header
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 UVLOOP_TOO = ("test_direct_receive.py", "test_home_networks.py", "test_reverse.py", "test_strangers.py", "test_tls.py")
 

@@ -11,7 +11,7 @@ from aiohttp.base_protocol import BaseProtocol
 from fedgpt2.errors import PeerError, Reason
 from fedgpt2.network.link import blobs
 from tests.network.link.conftest import make_blob, make_incoming, request_head
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 FLOATS = 1_000_000
 

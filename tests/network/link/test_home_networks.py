@@ -14,7 +14,7 @@ from fedgpt2.network.link.ports import listen
 from fedgpt2.network.link.reverse import ReverseListener, keep_alive
 from fedgpt2.network.link.wsl import wsl_advice
 from tests.network.link.conftest import signer
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 VALIDATOR = signer(1).hotkey
 MINER = signer(2)

@@ -23,8 +23,8 @@ from fedgpt2.system.storage.files import MemoryPool
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.time_limit import WaitLimit
 from tests.network.link.orders import CONNECTED, MINER, VALIDATOR, issue
+from tests.support.waiting import FOREVER
 from tests.validator.conftest import ScriptedLink, answer
-from tests.waiting import FOREVER
 
 pytestmark = pytest.mark.usefixtures("virtual_clock")
 

@@ -9,7 +9,7 @@ import time
 import pytest
 
 from fedgpt2.event_loop import Stop, run
-from tests.waiting import FOREVER, TIMEOUT
+from tests.support.waiting import FOREVER, TIMEOUT
 
 PATIENCE = 0.3  # seconds after which a further SIGINT counts, in the program below; 2 in others
 PROGRAM = """

@@ -17,7 +17,7 @@ from fedgpt2.network.link.http_server import Server
 from fedgpt2.network.link.reverse import ReverseListener
 from fedgpt2.protocol.identity.links import proof_of
 from fedgpt2.protocol.identity.signing import Signer
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 SECRET = "0123456789abcdef" * 2
 VALIDATOR, MINER, STRANGER = (Signer(Keypair.create_from_uri(f"//{name}")) for name in ("V", "M", "S"))

@@ -14,7 +14,7 @@ import torch
 
 from fedgpt2.event_loop import entered_off_loop, off_loop
 from fedgpt2.model import hardware
-from tests.waiting import FOREVER, TIMEOUT
+from tests.support.waiting import FOREVER, TIMEOUT
 
 
 async def test_results_and_errors_come_back():

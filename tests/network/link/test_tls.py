@@ -20,7 +20,7 @@ from fedgpt2.protocol.identity.signing import Authenticator
 from fedgpt2.validator.followers.client import ValidatorClient
 from fedgpt2.validator.followers.server import FollowerPort
 from tests.network.link.conftest import LIMITS, Axon, make_blob, make_incoming, signer
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 VALIDATOR, MINER = signer(1), signer(2)
 ALWAYS = replace(LIMITS, request_seconds=TIMEOUT, progress_seconds=TIMEOUT, encrypt="always")

@@ -7,7 +7,7 @@ from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import PhaseSeconds
 from fedgpt2.reporting.dashboard.history import PHASES, History
 from fedgpt2.reporting.dashboard.metrics import exposition
-from tests.records import miner_record, round_record
+from tests.support.records import miner_record, round_record
 
 
 def test_rows_have_the_latest_result_and_the_totals():

@@ -24,8 +24,8 @@ from fedgpt2.reporting.observe.observer import Observer, RunStart
 from fedgpt2.settings import auto
 from fedgpt2.system.launch.local_miners import free_ports
 from fedgpt2.types import Hotkey
-from tests.named import ADA, NAMES, RIVAL, is_harmless
-from tests.records import miner_record, round_record
+from tests.support.hostile_names import ADA, NAMES, RIVAL, is_harmless
+from tests.support.records import miner_record, round_record
 
 pytestmark = pytest.mark.usefixtures("virtual_clock")
 

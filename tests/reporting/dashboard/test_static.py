@@ -10,7 +10,7 @@ from fedgpt2.errors import UsageError
 from fedgpt2.reporting.dashboard.static import write_page
 from fedgpt2.reporting.ledger.invitations import changing
 from fedgpt2.reporting.observe.observer import RunStart
-from tests.named import ADA, NAMES, PRIVATE, RIVAL, is_harmless, write_named_run
+from tests.support.hostile_names import ADA, NAMES, PRIVATE, RIVAL, is_harmless, write_named_run
 
 
 @pytest.fixture

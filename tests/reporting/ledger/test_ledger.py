@@ -14,7 +14,7 @@ from fedgpt2.reporting.ledger.ledger import FORMAT, Admission, Ledger
 from fedgpt2.reporting.ledger.receipts import Outbox
 from fedgpt2.system.storage.files import replace_durably
 from fedgpt2.types import Digest, Hotkey, WorkId
-from tests.records import edit_entry, miner_record, round_record
+from tests.support.records import edit_entry, miner_record, round_record
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from rich.text import Text
 
 from fedgpt2.reporting.observe.captured import CapturedStream
 from fedgpt2.reporting.observe.console import Live
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 
 class Terminal(io.StringIO):

@@ -12,8 +12,8 @@ from fedgpt2.reporting.observe.console import Live
 from fedgpt2.reporting.observe.factory import lines_for
 from fedgpt2.reporting.observe.names import Names, short_key
 from fedgpt2.reporting.observe.observer import Both, Observer
-from tests.named import ADA, HOSTILE, NAMES, RIVAL, is_harmless, key
-from tests.records import miner_record, round_record
+from tests.support.hostile_names import ADA, HOSTILE, NAMES, RIVAL, is_harmless, key
+from tests.support.records import miner_record, round_record
 
 
 @pytest.mark.parametrize("copy", ["Ada Li", "ADA-LI", "Adä Ll", "\u0410d\u0430 L1", "Ada\u200b Li", " AdaLi."])

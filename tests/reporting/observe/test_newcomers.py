@@ -3,8 +3,8 @@
 import pytest
 
 from fedgpt2.protocol.miner_status import MinerStatus
-from tests.records import miner_record, round_record
 from tests.reporting.observe.test_observe import written
+from tests.support.records import miner_record, round_record
 
 
 @pytest.mark.parametrize(("status", "fails"), [(MinerStatus.JOINING, False), (MinerStatus.ACTIVE, True)])

@@ -34,7 +34,7 @@ from fedgpt2.reporting.observe.text import (
     short_key,
     volume,
 )
-from tests.records import miner_record, round_record
+from tests.support.records import miner_record, round_record
 
 START = RunStart(
     run_dir="runs/x",

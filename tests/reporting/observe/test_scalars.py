@@ -7,7 +7,7 @@ from tensorboard.util.tensor_util import make_ndarray
 from fedgpt2.errors import UsageError
 from fedgpt2.reporting.observe.observer import RunStart
 from fedgpt2.reporting.observe.scalars import scalars_to
-from tests.records import round_record
+from tests.support.records import round_record
 
 
 def test_tensorboard_gets_the_losses(tmp_path):

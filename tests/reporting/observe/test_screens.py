@@ -26,7 +26,7 @@ from fedgpt2.validator.news import personal_news
 from fedgpt2.validator.ranking.rank import by_place, lines_by_score
 from fedgpt2.validator.ranking.table import Table
 from fedgpt2.validator.run.notices import Watch
-from tests.records import miner_record, round_record
+from tests.support.records import miner_record, round_record
 
 ADA = miner_record("5GrwvaEF5zXb26Fz9rcQpDWS57CtERHpNehXCPcNoHGKutQY", axon="127.0.0.1:1", rank=1, weight=0.25)
 BOB = miner_record("b", rank=2, weight=0.75, tokens=3 * ADA.tokens)

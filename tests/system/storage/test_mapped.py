@@ -14,7 +14,7 @@ import torch
 from fedgpt2.errors import DiskFullError, RunDirectoryError
 from fedgpt2.system.storage import files
 from fedgpt2.system.storage.files import BufferPool, memory_backed
-from tests.platforms import linux_only
+from tests.support.platforms import linux_only
 
 SIZE = 8 << 20
 

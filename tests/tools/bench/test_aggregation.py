@@ -35,7 +35,7 @@ def test_every_pipeline_is_a_candidate_and_runs():
     assert list(candidates) == list(aggregation._OURS)
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_a_candidate_is_measured_in_its_own_process(tmp_path):
     aggregation._write_contributions(tmp_path, 1 << 18)
     rows = aggregation._measure(tmp_path, 1 << 18, 1, ("mean", "default"), (), "")

@@ -79,7 +79,7 @@ def test_the_claim_is_a_speedup_for_a100s_and_a_share_for_unequal_miners():
     assert not busy.holds({"speeds": [1, 2], "shares": [0.9, 0.79]})
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
 def test_the_programs_speculate_at_the_size_of_a_real_model(tmp_path):
     flags = ["--model", "1x4x256x1024", "--rounds", "1", "--files", "2", "--json", "--folder", tmp_path]

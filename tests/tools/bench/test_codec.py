@@ -13,7 +13,7 @@ def test_transfers_take_the_time_of_their_bytes_and_of_the_round_trips():
     assert transfer_seconds(0, 0, 100.0, 20.0, 50.0) == pytest.approx((0.2, 0.15))
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_every_codec_has_its_share_of_the_round(capsys):
     run(CodecBenchSettings("tiny", 1, json=True, down=10.0, up=1.0, delay=0.0, computing=10.0))
     rows = {row["name"]: row for row in json.loads(capsys.readouterr().out)["rows"]}

@@ -38,7 +38,7 @@ def quiet_machine(monkeypatch):
 
 @pytest.mark.usefixtures("quiet_machine")
 @pytest.mark.parametrize("bf16", [False, True])
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_candidates_give_the_same_gradient(files, bf16):
     loss = {}
     for name, candidate in {
@@ -63,7 +63,7 @@ def test_training_lowers_the_loss_and_leaves_the_weights(files):
     assert (files / "trained.bin").read_bytes() == bytes(ours.model.weights.memory())
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_a_candidate_runs_in_its_own_process(files):
     with Worker.start("fedgpt2", compute._MODULE, "fedgpt2", "tiny") as worker:
         worker("load", path=str(files / "weights.bin"))

@@ -12,7 +12,7 @@ from fedgpt2.tools.bench.settings import BenchSettings, RoundBenchSettings
 from fedgpt2.tools.bench.transport import run
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_transport_prints_every_row_with_its_share_and_memory(capsys):
     assert run(BenchSettings("tiny", 1, True)) == 0
     printed = json.loads(capsys.readouterr().out)
@@ -55,7 +55,7 @@ def test_an_unknown_preset_is_one_line():
             bench(RoundBenchSettings("huge"))
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_a_round_is_told_in_phases_beside_its_computing_alone(capsys):
     assert run_round(RoundBenchSettings("tiny", 1, json=True, tokens=256, miners=1)) == 0
     printed = json.loads(capsys.readouterr().out)

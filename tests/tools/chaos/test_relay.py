@@ -10,7 +10,7 @@ import pytest
 from fedgpt2.system.launch.local_miners import free_ports
 from fedgpt2.tools.chaos.faults import LINK
 from fedgpt2.tools.chaos.relay import Relay
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.usefixtures("virtual_clock")
 

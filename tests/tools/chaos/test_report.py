@@ -9,7 +9,7 @@ from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
 from fedgpt2.tools.chaos.faults import PlannedFault
 from fedgpt2.tools.chaos.report import Fault, Observed, Period, Report, make_report
 from fedgpt2.types import Hotkey
-from tests.records import miner_record, round_record
+from tests.support.records import miner_record, round_record
 
 MINERS = {Hotkey("a"): "miner-1", Hotkey("b"): "miner-2"}
 FAULT = Fault(PlannedFault(0.0, 5.0, "kill", "miner-1"), Period(4, 5, 5.0))

@@ -61,7 +61,7 @@ def _plain(reply: Submission | PeerError) -> object:
     return reply.header, bytes(reply.data), reply.codec, reply.parent
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize("name", NAMES)
 def test_more_and_fewer_of_them_may_be_at_work_from_round_to_round(name):
     stage, attack = Stage(), build_attack(name)
@@ -70,7 +70,7 @@ def test_more_and_fewer_of_them_may_be_at_work_from_round_to_round(name):
         assert len(attack(moved(view, orders=view.orders[-f:], shares=view.shares[-f:]))) == f
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize(("h", "f"), [(1, 1), (2, 1), (3, 5)])
 def test_any_number_of_hostile_miners_finds_something_to_send(name, h, f):

@@ -34,7 +34,7 @@ def quick(small):
     return lambda **changes: small(miners=2, ranking={"rule": "off"}, run={"eval_every": 9}, **changes)
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.gpt2_vocabulary
 def test_the_planner_chooses_codecs_and_keeps_the_miners_busy(quick):
     larger = {name: 100 * LINK[name] for name in ("speed", "down", "up")} | {"scale": 100.0}  # beside its messages

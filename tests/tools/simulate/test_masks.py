@@ -17,10 +17,10 @@ from fedgpt2.tools.simulate.honest_miners import as_asked
 from fedgpt2.tools.simulate.marks import with_marks
 from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.validator.ranking.verified.checks import CheckHistory, Usual
-from tests.packed import error, gradient_of, unequal
+from tests.support.packed_conversations import error, gradient_of, unequal
 from tests.tools.simulate.test_streaming import LINK, Told
 
-LONG = pytest.mark.long
+LONG = pytest.mark.slow(ci=False)
 SEQ_LEN = 96
 STREAMING = {
     "rounds": 0,
@@ -111,7 +111,7 @@ def test_traces_tell_all_work_from_half(run):
     assert max(paid(told, hostile=True)) <= 0.7
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize(
     ("answer", "audits", "streams"),
     [(label, 4, False), (label, 0, True), (letters, 4, True)],

@@ -174,7 +174,7 @@ class RealMiners(miners.SimulatedMiners):
         return client
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize("duplex", [False, True])
 async def test_a_streaming_run_has_the_same_weights_over_sockets(small, tmp_path, monkeypatch, duplex):
     with_keys = Participants(tuple(each.hotkey for each in SIGNERS), frozenset())

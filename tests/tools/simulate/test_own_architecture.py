@@ -141,7 +141,7 @@ def test_the_factors_of_all_tokens_give_the_gradient_of_each_matrix():
         torch.testing.assert_close(rows.T @ columns / 16, gradient.views[name], atol=1e-6, rtol=1e-3)
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_it_learns_over_slow_links_with_planned_codecs(simulated):
     link = {"speed": 1000.0, "down": 0.5, "up": 0.1, "delay": 40.0, "pause": 0.1}
     planned = {"gradient": "planned", "update": "planned"}
@@ -153,14 +153,14 @@ def test_it_learns_over_slow_links_with_planned_codecs(simulated):
     assert result.final_val_loss < rounds[0].initial_val_loss - 0.5
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_a_miner_that_does_half_of_its_work_is_paid_less(simulated):
     result, _ = simulated(miners=4, byzantine=1, attack="half_windows", rounds=16, data={"windows": 8})
     (lazy,) = (miner.pay for miner in result.miners if miner.hostile)
     assert lazy < 0.7 * min(miner.pay for miner in result.miners if not miner.hostile)
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize("attack", ["sign_flip", "backdoor"])
 def test_the_aggregation_leaves_out_a_hostile_miner(simulated, attack):
     result, rounds = simulated(miners=5, byzantine=1, attack=attack, rounds=10, data={"windows": 4})

@@ -16,7 +16,7 @@ from fedgpt2.validator.ranking.replay import differences, replay
 
 pytestmark = pytest.mark.gpt2_vocabulary
 
-LONG = pytest.mark.long
+LONG = pytest.mark.slow(ci=False)
 
 
 class Records(Observer):
@@ -45,7 +45,7 @@ def run(small):
     return simulated
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize("miners", [1, 2])
 def test_one_miner_and_two_are_paid_in_full(run, miners):
     _, honest, _ = run(miners=miners, rounds=2)
@@ -63,7 +63,7 @@ def test_half_of_the_work_gets_about_half_of_the_pay_and_less_weight(run, attack
     assert weights[hostile.hotkey] < 0.65 * weights[honest.hotkey]
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_a_part_of_each_sequence_does_not_pass_for_a_whole_span(run):
     def quarter(task):
         return task.gradient(task.weights, task.windows[:, :17])
@@ -138,7 +138,7 @@ def test_a_miners_trace_does_not_depend_on_what_others_send(run, monkeypatch):
     assert traces[0] != traces[1]
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize(
     ("preset", "codec", "data", "rate"),
     [

@@ -45,7 +45,7 @@ def test_a_trial_finds_the_damage_that_is_done(name, noise):
 
 @pytest.mark.parametrize("name", PIPELINES)
 @pytest.mark.parametrize("attack", ["opt_ipm", "opt_alie"])
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_the_search_sends_what_a_dense_one_would(name, attack):
     """Same noise, same strengths tried, the same one chosen, the same rows."""
     stage = Stage(pipeline=PIPELINES[name])

@@ -69,7 +69,7 @@ def test_dealt_pages_have_every_document_once_and_equal_lengths():
     assert max(lengths) < 1.01 * min(lengths)
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_a_run_of_the_scale_model_resumes_and_repeats_no_window(tmp_path):
     settings = {"model": {"preset": "scale"}, "data": {"cache": str(tmp_path / "cache")}}
     run = {"dir": tmp_path / "run", "threads": 1}

@@ -79,7 +79,7 @@ def test_what_a_test_registers_takes_part_in_a_round(small, registered):
     assert SEEN["attack"] == [1, 1]
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize(
     "changes",
     [

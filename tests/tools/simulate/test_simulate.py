@@ -33,7 +33,7 @@ from fedgpt2.validator import round as validator_round
 from fedgpt2.validator import training_loop
 from fedgpt2.validator.aggregation.pipeline import Pipeline
 from fedgpt2.validator.aggregation.rules import Mean, Median
-from tests.waiting import FOREVER, TIMEOUT
+from tests.support.waiting import FOREVER, TIMEOUT
 
 SGD = {"name": "sgd", "lr": 0.3, "min_lr_factor": 1.0, "warmup": 0, "momentum": 0.0, "clip": 0.0}
 MEAN = {"rule": "mean", "gate": False}
@@ -117,7 +117,7 @@ def test_settings_of_another_type_are_refused_at_once():
         Data(windows="2")
 
 
-@pytest.mark.parametrize("attack", [pytest.param("none", marks=pytest.mark.long), "sign_flip"])
+@pytest.mark.parametrize("attack", [pytest.param("none", marks=pytest.mark.slow(ci=False)), "sign_flip"])
 def test_a_seed_decides_everything(small, attack):
     config = small(attack=attack, byzantine=1)
     first, again = simulate(config), simulate(config)
@@ -163,7 +163,7 @@ def _big_batch(config, weights):
     corpus.close()
 
 
-@pytest.mark.parametrize("codec", [pytest.param("fp32", marks=pytest.mark.long), "bf16"])
+@pytest.mark.parametrize("codec", [pytest.param("fp32", marks=pytest.mark.slow(ci=False)), "bf16"])
 def test_both_codecs_learn(small, codec):
     result = simulate(small(rounds=6, codec={"state": codec, "gradient": codec}, optimizer={"warmup": 0, "lr": 1e-2}))
     assert result.val_loss[-1] < result.val_loss[0] - 0.05
@@ -343,7 +343,7 @@ def test_a_quorum_is_met_by_others_every_round(small):
     assert len([a for a in accounts if a.statuses["admitted"]]) > 2
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_what_a_quorum_leaves_out_depends_on_the_seed_only(small):
     config = small(miners=6, byzantine=2, attack="mimic", rounds=3, round={"quorum": 0.5}, aggregation={"rule": "mean"})
     first, again = simulate(config), simulate(config)
@@ -441,7 +441,7 @@ def test_an_attack_on_honest_gradients_fails_where_there_are_none(small, attack)
         simulate(config)
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_fifty_miners_each_have_text_of_their_own(small):
     text = {"source": "sample", "windows": 1}
     result = simulate(small(miners=50, byzantine=12, attack="nan", rounds=1, data=text))
@@ -557,7 +557,7 @@ class Records(Observer):
         pytest.param(
             {"rounds": 7, "ranking": {"rule": "contribution"}},
             "new: 1 of 5 rounds with a gradient of its own",
-            marks=pytest.mark.long,
+            marks=pytest.mark.slow(ci=False),
         ),
     ],
     ids=["verified", "contribution"],

@@ -75,7 +75,7 @@ def test_miners_on_slow_links_learn_without_a_pause(run):
     assert sum("fragments" in line for line in told.notices) == 1
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_each_miner_does_the_work_of_its_speed_and_is_weighted_by_it(run):
     told = run(miners=3, emulate={"speeds": ("0.5", "1", "2")}, ranking=AUDITED, tokens=6000)
     late = sorted(told.records[-3].miners, key=lambda miner: miner.tokens)
@@ -85,7 +85,7 @@ def test_each_miner_does_the_work_of_its_speed_and_is_weighted_by_it(run):
     assert [miner.weight for miner in late] == pytest.approx(by_work, abs=0.01)
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("order", ["by_slots", "by_epochs"])
 def test_each_miner_is_paid_by_its_speed(run, request, order, seed):
@@ -164,7 +164,7 @@ def test_the_validators_link_is_shared_unless_it_has_a_mirror(run):
     assert download(validator_up=250.0, mirror=True) == pytest.approx(3 * alone, rel=0.01)
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_attackers_with_an_honest_log_take_part_and_lose_their_weight(run):
     told = run(miners=4, attack="sign_flip_logged", byzantine=1, ranking=AUDITED, tokens=4000)
     hostile = next(miner for miner in told.result.miners if miner.hostile)

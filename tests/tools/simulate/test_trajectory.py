@@ -51,7 +51,7 @@ class Trajectory(fedgpt2.Observer):
 @pytest.mark.parametrize(
     "name",
     [
-        pytest.param(name, marks=pytest.mark.long) if name in ("home-links", "local-steps", "ahead") else name
+        pytest.param(name, marks=pytest.mark.slow(ci=False)) if name in ("home-links", "local-steps", "ahead") else name
         for name in RUNS
     ],
 )

@@ -45,9 +45,9 @@ def share(miner):
     ("settings", "drifts"),
     [
         ({}, False),
-        pytest.param(SPARSE, False, marks=pytest.mark.long),
+        pytest.param(SPARSE, False, marks=pytest.mark.slow(ci=False)),
         (SPARSE | {"round": {"ahead": 0.7}, "optimizer": {"lr": 0.002}}, True),
-        pytest.param(LOCAL, True, marks=pytest.mark.long),
+        pytest.param(LOCAL, True, marks=pytest.mark.slow(ci=False)),
         (LOCAL | SPARSE, True),
     ],
     ids=["gradients", "sparse", "ahead", "local", "local-sparse"],
@@ -62,7 +62,7 @@ def test_honest_work_is_verified_in_full(run, settings, drifts):
 @pytest.mark.parametrize(
     ("attack", "most"),
     [
-        pytest.param("log_quarter", 0.25, marks=pytest.mark.long),
+        pytest.param("log_quarter", 0.25, marks=pytest.mark.slow(ci=False)),
         ("log_half", 0.5),
         ("log_no_embedding", 0.9),
         ("log_half_windows", 0.5),

@@ -9,8 +9,8 @@ import pytest
 from fedgpt2.config import Codec, Optimizer, Round, ValidatorConfig
 from fedgpt2.protocol.round_record import PlanRecord, TransferRecord
 from fedgpt2.training.algorithms import algorithm_of
-from tests.sources import sources, trees
-from tests.waiting import TIMEOUT
+from tests.support.sources import sources, trees
+from tests.support.waiting import TIMEOUT
 
 MAY_KNOW = ("training/algorithms", "config", "protocol", "compat", "tools/conformance")
 # Attributes that tell the way, with the objects on which the same word means something else: a miner's state and its

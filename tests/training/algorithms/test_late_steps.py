@@ -18,7 +18,7 @@ from fedgpt2.training.codec.fragments import blocks_of, rounded
 from fedgpt2.validator.followers.following import check_deal
 from fedgpt2.validator.plan.workload import Workload
 from tests.miner.conftest import corpus, signers, source  # noqa: F401
-from tests.records import miner_record, round_record
+from tests.support.records import miner_record, round_record
 from tests.training.algorithms.test_streaming_miner import GO, STREAM, TEXT, core, order, plain_loop, start  # noqa: F401
 
 SEQUENCES = TEXT.reshape(-1, 17)

@@ -87,7 +87,7 @@ def check(own: list[dict[str, object]], plain: list[dict[str, object]]) -> None:
         assert len({miner[way] for row in own for miner in row["miners"]}) > 1
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_it_carries_the_rounds_of_a_simulation(words: Path, tmp_path: Path) -> None:
     config = SimulationConfig(
         miners=3,

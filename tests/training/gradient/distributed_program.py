@@ -26,7 +26,7 @@ from fedgpt2.training.gradient.log_writer import LogWriter
 from fedgpt2.training.gradient.processes import connected
 from fedgpt2.training.gradient.strategy import Exact, Result, check_stop
 from fedgpt2.training.optim.server import ServerOptimizer
-from tests.packed import unequal
+from tests.support.packed_conversations import unequal
 
 SHAPE = PRESETS["tiny"]
 FAILS, HANGS, ENDS = 0, 1, 2

@@ -79,7 +79,7 @@ assert (cache["autograd_cache_hit"], cache["autograd_cache_miss"]) == (2, 0), ca
 """
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_the_miner_finds_the_kernels_of_the_real_trial_in_the_cache(tmp_path):
     """In a process of its own, because the compiler cannot trace the type checks of the tests. Needs a C++ compiler."""
     source = Path(fedgpt2.__file__).parents[1]

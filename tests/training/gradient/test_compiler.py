@@ -132,7 +132,7 @@ with torch.compiler.set_stance("fail_on_recompile"):  # another model object wit
 """
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize(("precision", "error"), [("fp32", 1e-5), ("bf16", 3e-2)])
 def test_the_real_compiler_passes_the_trial(precision, error, tmp_path):
     """In a process of its own, because the compiler cannot trace the type checks of the tests. Needs a C++ compiler."""

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 HERE = Path(__file__).parent
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.slow(ci=False)
 
 
 @pytest.fixture(scope="module")

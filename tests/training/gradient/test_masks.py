@@ -20,7 +20,7 @@ from fedgpt2.training.gradient.sketch import Sketcher
 from fedgpt2.training.gradient.strategy import Exact, for_batches, obeys_masks
 from fedgpt2.types import ModelShape
 from tests.network.link.orders import issue
-from tests.packed import error, gradient_of, unequal
+from tests.support.packed_conversations import error, gradient_of, unequal
 
 SHAPE = ModelShape(n_layer=1, n_head=2, n_embd=16, block_size=16, vocab_size=257)
 MODEL = GPT2(SHAPE, initialise(SHAPE, 0))
@@ -77,7 +77,7 @@ def test_a_plugin_for_token_ids_refuses_masks(tmp_path, monkeypatch):
     assert gradient_of(plugin, MODEL, Batch(BATCH.tokens))[0].loss == BATCH.tokens.sum()
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_the_example_plugin_obeys_masks():
     plugin = Plugin("examples.plugin_gradient:gradient")
     assert obeys_masks(plugin)

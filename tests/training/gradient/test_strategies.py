@@ -45,7 +45,7 @@ def dense(model, windows=WINDOWS):
 
 
 @pytest.mark.parametrize("strategy", STRATEGIES.names)
-@pytest.mark.parametrize("dtype", [np.uint16, pytest.param(np.int64, marks=pytest.mark.long)])
+@pytest.mark.parametrize("dtype", [np.uint16, pytest.param(np.int64, marks=pytest.mark.slow(ci=False))])
 def test_every_strategy_gives_the_mean_gradient(model, strategy, dtype):
     expected, gradient = dense(model)
     before = model.weights.clone()

@@ -16,7 +16,7 @@ from tests.validator.aggregation import dense
 from tests.validator.aggregation.arena import unchecked_shapes
 
 few = settings(max_examples=50)
-many = pytest.mark.parametrize("examples", [200, pytest.param(1000, marks=pytest.mark.long)])
+many = pytest.mark.parametrize("examples", [200, pytest.param(1000, marks=pytest.mark.slow(ci=False))])
 INF, NAN = float("inf"), float("nan")
 HOSTILE = (NAN, INF, -INF, 1e30, -1e30, 3.4e38, -3.4e38, 1e19, 1e-45, 0.0, 1e6, -1.0)
 
@@ -40,7 +40,7 @@ BOUNDS = {
 def for_rules(names):
     """Run a test for these rules. `make test` compares all with their references, so it needs only a few here."""
     quick = ("default", "clipped_mean", "median")
-    marked = [name if name in quick else pytest.param(name, marks=pytest.mark.long) for name in names]
+    marked = [name if name in quick else pytest.param(name, marks=pytest.mark.slow(ci=False)) for name in names]
     return pytest.mark.parametrize("name", marked)
 
 

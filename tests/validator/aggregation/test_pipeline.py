@@ -208,7 +208,7 @@ def test_too_few_are_those_without_an_honest_majority():
 
 
 @pytest.mark.parametrize("name", ["default", "nnm_trimmed_mean"])
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_memory_is_that_of_the_contributions_which_may_lie_in_files(name, tmp_path: Path):
     """Peak resident memory over what torch takes: 16 mapped rows, the result, and blocks of them: 1.2 times."""
     n, d = 16, 1 << 21

@@ -26,7 +26,7 @@ def measured() -> dict[str, dict[str, dict[str, float]]]:
     return values
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize("rule", RULES.names)
 def test_no_rule_is_less_robust_than_recorded(measured, rule):
     recorded = json.loads(GOLDEN.read_text())[rule]

@@ -16,7 +16,7 @@ from fedgpt2.training.optim.diloco import OwnWeights
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.aggregation.history import quarantined
 from fedgpt2.validator.aggregation.uneven import uneven, unevenness
-from tests.packed import gradient_of
+from tests.support.packed_conversations import gradient_of
 
 SHAPE = ModelShape(n_layer=1, n_head=2, n_embd=64, block_size=16, vocab_size=512)
 SPEC = SHAPE.spec()
@@ -69,7 +69,7 @@ def found(rows, fragment, f=1, *, muon=True):
     return uneven(unevenness(rows, [64] * len(rows), f, fragment, SPEC, muon=muon))
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize("optimizer", ["muon", "adamw"])
 @pytest.mark.parametrize("bits", [1, 2])
 def test_no_honest_miner_is_found(optimizer, bits):

@@ -1,7 +1,7 @@
-"""The measures of tests_long/stress/followers.py, and a small run of it: followers set their own weights."""
+"""The measures of tests_integration/stress/followers.py, and a small run of it: followers set their own weights."""
 
 import pytest
-from tests_long.stress import followers
+from tests_integration.stress import followers
 
 
 def test_yuma_cuts_each_weight_to_the_median_by_stake():
@@ -11,7 +11,7 @@ def test_yuma_cuts_each_weight_to_the_median_by_stake():
     assert followers.variation(rows[0], rows[2]) == pytest.approx(0.5)
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 async def test_three_validators_set_their_weights(tmp_path, monkeypatch):
     monkeypatch.setenv("BTCLI_TOKEN_SYMBOLS_CACHE", str(tmp_path / "symbols.json"))
     found = await followers.agreement(tmp_path, rounds=6)

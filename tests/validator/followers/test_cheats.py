@@ -17,7 +17,7 @@ from fedgpt2.validator import leading
 
 from .stage import SMALL, VALIDATORS, follower, leader, models_of, settings
 
-LONG = pytest.mark.long
+LONG = pytest.mark.slow(ci=False)
 LAN = {"codec.gradient": "int4", "codec.update": "int4"}
 WAN = {"optimizer.local_steps": 2, "codec.gradient": "top128", "codec.update": "top512"}
 SPARSE = {"codec.gradient": "int4", "codec.update": "signs32"}

@@ -25,7 +25,7 @@ def slow_uplink(monkeypatch):
     monkeypatch.setattr(stage, "ConnectedMiner", partial(ConnectedMiner, duplex=True))
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize("released", [False, True])
 async def test_a_stored_duplex_plan_is_repeated_unless_a_released_follower_has_come(tmp_path, monkeypatch, released):
     if released:

@@ -12,11 +12,11 @@ from fedgpt2.validator.followers import client
 from fedgpt2.validator.followers.following import check_deal
 from fedgpt2.validator.followers.versions import keeping_epochs
 from fedgpt2.validator.leading import Leading
-from tests.sums import write_conversations
+from tests.support.sum_conversations import write_conversations
 
 from .stage import SMALL, VALIDATORS, follower, leader, ledger_of, models_of, settings
 
-LONG = pytest.mark.long
+LONG = pytest.mark.slow(ci=False)
 
 
 @pytest.fixture
@@ -49,7 +49,7 @@ async def test_a_successor_goes_on_with_the_epoch_of_packed_conversations(tmp_pa
     assert joined(dealt) == (Range(0, 0, 12),)
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 async def test_a_leader_that_repeats_sequences_is_suspected_in_that_round(tmp_path):
     async with (
         leader(settings(tmp_path / "a", **SMALL)) as first,

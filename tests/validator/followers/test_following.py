@@ -23,7 +23,7 @@ from fedgpt2.validator.ranking.replay import differences, replay
 
 from .stage import MINERS, SMALL, VALIDATORS, follower, leader, ledger_of, models_of, settings
 
-LONG = pytest.mark.long
+LONG = pytest.mark.slow(ci=False)
 WAN = {"optimizer.local_steps": 2, "codec.gradient": "top128", "codec.update": "top512"}
 KINDS = [
     pytest.param({"codec.gradient": "int4", "codec.update": "int4"}, id="lan"),
@@ -105,7 +105,7 @@ async def test_a_former_leader_that_is_ahead_follows_its_successor_and_no_lower_
                 pass
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 async def test_a_follower_goes_back_with_a_leader_that_has_crashed_and_accuses_nobody(tmp_path):
     config = settings(tmp_path / "a", **SMALL, **{"checkpoint.every": 2})
     async with AsyncExitStack() as stack:
@@ -220,7 +220,7 @@ def test_followers_need_a_hotkey_and_a_port():
         named_validators(Followers(port=1, hotkeys=("8088",)))
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 async def test_a_follower_learns_of_other_codecs_and_of_rounded_weights_from_the_leader(tmp_path, monkeypatch):
     monkeypatch.setattr(versions, "MAX_UPDATES", 1)
     names, plan = iter(["int4", "signs64", "signs256", "signs64"]), ordering.plan_for

@@ -5,7 +5,7 @@ import pytest
 from tests.validator.followers.test_epochs import SMALL, conversations, follower, leader, models_of, settings  # noqa: F401
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 async def test_a_mean_by_targets_is_no_cheat(tmp_path, conversations):  # noqa: F811
     async with (
         leader(settings(tmp_path / "a", **SMALL | conversations | {"aggregation.rule": "mean"})) as first,

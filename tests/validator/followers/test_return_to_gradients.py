@@ -10,7 +10,7 @@ from .test_streaming import STREAMING
 GRADIENTS = STREAMING | {"round.streaming": "off"}
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize(("reads", "counted"), [(None, 3), ("reads=streaming", 5)], ids=["today", "38efb05"])
 async def test_a_follower_that_joins_after_streaming_takes_the_leaders_steps(tmp_path, monkeypatch, reads, counted):
     if reads:

@@ -7,7 +7,7 @@ from fedgpt2.protocol.round_record import PlanRecord, StreamRecord
 from fedgpt2.protocol.streaming import STREAMING
 from fedgpt2.validator.followers.versions import DEALS, shared_record
 from fedgpt2.validator.plan.workload import Workload
-from tests.records import miner_record, round_record
+from tests.support.records import miner_record, round_record
 
 STREAM = StreamRecord(fragment=0, fragments=6, answer_bits=4, update_bits=4, steps=1, momentum=0.5, seconds=1.0)
 RECORD = round_record(

@@ -13,7 +13,7 @@ from .stage import SMALL, VALIDATORS, follower, leader, models_of, settings
 STREAMING = SMALL | {"data.windows": 0, "optimizer.batch": 64, "round.streaming": "on"}
 
 
-@pytest.mark.parametrize("state", [pytest.param("fp32", marks=pytest.mark.long), "bf16"])
+@pytest.mark.parametrize("state", [pytest.param("fp32", marks=pytest.mark.slow(ci=False)), "bf16"])
 async def test_a_follower_goes_along_into_streaming_and_leads_on(tmp_path, state):
     async with (
         leader(settings(tmp_path / "a", **STREAMING | {"codec.state": state})) as first,
@@ -46,7 +46,7 @@ async def test_a_leader_that_takes_another_outer_step_is_reported(tmp_path, monk
         await second.says("wrong_step")
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 async def test_a_leader_that_changes_its_outer_momentum_is_reported(tmp_path):
     async with (
         leader(settings(tmp_path / "a", **STREAMING)) as first,

@@ -40,7 +40,7 @@ class Dense:
             yield Answer(encode(signed), send)
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @pytest.mark.parametrize(("factor", "charges"), [(0.9, []), (-1.0, ["wrong_step"])])
 async def test_another_rounding_is_no_cheat_but_other_values_are(tmp_path, monkeypatch, factor, charges):
     admit = leading.admit

@@ -40,7 +40,8 @@ def sent(name, weights, held):
 
 
 @pytest.mark.parametrize(
-    "name", [name if name in USUAL else pytest.param(name, marks=pytest.mark.long) for name in codec.names("update")]
+    "name",
+    [name if name in USUAL else pytest.param(name, marks=pytest.mark.slow(ci=False)) for name in codec.names("update")],
 )
 def test_an_honest_leader_in_bf16_passes_until_it_steps_too_far(name):
     generator = torch.Generator().manual_seed(0)

@@ -12,7 +12,7 @@ from fedgpt2.validator.plan.supply import Supply
 from fedgpt2.validator.plan.workload import Workload
 from fedgpt2.validator.program import open_text
 from fedgpt2.validator.run.notices import Watch
-from tests.records import miner_record, round_record
+from tests.support.records import miner_record, round_record
 from tests.validator.plan.test_planner import A100, full_batch, run, windows
 from tests.validator.plan.test_schedule import flags
 

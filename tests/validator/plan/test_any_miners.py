@@ -20,7 +20,7 @@ from fedgpt2.validator.plan.supply import Supply
 from fedgpt2.validator.plan.waiting import may_wait, reasons_to_wait, verified_work
 from fedgpt2.validator.plan.workload import Workload
 from fedgpt2.validator.ranking.table import Table
-from tests.records import miner_record, round_record
+from tests.support.records import miner_record, round_record
 
 SEQ_LEN = 16
 ROUNDS = 24

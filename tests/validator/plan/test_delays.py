@@ -7,7 +7,7 @@ from fedgpt2.validator.plan.candidates import machines_of
 from fedgpt2.validator.plan.forecast import Exchange
 from fedgpt2.validator.plan.speed import Speed
 from fedgpt2.validator.plan.workload import Workload
-from tests.records import miner_record
+from tests.support.records import miner_record
 from tests.validator.plan.plans import streaming_plan
 from tests.validator.plan.test_slow_machines import CONFIG, FULL, RUN
 

@@ -6,7 +6,7 @@ from fedgpt2.config import Data, ValidatorConfig
 from fedgpt2.protocol.round_record import PhaseSeconds
 from fedgpt2.validator.plan.gradient_orders import plan_round
 from fedgpt2.validator.plan.workload import Workload
-from tests.records import miner_record
+from tests.support.records import miner_record
 
 TOKENS = 1000  # in all windows
 FAST, SLOW = "fast", "slow"

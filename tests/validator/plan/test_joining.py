@@ -16,7 +16,7 @@ from fedgpt2.validator.plan.roster import Known, select
 from fedgpt2.validator.plan.run_size import run_of
 from fedgpt2.validator.plan.speed import Speed
 from fedgpt2.validator.plan.workload import Workload
-from tests.records import membership_after, miner_record, round_record
+from tests.support.records import membership_after, miner_record, round_record
 from tests.validator.plan.plans import streaming_plan
 
 UPLINK = 20e6 / 8  # bytes a second

@@ -12,7 +12,7 @@ from fedgpt2.validator.plan.membership import TRANSITIONS, Membership, Rules
 from fedgpt2.validator.plan.roster import Known, select
 from fedgpt2.validator.plan.speed import Speed
 from fedgpt2.validator.plan.workload import late_after
-from tests.records import membership_after, miner_record, round_record
+from tests.support.records import membership_after, miner_record, round_record
 from tests.validator.conftest import MINERS, answer, gone, nan, run_row
 
 HERE, THERE = ConnectedMiner(MINERS[0], "127.0.0.1:1"), ConnectedMiner(MINERS[1], "127.0.0.1:2")

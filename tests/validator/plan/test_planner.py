@@ -14,7 +14,7 @@ from fedgpt2.types import Trust
 from fedgpt2.validator.aggregation.registry import rule_of
 from fedgpt2.validator.plan.gradient_orders import plan_round
 from fedgpt2.validator.plan.workload import Workload
-from tests.records import miner_record
+from tests.support.records import miner_record
 
 SEQ_LEN, A100, AT_ONCE = 1024, 135_000, 1e12
 PAUSE, TRANSFER = 0.3, 0.4  # seconds

@@ -11,7 +11,7 @@ from fedgpt2.types import Trust
 from fedgpt2.validator.plan.membership import TRANSITIONS, Member, Membership
 from fedgpt2.validator.plan.roster import Known, select
 from fedgpt2.validator.plan.rotation import Stay
-from tests.records import miner_record, round_record
+from tests.support.records import miner_record, round_record
 
 CONFIG = ValidatorConfig(data=Data(max_slots=7))
 CONNECTED = ["left_out", "suspended", "joining", "on_trial", "unsteady", "distrusted", "on_probation", "active"]

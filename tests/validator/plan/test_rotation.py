@@ -14,7 +14,7 @@ from fedgpt2.validator.plan.membership import Membership
 from fedgpt2.validator.plan.roster import Known, select
 from fedgpt2.validator.ranking.rule import REVISION
 from fedgpt2.validator.ranking.table import Table, advance, ranks
-from tests.records import membership_after, miner_record, round_record
+from tests.support.records import membership_after, miner_record, round_record
 
 RULE = Ranking(rule="verified", audits=32)
 

@@ -10,7 +10,7 @@ from fedgpt2.validator.plan.forecast import Exchange, Run
 from fedgpt2.validator.plan.membership import Membership, Rules
 from fedgpt2.validator.plan.speed import Speed
 from fedgpt2.validator.plan.workload import Workload
-from tests.records import miner_record, round_record
+from tests.support.records import miner_record, round_record
 from tests.validator.plan.plans import streaming_plan
 
 CONFIG = resolve(ValidatorConfig(model=Model("tiny")))

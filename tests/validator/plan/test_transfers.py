@@ -22,7 +22,7 @@ from fedgpt2.validator.plan.membership import Membership, Rules
 from fedgpt2.validator.plan.round_plan import fair_orders, offers_of
 from fedgpt2.validator.plan.speed import Speed
 from fedgpt2.validator.plan.workload import Workload
-from tests.records import miner_record, round_record
+from tests.support.records import miner_record, round_record
 from tests.validator.plan.test_planner import full_batch
 
 SEQ_LEN, PAUSE = 1024, 0.25

@@ -11,7 +11,7 @@ from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.ranking.table import Table, advance, encode_ranks
-from tests.records import edit_entry
+from tests.support.records import edit_entry
 
 RUN_ID = "ab" * 32
 SENDER = Hotkey("validator")

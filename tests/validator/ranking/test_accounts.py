@@ -14,7 +14,7 @@ from fedgpt2.validator.ranking.replay import differences, replay
 from fedgpt2.validator.ranking.rule import REVISION
 from fedgpt2.validator.ranking.table import Table, advance, ranks, trust_in, with_account_types
 from fedgpt2.validator.ranking.verified.rule import VERIFIED
-from tests.records import miner_record, round_record
+from tests.support.records import miner_record, round_record
 
 RULE = plain(Ranking(rule="verified", audits=64))
 MEMORY, TRIALS = RULE.memory, 16

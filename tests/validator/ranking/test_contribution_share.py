@@ -289,7 +289,7 @@ def test_the_score_is_the_product_of_what_a_receipt_says(seed: int) -> None:
             assert entry.score == pytest.approx(max(0.0, mixed) * share)
 
 
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 @given(SEEDS)
 def test_neither_order_nor_reading_changes_a_bit(seed: int) -> None:
     rounds = world(6, seed, replays=2)

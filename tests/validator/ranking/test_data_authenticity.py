@@ -153,7 +153,7 @@ def test_a_rating_earned_before_failed_audits_is_not_paid() -> None:
 
 
 @given(SEEDS)
-@pytest.mark.long
+@pytest.mark.slow(ci=False)
 def test_honest_miners_lose_next_to_nothing_by_audits(seed: int) -> None:
     found = authenticity(fold(world(12, seed, "mean"), rule()).table.accounts)
     assert np.mean([part for name, part in found.items() if name[0] == "h"]) > 0.9

@@ -24,7 +24,7 @@ from fedgpt2.validator.ranking.table import (
     with_account_types,
 )
 from fedgpt2.validator.ranking.verified.credit import Credit, covered_chance, period_by_rounds
-from tests.records import miner_record, round_record
+from tests.support.records import miner_record, round_record
 
 RULE = resolve(ValidatorConfig()).ranking
 ON_SUBNET = resolve(ValidatorConfig(chain=Chain(netuid=1, network="test"))).ranking

@@ -22,7 +22,7 @@ from fedgpt2.validator.ranking.table import (
     ranks,
     trust_in,
 )
-from tests.records import miner_record, round_record
+from tests.support.records import miner_record, round_record
 from tests.validator.ranking.test_accounts import RULE, after
 from tests.validator.ranking.worlds import noisy_rounds
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord, decode_record, encode_record
 from fedgpt2.validator.ranking.table import Table, advance, ranks
-from tests.records import round_record
+from tests.support.records import round_record
 from tests.validator.ranking.worlds import (
     AGGREGATE,
     failed,
@@ -122,7 +122,7 @@ def test_free_riders_end_below_every_honest_miner() -> None:
 
 @pytest.mark.parametrize("k", [2, 3, 5])
 @pytest.mark.parametrize("turns", [False, True])
-@pytest.mark.parametrize("seed", [0, *(pytest.param(each, marks=pytest.mark.long) for each in (1, 2))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(each, marks=pytest.mark.slow(ci=False)) for each in (1, 2))])
 def test_k_hotkeys_with_one_gradient_earn_no_more_than_one(k: int, turns: bool, seed: int) -> None:
     draw, names = np.random.default_rng(seed), [f"s{i}" for i in range(k)]
     alone, many = [], []

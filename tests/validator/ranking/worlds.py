@@ -12,7 +12,7 @@ from fedgpt2.types import Hotkey
 from fedgpt2.validator.ranking.replay import replay
 from fedgpt2.validator.ranking.rule import REVISION
 from fedgpt2.validator.ranking.table import Table, advance
-from tests.records import miner_record, round_record
+from tests.support.records import miner_record, round_record
 
 AGGREGATE, MOMENT = BaselineVector(kind="aggregate", age=1), BaselineVector(kind="moment")
 

@@ -57,7 +57,7 @@ __all__ = [
 
 _PROGRAM = 700_000_000  # bytes of the interpreter with torch, and of the logits of an evaluation
 # Bodies for temporary values on a CPU: those of the optimizer, the activations of the ranking's gradients, and the free
-# blocks between them. tests_long/stress/validator_memory.py prints the estimate and the measured peak.
+# blocks between them. tests_integration/stress/validator_memory.py prints the estimate and the measured peak.
 _TEMPORARY = 5
 # Bytes that a round adds to rounds.jsonl and the ledger. Measured: 7.6 kB with two streaming miners, 18 kB with 8.
 _ROUND_BYTES = 4000

@@ -14,7 +14,7 @@ from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.system.launch.local_miners import free_ports
 from fedgpt2.validator.followers.takeover.peers import ValidatorClient
 from fedgpt2.validator.followers.takeover.roles import election_for, group_of, open_candidate, play_roles
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 
 async def until(condition, seconds=TIMEOUT):

@@ -15,12 +15,12 @@ from fedgpt2.system.launch.local_etcd import start_etcd
 from fedgpt2.system.launch.local_miners import free_ports
 from fedgpt2.system.launch.process_group import ProcessGroup
 from fedgpt2.validator.followers.takeover.etcd import EtcdElection
-from tests.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 from .conftest import at_round, until
 from .test_promote import SHORT
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.slow(ci=False)
 
 
 @pytest.fixture

@@ -1,2 +1,0 @@
-# A former path, for type checkers; compat/moved.py serves it at run time.
-from fedgpt2.event_loop import *

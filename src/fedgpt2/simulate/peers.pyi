@@ -1,4 +1,0 @@
-# A former path, for type checkers; compat/moved.py serves it at run time.
-from fedgpt2.tools.simulate.miners import *
-
-SimulatedPeers = SimulatedMiners

@@ -1,0 +1,1 @@
+"""Tests of the repository itself: its layout, its dependencies and its documents."""

@@ -1,0 +1,1 @@
+"""Tests with what `make test` does not install: a browser, servers, other libraries, releases and published models."""

@@ -1,0 +1,129 @@
+"""Every command of the tutorial and the guides runs, on machines with a home directory of their own."""
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Mapping
+from pathlib import Path
+
+import pytest
+from tests.support.documents import ROOT, Block, blocks
+
+from fedgpt2.data.page_source import Pool
+from fedgpt2.data.sample import SampleSource
+
+PAGES = ("../README", "run-a-validator", "run-a-miner", "simulation", "extend", "followers", "pay", "conversations")
+COMPLETE = ("tutorial", "write-a-miner")  # pages whose commands have all their settings
+SMALL = {  # settings that the commands of the guides leave out
+    "FEDGPT2_DEVICE": "cpu",
+    "FEDGPT2_DATA__SOURCE": "sample",
+    "FEDGPT2_MODEL__PRESET": "tiny",
+    "FEDGPT2_ROUNDS": "3",
+}
+WORDS = {
+    "--tokens 2.5B": "--rounds 3",
+    "--nproc-per-node 8": "--nproc-per-node 2",
+    "192.168.0.7": "127.0.0.1",
+    "203.0.113.5": "127.0.0.1",
+    "theirs": "../validator/copy",
+}
+LOOPBACK = {f"FEDGPT2_{group}__HOST": "127.0.0.1" for group in ("VALIDATOR", "FOLLOWERS")}  # not for other machines
+READY = ("listening on", ": connected", "looking for")  # printed by miners and validators that have started
+ENOUGH = 100_000  # characters of text, as the tutorial says
+
+
+class Machines:
+    """Runs the blocks of a page."""
+
+    def __init__(self, folder: Path, settings: Mapping[str, str]) -> None:
+        self._folder, self._settings = folder, settings
+        self._words = {**WORDS, "VALIDATOR": self._run("fedgpt2 key", "validator").strip()}
+        self._background: list[subprocess.Popen[str]] = []
+        self._ports: set[str] = set()  # of the miners in the background
+
+    def run(self, block: Block) -> None:
+        """Run a block to its end, or start it if it runs in the background."""
+        how, text, machine = block.how, block.text.strip(), block.how.get("on", "machine")
+        for word, value in self._words.items():
+            text = text.replace(word, value)
+        if "background" in how:
+            self.stop()
+            printed = self._start(text, machine)
+        elif "beside" in how:
+            printed = self._start(text, machine)
+            assert self._background[0].wait(300) == 0
+            self.stop()
+        else:
+            for port in set(filter(None, how.get("miners", "").split(","))) - self._ports:
+                self._start(f"fedgpt2 miner --wallet.hotkey {port} --axon.port {port}", machine)
+                self._ports.add(port)
+            for each in machine.split(","):
+                printed = self._run(text, each, ROOT if "make" in how else None)
+        if "prints" in how:
+            self._words[how["prints"]] = printed.split()[-1]
+
+    def stop(self) -> None:
+        """End the commands in the background, as Ctrl-C does."""
+        self._ports.clear()
+        while self._background:
+            process = self._background.pop()
+            process.send_signal(signal.SIGINT)
+            process.wait(30)
+
+    def _run(self, text: str, machine: str, folder: Path | None = None) -> str:
+        home = self._home(machine)
+        done = subprocess.run(
+            ["bash", "-ec", text], cwd=folder or home, env=self._environment(home), stdout=subprocess.PIPE, text=True
+        )
+        assert done.returncode == 0, f"{text}\n{done.stdout}"
+        return done.stdout
+
+    def _start(self, text: str, machine: str) -> str:
+        """Start a command in the background; returns what it has printed once it is ready."""
+        home, output = self._home(machine), self._folder / f"output-{time.monotonic_ns()}"
+        with output.open("w") as file:
+            environment = self._environment(home)
+            process = subprocess.Popen(["bash", "-ec", f"exec {text}"], cwd=home, env=environment, stdout=file)
+        self._background.append(process)
+        while not any(phrase in output.read_text() for phrase in READY):
+            assert process.poll() is None, f"it ended: {text}\n{output.read_text()}"
+            time.sleep(0.1)
+        return output.read_text()
+
+    def _environment(self, home: Path) -> dict[str, str]:
+        path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+        return {**os.environ, **self._settings, "HOME": str(home), "PATH": path, "BROWSER": "true", **LOOPBACK}
+
+    def _home(self, name: str) -> Path:
+        home = self._folder / name
+        if not home.exists():
+            (home / "texts").mkdir(parents=True)
+            source, text, page = SampleSource.load(), "", 0
+            while len(text) < ENOUGH:
+                text += "\n\n".join(source.documents(Pool.ASSIGN, page))
+                page += 1
+            (home / "texts" / "all.txt").write_text(text)
+        return home
+
+
+def run_all(name: str, machines: Machines) -> None:
+    """Run all blocks of a page that need no GPU, hub, chain or many minutes."""
+    wanted = [block for block in blocks(ROOT / "docs" / f"{name}.md") if "needs" not in block.how]
+    assert wanted
+    try:
+        for block in wanted:
+            machines.run(block)
+    finally:
+        machines.stop()
+
+
+@pytest.mark.parametrize("name", COMPLETE)
+def test_every_command_runs_as_it_is_written(name: str, tmp_path: Path) -> None:
+    run_all(name, Machines(tmp_path, {}))
+
+
+@pytest.mark.parametrize("name", PAGES)
+def test_every_command_runs(name: str, tmp_path: Path) -> None:
+    run_all(name, Machines(tmp_path, SMALL))
