@@ -41,7 +41,8 @@ def config_of(stated: Mapping[str, Any]) -> Any:  # noqa: ANN401  (a class of tr
     def decoded(entry: dict[str, Any]) -> object:
         return float(entry["__float__"]) if entry.keys() == {"__float__"} else entry
 
-    return AutoConfig.for_model(**json.loads(json.dumps(stated), object_hook=decoded))
+    # Of two names for one setting the later counts, so all processes must read them in the same order.
+    return AutoConfig.for_model(**json.loads(json.dumps(stated, sort_keys=True), object_hook=decoded))
 
 
 def without_weights(stated: Mapping[str, Any], attention: str) -> LibraryModel:

@@ -24,11 +24,11 @@ TIED_HEAD = "lm_head.weight"  # in `Description.published`, the other name of a 
 
 _MAX_CHARACTERS = 1 << 15
 _MAX_ENTRIES = 128
-# entries that name code, kernels or files, or that change what a call returns
+# entries that name code, kernels or files, that change what a call returns, or that give other entries other names
 _NO_MATHEMATICS = re.compile(
     r"^_(?!_float__$)|implementation|^auto_map$|^custom_|^(kernel|fusion|quantization)_config$|name_or_path|^transformers_"
     r"|^architectures$|^(torch_)?dtype$|^output_(attentions|hidden_states|router_logits)$|^return_dict$"
-    r"|^(id2label|label2id|num_labels|task_specific_params)$"
+    r"|^(id2label|label2id|num_labels|task_specific_params|attribute_map|sub_configs.*)$"
 )
 
 _Name = Annotated[str, Meta(pattern=r"^[\w*]+(\.[\w*]+)+\Z", max_length=200)]
@@ -134,7 +134,7 @@ def _fault(shape: ModelShape, description: Description, tensors: Mapping[str, Te
     if any(each.role in ("embedding", "head") and each.shape[1] != shape.n_embd for each in tensors.values()):
         return "the embedding or the head has another width than the model"
     layers = {each.layer for each in tensors.values() if each.role == "matrix"}
-    if shape.n_layer > MOST_LAYERS or layers != set(range(shape.n_layer)):
+    if not 0 < shape.n_layer <= MOST_LAYERS or layers != set(range(shape.n_layer)):
         return "each block must have a matrix, and each matrix a block"
     if description.head_bias and description.head_bias not in tensors:
         return "the bias of the head is none of its tensors"

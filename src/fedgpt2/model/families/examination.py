@@ -18,6 +18,8 @@ from fedgpt2.system.launch.child import DEVNULL, PIPE, Child, python_command, wi
 
 __all__ = ["Findings", "Traits", "examine"]
 
+_EXAMINER = "fedgpt2.model.families.examiner"
+_PYTHON_FAILED = 1  # the exit status after a traceback
 _ISOLATED = {
     "HF_HUB_OFFLINE": "1",
     "USE_HUB_KERNELS": "NO",
@@ -48,9 +50,13 @@ class Findings(Struct, frozen=True):
 def examine(config: Mapping[str, Any]) -> Findings:
     """Examine the model with this config.json. It takes some seconds, once in each process. Blocking.
 
-    Raises UsageError with the reason if the model cannot be trained, and SetupError if no process can be started.
+    Raises UsageError with the reason if the model cannot be trained, and SetupError if no process can examine it.
     """
-    found = _findings(msgspec.json.encode(harmless(dict(config)), order="sorted"))
+    try:
+        stated = msgspec.json.encode(harmless(dict(config)), order="sorted")
+    except (RecursionError, UnicodeError) as error:
+        raise UsageError("an entry is nested too deeply, or is no valid Unicode") from error
+    found = _findings(stated)
     if isinstance(found, str):
         raise UsageError(printable(found))
     return found
@@ -58,7 +64,7 @@ def examine(config: Mapping[str, Any]) -> Findings:
 
 @lru_cache(maxsize=16)
 def _findings(config: bytes) -> Findings | str:
-    command = python_command("fedgpt2.model.families.examiner")
+    command = python_command(_EXAMINER)
     try:
         child = Child(
             command, stdin=PIPE, stdout=PIPE, stderr=DEVNULL, environment=with_same_imports(os.environ) | _ISOLATED
@@ -67,7 +73,12 @@ def _findings(config: bytes) -> Findings | str:
         raise SetupError(f"the process that examines a model cannot be started: {error.strerror}") from error
     with child:
         reply, _ = child.process.communicate(config)
+    if child.process.returncode == _PYTHON_FAILED:  # the examiner reports all errors of a model, so its imports failed
+        raise SetupError(f"transformers cannot be loaded; to see why, run python -c 'import {_EXAMINER}'")
     if child.process.returncode:
         return "building it takes more memory or time than any published model needs"
-    found: Findings | str = msgspec.json.decode(reply, type=Findings | str)
+    try:
+        found: Findings | str = msgspec.json.decode(reply, type=Findings | str)
+    except msgspec.DecodeError as error:
+        return f"its tensors are too many or too large to be described to miners ({error})"
     return found

@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 import transformers
+from huggingface_hub.errors import StrictDataclassError
 from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 
 from fedgpt2.errors import UsageError
@@ -37,7 +38,19 @@ def reply_to(stated: Mapping[str, Any]) -> Findings | str:
             return str(error.__cause__)
         if isinstance(error.__cause__, MemoryError):
             return "building it takes more memory than any published model needs"
-        return f"transformers cannot build or run it ({str(error)[:180]})"
+        return f"transformers cannot build or run it ({_cause(error, stated)[:180]})"
+
+
+def _cause(error: UsageError, stated: Mapping[str, Any]) -> str:
+    """Return what the library has failed at, with the entry of config.json if that is known."""
+    raised = error.__cause__
+    if isinstance(raised, StrictDataclassError):  # its first line lacks the reason
+        return " ".join(str(raised.__cause__ or raised).split())
+    if isinstance(raised, KeyError):
+        unknown = [name for name, value in stated.items() if isinstance(value, str) and raised.args == (value,)]
+        if unknown:
+            return f"it knows no {unknown[0]} {raised}"
+    return str(error)
 
 
 def _findings_of(stated: Mapping[str, Any]) -> Findings:
@@ -72,6 +85,8 @@ def _findings_of(stated: Mapping[str, Any]) -> Findings:
 
 def _text_model(stated: Mapping[str, Any]) -> tuple[dict[str, Any], bool]:
     """Return the configuration of the model that reads text, and `Description.wrapped`."""
+    if (kind := stated.get("model_type")) not in transformers.CONFIG_MAPPING:
+        raise UsageError(f"it has no model of the type {kind!r:.40}")
     whole = config_of(stated)
     text = getattr(whole, "text_config", whole)
     if text.model_type not in MODEL_FOR_CAUSAL_LM_MAPPING_NAMES:

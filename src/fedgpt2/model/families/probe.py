@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.multiprocessing.reductions import StorageWeakRef
-from transformers import DynamicCache
+from transformers import DynamicCache, PreTrainedConfig
 from transformers.pytorch_utils import Conv1D
 
 from fedgpt2.errors import UsageError
@@ -61,8 +61,7 @@ def probe(config: Mapping[str, Any], context: int) -> tuple[Traits, Use]:
 
         attention, model = _fastest(config, reference, tokens, logits, scale, cap)
         _check_causal(model, tokens)
-        # LongRoPE chooses its frequencies by the longest document of a batch
-        packs = "longrope" not in str(config) and _packs(model, tokens)
+        packs = not _depends_on_length(model.config) and _packs(model, tokens)
         traits = Traits(attention, scale, cap, packs=packs, caches=_caches(model, tokens))
     is_large = len(blocks_of(model)[1]) * model.get_input_embeddings().weight.shape[1] > _LARGE
     return traits, _use(model, min(_MEASURED // 4 if is_large else _MEASURED, context))
@@ -161,6 +160,15 @@ def _check_causal(model: LibraryModel, tokens: Tensor) -> None:
     is_blind = _is_close(states_before_head(model, changed)[:1, :half], states, 1e-6)
     if not (is_blind and _is_close(states_before_head(model, tokens[:1, :half]), states)):
         raise UsageError("it is not causal: what it predicts depends on later tokens")
+
+
+def _depends_on_length(config: PreTrainedConfig) -> bool:
+    """Whether packing changes a document only in sequences that are longer than a test.
+
+    LongRoPE chooses its frequencies by the longest document of a batch, and Llama 4 scales a query by its place in the
+    whole sequence.
+    """
+    return "longrope" in str(config) or bool(getattr(config, "attn_temperature_tuning", False))
 
 
 def _packs(model: LibraryModel, tokens: Tensor) -> bool:

@@ -45,8 +45,12 @@ def is_installed(package: str) -> bool:
     """Whether transformers, peft or bitsandbytes is installed in a supported version. It is not imported."""
     if util.find_spec(package) is None:
         return False
+    return _is_supported(package, metadata.version(package))
+
+
+def _is_supported(package: str, version: str) -> bool:
     lowest, too_new = _VERSIONS[package]
-    return lowest <= tuple(map(int, re.findall(r"\d+", metadata.version(package))[:2])) < too_new
+    return lowest <= tuple(map(int, re.findall(r"\d+", version)[:2])) < too_new
 
 
 def _has_library() -> bool:
@@ -96,7 +100,8 @@ class Family:
             shape.spec()
         except UsageError as error:
             kind = printable(config["model_type"])
-            raise UsageError(f"{file}: this {kind} is refused: {error}; name another model") from error
+            advice = "name another model, or correct a mistake in this file"
+            raise UsageError(f"{file}: this {kind} is refused: {error}; {advice}") from error
         return shape
 
     def spec(self, shape: ModelShape) -> ModelSpec:
@@ -123,6 +128,8 @@ class Family:
         advice = f'python -m pip install "transformers=={described.version}"'
         if installed == described.version:
             advice = "the run must begin anew, from an unchanged model"
+        elif not _is_supported("transformers", described.version):  # installing it would not help
+            advice = f"the run uses {described.version}, so install the same version of fedgpt2 as its host"
         config = self.config(shape)
         try:
             found = examine(config)
@@ -132,7 +139,8 @@ class Family:
             raise SetupError("the run's configuration is not that of a text model")
         if shape.block_size > found.sizes[3]:
             raise SetupError(f"the run's model reads {found.sizes[3]:,} tokens at most, not {shape.block_size:,}")
-        if tensors_of(found.description, shape.vocab_size) != shape.spec().tensors:
+        built = tensors_of(found.description, shape.vocab_size)
+        if built != shape.spec().tensors or found.description.head_bias != described.head_bias:
             raise SetupError(f"transformers {installed} gives the run's model other tensors; {advice}")
         return found.traits
 

@@ -12,7 +12,7 @@ from fedgpt2.model.families.building import LibraryModel, blocks_of, constants_o
 from fedgpt2.model.families.description import BLOCK, TIED_HEAD, Entry
 from fedgpt2.model.network import Network
 from fedgpt2.model_spec import TensorRole
-from fedgpt2.types import MOST_LAYERS
+from fedgpt2.types import MOST_LAYERS, MOST_WIDTH
 
 __all__ = ["check_structure", "entries_of", "head_bias_of", "published_names", "stored_tensors"]
 
@@ -49,16 +49,22 @@ def check_structure(model: LibraryModel) -> None:
         raise UsageError("it does not have one embedding and one linear head of the same size")
     if taken := [name for name, _ in model.named_children() if hasattr(Network, name)]:
         raise UsageError(f"its module {taken[0]} has a name that fedgpt2 uses itself")
-    if len(blocks_of(model)[1]) > MOST_LAYERS:
-        raise UsageError(f"it has more than {MOST_LAYERS:,} layers")
-    if sum(map(Tensor.numel, constants_of(model).values())) > _MAX_CONSTANTS:
-        raise UsageError("its tables of positions or masks would take over a gigabyte")
+    _check_sizes(model)
     stored = stored_tensors(model)
     for name, tensor in model.state_dict(keep_vars=True).items():
         if not tensor.is_floating_point():
             raise UsageError(f"its checkpoints have whole numbers, in {name}")
         if name not in stored and tensor is not head.weight and tensor is not head.bias:
             raise UsageError(f"several of its layers share the tensor {name}")
+
+
+def _check_sizes(model: LibraryModel) -> None:
+    if not 0 < len(blocks_of(model)[1]) <= MOST_LAYERS:
+        raise UsageError(f"it must have 1 to {MOST_LAYERS:,} layers")
+    if max(model.get_input_embeddings().weight.shape) > MOST_WIDTH:
+        raise UsageError(f"its vocabulary or its width is larger than {MOST_WIDTH:,}")
+    if sum(map(Tensor.numel, constants_of(model).values())) > _MAX_CONSTANTS:
+        raise UsageError("its tables of positions or masks would take over a gigabyte")
 
 
 def entries_of(model: LibraryModel, matrices: Collection[str]) -> tuple[Entry, ...]:

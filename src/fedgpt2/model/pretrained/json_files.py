@@ -24,7 +24,7 @@ def read_json(file: Path, kind: type[T], most_bytes: int = _MOST_BYTES) -> T | N
     try:
         return msgspec.convert(json.loads(raw), kind, str_keys=True)  # `json` knows BOMs and UTF-16
     except (ValueError, RecursionError, msgspec.ValidationError) as error:
-        raise UsageError(f"{file} cannot be read: {error}") from error
+        raise UsageError(f"{file} cannot be read as JSON: {error}; correct it, or get the file again") from error
 
 
 def read_text(file: Path, most_bytes: int) -> str | None:
