@@ -1,6 +1,8 @@
 """Read a model's tensors from safetensors files, one at a time. The safetensors library checks the files."""
 
-from collections.abc import Iterator, Sequence
+import logging
+import re
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -14,6 +16,8 @@ from fedgpt2.model_spec import ModelSpec
 from fedgpt2.types import ModelShape
 
 __all__ = ["HEAD", "StoredTensors", "open_tensors", "published_name"]
+
+_LOGGER = logging.getLogger(__name__)
 
 HEAD = "lm_head.weight"  # the other name of a tied embedding
 _BLOCKS = ("h.", "model.layers.")  # how the names of their tensors begin
@@ -104,11 +108,24 @@ class StoredTensors:
             if value.shape[first:] != size[first:] or not value.is_floating_point():
                 found = f"{value.dtype} {tuple(value.shape)}"
                 raise UsageError(f"{self._folder}: {name} is {found}, not {size} as config.json says")
-        if shape.architecture == "transformers":  # which also ignores spare tensors, such as those of draft layers
+        if shape.architecture == "transformers":
+            self._warn_of_spare(schema)
             return
         for name in self._places:
             if name.startswith(_BLOCKS) and name.endswith("weight") and name not in schema:
                 raise UsageError(f"{self._folder}: has the tensor {name}, which the model of its config.json lacks")
+
+    def _warn_of_spare(self, used: Collection[str]) -> None:
+        """Name a stored tensor of a block that the model lacks. It may be of a draft layer, so it is no error."""
+        blocks = tuple({found[0] for name in used if (found := re.match(r".*?\.(?=\d+\.)", published_name(name)))})
+        spare = [name for name in self._places if name.startswith(blocks) and name not in used]
+        if learnt := [name for name in spare if name.endswith((".weight", ".bias"))]:
+            _LOGGER.warning(
+                "%s: %d stored tensors are not used, such as %s; unless that is intended, correct config.json",
+                self._folder,
+                len(learnt),
+                min(learnt),
+            )
 
 
 @contextmanager

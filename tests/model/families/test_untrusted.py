@@ -13,6 +13,7 @@ from fedgpt2.model.families.building import config_of
 from fedgpt2.model.families.examiner import reply_to
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.model.pretrained.folder import sized
+from fedgpt2.model.stored import StoredTensors
 from fedgpt2.types import ModelShape
 
 SIZES = {
@@ -131,3 +132,13 @@ def test_a_broken_library_is_not_blamed_on_the_model(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "path", [str(tmp_path), *sys.path])
     with pytest.raises(SetupError, match="cannot be loaded"):
         examination.examine(PHI | {"note": "examined nowhere else"})
+
+
+def test_stored_layers_that_the_configuration_leaves_out_are_named(tmp_path, caplog):
+    from transformers import PhiConfig, PhiForCausalLM
+
+    for layers in (1, 2):
+        PhiForCausalLM(PhiConfig(**SIZES | {"num_hidden_layers": layers})).save_pretrained(tmp_path)
+        caplog.clear()
+        StoredTensors([tmp_path / "model.safetensors"], ordered())
+        assert ("model.layers.1." in caplog.text) == (layers == 2)
