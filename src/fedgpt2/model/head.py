@@ -162,7 +162,10 @@ class _Head(torch.autograd.Function):
     def backward(ctx: Any, d_loss: Float[Tensor, ""]) -> tuple[Tensor | None, ...]:  # noqa: ANN401
         d_hidden, d_weight, *d_addends = ctx.saved_tensors
         scale = d_loss / ctx.divisor
-        d_head = None if d_weight is None else d_weight.mul_(scale)[: ctx.vocab_size]
+        d_head = None if d_weight is None else d_weight.mul_(scale)
+        # Autograd adds a tied embedding's gradient to this one in place, but only if it is no view.
+        if d_head is not None and len(d_head) > ctx.vocab_size:
+            d_head = d_head[: ctx.vocab_size]
         return d_hidden * scale, d_head, *[None if each is None else each * scale for each in d_addends], *[None] * 9
 
 
