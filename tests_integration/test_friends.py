@@ -190,7 +190,7 @@ def test_one_line_on_each_side(world, where, record_property):
     assert second.wait(TIMEOUT) == 1
     assert "withdrawn" in second.said()
     world.trains_with(first.hotkey)
-    printed(first, r"(verified tokens, place)")
+    printed(first, r"(contributed [\d,]+ tokens)")
     first.send_signal(signal.SIGINT)
     assert first.wait(TIMEOUT) == 0
     world.trains_with()

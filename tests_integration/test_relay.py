@@ -14,7 +14,7 @@ pytestmark = pytest.mark.skipif(why_impossible() is not None, reason=why_impossi
 QUIET = ("--run.threads", 1, "--log.format", "lines")
 TRAIN = ("train", "--data.source", "sample", "--model.preset", "tiny", "--data.share", "--validator.share_model")
 LINK = r"fedgpt2://\S+(?=\s)"
-ADMITTED = "admitted by"
+ADMITTED = "has learnt from your"
 MINUTE = 60
 
 

@@ -126,6 +126,11 @@ def test_a_default_port_that_is_in_use_gives_way_but_not_a_chosen_one(party):
     assert party.seen.said(f"{party.port} is in use")
 
 
+def test_a_miner_that_a_validator_invites_keeps_its_full_receipts(party):
+    party.join("Ada", party.host(share=True))
+    until(lambda: party.friends["Ada"].said("in the aggregate"))
+
+
 def test_friends_come_and_go_while_the_run_goes_on(party):
     assert party.host().endswith("--text")  # no link that would stall
     assert "--text" in party.invite(code=2)

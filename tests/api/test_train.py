@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -36,6 +37,11 @@ def line_with(process, words):
     return next(line for line in process.stdout if words in line)
 
 
+def await_both(process):
+    """Read up to a round that has used the work of two machines."""
+    next(line for line in process.stdout if re.match(r"round .*  by \S+, \S+", line))
+
+
 @pytest.mark.parametrize("share", ["", "--data.share"])
 def test_another_machine_joins_by_the_printed_line_and_ctrl_c_leaves_an_export(tmp_path, words, share):
     here, there = tmp_path / "here", tmp_path / "there"
@@ -48,14 +54,16 @@ def test_another_machine_joins_by_the_printed_line_and_ctrl_c_leaves_an_export(t
         if not share:
             with started(here, joining) as invite:
                 joining = line_with(invite, "fedgpt2 join")
-        with started(there, joining):
-            line_with(train, "2/2 admitted")
+        with started(there, joining) as friend:
+            await_both(train)
+            line_with(friend, "has learnt from your")
             train.send_signal(signal.SIGINT)
             assert train.wait(TIMEOUT) == 0
             with started(here, command) as again:  # the other machine comes back by itself
-                line_with(again, "2/2 admitted")
+                await_both(again)
                 line_with(again, "  val ")
     assert again.returncode == 0
+    assert not re.search("pay|probation|aggregat|verified", friend.rest)
     run = fedgpt2.open_run(here / "runs" / "default")
     alone, shared = [], []
     for record in run.records():

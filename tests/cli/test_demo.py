@@ -1,5 +1,6 @@
 """The demo, whole, and how it ends; sampling from its run, and exporting it to transformers."""
 
+import io
 import json
 import os
 import pty
@@ -21,7 +22,7 @@ from msgspec import structs
 from fedgpt2.api.models import open_any
 from fedgpt2.api.runs import open_run
 from fedgpt2.cli import main as entry
-from fedgpt2.cli.demo_report import EXPECTED_REFUSALS, faults, unseen
+from fedgpt2.cli.demo_report import EXPECTED_REFUSALS, faults, report, unseen
 from fedgpt2.data.tokens import encode
 from fedgpt2.errors import CheckpointError, RunDirectoryError
 from fedgpt2.protocol.round_record import RoundRecord, decode_record
@@ -340,3 +341,22 @@ def test_a_demo_fails_for_a_fault(weight: float, loss: float, ranks: tuple[int, 
     ranked = (structs.replace(miner, rank=rank) for miner, rank in zip(record.miners, ranks, strict=True))
     board = board_of([structs.replace(record, miners=tuple(ranked))])
     assert faults(board, HOSTILE) == ([fault] if fault else [])
+
+
+@pytest.mark.parametrize("table", [True, False])
+def test_on_a_terminal_the_report_breaks_between_words_and_may_leave_out_the_table(
+    table: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Terminal(io.StringIO):
+        def isatty(self) -> bool:
+            return True
+
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setattr("fedgpt2.cli.demo_samples.learned", lambda _: ["        after   " + "Congress " * 30])
+    out = Terminal()
+    report(Path("run"), board_of(rows([None], [6.3], 0.0)), HOSTILE, [], out, table=table)
+    sample = [line for line in out.getvalue().splitlines() if "Congress" in line]
+    assert sum(line.count("Congress") for line in sample) == 30
+    assert all(len(line) <= 80 and line.index("Congress") == 16 for line in sample)
+    assert ("127.0.0.1:1" in out.getvalue()) == table

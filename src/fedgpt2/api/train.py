@@ -116,7 +116,7 @@ def programs_of(config: TrainConfig, devices: Sequence[str]) -> tuple[ValidatorC
 def _train_directly(
     validator: ValidatorConfig, miner: MinerConfig, devices: Sequence[str], shown: Observer, *, handle_signals: bool
 ) -> None:
-    shown.notice(f"training directly on {', '.join(devices)}; work is verified only when another machine joins")
+    shown.notice(f"training directly on {', '.join(devices)}")
     if flags := one_step_flags(validator):
         shown.notice(f"because of {' and '.join(flags)}, each round has only one step, which is slower for short steps")
     if validator.device == "cpu":  # this process is one of those that share the cores

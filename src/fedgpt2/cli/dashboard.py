@@ -16,6 +16,7 @@ from fedgpt2.event_loop import Stop
 from fedgpt2.network.link.client import parse
 from fedgpt2.reporting.dashboard.program import show_run
 from fedgpt2.reporting.dashboard.static import write_page
+from fedgpt2.reporting.observe.audience import was_among_friends
 from fedgpt2.reporting.observe.observer import RunStart
 
 __all__ = ["publish", "run"]
@@ -76,4 +77,5 @@ def _start(run: StoredRun) -> RunStart:
         rounds=settings["rounds"],
         tokens=settings.get("tokens", 0),
         aggregation=settings["aggregation"]["rule"],
+        among_friends=was_among_friends(settings),
     )

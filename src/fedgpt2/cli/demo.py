@@ -31,6 +31,7 @@ from fedgpt2.config import (
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.observe.board import Board
+from fedgpt2.reporting.observe.console import Live
 from fedgpt2.reporting.observe.factory import observer_for
 from fedgpt2.reporting.observe.observer import Observer, RunStart
 from fedgpt2.system.launch.local_miners import free_ports, new_folder, start_miner
@@ -89,7 +90,7 @@ async def _run(settings: DemoSettings, stop: Stop) -> int:
     if stop.is_set() and not watch.is_over:
         print(f"interrupted; committed rounds are in {folder}", file=sys.stderr)
         return _INTERRUPTED
-    return report(folder, watch.board, watch.hostile, ended, sys.stdout)
+    return report(folder, watch.board, watch.hostile, ended, sys.stdout, table=not isinstance(shown, Live))
 
 
 def _introduction(settings: DemoSettings) -> list[str]:

@@ -1,6 +1,8 @@
 """Report of a demo: losses, samples, table of miners, faults, what the run was too short to show, next commands."""
 
+import re
 import sys
+import textwrap
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import TextIO
@@ -20,18 +22,37 @@ _BELOW_UNIGRAM = 0.3  # nats per token by which the last held-out loss must be l
 EXPECTED_REFUSALS = (Reason.WRONG_SHAPE, Reason.NON_FINITE, Reason.WRONG_PARENT, Reason.NORM_BOUND)
 
 
-def report(folder: Path, board: Board, hostile: str | None, ended: Sequence[str], out: TextIO) -> int:
-    """Print the report; return 1 if it lists a fault, else 0. `ended`: messages about miners that ended too early."""
+def report(
+    folder: Path, board: Board, hostile: str | None, ended: Sequence[str], out: TextIO, *, table: bool = True
+) -> int:
+    """Print the report; return 1 if it lists a fault, else 0. `ended`: messages about miners that ended too early.
+
+    `table`: whether to list the miners, which a live display has done already.
+    """
     console = Console(file=out, width=None if out.isatty() else 160, soft_wrap=True, highlight=False)
-    console.print("\n".join([_losses(board), *_baselines(board), "", *_learned(folder), ""]), markup=False)
-    console.print(miners_table(board, console.width))
+
+    def say(lines: Iterable[str]) -> None:
+        for line in lines:
+            console.print(_wrapped(line, console.width) if out.isatty() else line, markup=False)
+
+    say(["", _losses(board), *_baselines(board), "", *_learned(folder), ""])
+    if table:
+        console.print(miners_table(board, console.width), "")
     found = [*ended, *faults(board, hostile)]
-    lines = ["", *_hostile(board, hostile), *(f"fault: {line}" for line in found)]
+    lines = [*_hostile(board, hostile), *(f"fault: {line}" for line in found)]
     if missing := unseen(board, hostile):
         lines.append(f"too few rounds ({len(board.train)}) to show {', '.join(missing)}")
     lines.append(f"run directory: {folder} (rounds.jsonl, ledger.sqlite, checkpoints/, logs/)")
-    console.print("\n".join([*lines, "", *_next_commands(folder)]), markup=False)
+    say([*lines, ""])
+    console.print("\n".join(_next_commands(folder)), markup=False)  # unbroken, so that they can be copied
     return 1 if found else 0
+
+
+def _wrapped(line: str, width: int) -> str:
+    """Break a line between words. Further lines begin below its text, after the indent and a label such as `before`."""
+    margin = re.match(r" *(\w+  +)?", line)
+    indent = " " * (margin.end() if margin else 0)
+    return textwrap.fill(line, width, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False)
 
 
 def unseen(board: Board, hostile: str | None) -> list[str]:

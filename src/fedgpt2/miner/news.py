@@ -61,7 +61,8 @@ class NewsReader:
         news = open_envelope(envelope, "news", News, signer=caller)
         if news.receiver != self._miner.hotkey:
             raise Refused(Reason.WRONG_RECEIVER, f"the news are for {news.receiver[:60]}")
-        self._screen.news(news)
+        self._miner.is_friend &= news.among_friends
+        self._screen.news(msgspec.structs.replace(news, among_friends=self._miner.is_friend))
         if news.state == "running":
             self.closing.discard(caller)
             self._said = ""

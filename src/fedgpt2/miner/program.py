@@ -258,6 +258,7 @@ async def serve(
         waiting=screen.waiting,
         bases=Bases(config, context.trainer, for_bases, say),
     )
+    miner.is_friend = _is_guest(config) and config.log.format != "json"  # until the news say otherwise
     called = {each: Dialler(each.via) if each.via and config.use_relay else None for each in _called(config)}
     # on a subnet, nobody is accepted until the chain has named its validators
     allowed = frozenset((*config.axon.validators, *(each.hotkey for each in called))) or (

@@ -23,7 +23,7 @@ from fedgpt2.miner.turns import Run, Turns
 from fedgpt2.miner.workspace import Workspace, Workspaces
 from fedgpt2.network.link.shared.bodies import SharedBody
 from fedgpt2.protocol.messages import Order
-from fedgpt2.reporting.observe.text import many
+from fedgpt2.reporting.observe.text import many, volume
 from fedgpt2.types import Hotkey
 
 __all__ = ["Scheduler"]
@@ -299,7 +299,7 @@ class Scheduler:
         if (made := task.result().contribution) is not None:
             self._routine(
                 f"round {number}: answered in {made.seconds:.1f} s, {made.tokens} tokens, "
-                f"loss {made.claimed_loss:.3f}, {made.blob.length / 1e6:.1f} MB"
+                f"loss {made.claimed_loss:.3f}, {volume(made.blob.length)}"
             )
         else:
             self._say(f"round {number}: {task.result().failure}")

@@ -24,6 +24,7 @@ from fedgpt2.protocol.messages import NO_RUN, NO_WEIGHTS_YET, Accepted, Envelope
 from fedgpt2.protocol.step_log import STATE_PIECE_BYTES
 from fedgpt2.protocol.tensors import work_id
 from fedgpt2.reporting.observe.exclusions import Exclusions
+from fedgpt2.reporting.observe.miner_screen import friendly_line
 from fedgpt2.reporting.observe.text import Phase
 from fedgpt2.training.algorithms import all_algorithms
 from fedgpt2.training.gradient.strategy import obeys_masks
@@ -59,6 +60,7 @@ class Miner:
         self.testimonies = Testimonies()
         self.unsent = UnsentSteps()
         self.shares_memory = False  # whether `shared_server` listens
+        self.is_friend = False  # whether a friend of the host reads the lines; see `observe.audience`
         self.bases = bases
         self.downloader = context.downloader
         self._context = context
@@ -261,6 +263,8 @@ class Miner:
         why = ": ".join(filter(None, (receipt.reason, receipt.detail)))
         status = printable(f"{receipt.status} by {caller[:12]}{f' ({why})' if why else ''}")
         line = f"round {receipt.round}: {status}, weight {receipt.weight:.3f} in the aggregate"
+        if self.is_friend:
+            line = friendly_line(receipt) or line
         if receipt.status == "admitted":
             self._exclusions.admitted(caller)
             self._routine(line)

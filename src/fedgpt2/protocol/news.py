@@ -56,3 +56,5 @@ class News(Struct, frozen=True, kw_only=True):
     bytes_down: Natural = 0  # that this miner received in the last round
     bytes_up: Natural = 0
     model: FinalModel | None = None
+    among_friends: bool = False  # whether screens speak of audits and pay only if there is a `concern`
+    concern: Line = ""  # what was wrong with this miner's work in the last round

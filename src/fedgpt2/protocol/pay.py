@@ -7,9 +7,10 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from fedgpt2.protocol.messages import BlobRef, Hex64, Natural
 from fedgpt2.types import Hotkey
 
-__all__ = ["MAX_UPLOADS", "Draw", "Opening", "Period"]
+__all__ = ["MAX_UPLOADS", "NOT_AUDITED", "Draw", "Opening", "Period"]
 
 MAX_UPLOADS = 4  # states that one round recomputes; further ones wait for the next
+NOT_AUDITED = "not audited yet"  # ends a record's reason for missing pay if the work only awaits its audit
 
 
 class Period(Struct, frozen=True):

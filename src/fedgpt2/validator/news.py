@@ -17,6 +17,7 @@ from fedgpt2.protocol.messages import MANIFEST_CODEC, Envelope
 from fedgpt2.protocol.news import NEWS_SECONDS, FinalModel, News, RunState
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.ledger.invitations import read_invitations
+from fedgpt2.reporting.observe.audience import concerns, is_among_friends
 from fedgpt2.reporting.observe.names import Names
 from fedgpt2.reporting.observe.observer import Observer, RunStart
 from fedgpt2.reporting.observe.progress import RECENT, Progress
@@ -65,7 +66,9 @@ class Newsroom(Observer):
         """Note a round for the next news."""
         self._round = record.round
         self._round_ended = time.monotonic()
-        self._val_loss = self._val_loss if record.val_loss is None else record.val_loss
+        for measured in (record.initial_val_loss, record.val_loss):
+            if measured is not None:
+                self._val_loss = measured
         self._progress.add(record)
         self._recent.append(record)
 
@@ -205,6 +208,7 @@ class Newsroom(Observer):
             speedup=self._progress.speedup,
             token_factor=self._progress.gain.token_factor if self._progress.gain else 1.0,
             model=model,
+            among_friends=is_among_friends(self._ctx.config),
         )
 
 
@@ -224,6 +228,7 @@ def personal_news(
         used.update({each.hotkey: each.tokens for each in record.miners if each.admitted and each.weight})
     all_used = used.total()
     orders = {each.hotkey: each for each in recent[-1].miners} if recent else {}
+    found = concerns(recent[-1]) if recent else {}
     for miner in miners:
         order = orders.get(miner)
         idle = (left_out or {}).get(miner) or (_why_idle(miner, recent[-1]) if recent and not order else "")
@@ -237,6 +242,7 @@ def personal_news(
             idle=printable(idle),
             bytes_down=order.bytes_down if order else 0,
             bytes_up=order.bytes_up if order else 0,
+            concern=found.get(miner, ""),
         )
 
 

@@ -13,6 +13,7 @@ from fedgpt2.event_loop import Stop
 from fedgpt2.model.hardware import peak_memory
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.terms import NO_TERM, Term
+from fedgpt2.reporting.observe.audience import is_among_friends
 from fedgpt2.reporting.observe.observer import RunEnd, RunStart
 from fedgpt2.training import codec
 from fedgpt2.training.algorithms import all_algorithms
@@ -99,6 +100,7 @@ def run_start(ctx: RunContext, axons: Sequence[str], done: int) -> RunStart:
         unigram_loss=unigram,
         bigram_loss=bigram,
         text_tokens=ctx.corpus.training_tokens(),
+        among_friends=is_among_friends(ctx.config),
     )
 
 

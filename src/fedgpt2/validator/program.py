@@ -187,7 +187,7 @@ async def _train(
             corpus = await until_stopped(stop, off_loop(open_text, config, progress))
         stack.push_async_callback(off_loop, corpus.close)
         for line in await off_loop(change_notices, typed):  # only now, or they would bury a mistyped file name
-            observer.notice(line)
+            observer.explain(line)
         check_sequence(config, corpus.manifest)
         loopback = all(address.loopback for address in addresses) and subnet is None
         signer = Signer(await off_loop(open_hotkey, config.wallet, create=loopback, notice=observer.notice))

@@ -37,3 +37,18 @@ def test_the_headline_says_when_its_loss_was_measured(call):
 def test_a_miner_that_has_left_shares_no_rank(call):
     rows = [{"hotkey": "left", "rank": 1, "round": 3}, {"hotkey": "host", "rank": 1, "round": 30}]
     assert dict(call("ranks", rows)) == {"host": 1, "left": 2}
+
+
+def test_fine_tuning_is_compared_with_its_start_and_not_with_a_baseline_above_it(call):
+    rounds = [{"round": 1, "train_loss": 4.3, "val_loss": 4.0}]
+    data = {"initial_loss": 4.5, "start": {"unigram_loss": 6.48, "bigram_loss": 4.2}, "rounds": rounds}
+    assert call("baselines", data) == [["bigram model", 4.2]]
+    assert "0.50 below the start" in call("lossTile", data)[2]
+    assert len(call("baselines", data | {"initial_loss": 10.8})) == 2
+
+
+@pytest.mark.parametrize("among_friends", [True, False])
+def test_only_strangers_are_counted_as_possibly_hostile(call, among_friends):
+    rounds = [{"round": 7, "admitted": 4, "refused": 0, "failed": 1, "f": 1}]
+    _, value, note = call("helpersTile", {"start": {"among_friends": among_friends}, "rounds": rounds})
+    assert (value, "hostile" in note) == ("4 of 5", not among_friends)

@@ -237,3 +237,34 @@ def test_a_miner_without_orders_gets_one_notice_until_it_has_really_been_back():
     assert notices_after(3, "too slow at 1,200 Mbit/s") == 0
     assert notices_after(0, "its device is slow") == 1
     assert notices_after(50, "too slow at 2 Mbit/s") == 1
+
+
+def test_fine_tuning_shows_its_first_loss_and_no_baseline_that_it_has_always_beaten():
+    live = Live(terminal())
+    live.started(RunStart(unigram_loss=6.48))
+    live.round_done(round_record(1, [ADA], train_loss=4.3, initial_val_loss=4.482))
+    assert "val 4.482  (before" in shown(live)
+    assert "6.48" not in shown(live)
+    live.round_done(round_record(2, [ADA], train_loss=4.0, val_loss=4.1))
+    assert "val 4.100" in shown(live)
+    assert "before" not in shown(live)
+
+
+@pytest.mark.parametrize("width", [80, 120])
+def test_many_kinds_of_refusals_take_one_line(width):
+    board = Board()
+    for number, why in enumerate(["wrong_shape", "non_finite", "wrong_parent", "norm_bound", "non_finite"], 1):
+        board.round_done(round_record(number, [ADA, miner_record("b", reason=why)]))
+    screen = Console(file=io.StringIO(), width=width)
+    screen.print(console.miners_table(board, width))
+    _, _, hostile = screen.file.getvalue().splitlines()
+    assert "non_finite" in hostile
+
+
+@pytest.mark.parametrize(("width", "is_beside"), [(60, False), (120, True)])
+def test_the_pace_stays_in_one_line(width, is_beside):
+    screen = Console(file=io.StringIO(), width=width, height=40)
+    screen.print(begun(Live(screen)).render())
+    (line,) = [line for line in screen.file.getvalue().splitlines() if "left" in line]
+    assert all(part in line for part in ("of 100.0k tokens", "tokens/s"))
+    assert line.startswith("round") == is_beside

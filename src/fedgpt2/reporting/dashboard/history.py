@@ -15,6 +15,7 @@ from msgspec.structs import asdict
 
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import MinerRecord, PhaseSeconds, RoundRecord
+from fedgpt2.reporting.observe.audience import concerns
 from fedgpt2.reporting.observe.observer import RunStart
 from fedgpt2.reporting.observe.progress import Progress, is_direct
 from fedgpt2.types import Hotkey
@@ -123,6 +124,7 @@ class MinerRow(Struct, kw_only=True, array_like=True):
     roster: MinerStatus | None = None  # its status in the last round; None if it was away or waiting, or on a follower
     verified_tokens: int | None = None  # since round 1
     percent: bool = False  # whether its rating is the verified share of its work, in percent
+    concern: str | None = None  # what was wrong with its work in its last round; see `observe.audience`
 
     def add(self, number: int, record: MinerRecord) -> None:
         """Add the miner's record of round `number`."""
@@ -137,7 +139,7 @@ class MinerRow(Struct, kw_only=True, array_like=True):
 
 
 _TOTALS = {"hotkey", "round", "admitted", "refused", "failed", "tokens", "bytes_down", "bytes_up", "roster"}
-_LATEST = tuple(name for name in MinerRow.__struct_fields__ if name not in {*_TOTALS, "percent"})
+_LATEST = tuple(name for name in MinerRow.__struct_fields__ if name not in {*_TOTALS, "percent", "concern"})
 
 
 @dataclass(frozen=True)
@@ -214,9 +216,11 @@ class History:
         self.totals.add(row)
         self._progress.add(record)
         self.held_out_loss = self.held_out_loss if row.val_loss is None else row.val_loss
+        found = concerns(record)
         for miner in record.miners:
             known = self.miners.setdefault(miner.hotkey, MinerRow(hotkey=miner.hotkey, axon=miner.axon))
             known.add(record.round, miner)
+            known.concern = found.get(miner.hotkey)
             self.series.setdefault(miner.hotkey, MinerSeries()).add(record.round, miner)
         changed = dict.fromkeys([*(miner.hotkey for miner in record.miners), *self._set_statuses(record)])
         return Update(row, [self.miners[hotkey] for hotkey in changed], self.pace)

@@ -6,7 +6,6 @@ again whenever the connection was interrupted.
 
 import asyncio
 import time
-from collections import deque
 from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 
@@ -17,6 +16,7 @@ from msgspec.structs import replace
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.dashboard.history import PHASES, History, MinerRow, Pace, RoundRow
 from fedgpt2.reporting.observe.names import Names
+from fedgpt2.reporting.observe.notices import Notices
 from fedgpt2.reporting.observe.observer import Observer, RunEnd, RunStart
 from fedgpt2.reporting.observe.text import outlasts
 from fedgpt2.types import Hotkey
@@ -81,7 +81,7 @@ class LiveRun(Observer):
         self._usual = usual
         self._awaited: list[str] = []
         self._loop = asyncio.get_running_loop()
-        self._notices: deque[str] = deque(maxlen=_NOTICES)
+        self._notices = Notices(_NOTICES)
         self._streams: set[asyncio.Queue[bytes]] = set()
         self._later: list[RoundRecord] | None = None  # rounds that came while earlier ones are read; else None
 
@@ -91,6 +91,7 @@ class LiveRun(Observer):
         """Store the data of the run."""
         self.history.start = start
         self.names.recall(start.hotkeys)
+        self._notices.set_reader(among_friends=start.among_friends)
         self.state = self._usual
         self._send("reload", None)
 
@@ -127,6 +128,12 @@ class LiveRun(Observer):
         line = self.names.within(line)
         self._notices.append(line)
         self._loop.call_soon_threadsafe(self._send, "notice", line)
+
+    def explain(self, line: str) -> None:
+        """Add the line as a notice, unless the run is among friends."""
+        line = self.names.within(line)
+        if self._notices.explain(line):
+            self._loop.call_soon_threadsafe(self._send, "notice", line)
 
     def announce(self, line: str) -> None:
         """Leave the line out: it is for the operator, and may hold a secret."""

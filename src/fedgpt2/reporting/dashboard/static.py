@@ -89,6 +89,7 @@ def _public_start(start: RunStart, text_tokens: int) -> RunStart:
         unigram_loss=start.unigram_loss,
         bigram_loss=start.bigram_loss,
         text_tokens=text_tokens,
+        among_friends=start.among_friends,
     )
 
 

@@ -1,6 +1,6 @@
 """Collect the totals of a run for consoles and reports: the losses so far, and the results of each miner."""
 
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import count
@@ -8,8 +8,10 @@ from operator import attrgetter
 
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
+from fedgpt2.reporting.observe.audience import concerns
 from fedgpt2.reporting.observe.earlier import MinerResult, RoundLosses
 from fedgpt2.reporting.observe.names import Names
+from fedgpt2.reporting.observe.notices import Notices
 from fedgpt2.reporting.observe.observer import Observer, RunEnd, RunStart
 from fedgpt2.reporting.observe.progress import Progress, is_direct
 from fedgpt2.reporting.observe.text import PhaseTimes
@@ -94,21 +96,29 @@ class Board(Observer):
     bytes_down: int = 0
     bytes_up: int = 0
     kept: int = 0  # rounds without an optimizer step
-    notices: deque[str] = field(default_factory=lambda: deque(maxlen=_NOTICES))
+    notices: Notices = field(default_factory=lambda: Notices(_NOTICES))
     names: Names = field(default_factory=Names, compare=False, kw_only=True)
     places: dict[str, int] = field(default_factory=dict, kw_only=True)  # by hotkey, once the run is over
     present: Collection[str] | None = field(default=None, kw_only=True)  # connected hotkeys; None if not known
+    concerns: dict[str, str] = field(default_factory=dict, kw_only=True)  # of the last round, by hotkey
+
+    @property
+    def is_calm(self) -> bool:
+        """Whether the run is among friends and nothing needs attention, so that screens leave out audits and ranks."""
+        return self.start.among_friends and not self.concerns
 
     def started(self, start: RunStart) -> None:
         """Store the data of the run; miners are listed in the order of `start.axons`."""
         self.start, self.progress = start, Progress(start)
         self.names.recall(start.hotkeys)
+        self.notices.set_reader(among_friends=start.among_friends)
         for axon in start.axons:
             self.miners.setdefault(axon, MinerStats(axon, start.hotkeys.get(axon, "")))
 
     def round_done(self, record: RoundRecord) -> None:
         """Add a round to the totals."""
         self.last = record
+        self.concerns = concerns(record)
         self.train.append((record.round, record.train_loss))
         if record.initial_val_loss is not None:
             self.initial = record.initial_val_loss
@@ -170,6 +180,8 @@ class Board(Observer):
         self.train[:0] = [(each.round, each.train_loss) for each in earlier if each.train_loss is not None]
         self.held_out[:0] = [(each.round, each.val_loss) for each in earlier if each.val_loss is not None]
         self.held_out.sort()
+        if earlier and earlier[0].initial_val_loss is not None:
+            self.initial = earlier[0].initial_val_loss
 
     def evaluated_at_stop(self, number: int, loss: float) -> None:
         """Add a validation loss that was measured at a stop."""
@@ -183,6 +195,10 @@ class Board(Observer):
     def notice(self, line: str) -> None:
         """Store the notice; only the newest ones are kept."""
         self.notices.append(line)
+
+    def explain(self, line: str) -> None:
+        """Store the line as a notice, unless the run is among friends."""
+        self.notices.explain(line)
 
     def named(self, hotkey: Hotkey, name: str) -> None:
         """Store a miner's name."""

@@ -12,14 +12,16 @@ TRAIN, HELD_OUT, UNIGRAM = "·", "●", "╌"
 def loss_chart(train: Points, held_out: Points, unigram: float | None, *, width: int, height: int) -> list[str]:
     """Draw loss over rounds in `height` lines of at most `width` characters. Returns [] without points or room.
 
-    `·` is the training loss, `●` the held-out loss, a dashed line the unigram loss. For a long run, only some of the
-    rounds are drawn.
+    `·` is the training loss, `●` the held-out loss, a dashed line the unigram loss. That line is left out if all
+    losses are below it, as in fine-tuning, where it would flatten the curve. Of a long run, only some rounds are drawn.
     """
     columns = width - _MARGIN
     train, held_out = (_sparse(series, _A_COLUMN * max(1, columns)) for series in (train, held_out))
     points = [*train, *held_out]
     if not points or columns < 2 or height < 2:
         return []
+    if unigram is not None and all(loss < unigram for _, loss in points):
+        unigram = None
     losses = [loss for _, loss in points] + ([] if unigram is None else [unigram])
     low, high = min(losses), max(losses)
     span = high - low or 1.0

@@ -41,7 +41,8 @@ __all__ = ["Live", "miners_table", "rank_key"]
 _CHART_HEIGHT = 10
 _LEAST_CHART = 4  # lines; if fewer are free, no chart is drawn
 _CHART_WIDTH = 78
-_WORDS = ("miner", "hotkey", "now", "refusals")  # columns that are not numbers
+_MOST_CONCERNS = 3  # that get a line; the table shows all miners
+_WORDS = ("miner", "machine", "hotkey", "now", "refusals")  # columns that are not numbers
 _DROPPED_FIRST = (
     "down",
     "up",
@@ -57,6 +58,7 @@ _DROPPED_FIRST = (
 )
 _GAP = 2  # spaces between columns
 _COLOURS = {"admitted": "green", "refused": "red", "failed": "yellow", "awaited": "cyan", "suspended": "yellow"}
+_CALM_WORDS = {"admitted": "helping", "failed": "no answer", "no order": "idle", "on probation": "idle"}
 
 
 class Live(Display, Observer):
@@ -116,6 +118,11 @@ class Live(Display, Observer):
         with self._lock:
             self.board.notice(line)
 
+    def explain(self, line: str) -> None:
+        """Show the line as a notice, unless the run is among friends."""
+        with self._lock:
+            self.board.explain(line)
+
     def announce(self, line: str) -> None:
         """Print the line above the display, which leaves room for it; unbroken, so that it can be copied."""
         self._announced += map(cell_len, line.splitlines())
@@ -128,7 +135,7 @@ class Live(Display, Observer):
 
     def finished(self, end: RunEnd) -> None:
         """Show the miners' places, the run directory, the peak memory and the mean time of each phase of a round."""
-        self._message = closing_line(end, self.board.times)
+        self._message = closing_line(end, self.board.times, among_friends=self.board.start.among_friends)
         self._last_round = math.inf
         with self._lock:
             self.board.finished(end)
@@ -141,13 +148,16 @@ class Live(Display, Observer):
     def _parts(self) -> list[RenderableType]:
         """Return the parts of the screen, top to bottom; old notices are left out if the chart needs their lines."""
         board, width = self.board, self._console.width
-        top: list[RenderableType] = [_heading(board), _progress(board, time.monotonic() - self._began), _losses(board)]
-        if board.last and (plan := plan_line(board.last)):
+        top = [_heading(board), _progress(board, time.monotonic() - self._began, width), _losses(board, width)]
+        if board.last and not board.is_calm and (plan := plan_line(board.last)):
             top.append(Text(plan, style="dim"))
         if gain := board.progress.gain:
             top.append(Text(speedup_line(gain.speedup, gain.token_factor), style="dim"))
         if stall := stall_line(board.progress, time.monotonic() - self._last_round):
             top.append(Text(stall, style="yellow"))
+        if board.start.among_friends:
+            listed = list(board.concerns.items())[:_MOST_CONCERNS]
+            top += [Text(f"{board.names.label(hotkey)}: {why}", style="yellow") for hotkey, why in listed]
         message, awaited = board.names.awaited(self._message)
         top.append(Text(message, style="cyan"))
         top += [Text(bar, style="dim", no_wrap=True) for stream in self._streams if (bar := stream.bar)]
@@ -161,6 +171,8 @@ class Live(Display, Observer):
     def _miners(self, room: int, awaited: Collection[str]) -> list[RenderableType]:
         """Return the table of the best miners that fit into `room` lines, and a line that counts the others."""
         total = len(self.board.miners)
+        if total == 1 and self.board.is_calm:  # the host trains alone
+            return []
         most = total if total < room else max(1, room - 2)
         table = [miners_table(self.board, self._console.width, most, awaited)] if total else []
         return [*table, Text(f"and {total - most} more", style="dim")] if most < total else [*table]
@@ -181,30 +193,41 @@ def _heading(board: Board) -> RenderableType:
     return text
 
 
-def _progress(board: Board, seconds: float) -> RenderableType:
+def _progress(board: Board, seconds: float, width: int) -> RenderableType:
+    """Return the round, the bar, the time and the pace, which gets a line of its own if `width` is too small."""
     number, rounds = (board.last.round if board.last else board.start.resumed_after), board.start.rounds
     grid = Table.grid(padding=(0, 2))
-    cells: list[RenderableType] = [Text(f"round {number}{f' of {rounds}' if rounds else ''}", style="bold")]
+    title = f"round {number}{f' of {rounds}' if rounds else ''}"
+    cells: list[RenderableType] = [Text(title, style="bold")]
     if (done := board.progress.done) is not None:
         cells.append(ProgressBar(total=1.0, completed=done, width=BAR_WIDTH))
     trained = [] if board.start.tokens else [f"{board.progress.tokens:,} tokens"]
-    cells += [Text(duration(seconds)), Text("  ".join([*trained, *pace(board.progress)]), style="dim")]
-    grid.add_row(*cells)
+    cells.append(Text(duration(seconds)))
+    figures = Text("  ".join([*trained, *pace(board.progress)]), style="dim")
+    taken = len(title) + (0 if done is None else BAR_WIDTH) + len(duration(seconds)) + _GAP * len(cells)
+    if taken + len(figures) > width:
+        grid.add_row(*cells)
+        return Group(grid, figures)
+    grid.add_row(*cells, figures)
     return grid
 
 
-def _losses(board: Board) -> RenderableType:
+def _losses(board: Board, width: int) -> RenderableType:
     train = board.train[-1][1] if board.train else None
-    held_out = board.held_out[-1][1] if board.held_out else None
+    held_out = board.held_out[-1][1] if board.held_out else board.initial
     text = Text()
     for name, value, style in (("train", train, "cyan"), ("val", held_out, "green")):
         text.append(f"{name} ", style="dim").append(f"{loss(value)}  ", style=style)
+    if held_out is not None and not board.held_out:
+        text.append("(before training)  ", style="dim")
     if board.bits_per_byte:
         text.append(f"{board.bits_per_byte:.3f} bits/byte  ", style="dim")
     for name, value in (("unigram", board.start.unigram_loss), ("bigram", board.start.bigram_loss)):
-        if value is not None:
+        if value is not None and (board.initial is None or value <= board.initial):  # else it was never a goal
             text.append(f"{name} ", style="dim").append(f"{loss(value)}  ", style="yellow")
-    text.append(f"down {volume(board.bytes_down)}  up {volume(board.bytes_up)}", style="dim")
+    traffic = f"down {volume(board.bytes_down)}  up {volume(board.bytes_up)}"
+    if not board.is_calm:  # a calm table has the traffic of each friend
+        text.append(traffic if len(text) + len(traffic) <= width else f"\n{traffic}", style="dim")
     if board.last is not None and not board.last.applied:
         text.append(f"  {step_line(board.last)}", style="red")
     return text
@@ -213,7 +236,7 @@ def _losses(board: Board) -> RenderableType:
 def _chart(board: Board, width: int, height: int) -> RenderableType:
     lines = loss_chart(
         board.train,
-        board.held_out,
+        board.held_out if board.initial is None else [(0, board.initial), *board.held_out],
         board.start.unigram_loss,
         width=min(width, _CHART_WIDTH),
         height=height,
@@ -229,29 +252,45 @@ def miners_table(board: Board, width: int, most: int | None = None, awaited: Col
     """Make a table of the `most` best miners (None: all), with as many columns as fit into `width`.
 
     When the run is over, their places replace their ranks. `awaited`: the hotkeys for which the round waits.
+    A calm board (`Board.is_calm`) gets only who helps, and how much.
     """
     ranks = board.ranks()
     miners = sorted(
         board.miners.values(),
         key=lambda each: (board.places.get(each.hotkey, math.inf), ranks.get(each.axon, math.inf)),
     )
-    rows = [_cells(miner, ranks.get(miner.axon), board, awaited) for miner in miners[:most]]
+    if board.is_calm:
+        total = sum(map(_contributed, miners))
+        miners.sort(key=_contributed, reverse=True)
+        rows = [_calm_cells(miner, total, board, awaited) for miner in miners[:most]]
+        shown = _fitting(list(rows[0]) if rows else [], rows, width)
+    else:
+        rows = [_cells(miner, ranks.get(miner.axon), board, awaited) for miner in miners[:most]]
+        shown = _fitting(_informative(rows), rows, width)
+    if "refusals" in shown:
+        room = width - sum(_wide(name, rows) + _GAP for name in shown if name != "refusals")
+        for cells in rows:
+            cells["refusals"].plain = _shortened(cells["refusals"].plain, room)
     table = Table(box=None, pad_edge=False, header_style="dim")
-    shown = _shown(rows, width)
     for name in shown:
-        table.add_column(name, justify="left" if name in _WORDS else "right", no_wrap=name != "refusals")
+        table.add_column(name, justify="left" if name in _WORDS else "right", no_wrap=True)
     for cells in rows:
         table.add_row(*(cells[name] for name in shown))
     return table
 
 
-def _shown(rows: Sequence[Mapping[str, Text]], width: int) -> list[str]:
-    """Choose the columns that fit into `width`; the least important are dropped first."""
+def _informative(rows: Sequence[Mapping[str, Text]]) -> list[str]:
+    """Choose the columns that are not empty, and repeat no other."""
     verified = {cells["verified"].plain for cells in rows}
     left_out = ["tokens"] if verified - {"-", "0"} else ["verified"]  # one figure of credit
     left_out += [] if verified == {"-"} else ["rating"]
-    left_out += [] if any(cells["hotkey"].plain for cells in rows) else ["hotkey"]
-    shown = [name for name in rows[0] if name not in left_out] if rows else []
+    left_out += [name for name in ("hotkey", "refusals") if not any(cells[name].plain for cells in rows)]
+    return [name for name in rows[0] if name not in left_out] if rows else []
+
+
+def _fitting(columns: Sequence[str], rows: Sequence[Mapping[str, Text]], width: int) -> list[str]:
+    """Choose the `columns` that fit into `width`; the least important are dropped first."""
+    shown = list(columns)
     for name in (each for each in _DROPPED_FIRST if each in shown):
         if sum(_wide(column, rows) for column in shown) + _GAP * (len(shown) - 1) <= width:
             break
@@ -260,10 +299,17 @@ def _shown(rows: Sequence[Mapping[str, Text]], width: int) -> list[str]:
 
 
 def _wide(name: str, rows: Sequence[Mapping[str, Text]]) -> int:
-    """Return how many characters wide a column must be; the column `refusals` may be wrapped between words."""
+    """Return how many characters wide a column must be; the column `refusals` may be cut to one word."""
     cells = [cells[name].plain for cells in rows]
     pieces = " ".join(cells).split() if name == "refusals" else cells
     return max(map(cell_len, [name, *pieces]))
+
+
+def _shortened(reasons: str, room: int) -> str:
+    """Cut a list such as `late 3x, non_finite 1x` to the entries that fit into `room`, or else to its first word."""
+    entries = reasons.split(", ")
+    cuts = [", ".join([*entries[:kept], "…"]) for kept in range(len(entries) - 1, 0, -1)]
+    return next((text for text in (reasons, *cuts) if cell_len(text) <= room), reasons.partition(" ")[0])
 
 
 def rank_key(miner: MinerStats) -> int:
@@ -277,12 +323,31 @@ def _rating(row: MinerRecord | None) -> str:
     return f"{row.rating:.1f}±{row.sigma:.1f}"
 
 
+def _contributed(miner: MinerStats) -> int:
+    """Return the miner's verified tokens; if the run does not count these, its admitted ones."""
+    return miner.tokens if miner.verified is None else miner.verified
+
+
+def _calm_cells(miner: MinerStats, total: int, board: Board, awaited: Collection[str]) -> dict[str, Text]:
+    """Return the cells of a friend's row, by column; `total`: the tokens that all have contributed."""
+    status = "awaited" if miner.hotkey in awaited else miner.now
+    return {
+        "machine": Text(board.names.name(miner.hotkey, miner.axon)),
+        "now": Text(_CALM_WORDS.get(status, status), style=_COLOURS.get(status, "dim")),
+        "tokens": Text(f"{_contributed(miner):,}"),
+        "share": Text(f"{_contributed(miner) / total:.0%}" if total else "-"),
+        "down": Text(volume(miner.bytes_down)),
+        "up": Text(volume(miner.bytes_up)),
+        "seconds": Text(f"{miner.seconds:.2f}"),
+    }
+
+
 def _cells(miner: MinerStats, rank: int | None, board: Board, awaited: Collection[str]) -> dict[str, Text]:
     """Return the cells of a miner's row, by column."""
     position = board.places.get(miner.hotkey) if board.places else rank
     status = "awaited" if miner.hotkey in awaited else miner.now
     verified = miner.verified
-    reasons = ", ".join(f"{reason} {times}x" for reason, times in miner.reasons.items())
+    reasons = ", ".join(f"{reason} {times}x" for reason, times in miner.reasons.most_common())
     label = board.names.label(miner.hotkey, miner.axon)
     key = short_key(miner.hotkey)
     return {

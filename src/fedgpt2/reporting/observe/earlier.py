@@ -15,6 +15,7 @@ class RoundLosses(msgspec.Struct, frozen=True):
     round: int
     train_loss: float | None = None
     val_loss: float | None = None
+    initial_val_loss: float | None = None
 
 
 class _Work(msgspec.Struct, frozen=True):

@@ -11,7 +11,7 @@ from rich.text import Text
 from fedgpt2.errors import printable
 from fedgpt2.protocol.news import NEWS_SECONDS, News
 from fedgpt2.reporting.observe.display import BAR_WIDTH, Display
-from fedgpt2.reporting.observe.miner_screen import MinerScreen, credit_line, help_line, helps
+from fedgpt2.reporting.observe.miner_screen import MinerScreen, concern_line, credit_line, help_line, helps
 from fedgpt2.reporting.observe.text import count, duration, loss, speedup_line, volume
 
 __all__ = ["MinerDisplay"]
@@ -59,6 +59,7 @@ class MinerDisplay(Display, MinerScreen):
         yield Text.assemble(("Federated GPT2", "bold"), (model, "dim"))
         yield _progress(news)
         yield Text(credit_line(news))
+        yield Text(concern_line(news), style="yellow")
         silence = time.monotonic() - self._heard
         if news.state == "ended":
             yield Text("the run has ended; thank you", style="green")

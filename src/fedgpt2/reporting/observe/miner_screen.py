@@ -3,11 +3,13 @@
 from collections.abc import Callable
 
 from fedgpt2.errors import printable
+from fedgpt2.protocol.messages import Receipt
 from fedgpt2.protocol.news import News
 from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.reporting.observe.reasons import meaning_of
 from fedgpt2.reporting.observe.text import duration, loss
 
-__all__ = ["MinerScreen", "credit_line", "help_line", "helps", "news_line"]
+__all__ = ["MinerScreen", "concern_line", "credit_line", "friendly_line", "help_line", "helps", "news_line"]
 
 _STATES = {"running": "the run is at", "stopped": "the run was stopped after", "ended": "the run has ended after"}
 
@@ -50,15 +52,35 @@ def news_line(news: News) -> str:
         run.append(f"validation loss {loss(news.val_loss)}")
     if news.seconds_left is not None:
         run.append(f"{duration(news.seconds_left)} left")
-    return "; ".join(filter(None, [", ".join(run), credit_line(news), help_line(news)]))
+    return "; ".join(filter(None, [", ".join(run), credit_line(news), help_line(news), concern_line(news)]))
 
 
 def credit_line(news: News) -> str:
     """Say what the miner has earned; empty if the run does not count that."""
+    if news.among_friends:
+        return f"you have contributed {news.verified_tokens:,} tokens" if news.verified_tokens else ""
     parts = [] if news.verified_tokens is None else [f"{news.verified_tokens:,} verified tokens"]
     if news.place is not None:
         parts.append(f"place {news.place} of {news.miners} in the whole run")
     return f"you have {', '.join(parts)}" if parts else ""
+
+
+def concern_line(news: News) -> str:
+    """Say what the host has found wrong with a friend's work; empty if nothing. Other miners read their receipts."""
+    if not (news.among_friends and news.concern):
+        return ""
+    return f"the host's checks of this machine: {printable(news.concern)}"
+
+
+def friendly_line(receipt: Receipt) -> str:
+    """Tell a friend the result of an order; empty if the work was refused or left out, which needs all details."""
+    if receipt.status == "failed":
+        return f"round {receipt.round} went on without this machine: {meaning_of(receipt.reason)}"
+    if receipt.status != "admitted":
+        return ""
+    if not receipt.applied:
+        return f"round {receipt.round}: the host has your {receipt.tokens:,} tokens, but took no step"
+    return f"round {receipt.round}: the model has learnt from your {receipt.tokens:,} tokens" if receipt.weight else ""
 
 
 def helps(news: News) -> bool:

@@ -85,6 +85,10 @@ class Names:
             return f"{name} ({printable(short_key(hotkey))})"
         return printable(axon if axon and not _HOTKEY.fullmatch(axon) else short_key(hotkey or axon))
 
+    def name(self, hotkey: str, axon: str = "") -> str:
+        """Return `Ada`; without a name, what `label` returns."""
+        return self.shown.get(hotkey) or self.label(hotkey, axon)
+
     def within(self, line: str) -> str:
         """Put labels in place of the miner with which a line begins, and of the hotkeys that have a name.
 

@@ -28,6 +28,7 @@ class RunStart(Struct, frozen=True, kw_only=True):
     bigram_loss: float | None = None
     text_tokens: int = 0  # of one pass over the text for training; 0 if not known
     hotkeys: dict[str, Hotkey] = {}  # by axon, of the miners that are known from before this start
+    among_friends: bool = False  # as with `train`: screens then speak of audits and pay only if something is wrong
 
 
 class RunEnd(Struct, frozen=True, kw_only=True):
@@ -61,6 +62,13 @@ class Observer:
         """Called when something unusual happened."""
         self.event("notice", line)
 
+    def explain(self, line: str) -> None:
+        """Called with a line on how the run works, which needs no attention; by default it is a notice.
+
+        The screens of a run among friends leave it out.
+        """
+        self.notice(line)
+
     def announce(self, line: str) -> None:
         """Called with a line that the operator will need later, such as an address; by default it is a notice."""
         self.notice(line)
@@ -90,6 +98,10 @@ class Both(Observer):
 
     def __init__(self, first: Observer, second: Observer) -> None:
         self._observers = first, second
+
+    def explain(self, line: str) -> None:
+        """Pass on the line."""
+        self.event("explain", line)
 
     def announce(self, line: str) -> None:
         """Pass on the line."""

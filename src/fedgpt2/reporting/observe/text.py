@@ -14,6 +14,7 @@ import msgspec
 from fedgpt2.errors import Culprit, Reason, printable
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import MinerRecord, PhaseSeconds, RoundRecord
+from fedgpt2.reporting.observe.audience import concerns
 from fedgpt2.reporting.observe.names import Names, short_key
 from fedgpt2.reporting.observe.observer import Observer, RunEnd, RunStart
 from fedgpt2.reporting.observe.progress import Progress, is_direct
@@ -53,6 +54,7 @@ _LEAST = 0.01  # phases that take less than this fraction of a round's time are 
 _FEWEST_EPOCHS = 0.01  # fewer are not shown
 _MOST_AWAITED = 3  # miners that are named; further ones are counted
 _MOST_PLACES = 10
+_HELPERS_WIDTH = 24  # most columns of the names in a round's line; longer lists are counted
 _BAR = 20  # characters of a progress bar
 _MOST_FAULTS = 8  # failures listed one by one; if there are more, they are counted by reason
 _LIMITS = {  # `validator.run.notices` advises on these and on the deadline
@@ -83,6 +85,7 @@ _PHASES = {
     "checkpoint_wait": "waiting for the disk",
 }
 _DIRECT_PHASES = _PHASES | {"wait": "training", "snapshot": "hashing the weights"}
+_FRIENDS_PHASES = {_PHASES["rank"]: "checking the work", _PHASES["rank_wait"]: "waiting for the checks"}
 
 
 def count(number: int) -> str:
@@ -192,6 +195,7 @@ class Lines(Observer):
         self._progress = Progress()
         self._times = PhaseTimes()
         self._names = Names()
+        self._concerns: dict[str, str] = {}  # the last one written, by hotkey
 
     def started(self, start: RunStart) -> None:
         """Write a line about the run, and one with the losses of simple models for comparison."""
@@ -215,18 +219,38 @@ class Lines(Observer):
         self._times.add(record.seconds, direct=is_direct(record))
         self._names.locate(record.miners)
         self._progress.add(record)
-        self._write(round_line(record, self._progress.start.rounds, pace(self._progress)))
+        start = self._progress.start
+        helpers = _helpers(record, self._names) if start.among_friends else None
+        self._write(round_line(record, start.rounds, pace(self._progress), helpers=helpers))
         missing = [miner for miner in record.miners if not miner.admitted]
         failed = [miner for miner in missing if not _is_joining(miner, record)]
         joining = len(missing) - len(failed)
         awaited = f"still receiving the weights: {many(joining, 'miner')}" if joining else ""
-        for fault in [step_line(record), *_faults(failed, self._names), awaited]:
+        doubts = self._new_concerns(record) if start.among_friends else []
+        for fault in [step_line(record), *_faults(failed, self._names), *doubts, awaited]:
             for line in textwrap.wrap(fault, _WIDTH, initial_indent="  ", subsequent_indent="    "):
                 self._write(line)
+
+    def _new_concerns(self, record: RoundRecord) -> list[str]:
+        """Describe the concerns about admitted work that have changed since their miners' last admitted round."""
+        found = concerns(record)
+        lines = []
+        for miner in record.miners:
+            if miner.admitted:
+                why = found.get(miner.hotkey, "")
+                if why and why != self._concerns.get(miner.hotkey):
+                    lines.append(f"{self._names.label(miner.hotkey, miner.axon)}: {why}")
+                self._concerns[miner.hotkey] = why
+        return lines
 
     def notice(self, line: str) -> None:
         """Write the notice, with the names of the miners in it."""
         self._write(self._names.within(line))
+
+    def explain(self, line: str) -> None:
+        """Write the line as a notice, unless the run is known to be among friends."""
+        if not self._progress.start.among_friends:
+            self.notice(line)
 
     def announce(self, line: str) -> None:
         """Write the line as it is."""
@@ -238,9 +262,10 @@ class Lines(Observer):
 
     def finished(self, end: RunEnd) -> None:
         """Write the miners' places, and the line that `closing_line` returns."""
-        if places := places_line(end, self._names):
+        among_friends = self._progress.start.among_friends
+        if places := places_line(end, self._names, among_friends=among_friends):
             self._write(places)
-        self._write(closing_line(end, self._times))
+        self._write(closing_line(end, self._times, among_friends=among_friends))
 
 
 def model_words(start: RunStart) -> str:
@@ -249,10 +274,11 @@ def model_words(start: RunStart) -> str:
     return f"{start.model_name or start.model} ({count(start.parameters)} {trained})"
 
 
-def round_line(record: RoundRecord, rounds: int = 0, more: Sequence[str] = ()) -> str:
+def round_line(record: RoundRecord, rounds: int = 0, more: Sequence[str] = (), *, helpers: str | None = None) -> str:
     """Describe a round in at most 100 columns; `rounds`: number of rounds of the run, 0 if it has no end.
 
     `more`: further parts. If room is short, the round's seconds are left out, and then the first of these parts.
+    `helpers` replaces the number of admitted miners.
     """
     admitted = sum(miner.admitted for miner in record.miners)
     parts = [
@@ -260,12 +286,21 @@ def round_line(record: RoundRecord, rounds: int = 0, more: Sequence[str] = ()) -
         f"train {loss(record.train_loss)}",
         f"val {loss(record.val_loss)}" if record.val_loss is not None else "",
         f"{record.val_bits_per_byte:.3f} bits/byte" if record.val_bits_per_byte else "",
-        f"{admitted}/{len(record.miners)} admitted",
+        f"{admitted}/{len(record.miners)} admitted" if helpers is None else helpers,
     ]
     optional = [f"{record.seconds.total:.2f} s", *more]
     while len(line := "  ".join(filter(None, [*parts, *optional]))) > _WIDTH and optional:
         optional.pop(0)
     return line[:_WIDTH]
+
+
+def _helpers(record: RoundRecord, names: Names) -> str:
+    """Say whose work a round has used: `by host, Ada`, or `by 6 machines`; empty if only one machine had work."""
+    if len(record.miners) < 2:
+        return ""
+    used = [miner for miner in record.miners if miner.admitted]
+    listed = ", ".join(names.name(miner.hotkey, miner.axon) for miner in used)
+    return f"by {listed if 0 < len(listed) <= _HELPERS_WIDTH else many(len(used), 'machine')}"
 
 
 def step_line(record: RoundRecord) -> str:
@@ -321,14 +356,18 @@ def outlasts(message: str, record: RoundRecord) -> bool:
     return message.startswith(f"round {record.round + 1}:")
 
 
-def places_line(end: RunEnd, names: Names) -> str:
+def places_line(end: RunEnd, names: Names, *, among_friends: bool = False) -> str:
     """List the first places; empty unless several miners have verified tokens."""
     first = list(end.verified_tokens.items())[:_MOST_PLACES]
+    if len(first) < 2:
+        return ""
+    if among_friends:
+        return f"tokens contributed: {'; '.join(f'{names.name(hotkey)} {tokens:,}' for hotkey, tokens in first)}"
     places = [f"{place}. {names.label(hotkey)} {tokens:,}" for place, (hotkey, tokens) in enumerate(first, 1)]
-    return f"ranking by the verified tokens of the whole run: {'; '.join(places)}" if len(places) > 1 else ""
+    return f"ranking by the verified tokens of the whole run: {'; '.join(places)}"
 
 
-def closing_line(end: RunEnd, times: PhaseTimes) -> str:
+def closing_line(end: RunEnd, times: PhaseTimes, *, among_friends: bool = False) -> str:
     """Describe a run in one line: its directory, peak memory, and mean seconds of a round and its longest phases."""
     parts = [f"{many(end.rounds, 'round')} in {end.run_dir}"]
     if end.peak_mb is not None:
@@ -336,7 +375,8 @@ def closing_line(end: RunEnd, times: PhaseTimes) -> str:
     if times.total:
         longest = sorted(times.by_words.items(), key=lambda phase: -phase[1])[:_LONGEST]
         least = _LEAST * times.total
-        phases = [f"{name} {took / times.rounds:.2f}" for name, took in longest if took >= least]
+        words = _FRIENDS_PHASES if among_friends else {}
+        phases = [f"{words.get(name, name)} {took / times.rounds:.2f}" for name, took in longest if took >= least]
         parts.append(f"{times.total / times.rounds:.2f} s per round: {', '.join(phases)}")
     return ", ".join(parts)
 

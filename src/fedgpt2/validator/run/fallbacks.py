@@ -5,8 +5,9 @@ from fedgpt2.config.conditions import REMOTE, may_share_memory, may_stream, stre
 from fedgpt2.training import codec
 from fedgpt2.training.codec.dense import Dense
 
-__all__ = ["fallback_notices", "speculation_obstacle"]
+__all__ = ["UNSCREENED", "fallback_notices", "speculation_obstacle"]
 
+UNSCREENED = "--lora.rank freezes the output head, so gradients are not screened for backdoors"
 _RULES = ("default", "mean")  # these draw nothing from the digests, which are not known yet
 
 
@@ -25,7 +26,7 @@ def fallback_notices(config: ValidatorConfig) -> list[str]:
         lines.append(f"because of {obstacle}, miners do not begin their next gradient while the last one is checked")
 
     if config.model.shape.lora:
-        lines.append("--lora.rank freezes the output head, so gradients are not screened for backdoors")
+        lines.append(UNSCREENED)
         if on_local_gpus:
             lines.append("because of --lora.rank, miners use no shared memory, and wait while a gradient is checked")
     return lines

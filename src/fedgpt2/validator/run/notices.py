@@ -14,7 +14,7 @@ from fedgpt2.training.algorithms import algorithm_of, all_algorithms
 from fedgpt2.validator.plan.forecast import Exchange
 from fedgpt2.validator.plan.gradient_orders import DEADLINE_SHARE
 from fedgpt2.validator.plan.schedule import Position, learning_rate
-from fedgpt2.validator.run.fallbacks import fallback_notices
+from fedgpt2.validator.run.fallbacks import UNSCREENED, fallback_notices
 from fedgpt2.validator.run.lora_advice import link_advice
 from fedgpt2.validator.step.checkpoint_state import Best
 
@@ -87,12 +87,13 @@ class Watch:
             *self._settings(record),
             *self._pay(record),
         ]:
-            self._observer.notice(line)
+            say = self._observer.explain if line == UNSCREENED else self._observer.notice
+            say(line)
         if record.rule != self._rule and not record.is_direct:
             self._rule = record.rule
             miners = many(len(record.miners), "miner")
             change = f'the aggregation rule "{record.rule}" combines the work of {miners}'
-            self._observer.notice(f"from round {record.round} on, {change}")
+            self._observer.explain(f"from round {record.round} on, {change}")
         seconds = record.seconds
         is_undecided = not all(miner.admitted for miner in record.miners)  # the planner may yet choose streaming
         planned = (

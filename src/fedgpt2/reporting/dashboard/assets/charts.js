@@ -2,6 +2,7 @@
 
 import uPlot from "./uplot.js";
 import { h } from "./dom.js";
+import { baselines } from "./figures.js";
 
 const colour = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
 
@@ -105,7 +106,7 @@ export class LossChart {
 
   update(run) {
     this.run = run;
-    const { rounds, initial_loss: initial, start } = run.data;
+    const { rounds, initial_loss: initial } = run.data;
     if (!rounds.length) {
       this.note.textContent = "The first round is not over yet.";
       return;
@@ -113,7 +114,8 @@ export class LossChart {
     const begins = initial === null ? [] : [0];
     const x = [...begins, ...rounds.map((row) => row.round)];
     const train = smooth(rounds.map((row) => row.train_loss), Number(this.smoothing.value));
-    const lines = [["unigram model", start.unigram_loss], ["bigram model", start.bigram_loss]].filter(([, loss]) => loss);
+    const lines = baselines(run.data);
+    const isBigram = (label) => label.startsWith("bigram");
     const data = [
       x,
       [...begins.map(() => null), ...train],
@@ -129,8 +131,8 @@ export class LossChart {
         { label: "round" },
         { label: "training loss", stroke: colours("train"), width: 1.5, value: text, points: { show: false } },
         { label: "validation loss", stroke: colours("held-out"), width: 2.5, value: text, spanGaps: true },
-        ...lines.map(([label], i) => ({
-          label, stroke: colours(i ? "bigram" : "unigram"), width: 2, dash: i ? [2, 4] : [8, 5], value: text, points: { show: false },
+        ...lines.map(([label]) => ({
+          label, stroke: colours(isBigram(label) ? "bigram" : "unigram"), width: 2, dash: isBigram(label) ? [2, 4] : [8, 5], value: text, points: { show: false },
         })),
       ],
       hooks: { draw: [(plot) => this.drawMarks(plot, colours)] },

@@ -1,6 +1,6 @@
 // Figures that the page derives from the rounds. Nothing here needs a browser.
 
-import { fixed } from "./dom.js";
+import { fixed, many } from "./dom.js";
 
 /** The title, value and note of the latest validation loss, which may be many rounds old. */
 export function lossTile(data) {
@@ -11,8 +11,26 @@ export function lossTile(data) {
   }
   const loss = evaluated.val_loss;
   const unigram = data.start.unigram_loss;
-  const compared = unigram ? `${fixed(Math.abs(unigram - loss), 2)} ${loss < unigram ? "below" : "above"} a unigram model` : "nats per token";
+  const isGoal = unigram && (data.initial_loss === null || unigram <= data.initial_loss);
+  const [other, name] = isGoal ? [unigram, "a unigram model"] : [data.initial_loss, "the start"];
+  const compared = other ? `${fixed(Math.abs(other - loss), 2)} ${loss < other ? "below" : "above"} ${name}` : "nats per token";
   return ["Validation loss", fixed(loss, 3), `after round ${evaluated.round}; ${compared}`];
+}
+
+/** The names and losses of the simple models to draw. One that is above all losses, as in fine-tuning, would flatten the curve. */
+export function baselines({ start, initial_loss: initial, rounds }) {
+  const highest = rounds.reduce((most, row) => Math.max(most, row.train_loss, row.val_loss ?? 0), initial ?? 0);
+  return [["unigram model", start.unigram_loss], ["bigram model", start.bigram_loss]].filter(([, loss]) => loss && loss <= highest);
+}
+
+/** The title, value and note of the tile on who took part in the last round. */
+export function helpersTile({ start, rounds }) {
+  const last = rounds.at(-1);
+  const title = start.among_friends ? "Machines" : "Miners";
+  if (!last) return [title, "–", "none has answered yet"];
+  const tolerated = last.f ? `; the aggregation tolerates ${many(last.f, "hostile one")}` : "";
+  const note = start.among_friends ? `helped in round ${last.round}` : `admitted in round ${last.round}${tolerated}`;
+  return [title, `${last.admitted} of ${last.admitted + last.refused + last.failed}`, note];
 }
 
 /** The miners' ranks by hotkey. A round ranks only those with an order; the others get the free ranks in their last order. */

@@ -4,8 +4,10 @@ import { RatingChart, ratingTitle } from "./charts.js";
 import { count, fixed, h, many, percent, seconds, short, volume } from "./dom.js";
 import { ranks } from "./figures.js";
 import { audited, credit, creditTitle, isolated } from "./miners.js";
-import { judged } from "./run.js";
+import { judged, result } from "./run.js";
 
+const HEADS = ["Round", "Result", "Loss it reported", "Computed in", "Rating", "Pay", "Weight in the aggregate"];
+const CALM_COLUMNS = 4; // the first ones, which a friend's page has unless something is wrong
 const CULPRITS = { MINER: "the miner", VALIDATOR: "the validator", NETWORK: "the network" };
 
 export class MinerPage {
@@ -18,7 +20,7 @@ export class MinerPage {
     this.why = h("p", { class: "why" });
     this.failures = h("div", {});
     this.body = h("tbody");
-    const heads = ["Round", "Result", "Loss it reported", "Computed in", "Rating", "Pay", "Weight in the aggregate"];
+    this.heads = h("tr");
     this.element = h(
       "div", { class: "grid" },
       h("div", { class: "full" }, this.name = h("h1", {}, "Miner"), this.key = h("p", { class: "key" }, hotkey), this.why),
@@ -27,9 +29,9 @@ export class MinerPage {
       h("section", { "aria-labelledby": "failures-title" }, h("h2", { id: "failures-title" }, "Refused and failed"), this.failures),
       h("section", { class: "full", "aria-labelledby": "receipts-title" },
         h("h2", { id: "receipts-title" }, "Last rounds"),
-        h("p", { class: "note" }, "Newest first. After each round, the miner gets a signed receipt with its result, rating and pay."),
+        this.note = h("p", { class: "note" }),
         h("div", { class: "scroll", tabindex: "0", role: "region", "aria-labelledby": "receipts-title" },
-          h("table", {}, h("thead", {}, h("tr", {}, heads.map((head) => h("th", { scope: "col" }, head)))), this.body))));
+          h("table", {}, h("thead", {}, this.heads), this.body))));
   }
 
   async update(run) {
@@ -46,36 +48,44 @@ export class MinerPage {
     this.at = miner.round;
     this.rating.textContent = ratingTitle(miner.percent);
     const verified = audited([...run.miners.values()]);
-    this.rating.parentNode.hidden = miner.percent && !verified; // without audits, there is no estimate
-    const tiles = [
-      [creditTitle(verified), count(credit(miner, verified)), "since round 1"],
+    const calm = run.calm(miner);
+    this.rating.parentNode.hidden = calm || (miner.percent && !verified); // without audits, there is no estimate
+    this.note.textContent = calm ? "Newest first." : "Newest first. After each round, the miner gets a signed receipt with its result, rating and pay.";
+    const columns = calm ? CALM_COLUMNS : HEADS.length;
+    this.heads.replaceChildren(...HEADS.slice(0, columns).map((head) => h("th", { scope: "col" }, head)));
+    const standing = [
       ["Rank", String(ranks([...run.miners.values()]).get(miner.hotkey) ?? "–"), `of ${many(run.miners.size, "miner")}, by recent work`],
       ["Pay", miner.pay === null ? "–" : percent(miner.pay), miner.pay_sentence ?? "share of the payout"],
       ["Admitted", String(miner.admitted), `${miner.refused} refused, ${miner.failed} failed`],
+    ];
+    const tiles = [
+      [creditTitle(verified, calm), count(credit(miner, verified)), "since round 1"],
+      ...(calm ? [["Rounds", String(miner.admitted), `${miner.refused + miner.failed} missed`]] : standing),
       ["Transferred", volume(miner.bytes_down), `received; ${volume(miner.bytes_up)} sent`],
     ];
     this.facts.replaceChildren(...tiles.map(([name, value, about]) =>
       h("div", {}, h("dt", {}, name), h("dd", {}, h("strong", {}, value), h("small", {}, about)))));
     const { series, rounds } = await run.fetchMiner(this.hotkey);
     this.chart.update([[miner.percent ? "share of its assigned tokens" : "rating", series]], miner.percent);
-    this.body.replaceChildren(...rounds.map((row) => receipt(run, row)));
+    this.body.replaceChildren(...rounds.map((row) => h("tr", {}, receipt(run, row, calm).slice(0, columns))));
     this.failures.replaceChildren(...failures(run, rounds));
   }
 }
 
-function receipt(run, { round, applied, record }) {
-  const words = run.words({ ...record, detail: record.detail ?? null });
+/** The cells of a round's row. */
+function receipt(run, { round, applied, record }, calm) {
+  const words = run.words({ ...record, detail: record.detail ?? null }, calm && record.weight > 0);
   const own = record.committed !== null && record.sent !== null ? seconds(record.committed - record.sent) : "–";
-  return h(
-    "tr", {},
+  return [
     h("th", { scope: "row" }, String(round)),
-    h("td", {}, h("span", { class: `status ${judged(record)}` }, record.status),
+    h("td", {}, h("span", { class: `status ${judged(record, calm)}` }, result(record, calm)),
       h("small", {}, applied || record.status !== "admitted" ? words : "admitted, but the round had no step")),
     h("td", { class: "number" }, fixed(record.claimed_loss, 3)),
     h("td", { class: "number" }, own),
     h("td", { class: "number" }, record.rating === null ? "–" : `${fixed(record.rating, 2)} ± ${fixed(record.sigma, 2)}`),
     h("td", { class: "number" }, record.pay === null ? "–" : percent(record.pay)),
-    h("td", { class: "number" }, percent(record.weight)));
+    h("td", { class: "number" }, percent(record.weight)),
+  ];
 }
 
 /** Count the failures by reason, with who is at fault and what helps. */

@@ -2,14 +2,14 @@
 
 import { count, h, many, seconds, short, volume } from "./dom.js";
 import { ranks } from "./figures.js";
-import { fetchJson, judged } from "./run.js";
+import { fetchJson, judged, result } from "./run.js";
 
 const SHOWN = 50; // miners listed at a time
 
 /** Whether a miner's credit is its verified tokens; in a run without audits, it is the admitted ones. */
 export const audited = (rows) => rows.some((row) => row.verified_tokens);
 
-export const creditTitle = (verified) => (verified ? "Tokens verified" : "Tokens admitted");
+export const creditTitle = (verified, calm) => (calm ? "Tokens contributed" : verified ? "Tokens verified" : "Tokens admitted");
 export const credit = (row, verified) => (verified ? row.verified_tokens ?? 0 : row.tokens);
 
 const COLUMNS = [
@@ -34,11 +34,11 @@ export class Miners {
     this.more = h("button", { type: "button", class: "more", onclick: () => ((this.most += 4 * SHOWN), this.update(this.run)) });
     this.element = h(
       "section", { class: "full", "aria-labelledby": "miners-title" },
-      h("div", { class: "bar" }, h("h2", { id: "miners-title" }, "Miners"), h("label", {}, "Find ", this.search)),
+      h("div", { class: "bar" }, this.title = h("h2", { id: "miners-title" }, "Miners"), h("label", {}, "Find ", this.search)),
       h("div", { class: "scroll", tabindex: "0", role: "region", "aria-labelledby": "miners-title" },
-        h("table", { class: "miners" }, h("thead", {}, h("tr", {}, this.heads)), this.body)),
+        this.table = h("table", { class: "miners" }, h("thead", {}, h("tr", {}, this.heads)), this.body)),
       this.more,
-      h("p", { class: "note" }, "While the run goes on, the rank follows recent work; the final place counts all of it. Miners choose their names; only the hotkey is proven."));
+      this.note = h("p", { class: "note" }, "While the run goes on, the rank follows recent work; the final place counts all of it. Miners choose their names; only the hotkey is proven."));
   }
 
   sort(column) {
@@ -48,7 +48,11 @@ export class Miners {
 
   update(run) {
     this.run = run;
-    const placed = (run.over || !run.data.now) && audited([...run.miners.values()]); // no `now`: a run on disk
+    const calm = run.calm();
+    this.title.textContent = calm ? "Who helps" : "Miners";
+    this.table.classList.toggle("calm", calm);
+    this.note.hidden = calm;
+    const placed = (calm || run.over || !run.data.now) && audited([...run.miners.values()]); // no `now`: a run on disk
     const ranked = ranks([...run.miners.values()]);
     const rows = [...run.miners.values()]
       .sort((a, b) => credit(b, true) - credit(a, true) || a.rank - b.rank)
@@ -56,7 +60,7 @@ export class Miners {
     this.heads[0].firstChild.textContent = placed ? "Place" : "Rank";
     this.heads.forEach((head, i) => head.setAttribute("aria-sort", i === this.sorted ? "ascending" : "none"));
     const verified = audited(rows);
-    this.heads[CREDIT].firstChild.textContent = creditTitle(verified);
+    this.heads[CREDIT].firstChild.textContent = creditTitle(verified, calm);
     const wanted = this.search.value.toLowerCase();
     const found = rows
       .filter((row) => `${run.name(row)} ${row.axon} ${row.hotkey} ${run.words(row)} ${run.status(row) ?? ""}`.toLowerCase().includes(wanted))
@@ -75,14 +79,16 @@ function line(run, row, verified) {
   const name = run.name(row);
   const key = short(row.hotkey);
   const status = run.status(row);
+  const calm = run.calm(row);
+  const outcome = row.status === "admitted" && row.unpaid && !calm ? "admitted, not paid" : result(row, calm);
   const awaited = !run.over && run.data.awaited.includes(row.hotkey);
   return h(
     "tr", { class: away ? "away" : null },
     h("td", { class: "rank number" }, String(row.position ?? "–")),
-    h("th", { scope: "row", class: "who" }, h("a", { href: `#/miner/${row.hotkey}` }, isolated(name)), name === key ? null : h("small", {}, key)),
+    h("th", { scope: "row", class: "who" }, h("a", { href: `#/miner/${row.hotkey}` }, isolated(name)), name === key || calm ? null : h("small", {}, key)),
     h("td", { class: "credit number" }, h("strong", {}, count(credit(row, verified)))),
     h("td", { class: "result" },
-      awaited ? h("span", { class: "status warn" }, "awaited") : h("span", { class: `status ${judged(row)}` }, row.status === "admitted" && row.unpaid ? "admitted, not paid" : row.status, away ? ` in round ${row.round}` : null),
+      awaited ? h("span", { class: "status warn" }, "awaited") : h("span", { class: `status ${judged(row, calm)}` }, outcome, away ? ` in round ${row.round}` : null),
       h("small", {}, awaited ? "the round waits for its gradient" : run.words(row)), status ? h("small", {}, status) : null),
     h("td", { class: "extra number" }, seconds(row.seconds)),
     h("td", { class: "extra number" }, `${volume(row.bytes_down)}, ${volume(row.bytes_up)}`));

@@ -2,7 +2,7 @@
 
 import { LossChart, RatingChart, ratingTitle } from "./charts.js";
 import { count, fixed, h, many, percent, roughly, seconds, volume } from "./dom.js";
-import { lossTile } from "./figures.js";
+import { helpersTile, lossTile } from "./figures.js";
 import { Invitation, Miners, audited } from "./miners.js";
 import { STATIC } from "./run.js";
 
@@ -28,9 +28,9 @@ class Tiles {
     const tiles = [
       lossTile(data),
       ["Round", last ? String(last.round) : "–", left ? `${until}; ${seconds(left)} left` : until],
-      ["Miners", last ? `${last.admitted} of ${last.admitted + last.refused + last.failed}` : "–", last ? `admitted in round ${last.round}${last.f ? `; the aggregation tolerates ${many(last.f, "hostile one")}` : ""}` : "none has answered yet"],
+      helpersTile(data),
       ["Tokens per second", speed ? count(speed) : "–", `${count(tokens)} tokens so far${epochs >= 0.01 ? `, ${fixed(epochs, 2)} epochs` : ""}`],
-      ["Miners compute", computing === null ? "–" : percent(computing), last?.direct ? "of the time; the rest is evaluating and saving" : "of the time; when streaming, also during transfers"],
+      [data.start.among_friends ? "Machines compute" : "Miners compute", computing === null ? "–" : percent(computing), last?.direct ? "of the time; the rest is evaluating and saving" : "of the time; when streaming, also during transfers"],
     ];
     if (last && (left || throughput)) {
       const spent = data.rounds.reduce((sum, row) => sum + row.seconds, 0);
@@ -48,6 +48,7 @@ const PHASES = {
   evaluate: "evaluate", checkpoint: "save", rank_wait: "wait for the last ranking", checkpoint_wait: "wait for the last checkpoint",
 };
 const DIRECT_PHASES = { ...PHASES, wait: "train", snapshot: "hash the weights" };
+const FRIENDS_PHASES = { ...PHASES, rank: "check the work", aggregate: "combine gradients", rank_wait: "wait for the last check" };
 
 /** Where the time and the bytes of a round go. */
 class Costs {
@@ -60,7 +61,7 @@ class Costs {
   update({ data }) {
     const direct = data.rounds.at(-1)?.direct;
     const recent = data.rounds.slice(-RECENT).filter((row) => row.direct === direct);
-    const words = direct ? DIRECT_PHASES : PHASES;
+    const words = direct ? DIRECT_PHASES : data.start.among_friends ? FRIENDS_PHASES : PHASES;
     const times = data.phases.map((name, i) => [words[name] ?? name, mean(recent.map((row) => row.phases[i])) ?? 0]);
     const longest = Math.max(...times.map(([, time]) => time), 1e-9);
     const shown = times.filter(([, time]) => time >= longest / 200).sort((a, b) => b[1] - a[1]);
@@ -71,7 +72,7 @@ class Costs {
     }));
     const [down, up] = ["bytes_down", "bytes_up"].map((name) => mean(recent.map((row) => row[name])) ?? 0);
     this.note.textContent = recent.length
-      ? `A round takes ${seconds(mean(recent.map((row) => row.seconds)))} (mean of ${many(recent.length, "round")}). Ranking, evaluating and saving may overlap the next round. All miners together receive ${volume(down)} and send ${volume(up)} a round.`
+      ? `A round takes ${seconds(mean(recent.map((row) => row.seconds)))} (mean of ${many(recent.length, "round")}). Checking, evaluating and saving may overlap the next round. All miners together receive ${volume(down)} and send ${volume(up)} a round.`
       : "";
   }
 }
@@ -87,6 +88,11 @@ class Ratings {
   }
 
   async update(run) {
+    if (run.calm()) {
+      this.element.hidden = true;
+      this.drawn = "";
+      return;
+    }
     const ranked = [...run.miners.values()].filter((row) => row.rank !== null).sort((a, b) => a.rank - b.rank);
     const shown = ranked.length > CHARTED ? [...ranked.slice(0, CHARTED - 1), ranked.at(-1)] : ranked;
     shown.sort((a, b) => (a.hotkey < b.hotkey ? -1 : 1)); // so that a miner keeps its colour when ranks change
@@ -96,7 +102,7 @@ class Ratings {
     this.drawn = state;
     const found = await run.fetchRatings(shown.map((row) => row.hotkey));
     this.title.textContent = ratingTitle(percent);
-    this.element.hidden = false;
+    this.element.hidden = run.calm(); // a later round may have come meanwhile
     this.chart.update(shown.map((row) => [run.name(row), found[row.hotkey]]), percent);
   }
 }

@@ -104,25 +104,38 @@ export class Run {
     return this.data.names[hotkey] || (axon === hotkey ? short(hotkey) : axon);
   }
 
+  /** Whether audits, pay and ranks are left out for a miner, or for all: the run is among friends, and nothing is wrong. */
+  calm(miner) {
+    return this.data.start.among_friends && !(miner ? [miner] : [...this.miners.values()]).some((each) => each.concern);
+  }
+
   /** Return a miner's status with its meaning; null for the usual one, and if it has none. */
   status(miner) {
-    return miner.roster && miner.roster !== "active" ? this.statuses[miner.roster] : null;
+    const usual = this.calm(miner) ? ["active", "on_probation", "on_trial"] : ["active"];
+    return miner.roster && !usual.includes(miner.roster) ? this.statuses[miner.roster] : null;
   }
 
   /** Say in plain words how a miner's last round went. */
-  words(miner) {
+  words(miner, calm = this.calm(miner)) {
     const why = this.reasons[miner.reason]?.meaning ?? miner.reason;
     if (miner.status !== "admitted") return why ?? "no answer";
-    return miner.unpaid ?? (miner.weight ? null : miner.detail) ?? VERDICTS[miner.verdict] ?? "its gradient was used";
+    if (calm) return "its work was used";
+    return miner.concern ?? miner.unpaid ?? (miner.weight ? null : miner.detail) ?? VERDICTS[miner.verdict] ?? "its gradient was used";
   }
 }
 
 const FIRST_RATING = 25; // of a miner that was never compared; as a verified share, in percent, it is as bad
 
+/** The word for the result of a miner's round; `calm`: see `Run.calm`. */
+export const result = ({ status }, calm) => (calm && CALM_RESULTS[status]) || status;
+
+const CALM_RESULTS = { admitted: "helped", failed: "no answer" };
+
 /** Whether a miner's last round was "good", a reason to look ("warn"), or its own fault ("bad"). */
-export function judged({ status, fault, unpaid, rating, sigma }) {
-  if (status !== "admitted") return fault === "MINER" ? "bad" : "warn";
-  if (!unpaid) return "good";
+export function judged({ status, fault, unpaid, concern, rating, sigma }, calm) {
+  if (status !== "admitted") return fault === "MINER" && !calm ? "bad" : "warn";
+  if (calm) return "good";
+  if (!unpaid) return concern ? "warn" : "good";
   return rating + 2 * sigma < FIRST_RATING ? "bad" : "warn";
 }
 

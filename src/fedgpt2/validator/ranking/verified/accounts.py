@@ -14,6 +14,7 @@ from statistics import median_high
 
 from msgspec import structs
 
+from fedgpt2.protocol.pay import NOT_AUDITED
 from fedgpt2.protocol.round_record import Check, MinerRecord, RoundRecord, Trace
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.ranking.verified.checks import FULL, FULL_IN_RELEASES, PENALTY, CheckHistory, Usual, usual_of
@@ -169,7 +170,7 @@ class Account:
             return None
         reasons = (
             (not self.tokens, "none of its recent contributions was admitted"),
-            (not self.audited, "not audited yet"),
+            (not self.audited, NOT_AUDITED),
             (not self.log and not self.traces.traced, "audits find no trace of its assigned text"),
             (self.harmful, "its contributions raise the loss on held-out text"),
             (self.log.worthless, "its contributions do not lower the loss on its assigned text"),
@@ -187,7 +188,7 @@ class Account:
         if not 0 < self.paid_share < 1:
             return None
         if not self.audited:
-            return "its latest work is not audited yet"
+            return f"its latest work is {NOT_AUDITED}"
         return f"audits find only {self.paid_share:.0%} of its recent work"
 
     @property
