@@ -74,6 +74,14 @@ def test_without_gradients_the_state_decays_to_zero_and_is_never_subnormal(name)
     assert not sizes.any()
 
 
+def test_without_gradients_a_state_that_is_updated_in_place_decays_to_zero():
+    optimizer = ServerOptimizer(Optimizer(name="adamw", momentum=0.6, beta2=0.6), normal(1), SPEC)
+    optimizer.update(normal(2), 1e-3)
+    for _ in range(200):
+        optimizer.update(normal(2, 0.0), 1e-3)
+    assert not any(tensor.any() for tensor in optimizer.tensors().values())
+
+
 @pytest.mark.parametrize("name", NAMES)
 def test_the_momentum_is_where_the_gradient_was(name):
     optimizer, gradient = ServerOptimizer(Optimizer(name=name, clip=0.0), normal(1), SPEC), normal(2)

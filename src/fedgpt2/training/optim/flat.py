@@ -30,6 +30,9 @@ _ROLES: Mapping[TensorRole, Role] = {
 }
 """How update rules treat the tensors of each role."""
 
+# A state that is updated in place is cleared of subnormal numbers only this often, because that reads all of it again.
+_FLUSH_STEPS = 16
+
 
 class _Member(NamedTuple):
     """A tensor of the model, or one of the matrices that it holds side by side."""
@@ -162,8 +165,9 @@ class FlatOptimizer:
             direction, state = self._rule.update(group.read(gradient), state, weights, group.role, self.rule_steps)
             for view, values in zip(views, direction, strict=True):
                 view.add_(values, alpha=-lr)
+        is_due = self.steps % _FLUSH_STEPS == 0
         for key, tensor in stored.items():
-            if state[key] is not tensor or tensor.device.type == "cpu":  # subnormal numbers do not slow a GPU
+            if state[key] is not tensor or (is_due and tensor.device.type == "cpu"):  # subnormals do not slow a GPU
                 _copy_without_subnormals(state[key].to(tensor.device), tensor)
 
     def prepare(self, gradient: FlatState) -> None:
