@@ -129,7 +129,7 @@ class Switch:
         if direct:
             self._observer.notice("no other machine takes part, so this one trains directly again")
         elif place is not None:
-            self._observer.notice(f"with other machines, all work is checked; the validator computes on {place}")
+            self._observer.explain(f"with other machines, all work is checked; the validator computes on {place}")
 
     async def _start_miner(self) -> torch.device | None:
         """Start the own miner, and return the validator's device; if that fails, tell everybody and return None."""
