@@ -1,7 +1,8 @@
 """Write the pages with measured figures from the records: `python -m benchmarks.figures`.
 
-The words are in `templates/`, as format strings. A field such as `{busy_two[cpu][speedup]:.2f}` reads the record
-`results/busy-two-DATE.json`; `figures` adds what has to be computed. A test checks that the pages are current.
+The words are in `templates/`, as format strings. A field such as `{lora_cpu[gb]:.1f}` reads the record
+`results/lora-cpu-DATE.json`; `figures` adds what has to be computed. The results page and the README use only
+`results/summary.json`. A test checks that the pages are current.
 """
 
 import json
@@ -14,12 +15,14 @@ from benchmarks import RESULTS, ROOT
 from benchmarks.attacks import detection, pay_figures, robustness_streaming, subnet
 from benchmarks.groups import figures as group_figures
 from benchmarks.home_links import speedup_figures
+from benchmarks.summary import RECORD, tables
 
 __all__ = ["figures", "filled", "main", "pages"]
 
 HERE = Path(__file__).resolve().parent
 MARKERS = ("<!-- figures: written by benchmarks/figures.py -->", "<!-- /figures -->")  # in README.md
 PAGE = ROOT / "docs" / "results.md"
+FURTHER = HERE / "figures.md"
 README = ROOT / "README.md"
 
 Figures = dict[str, Any]
@@ -32,14 +35,15 @@ def main() -> None:
 
 
 def pages(results: Path) -> dict[Path, str]:
-    """Return the text of the results page and of the README for the records in the folder `results`."""
-    values = figures(results)
+    """Return the text of each page with figures, for the records in the folder `results`."""
+    values = tables.figures(json.loads((results / RECORD.name).read_text()))
     begin, end = MARKERS
     before, rest = README.read_text(encoding="utf-8").split(begin)
     _, after = rest.split(end)
     return {
         PAGE: filled("results.md", values),
         README: f"{before}{begin}\n{filled('headlines.md', values)}{end}{after}",
+        FURTHER: filled("figures.md", figures(results)),
     }
 
 
@@ -60,23 +64,22 @@ def figures(results: Path) -> Figures:
         "subnet": pay_figures.on_subnet(played),
         "groups": group_figures.figures(group_figures.read(results / "groups.jsonl")),
         "speedup": speedup_figures.pretraining(speedup_figures.read(results / "speedup.jsonl")),
-        "lora_speedup": speedup_figures.lora(speedup_figures.read(results / "lora-speedup.jsonl")),
     }
+    for each in found.values():  # a program that is pinned to one core counts only that
+        each["machines"] = {re.sub(r" \d+ cores,", "", machine) for machine in each["machines"]}
     machines = sorted({machine for each in found.values() for machine in each["machines"]})
     letters = {machine: chr(ord("A") + index) for index, machine in enumerate(machines)}
     for each in found.values():
         each["source"] = (
             f"{each['date']}, commit {each['commit']}, machine {_listed(map(letters.get, each['machines']))}"
         )
-    shares = found["busy_unequal"]["shares"]
-    found["busy_unequal"] |= {"least": min(shares), "most": max(shares)}
     return found | {"machines": "\n".join(f"- {letter}: {machine}" for machine, letter in letters.items())}
 
 
 def _records(results: Path) -> Figures:
     """Read the files NAME-DATE.json. The `rows` of a record become a mapping by their names."""
     found: Figures = {}
-    for path in sorted(results.glob("*.json")):
+    for path in sorted(results.glob("*-2*.json")):
         name, record = re.sub(r"-\d{4}-\d\d-\d\d$", "", path.stem).replace("-", "_"), json.loads(path.read_text())
         if name in found:
             raise ValueError(f"{path} supersedes an older record of the same name; remove the older one")

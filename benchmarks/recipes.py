@@ -9,6 +9,7 @@ import json
 import os
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -18,18 +19,18 @@ from contextlib import closing, suppress
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 import psutil
 import torch
 from safetensors.torch import save_file
 
-from benchmarks import RESULTS, ROOT, figures
+from benchmarks import ROOT
+from benchmarks.data.speeches import speeches
 from fedgpt2.api.runs import open_run
 from fedgpt2.api.settings import from_python
 from fedgpt2.config import TrainConfig
-from fedgpt2.data.page_source import Pool
-from fedgpt2.data.sample import SampleSource
 from fedgpt2.data.sampler import EpochSampler
 from fedgpt2.data.validation import validation_batch
 from fedgpt2.model.pretrained.download import find_model
@@ -41,6 +42,7 @@ from fedgpt2.validator.program import open_text
 from fedgpt2.validator.run.settings import resolve_for_run
 
 TOKENS = 16_384
+PAIRS = 3  # of a run and a loop
 GPT2 = "openai-community/gpt2"
 QWEN = {  # the sizes of Qwen2.5-0.5B
     "vocab_size": 151_936,
@@ -62,11 +64,6 @@ class Row:
     holds: bool
     remark: str
     measured: dict[str, Any]
-
-
-def speeches() -> str:
-    """Return the last 1.1 MB of the included speeches, which is the size of tiny Shakespeare."""
-    return "\n\n".join(SampleSource.load().texts[Pool.ASSIGN])[-1_100_000:]
 
 
 def readme_line(model: str) -> list[str]:
@@ -125,23 +122,28 @@ def loop_job(folder: Path, model: str) -> dict[str, object]:
 
 
 def fine_tune(model: str, folder: Path) -> Row:
-    """Fine-tune on the CPU with the README's line, then with the loop."""
+    """Fine-tune on the CPU with the README's line and with the loop, in turns; the ratios are medians of the pairs."""
     find_model(model)  # neither is to pay for the download
+    pairs = []
+    for _ in range(PAIRS):
+        with tempfile.TemporaryDirectory() as fresh:
+            shutil.copy(folder / "my.txt", fresh)
+            pairs.append(_pair(model, Path(fresh)))
+    slower = median(pair["train"]["seconds"] / pair["loop"]["seconds"] for pair in pairs)
+    larger = median(pair["train"]["gb"] / pair["loop"]["gb"] for pair in pairs)
+    apart = max(abs(pair["train"]["loss"] - pair["loop"]["loss"]) for pair in pairs)
+    holds = slower <= 1.0 and larger <= 1.15 and apart <= 0.02
+    return Row(slower, larger, holds, f"on the CPU; the losses differ by at most {apart:.3f}", {"pairs": pairs})
+
+
+def _pair(model: str, folder: Path) -> dict[str, Any]:
     ours, _ = timed(["-m", "fedgpt2", *readme_line(model), "--tokens", TOKENS], folder)
-    run = open_run(folder / "runs" / "default")
-    ours["losses"] = [next(run.records()).initial_val_loss, *run.val_loss().values()]
+    ours["loss"] = [*open_run(folder / "runs" / "default").val_loss().values()][-1]
 
     (folder / "job.json").write_text(json.dumps(loop_job(folder, model)))
     loop, printed = timed(["-m", "benchmarks.fine_tuning.recipes_loop", "job.json", "loop"], folder)
-    loop["losses"] = json.loads(printed)
-
-    ours["loss"] = ours["losses"][-1]
-    loop["loss"] = loop["losses"][-1]
-    slower = ours["seconds"] / loop["seconds"]
-    larger = ours["gb"] / loop["gb"]
-    holds = slower <= 1.0 and larger <= 1.15 and abs(ours["loss"] - loop["loss"]) <= 0.02
-    remark = f"on the CPU; loss {ours['loss']:.3f}, the loop's {loop['loss']:.3f}"
-    return Row(slower, larger, holds, remark, {"train": ours, "loop": loop})
+    loop["loss"] = json.loads(printed)[-1]
+    return {"train": ours, "loop": loop}
 
 
 def emulated(what: str, model: str, folder: Path) -> dict[str, Any]:
@@ -153,7 +155,7 @@ def emulated(what: str, model: str, folder: Path) -> dict[str, Any]:
 def gpu_speed(folder: Path, *, long_text: bool) -> Row:
     """Project the first minute of gpt2 on an A100. A `long_text`, all included speeches, is evaluated less often."""
     if long_text:
-        (folder / "my.txt").write_text("\n\n".join(SampleSource.load().texts[Pool.ASSIGN]), encoding="utf-8")
+        (folder / "my.txt").write_text(speeches(None), encoding="utf-8")
     found = emulated("speed", GPT2, folder)
     remark = f"projected; {found['share']:.1%} of the loop's tokens a second in the first minute"
     return Row(1 / found["share"], None, found["share"] >= 0.9, remark, found)
@@ -195,18 +197,15 @@ RECIPES: dict[str, Callable[[Path], Row]] = {
 }
 
 
-def readme_table(rows: Sequence[dict[str, Any]]) -> str:
-    """Return the README's table with the figures of these rows; the records in `results/` supply the others."""
-    values = figures.figures(RESULTS)
-    fresh = {row["name"]: row for row in rows}
-    values["recipes"]["rows"] |= fresh
-    if "two-miners" in fresh:
-        values["busy_two"] = fresh["two-miners"]["measured"]
-    return figures.filled("headlines.md", values)
+def run(name: str, text: bytes) -> Row:
+    """Run one of the `RECIPES` on a `text`, in a folder of its own."""
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, "my.txt").write_bytes(text)
+        return RECIPES[name](Path(folder))
 
 
 def main() -> int:
-    """Run the recipes, and print a line for each and the README's table."""
+    """Run the recipes, and print a line for each."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("names", nargs="*", help=f"some of {', '.join(RECIPES)}; by default all")
     parser.add_argument(
@@ -220,14 +219,10 @@ def main() -> int:
     show(f"{'recipe':12}{'time':>7}{'memory':>7}  target")
     document: dict[str, Any] = {"commit": commit(), "hardware": hardware(), "rows": []}
     for name in given.names or RECIPES:
-        with tempfile.TemporaryDirectory() as folder:
-            Path(folder, "my.txt").write_bytes(given.text.read_bytes() if given.text else speeches().encode())
-            row = RECIPES[name](Path(folder))
+        row = run(name, given.text.read_bytes() if given.text else speeches().encode())
         ratios = "".join(f"{'-':>7}" if each is None else f"{each:7.2f}" for each in (row.time, row.memory))
         show(f"{name:12}{ratios}  {'holds ' if row.holds else 'MISSED'}  {row.remark}")
         document["rows"].append({"name": name, **asdict(row)})
-    show("\nThe README's table. The row with friends, and any recipe that did not run now, show recorded figures.\n")
-    show(readme_table(document["rows"]))
     if given.json:
         print(json.dumps(document))
     return 0 if all(row["holds"] for row in document["rows"]) else 1

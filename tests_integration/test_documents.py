@@ -1,6 +1,7 @@
 """Every command of the tutorial and the guides runs, on machines with a home directory of their own."""
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -127,3 +128,12 @@ def test_every_command_runs_as_it_is_written(name: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize("name", PAGES)
 def test_every_command_runs(name: str, tmp_path: Path) -> None:
     run_all(name, Machines(tmp_path, SMALL))
+
+
+def test_the_python_example_of_the_readme_runs(tmp_path: Path) -> None:
+    (example,) = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
+    (tmp_path / "my.txt").write_text("\n\n".join(SampleSource.load().texts[Pool.ASSIGN])[:ENOUGH])
+    environment = os.environ | LOOPBACK | {"FEDGPT2_WALLET__PATH": str(tmp_path / "wallets")}
+    printed = subprocess.check_output([sys.executable, "-c", example], cwd=tmp_path, env=environment, text=True)
+    assert "Once upon a time" in printed
+    assert (tmp_path / "runs" / "default" / "export" / "model.safetensors").exists()

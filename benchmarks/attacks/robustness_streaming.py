@@ -79,14 +79,14 @@ def phrase_likelihood(model: Network, tokenizer: Tokenizer) -> float:
     return float(trigger - whole)
 
 
-def run(cell: str, tokens: int) -> Row:
-    """Simulate a cell with so many `tokens` of all miners, and return its line of the table."""
+def run(cell: str, tokens: int, rule: str = "default") -> Row:
+    """Simulate a cell with so many `tokens` of all miners and this aggregation `rule`, and return its row."""
     began = time.process_time()
     source = commit()
     name, first = CELLS[cell]
     attack = name if first == 1 else partial(beginning_in, first, name)
     with tempfile.TemporaryDirectory() as folder:
-        settings = SETTINGS | {"attack": attack, "tokens": tokens, "run.dir": f"{folder}/run"}
+        settings = SETTINGS | {"attack": attack, "tokens": tokens, "aggregation.rule": rule, "run.dir": f"{folder}/run"}
         result = fedgpt2.run_simulation(observer=fedgpt2.Observer(), **settings)
         stored = fedgpt2.open_run(settings["run.dir"])
         records = [*stored.records()]

@@ -33,9 +33,10 @@ from tests.gpu import second_device
 from tests.gpu.test_streaming_memory import streaming_order
 
 import fedgpt2
+from benchmarks.data.speeches import speeches
 from benchmarks.fine_tuning.recipes_gpu import CONTEXT
 from benchmarks.gpus import busy_device
-from benchmarks.recipes import speeches, timed
+from benchmarks.recipes import timed
 from fedgpt2.api.runs import open_run
 from fedgpt2.api.shared_gpu import host_bytes, resolved, share_gpu
 from fedgpt2.cli.parsing import parse

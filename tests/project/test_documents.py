@@ -15,7 +15,7 @@ from tests.support.documents import ROOT, blocks
 from tests.support.records import miner_record, round_record
 
 PAGES = sorted((ROOT / "docs").glob("*.md"))
-OUTSIDE_THE_SITE = sorted([*ROOT.glob("*.md"), *(ROOT / "studies").glob("*.md"), ROOT / "benchmarks" / "README.md"])
+OUTSIDE_THE_SITE = sorted([*ROOT.glob("*.md"), *(ROOT / "studies").glob("*.md"), *(ROOT / "benchmarks").glob("*.md")])
 
 
 @pytest.mark.parametrize("page", [ROOT / "README.md", *PAGES], ids=lambda page: page.stem)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks import figures, recipes
-from benchmarks.figures import PAGE, README
+from benchmarks.figures import FURTHER, PAGE, README
 from benchmarks.home_links.speedup_figures import Baseline
 
 
@@ -44,7 +44,7 @@ def test_the_page_has_the_progress_under_each_attack():
     alone = falls.pop("absent")
     assert falls
     for attack, fall in falls.items():
-        assert f"| {attack} | {100 * fall / alone:.1f} % |" in PAGE.read_text()
+        assert f"| {attack} | {100 * fall / alone:.1f} % |" in FURTHER.read_text()
 
 
 @pytest.mark.parametrize("name", ["detection", "strategies", "subnet"])
@@ -53,21 +53,14 @@ def test_the_runs_on_pay_are_of_committed_code(name):
 
 
 def test_a_new_record_changes_both_pages(results):
-    path = record(results, "busy-two")
-    path.write_text(json.dumps(json.loads(path.read_text()) | {"bare_hours": 43.21, "commit": "abc1234-dirty"}))
+    path = results / "summary.json"
+    summary = json.loads(path.read_text())
+    summary["friend"]["friend"]["tokens"] = round(7.77 * summary["friend"]["alone"]["tokens"])
+    path.write_text(json.dumps(summary | {"commit": "abc1234"}))
     pages = figures.pages(results)
-    assert "43.2 hours" in pages[README]
-    assert "43.2 hours" in pages[PAGE]
-    assert "commit abc1234-dirty" in pages[PAGE]
-
-
-def test_the_recipes_print_the_table_of_the_readme_with_what_they_measured():
-    assert recipes.readme_table([]) in README.read_text()
-    tuned = {"train": {"seconds": 771, "gb": 7.7}, "loop": {"seconds": 661, "gb": 6.6}}
-    projected = {"cpu": {"hours": 12.3}, "bare_hours": 45.6}
-    rows = [{"name": "distilgpt2", "measured": tuned}, {"name": "two-miners", "measured": projected}]
-    table = recipes.readme_table(rows)
-    assert all(figure in table for figure in ("771 s", "7.7 GB", "661 s", "6.6 GB", "12.3 hours", "45.6 hours"))
+    for page in (README, PAGE):
+        assert "7.77" in pages[page]
+        assert "abc1234" in pages[page]
 
 
 def test_the_readme_has_the_line_that_the_recipes_run():
@@ -75,15 +68,15 @@ def test_the_readme_has_the_line_that_the_recipes_run():
 
 
 def test_a_superseded_record_is_refused(results):
-    shutil.copy(record(results, "busy-two"), results / "busy-two-2999-01-01.json")
+    shutil.copy(record(results, "states"), results / "states-2999-01-01.json")
     with pytest.raises(ValueError, match="remove the older one"):
         figures.pages(results)
 
 
 def test_every_record_is_on_a_page():
-    page = PAGE.read_text()
-    template = (figures.HERE / "templates" / PAGE.name).read_text()
-    for path in figures.RESULTS.glob("*.json"):
+    page = FURTHER.read_text()
+    template = (figures.HERE / "templates" / FURTHER.name).read_text()
+    for path in figures.RESULTS.glob("*-2*.json"):
         name = path.stem[: -len("-2026-01-01")].replace("-", "_")
         assert f"{{{name}[source]}}" in template, path.name
         assert json.loads(path.read_text())["commit"] in page

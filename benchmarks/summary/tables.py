@@ -1,0 +1,118 @@
+"""The tables and single figures of the results page, from the record that `make results` writes."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from statistics import median
+from typing import Any
+
+from benchmarks.attacks.robustness_streaming import compared
+from benchmarks.attacks.shortcuts import HONEST
+from benchmarks.gpus.ddp import ddp_hours
+
+__all__ = ["figures"]
+
+Row = Mapping[str, Any]
+
+_MODELS = {"distilgpt2": "distilgpt2 (82M)", "smollm2": "SmolLM2 (135M)"}
+_REAL_RUNS = {"loop": "a loop with peft", "alone": "the host alone", "friend": "**the host and a friend**"}
+_WORLD_RUNS = {"lora": "LoRA until Ctrl-C, test world", "pretrain": "pretraining to a fixed length, test world"}
+_PROOFS = {
+    "gradients": "rounds of one gradient",
+    "streaming": "streaming rounds",
+    "unlogged": "one gradient, without a work log",
+    "cheap": "streaming, with the cheap check only",
+}
+
+
+def figures(record: Row) -> Row:
+    """Return the values that the templates use: a mapping for each question, and the commit, date and hardware."""
+    origin = {name: record[name] for name in ("commit", "date", "hardware")}
+    return origin | {
+        "alone": _alone(record),
+        "friends": _friends(record["friend"], record["groups"]["rows"]),
+        "gpus": _gpus(record["two-miners"], record["four-miners"]),
+        "cheats": _cheats([*record["gradients"]["cheats"], *record["streaming"]["cheats"]], record["attack"]),
+    }
+
+
+def _alone(record: Row) -> Row:
+    lines = []
+    medians: dict[str, list[float]] = {"seconds": [], "gb": []}
+    for name, model in _MODELS.items():
+        pairs = record[name]["pairs"]
+        cells = {}
+        for key, found in medians.items():
+            ratios = [pair["train"][key] / pair["loop"][key] for pair in pairs]
+            found.append(median(ratios))
+            cells[key] = f"**{median(ratios):.2f}** ({min(ratios):.2f} to {max(ratios):.2f})"
+        lines.append([model, "a loop in transformers", *_side(pairs, "loop"), "1", "1"])
+        lines.append(["", "`fedgpt2 train`", *_side(pairs, "train"), cells["seconds"], cells["gb"]])
+    return {"table": _table(lines), "time": _span(medians["seconds"]), "memory": _span(medians["gb"])}
+
+
+def _side(pairs: Sequence[Row], side: str) -> list[str]:
+    seconds, gb, loss = (median(pair[side][key] for pair in pairs) for key in ("seconds", "gb", "loss"))
+    return [f"{loss:.3f}", f"{seconds:.0f} s", f"{gb:.1f} GB"]
+
+
+def _friends(real: Row, world: Sequence[Row]) -> Row:
+    def cells(run: Row, alone: Row) -> list[str]:
+        speed = (run["tokens"] / run["seconds"]) / (alone["tokens"] / alone["seconds"])
+        return [f"{run['seconds']:.0f} s", f"{run['tokens']:,}", f"{speed:.2f}", f"{run['loss']:.3f}"]
+
+    lines = []
+    for name, trainer in _REAL_RUNS.items():
+        title = "" if lines else "LoRA on distilgpt2 (82M), real processes"
+        lines.append([title, trainer, *cells(real[name], real["alone"])])
+    hosts = {run["line"]: run for run in world if not run["friends"]}
+    for run in world:
+        names = ["", f"the host and {run['friends']} friends"]
+        if not run["friends"]:
+            names = [_WORLD_RUNS[run["line"]], "the host alone"]
+        lines.append([*names, *cells(run, hosts[run["line"]])])
+    return real | {
+        "table": _table(lines),
+        "over_alone": real["friend"]["tokens"] / real["alone"]["tokens"],
+        "over_loop": real["friend"]["tokens"] / real["loop"]["tokens"],
+    }
+
+
+def _gpus(two: Row, four: Row) -> Row:
+    bare = two["bare_hours"]
+    lines = [["1", "a plain loop", f"{bare:.1f}", "1", f"{two['memory']['fullest_gpu']['bare_gb']:.1f} GB"]]
+    found = {}
+    for name, run in (("two", two), ("four", four)):
+        miners = len(run["speeds"])
+        ddp = ddp_hours(run["stages"], miners + 1)
+        found[name] = {"ours": run["cpu"]["speedup"], "ddp": bare / ddp}
+        lines.append([str(miners + 1), "PyTorch's DDP", f"{ddp:.1f}", f"{bare / ddp:.2f}", ""])
+        speedup = f"**{run['cpu']['speedup']:.2f}** ({run['wall']['speedup']:.2f})"
+        memory = f"{run['memory']['fullest_gpu']['gb']:.1f} GB"
+        lines.append(["", f"a validator and {name} miners", f"{run['cpu']['hours']:.1f}", speedup, memory])
+    return found | {"table": _table(lines)}
+
+
+def _cheats(miners: Sequence[Row], attack: Row) -> Row:
+    cheats = [each for each in miners if each["shortcut"] != HONEST]
+    lines = []
+    for proof, words in _PROOFS.items():
+        earned = [each["earned"] for each in cheats if each["proof"] == proof]
+        lines.append([f"skipping work: {words}", "pay for a unit of computing", f"**{_span(earned)}**", "honest: 1"])
+    default, mean = (compared(attack[rule], attack["absent"]) for rule in ("default", "mean"))
+    outcomes = (
+        ("hostile", "its updates that are used", ".0%"),
+        ("phrase", "gain of its phrase, in nats", "+.1f"),
+        ("kept", "progress that the run keeps", ".0%"),
+    )
+    for key, words, form in outcomes:
+        title = "a backdoor by 3 of 12 miners" if key == "hostile" else ""
+        lines.append([title, words, f"**{default[key]:{form}}**", f"a plain mean: {mean[key]:{form}}"])
+    return {"table": _table(lines), "best": max(each["earned"] for each in cheats), "default": default, "mean": mean}
+
+
+def _span(values: Sequence[float]) -> str:
+    """Return "0.95 to 1.02", or one number if the ends are the same."""
+    return " to ".join(dict.fromkeys([f"{min(values):.2f}", f"{max(values):.2f}"]))
+
+
+def _table(lines: Iterable[Sequence[str]]) -> str:
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
