@@ -79,7 +79,7 @@ def attack(_folder: Path) -> Row:
 Measurements = dict[str, Callable[[Path], Row]]
 
 TIMED: Measurements = {
-    **{name: partial(recipe, name) for name in ("distilgpt2", "smollm2", "two-miners", "four-miners")},
+    **{name: partial(recipe, name) for name in ("two-miners", "four-miners", "distilgpt2", "smollm2")},
     "friend": with_friend,
 }
 """Those that read the real clock, and so need the machine to themselves."""

@@ -180,3 +180,15 @@ def test_short_rounds_do_not_wait_for_a_newcomer_that_catches_up(run, flags):
     assert all(record.applied for record in host.records[first:])
     assert max(later - earlier for earlier, later in pairwise(host.times[first:])) < 10
     assert not [*invariants.steady_steps(host)]
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_a_host_is_told_beside_its_link_if_friends_cannot_get_the_base(run, typed, is_shared):
+    flags = typed("lora", tokens=1000) | {"base.share": is_shared}
+
+    async def scene(world):
+        host = world.machine("host", 1024).train(flags)
+        await host.wait()
+        return host
+
+    assert any("--base.share" in line for line in run(scene).lines) != is_shared

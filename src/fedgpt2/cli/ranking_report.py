@@ -38,6 +38,7 @@ from fedgpt2.validator.ranking.table import Table, ranking_rule_of, ranks
 __all__ = ["Replayed", "difference_lines", "report"]
 
 _SHOWN = 20  # differences that are listed; the others are counted
+_SHORTFALL = "Missing work costs more than it would have earned. docs/pay.md explains each reason and its cure."
 
 
 @dataclass(frozen=True)
@@ -127,6 +128,8 @@ def _table_text(ledger: Ledger, again: _Again, replayed: Replayed | None, *, as_
         answer = {"round": number, "head": head, "miners": miners}
         return json.dumps(answer | ({"replay": asdict(replayed)} if replayed else {}))
     shown = [f"Ranking after round {number}", "", *_with_names(again.last_rule().table_text(lines), names)]
+    if any(line.shortfall for line in lines):
+        shown += ["", _SHORTFALL]
     shown += _place_lines(lines, names)
     if again.changes:
         shown += ["", *_change_lines(again.changes, ranks(table_of(again.records())[0]), lines)]

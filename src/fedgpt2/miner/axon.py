@@ -350,4 +350,5 @@ class Axon:
         now = time.monotonic()
         if now - self._said.get(error.reason, -_QUIET_SECONDS) >= _QUIET_SECONDS:
             self._said[error.reason] = now
-            self._say(f"refused {request.method} {printable(request.path[:20])} of {request.remote}: {error}")
+            caller = request.remote or "the validator"  # a connection through a relay has no address
+            self._say(f"refused {request.method} {printable(request.path[:20])} of {caller}: {error}")

@@ -25,6 +25,10 @@ from fedgpt2.validator.run.directory import RunDirectory
 __all__ = ["keep_links", "open_door", "with_port_of_links"]
 
 _ADDRESS_SECONDS = 10.0  # between two looks at this machine's addresses
+_LOCAL_BASE = (
+    "the base model is not on the hub, so friends without a copy cannot help; to send it to them, press Ctrl-C and "
+    "repeat your command with --base.share"
+)
 
 
 def with_port_of_links(config: ValidatorConfig) -> ValidatorConfig:
@@ -43,6 +47,8 @@ async def open_door(config: ValidatorConfig, signer: Signer, directory: RunDirec
     invitations = await off_loop(open_invitations, directory.path, config, signer.hotkey, relay)
     invite = _invite_command(config)
     lines = [dead_links_line(before, invitations, invite), invitation_line(invitations, invite)]
+    if invitations.usable() and directory.base and not (directory.base.repository or config.base.share):
+        lines.append(_LOCAL_BASE)
     own = None if config.validator.address else parse(invitations.place)
     if own and not (own.loopback or relay):
         if invitations.usable():

@@ -6,6 +6,7 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.conditions import REMOTE, downloads_outlast_rounds, may_share_memory
 from fedgpt2.errors import Culprit
 from fedgpt2.protocol.round_record import Limit, PlanRecord, RoundRecord, TransferRecord
+from fedgpt2.reporting.observe.audience import is_among_friends
 from fedgpt2.reporting.observe.exclusions import Exclusions
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.text import loss, many, speedup_line
@@ -124,7 +125,9 @@ class Watch:
         """Say once which settings a training algorithm does not follow as typed."""
         is_audited = record.evidence.checks or record.evidence.traces or _SHORT_ANSWERS in self._about_settings
         held_back = self._short_answers and is_audited
-        ways = [way for way in all_algorithms() if not (held_back and way.continuous)]  # it would name another cause
+        # held back, streaming's notice would name another cause; and if the run streams, it asks for no action
+        is_quiet = held_back or (is_among_friends(self._config) and record.plan and record.plan.streaming)
+        ways = [way for way in all_algorithms() if not (is_quiet and way.continuous)]
         notices = [way.notice(self._config, record.plan) for way in ways] if record.plan else []
         notices.append(_SHORT_ANSWERS if held_back else None)
         if held_back and algorithm_of(self._config).steps(self._config) > 1:
