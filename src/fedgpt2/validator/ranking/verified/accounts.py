@@ -236,7 +236,9 @@ class Account:
         share = 0.0 if self.barred else self.confirmed
         if self.exact is not None and not self.is_weak:
             share = min(share, max(0.0, 1 - PENALTY * (1 - self.exact)))
-        if self.stream and self.stream.suspicion.on_probation:
+        # Cheap checks can take the drift of a far faster miner for missing work; an exact check tells them apart.
+        is_cleared = self.exact == 1.0 and not self.is_weak and self.stream.doubts_only_the_amount
+        if self.stream and self.stream.suspicion.on_probation and not is_cleared:
             return Trust(share)
         return Trust(share, proven=self.streak >= PROBATION, history=share * min(1.0, self.streak / _ESTABLISHED))
 

@@ -71,6 +71,12 @@ class StreamHistory:
         return self.suspicion.is_strong and bool(self.judged) and self.judged[-1].check.cosine < 2 * _NOISE
 
     @property
+    def doubts_only_the_amount(self) -> bool:
+        """Whether there is no verdict, and each remembered check shows the assigned text and a useful answer."""
+        is_sound = all(each.useful and each.check.cosine >= 2 * _NOISE for each in self.judged)
+        return is_sound and not self.suspicion.convicted
+
+    @property
     def confirmed(self) -> float:
         """The credited share of a round's tokens: 1, or if convicted, 1 less the mean penalty of its failed checks."""
         losses = [_loss(each) for each in self.judged if not each.passed]
