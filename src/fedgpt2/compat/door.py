@@ -1,7 +1,7 @@
 """Register what only released programs and runs use. `import fedgpt2` calls this, so it must load no torch."""
 
 from fedgpt2.compat.groups import FORMER_GROUPS
-from fedgpt2.compat.moved import add_former_names_of, add_former_paths
+from fedgpt2.compat.moved import add_former_names_of, add_former_paths, add_former_paths_of
 from fedgpt2.config.defaults import TABLES
 from fedgpt2.config.training import PLANNED, PLANNED_ANSWERS, PLANNED_UPDATES
 from fedgpt2.registry import on_import
@@ -42,6 +42,7 @@ def register() -> None:
 def _add_codecs() -> None:
     from fedgpt2.training.codec import CODECS
 
+    add_former_paths_of("fedgpt2.training.codec")
     for name in _SPARSE_CODECS:
         CODECS.register_lazily(name, f"fedgpt2.compat.codecs:BY_NAME.{name}")
 
@@ -49,6 +50,7 @@ def _add_codecs() -> None:
 def _add_algorithms() -> None:
     from fedgpt2.training.algorithms import ALGORITHMS
 
+    add_former_paths_of("fedgpt2.training.algorithms")
     add_former_names_of("fedgpt2.training.algorithms.one_gradient")
     ALGORITHMS.register_lazily("computing_ahead", "fedgpt2.compat.algorithms.computing_ahead:COMPUTING_AHEAD")
     ALGORITHMS.register_lazily("local_steps", "fedgpt2.compat.algorithms.local_steps:LOCAL_TRAINING")

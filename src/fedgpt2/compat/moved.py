@@ -1,19 +1,20 @@
 """Let released programs import modules and names by their former paths.
 
-`MOVED` is the table, and an import hook serves it. Type checkers run no code, so `setup.py` writes the same table into
-the wheel as stubs (`.pyi`). It runs this file before any dependency is installed, so import only the standard library.
+`MOVED` is the table. Each package that has lost a module gets one more entry in its `__path__`, whose finder serves the
+table, so the imports of other packages are not touched. Type checkers run no code, so `setup.py` writes the same table
+into the wheel as stubs. It runs this file before any dependency is installed, so import only the standard library here.
 """
 
 import importlib
 import pkgutil
 import sys
 from collections.abc import Iterator, Mapping
-from importlib.abc import Loader, MetaPathFinder
+from importlib.abc import Loader, PathEntryFinder
 from importlib.machinery import ModuleSpec
 from pathlib import Path
 from types import ModuleType
 
-__all__ = ["MOVED", "add_former_names_of", "add_former_paths", "forward", "stubs", "todays_path"]
+__all__ = ["MOVED", "add_former_names_of", "add_former_paths", "add_former_paths_of", "forward", "stubs", "todays_path"]
 
 MOVED: Mapping[str, str] = {
     # packages, with all that is in them, and modules
@@ -165,6 +166,8 @@ MOVED: Mapping[str, str] = {
 
 _ROOT = "fedgpt2."
 _SOURCE = Path(__file__).parents[2]
+_ENTRY = str(Path(__file__).absolute() / "MOVED")  # stands for the table in a `__path__`; no such folder exists
+_SLOW = ("fedgpt2.training.algorithms", "fedgpt2.training.codec")  # to import; `door` extends them when they are used
 
 
 def todays_path(former: str) -> str | None:
@@ -183,9 +186,17 @@ def todays_path(former: str) -> str | None:
 
 
 def add_former_paths() -> None:
-    """Install the import hook."""
-    # first, or Python would take a folder of stubs for a namespace package
-    sys.meta_path.insert(0, _FormerPaths())
+    """Call `add_former_paths_of` for each package that has lost a module, unless it is slow to import."""
+    sys.path_importer_cache[_ENTRY] = _FormerPaths()
+    parents = {(_ROOT + former).rpartition(".")[0] for former in MOVED}
+    for parent in sorted(parents.difference(_SLOW)):
+        if not todays_path(parent):
+            add_former_paths_of(parent)
+
+
+def add_former_paths_of(package: str) -> None:
+    """Let a package that has lost a module also search the table."""
+    importlib.import_module(package).__path__.append(_ENTRY)
 
 
 def add_former_names_of(module: str) -> None:
@@ -237,13 +248,15 @@ def stubs() -> dict[Path, str]:
     return texts
 
 
-class _FormerPaths(MetaPathFinder, Loader):
-    """Finds the modules of `MOVED`, and leaves all others to the next finder."""
+class _FormerPaths(PathEntryFinder, Loader):
+    """Finds and loads the modules of `MOVED`."""
 
-    def find_spec(self, fullname: str, path: object = None, target: object = None) -> ModuleSpec | None:
+    def find_spec(self, fullname: str, target: ModuleType | None = None) -> ModuleSpec | None:
         if not _todays_file(fullname):
             return None
-        return ModuleSpec(fullname, self, is_package=_is_package(fullname))
+        spec = ModuleSpec(fullname, self)
+        spec.submodule_search_locations = [_ENTRY] if _is_package(fullname) else None
+        return spec
 
     def exec_module(self, module: ModuleType) -> None:
         forward(module.__name__)
