@@ -32,7 +32,7 @@ def test_no_committed_round_is_lost(tmp_path, words, kills):
         program = start("killed")
         try:
             if kill % 5 != 4:  # otherwise while it starts and resumes
-                wait_until(lambda program=program: len(program.lines("admitted")) > 5, "some rounds", [program])
+                wait_until(lambda program=program: len(program.lines("tokens/s")) > 5, "some rounds", [program])
             time.sleep(draw.uniform(0.0, 0.1))
             os.kill(program.pid, signal.SIGKILL)
             assert program.exit_code(60) == -signal.SIGKILL

@@ -131,7 +131,7 @@ def test_train_leaves_out_a_card_that_cannot_work(capabilities, taken, used, why
         )
     assert 1 in run.checkpoints
     assert any(f"cuda:{1 - used}" in line and why in line for line in lines)
-    assert any(f"directly on cuda:{used};" in line for line in lines)
+    assert any(line.endswith(f"directly on cuda:{used}") for line in lines)
 
 
 @isolated
