@@ -8,7 +8,6 @@ import tempfile
 from pathlib import Path
 
 from fedgpt2.chat.template import PLAIN, ChatTemplate
-
 from fedgpt2.config import Data
 from fedgpt2.data.sources import open_corpus
 from tests.data.writers import documents_of, lines, save

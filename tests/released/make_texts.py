@@ -8,9 +8,8 @@ import tarfile
 import tempfile
 from pathlib import Path
 
-from fedgpt2.data.pages import Pool
-
 from fedgpt2.config import Data
+from fedgpt2.data.pages import Pool
 from fedgpt2.data.sources import open_corpus
 from tests.data.writers import documents_of, json_lines, lines, parquet, save, table
 from tests.released.archives import HERE

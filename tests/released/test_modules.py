@@ -109,10 +109,9 @@ def test_only_the_internals_of_replaced_mechanisms_differ(release):
 
 def test_a_former_path_gives_todays_objects_in_each_form_of_import():
     import fedgpt2.ledger.ledger
-    from fedgpt2.simulate import peers
-
     from fedgpt2 import codec
     from fedgpt2.reporting.ledger.ledger import Ledger
+    from fedgpt2.simulate import peers
     from fedgpt2.tools.simulate.miners import SimulatedMiners
     from fedgpt2.training.codec import CODECS
 
