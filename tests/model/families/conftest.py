@@ -1,5 +1,8 @@
 """`folder` runs a test for each model; `some_folder` leaves all but one of them to `make test-long`."""
 
+import json
+
+import msgspec
 import pytest
 
 from tests.model.families.models import MODELS, save_model
@@ -22,3 +25,26 @@ def folder(request, saved):
 )
 def some_folder(request, saved):
     return saved(request.param)
+
+
+@pytest.fixture
+def examined_here(monkeypatch):
+    """Each examiner would take seconds to import the library, and these models are small."""
+    from fedgpt2.model.families import examination, examiner
+
+    class Examiner:
+        returncode = 0
+
+        def __init__(self, *_, **__):
+            self.process = self
+
+        def __enter__(self):
+            return self
+
+        def __exit__(self, *_):
+            pass
+
+        def communicate(self, config):
+            return msgspec.json.encode(examiner.reply_to(json.loads(config))), None
+
+    monkeypatch.setattr(examination, "Child", Examiner)

@@ -29,25 +29,7 @@ PHI = {"model_type": "phi", **SIZES}
 
 
 @pytest.fixture(autouse=True)
-def examined_here(monkeypatch):
-    """Each examiner would take seconds to import the library, and these models are small."""
-
-    class Examiner:
-        returncode = 0
-
-        def __init__(self, *_, **__):
-            self.process = self
-
-        def __enter__(self):
-            return self
-
-        def __exit__(self, *_):
-            pass
-
-        def communicate(self, config):
-            return msgspec.json.encode(reply_to(json.loads(config))), None
-
-    monkeypatch.setattr(examination, "Child", Examiner)
+def _examined_anew(examined_here, monkeypatch):
     monkeypatch.setattr(examination, "_findings", examination._findings.__wrapped__)
 
 
