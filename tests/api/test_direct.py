@@ -67,6 +67,7 @@ def is_direct(record):
     return record.bytes.up == record.bytes.down == 0 and record.gate is None
 
 
+@pytest.mark.slow
 def test_it_trains_as_a_loop_with_torchs_adamw_does(train, monkeypatch):
     batches = []
     take_steps = Training.take_steps
@@ -102,6 +103,7 @@ def test_it_trains_as_a_loop_with_torchs_adamw_does(train, monkeypatch):
     assert main(["ranking", "--run.dir", str(run.path), "--replay"]) == 0
 
 
+@pytest.mark.slow
 def test_the_length_of_the_rounds_does_not_change_the_weights(train, monkeypatch):
     fast = train("fast")
     monkeypatch.setattr("fedgpt2.validator.direct.round._SECONDS", 0.0)
@@ -110,6 +112,7 @@ def test_the_length_of_the_rounds_does_not_change_the_weights(train, monkeypatch
     assert torch.equal(last_weights(slow), last_weights(fast))
 
 
+@pytest.mark.slow
 def test_the_screens_know_direct_rounds_and_the_hosts_machine(train):
     run = train(rounds=1)
     assert [progress.is_direct(record) for record in run.records()] == [True]
@@ -117,11 +120,13 @@ def test_the_screens_know_direct_rounds_and_the_hosts_machine(train):
         assert list(ledger.names().values()) == ["host"]
 
 
+@pytest.mark.slow
 def test_a_run_that_goes_on_renews_its_export(train):
     weights = [(train(rounds=rounds).path / "export" / "model.safetensors").read_bytes() for rounds in (1, 3)]
     assert weights[0] != weights[1]
 
 
+@pytest.mark.slow
 def test_typed_rounds_are_steps(train):
     run = train(rounds=12, tokens=0)
     state = json.loads((run.path / "checkpoints" / run.checkpoints[12] / "state.json").read_text())
@@ -138,6 +143,7 @@ def test_two_processes_train_as_one_does(train):
     assert not [each for each in set(psutil.Process().children()) - before if "miner" in each.cmdline()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("direct", ["on", pytest.param("off", marks=pytest.mark.slow(ci=False))])
 def test_ctrl_c_exports_the_latest_weights_if_they_are_the_best(train, direct):
     seen = Seen(lambda record: record.round == 25 and os.kill(os.getpid(), signal.SIGTERM))
@@ -149,6 +155,7 @@ def test_ctrl_c_exports_the_latest_weights_if_they_are_the_best(train, direct):
     assert from_python(TrainConfig(), None, {"run": {"dir": run.path}}).direct == direct
 
 
+@pytest.mark.slow
 def test_a_run_that_diverges_names_the_learning_rate(train):
     with pytest.raises(SetupError, match=r"diverged.*--optimizer\.lr"):
         train(optimizer={"lr": 1e30})
@@ -180,6 +187,7 @@ def with_a_friend(train, tmp_path, leaves_after, ends_after, seen=None, **change
         return train(observer=seen, validator=place, data=shared, **endless, **changes)
 
 
+@pytest.mark.slow
 @pytest.mark.federation
 @pytest.mark.parametrize("device", ["cpu", pytest.param("cpu,cpu", marks=pytest.mark.slow(ci=False))])
 def test_rounds_are_checked_for_as_long_as_a_friend_takes_part(train, tmp_path, monkeypatch, device):
@@ -212,6 +220,7 @@ def test_rounds_are_checked_for_as_long_as_a_friend_takes_part(train, tmp_path, 
     assert len({miner.hotkey for record in records for miner in record.miners}) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.federation
 def test_a_machine_without_room_for_checks_goes_on_alone(train, tmp_path, monkeypatch):
     refused = []
@@ -226,6 +235,7 @@ def test_a_machine_without_room_for_checks_goes_on_alone(train, tmp_path, monkey
     assert refused == [True]
 
 
+@pytest.mark.slow
 @pytest.mark.federation
 def test_a_host_whose_miner_cannot_start_goes_on_alone(train, tmp_path, words):
     text = tmp_path / "text.txt"
@@ -256,6 +266,7 @@ def test_a_typed_setting_of_the_checks_lifts_their_budget(tmp_path, typed, budge
     assert resolve(validator).run.check_budget == budget
 
 
+@pytest.mark.slow
 @pytest.mark.federation
 def test_without_direct_rounds_its_own_miner_sends_gradients_and_each_step_is_tested(train):
     run = train(rounds=2, direct="off")
@@ -301,6 +312,7 @@ def test_the_cause_of_checked_rounds_is_known(tmp_path, typed, cause):
     assert why_checked(passed_on).startswith(cause)
 
 
+@pytest.mark.slow
 def test_settings_that_shorten_the_rounds_are_named_once(train):
     lines = []
     train(observer=Lines(lines.append), rounds=3, checkpoint={"every": 2})
@@ -309,6 +321,7 @@ def test_settings_that_shorten_the_rounds_are_named_once(train):
     assert one_step_flags(TrainConfig(tokens=1000)) == []
 
 
+@pytest.mark.slow
 def test_an_export_of_an_earlier_round_has_the_weights_of_that_round(train, tmp_path):
     run = train(rounds=3, checkpoint={"every": 1, "keep": 3})
     exported = fedgpt2.export(run.path, tmp_path / "out", round=2)

@@ -49,6 +49,7 @@ def stream_of(config):
     return Stream(TokenCache(read_whole(Files.of(config, lambda _: None), PLAIN)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", ["Hi", "Hi you", BOOK[:700]], ids=["one token", "two", "windows"])
 def test_the_loss_is_that_of_every_token(model, source, text):
     found = fedgpt2.evaluate(model, source({"test.txt": text}), seq_len=8)
@@ -93,6 +94,7 @@ def test_conversations_are_measured_in_the_model_s_template_and_losses_are_named
     assert "tag (1 values)" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_the_advice_for_a_training_text_measures_its_held_out_part(model, source, capsys):
     config = source({"a.txt": BOOK[:12_000]})
     flags = ["evaluate", "--model", str(model), "--data.source", config.source, "--data.cache", config.cache, "--json"]

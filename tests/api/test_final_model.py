@@ -65,6 +65,7 @@ def announced(group, *words):
     return any(all(word in line for word in words) for line in group.seen.announced)
 
 
+@pytest.mark.slow
 def test_each_stop_gives_the_friend_the_export_and_the_charts_its_loss(group):
     ada = None
     for stops in (1, 2):
@@ -84,6 +85,7 @@ def test_each_stop_gives_the_friend_the_export_and_the_charts_its_loss(group):
     assert main([*shlex.split(advice.partition("fedgpt2 ")[2]), "--prompt", "a", "--tokens", "2"]) == 0
 
 
+@pytest.mark.slow
 def test_a_finished_run_sends_its_model_to_waiting_friends_without_orders(group):
     command = host(group, rounds=2)
     group.join("Ada", command).wait()
@@ -101,6 +103,7 @@ def test_a_finished_run_sends_its_model_to_waiting_friends_without_orders(group)
     ada.wait()
 
 
+@pytest.mark.slow
 def test_both_sides_learn_that_a_friend_cannot_write_the_model(group):
     group.join("Ada", host(group, share_model=True), keep=group.folder / "secret-name")
     until(lambda: group.seen.rounds)
@@ -111,6 +114,7 @@ def test_both_sides_learn_that_a_friend_cannot_write_the_model(group):
     assert sum("cannot be kept" in line for line in group.friends["Ada"].lines) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shape", "why"),
     [

@@ -117,6 +117,7 @@ def party(tmp_path, words, monkeypatch, capsys):
         yield Party(tmp_path, f"text:{words}", stack, capsys)
 
 
+@pytest.mark.slow
 def test_a_default_port_that_is_in_use_gives_way_but_not_a_chosen_one(party):
     with socket.create_server(("127.0.0.1", party.port)):
         with pytest.raises(PortInUseError):
@@ -126,6 +127,7 @@ def test_a_default_port_that_is_in_use_gives_way_but_not_a_chosen_one(party):
     assert party.seen.said(f"{party.port} is in use")
 
 
+@pytest.mark.slow
 def test_a_miner_that_a_validator_invites_keeps_its_full_receipts(party):
     party.join("Ada", party.host(share=True))
     until(lambda: party.friends["Ada"].said("in the aggregate"))
@@ -194,6 +196,7 @@ def test_a_friends_copy_has_the_template_and_the_known_generation_settings(party
     assert "custom_generate" not in generation
 
 
+@pytest.mark.slow
 def test_a_link_without_the_text_gets_none_even_if_the_run_shares_it(party):
     party.host(share=True)
     command = party.invite("--own_copy", "--address", f"localhost:{party.port}")
@@ -203,6 +206,7 @@ def test_a_link_without_the_text_gets_none_even_if_the_run_shares_it(party):
     assert party.seen.rounds == []
 
 
+@pytest.mark.slow
 def test_an_invitation_of_version_0_2_still_works_and_can_be_withdrawn(party):
     party.host(share=True)
     run, home = party.folder / "run", party.folder / "homes" / "Old"
@@ -215,6 +219,7 @@ def test_an_invitation_of_version_0_2_still_works_and_can_be_withdrawn(party):
     assert not party.friends["Old"].said(secret)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("meddling", "cause"),
     [(lambda: strip, "stripped"), (lambda: answer_with(ordinary_context()), "certificate of its own")],

@@ -19,6 +19,7 @@ def run(party):  # noqa: F811
     return party
 
 
+@pytest.mark.slow
 def test_a_resumed_run_keeps_its_port_or_says_which_links_are_dead(run):
     command = run.host(share=True, default_port=True)
     port = run.port
@@ -32,6 +33,7 @@ def test_a_resumed_run_keeps_its_port_or_says_which_links_are_dead(run):
     assert f":{port}/" not in run.invite("--list")
 
 
+@pytest.mark.slow
 def test_both_sides_learn_that_the_host_has_lost_its_key(run):
     command = run.host(share=True)
     run.running.stop()
@@ -42,6 +44,7 @@ def test_both_sides_learn_that_the_host_has_lost_its_key(run):
     run.trains_with(run.join("Bob", run.invite("--list")))
 
 
+@pytest.mark.slow
 def test_a_friend_waits_while_the_host_runs_something_else(run):
     command = run.host(share=True)
     run.running.stop()
@@ -56,6 +59,7 @@ def test_a_friend_waits_while_the_host_runs_something_else(run):
     run.trains_with(ada)
 
 
+@pytest.mark.slow
 def test_a_second_machine_with_the_same_key_takes_another_and_works(run):
     command = run.host(share=True)
     run.trains_with(run.join("Ada", command))
@@ -66,6 +70,7 @@ def test_a_second_machine_with_the_same_key_takes_another_and_works(run):
     assert not run.friends["Ada"].said("same key")
 
 
+@pytest.mark.slow
 def test_a_friend_with_too_little_memory_is_told_so_and_hears_of_the_end(run, monkeypatch):
     command = run.host(share=True, share_model=True)
     with monkeypatch.context() as patch:
@@ -79,6 +84,7 @@ def test_a_friend_with_too_little_memory_is_told_so_and_hears_of_the_end(run, mo
     assert any((run.folder / "homes/Ada/models").glob("*/model.safetensors"))
 
 
+@pytest.mark.slow
 def test_a_friend_learns_at_the_start_that_the_model_cannot_be_kept(run, monkeypatch):
     command = run.host(share=True)
     (run.folder / "file").touch()
@@ -89,6 +95,7 @@ def test_a_friend_learns_at_the_start_that_the_model_cannot_be_kept(run, monkeyp
     until(lambda: run.friends["Bob"].said("make room"))
 
 
+@pytest.mark.slow
 def test_both_sides_name_the_package_that_a_relay_needs(run, monkeypatch):
     monkeypatch.setattr("fedgpt2.network.link.relay.endpoint.find_spec", lambda _name: None)
     command = run.host(share=True)

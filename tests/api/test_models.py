@@ -51,6 +51,7 @@ def home(tmp_path_factory):
     return home
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flag", ["--model", "--run.dir"])
 @pytest.mark.parametrize("name", ["run", "export"])
 def test_the_model_learns_to_write_an_added_token(home, capsys, flag, name):
@@ -58,6 +59,7 @@ def test_the_model_learns_to_write_an_added_token(home, capsys, flag, name):
     assert capsys.readouterr().out == "<|story|>" * 3 + "\n"
 
 
+@pytest.mark.slow
 def test_a_run_and_its_export_are_one_model(home):
     run, export = open_any(home / "run"), open_any(home / "export")
     assert torch.equal(run.network.weights.flat, export.network.weights.flat)
@@ -65,6 +67,7 @@ def test_a_run_and_its_export_are_one_model(home):
     assert json.loads((home / "export" / "config.json").read_text())["pad_token_id"] == PAD
 
 
+@pytest.mark.slow
 def test_evaluate_counts_an_added_token_once_and_takes_what_a_small_text_has(home):
     text = fedgpt2.config.DataSource(str(home / "stories.txt"), cache=str(home / "cache"))
     found = fedgpt2.evaluate(home / "export", text, windows=200, seq_len=32, only_held_out=True)

@@ -29,6 +29,7 @@ def small(tmp_path):
     }
 
 
+@pytest.mark.slow
 async def test_a_simulation_runs_inside_an_event_loop_and_can_be_opened(small):
     assert asyncio.get_running_loop()
     small["data"] |= {"seq_len": 16, "windows": 2}

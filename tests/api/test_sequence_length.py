@@ -31,6 +31,7 @@ def data_of(folder, pairs):
     return Data(source=str(path), cache=str(folder / "cache"))
 
 
+@pytest.mark.slow
 def test_conversations_overrule_the_default_length_of_a_cpu_but_not_a_typed_one(model, tmp_path):
     data = data_of(tmp_path, [(f"{i}?", "a" * 1500) for i in range(20)])
     given = ValidatorConfig(model=model, data=data, device="cpu", run=Run(dir=str(tmp_path / "run")))
@@ -47,6 +48,7 @@ def test_little_memory_shortens_the_sequences(model):
     assert [longest_within(model.shape, megabytes << 20) for megabytes in (1, 200, 1000)] == [1024, 2048, 4096]
 
 
+@pytest.mark.slow
 def test_a_resumed_run_keeps_its_loss_and_its_length(tmp_path):
     data = data_of(tmp_path, [(f"What follows {i}?", f"It is {i + 1}.") for i in range(50)])
     run = tmp_path / "run"
@@ -60,6 +62,7 @@ def test_a_resumed_run_keeps_its_loss_and_its_length(tmp_path):
     assert (stored["seq_len"], stored["loss"]) == (begun.seq_len, "all")
 
 
+@pytest.mark.slow
 def test_evaluate_gives_the_loss_of_the_answers_in_conversations_taken_one_by_one(model, tmp_path):
     pairs = [(f"What follows {i}?", "so " * i + "on") for i in range(20)]
     reference = in_transformers(model.init)

@@ -124,6 +124,7 @@ def with_values(defaults, values):
 AMBIGUOUS = ("optimizer.lr", "ranking.tokens")  # their 0 has a test of its own, in tests/released
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "defaults",
     [

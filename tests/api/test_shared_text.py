@@ -83,6 +83,7 @@ def test_both_ways_out_give_the_same_model_and_restarts_lose_nothing(pair):
     assert len(models(shared)) == 2
 
 
+@pytest.mark.slow
 def test_a_miner_behind_a_router_gets_its_sequences_and_stores_none(pair, words):
     pair.text = pair.folder / "words.jsonl"
     pair.text.write_text("".join(json.dumps({"text": line}) + "\n" for line in words.read_text().split("\n\n")))
@@ -100,6 +101,7 @@ def test_a_miner_that_names_no_validator_needs_a_text_and_is_told_what_to_name(p
         pass
 
 
+@pytest.mark.slow
 def test_a_miner_gets_conversations_in_the_models_template_as_pages(pair, tmp_path):
     bare_model(tmp_path / "model")
     (tmp_path / "model" / "chat_template.jinja").write_text(CHATML)

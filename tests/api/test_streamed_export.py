@@ -29,6 +29,7 @@ def run(tmp_path):
     return fedgpt2.open_run(tmp_path / "run")
 
 
+@pytest.mark.slow
 def test_it_has_the_exact_weights_that_the_miners_received(run, tmp_path):
     assert any(record.plan.streaming and record.applied for record in run.records())
     exported = load_file(fedgpt2.export(run, tmp_path / "out").path / "model.safetensors")
@@ -37,6 +38,7 @@ def test_it_has_the_exact_weights_that_the_miners_received(run, tmp_path):
     assert not all(tensor.equal(tensor.bfloat16().float()) for tensor in exported.values())
 
 
+@pytest.mark.slow
 def test_its_tokens_leave_out_void_rounds(run, tmp_path):
     void = {"applied": False, "reason": "too_few"}
     edit_entry(run.path / "ledger.sqlite", 1, lambda body: json.dumps(json.loads(body) | void))

@@ -36,6 +36,7 @@ def exported_tokens(folder):
     return json.loads((folder / "run.json").read_text())["tokens"]
 
 
+@pytest.mark.slow
 def test_a_typed_length_is_trained_to_its_end_unless_patience_is_typed_too(train):
     run, said = train(epochs=30)
     length = run.facts["settings"]["tokens"]
@@ -46,12 +47,14 @@ def test_a_typed_length_is_trained_to_its_end_unless_patience_is_typed_too(train
     assert next(run.records()).initial_val_loss == next(stopped.records()).initial_val_loss
 
 
+@pytest.mark.slow
 def test_the_validation_loss_is_that_of_the_whole_small_file(train, tmp_path):
     run, _ = train(rounds=2)
     measured = fedgpt2.evaluate(run, str(tmp_path / "data" / "val.jsonl"))
     assert run.val_loss()[2] == pytest.approx(measured.loss, abs=0.02)  # some CPUs evaluate in bf16
 
 
+@pytest.mark.slow
 def test_off_keeps_a_share_only_from_other_people(train):
     _, alone = train(rounds=1, data__held_out="off")
     assert "12 to train on" in alone

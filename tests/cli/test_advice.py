@@ -92,6 +92,7 @@ SETTINGS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("check", "mistake", "pattern", "corrected"), SETTINGS, ids=[case[1] for case in SETTINGS])
 def test_settings(check, mistake, pattern, corrected):
     with pytest.raises(UsageError) as refusal:
@@ -199,6 +200,7 @@ def taken():
         yield other.getsockname()[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mistake", "pattern", "corrected"),
     [

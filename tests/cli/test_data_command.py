@@ -35,6 +35,7 @@ def flags(folder: Path, source: str = "refinedweb") -> list[str]:
     ]
 
 
+@pytest.mark.slow
 def test_verify_tells_what_the_text_is(hub: LoopbackHub, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     assert main(["data", "verify", *flags(tmp_path)]) == 0
     said = capsys.readouterr()
@@ -54,6 +55,7 @@ def test_verify_tells_what_the_text_is(hub: LoopbackHub, tmp_path: Path, capsys:
         assert expected in said.out
 
 
+@pytest.mark.slow
 def test_verify_finds_damage_in_the_cache(hub: LoopbackHub, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     assert main(["data", "prefetch", *flags(tmp_path)]) == 0
     page = next((tmp_path / "cache" / "text" / "pages").rglob("*.u16"))
@@ -64,6 +66,7 @@ def test_verify_finds_damage_in_the_cache(hub: LoopbackHub, tmp_path: Path, caps
     assert not page.exists()
 
 
+@pytest.mark.slow
 def test_what_is_prefetched_needs_no_network(
     hub: LoopbackHub, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ):
@@ -179,12 +182,14 @@ def fresh(program: str) -> int:
     return subprocess.run([sys.executable, "-c", program], capture_output=True, check=False, env=environment).returncode
 
 
+@pytest.mark.slow
 def test_nothing_heavy_is_imported_to_parse():
     program = "import sys\nfrom fedgpt2.cli.main import main\nmain(['data', 'verify', '--help'])\n"
     heavy = ("torch", "pyarrow", "huggingface_hub", "numpy")
     assert fresh(f"{program}sys.exit(any(name in sys.modules for name in {heavy}))") == 0
 
 
+@pytest.mark.slow
 def test_training_on_the_embedded_corpus_imports_neither_pyarrow_nor_the_hub():
     program = (
         "import sys\nfrom fedgpt2.config import Data\nfrom fedgpt2.data.sources import open_corpus\n"

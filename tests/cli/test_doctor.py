@@ -40,6 +40,7 @@ def closed_port() -> int:
         return port
 
 
+@pytest.mark.slow
 def test_a_miner_that_can_start(findings: Findings) -> None:
     assert list(findings("miner", ready=True)) == ["hotkey"]  # a note that it was created
     assert findings("miner", ready=True) == {}
@@ -50,6 +51,7 @@ def test_a_closed_port(findings: Findings) -> None:
     assert "check that the miner runs, and that its port is open" in text
 
 
+@pytest.mark.slow
 def test_a_port_in_use(findings: Findings) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         assert (
@@ -57,6 +59,7 @@ def test_a_port_in_use(findings: Findings) -> None:
         )
 
 
+@pytest.mark.slow
 def test_a_missing_and_a_locked_hotkey(findings: Findings, tmp_path: Path) -> None:
     remote = ("--axon.host", "0.0.0.0", "--axon.validators", ALICE)
     assert "create it with: fedgpt2 key" in findings("miner", *remote)["hotkey"]
@@ -64,6 +67,7 @@ def test_a_missing_and_a_locked_hotkey(findings: Findings, tmp_path: Path) -> No
     assert "it must be a plain keyfile" in findings("miner")["hotkey"]
 
 
+@pytest.mark.slow
 def test_a_hotkey_that_others_can_read(findings: Findings, tmp_path: Path) -> None:
     findings("miner", ready=True)
     (file,) = (tmp_path / "wallets").glob("*/hotkeys/default")
@@ -94,6 +98,7 @@ def test_a_full_disk(findings: Findings, monkeypatch: pytest.MonkeyPatch) -> Non
     assert "free some space" in findings("validator")["folder"]
 
 
+@pytest.mark.slow
 def test_a_disk_without_locks(findings: Findings, monkeypatch: pytest.MonkeyPatch) -> None:
     def without(*_arguments: object) -> None:
         raise OSError(errno.ENOLCK, "No locks available")

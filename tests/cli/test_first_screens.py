@@ -39,6 +39,7 @@ def test_the_flags_of_other_trainers_get_a_suggestion(typed, meant, capsys):
     assert f"--{meant}?" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_plan_and_doctor_take_a_line_of_train(tmp_path, capsys):
     source = write_conversations(tmp_path / "chats.jsonl", 50)
     line = f"--data.source {source} --model.preset 1x1x8x64 --model.vocabulary 300"

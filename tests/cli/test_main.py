@@ -122,6 +122,7 @@ def test_an_attack_that_is_none_is_one_line() -> None:
 _SAY = "from fedgpt2.cli.main import reported; reported('x', lambda: print('5Grw\u2026 \u2713') or 0)"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("encoding", "said"), [("ascii", rb"5Grw\u2026 \u2713"), ("utf-8", "5Grw… ✓".encode())])
 def test_an_encoding_without_a_character_gets_its_number(encoding: str, said: bytes) -> None:
     path = {"PYTHONPATH": str(SRC), "PYTHONIOENCODING": encoding}
@@ -153,6 +154,7 @@ def test_version_and_help(capsys: pytest.CaptureFixture[str]) -> None:
     assert entry.main([]) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("word", ["-h", "--help", "--help-all"])
 @pytest.mark.parametrize("name", [*COMMANDS, "data", "bench"])
 def test_every_listed_command_exists_and_has_help(name: str, word: str, capsys: pytest.CaptureFixture[str]) -> None:
@@ -173,6 +175,7 @@ def test_every_command_has_its_function(name: str) -> None:
     assert callable(getattr(importlib.import_module(f"fedgpt2.{module}"), function))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "line", ["-m fedgpt2 --help", "-m fedgpt2 miner --help", "-m fedgpt2 simulate --help-all", "validator.py --help"]
 )
@@ -197,6 +200,7 @@ def spent() -> float:
     return usage.ru_utime + usage.ru_stime
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["miner", "validator"])
 def test_the_scripts_run_from_anywhere_without_an_install(name: str, tmp_path: Path) -> None:
     answer = python(str(SRC / f"{name}.py"), "--nonsense", cwd=tmp_path)
@@ -204,6 +208,7 @@ def test_the_scripts_run_from_anywhere_without_an_install(name: str, tmp_path: P
     assert answer.stderr == f"fedgpt2 {name}: unknown flag --nonsense\n"
 
 
+@pytest.mark.slow
 def test_a_bad_flag_imports_nothing_heavy() -> None:
     code = "import sys; from fedgpt2.cli.main import main; main(['validator', '--nonsense']); print(*sys.modules)"
     loaded = {name.partition(".")[0] for name in python("-c", code).stdout.split()}
@@ -211,6 +216,7 @@ def test_a_bad_flag_imports_nothing_heavy() -> None:
     assert not loaded & HEAVY
 
 
+@pytest.mark.slow
 def test_a_reader_that_leaves_early_is_no_traceback() -> None:
     command = [sys.executable, "-m", "fedgpt2", "validator", "--help"]
     with subprocess.Popen(
@@ -222,6 +228,7 @@ def test_a_reader_that_leaves_early_is_no_traceback() -> None:
         assert "Traceback" not in child.stderr.read()
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="this system has no /dev/full")
 def test_a_full_disk_under_the_output_is_no_traceback() -> None:
     with Path("/dev/full").open("w") as full:
@@ -232,6 +239,7 @@ def test_a_full_disk_under_the_output_is_no_traceback() -> None:
     assert (done.returncode, done.stderr) == (1, "")
 
 
+@pytest.mark.slow
 def test_a_thread_at_work_does_not_hold_the_exit_nor_break_it() -> None:
     work = "a = torch.randn(3000, 3000)\nwhile True: a = (a @ a).tanh()"
     code = (

@@ -29,6 +29,7 @@ def test_what_the_environment_says_stands(there, then, monkeypatch) -> None:
     assert os.environ.get(SPIN_COUNT) == then
 
 
+@pytest.mark.slow
 def test_every_program_does_it_before_torch_is_loaded(tmp_path) -> None:
     """OpenMP reads its environment once, when it is loaded."""
     told = """

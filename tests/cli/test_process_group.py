@@ -47,6 +47,7 @@ def test_children_end_with_an_error_in_between(tmp_path: Path, monkeypatch: pyte
     assert processes.exit_code("a") is not None
 
 
+@pytest.mark.slow
 def test_a_child_gets_our_package_and_none_of_our_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FEDGPT2_ROUND__DEADLIN", "3")
     monkeypatch.setenv("FEDGPT2_DEVICE", "cuda:7")
@@ -57,6 +58,7 @@ def test_a_child_gets_our_package_and_none_of_our_settings(tmp_path: Path, monke
         assert processes.log("help").read_text() == ""
 
 
+@pytest.mark.slow
 def test_a_child_runs_no_file_of_the_current_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("tokenize", "random", "argparse"):
         (tmp_path / f"{name}.py").write_text("open('ran', 'w').close()\n")

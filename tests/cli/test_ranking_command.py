@@ -255,6 +255,7 @@ def test_a_run_without_evidence_says_so(tmp_path: Path, capsys: pytest.CaptureFi
     assert "holds no run" in asked(tmp_path / "nothing", capsys, code=1)
 
 
+@pytest.mark.slow
 def test_help_is_quick_and_heavy_imports_wait(promised: Callable[[float], float]) -> None:
     began = time.monotonic()
     code = (

@@ -96,6 +96,7 @@ def test_interrupted_it_says_so_and_leaves_nothing_behind(
     assert list(scratch.iterdir()) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "line"),
     [
@@ -121,6 +122,7 @@ def test_bad_usage_is_one_line_and_exit_2(words: str, line: str, capsys: pytest.
     assert said.err.count("\n") == 1
 
 
+@pytest.mark.slow
 def test_help_needs_nothing_heavy() -> None:
     code = "import sys; from fedgpt2.cli.main import main; main(['simulate', '--help-all']); print(*sys.modules)"
     answer = subprocess.run(
@@ -211,6 +213,7 @@ def test_miners_without_an_attack_are_not_called_hostile() -> None:
     assert "after 4 rounds of 8 miners, aggregation rule default" in shown(honest)
 
 
+@pytest.mark.slow
 def test_a_run_whose_rounds_are_done_says_so(
     small: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

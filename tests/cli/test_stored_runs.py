@@ -60,6 +60,7 @@ def digest(weights: FlatState) -> str:
     return model_digest(weights.schema, weights.memory())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", ["fp32", "bf16"])
 def test_what_is_exported_is_what_was_broadcast(write: Write, state: str, tmp_path: Path) -> None:
     folder, kept = write(state)
@@ -80,6 +81,7 @@ def test_averaged_weights_are_preferred(write: Write) -> None:
     assert torch.equal(model.weights.flat, torch.full_like(kept.flat, 0.5))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "shown"),
     [("text:/home/alice/books/*.txt", "text:*.txt"), ("alice/diary.txt", "diary.txt"), ("hf://datasets/a/b",) * 2],

@@ -74,6 +74,7 @@ LINES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("line", LINES)
 def test_a_line_that_is_not_toml_is_named_and_its_correction_works(read, line):
     cause, meant = LINES[line]
@@ -136,6 +137,7 @@ def test_a_folder_is_refused(tmp_path):
         configure(ValidatorConfig(), {}, str(tmp_path))
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(st.binary(max_size=8) | st.lists(st.sampled_from([*"=\"'[]\n\r\\.,#\0 ", "rounds", "device", "1"])).map("".join))
 def test_any_file_is_read_or_refused(read, content):

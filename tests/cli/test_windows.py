@@ -22,6 +22,7 @@ def on_windows(code, *argv):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "argv"),
     [
@@ -37,6 +38,7 @@ def test_a_command_says_one_line(code, argv):
     assert "WSL2" in done.stderr
 
 
+@pytest.mark.slow
 def test_python_gets_an_error_of_this_package():
     done = on_windows("import fedgpt2\ntry: fedgpt2.train\nexcept fedgpt2.FedGPT2Error as error: print(error)")
     assert "WSL2" in done.stdout, done.stderr

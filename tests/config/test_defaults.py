@@ -33,6 +33,7 @@ def changes(line, defaults=None):
     return {change.key: (change.value, change.typed) for change in changed_defaults(typed(line, defaults))}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [1, 2, 3])
 def test_each_version_gives_the_values_that_it_was_released_with(version):
     flags = {flag.key: flag for flag in flags_of(ValidatorConfig())}
@@ -44,6 +45,7 @@ def test_each_version_gives_the_values_that_it_was_released_with(version):
         assert [*found, f"{peak_rate(config, 4096):.6g}"] == released[version - 1].split(), line
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("commit", ["38efb05", "8fc1136", "4d680da"])
 def test_later_releases_keep_the_values_of_all_their_automatic_settings(commit):
     released = json.loads((HERE / f"defaults-{commit}.json").read_text())
@@ -99,6 +101,7 @@ def test_a_simulation_counts_from_its_own_defaults():
     assert (found["data.windows"][0], found["optimizer.name"][0]) == (0, "muon_whitened")
 
 
+@pytest.mark.slow
 def test_a_new_run_says_it_on_stderr_and_a_resumed_one_does_not(tmp_path, capsys):
     settings = {"model": {"preset": "tiny"}, "codec": {"profile": "lan"}, "run": {"dir": tmp_path, "eval_windows": 1}}
     settings["data"] = {"seq_len": 8, "windows": 2}

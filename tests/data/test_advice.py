@@ -73,6 +73,7 @@ BY_A_FLAG = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", BY_A_FLAG)
 def test_the_flag_that_is_advised_reads_the_file(tmp_path, name):
     content, said, documents = BY_A_FLAG[name]
@@ -86,6 +87,7 @@ def test_an_advised_encoding_comes_with_some_of_the_text_that_it_gives(tmp_path)
     refusal(save(tmp_path / "a.txt", "Ein Bär im Café.\n" * 999, encoding="cp1252"), tmp_path, "Bär im Café")
 
 
+@pytest.mark.slow
 def test_two_columns_become_question_and_answer_as_advised(tmp_path):
     path = save(tmp_path / "a.json", json.dumps(ROWS))
     advised = follow(refusal(path, tmp_path, "question and answer"), slice(-1, None))
@@ -160,6 +162,7 @@ BY_AN_EDIT = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", BY_AN_EDIT)
 def test_the_edit_that_is_advised_mends_the_file(tmp_path, name):
     content, advice, edit, documents = BY_AN_EDIT[name]

@@ -66,12 +66,14 @@ LAYOUTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LAYOUTS)
 def test_a_question_and_its_answer_are_one_document(tmp_path, name):
     for whole in (True, False):
         assert has_tokens_of(opened(save(tmp_path / name, LAYOUTS[name]), tmp_path, whole=whole), DOCUMENTS)
 
 
+@pytest.mark.slow
 def test_an_instruction_has_its_system_message_and_its_input(tmp_path):
     path = save(tmp_path / "a.jsonl", lines(columns("instruction", "output", input="Here.", system="Be brief.")))
     expected = [f"System: Be brief.\n\nUser: {question}\n\nHere.\n\nAssistant: {answer}" for question, answer in PAIRS]
@@ -85,6 +87,7 @@ def test_the_flag_names_other_columns_or_one_alone(tmp_path):
     assert has_tokens_of(opened(path, tmp_path, column="prompt"), [question for question, _ in PAIRS])
 
 
+@pytest.mark.slow
 def test_where_single_messages_are_joined_is_told(tmp_path):
     corpus = opened(save(tmp_path / "a.json", LAYOUTS["single.json"]), tmp_path)
     assert any("299 conversations" in line and "conversation_id" in line for line in notices(corpus.source))
@@ -123,6 +126,7 @@ def test_in_scheme_3_a_models_template_gives_its_own_tokens_and_no_second_end(tm
     assert tokens_of(follower, [Pool.ASSIGN]).tolist() == expected
 
 
+@pytest.mark.slow
 def test_in_scheme_3_what_a_template_rejects_or_ignores_is_counted(tmp_path):
     own = template("{{ raise_exception('no system') if m.role == 'system' }}{{ m.role }}: {{ m.content }}\n")
     system = {"messages": turns(PAIRS[0], roles=("system", "user"))}

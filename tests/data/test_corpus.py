@@ -30,6 +30,7 @@ def test_an_order_is_recomputed_by_another_process(corpus: Corpus):
     assert np.array_equal(windows, corpus.windows(given))
 
 
+@pytest.mark.slow
 def test_every_slot_is_served_in_every_round(corpus: Corpus):
     for round in range(0, 24):
         assert all(corpus.assign(round, slot, 8).n_windows == 8 for slot in range(16))
@@ -55,6 +56,7 @@ def test_another_seed_deals_otherwise(corpus: Corpus):
     assert given.pages != corpus.assign(0, 0, 8).pages
 
 
+@pytest.mark.slow
 def test_pools_do_not_share_a_window(corpus: Corpus):
     def rows(pool: Pool) -> set[bytes]:
         pages = range(corpus.manifest.pools[pool])

@@ -27,6 +27,7 @@ def positions(ranges):
     return [(buffer, place) for buffer, start, stop in ranges for place in range(start, stop)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(60))
 def test_whoever_fails_joins_or_leaves_each_sequence_is_trained_on_once_in_each_epoch(seed):
     rng = random.Random(seed)  # noqa: S311

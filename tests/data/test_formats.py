@@ -38,6 +38,7 @@ DOCUMENTS = documents_of(0)
 PLAIN = documents_of(0, odd=["café"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow(ci=False)) for seed in range(1, 40))])
 def test_one_corpus_gives_the_same_tokens_in_every_format_and_variant(tmp_path, monkeypatch, seed):
     draw, documents = random.Random(seed), [*documents_of(seed), *documents_of(~seed, 2, (1500, 3000))]  # noqa: S311
@@ -159,6 +160,7 @@ REFUSED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", REFUSED)
 def test_a_refusal_names_file_and_cause_and_leaves_nothing_in_the_cache(tmp_path, name):
     content, said = REFUSED[name]

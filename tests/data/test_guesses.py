@@ -23,6 +23,7 @@ def told(corpus):
     return "\n".join(notices(corpus.source))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("longest", [16_000_000, 5000])
 def test_a_book_goes_on_across_pages_and_gives_its_end_as_held_out_text(tmp_path, monkeypatch, longest):
     monkeypatch.setattr("fedgpt2.data.formats.plain.LONGEST", longest)  # a longer one is never in memory
@@ -162,6 +163,7 @@ def test_a_stray_byte_is_replaced_and_counted_and_the_flag_reads_it(tmp_path, pl
     assert has_tokens_of(opened(path, tmp_path, encoding="cp1252"), with_word("né"))
 
 
+@pytest.mark.slow
 def test_runs_and_caches_inside_the_folder_of_the_text_are_no_text(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(save(tmp_path / "a" / "a.jsonl", json_lines(DOCUMENTS)).parent)
     flags = "simulate --miners 1 --model.preset 1x1x2x16 --data.windows 2 --run.eval_windows 2 --run.threads 1"

@@ -72,6 +72,7 @@ def test_offsets_are_those_of_the_library():
         assert [*map(tuple, offsets.tolist())] == theirs.offsets
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(each, marks=pytest.mark.slow(ci=False)) for each in (1, 2, 3))])
 def test_each_conversation_is_once_in_the_pages_whole_and_with_its_answers_marked(tmp_path, seed):
     rng = np.random.default_rng(seed)
@@ -134,6 +135,7 @@ def test_every_piece_of_plain_text_begins_with_the_bos_token():
     assert [token for piece in pieces for token in piece.tokens[piece.learnt]] == [*document.tokens[1:]]
 
 
+@pytest.mark.slow
 def test_a_held_out_file_is_used_and_has_no_copy_in_training_even_after_a_cut(tmp_path):
     config = settings(tmp_path, [*PAIRS, [*PAIRS[0], "More?", "goat " * 50]], seq_len=32)
     save(tmp_path / "data" / "validation.jsonl", lines(map(record, PAIRS[:3])))
@@ -167,6 +169,7 @@ def test_the_preparation_shows_progress_and_is_done_once(tmp_path):
         assert (cached.manifest, notices(cached.source)) == (corpus.manifest, notices(corpus.source))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("conversations", "seq_len", "advice"),
     [(PAIRS, 4, "--data.seq_len"), ([pair[:1] for pair in PAIRS], 0, "--data.loss all"), (PAIRS[:2] * 9, 0, "more")],

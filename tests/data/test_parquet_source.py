@@ -118,6 +118,7 @@ def test_a_large_footer_takes_two_ranges_and_no_byte_twice(serve, tmp_path: Path
     assert sum(group.rows for group in source.footer(0).groups) == 180
 
 
+@pytest.mark.slow
 def test_two_processes_with_caches_of_their_own_give_the_same_windows(hub: LoopbackHub, tmp_path: Path):
     """The test's process, and one that starts from nothing but the settings."""
     program = (
@@ -203,6 +204,7 @@ def test_of_very_many_files_four_footers_are_read(serve, tmp_path: Path):
     assert [len(source.documents(Pool.ASSIGN, page)) for page in (3, 4, 5, 6)] == [2, 2, 2, 2]  # its fourth is unused
 
 
+@pytest.mark.slow
 def test_a_slot_whose_pages_are_missing_has_no_share(serve, tmp_path: Path):
     serve(repository([[2, 2]] + [[2]] * 33 + [[2, 2]] * 33 + [[2, 2], [2, 2]], pieces=1))
     corpus = open_corpus(config_of(tmp_path, max_pages=1, max_slots=24, span=1), seq_len=8, seed=1)
@@ -239,6 +241,7 @@ def _tokens(source: ParquetSource):
     return lambda page: pack(source.documents(Pool.ASSIGN, page))
 
 
+@pytest.mark.slow
 def test_over_a_span_most_of_what_is_fetched_is_trained_on(serve, tmp_path: Path):
     serve(repository([[300, 1000, 500, 700], [600] * 5, [450, 350, 900, 1000], [500] * 7], pieces=2))
     corpus = open_corpus(config_of(tmp_path, max_pages=4, max_slots=2, windows=8), seq_len=64, seed=3)
@@ -297,6 +300,7 @@ def test_the_manifest_is_small_however_many_files(serve, tmp_path: Path):
     assert source.files()[0].size == sum(map(len, local.files.values())) - len(local.files["README.md"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["file", "revision", "column", "less"])
 def test_a_miner_with_other_files_is_told_what_differs(serve, tmp_path: Path, change: str):
     hub = serve(repository(UNEVEN))

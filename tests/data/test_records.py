@@ -146,6 +146,7 @@ def test_a_record_that_is_marked_as_bad_is_left_out_however_late_it_comes(mark, 
     assert renderer.left_out.total() == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LAYOUTS)
 def test_the_layouts_of_stored_runs_give_the_same_messages(name):
     chats = filter(None, documents(file_of(LAYOUTS[name], name)))

@@ -69,6 +69,7 @@ def test_as_documented(small: Manifest):
         assert assigned_page(small, round, slot, j) == page(s // spans, ((s % spans) * 5 + slot) * 3 + j)
 
 
+@pytest.mark.slow
 def test_ten_thousand_triples_share_nothing(refinedweb: Manifest):
     """Different (span, slot, j) of one epoch: different pages; rounds of one span: the page, but other windows."""
     draw = random.Random(2)  # noqa: S311
@@ -106,6 +107,7 @@ def test_recomputed_by_the_receiver(small: Manifest, uneven_pages):
         verify(small, assign(small, uneven_pages, round, round % 5, 7), round, uneven_pages)
 
 
+@pytest.mark.slow
 def test_a_hundred_thousand_assignments_a_second(refinedweb: Manifest):
     def rate() -> float:
         start = time.process_time()

@@ -31,6 +31,7 @@ def plain() -> bytes:
     return written({"url": DOCUMENTS, "content": DOCUMENTS, "n": list(range(900))})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compression", ["snappy", "zstd", "gzip", "brotli", "lz4", "none"])
 @pytest.mark.parametrize(
     "options",
@@ -97,6 +98,7 @@ def test_a_footer_that_is_none(raw: bytes):
         parse_footer("x.parquet", 1000, "content", raw)
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(data=st.data())
 def test_damaged_text_is_an_error_or_other_text_but_nothing_else(plain: bytes, data: st.DataObject):

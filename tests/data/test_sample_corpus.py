@@ -34,6 +34,7 @@ def test_size_and_pages(sample: SampleSource):
     assert all(len(sample.documents(pool, page)) == 8 for pool in Pool for page in range(26))
 
 
+@pytest.mark.slow
 def test_pools_share_no_address(sample: SampleSource):
     owner = {document: header for header, documents in addresses() for document in documents}
     headers = {pool: {owner[text] for text in sample.texts[pool]} for pool in Pool}

@@ -72,6 +72,7 @@ def test_a_miner_reads_any_copy_of_the_text_and_no_other(tmp_path):
         corpus_for(config_of(save(tmp_path / "marked.txt", RUNNING + "!"), tmp_path), validator.manifest)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "text"), [("a.txt", RUNNING), ("a.jsonl", json_lines(documents_of(3, 1000)))], ids=["text", "json"]
 )
@@ -84,6 +85,7 @@ def test_a_run_that_began_with_a_misreading_goes_on_with_it(tmp_path, name, text
     assert opened(path, tmp_path).manifest.files != began.manifest.files
 
 
+@pytest.mark.slow
 def test_a_miner_starts_on_files_that_only_such_a_run_can_use(tmp_path, caplog):
     path = save(tmp_path / "a.csv", "abstract,article\n" + "".join(f"{line},{line}\n" for line in LINES))
     check_source(config := config_of(f"text:{path}", tmp_path))
@@ -115,6 +117,7 @@ def test_large_parquet_files_are_judged_by_their_first_row_group(tmp_path, monke
     assert opened(save(tmp_path / "a.parquet", parquet(rows, row_group_size=30)), tmp_path).manifest.scheme == scheme
 
 
+@pytest.mark.slow
 def test_many_parquet_files_of_unequal_sizes_are_used_whole_or_the_loss_is_named(tmp_path, caplog):
     documents = documents_of(5, 1 + 66 * 6, (20, 40))
     for i in range(67):
@@ -179,6 +182,7 @@ def test_of_a_single_long_document_only_the_beginning_is_held_out(tmp_path):
     assert 0.09 < len(held_out) / len(RUNNING) < 0.13
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "seq_len", "windows"), [(50_000, 0, 0), (100_000, 256, 1), (100_000, 0, 8)])
 def test_a_small_text_has_windows_for_every_slot_and_round_and_loses_no_token(tmp_path, size, seq_len, windows):
     path = save(tmp_path / "a.txt", RUNNING[:size])
@@ -206,6 +210,7 @@ def test_the_advice_for_a_small_text_works(tmp_path, wrong):
     assert len(corpus.report(bytes(32), 16))
 
 
+@pytest.mark.slow
 def test_added_tokens_need_scheme_2_only_if_the_text_has_them(tmp_path):
     config = config_of(f"text:{save(tmp_path / 'a.txt', RUNNING)}", tmp_path)
     padding, goat = AddedToken(50257, "[PAD]"), AddedToken(50258, "🐐")

@@ -1,5 +1,6 @@
 """Documents: sizes, breaks, and nothing lost but white space."""
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -47,6 +48,7 @@ def test_bytes_without_any_break_are_cut_all_the_same():
     assert document_spans(b"\x80" * 400, 100) == [(0, 150), (150, 300), (300, 400)]
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(text=st.text(st.sampled_from("abcdE é。.!?\"') \n\r\t猫👩"), max_size=400), target=st.integers(8, 60))
 def test_only_white_space_is_lost_and_sizes_hold(text: str, target: int):

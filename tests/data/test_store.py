@@ -256,6 +256,7 @@ def test_text_files_are_tokenised_once(tmp_path: Path, monkeypatch: pytest.Monke
         changed.assign(3, 2, 5)
 
 
+@pytest.mark.slow
 def test_whenever_a_process_dies_the_next_finds_all_or_nothing(tmp_path: Path):
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(path for path in sys.path if path)}
     ended = subprocess.run(

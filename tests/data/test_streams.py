@@ -77,6 +77,7 @@ def pages_of(documents, *, new):
     return [divide(assign, max(16, min(64, len(assign) >> 12), len(assign) >> 16)), score, report]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [0, 1, 2, *(pytest.param(seed, marks=pytest.mark.slow(ci=False)) for seed in range(3, 60))]
 )

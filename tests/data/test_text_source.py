@@ -112,6 +112,7 @@ def test_an_empty_glob_is_named(folder: Path, pattern: str):
         open_text(folder / pattern)
 
 
+@pytest.mark.slow
 def test_a_folder_is_its_files_and_those_of_its_subfolders(folder: Path):
     expected = open_text(folder / "**" / "*.txt").files()
     (folder / "a" / "loop").symlink_to(folder)

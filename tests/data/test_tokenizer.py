@@ -58,6 +58,7 @@ def test_vocabulary_is_openais_encoder_json():
     assert (len(merges()), merges()[0], load().n_vocab) == (50_000, "Ġ t", 50257)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", TEXTS)
 def test_tokens_equal_those_of_another_implementation(text: str, independent: tokenizers.Tokenizer):
     tokens = encode(text)
@@ -65,6 +66,7 @@ def test_tokens_equal_those_of_another_implementation(text: str, independent: to
     assert load().decode(tokens.tolist()) == text
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(text=st.text(max_size=200))
 def test_any_text_encodes_alike_and_comes_back(text: str, independent: tokenizers.Tokenizer):

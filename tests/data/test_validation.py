@@ -33,6 +33,7 @@ def answers(corpus, pools):
     return {answer for _, learnt in unpacked(corpus, pools) for answer in learnt.split("<|endoftext|>") if answer}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("chats", [0, 20])
 def test_each_book_and_a_rare_kind_are_validated(tmp_path, chats):
     config = settings(tmp_path, PAIRS[:chats], seq_len=32) if chats else Data(str(tmp_path / "data"), seq_len=32)
@@ -53,6 +54,7 @@ def test_ordinary_conversations_keep_the_split_of_released_peers_and_few_are_val
     assert measured(corpus, validation_size(corpus, 1)).count("What follows") == 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_no_held_out_answer_is_learnt_in_another_record(tmp_path, seed):
     dialogues = [[f"{seed} {number} {turn}" for turn in range(6)] for number in range(15)]
@@ -71,6 +73,7 @@ def test_plain_text_that_training_repeats_is_not_validated(tmp_path):
     assert text.count("mill") < 50 < 450 < text.count("goat")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["data/check.jsonl", "elsewhere/train.jsonl"])
 @pytest.mark.parametrize("source", ["data", "data/train.jsonl"])
 def test_any_file_can_be_the_validation_set(tmp_path, monkeypatch, source, name):
@@ -103,6 +106,7 @@ def test_off_trains_on_all_of_a_text(tmp_path, words):
 BARE = ChatTemplate("{% for m in messages %}{{ m.role }}: {{ m.content }}<|endoftext|>{% endfor %}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("template", [plain_template(), BARE], ids=["with a place for it", "without"])
 @pytest.mark.parametrize("column", ["", "Question,Complex_CoT,Response", "Question,Response"])
 def test_a_column_of_reasoning_is_learnt_unless_the_named_columns_omit_it(tmp_path, template, column):
@@ -112,6 +116,7 @@ def test_a_column_of_reasoning_is_learnt_unless_the_named_columns_omit_it(tmp_pa
         assert text.count("Count.") == learnt.partition("It is")[0].count("Count.") == (column != "Question,Response")
 
 
+@pytest.mark.slow
 def test_the_exports_of_chat_services_are_read_without_abandoned_answers(tmp_path):
     def node(parent, role, text):
         return {"parent": parent, "message": {"author": {"role": role}, "content": {"parts": [text]}}}

@@ -37,6 +37,7 @@ def golden(name: str) -> dict[str, Any]:
     return loaded
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", [TINY, structs.replace(TINY, n_layer=12, n_head=4)])
 def test_gradient_of_the_numpy_miner_is_the_exact_gradient(miner: ModuleType, shape: ModelShape) -> None:
     weights = random_weights(shape, 7)
@@ -73,6 +74,7 @@ def test_numpy_miner_writes_and_opens_the_golden_messages(miner: ModuleType, tmp
         key.take(key.address, key.seal("order", odd))
 
 
+@pytest.mark.slow
 def test_numpy_miner_computes_the_golden_addresses_tokens_and_digests(miner: ModuleType) -> None:
     vectors = golden("miner.json")
     for public, address in vectors["addresses"].items():

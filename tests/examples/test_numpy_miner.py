@@ -171,6 +171,7 @@ def desk(signer: Signer, corpus: Corpus) -> SendBuffers:
     return SendBuffers(signer, corpus)
 
 
+@pytest.mark.slow
 async def test_numpy_miner_answers_an_order_over_sockets(desk: SendBuffers, hotkey_file: Path) -> None:
     with running(hotkey_file) as (process, port):
         async with client_of(port, desk.signer) as client:
@@ -211,6 +212,7 @@ async def test_numpy_miner_answers_an_order_over_sockets(desk: SendBuffers, hotk
         assert "receipt" in process.stdout.read()
 
 
+@pytest.mark.slow
 async def test_numpy_miner_sends_the_rest_of_its_gradient(desk: SendBuffers, hotkey_file: Path) -> None:
     with running(hotkey_file) as (_, port):
         async with client_of(port, desk.signer) as client:
@@ -229,6 +231,7 @@ async def test_numpy_miner_sends_the_rest_of_its_gradient(desk: SendBuffers, hot
             assert (await client.get_blob(incoming)).ref.digest == Digest(said.blob.digest)
 
 
+@pytest.mark.slow
 async def test_numpy_miner_refuses_what_the_protocol_says(desk: SendBuffers, hotkey_file: Path) -> None:
     with running(hotkey_file) as (_, port):
         async with client_of(port, desk.signer) as client:
@@ -261,6 +264,7 @@ async def test_numpy_miner_refuses_what_the_protocol_says(desk: SendBuffers, hot
             assert await refusal(client, other, other.order(me, 1)) is Reason.BUSY
 
 
+@pytest.mark.slow
 async def test_numpy_miner_verifies_state_and_text(desk: SendBuffers, hotkey_file: Path) -> None:
     with running(hotkey_file) as (_, port):
         async with client_of(port, desk.signer) as client:
@@ -285,6 +289,7 @@ async def test_numpy_miner_verifies_state_and_text(desk: SendBuffers, hotkey_fil
             assert good.kind == "contribution"
 
 
+@pytest.mark.slow
 async def test_numpy_miner_remembers_over_a_restart(desk: SendBuffers, hotkey_file: Path) -> None:
     with running(hotkey_file) as (_, port):
         async with client_of(port, desk.signer) as client:
@@ -302,6 +307,7 @@ async def test_numpy_miner_remembers_over_a_restart(desk: SendBuffers, hotkey_fi
             assert gone.value.reason is Reason.UNKNOWN_WORK
 
 
+@pytest.mark.slow
 async def test_numpy_miner_lets_a_signed_request_through_once(desk: SendBuffers, hotkey_file: Path) -> None:
     from bittensor import http_auth
 

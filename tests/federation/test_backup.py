@@ -30,6 +30,7 @@ def test_a_run_continues_from_a_copy_that_was_made_while_it_went_on(federation, 
     assert {miner["status"] for row in rows for miner in row["miners"]} == {"admitted"}
 
 
+@pytest.mark.slow
 def test_a_copy_may_go_back_to_an_earlier_round(federation, miners):
     federation.validator(miners, "--checkpoint.keep", 9, rounds=4).ended()
     assert copied(federation, "--out", federation.folder / "back", "--round", 2) == 2

@@ -92,6 +92,7 @@ CASES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_what_cannot_work_is_refused_at_once(federation, case):
     argv, code, pattern = CASES[case]
@@ -151,6 +152,7 @@ def test_a_port_that_is_taken(federation):
     assert complaint == f"fedgpt2 miner: port {port} of 127.0.0.1 is in use; choose another with --axon.port"
 
 
+@pytest.mark.slow
 def test_no_miner_at_all(federation):
     validator = federation.validator([1, 2], "--axons.wait_seconds", 1)
     assert validator.complaint(1) == (
@@ -215,6 +217,7 @@ def test_a_checkpoint_of_another_model(federation, shared, miners, run):
     assert state(run) == before
 
 
+@pytest.mark.slow
 def test_a_checkpoint_of_another_run_of_the_same_model(federation, shared, miners, run):
     shared.validator([miners[0]], rounds=2, run="other").ended()
     shutil.rmtree(federation.checkpoint(2))
@@ -225,6 +228,7 @@ def test_a_checkpoint_of_another_run_of_the_same_model(federation, shared, miner
     assert state(run) == before
 
 
+@pytest.mark.slow
 def test_no_checkpoint_left(federation, miners, run):
     shutil.rmtree(run / "checkpoints")
     before = state(run)
@@ -242,6 +246,7 @@ OTHERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", OTHERS)
 def test_a_run_directory_of(federation, run, case):
     flags, text = OTHERS[case]
@@ -260,6 +265,7 @@ DAMAGES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", DAMAGES)
 def test_a_run_directory_with_damaged(federation, run, case):
     name, content, text = DAMAGES[case]
@@ -271,6 +277,7 @@ def test_a_run_directory_with_damaged(federation, run, case):
     assert state(run) == before
 
 
+@pytest.mark.slow
 def test_a_miner_on_other_text_is_told_of_once_and_in_full(federation):
     there, here = federation.miner("M1"), federation.miner("M2", "--data.source", "sample")
     validator = federation.validator([there, here], rounds=2)
@@ -281,6 +288,7 @@ def test_a_miner_on_other_text_is_told_of_once_and_in_full(federation):
     assert len(validator.lines(f"127.0.0.1:{here.port} failed (its fault): validator and miner have")) == 2
 
 
+@pytest.mark.slow
 def test_a_run_whose_only_miner_has_other_text_ends(federation):
     """It used to spend its rounds in seconds, end with 0 and publish the evaluation key."""
     miner = federation.miner("M1", "--data.source", "sample")
@@ -292,6 +300,7 @@ def test_a_run_whose_only_miner_has_other_text_ends(federation):
     assert federation.rows() == []
 
 
+@pytest.mark.slow
 def test_a_run_directory_in_use(federation):
     first = federation.validator([1], rounds=0)
     first.wait_for("looking for miners")

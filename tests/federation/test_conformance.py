@@ -36,6 +36,7 @@ def test_the_miner_of_the_package_passes(federation):
     assert sections <= anchors("docs/protocol.md") | anchors("docs/data-scheme.md")
 
 
+@pytest.mark.slow
 def test_an_axon_without_a_miner(federation):
     checking = conformance(federation, 1, "--json")
     checking.ended(1)

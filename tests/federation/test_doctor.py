@@ -28,6 +28,7 @@ def test_a_trial_round_measures_the_miners(doctor, miners, federation):
     assert not (federation.folder / "run").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("ahead", "relation"), [(-5, "behind"), (60, "ahead of")])
 def test_a_wrong_clock_without_tickets(doctor, federation, tmp_path, ahead, relation, promised):
     clock = tmp_path / "clock"
@@ -41,6 +42,7 @@ def test_a_wrong_clock_without_tickets(doctor, federation, tmp_path, ahead, rela
     )  # tests/network/link/test_requests.py has the exact values
 
 
+@pytest.mark.slow
 def test_a_clock_that_is_hours_off_does_no_harm(doctor, federation, tmp_path):
     clock = tmp_path / "clock"
     clock.write_text(str(-5 * 3600))
@@ -49,6 +51,7 @@ def test_a_clock_that_is_hours_off_does_no_harm(doctor, federation, tmp_path):
     assert "refused" not in miner.out
 
 
+@pytest.mark.slow
 def test_a_link_that_works_in_one_direction(doctor):
     with socket.create_server(("127.0.0.1", 0)) as deaf:
         out = doctor([deaf.getsockname()[1]], "--limits.request_seconds", "0.5", code=1)
@@ -56,6 +59,7 @@ def test_a_link_that_works_in_one_direction(doctor):
     assert "timed_out" in out
 
 
+@pytest.mark.slow
 def test_a_directory_in_use(doctor, miners, federation, gate):
     held = federation.gated_miner(gate)
     validator = federation.validator([held])

@@ -16,6 +16,7 @@ LINE = "; free some space and start again: a run goes on after its last checkpoi
 needs_dev_full = pytest.mark.skipif(not FULL.exists(), reason="this system has no /dev/full")
 
 
+@pytest.mark.slow
 def test_no_room_for_a_checkpoint(federation, miners):
     validator = federation.validator(miners, program="full_disk:main")
     complaint = validator.complaint(1)

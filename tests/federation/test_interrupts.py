@@ -29,6 +29,7 @@ def test_in_the_middle_of_real_arithmetic(federation, promised):
     assert federation.rows() == []
 
 
+@pytest.mark.slow
 def test_nothing_is_lost_in_the_middle_of_a_round(federation, miners, gate, promised):
     slow = federation.gated_miner(gate)
     gate.let(2)
@@ -88,6 +89,7 @@ def test_a_miner_whose_computation_does_not_end_ends_all_the_same(federation, mi
     validator.interrupt(promised(5))
 
 
+@pytest.mark.slow
 def test_while_waiting_for_miners(federation, shared, promised):
     validator = federation.validator([1], rounds=0)
     validator.wait_for("going on without it")

@@ -56,6 +56,7 @@ def test_a_pinned_key_that_does_not_answer_is_gone_on_without(federation, miners
     assert f"key_changed: shows {wrong.hotkey}, pinned: {STRANGER}" in alone.complaint(1)
 
 
+@pytest.mark.slow
 def test_two_axons_with_one_hotkey_are_one_miner(federation, miners):
     twin = federation.miner("H1", run="twin")
     assert twin.hotkey == miners[0].hotkey
@@ -66,6 +67,7 @@ def test_two_axons_with_one_hotkey_are_one_miner(federation, miners):
     assert all(len(row["miners"]) == 1 for row in federation.rows())
 
 
+@pytest.mark.slow
 def test_an_axon_where_nobody_is_is_gone_on_without(federation, miners):
     validator = federation.validator([miners[0], 1])
     validator.ended()

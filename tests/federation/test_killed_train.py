@@ -17,6 +17,7 @@ def digests(folder):
     return {record.round: (record.model, record.tokens) for record in fedgpt2.open_run(folder).records()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kills", [2, pytest.param(30, marks=pytest.mark.slow(ci=False))])
 def test_no_committed_round_is_lost(tmp_path, words, kills):
     start_server()

@@ -73,6 +73,7 @@ def written_models(folder):
     return [json.loads(line)["model"] for line in (folder / "rounds.jsonl").read_text().splitlines()]
 
 
+@pytest.mark.slow
 def test_the_old_run_is_kept_whole_and_a_second_call_does_nothing(run, original, migrated):
     said = []
     upgrade(run, said.append)
@@ -86,6 +87,7 @@ def test_the_old_run_is_kept_whole_and_a_second_call_does_nothing(run, original,
         assert path == run
 
 
+@pytest.mark.slow
 def test_other_folders_are_left_alone_without_loading_torch(tmp_path):
     folders = [unpack_archive("wan", tmp_path), tmp_path / "missing", tmp_path / "wan.ranking.json", tmp_path]
     before = content(tmp_path)
@@ -98,6 +100,7 @@ def test_other_folders_are_left_alone_without_loading_torch(tmp_path):
     assert content(tmp_path) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("every_step", [False, pytest.param(True, marks=pytest.mark.slow(ci=False))])
 def test_a_kill_loses_nothing(federation, original, migrated, every_step):
     def killed(step):
@@ -122,6 +125,7 @@ def test_a_kill_loses_nothing(federation, original, migrated, every_step):
         shutil.rmtree(folder)
 
 
+@pytest.mark.slow
 def test_a_full_disk_loses_nothing(small_disk, original, migrated):  # noqa: F811
     """The disk has room for ever more of the migration, until it has room for all of it."""
     run = shutil.copytree(original, small_disk / "first", ignore=shutil.ignore_patterns("*-shm", "*-wal"))

@@ -46,6 +46,7 @@ def web_server(folder, faults=()):
             server.shutdown()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("faults", "from_mirror"),
     [
@@ -88,6 +89,7 @@ def test_an_unusable_mirror_only_costs_its_advantage(federation):
     assert [row["miners"][0]["status"] for row in federation.rows()] == ["admitted"] * 2
 
 
+@pytest.mark.slow
 def test_nothing_is_uploaded_for_the_own_miner(federation, tmp_path):
     folder = tmp_path / "www"
     miner = federation.miner()

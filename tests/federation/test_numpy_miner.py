@@ -62,6 +62,7 @@ def test_the_numpy_miner_is_admitted_every_round_beside_an_ordinary_one(federati
     assert numpy.err == ""
 
 
+@pytest.mark.slow
 @pytest.mark.gpt2_vocabulary
 def test_the_log_of_the_numpy_miner_passes_its_check(federation):
     federation.source = "sample"

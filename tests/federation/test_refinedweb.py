@@ -79,6 +79,7 @@ def test_a_run_learns_from_the_hub_and_its_miners_are_paid(federation, serve):  
     assert [miner["pay"] for miner in rows[-1]["miners"]] == pytest.approx([0.5, 0.5])
 
 
+@pytest.mark.slow
 def test_a_miner_says_why_it_cannot_read_the_data_set(federation, serve):  # noqa: F811
     hub = serve(repository([[30]], pieces=1))
     assert "row groups" in miner_of(federation, hub.url).complaint()

@@ -100,6 +100,7 @@ def keys(value, path):
     return {path}.union(*(keys(each, path) for each in value)) if isinstance(value, list) else {path}
 
 
+@pytest.mark.slow
 def test_it_is_ranked_as_before(federation, name):
     then = read(federation, f"{name}.ranking.json")
     assert like(ranking(federation, name), then) == then
@@ -111,6 +112,7 @@ def test_it_is_ranked_as_before(federation, name):
         assert like(replayed, then) == then
 
 
+@pytest.mark.slow
 @first
 def test_each_round_of_a_miner_is_as_before_and_agrees_with_its_receipts(federation, name):
     for then in read(federation, "first.rounds.json"):
@@ -122,6 +124,7 @@ def test_each_round_of_a_miner_is_as_before_and_agrees_with_its_receipts(federat
     assert not (federation.folder / name / "format-1").exists()  # reading migrates nothing
 
 
+@pytest.mark.slow
 def test_it_is_exported_as_before(federation, name):
     then, now = read(federation, f"{name}.export.json"), exported(federation, name)
     del then["package"]
@@ -135,6 +138,7 @@ def test_it_is_exported_as_before(federation, name):
     assert all(tensor.equal(weights[key.removeprefix("transformer.")]) for key, tensor in tensors.items())
 
 
+@pytest.mark.slow
 def test_the_page_shows_its_rounds_and_miners(federation, name):
     port, rows, then = free_port(), federation.rows(name), read(federation, f"{name}.export.json")
     page = federation.start("dashboard", ["dashboard", "--run.dir", name, "--dashboard.port", port])
@@ -241,6 +245,7 @@ def test_it_goes_on_as_its_version_did(federation, name, bare):
         check_ranking_goes_on(federation, rows, len(before))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     ["planned", *(pytest.param(run, marks=pytest.mark.slow(ci=False)) for run in ("third", "leader", "follower"))],
@@ -268,6 +273,7 @@ def test_a_run_with_planned_orders_goes_on_as_its_version_did(federation, name):
     check_outputs(federation, name, begun, then[done:], done)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["streaming", "trained", pytest.param("llama", marks=pytest.mark.slow(ci=False))], indirect=True
 )

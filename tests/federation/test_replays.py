@@ -25,6 +25,7 @@ def of(row, miner):
     return found["status"], found["reason"], found["fault"]
 
 
+@pytest.mark.slow
 def test_an_answer_is_refused_in_the_next_round_though_the_weights_did_not_move(federation, miners):
     replaying = federation.miner(program=REPLAYING)
     assert "learnt nothing" in federation.validator([miners[0], replaying], *NO_STEP, rounds=3).complaint()
@@ -70,6 +71,7 @@ def orders(shared, tmp_path):
     return book.signer, write
 
 
+@pytest.mark.slow
 async def test_an_older_order_is_refused_by_a_miner_that_was_killed_and_restarted(federation, orders):
     signer, write = orders
     first = federation.miner()

@@ -44,6 +44,7 @@ def test_it_trains_beside_one_that_the_validator_reaches(federation, miners, hot
     miner.interrupt()
 
 
+@pytest.mark.slow
 def test_only_the_named_miners_may_connect(federation, miners, hotkeys):
     port = free_port()
     stranger = miners[1].hotkey

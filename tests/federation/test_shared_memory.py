@@ -70,6 +70,7 @@ def test_speculation_changes_no_bit_and_is_dropped_if_the_gate_changes_the_step(
     assert settled == {"speculation kept 3", "speculation dropped 4", "speculation kept 5"}
 
 
+@pytest.mark.slow
 def test_shared_bytes_that_the_miner_has_not_signed_never_reach_the_model(federation, over_http):
     honest, cheat = train(federation, fault="other_bytes")
     assert trajectory(federation) == over_http
@@ -87,6 +88,7 @@ def test_without_segments_each_side_falls_back_to_http_with_one_line(federation)
     assert len(miner.lines("no shared memory")) == len(validator.lines("no shared memory")) == 1
 
 
+@pytest.mark.slow
 async def test_a_miner_behind_a_tunnel_gets_no_segment_although_its_address_is_loopback(federation):
     miner = start_miner(federation, "M1")
 

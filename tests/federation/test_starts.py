@@ -22,6 +22,7 @@ def test_miners_first(federation, miners):
     assert validator.lines("3 rounds in")
 
 
+@pytest.mark.slow
 @pytest.mark.gpt2_vocabulary
 def test_weights_and_gradients_in_half_the_bytes(federation, miners):
     validator = federation.validator(miners, "--codec.state", "bf16", "--codec.gradient", "bf16", rounds=2)

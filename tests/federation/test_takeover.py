@@ -20,6 +20,7 @@ async def test_the_leader_dies_for_good_twice_and_is_cut_off_once(federation):
     assert (found["not_in_ledger"], found["undelivered"]) == (0, 0)
 
 
+@pytest.mark.slow
 async def test_the_follower_says_how_to_promote_it_and_the_old_leader_follows(federation):
     async with open_pair(federation, "--takeover.lease", 2, etcd=False) as pair:
         leader, follower = await pair.in_step()

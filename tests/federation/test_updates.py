@@ -13,6 +13,7 @@ def received(row, hotkey):
     return "weights" if told["bytes_down"] > WHOLE else "updates" if told["bytes_down"] < WHOLE / 6 else told
 
 
+@pytest.mark.slow
 @pytest.mark.gpt2_vocabulary
 def test_miners_receive_the_weights_once_and_then_updates(federation, miners):
     seed = ("--run.seed", 77)  # these miners may have the first weights of other runs

@@ -25,6 +25,7 @@ from tests.gpu.isolated import isolated
 GPU = torch.device("cuda:0")
 
 
+@pytest.mark.slow
 @isolated
 def test_a_gpu_trains_as_the_cpu_does_and_copies_its_weights_once_a_round():
     second_device.install(capabilities=[(8, 6)])
@@ -68,6 +69,7 @@ def test_a_smaller_card_gives_up_the_average_and_then_the_optimizers_state():
         check_direct(config, GPU)
 
 
+@pytest.mark.slow
 @isolated
 def test_a_sequence_that_does_not_fit_is_recomputed_with_the_same_gradient():
     second_device.install()

@@ -17,6 +17,7 @@ def test_a_miner_out_of_memory_halves_its_micro_batch(gpus):
     miner.interrupt()
 
 
+@pytest.mark.slow
 @kinds("cuda")
 def test_a_miner_whose_gpu_holds_no_window_refuses_the_order_and_stays(gpus):
     miner = gpus.miner(memory=100_000_000)
@@ -25,6 +26,7 @@ def test_a_miner_whose_gpu_holds_no_window_refuses_the_order_and_stays(gpus):
     miner.interrupt()
 
 
+@pytest.mark.slow
 @kinds("cuda")
 @pytest.mark.parametrize("when", [0, 2])
 def test_a_miner_exits_after_a_lasting_error(gpus, when):
@@ -44,6 +46,7 @@ def test_a_miner_exits_after_a_lasting_error(gpus, when):
     assert len(miner.lines("answered in")) == max(0, when - 1)
 
 
+@pytest.mark.slow
 @kinds()
 def test_a_validator_without_memory_says_one_line(gpus):
     line = gpus.validator([gpus.miner()], memory=100_000_000).complaint()

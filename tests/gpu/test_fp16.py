@@ -51,6 +51,7 @@ def test_auto_is_fp16_where_only_that_has_tensor_cores():
     assert Exact.build(Gradient(), torch.device("cuda:2")).precision == "fp32"
 
 
+@pytest.mark.slow
 @isolated
 def test_the_log_passes_the_check_of_a_validator_in_fp32():
     second_device.install()
@@ -59,6 +60,7 @@ def test_the_log_passes_the_check_of_a_validator_in_fp32():
     assert cosine(log[0] - log[2], true_log[0] - true_log[2]) > 0.999
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compiled", [False, True])
 @isolated
 def test_small_gradients_survive(compiled):
@@ -77,6 +79,7 @@ def test_small_gradients_survive(compiled):
     assert [line.partition(":")[0] for line in said[1:]] == ["torch.compile is used"] * compiled
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "value", "lines"), [("ln_f.weight", 30.0, 0), ("h.0.mlp.c_proj.bias", 1e5, 1)])
 @isolated
 def test_an_overflow_costs_one_repetition_and_no_gradient(name, value, lines):

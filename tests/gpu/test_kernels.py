@@ -32,6 +32,7 @@ def gradient(strategy, device, windows=WINDOWS):
     return out.flat.cpu(), loss
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("device", "precision", "error"),
     [("cuda:1", "fp32", 1e-5), ("cuda:1", "bf16", 3e-2), ("cuda:1", "fp16", 3e-3), ("mps", "fp32", 1e-5)],
@@ -59,6 +60,7 @@ def test_a_plugin_serves_a_miner_on_a_gpu():
         assert (found[0].equal(wanted[0]), found[1]) == (True, wanted[1])
 
 
+@pytest.mark.slow
 @isolated
 def test_the_host_waits_no_more_often_for_more_micro_batches():
     second_device.install(numbers=False)
@@ -100,6 +102,7 @@ def test_the_second_gpu_is_asked_about_bf16_and_the_first_is_not_touched():
     assert "asked_about_cuda:0" not in second_device.counts["other"]
 
 
+@pytest.mark.slow
 @isolated
 def test_attention_on_mps_does_not_keep_its_probabilities():
     second_device.install(kind="mps")
@@ -113,6 +116,7 @@ def test_attention_on_mps_does_not_keep_its_probabilities():
     torch.testing.assert_close(*gradients)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("precision", ["bf16", "fp16"])
 @isolated
 def test_the_process_of_the_compilers_trial_takes_half_of_the_free_memory(precision):

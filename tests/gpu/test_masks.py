@@ -14,6 +14,7 @@ SHAPE = ModelShape(n_layer=1, n_head=2, n_embd=16, block_size=16, vocab_size=257
 LONG = pytest.mark.slow(ci=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("device", "precision", "most"),
     [

@@ -20,6 +20,7 @@ CONFIG = resolve(ValidatorConfig(model=Model("1x2x16x16")))
 WINDOWS = np.random.default_rng(0).integers(0, 50257, (2, 17), np.uint16)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["cuda", "mps"])
 @isolated
 def test_a_follower_that_wins_the_term_has_the_memory_that_it_began_with(kind):
@@ -61,6 +62,7 @@ def two_steps(memory):
     return held, [each.cpu() for each in results]
 
 
+@pytest.mark.slow
 @isolated
 def test_a_lean_run_takes_the_same_steps_and_audits_alike():
     second_device.install(capabilities=[(7, 5)])  # audits in fp32

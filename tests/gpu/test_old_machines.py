@@ -34,6 +34,7 @@ def machine(capability, driver, cuda="13.0"):
         yield
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("capability", "driver", "cuda", "words"),
     [

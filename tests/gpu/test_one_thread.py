@@ -39,6 +39,7 @@ def at_once(first, second):
     return results[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("work", ["evaluation", "checkpoint"])
 @isolated
 def test_a_validator_encodes_the_weights_beside_the_round_before(work):

@@ -176,6 +176,7 @@ def test_a_simulation(gpus, flags):
     assert json.loads(gpus.command(*argv, *small, *flags.split()))["final_val_loss"] < 10.8
 
 
+@pytest.mark.slow
 @kinds("mps")
 def test_the_doctor_tries_the_micro_batch_and_compares_with_the_cpu(gpus):
     argv = ("doctor", "miner", *gpus.common(), "--device", gpus.second, "--axon.port", 0, "--model.preset", "tiny")

@@ -53,6 +53,7 @@ def two_gpus(seconds=(1.0, 1.0)):
     thread.join()
 
 
+@pytest.mark.slow
 @isolated
 def test_two_gpus_give_the_gradient_of_one_cpu():
     with two_gpus() as (strategy, _):
@@ -60,6 +61,7 @@ def test_two_gpus_give_the_gradient_of_one_cpu():
     torch.testing.assert_close(found, gradient(Exact(2, "fp32"), "cpu")[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("windows", "seconds"), [(3, 3), (10, 8)])
 @isolated
 def test_a_gpu_of_a_quarter_of_the_speed_gets_what_it_finishes_in_time(windows, seconds):
@@ -102,6 +104,7 @@ def test_a_hang_of_nccl_is_named_with_its_remedy():
         connect(lambda _numbers: time.sleep(FOREVER))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("capabilities", "taken", "used", "why"),
     [

@@ -48,6 +48,7 @@ def streaming_order(optimizer):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", ["adamw", "muon"])
 @isolated
 def test_the_peak_exceeds_that_of_a_gradient_by_at_most_the_stated_buffers(optimizer):
@@ -68,6 +69,7 @@ def test_the_peak_exceeds_that_of_a_gradient_by_at_most_the_stated_buffers(optim
     assert stated - 2 < further <= stated, further
 
 
+@pytest.mark.slow
 @isolated
 def test_states_take_one_more_copy_of_the_weights_and_cross_to_the_host_once():
     second_device.install()
@@ -95,6 +97,7 @@ def test_states_take_one_more_copy_of_the_weights_and_cross_to_the_host_once():
     assert with_states["pinned_bytes"] == counts["pinned_bytes"]
 
 
+@pytest.mark.slow
 @kinds("cuda")
 def test_a_streaming_miner_on_a_gpu_passes_exact_checks(gpus):
     gpus.validator([gpus.miner("M0")], *STREAMING, rounds=4, drawing=True).ended(0)

@@ -60,6 +60,7 @@ def flag(miner, name, default=None):
     return words[words.index(name) + 1] if name in words else default
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("device", "used"), [("cuda:1", [1]), ("cuda:0", [0]), ("cuda", [0, 1]), ("auto", [0, 1])])
 @isolated
 def test_a_named_gpu_is_the_only_one_that_is_used(device, used):

@@ -33,6 +33,7 @@ def send(workspace, versions):
         incoming.feed(blobs[incoming.ref].body.data)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fp32", "bf16", "int8"])
 @isolated
 def test_only_encoded_bytes_cross_and_through_pinned_memory(name):
@@ -79,6 +80,7 @@ def test_updates_are_added_on_the_device():
     assert second_device.counts["round 3"]["h2d_bytes"] < weights.flat.nbytes / 50
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fp32", "bf16"])
 @isolated
 def test_a_wrong_digest_stops_the_computation_and_refuses_the_order(name):

@@ -9,6 +9,7 @@ from .parsers import PARSERS, opened
 CORPUS = Path(__file__).with_name("corpus")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PARSERS)
 def test_no_input_causes_a_fault(name):
     inputs = [file.read_bytes() for file in sorted((CORPUS / name).iterdir())]

@@ -35,6 +35,7 @@ async def test_unknown_keys_are_refused(name, while_serving):
     assert statuses == {403: 500}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["axon", "validator"])
 async def test_forged_signatures_are_refused(name, while_serving):
     async with PORTS[name]() as port:
@@ -42,6 +43,7 @@ async def test_forged_signatures_are_refused(name, while_serving):
     assert statuses == {401: 500}
 
 
+@pytest.mark.slow
 async def test_bodies_with_a_forged_sender_are_not_read(while_serving):
     async with PORTS["axon"]() as port:
         head = request(replace(port, path="/v1/work"), "POST", PEER, b"{}", **FORGED, **{"Content-Length": 1 << 20})
@@ -49,6 +51,7 @@ async def test_bodies_with_a_forged_sender_are_not_read(while_serving):
         assert (await while_serving(port.ask, sending)).keys() <= {0, 401}  # 0: reset, as the body was still on its way
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["axon", *PAGES])
 async def test_thousands_of_requests_at_once_end_the_connection(name, while_serving):
     async with PORTS[name]() as port:

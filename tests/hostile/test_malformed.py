@@ -18,6 +18,7 @@ REQUESTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PORTS)
 @pytest.mark.parametrize("case", REQUESTS)
 async def test_a_malformed_request_is_refused(caplog, name, case, promised):

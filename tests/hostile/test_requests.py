@@ -35,6 +35,7 @@ CASES = {  # method, headers, what follows them, statuses, reason in the miner's
 ALIKE = ("deflate bomb", "br bomb", "zstd bomb")  # refused by the same line as the gzip bomb
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "case", [pytest.param(case, marks=pytest.mark.slow(ci=False)) if case in ALIKE else case for case in CASES]
 )

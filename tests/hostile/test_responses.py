@@ -36,6 +36,7 @@ RESPONSES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", RESPONSES)
 async def test_a_hostile_response_is_refused(case, while_serving):
     sent, reason = RESPONSES[case]
@@ -66,6 +67,7 @@ SPARSER = {name for name in codec.CODECS.names if name.startswith(("top", "spars
 SPARSER -= {"top32", "sparse16", "signs32"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [pytest.param(name, marks=pytest.mark.slow(ci=False)) if name in SPARSER else name for name in codec.CODECS.names],

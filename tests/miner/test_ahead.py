@@ -71,6 +71,7 @@ class Run:
         return out.flat * len(windows) / WINDOWS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("done", [AHEAD, 2])
 async def test_the_answer_is_the_mean_over_what_was_computed_before_and_after_the_update(rig, done, monkeypatch):
     strategy, finishing = Watched(held=1 + done), asyncio.Event()
@@ -98,6 +99,7 @@ async def test_the_answer_is_the_mean_over_what_was_computed_before_and_after_th
     torch.testing.assert_close(values, early + run.gradient(2, slice(done, None)), rtol=2**-7, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("number", "steps", "changes"),
     [(3, 1, {}), (2, 2, {}), (1, 0, {"attempt": 1}), (2, 1, {"slot": 1}), (2, 1, {"windows": 2})],
@@ -126,6 +128,7 @@ async def test_the_order_of_another_validator_does_not_wait(rig):
     assert strategy.calls == [WINDOWS, 1, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes", [{"answer_codecs": ("fp32",)}, {"ext": {"ahead": {"pages": [10**6], "windows": [[0]]}}}]
 )
@@ -155,6 +158,7 @@ async def test_a_malformed_entry_is_refused(rig, ahead, reason):
     assert refusal.value.reason is reason
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("early", [AHEAD, 0])
 async def test_the_log_has_each_part_at_the_weights_that_the_order_allows(rig, early):
     strategy, seed = Watched(), "ab" * 32

@@ -52,6 +52,7 @@ async def request(miner, method, target, body=b"", headers=None, signer=1):
         return response.status, json.loads(text).get("reason") if text else None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "target", "status", "reason"),
     [
@@ -230,6 +231,7 @@ async def test_a_message_over_the_limit_is_refused_before_it_is_read(rig):
         assert await request(miner, "POST", "/v1/work", body) == (413, "too_large")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("closed", [True, False])
 async def test_a_broken_upload_goes_on_from_where_it_was(rig, closed):
     """Also if the old connection is still open, and the rest of its bytes arrives later."""
@@ -282,6 +284,7 @@ async def test_an_answer_can_be_fetched_from_the_middle_on(rig):
             assert await response.read() == whole.numpy().tobytes()[-8:]
 
 
+@pytest.mark.slow
 async def test_a_reader_is_cut_when_the_gradient_is_about_to_change(rig, signers):
     """A validator that reads so slowly that its own next order overtakes it gets no torn bytes."""
     from fedgpt2.types import ModelShape

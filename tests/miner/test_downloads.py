@@ -98,6 +98,7 @@ def incoming_for(blob):
     return Incoming(blob.ref, header_limit=0, open_data=lambda _header: memoryview(bytearray(blob.ref.length)))
 
 
+@pytest.mark.slow
 async def test_a_private_bucket_is_read_by_signed_urls_over_one_connection(rig):
     async with open_bucket() as bucket, rig() as running:
         validator = running.validator()
@@ -124,6 +125,7 @@ async def test_an_order_that_names_a_folder_leaves_after_the_upload(rig):
         assert (await exchanging).bytes_down < order.state[0].length / 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("released", [False, True])
 async def test_a_miner_that_waits_for_an_upload_is_not_taken_for_gone(rig, monkeypatch, released):
     monkeypatch.setattr(liveness, "time", SimpleNamespace(monotonic=itertools.count().__next__))
@@ -141,6 +143,7 @@ async def test_a_miner_that_waits_for_an_upload_is_not_taken_for_gone(rig, monke
         await exchanging
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("method", "cause"), [("PUT", "AccessDenied"), ("GET", "status 403")])
 async def test_after_a_refusal_the_validator_sends_the_weights_and_says_why_once(rig, capsys, method, cause):
     async with open_bucket() as bucket, rig() as running:

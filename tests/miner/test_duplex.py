@@ -107,6 +107,7 @@ async def throttled(address, resume, *, cut):
                 writer.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cut", [False, True])
 async def test_on_a_throttled_link_the_answer_arrives_before_the_update_ends(after_round_one, cut):
     resume = asyncio.Event()
@@ -126,6 +127,7 @@ async def test_on_a_throttled_link_the_answer_arrives_before_the_update_ends(aft
         assert lacking(await run.overtake(third)) == [third.state[-1].digest]
 
 
+@pytest.mark.slow
 async def test_a_download_from_the_mirror_outlasts_the_answer(after_round_one):
     async with open_bucket() as bucket, after_round_one(held=2 * STEPS) as run:
         bucket.delayed = "GET"
@@ -143,6 +145,7 @@ async def test_a_download_from_the_mirror_outlasts_the_answer(after_round_one):
         assert len(bucket.downloads) == 1
 
 
+@pytest.mark.slow
 async def test_an_update_counts_from_the_next_step_also_if_the_next_order_is_there_first(after_round_one):
     async def loss(*, in_step):
         async with after_round_one(held=2 * STEPS + in_step) as run:
@@ -158,6 +161,7 @@ async def test_an_update_counts_from_the_next_step_also_if_the_next_order_is_the
     assert await loss(in_step=1) != await loss(in_step=STEPS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changes", [{"patience": FOREVER}, {"windows": AHEAD + 1}])
 async def test_a_miner_waits_for_the_update_while_it_has_patience_or_steps_left(after_round_one, changes):
     async with after_round_one() as run:
@@ -168,6 +172,7 @@ async def test_a_miner_waits_for_the_update_while_it_has_patience_or_steps_left(
         assert isinstance(await run.validator.answer(work), Contribution)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_both", [True, False])
 async def test_the_next_order_makes_up_for_the_update_of_a_cancelled_one(after_round_one, has_both):
     async with after_round_one() as run:
@@ -183,6 +188,7 @@ async def test_the_next_order_makes_up_for_the_update_of_a_cancelled_one(after_r
         assert (await run.validator.answer(work)).parent == third.parent
 
 
+@pytest.mark.slow
 async def test_after_a_wrong_update_the_miner_asks_for_the_complete_weights(after_round_one, caplog):
     caplog.set_level("INFO", "fedgpt2.miner.ahead")
     async with after_round_one() as run:
@@ -196,6 +202,7 @@ async def test_after_a_wrong_update_the_miner_asks_for_the_complete_weights(afte
         assert (await run.validator.answer(work)).parent == third.parent
 
 
+@pytest.mark.slow
 async def test_the_turn_lasts_until_the_update_has_arrived(after_round_one, virtual_clock):
     async with after_round_one() as run:
         accepted = await run.overtake(run.next(2))
@@ -214,6 +221,7 @@ async def test_the_turn_lasts_until_the_update_has_arrived(after_round_one, virt
         assert (await run.validator.answer(work)).parent == third.parent
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_update", [True, False])
 async def test_a_validator_that_takes_over_is_asked_for_weights_that_it_has(after_round_one, has_update):
     async with after_round_one() as run:

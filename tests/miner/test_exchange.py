@@ -37,6 +37,7 @@ async def test_a_whole_exchange_gives_the_models_own_gradient(rig, corpus):
         assert any("admitted" in line and "weight 0.250" in line for line in miner.said)
 
 
+@pytest.mark.slow
 async def test_rounds_follow_each_other_in_the_same_buffers(rig, corpus):
     async with rig() as miner:
         validator = miner.validator()

@@ -63,6 +63,7 @@ def quick(monkeypatch):
     monkeypatch.setattr(dial, "_POLL_INTERVAL", 0.0)
 
 
+@pytest.mark.slow
 async def test_single_flipped_bits_cost_no_round_and_blame_nobody(rig, serving, quick):  # noqa: F811
     async with rig() as miner:
         line = NoisyLine(miner.address.port)

@@ -260,6 +260,7 @@ async def request(validator, port, method, target, length=0):
     return reader, writer
 
 
+@pytest.mark.slow
 async def test_an_answer_that_is_being_fetched_keeps_others_out_however_long_it_takes(rig, monkeypatch):
     monkeypatch.setattr(scheduler, "_HOLD_SECONDS", 0.2)
     shape = ModelShape(n_layer=1, n_head=1, n_embd=64, block_size=16)  # 13 MB: more than the buffers on the way hold
@@ -386,6 +387,7 @@ async def test_a_computation_cancelled_twice_still_writes_and_keeps_the_miner_bu
     assert not caplog.records  # of an exception that nobody retrieved
 
 
+@pytest.mark.slow
 async def test_a_plugin_that_never_returns_does_not_keep_the_miner_busy(rig, promised):
     hangs = registry.build(Gradient(strategy="plugin", plugin="tests.training.gradient.plugins:hangs"), CPU)
     async with rig(hangs) as miner:
@@ -563,6 +565,7 @@ async def test_text_that_cannot_be_read_is_a_typed_failure(rig, monkeypatch):
         await validator.answer(await validator.ask(order))  # the same order, when the text can be read again
 
 
+@pytest.mark.slow
 async def test_another_model_takes_new_buffers(rig):
     async with rig() as miner:
         validator = miner.validator()
@@ -585,6 +588,7 @@ async def test_no_memory_is_a_typed_refusal(rig, monkeypatch):
         await validator.answer(await validator.ask(validator.order()))
 
 
+@pytest.mark.slow
 async def test_a_body_in_another_tensor_order_is_understood(rig):
     import json
     import struct

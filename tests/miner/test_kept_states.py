@@ -232,6 +232,7 @@ def test_four_runs_of_a_validator_can_have_an_open_check(states, folder):
     assert files(folder) == "bcef"
 
 
+@pytest.mark.slow
 @given(draws=st.lists(st.none() | st.sampled_from("xy"), max_size=20), delay=st.integers(0, 12))
 def test_however_late_the_receipts_are_the_last_drawn_state_is_there(draws, delay):
     states = KeptStates()

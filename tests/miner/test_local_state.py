@@ -65,17 +65,20 @@ def steady(tmp_path: Path) -> dict[int, tuple[bytes, ...]]:
     return {number: work(kept, at(number)) for number in range(1, 6)}
 
 
+@pytest.mark.slow
 def test_a_restart_changes_nothing(tmp_path: Path, steady: dict[int, tuple[bytes, ...]]) -> None:
     for number in range(1, 6):
         assert work(state(tmp_path / "often"), at(number)) == steady[number]
 
 
+@pytest.mark.slow
 def test_a_repeated_round_starts_from_the_state_before_it(tmp_path: Path, steady: dict[int, tuple[bytes, ...]]) -> None:
     kept = state(tmp_path / "back")
     for number in (1, 2, 3, 4, 3, 3, 4, 5):
         assert work(kept, at(number)) == steady[number]
 
 
+@pytest.mark.slow
 def test_a_run_that_goes_far_back_keeps_its_oldest_state(tmp_path: Path, steady: dict[int, tuple[bytes, ...]]) -> None:
     kept = state(tmp_path / "far")
     for number in range(1, 6):
@@ -120,6 +123,7 @@ def test_the_effect_of_an_unused_answer_is_undone_once(tmp_path: Path) -> None:
     assert contents(kept) == once
 
 
+@pytest.mark.slow
 def test_runs_share_nothing(tmp_path: Path, steady: dict[int, tuple[bytes, ...]]) -> None:
     kept = state(tmp_path / "runs")
     for number in (1, 2, 3):
@@ -130,6 +134,7 @@ def test_runs_share_nothing(tmp_path: Path, steady: dict[int, tuple[bytes, ...]]
     assert len(list((tmp_path / "runs").iterdir())) == 3
 
 
+@pytest.mark.slow
 def test_a_damaged_state_is_left_out(
     tmp_path: Path, steady: dict[int, tuple[bytes, ...]], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -157,6 +162,7 @@ def test_a_new_run_begins_with_an_empty_state() -> None:
     assert kept.optimizer.steps == 0
 
 
+@pytest.mark.slow
 def test_a_validator_cannot_touch_the_state_for_another(tmp_path: Path, steady: dict[int, tuple[bytes, ...]]) -> None:
     """It may name the other's `run_id`, which is no secret."""
     kept = state(tmp_path / "two")
@@ -166,6 +172,7 @@ def test_a_validator_cannot_touch_the_state_for_another(tmp_path: Path, steady: 
         assert work(kept, at(number)) == steady[number]
 
 
+@pytest.mark.slow
 def test_a_model_that_does_not_fit_harms_no_other_run(tmp_path: Path, steady: dict[int, tuple[bytes, ...]]) -> None:
     def new(weights: FlatState, spec: ModelSpec) -> FlatOptimizer:
         if weights.schema["wpe.weight"][0] > ORDER.model.block_size:

@@ -124,6 +124,7 @@ REFUSALS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("order", "reason"), REFUSALS)
 def test_what_does_not_fit_is_refused_with_its_reason(order, reason):
     with pytest.raises(Refused) as refusal:

@@ -76,6 +76,7 @@ def offering(validator, *pages, round=0, **changes):
     return validator.order(round, ext={"pages": [[blob.ref.digest, blob.ref.length] for blob in pages]}, **changes)
 
 
+@pytest.mark.slow
 async def test_the_gradient_is_that_of_a_miner_with_the_text_which_is_sent_nothing(rig):
     async with rig() as miner:
         own, sent = await offer(miner.validator())
@@ -96,6 +97,7 @@ def leading(miner, corpus):
     return Validator(usual.signer, usual.miner, corpus, usual.client)
 
 
+@pytest.mark.slow
 async def test_in_shuffled_epochs_a_friend_is_sent_only_the_tokens_on_which_it_trains(rig, shuffled):
     async with rig() as miner:
         own, _ = await offer(leading(miner, shuffled))
@@ -116,6 +118,7 @@ async def test_sequences_that_do_not_exist_are_refused(rig, shuffled, monkeypatc
     assert refusal.value.reason in (Reason.WRONG_ASSIGNMENT, Reason.TOO_LARGE)
 
 
+@pytest.mark.slow
 async def test_a_page_is_sent_once_also_across_a_restart_unless_its_copy_is_damaged(rig, tmp_path, corpus):
     async with rig(text=NO_TEXT) as miner:
         gradient, sent = await offer(miner.validator())
@@ -145,6 +148,7 @@ async def test_without_the_operators_leave_the_miner_gets_one_line_with_both_way
     assert all("--data.source" in text and "--data.share" in text for text in (line, str(failure.value)))
 
 
+@pytest.mark.slow
 async def test_no_miner_runs_a_chat_template_so_the_operators_own_get_its_pages(rig, tmp_path):
     path = save(tmp_path / "a.jsonl", lines({"question": f"Who is {i}?", "answer": "A goat."} for i in range(300)))
     template = ChatTemplate("{% for message in messages %}{{ message.content }}<|endoftext|>{% endfor %}")
@@ -298,6 +302,7 @@ JSON = st.recursive(st.none() | st.integers() | st.text(max_size=3) | st.just("a
 GOLDEN = Path(__file__).parents[1] / "golden" / "pages.json"
 
 
+@pytest.mark.slow
 @given(JSON)
 def test_any_entry_for_pages_is_read_exactly_or_refused(listed):
     order = msgspec.structs.replace(decode(json.loads(GOLDEN.read_text())["order"], Order), ext={"pages": listed})

@@ -43,6 +43,7 @@ def test_the_residual_decays_by_rounds_whatever_their_codecs():
     assert not hasattr(state, "optimizer")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("budget", [None, WriteBudget(math.inf)])
 def test_repeated_rounds_and_restarts_change_no_answer(tmp_path, budget):
     steady = LocalState(None, CPU)

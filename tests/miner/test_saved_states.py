@@ -48,6 +48,7 @@ def test_repeated_rounds_and_unused_answers_are_as_with_a_write_per_round(tmp_pa
     assert bool(on_disk(tmp_path)) is (began == ALWAYS)
 
 
+@pytest.mark.slow
 def test_a_clean_end_loses_nothing(tmp_path, timed):
     kept, steady = timed(WriteBudget(NEVER)), state(tmp_path / "steady")
     for number in range(1, 10):
@@ -101,6 +102,7 @@ def test_rounds_go_on_while_a_state_is_written_and_do_not_change_it(tmp_path, ti
     assert contents(restarted) == first
 
 
+@pytest.mark.slow
 def test_runs_that_take_turns_share_nothing(tmp_path, timed):
     kept, steady = timed(WriteBudget(NEVER)), state(tmp_path / "steady")
     for number in (1, 2, 3):

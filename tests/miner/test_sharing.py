@@ -73,6 +73,7 @@ async def test_a_turn_that_is_too_long_ends_only_if_another_validator_waits(rig,
         assert large.task.exception() is None or large.task.exception().reason is Reason.LATE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("memory", "sent_again"), [(1 << 40, False), (1 << 20, True)])
 async def test_each_run_finds_its_weights_again_if_the_memory_allows(rig, monkeypatch, memory, sent_again):
     monkeypatch.setattr("fedgpt2.miner.workspace.physical_memory", lambda: memory)

@@ -84,6 +84,7 @@ class Gated:
         return EXACT(*arguments, **more)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("finished", [False, True])
 async def test_a_successor_that_orders_the_same_work_gets_it_without_a_second_computation(rig, finished):
     strategy = Gated()

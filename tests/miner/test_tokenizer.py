@@ -48,6 +48,7 @@ def validator_with(miner, source, tokenizer, *, manifest_names=None):
     return validator, {"tokenizer": [blob.ref.digest, blob.ref.length]}
 
 
+@pytest.mark.slow
 async def test_it_is_sent_once_and_golden(rig, source, tokenizer, own_text, golden):
     async with rig(text=own_text) as miner:
         validator, ext = validator_with(miner, source, tokenizer)
@@ -76,6 +77,7 @@ async def test_order_and_manifest_must_name_the_same_one(rig, source, tokenizer,
         assert await reason_for(validator, validator.order(3, ext=huge)) == Reason.TOO_LARGE
 
 
+@pytest.mark.slow
 async def test_a_harmful_one_fails_its_order_and_the_miner_goes_on(rig, source, tokenizer, own_text, monkeypatch):
     async with rig(text=own_text) as miner:
         validator, ext = validator_with(miner, source, CustomTokenizer(harmful()["panic"], 0))

@@ -36,6 +36,7 @@ def share(stakes, seconds, *, pause=0.5, miners=1, until=600.0, begins=None):
 A, B, C = (("a", "run"), ("b", "run"), ("c", "run"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stakes", [(1, 1, 1), (5, 3, 2), (4, 2, 1), (7, 2, 1)])
 def test_rounds_follow_the_stakes(stakes):
     rounds = share(dict(zip("abc", stakes, strict=True)), {A: 5.0, B: 5.0, C: 5.0}, miners=3)
@@ -49,6 +50,7 @@ def test_large_orders_gain_no_time():
     assert small * 2.0 == pytest.approx(600, rel=0.2)
 
 
+@pytest.mark.slow
 def test_many_runs_gain_no_time_and_take_turns():
     *many, single = share({}, {("a", "1"): 2.0, ("a", "2"): 2.0, ("a", "3"): 2.0, B: 2.0})
     assert sum(many) == pytest.approx(single, rel=0.1)

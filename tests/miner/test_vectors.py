@@ -140,12 +140,14 @@ def test_the_vectors_are_the_requests_of_the_conformance_command(golden):
     assert unsigned(written()) == unsigned(golden["requests"])
 
 
+@pytest.mark.slow
 async def test_the_miner_answers_every_request_as_the_vectors_say(rig, golden, monkeypatch):
     monkeypatch.setattr(time, "time_ns", lambda: golden["clock"] * 10**9)
     async with rig() as miner:
         await asyncio.to_thread(check_requests, miner.address.port, golden["requests"])
 
 
+@pytest.mark.slow
 def test_the_numpy_miner_answers_every_request_as_the_vectors_say(golden, example, monkeypatch, tmp_path):
     monkeypatch.setattr(time, "time_ns", lambda: golden["clock"] * 10**9)
     text = example.Text(ROOT / "src" / "fedgpt2" / "data" / "assets")

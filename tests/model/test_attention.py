@@ -20,6 +20,7 @@ def both_passes(attend, qkv):
     return out.detach(), qkv.grad
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tokens", [1, 2, 255, 256, 257, 600])
 @pytest.mark.parametrize(("windows", "heads"), [(2, 3), (1, 3), (2, 1), (1, 1)])
 def test_both_passes_are_torch_s_own(windows, heads, tokens):

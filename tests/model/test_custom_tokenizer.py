@@ -53,6 +53,7 @@ def test_padding_truncation_and_dropout_are_not_applied(tokenizer):
     assert np.array_equal(loaded.encode(TEXTS[0]), tokenizer.encode(TEXTS[0]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "dtype"), [(1 << 16, np.uint16), ((1 << 16) + 1, np.uint32)])
 def test_tokens_are_as_wide_as_the_largest_id_needs(size, dtype):
     model = json.loads(changed())["model"]
@@ -60,6 +61,7 @@ def test_tokens_are_as_wide_as_the_largest_id_needs(size, dtype):
     assert (tokens.tolist(), tokens.dtype) == ([size - 1], dtype)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "cause"),
     [
@@ -92,6 +94,7 @@ def test_invalid_and_oversized_files_are_refused():
             CustomTokenizer(file, 0)
 
 
+@pytest.mark.slow
 def test_a_file_must_be_what_its_reference_states(tokenizer):
     ref = tokenizer.name
     assert CustomTokenizer.named(ref, tokenizer.file).name == ref

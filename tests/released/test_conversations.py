@@ -22,6 +22,7 @@ def unpacked(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TEMPLATES)
 def test_a_resumed_run_its_peers_and_a_run_without_masks_have_the_same_pages(name):
     manifest = Manifest.from_bytes(Path(f"{name}.manifest").read_bytes())
@@ -32,6 +33,7 @@ def test_a_resumed_run_its_peers_and_a_run_without_masks_have_the_same_pages(nam
         assert tokens_digest(corpus) == Path(f"{name}.sha256").read_text()
 
 
+@pytest.mark.slow
 def test_the_stored_run_goes_on():
     begun = read_manifest(Path("run"))
     model = {"preset": "1x1x8x16", "vocabulary": 300}

@@ -73,6 +73,7 @@ def half(task: Task):
     return task.gradient(task.weights, task.windows[:1])
 
 
+@pytest.mark.slow
 def test_liars_behaviours_observers_and_results(config):
     rows = Rows()
     result = simulate(config, rows, behaviours=dict.fromkeys(range(4), half), attack=Mirror)
@@ -90,6 +91,7 @@ def test_liars_behaviours_observers_and_results(config):
     assert Ranking(**stated["ranking"]) == result.config.ranking
 
 
+@pytest.mark.slow
 async def test_a_derived_observer_reads_a_round_as_a_dict(config):
     stop, seen = Stop(), []
 
@@ -110,6 +112,7 @@ def test_a_shape_is_a_dataclass():
     assert ModelShape(**dataclasses.asdict(shape)) == shape
 
 
+@pytest.mark.slow
 def test_the_package_installs_no_import_hook():
     code = "import sys; before = list(sys.meta_path); import fedgpt2.network.loop; assert sys.meta_path == before"
     subprocess.run([sys.executable, "-c", code], check=True)

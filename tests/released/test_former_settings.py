@@ -34,6 +34,7 @@ def simulated(tmp_path, name, line):
     return [json.loads(each) for each in (tmp_path / name / "rounds.jsonl").read_text().splitlines()]
 
 
+@pytest.mark.slow
 def test_beta1_is_the_decay_of_adams_first_moment(tmp_path):
     line = "--optimizer.name adamw --optimizer.lr 0.01 --ranking.rule off --optimizer."
     old, new, other = (simulated(tmp_path, each, line + each) for each in ("beta1=0.3", "momentum=0.3", "beta1=0.9"))
@@ -58,6 +59,7 @@ def test_min_lr_is_the_rate_at_the_end_of_the_cosine(line, peak, least):
     assert learning_rate(config, Position(11, 0, 8192)) == pytest.approx(least)
 
 
+@pytest.mark.slow
 def test_a_rate_of_zero_keeps_the_weights_and_no_tokens_score_nobody(tmp_path, capsys):
     rounds = simulated(tmp_path, "run", "--optimizer.lr 0 --ranking.tokens 0")
     assert {line["lr"] for line in rounds} == {0.0}
@@ -75,6 +77,7 @@ def test_the_run_chooses_for_auto_and_for_a_zero_beside_a_later_setting(line):
     assert budget(config.ranking, [4096] * 4).gradient > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rule", "measured"),
     [("contribution", "products"), pytest.param("auto", "traces", marks=pytest.mark.slow(ci=False))],
@@ -102,6 +105,7 @@ def test_plain_prints_lines(command):
     assert settings(command, "--run.plain false").log.format == "auto"
 
 
+@pytest.mark.slow
 def test_head_is_looked_for_in_the_ledger(tmp_path, capsys):
     simulated(tmp_path, "run", "--rounds 1")
     capsys.readouterr()

@@ -137,6 +137,7 @@ def test_a_frozen_algorithm_keeps_its_former_path(former, today):
     assert pkgutil.resolve_name(f"fedgpt2.{former}") is pkgutil.resolve_name(f"fedgpt2.compat.{today}")
 
 
+@pytest.mark.slow
 def test_type_checkers_find_the_documented_paths():
     surfaces = "".join(path.read_text() for path in HERE.glob("surface-*.txt"))
     offering = {path for modules in MODULES.values() for path, calls in modules.items() if calls}

@@ -10,6 +10,7 @@ from tests.model.bases.conftest import move_to  # noqa: F401
 from tests.released.archives import unpack
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_samples")
 def test_both_runs_go_on_and_the_first_does_not_destroy_the_base_of_the_second(tmp_path, move_to):  # noqa: F811
     project = unpack("project", tmp_path).rename(tmp_path / "renamed")

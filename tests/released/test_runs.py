@@ -40,6 +40,7 @@ def as_json(value):
     return msgspec.json.decode(msgspec.json.encode(value))
 
 
+@pytest.mark.slow
 def test_every_record_is_read_whole_and_the_ledger_stays_unchanged(federation, name):
     file = federation.folder / name / "ledger.sqlite"
     stored = file.read_bytes()
@@ -51,12 +52,14 @@ def test_every_record_is_read_whole_and_the_ledger_stays_unchanged(federation, n
     assert file.read_bytes() == stored
 
 
+@pytest.mark.slow
 def test_it_is_ranked_as_before(federation, name):
     for kind, flags in {"ranking": (), "replay": ("--replay",)}.items():
         then = read(federation, f"{name}.{kind}.json")
         assert like(ranking(federation, name, *flags), then) == then
 
 
+@pytest.mark.slow
 def test_it_is_exported_as_before(federation, name):
     fedgpt2.export(name, "model", bases=[f"{name}-base"])
     then = read(federation, f"{name}.export.json")
@@ -67,6 +70,7 @@ def test_it_is_exported_as_before(federation, name):
     torch.testing.assert_close(weights, load_file(f"{name}.export.safetensors"), rtol=0, atol=tolerance)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["streamed", "checked"], indirect=True)
 def test_a_restart_knows_all_rounds_of_a_ledger_with_a_summary(federation, name):
     with closing(Ledger(federation.folder / name / "ledger.sqlite")) as ledger:
@@ -144,6 +148,7 @@ def test_it_goes_on_as_its_version_did(federation, name):
             assert now["train_loss"] == pytest.approx(wanted["train_loss"], abs=tolerance)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["checked"], indirect=True)
 def test_a_streaming_run_goes_on_and_remembers_who_failed_its_checks(federation, name):
     shirker = write_hotkey(federation.wallets, "miners", SHIRKER)
@@ -154,6 +159,7 @@ def test_a_streaming_run_goes_on_and_remembers_who_failed_its_checks(federation,
         assert now["roster"] == wanted["roster"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["sparse"], indirect=True)
 def test_a_run_with_planned_codecs_keeps_sparse_gradients_and_computing_ahead(federation, name):
     """The first new round is planned by the slow links and miners in the records, whatever this machine does."""
@@ -167,6 +173,7 @@ def test_a_run_with_planned_codecs_keeps_sparse_gradients_and_computing_ahead(fe
     assert all([miner["status"] for miner in row["miners"]] == ["admitted"] * 2 for row in rows)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["joined"], indirect=True)
 def test_a_host_goes_on_alone_and_its_friend_keeps_its_verified_tokens(federation, name):
     friend = write_hotkey(federation.wallets, "miners", HONEST[0])

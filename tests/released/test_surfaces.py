@@ -40,6 +40,7 @@ def unknown(defaults, argv):
     return False
 
 
+@pytest.mark.slow
 def test_their_settings_are_accepted_as_flags_variables_and_keys(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for name in [name for name in os.environ if name.startswith("FEDGPT2_")]:

@@ -28,6 +28,7 @@ def released(folder):
     return settings_of(folder, folder.parents[2] / "cache"), manifest, folder.with_suffix(".sha256").read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", RIGHT)
 def test_a_text_that_was_read_rightly_keeps_its_scheme_in_a_new_run(texts, name):
     config, manifest, digest = released(texts / "right" / name)
@@ -35,6 +36,7 @@ def test_a_text_that_was_read_rightly_keeps_its_scheme_in_a_new_run(texts, name)
     assert (corpus.manifest, tokens_digest(corpus), manifest.scheme) == (manifest, digest, RIGHT[name])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", WRONG)
 def test_a_run_that_began_with_a_misreading_keeps_it_and_a_new_one_has_scheme_3(texts, name):
     config, manifest, digest = released(texts / "wrong" / name)

@@ -42,6 +42,7 @@ def failures(checks):
     return [check for check in checks if check.required and not check.passed]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("precision", ["fp32", "bf16"])
 async def test_the_miner_of_the_package_passes(checks, precision):
     made = await checks(precision)
@@ -180,6 +181,7 @@ READING = (KeptStates, "read")
 SKETCH = "Sketch of the windows 7 to 7 of round"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "fault", "rule", "words"),
     [
@@ -214,6 +216,7 @@ async def test_the_first_failure_names_the_fault(checks, monkeypatch, method, fa
     assert words in first.got
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "choice", "notes"), [(READING, short_pieces, 0), (ROUNDING, no_distance, 1)], ids=["pieces", "distance"]
 )

@@ -63,6 +63,7 @@ def offers(role):
     return st.sets(st.sampled_from([*codec.names(role), "unknown"]))
 
 
+@pytest.mark.slow
 @settings(derandomize=True, max_examples=200, deadline=None)
 @given(
     st.builds(
@@ -157,6 +158,7 @@ def train(running, config, tmp_path):
     return run
 
 
+@pytest.mark.slow
 async def test_miners_with_only_fp32_change_neither_the_weights_nor_anybodys_share(train):
     usual, _ = await train("usual", [(Substitutes(), seed) for seed in range(4)])
     plain = Substitutes("fp32", "fp32")
@@ -168,6 +170,7 @@ async def test_miners_with_only_fp32_change_neither_the_weights_nor_anybodys_sha
         assert [(each.norm, each.weight) for each in one.miners] == [(each.norm, each.weight) for each in other.miners]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fp32", "bf16"])
 async def test_a_copy_in_another_codec_is_still_a_copy(train, name):
     records, _ = await train("run", [*((Substitutes(), seed) for seed in range(3)), (Substitutes("fp32", name), 0)])

@@ -56,6 +56,7 @@ def kept(run):
     return number
 
 
+@pytest.mark.slow
 def test_it_ends_with_the_best_weights_and_its_advice_continues_it(train):
     run, _ = train(50, patience=2)
     assert (max(run.val_loss()), kept(run)) == (TURN + 2, TURN)
@@ -66,6 +67,7 @@ def test_it_ends_with_the_best_weights_and_its_advice_continues_it(train):
     assert (max(run.val_loss()), kept(run)) == (TURN + 4, TURN)
 
 
+@pytest.mark.slow
 def test_a_run_that_was_over_goes_on_improving(train):
     assert kept(train(1, patience=5)[0]) == 1
     assert kept(train(TURN + 1)[0]) == TURN
@@ -88,6 +90,7 @@ def test_losses_on_other_windows_are_not_compared_and_a_better_average_is_kept(c
     assert best.weights.flat.equal(average)
 
 
+@pytest.mark.slow
 def test_a_rise_within_the_noise_neither_wins_nor_soon_ends_the_run(train, monkeypatch):
     monkeypatch.setattr("fedgpt2.validator.step.best.noise", lambda *_: 100.0)
     run, _ = train(50, patience=2)

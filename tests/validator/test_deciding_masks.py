@@ -62,6 +62,7 @@ async def decided(typed, *names):
     return masks, lines
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["plugin", "fourth"])
 async def test_a_run_does_without_masks_for_a_named_miner_unless_the_loss_is_typed(config, name):
     masks, (line,) = await decided(config, "new", name)
@@ -76,6 +77,7 @@ async def test_masks_stay_if_nobody_gains_from_losing_them(config):
     assert await decided(config, "new", "first") == (True, [])
 
 
+@pytest.mark.slow
 async def test_few_conversations_need_a_miner_that_takes_masks(config, tmp_path):
     write_conversations(tmp_path / "chat.jsonl", 50)
     masks, _ = await decided(config, "new", "plugin")
@@ -89,6 +91,7 @@ async def test_a_typed_loss_is_no_obstacle_on_plain_text(config):
     assert await decided(plain, "fourth") == (True, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("masks", "later"), [(True, "fourth"), (False, "new")])
 async def test_a_run_that_was_killed_before_its_first_checkpoint_keeps_its_decision(config, masks, later):
     stored = resolve_for_run(config if masks else with_loss_on_all(config))
@@ -116,6 +119,7 @@ def test_a_miner_is_told_what_the_data_set_needs(config, tmp_path):
     assert why("plugin", **{"data.source": str(note)}) is None
 
 
+@pytest.mark.slow
 def test_a_run_reads_its_data_as_version_0_3_only_for_a_named_peer_that_needs_it(config, tmp_path):
     released = [NamedPeer("follower F", lambda _manifest: True, knows_split=False)]
     said = []

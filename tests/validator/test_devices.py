@@ -42,6 +42,7 @@ def rows_on(kind, n=5):
     return rows, [*(row.to(kind) for row in rows[:-2]), *rows[-2:]]
 
 
+@pytest.mark.slow
 @kinds
 @isolated
 def test_every_rule_gives_the_aggregate_of_the_cpu(kind):
@@ -54,6 +55,7 @@ def test_every_rule_gives_the_aggregate_of_the_cpu(kind):
         torch.testing.assert_close(found.cpu(), wanted, atol=1e-4, rtol=0)
 
 
+@pytest.mark.slow
 @kinds
 @isolated
 def test_projections_and_inner_products_are_those_of_the_cpu(kind):
@@ -64,6 +66,7 @@ def test_projections_and_inner_products_are_those_of_the_cpu(kind):
     assert inner([row * 1e25 for row in mixed], 1) == pytest.approx(inner([row * 1e25 for row in rows], 1))
 
 
+@pytest.mark.slow
 @kinds
 @isolated
 def test_sparse_rows_give_the_results_of_the_cpu_wherever_they_are(kind):
@@ -81,6 +84,7 @@ def test_sparse_rows_give_the_results_of_the_cpu_wherever_they_are(kind):
     assert_near(*(excesses([matrix(row, WIDTH) for row in each], texts) for each in (mixed, rows)))
 
 
+@pytest.mark.slow
 @kinds
 @isolated
 def test_a_norm_is_finite_if_and_only_if_all_values_are(kind):
@@ -165,12 +169,14 @@ def test_the_estimate_covers_the_audits_of_gpt2_small():
     assert second_device.state.peak <= 0.95 * estimate
 
 
+@pytest.mark.slow
 @isolated
 def test_audits_use_spare_memory_and_leave_half_of_it():
     estimate = audit_gpt2_small(3)
     assert 1.25 * estimate < second_device.state.peak <= 2 * estimate
 
 
+@pytest.mark.slow
 @kinds
 @isolated
 def test_the_matches_of_an_audit_are_those_of_the_cpu(kind):
@@ -190,6 +196,7 @@ def test_the_matches_of_an_audit_are_those_of_the_cpu(kind):
     torch.testing.assert_close(matches(kind), matches("cpu"), atol=1e-2, rtol=1e-3)
 
 
+@pytest.mark.slow
 @kinds
 @isolated
 def test_a_device_with_too_little_memory_is_refused_in_one_line(kind):

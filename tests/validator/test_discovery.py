@@ -307,6 +307,7 @@ async def test_nobody_displaces_a_miner_by_publishing_its_address(monkeypatch):
         assert not found.notices
 
 
+@pytest.mark.slow
 async def test_a_miner_with_other_software_is_named_once(monkeypatch, orders):
     found = Found(MINERS[:2], monkeypatch)
     found.clients[0].package, found.clients[0].failure = "other 7", REFUSED

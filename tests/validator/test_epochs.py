@@ -78,6 +78,7 @@ def every_sequence(corpus):
     return Counter(row.tobytes() for row in corpus.sequences([Range(0, 0, corpus.count_epoch())]).tokens)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "miners", [n if n in (1, 4) else pytest.param(n, marks=pytest.mark.slow(ci=False)) for n in range(1, 21)]
 )

@@ -19,6 +19,7 @@ def near(one: object, other: object, lengths: float) -> bool:
     return bool(np.abs(np.asarray(one) - np.asarray(other)).max() <= 3e-6 * lengths)
 
 
+@pytest.mark.slow
 @given(st.integers(1, 5), st.integers(1, 300_000), st.integers(0, 3))
 def test_products_are_right_to_a_few_millionths(n: int, d: int, k: int) -> None:
     xs, free = rows(n, d, 1), list(zip([AGGREGATE, MOMENT, AGGREGATE], rows(3, d, 2), strict=True))[:k]
@@ -38,6 +39,7 @@ def test_products_are_right_to_a_few_millionths(n: int, d: int, k: int) -> None:
         assert near(found.contributions_baseline, right.contributions_baseline, d)
 
 
+@pytest.mark.slow
 @given(st.integers(1, 200_000), st.integers(1, 4))
 def test_a_few_rows_and_all_rows_give_the_same(d: int, first: int) -> None:
     made = rows(5, d)

@@ -15,6 +15,7 @@ from tests.validator.test_collector import REFUSED, Miners, collect, fails, link
 LATE = fails(NetworkError(Reason.LATE, "no answer by the deadline"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("own", "answering", "others", "f", "applied"),
     [

@@ -65,6 +65,7 @@ def committed(run):
 DONE = [(1, "admitted"), (2, "admitted")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failure", [ASLEEP, CLOCK, NetworkError(Reason.CUT_OFF)], ids=lambda each: each.reason)
 async def test_rounds_that_burn(running, config, failure):
     """A round without a gradient is not committed, does not count, and is said once."""

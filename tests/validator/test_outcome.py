@@ -48,6 +48,7 @@ def test_a_short_trial_with_a_usual_rate_may_end_where_it_began():
     assert why_nothing_learnt(rounds(4.0, lr=1e-3)) is None
 
 
+@pytest.mark.slow
 @pytest.mark.federation
 def test_a_validator_fails_with_an_absurd_rate_and_learns_without_it(tmp_path, words):
     small = {"device": "cpu", "wallet": {"path": tmp_path}, "observer": fedgpt2.Observer()}

@@ -120,6 +120,7 @@ def postbox(corpus):
     return start
 
 
+@pytest.mark.slow
 async def test_it_takes_part_in_rounds_next_to_a_dialled_miner(opened, corpus, config, postbox, tmp_path):
     config = with_settings(config, aggregation={"rule": "mean"})
     with opened(config) as (directory, training, _):

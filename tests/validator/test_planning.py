@@ -67,6 +67,7 @@ def orders(records):
     return [[miner.tokens // 16 for miner in record.miners] for record in records]
 
 
+@pytest.mark.slow
 async def test_a_faster_miner_gets_more_text_and_the_console_says_so(running, planned):
     records, lines = await train(running, replace(planned, rounds=6), two(0.03, 0.01))
     assert orders(records)[0] == [8, 8]
@@ -78,6 +79,7 @@ async def test_a_faster_miner_gets_more_text_and_the_console_says_so(running, pl
     assert sum("a larger --optimizer.batch" in line for line in lines) == 1
 
 
+@pytest.mark.slow
 async def test_rounds_that_were_taken_back_have_the_same_orders_again(running, planned):
     first, _ = await train(running, replace(planned, rounds=4), two(0.03, 0.01))
     again, _ = await train(running, replace(planned, rounds=4), two(0.01, 0.03))
@@ -87,6 +89,7 @@ async def test_rounds_that_were_taken_back_have_the_same_orders_again(running, p
     assert orders(other)[-1][0] > orders(other)[-1][1]
 
 
+@pytest.mark.slow
 async def test_tokens_end_a_run_and_a_longer_one_announces_its_learning_rate(running, planned):
     config = with_settings(planned, rounds=0, tokens=2000, checkpoint={"every": 1}, optimizer={"warmup_tokens": 100})
     records, _ = await train(running, config, two(0.01, 0.01))

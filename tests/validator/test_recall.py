@@ -25,6 +25,7 @@ from .conftest import MINERS, SIGNER, answer, gone, run_row, with_settings, wron
 RULES = pytest.mark.parametrize("rule", ["verified", "contribution"])
 
 
+@pytest.mark.slow
 @RULES
 async def test_the_ranking_goes_on_to_the_bit(running, opened, config, corpus, rule):
     config = with_settings(config, ranking={"rule": rule})
@@ -38,6 +39,7 @@ async def test_the_ranking_goes_on_to_the_bit(running, opened, config, corpus, r
     assert (past.membership, past.gain) == (run.membership, run.gain)
 
 
+@pytest.mark.slow
 @RULES
 async def test_a_restart_reads_no_rounds_before_the_newest_summary(running, opened, config, corpus, monkeypatch, rule):
     config = with_settings(config, ranking={"rule": rule})

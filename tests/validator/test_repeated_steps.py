@@ -3,6 +3,7 @@
 from dataclasses import replace
 from functools import partial
 
+import pytest
 import torch
 
 from fedgpt2.event_loop import Stop
@@ -54,6 +55,7 @@ class Follower:
         return step, seed, lambda seed: training.meter.measure(replace(measured, seed=seed))
 
 
+@pytest.mark.slow
 async def test_the_same_values_give_the_same_weights_and_evidence(running, config, corpus):
     config = with_settings(config, aggregation={"rule": "default", "gate": True}, checkpoint={"every": 9})
     received = []

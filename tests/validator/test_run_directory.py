@@ -132,6 +132,7 @@ async def test_it_goes_on_after_the_last_checkpoint(train, opened, config):
         assert all(torch.equal(a, b) for a, b in zip(after, now, strict=True))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("rule", "restored", "after"), [("contribution", 2, 2), ("verified", 0, 0), ("off", 0, 0)])
 async def test_recent_aggregates_are_restored_where_the_ranking_needs_them(
     rule, restored, after, train, opened, config
@@ -156,6 +157,7 @@ def aggregates(training):
     return [values.clone() for values in training.meter.vectors.values()][: training.meter.filled]
 
 
+@pytest.mark.slow
 async def test_rounds_after_it_are_taken_back_under_another_attempt(train, opened, config):
     config = with_settings(config, checkpoint={"every": 2})
     whole = await train(with_settings(config, run={"dir": config.run.dir + "-whole"}), 3)
@@ -252,6 +254,7 @@ FOREIGN = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", FOREIGN)
 async def test_a_checkpoint_of_another(case, train, opened, config):
     changes, text = FOREIGN[case]
@@ -291,6 +294,7 @@ OTHERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", OTHERS)
 async def test_a_start_without_a_round_binds_the_next_one_to_nothing(case, train, opened, config):
     with opened(with_settings(config, **OTHERS[case][0])):
@@ -300,6 +304,7 @@ async def test_a_start_without_a_round_binds_the_next_one_to_nothing(case, train
         assert (done, facts(config)["earlier_manifests"]) == (1, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", OTHERS)
 async def test_another_runs_directory_is_refused_untouched(case, train, opened, config):
     changes, text = OTHERS[case]
@@ -338,6 +343,7 @@ async def test_a_run_keeps_the_model_it_began_with(train, opened, config, corpus
         pass
 
 
+@pytest.mark.slow
 @pytest.mark.gpt2_vocabulary
 async def test_a_run_may_get_more_slots_and_pages_and_says_until_when_it_had_fewer(train, opened, config, corpus):
     await train(config, 2)
@@ -362,6 +368,7 @@ LOST = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", LOST)
 async def test_a_missing_ledger_is_no_new_run(running, opened, config, case):
     """As a validator that was killed leaves it: with rounds in the log beside the ledger."""

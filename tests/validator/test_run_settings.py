@@ -49,6 +49,7 @@ def test_a_settings_object_leaves_its_automatic_values_to_the_run(run):
     assert (optimizer.name, optimizer.lr, optimizer.momentum) == ("adamw", 0.02, 0.8)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["default", "wan"])
 @pytest.mark.parametrize("given", [{}, {"tokens": 512}, {"audits": 2}, {"memory": 30}])
 def test_a_run_that_began_with_the_rule_by_places_keeps_it_until_another_is_named(tmp_path, name, given):

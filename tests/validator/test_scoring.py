@@ -40,6 +40,7 @@ async def measured(running, config, behaviours) -> tuple[Evidence, list[tuple[in
     return record.evidence, shapes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("tokens", "audits", "gradient"), [(0, 1, 38), (128, 1, 64), (257, 2, 129), (512, 0, 512)])
 async def test_gradient_and_audits_stay_within_the_budget(running, config, tokens, audits, gradient):
     wanted = with_settings(config, data={"windows": 16}, ranking={"tokens": tokens, "audits": audits})

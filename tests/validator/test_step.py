@@ -166,6 +166,7 @@ async def test_a_step_that_ruins_the_model_is_not_taken(running, config):
     assert all(torch.equal(before[key], after[key]) for key in before)
 
 
+@pytest.mark.slow
 async def test_a_miner_that_repeats_its_gradient_is_left_out_after_some_rounds(running, config):
     behaviours = {
         hotkey: lambda issued, i=i: noisy(10 * issued.order.round + i)(issued) for i, hotkey in enumerate(MINERS)

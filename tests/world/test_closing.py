@@ -29,6 +29,7 @@ def pair_until_the_end(run, flags):
     return run(scene)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", [{"tokens": 2000}, {"rounds": 6}, {"epochs": 0.02}], ids=str)
 def test_the_last_round_of_a_run_exchanges_all_fragments(run, flags, end):
     validator, miners = pair_until_the_end(run, flags | end)
@@ -40,6 +41,7 @@ def test_the_last_round_of_a_run_exchanges_all_fragments(run, flags, end):
     assert not list(invariants.safety(validator, epochs=None))
 
 
+@pytest.mark.slow
 def test_a_run_ends_even_if_no_miner_can_send_all_fragments(run, flags, monkeypatch):
     hand_in = OwnWeights.hand_in
 
@@ -53,6 +55,7 @@ def test_a_run_ends_even_if_no_miner_can_send_all_fragments(run, flags, monkeypa
     assert [fragments_of(record) for record in validator.records] == [0, 6, 6, 6]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("cause", "streaming"), [("leaves", "planned"), ("is left out", "planned"), ("leaves", "on")])
 def test_a_host_sends_its_steps_before_it_trains_directly_again(run, flags, cause, streaming):
     async def scene(world):
@@ -78,6 +81,7 @@ async def streaming_group(world, flags, friends):
     return host, others
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("who", ["host", "friend", "both"])
 @pytest.mark.parametrize("friends", [1, 3])
 def test_ctrl_c_collects_the_unsent_steps_within_a_minute(run, flags, who, friends):
@@ -103,6 +107,7 @@ def test_ctrl_c_collects_the_unsent_steps_within_a_minute(run, flags, who, frien
         assert all(works(each, records[-1]) for each in others[1:])
 
 
+@pytest.mark.slow
 def test_a_friend_that_is_left_out_hands_in_its_steps_first(run, flags):
     async def scene(world):
         host, (slowed, _) = await streaming_group(world, flags | {"tokens": 60_000}, 2)
@@ -116,6 +121,7 @@ def test_a_friend_that_is_left_out_hands_in_its_steps_first(run, flags):
     assert not invariants.unsent_tokens(records)[slowed.hotkey]
 
 
+@pytest.mark.slow
 def test_an_early_stop_collects_the_unsent_steps(run, flags, library):
     async def scene(world):
         short = {"data.source": library.text(3_000), "optimizer.lr": 0.01, "run.patience": 2, "tokens": 0}
@@ -129,6 +135,7 @@ def test_an_early_stop_collects_the_unsent_steps(run, flags, library):
     assert not invariants.unsent_tokens(host.records).total()
 
 
+@pytest.mark.slow
 def test_nobody_waits_over_a_minute_for_a_machine_that_hangs(run, flags):
     async def scene(world):
         host, (friend,) = await streaming_group(world, flags, 1)

@@ -98,6 +98,7 @@ def test_leader_and_follower_find_who_skips_work_and_the_run_ends_without_an_ope
         assert not any(line.at_stake for line in fedgpt2.open_run(each.folder).ranking())
 
 
+@pytest.mark.slow
 def test_a_miner_that_computes_at_weights_of_its_own_choice_earns_nothing(run, streaming):
     """It makes the network ignore its input, as a cheat would to save most of the computing."""
     round_off = OwnWeights.round_off
@@ -125,6 +126,7 @@ def test_a_miner_that_computes_at_weights_of_its_own_choice_earns_nothing(run, s
     assert credited(validator, honest) == 1
 
 
+@pytest.mark.slow
 def test_a_miner_that_is_stopped_or_killed_after_its_draw_uploads_when_it_returns(run, streaming):
     async def scene(world):
         validator, first, second, own = start(world, streaming)
@@ -145,6 +147,7 @@ def test_a_miner_that_is_stopped_or_killed_after_its_draw_uploads_when_it_return
     assert [credited(validator, miner) for miner in miners] == [1, 1]
 
 
+@pytest.mark.slow
 def test_a_restart_of_the_validator_cancels_its_open_checks_at_no_cost(run, streaming):
     async def scene(world):
         validator, first, _, _ = start(world, streaming)
@@ -160,6 +163,7 @@ def test_a_restart_of_the_validator_cancels_its_open_checks_at_no_cost(run, stre
     assert credited(validator, miner) == 1
 
 
+@pytest.mark.slow
 def test_a_miner_gains_nothing_by_withholding_its_upload_until_a_restart(run, streaming, monkeypatch):
     monkeypatch.setattr("fedgpt2.validator.exact_checks.OVERDUE", 2)
 
@@ -179,6 +183,7 @@ def test_a_miner_gains_nothing_by_withholding_its_upload_until_a_restart(run, st
     assert openings(validator, miner)[0].outcome == "missing"
 
 
+@pytest.mark.slow
 def test_friends_of_train_upload_no_weights(run, flags):
     async def scene(world):
         host = world.machine("host", 64).train(flags | {"round.streaming": "on"})

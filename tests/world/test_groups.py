@@ -31,6 +31,7 @@ def why_idle(machine):
     return next((line for line in machine.lines if "has no orders" in line), None)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_samples")
 def test_a_seed_repeats_a_run_with_faults_that_keeps_all_invariants(library, tmp_path):
     faults = (Fault(14, "reset", 0, 0), Fault(18, "kill", 1, 3), Fault(24, "crash", 0, 0), Fault(31, "hangs", 1, 0))
@@ -42,6 +43,7 @@ def test_a_seed_repeats_a_run_with_faults_that_keeps_all_invariants(library, tmp
     assert first == second
 
 
+@pytest.mark.slow
 def test_newcomers_on_poor_links_neither_stall_a_pair_nor_stop_it_once_they_are_left_out(run, flags):
     async def scene(world):
         host = world.machine("host", 128).train(flags)
@@ -60,6 +62,7 @@ def test_newcomers_on_poor_links_neither_stall_a_pair_nor_stop_it_once_they_are_
     assert host.records[-1].plan.left_out.keys() == {each.hotkey for each in poor}
 
 
+@pytest.mark.slow
 def test_a_friend_that_cannot_finish_a_sequence_is_told_so_and_tried_ever_more_rarely(run, flags):
     async def scene(world):
         host = world.machine("host", 4).train(flags | {"optimizer.batch": 32, "optimizer.first_batch": 32})
@@ -77,6 +80,7 @@ def test_a_friend_that_cannot_finish_a_sequence_is_told_so_and_tried_ever_more_r
     assert speed_since(host, 0) > 0.85 * 4
 
 
+@pytest.mark.slow
 def test_a_much_faster_friend_gets_most_of_the_work_and_both_are_told_the_gain(run, flags):
     async def scene(world):
         host = world.machine("host", 128).train(flags | {"tokens": 100_000})
@@ -97,6 +101,7 @@ def test_a_much_faster_friend_gets_most_of_the_work_and_both_are_told_the_gain(r
     assert any("speeds up the run" in line for line in fast.lines)
 
 
+@pytest.mark.slow
 def test_the_host_goes_back_to_training_alone_if_that_was_faster(run, flags):
     """The forecast cannot know that the friend computes on the host's own device."""
 
@@ -113,12 +118,14 @@ def test_the_host_goes_back_to_training_alone_if_that_was_faster(run, flags):
     assert invariants.changes(host, friend) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_samples")
 def test_friends_that_have_handed_in_their_steps_to_be_left_out_are_left_out(library, tmp_path):
     """They are close to the limit, so that the round which collects their steps changes the forecast."""
     assert run_group(draw_group(214), library, tmp_path).problems == []
 
 
+@pytest.mark.slow
 def test_a_friend_keeps_the_batch_and_checks_keep_their_budget(run, flags):
     async def scene(world):
         host = world.machine("host", 32, link=100).train(flags | {"tokens": 20_000})
@@ -142,6 +149,7 @@ def test_a_friend_keeps_the_batch_and_checks_keep_their_budget(run, flags):
     assert not [*invariants.safety(host, epochs=0)]
 
 
+@pytest.mark.slow
 def test_a_typed_gate_tests_every_step(run, flags):
     async def scene(world):
         host = world.machine("host", 32, link=100).train(flags | {"direct": "on", "aggregation.gate": True})

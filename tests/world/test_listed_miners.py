@@ -1,5 +1,7 @@
 """A validator without a miner of its own, and the remote miners that its `--axons` lists."""
 
+import pytest
+
 from fedgpt2.config import Model
 from tests.support.platforms import needs_world
 from tests.world.machines import kind_of
@@ -43,6 +45,7 @@ def test_home_links_stream_from_round_2_on_and_no_round_waits_for_a_download(run
 UNLOGGED = {"gradient.log": "off"}
 
 
+@pytest.mark.slow
 def test_miners_without_a_log_wait_while_the_others_stream_and_work_when_these_have_left(run, flags):
     async def scene(world):
         able = [world.machine(f"able{number}", 256) for number in range(2)]
@@ -68,6 +71,7 @@ def test_miners_without_a_log_wait_while_the_others_stream_and_work_when_these_h
     assert kind_of(validator.records[-1]) == "gradients"
 
 
+@pytest.mark.slow
 def test_miners_without_a_log_that_do_most_of_the_work_keep_gradients_and_the_operator_is_told(run, flags):
     async def scene(world):
         stranger = world.machine("stranger", 128, link=0.2)

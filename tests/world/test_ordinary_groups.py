@@ -29,6 +29,7 @@ def typed(library):
     return flags
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["lora", "tune"])
 def test_an_equal_friend_on_a_home_link_works_in_a_run_without_a_length(run, typed, kind):
     flags = typed(kind)
@@ -46,6 +47,7 @@ def test_an_equal_friend_on_a_home_link_works_in_a_run_without_a_length(run, typ
     assert not [*invariants.all_have_the_model([friend])]
 
 
+@pytest.mark.slow
 def test_a_length_that_is_too_short_for_the_group_is_named_with_the_first_answers(run, typed):
     flags = typed("tune", epochs=6)
 
@@ -61,6 +63,7 @@ def test_a_length_that_is_too_short_for_the_group_is_named_with_the_first_answer
     assert float(advice.rpartition("--epochs ")[2]) > 6
 
 
+@pytest.mark.slow
 def test_the_host_has_a_slot_however_many_friends_come_first(run, flags):
     async def scene(world):
         host = world.machine("host", 128, link=10).train(flags | {"data.max_slots": 4})
@@ -74,6 +77,7 @@ def test_the_host_has_a_slot_however_many_friends_come_first(run, flags):
     assert not [*invariants.steady_steps(host)]
 
 
+@pytest.mark.slow
 def test_a_host_sends_the_weights_to_few_friends_at_a_time_so_that_the_first_work_soon(run, flags):
     async def scene(world):
         host = world.machine("host", 128).train(flags)
@@ -89,6 +93,7 @@ def test_a_host_sends_the_weights_to_few_friends_at_a_time_so_that_the_first_wor
     assert first < last / 2
 
 
+@pytest.mark.slow
 def test_a_host_that_slows_down_keeps_the_friend_that_now_does_most_of_the_work(run, flags):
     async def scene(world):
         host = world.machine("host", 64).train(flags)
@@ -104,6 +109,7 @@ def test_a_host_that_slows_down_keeps_the_friend_that_now_does_most_of_the_work(
     assert speed_since(host, first) > 2 * 16
 
 
+@pytest.mark.slow
 def test_a_friend_that_was_too_slow_returns_when_the_host_slows_down(run, flags):
     async def scene(world):
         host = world.machine("host", 256, link=10).train(flags)
@@ -116,6 +122,7 @@ def test_a_friend_that_was_too_slow_returns_when_the_host_slows_down(run, flags)
     run(scene)
 
 
+@pytest.mark.slow
 def test_a_friend_that_comes_and_goes_streams_each_time_and_costs_nothing(run, flags):
     async def scene(world):
         host = world.machine("host", 64).train(flags)
@@ -133,6 +140,7 @@ def test_a_friend_that_comes_and_goes_streams_each_time_and_costs_nothing(run, f
     assert not invariants.unsent_tokens(host.records).total()
 
 
+@pytest.mark.slow
 def test_slow_miners_that_cannot_be_spared_cost_a_listed_fast_one_little(run, flags):
     async def scene(world):
         validator = world.machine("validator", 1e4)
@@ -150,6 +158,7 @@ def test_slow_miners_that_cannot_be_spared_cost_a_listed_fast_one_little(run, fl
     assert speed_since(validator, 16) > 0.9 * 64
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_tunnel", [True, False])
 def test_a_loopback_address_that_leads_to_another_machine_is_remote(run, flags, is_tunnel):
     async def scene(world):
@@ -164,6 +173,7 @@ def test_a_loopback_address_that_leads_to_another_machine_is_remote(run, flags, 
     assert kind_of(run(scene)) == ("streaming" if is_tunnel else "gradients")
 
 
+@pytest.mark.slow
 def test_short_rounds_do_not_wait_for_a_newcomer_that_catches_up(run, flags):
     """A friend that is eight times as fast makes the rounds short; a second one, on a poor link, arrives late."""
 

@@ -3,6 +3,8 @@
 from itertools import pairwise
 from statistics import median
 
+import pytest
+
 import fedgpt2
 from tests.support.platforms import needs_world
 from tests.world.test_groups import together, works
@@ -10,6 +12,7 @@ from tests.world.test_groups import together, works
 pytestmark = needs_world
 
 
+@pytest.mark.slow
 def test_miners_exchange_fragments_and_neither_restart_stops_the_run(run, flags):
     flags |= {"validator.invite": True, "round.streaming": "on", "round.min_miners": 2, "checkpoint.every": 1}
     flags |= {"model.preset": "1x1x64x16x300", "optimizer.warmup": 0, "run.eval_windows": 16}
@@ -40,6 +43,7 @@ def test_miners_exchange_fragments_and_neither_restart_stops_the_run(run, flags)
     assert median(cosines) > 0.5  # other text has 0
 
 
+@pytest.mark.slow
 def test_ctrl_c_in_the_middle_of_a_step_changes_no_weight(run, flags):
     """The sequences of the unfinished step must be given out again."""
     flags |= {"tokens": 20 * 128, "optimizer.warmup": 0, "gradient.precision": "fp32"}

@@ -12,6 +12,7 @@ from tests.world.test_groups import together, why_idle
 pytestmark = needs_world
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("honest_rounds", [0, 12])
 @pytest.mark.parametrize(("speed", "link"), [(128, 1), (32, 100)], ids=["streaming", "gradients"])
 def test_a_lone_friend_that_answers_at_once_with_junk_never_displaces_the_host(run, flags, honest_rounds, speed, link):
@@ -33,6 +34,7 @@ def test_a_lone_friend_that_answers_at_once_with_junk_never_displaces_the_host(r
     assert "audits" in why_idle(friend)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_mended", [True, False])
 @pytest.mark.parametrize(("speed", "link"), [(128, 1), (32, 100)], ids=["streaming", "gradients"])
 def test_a_friend_that_failed_its_checks_is_judged_by_fresh_ones_when_it_returns(
@@ -61,6 +63,7 @@ def test_a_friend_that_failed_its_checks_is_judged_by_fresh_ones_when_it_returns
     assert is_mended or sum(miner.admitted for miner in answers) <= 4
 
 
+@pytest.mark.slow
 def test_rounds_without_a_quorum_are_an_outage_that_ends_the_run_in_time(run, flags):
     async def scene(world):
         given = {"validator.invite": True, "round.min_miners": 4, "round.deadline": 10, "run.give_up_seconds": 30}
@@ -81,6 +84,7 @@ def test_rounds_without_a_quorum_are_an_outage_that_ends_the_run_in_time(run, fl
     assert fedgpt2.open_run(validator.folder).checkpoints
 
 
+@pytest.mark.slow
 def test_a_follower_that_joins_while_a_miner_is_late_does_not_accuse_its_leader(run, flags):
     async def scene(world):
         leader = world.machine("leader", 1e4)
@@ -101,6 +105,7 @@ def test_a_follower_that_joins_while_a_miner_is_late_does_not_accuse_its_leader(
     assert not [*invariants.no_accusation(run(scene))]
 
 
+@pytest.mark.slow
 def test_the_last_sequences_of_an_epoch_need_no_more_miners_than_can_get_one(library):
     """With 26 sequences, six of eight miners work, and the last round has orders for only two."""
     settings = {"model.preset": "1x1x16x32x300", "data.source": library.text(), "run.eval_windows": 1}
@@ -111,6 +116,7 @@ def test_the_last_sequences_of_an_epoch_need_no_more_miners_than_can_get_one(lib
         assert len(seen.rounds) < 12
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("speed", "link"), [(128, 10), (32, 100)], ids=["streaming", "gradients"])
 def test_steps_go_on_when_most_friends_suddenly_crawl(run, flags, speed, link):
     async def scene(world):
@@ -128,6 +134,7 @@ def test_steps_go_on_when_most_friends_suddenly_crawl(run, flags, speed, link):
     assert not [*invariants.steady_steps(host)]
 
 
+@pytest.mark.slow
 def test_a_friend_that_is_there_before_the_first_round_does_not_hold_it_up(run, flags):
     async def scene(world):
         host = world.machine("host", 128).train(flags | {"direct": "off"})

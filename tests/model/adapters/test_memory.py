@@ -44,6 +44,7 @@ def test_only_full_fine_tuning_gets_the_advice_for_slow_links():
     assert link_advice(resolve(ValidatorConfig())) is None
 
 
+@pytest.mark.slow
 def test_with_little_memory_gradients_and_audits_recompute_to_the_same_result(tmp_path, monkeypatch):
     shape = adapted(save_base(tmp_path))
     network = build_network(shape, trained_weights(shape))

@@ -61,17 +61,20 @@ def compare(folder, **changes):
     return network
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["gpt2", *(name for name in MODELS if name != "150000 tokens")])
 def test_logits_and_gradients_are_those_of_the_merged_model(name, tmp_path):
     compare(save_base(tmp_path, name))
 
 
+@pytest.mark.slow
 def test_a_base_in_any_type_computes_in_any_precision(held_in, tmp_path):
     network = compare(save_base(tmp_path, vocab_size=17_000 + (held_in == "bf16")))  # a base of its own
     assert network.head.dtype.itemsize == {"fp32": 4, "bf16": 2}[held_in]
     assert F.cosine_similarity(gradient_of(network).flat, gradient_of(network, Exact(2, "bf16")).flat, 0) > 0.99
 
 
+@pytest.mark.slow
 def test_four_bits_give_gradients_after_an_evaluation_and_take_the_estimated_bytes(tmp_path):
     network = compare(save_base(tmp_path, "untied"), bits=4)
     base = load_base(network.shape, CPU)
@@ -83,6 +86,7 @@ def test_four_bits_give_gradients_after_an_evaluation_and_take_the_estimated_byt
     assert size == base_bytes(network.shape, network.head.dtype.itemsize)
 
 
+@pytest.mark.slow
 def test_new_adapters_change_nothing_and_all_networks_share_one_base(tmp_path):
     shape = adapted(save_base(tmp_path, vocab_size=300))
     first = build_network(shape, random_weights(shape, 0))

@@ -26,6 +26,7 @@ def base(tmp_path_factory):
     return save_base(tmp_path_factory.mktemp("base"))
 
 
+@pytest.mark.slow
 def test_a_run_learns_and_is_resumed_only_with_its_own_adapters(simulated, base, tmp_path):
     run = {"dir": str(tmp_path / "run")}
     _, (first, *_) = simulated(base, lora=LORA, miners=2, rounds=2, run=run)
@@ -38,6 +39,7 @@ def test_a_run_learns_and_is_resumed_only_with_its_own_adapters(simulated, base,
         simulated(base, lora={"rank": 4}, miners=2, rounds=6, run=run)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("attack", "settings"),
     [
@@ -61,6 +63,7 @@ def test_the_aggregation_leaves_out_a_hostile_miner(simulated, base):
     assert max(each.hostile_share for each in result.rounds[3:]) < 0.05
 
 
+@pytest.mark.slow
 def test_the_tokens_of_the_template_and_those_without_a_row_are_trained(tmp_path):
     tokenizer = AutoTokenizer.from_pretrained(save_chat_model(tmp_path))
     tokenizer.add_tokens([f"<new{i}>" for i in range(15)])  # the embedding has 13 spare rows
@@ -81,6 +84,7 @@ def test_a_model_learns_to_end_its_answers_with_a_token_that_it_has_never_seen(s
     assert losses["template"] < losses["missing"] - 0.3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("has_base", "lora", "advice"),
     [

@@ -69,6 +69,7 @@ def saved_by_peft(base, rows=None, **options):
     return base.parent / "adapter", theirs(model)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", [*QUICK, *(pytest.param(name, marks=pytest.mark.slow(ci=False)) for name in MODELS if name not in QUICK)]
 )
@@ -81,6 +82,7 @@ def test_adapter_and_merged_export_give_the_logits_of_the_run(tmp_path, name):
     assert_same(ours(open_any(tmp_path / "adapter").network), expected)
 
 
+@pytest.mark.slow
 def test_tokens_beyond_the_base_are_exported(base, tmp_path):
     tokenizer = AutoTokenizer.from_pretrained(base)
     tokenizer.add_tokens([f"<{number}>" for number in range(17)], special_tokens=True)
@@ -92,12 +94,14 @@ def test_tokens_beyond_the_base_are_exported(base, tmp_path):
     assert_same(ours(open_any(tmp_path / "adapter").network), expected)
 
 
+@pytest.mark.slow
 def test_adapters_on_four_bits_keep_their_logits(base, tmp_path):
     expected = exported(base, bits=4)
     assert_same(theirs(in_transformers(tmp_path / "merged")), expected)
     assert_same(ours(open_any(tmp_path / "adapter").network), expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -116,6 +120,7 @@ def test_an_adapter_of_peft_is_used_continued_or_merged(base, options):
         sized(Model(init=str(folder)), Lora(rank=1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("with_config", [False, True])
 def test_an_adapter_comes_from_the_hub(base, hub, with_config):
     hub.folder, expected = saved_by_peft(base)
@@ -124,6 +129,7 @@ def test_an_adapter_comes_from_the_hub(base, hub, with_config):
     assert_same(ours(open_any(NAME).network), expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "changes", "words"),
     [
@@ -143,6 +149,7 @@ def test_an_adapter_that_would_be_misread_is_refused(base, options, changes, wor
         open_any(folder)
 
 
+@pytest.mark.slow
 def test_an_export_notices_another_base(base, tmp_path):
     exported(base)
     flip_a_bit(base)
@@ -163,6 +170,7 @@ def simulated(folder, init, words):
     return folder
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_samples")
 def test_a_run_is_exported_after_its_base_has_moved(base, tmp_path, words):
     run = simulated(tmp_path / "run", base, words)
@@ -178,6 +186,7 @@ def test_a_run_is_exported_after_its_base_has_moved(base, tmp_path, words):
     assert_same(theirs(in_transformers(out)), ours(open_any(run).network))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_samples", "hub")
 def test_a_backup_finds_its_revision_on_another_machine(tmp_path, words, move_to):
     run = tmp_path / "copy"
@@ -188,6 +197,7 @@ def test_a_backup_finds_its_revision_on_another_machine(tmp_path, words, move_to
     assert (config["base_model_name_or_path"], config["revision"]) == (NAME, COMMIT)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "rows", "options"),
     [
@@ -214,6 +224,7 @@ def test_an_adapter_with_whole_embeddings_computes_what_peft_does_and_is_exporte
         assert_same(theirs(load(tmp_path / "out")), expected)
 
 
+@pytest.mark.slow
 def test_the_text_model_of_a_gemma_that_reads_images_is_adapted(tmp_path):
     base = save_base(tmp_path / "base", "gemma3")
     vision = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}

@@ -26,6 +26,7 @@ def doctor(tmp_path, words, capsys):
     return findings
 
 
+@pytest.mark.slow
 def test_doctor_measures_a_miner_without_the_weights(hub, doctor):
     found = doctor("miner", "--axon.port", 0, "--lora.rank", 2, "--tokens", "3M")
     assert "needs" in found["memory"]
@@ -33,6 +34,7 @@ def test_doctor_measures_a_miner_without_the_weights(hub, doctor):
     assert hub.downloads == []
 
 
+@pytest.mark.slow
 def test_doctor_names_adapters_for_a_model_that_is_too_large(hub, doctor):
     change_json(hub.folder / "config.json", hidden_size=16384, intermediate_size=65536, num_hidden_layers=200)
     assert "--lora.rank" in doctor("miner", "--axon.port", 0, code=1)["memory"]
@@ -47,6 +49,7 @@ def test_only_the_trial_of_a_validator_downloads_the_base(hub, doctor, tmp_path,
         assert "tokens/s" in doctor("validator", *flags)["round"]
 
 
+@pytest.mark.slow
 def test_plan_shows_what_adapters_gain_for_a_billion_parameters(hub, capsys):
     sizes = {"hidden_size": 2048, "intermediate_size": 8192, "num_hidden_layers": 16, "vocab_size": 128_256}
     heads = {"num_attention_heads": 32, "num_key_value_heads": 8, "head_dim": 64, "max_position_embeddings": 8192}

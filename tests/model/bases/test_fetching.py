@@ -63,6 +63,7 @@ def test_a_public_base_comes_once_at_its_revision_and_without_the_token(hub, off
     assert hub.tokens == {None}
 
 
+@pytest.mark.slow
 def test_a_gated_base_needs_consent_even_if_it_is_cached(hub, offer, monkeypatch):
     hub.gated = True
     without_copy = refusal(offer)
@@ -98,6 +99,7 @@ def test_a_local_base_needs_consent_and_an_exact_copy(base, move_to):
     assert find(offer.base.digest) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("allow", [(), (NAME,)])
 def test_a_public_name_does_not_open_a_private_base(hub, base, tmp_path, allow):
     private = shutil.copytree(base, tmp_path / "private")
@@ -108,6 +110,7 @@ def test_a_public_name_does_not_open_a_private_base(hub, base, tmp_path, allow):
     assert "not on the hub" in refusal(offer, *allow)
 
 
+@pytest.mark.slow
 def test_size_disk_and_family_are_checked_before_any_weights_come(hub, offer, monkeypatch):
     assert "--base.max_gb" in refusal(offer, limit=offer.base.length - 1)
     understated = structs.replace(offer.base, files=(structs.replace(offer.base.files[0], length=1),))

@@ -38,6 +38,7 @@ def add_tokens(base, *tokens):
     return tokenizer.convert_tokens_to_ids(list(tokens))
 
 
+@pytest.mark.slow
 def test_adapters_outlive_the_run_from_which_they_began(train, base, tmp_path, move_to):
     first, _ = train("first", model__init=base)
     second, _ = train("second", model__init=first.path, lora__rank=2)
@@ -51,6 +52,7 @@ def test_adapters_outlive_the_run_from_which_they_began(train, base, tmp_path, m
     assert max(trained(tmp_path, "copy", rounds=2)[0].checkpoints) == 2
 
 
+@pytest.mark.slow
 def test_an_initial_model_is_known_by_its_content(train, base, tmp_path):
     train(model__init=base)
     moved = base.rename(tmp_path / "another name")
@@ -60,6 +62,7 @@ def test_an_initial_model_is_known_by_its_content(train, base, tmp_path):
         train(model__init=base, rounds=3)
 
 
+@pytest.mark.slow
 def test_the_advice_on_changed_data_keeps_what_was_learnt_and_a_changed_flag_is_named(train, base):
     run, _ = train(model__init=base, lora__rank=2)
     with pytest.raises(UsageError, match=r"--lora\.embeddings"):
@@ -71,12 +74,14 @@ def test_the_advice_on_changed_data_keeps_what_was_learnt_and_a_changed_flag_is_
     assert next(further.records()).initial_val_loss == pytest.approx(run.val_loss()[1], abs=1e-5)
 
 
+@pytest.mark.slow
 def test_an_adapter_goes_on_in_its_bits_unless_others_are_typed(base, tmp_path):
     exported(base, bits=4)
     model = Model(init=str(tmp_path / "adapter"))
     assert [sized(model, lora).shape.lora.bits for lora in (Lora(4), Lora(4, 16))] == [4, 16]
 
 
+@pytest.mark.slow
 def test_the_adapter_of_a_chat_model_is_plain_by_default_and_ollama_finds_its_template(base, tmp_path, train):
     (over,) = add_tokens(base, "<over>")
     (base / "chat_template.jinja").write_text(TEMPLATE)
@@ -88,6 +93,7 @@ def test_the_adapter_of_a_chat_model_is_plain_by_default_and_ollama_finds_its_te
     assert json.loads((run.path / "export" / "tokenizer_config.json").read_text())["chat_template"] == TEMPLATE
 
 
+@pytest.mark.slow
 def test_tokens_in_spare_rows_are_trained_if_the_data_has_them(base, train):
     glad, _ = add_tokens(base, "<glad>", "<unused>")
     tensors = load_file(base / "model.safetensors")
@@ -96,6 +102,7 @@ def test_tokens_in_spare_rows_are_trained_if_the_data_has_them(base, train):
     assert train(model__init=base, lora__rank=2)[0].shape.lora.tokens == (glad,)
 
 
+@pytest.mark.slow
 def test_a_base_is_quantised_only_once_and_again_if_its_cache_is_damaged(base, tmp_path, monkeypatch):
     monkeypatch.setattr("fedgpt2.model.lora.frozen._MIN_CACHED", 0)
     monkeypatch.setattr("fedgpt2.model.lora.frozen._SPARE_DISK", 0)

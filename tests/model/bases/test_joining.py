@@ -59,6 +59,7 @@ def group(tmp_path, words):
         yield opened
 
 
+@pytest.mark.slow
 def test_a_friend_gets_a_shared_base_and_at_the_end_the_adapter(group, base, tmp_path):
     friend = group.miner("friend")
     host = group.host(base, friend, rounds=3, base={"share": True}, validator={"share_model": True})
@@ -69,6 +70,7 @@ def test_a_friend_gets_a_shared_base_and_at_the_end_the_adapter(group, base, tmp
     assert torch.equal(open_any(kept).network.weights.flat, open_any(tmp_path / "run").network.weights.flat)
 
 
+@pytest.mark.slow
 def test_both_sides_say_once_why_a_base_cannot_be_used(group, base, monkeypatch):
     monkeypatch.setattr("fedgpt2.miner.bases._RETRY_SECONDS", 0.0)
     miners = {"--base.share": group.miner("plain"), "--base.max_gb": group.miner("strict", base={"max_gb": 1e-6})}
@@ -81,6 +83,7 @@ def test_both_sides_say_once_why_a_base_cannot_be_used(group, base, monkeypatch)
         assert [sum(advice in line for line in side.lines) for side in (miner, host)] == [1, 1]
 
 
+@pytest.mark.slow
 def test_an_order_without_an_accepted_offer_is_refused(group, base, monkeypatch):
     async def skip(*_arguments):
         """A validator that hopes that the miner has the base."""

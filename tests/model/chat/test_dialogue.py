@@ -56,6 +56,7 @@ def test_a_template_that_rejects_the_trial_conversation_has_no_stops():
     assert stops_of(ChatTemplate("{{ raise_exception('a system message is needed') }}")) == []
 
 
+@pytest.mark.slow
 def test_the_model_reads_its_template_and_only_its_answer_is_returned(model, monkeypatch):
     (model / "chat_template.jinja").write_text(CHATML)
     prompts = script(monkeypatch, "So, 猫.\n\nUser: yes<|im_end|>\n<|endoftext|>")
@@ -64,6 +65,7 @@ def test_the_model_reads_its_template_and_only_its_answer_is_returned(model, mon
     assert prompts == [f"{turns}<|im_start|>assistant\n"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exported", [pytest.param(False, marks=pytest.mark.slow(ci=False)), True])
 def test_a_conversation_in_a_terminal_keeps_its_turns(model, monkeypatch, capsys, exported):
     if exported:
@@ -80,6 +82,7 @@ def test_a_conversation_in_a_terminal_keeps_its_turns(model, monkeypatch, capsys
     assert ("no chat template" in printed.err) != exported
 
 
+@pytest.mark.slow
 def test_a_hostile_template_is_refused_and_the_advice_works(model, capsys):
     (model / "chat_template.jinja").write_text(LOOPING)
     assert chat(model, "--prompt", "Why?") == 1

@@ -33,6 +33,7 @@ def reference(tmp_path_factory):
     return folder, AutoTokenizer.from_pretrained(folder)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prompt", [False, True])
 @pytest.mark.parametrize("source", [PLAIN.source, CHATML, ELABORATE], ids=["plain", "chatml", "elaborate"])
 def test_the_text_is_that_of_transformers(reference, source, prompt):
@@ -48,6 +49,7 @@ def test_the_plain_prompt_is_the_start_of_the_plain_conversation():
     assert render(PLAIN, [*QUESTION, Message("assistant", "So.")]) == "User: Why?\n\nAssistant: So."
 
 
+@pytest.mark.slow
 def test_batches_keep_the_order(monkeypatch):
     monkeypatch.setattr(rendering, "_BATCH_BYTES", 20_000)
     texts = render_each(PLAIN, ([Message("user", str(i))] for i in range(1000)))
@@ -68,6 +70,7 @@ def test_the_date_is_that_of_the_template():
 ON_LINUX = pytest.mark.skipif(sys.platform != "linux", reason="only Linux limits the memory")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "cause"),
     [

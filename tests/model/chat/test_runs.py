@@ -40,6 +40,7 @@ def home(tmp_path_factory):
     return home
 
 
+@pytest.mark.slow
 def test_the_export_of_a_backup_has_the_template_and_generates_in_a_pipeline(home, tmp_path):
     from transformers import pipeline
 
@@ -51,12 +52,14 @@ def test_the_export_of_a_backup_has_the_template_and_generates_in_a_pipeline(hom
     assert len(result["generated_token_ids"]) == generate.model.config.n_positions
 
 
+@pytest.mark.slow
 def test_a_model_without_a_template_gets_the_plain_one(home, tmp_path):
     assert simulate(home, tmp_path / "run", "--model.preset", "1x1x2x16") == 0
     fedgpt2.export(tmp_path / "run", tmp_path / "export")
     assert open_any(tmp_path / "export").template.source == plain_template().source
 
 
+@pytest.mark.slow
 def test_a_run_is_the_start_of_another(home, tmp_path, capsys):
     flags = ("--model.init", home / "run", "--optimizer.lr", 1e-12)
     assert simulate(home, tmp_path / "second", *flags) == 0
@@ -67,6 +70,7 @@ def test_a_run_is_the_start_of_another(home, tmp_path, capsys):
     assert second.template.source == CHATML
 
 
+@pytest.mark.slow
 def test_the_advice_on_a_run_that_cannot_take_its_export_works(home, tmp_path, capsys):
     fedgpt2.backup(home / "run", tmp_path / "first")
     (tmp_path / "first" / "export").mkdir()

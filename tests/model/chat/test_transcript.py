@@ -72,6 +72,7 @@ def test_a_template_may_look_at_the_content():
     assert answers(transcript) == ["a<end>"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "turn",
     [
@@ -84,6 +85,7 @@ def test_calls_take_the_form_that_a_template_demands(turn):
     assert answers(result(turn, CALLING)) == [f"{CALLED}<end>"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("turn", "messages", "lost"),
     [
@@ -102,6 +104,7 @@ def test_what_is_left_out_is_named(turn, messages, lost):
     assert lost in omission.what
 
 
+@pytest.mark.slow
 def test_the_plain_template_begins_with_bos_and_takes_thousands_of_turns():
     template = plain_template("</s>", "<s>")
     (transcript,) = transcribe(template, [Chat(exchanges(*["a"] * 4000))])

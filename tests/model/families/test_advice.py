@@ -52,6 +52,7 @@ def remove_entry(file, name):
     file.write_text(json.dumps({key: value for key, value in json.loads(file.read_bytes()).items() if key != name}))
 
 
+@pytest.mark.slow
 def test_remove_the_entry_that_names_code(copy, original):
     change_json(copy / "config.json", auto_map=CODE)
     name, file = advice(copy, r"(\w+) in (\S+) names code.*remove that entry").groups()
@@ -59,6 +60,7 @@ def test_remove_the_entry_that_names_code(copy, original):
     assert_is(copy, original)
 
 
+@pytest.mark.slow
 def test_remove_a_template_that_is_too_long(copy, original):
     change_json(copy / "tokenizer_config.json", chat_template="x" * (MOST_BYTES + 1))
     file, name = advice(copy, r"(\S+): (\w+) is .*; remove it").groups()
@@ -72,6 +74,7 @@ def test_update_transformers_for_a_type_that_it_lacks(copy):
     assert (kind, package) == ("next_year", "transformers")
 
 
+@pytest.mark.slow
 def test_untie_the_head(copy, original):
     change_json(copy / "config.json", tie_word_embeddings=True)
     name, value, file = advice(copy, r"set (\w+) to (\w+) in (\S+)").groups()
@@ -79,6 +82,7 @@ def test_untie_the_head(copy, original):
     assert_is(copy, original)
 
 
+@pytest.mark.slow
 def test_save_the_missing_tokeniser(copy, original):
     for file in copy.glob("tokenizer*"):
         file.unlink()
@@ -87,6 +91,7 @@ def test_save_the_missing_tokeniser(copy, original):
     assert_is(copy, original)
 
 
+@pytest.mark.slow
 def test_save_the_models_own_tokeniser_over_another(copy, original):
     other = transformers.AutoTokenizer.from_pretrained(original)
     document = json.loads((copy / "tokenizer.json").read_bytes())
@@ -97,6 +102,7 @@ def test_save_the_models_own_tokeniser_over_another(copy, original):
     assert_is(copy, original)
 
 
+@pytest.mark.slow
 def test_save_a_contradictory_tokeniser_again(copy, original):
     change_json(copy / "tokenizer_config.json", added_tokens_decoder={"260": {"content": "<|endoftext|>"}})
     advice(copy, "save the tokeniser again")
@@ -114,6 +120,7 @@ def test_convert_a_tokeniser_of_another_format(copy):
     assert open_any(copy).tokenizer.encode("sheep counts").tolist() == [6, 5]
 
 
+@pytest.mark.slow
 def test_convert_pickled_weights(copy, original):
     torch.save(load_file(copy / "model.safetensors"), copy / "pytorch_model.bin")
     (copy / "model.safetensors").unlink()
@@ -121,6 +128,7 @@ def test_convert_pickled_weights(copy, original):
     assert_is(copy, original)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "content",
     [
@@ -139,6 +147,7 @@ def test_name_the_folder_of_a_file(original):
     assert_is(advice(original / "config.json", "name the model's folder, (.*)")[1], original)
 
 
+@pytest.mark.slow
 def test_train_from_random_weights_if_there_are_none(copy, original):
     (copy / "model.safetensors").unlink()
     settings = sized(Model(**{advice(copy, r"use --model\.(\w+)")[1]: str(copy)}))

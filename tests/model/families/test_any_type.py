@@ -56,6 +56,7 @@ def test_all_weights_and_adapters_train_as_in_the_library(random_model, kind, tm
     check_adapters(random_model(kind), tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_samples")
 @pytest.mark.parametrize("lora", [{}, {"rank": 4, "bits": 4}], ids=["all weights", "4 bits"])
 def test_a_run_learns_passes_its_audits_and_is_exported(random_model, words, tmp_path, monkeypatch, lora):
@@ -83,6 +84,7 @@ def test_a_run_learns_passes_its_audits_and_is_exported(random_model, words, tmp
     assert "PhiForCausalLM" in (tmp_path / "export" / "README.md").read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("config", "why"),
     [
@@ -126,6 +128,7 @@ def test_a_miner_refuses_longer_sequences_than_the_model_reads(random_model):
         build_network(shape)
 
 
+@pytest.mark.slow
 def test_a_miner_builds_no_layers_for_images(random_model):
     """Their sizes are not examined, so they could exhaust its memory."""
     folder = random_model("qwen3_5")
@@ -134,6 +137,7 @@ def test_a_miner_builds_no_layers_for_images(random_model):
         build_network(shape)
 
 
+@pytest.mark.slow
 def test_an_adapter_keeps_a_trained_head_whose_checkpoints_have_another_name(random_model, tmp_path):
     settings = LoraConfig(target_modules=["dense"], modules_to_save=["lm_head"], task_type="CAUSAL_LM")
     theirs = get_peft_model(in_transformers(random_model("gpt_neox")), settings).eval()

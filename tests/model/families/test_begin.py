@@ -38,6 +38,7 @@ def documents(folder, form="document {}"):
     return {"source": str(folder / "a.jsonl"), "cache": str(folder / "cache")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("processor", "stated", "begin"),
     [
@@ -64,6 +65,7 @@ def test_without_tokenizer_json_the_configuration_decides(initial, tmp_path):
     assert tokenizer.encode_prompt("So") == AutoTokenizer.from_pretrained(tmp_path).encode("So")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["document {}", "<go>document {}<|endoftext|>"])
 def test_each_document_has_one_begin_and_one_end(model, tmp_path, form):
     config = Data(**documents(tmp_path, form))
@@ -88,6 +90,7 @@ def test_a_token_that_both_ends_and_begins_stands_once(model):
     assert tokens.tolist() == pack(source.documents(Pool.ASSIGN, 0), model.tokenizer).tolist()
 
 
+@pytest.mark.slow
 def test_evaluate_gives_the_loss_of_transformers(initial, tmp_path):
     text = "The mill stands near the river."
     (tmp_path / "a.txt").write_text(text)
@@ -97,6 +100,7 @@ def test_evaluate_gives_the_loss_of_transformers(initial, tmp_path):
     assert found.bytes == len(text)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("only_held_out", "most"), [(False, None), (False, 4), (True, 4), (True, 10_000)])
 def test_every_evaluated_window_begins_once(model, tmp_path, only_held_out, most):
     text = evaluated_text(model, DataSource(**documents(tmp_path)), most, 32, only_held_out=only_held_out)

@@ -43,6 +43,7 @@ def test_every_family_that_a_miner_builds_is_tested():
     assert set(ARCHITECTURES.names) == {*FAMILIES, "gpt2", "transformers", "lora", "qlora"}
 
 
+@pytest.mark.slow
 def test_loss_and_gradient_are_those_of_transformers(pair):
     ours, theirs = pair
     tokens = torch.from_numpy(WINDOWS)
@@ -54,6 +55,7 @@ def test_loss_and_gradient_are_those_of_transformers(pair):
         torch.testing.assert_close(gradient.views[name], parameter.grad, atol=2e-6, rtol=1e-4)
 
 
+@pytest.mark.slow
 def test_the_gradient_in_bf16_is_near_that_in_fp32(pair):
     (_, exact), (_, rounded) = (gradient_of(pair[0].network, precision) for precision in ("fp32", "bf16"))
     assert 0 < (rounded.flat - exact.flat).norm() < 0.05 * exact.flat.norm()
@@ -82,6 +84,7 @@ def test_a_gradient_can_be_cancelled(pair):
         gradient_of(pair[0].network, stop=stop)
 
 
+@pytest.mark.slow
 def test_the_factors_of_an_audit_give_the_gradient(pair):
     network = pair[0].network
     _, gradient = gradient_of(network)
@@ -91,6 +94,7 @@ def test_the_factors_of_an_audit_give_the_gradient(pair):
         torch.testing.assert_close(rows.T @ columns / (2 * CONTEXT), gradient.views[name], atol=2e-6, rtol=1e-3)
 
 
+@pytest.mark.slow
 def test_it_writes_as_transformers_does(pair):
     ours, theirs = pair
     prompt = torch.from_numpy(WINDOWS[0, :9])
@@ -99,6 +103,7 @@ def test_it_writes_as_transformers_does(pair):
     assert written == expected.tolist()
 
 
+@pytest.mark.slow
 def test_transformers_computes_the_same_with_what_is_written_back(pair, tmp_path):
     ours, theirs = pair
     write_model(tmp_path, ours.settings, ours.tokenizer, ours.network.weights)
@@ -107,6 +112,7 @@ def test_transformers_computes_the_same_with_what_is_written_back(pair, tmp_path
     assert open_any(tmp_path).digest() == ours.digest()
 
 
+@pytest.mark.slow
 def test_random_weights_begin_near_the_loss_of_guessing(pair):
     shape = Model(preset_of(pair[0].network.shape)).shape
     loss, gradient = gradient_of(build_network(shape, random_weights(shape, 0)))

@@ -61,6 +61,7 @@ def test_phi_is_written_with_the_positions_in_their_published_form(saved):
     assert config["original_max_position_embeddings"] == 24
 
 
+@pytest.mark.slow
 def test_generate_stops_where_sample_does(home):
     tokenizer = AutoTokenizer.from_pretrained(home / "export")
     prompt = tokenizer.apply_chat_template([QUESTION], add_generation_prompt=True, return_tensors="pt")
@@ -83,6 +84,7 @@ def test_settings_and_files_outlive_the_initial_model(home):
     assert AutoTokenizer.from_pretrained(home / "export").padding_side == "left"
 
 
+@pytest.mark.slow
 def test_a_run_without_extras_takes_them_from_its_initial_model(home, tmp_path):
     fedgpt2.backup(home / "run", tmp_path / "run")
     (tmp_path / "run" / "model_extras.json").write_text("{")
@@ -95,6 +97,7 @@ def test_a_run_without_extras_takes_them_from_its_initial_model(home, tmp_path):
     assert open_any(tmp_path / "run").generation.temperature == 0.6
 
 
+@pytest.mark.slow
 def test_a_model_that_has_learnt_no_conversations_keeps_its_end_of_text(home, tmp_path):
     model = open_any(home / "moved")
     usage = with_end_of_turn(model.usage, model.tokenizer)
@@ -114,6 +117,7 @@ def test_bf16(home, tmp_path, capsys):
         assert torch.equal(rounded.get_parameter(name), exact.bfloat16())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("stated", "flags", "equivalent"),
     [
@@ -133,6 +137,7 @@ def test_sample_follows_the_model_unless_flags_say_otherwise(home, tmp_path, cap
     assert capsys.readouterr().out == tokenizer.decode(tokens[1:]).removesuffix(tokenizer.eos_token) + "\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("closing", "token"), [(" </s>\n", "</s>"), ("\n\n", None), (" ## End<end></s>", "<end>")])
 def test_the_end_of_a_turn_is_the_first_token_after_an_answer(closing, token):
     template = ChatTemplate("{% for m in messages %}<start>{{ m.content }}" + closing + "{% endfor %}")

@@ -42,6 +42,7 @@ def with_kernels(model, batch, kernels):
     return out.flat
 
 
+@pytest.mark.slow
 def test_a_batch_equals_its_conversations_one_by_one(pair):
     ours, theirs, batch = pair
     loss = 0.0

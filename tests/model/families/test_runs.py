@@ -57,6 +57,7 @@ def simulated(words):
     return run
 
 
+@pytest.mark.slow
 def test_a_run_learns_is_resumed_and_its_export_works_in_transformers(simulated, some_folder, words, tmp_path):
     run, export = str(tmp_path / "run"), tmp_path / "export"
     _, (first, *_) = simulated(some_folder, miners=2, rounds=3, run={"dir": run})
@@ -107,6 +108,7 @@ def test_streaming_learns_from_random_weights(simulated, some_folder):
     assert result.final_val_loss < rounds[0].initial_val_loss - 0.5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("attack", "rounds"),
     [
@@ -129,6 +131,7 @@ def test_the_aggregation_leaves_out_a_hostile_miner(simulated, some_folder):
     assert result.final_val_loss < rounds[0].initial_val_loss - 0.5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("origin", [pytest.param("init", marks=pytest.mark.slow(ci=False)), "config"])
 async def test_a_follower_without_the_models_files_follows_and_leads_on(some_folder, origin, words, tmp_path):
     files = copy_of(some_folder, tmp_path)
@@ -147,6 +150,7 @@ async def test_a_follower_without_the_models_files_follows_and_leads_on(some_fol
     assert (record.parent, record.applied) == (last.model, True)
 
 
+@pytest.mark.slow
 def test_a_configuration_alone_trains_with_a_vocabulary_of_the_text(simulated, saved, tmp_path):
     model = {"config": str(shutil.copy(saved("llama") / "config.json", tmp_path / "mine.json"))}
     simulated(model, miners=1, rounds=1, run={"dir": str(tmp_path / "run")})
@@ -163,6 +167,7 @@ def test_a_long_context_is_used_only_if_asked_for(simulated, words, tmp_path):
     assert fedgpt2.evaluate(folder, str(words), windows=1).seq_len == 1024
 
 
+@pytest.mark.slow
 def test_a_sample_begins_with_the_models_own_first_token(saved, tmp_path):
     folder = copy_of(saved("untied"), tmp_path)
     save_tokenizer(folder, bos_token="<s>")  # noqa: S106

@@ -37,6 +37,7 @@ def library_loss(folder, conversations):
     return float(torch.stack(losses).mean())
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_samples")
 def test_a_run_on_conversations_has_the_losses_of_the_library_and_learns(tmp_path):
     base = save_random(tmp_path / "base", small_config("lfm2"))

@@ -10,7 +10,6 @@ from fedgpt2.config import Model
 from fedgpt2.errors import SetupError, UsageError
 from fedgpt2.model.families import examination
 from fedgpt2.model.families.building import config_of
-from fedgpt2.model.families.examiner import reply_to
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.model.pretrained.folder import sized
 from fedgpt2.model.stored import StoredTensors
@@ -40,6 +39,7 @@ def ordered(entries=(), **changes):
     return ModelShape(*found.sizes, architecture="transformers", options=msgspec.json.encode(described).decode())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "value"), [("_attn_implementation", "owner/kernel"), ("num_hidden_layers", 50)])
 def test_an_order_cannot_set_an_entry_under_another_name(name, value):
     """The library sets entries in their order, and `a` would be renamed only where it comes last."""
@@ -59,6 +59,7 @@ def test_an_order_cannot_leave_out_the_bias_of_the_head():
         build_network(ordered(head_bias=""))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("version", "advice"), [("5.99.0", "transformers==5.99.0"), ("4.0.0", "of fedgpt2"), ("6.1.0", "of fedgpt2")]
 )
@@ -101,6 +102,7 @@ def test_a_model_with_more_kinds_of_tensors_than_an_order_holds_is_refused():
         examination.examine(DIFFERENT_BLOCKS)
 
 
+@pytest.mark.slow
 def test_a_model_whose_queries_depend_on_their_place_in_a_long_sequence_does_not_pack():
     dense = SIZES | {"model_type": "llama4_text", "head_dim": 8, "intermediate_size_mlp": 24, "moe_layers": []}
     dense |= {"num_hidden_layers": 4, "floor_scale": 20}
@@ -108,6 +110,7 @@ def test_a_model_whose_queries_depend_on_their_place_in_a_long_sequence_does_not
     assert examination.examine(dense | {"attn_temperature_tuning": False}).traits.packs
 
 
+@pytest.mark.slow
 def test_a_broken_library_is_not_blamed_on_the_model(tmp_path, monkeypatch):
     monkeypatch.undo()
     (tmp_path / "transformers.py").write_text("raise ImportError")
@@ -116,6 +119,7 @@ def test_a_broken_library_is_not_blamed_on_the_model(tmp_path, monkeypatch):
         examination.examine(PHI | {"note": "examined nowhere else"})
 
 
+@pytest.mark.slow
 def test_stored_layers_that_the_configuration_leaves_out_are_named(tmp_path, caplog):
     from transformers import PhiConfig, PhiForCausalLM
 

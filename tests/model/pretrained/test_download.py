@@ -90,6 +90,7 @@ def hub(tmp_path, monkeypatch):
     server.server_close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("withheld", [False, True])
 def test_shards_and_added_tokens_are_fetched_and_then_cached(hub, monkeypatch, withheld):
     monkeypatch.setattr(constants, "HF_HUB_DISABLE_IMPLICIT_TOKEN", withheld)

@@ -83,6 +83,7 @@ def compare(ours, folder, script):
     assert loss == pytest.approx(their_loss, abs=1e-5)
 
 
+@pytest.mark.slow
 def test_tokens_and_loss_are_those_of_transformers(published):
     folder, script = published
     model = open_any(folder)
@@ -91,6 +92,7 @@ def test_tokens_and_loss_are_those_of_transformers(published):
     assert model.tokenizer.decode(model.tokenizer.encode(text).tolist()).decode().strip() == text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "published",
     [russian, *(pytest.param(each, marks=pytest.mark.slow(ci=False)) for each in (older_russian, korean))],
@@ -112,6 +114,7 @@ def test_a_run_keeps_the_tokeniser_and_exports_it(published, tmp_path):
     assert transformers.AutoConfig.from_pretrained(tmp_path / "out").eos_token_id == trained.tokenizer.end_of_text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("special", "stated", "end"), [(["<s>", "<e>"], 1, 1), (["<s>", "</s>"], 50256, 1), ([], 0, 1000)]
 )
@@ -125,6 +128,7 @@ def test_the_end_of_text_is_found_if_no_file_names_it(tmp_path, special, stated,
     assert (model.tokenizer.end_of_text, model.network.shape.vocab_size) == (end, max(1000, end + 1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_merges_are_read_as_windows_saves_them_but_not_if_cut_short(tmp_path, encoding):
     older_russian(tmp_path)

@@ -54,6 +54,7 @@ def tuned(tmp_path_factory, files):
     return folder, theirs
 
 
+@pytest.mark.slow
 def test_text_gets_the_tokens_that_transformers_gives_it_also_from_an_export(tuned, tmp_path):
     folder, theirs = tuned
     model, draw = open_any(folder), random.Random(0)  # noqa: S311
@@ -85,6 +86,7 @@ def test_the_files_of_earlier_versions_of_transformers(tmp_path, files):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rows", "added", "size", "notice"),
     [
@@ -104,6 +106,7 @@ def test_the_embedding_has_a_row_for_each_token(tmp_path, caplog, rows, added, s
     assert bool(notice) == bool(caplog.text)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "new"),
     [
@@ -121,6 +124,7 @@ def test_a_tokeniser_that_differs_in_any_way_is_not_taken_for_gpt2s(tmp_path, fi
     assert ours.encode(text).tolist() == theirs.encode(text).ids
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "old", "new", "why"),
     [

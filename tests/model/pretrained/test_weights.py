@@ -16,6 +16,7 @@ from fedgpt2.model.pretrained.folder import sized
 from tests.model.pretrained.folders import SIZE, bare_model, change_json, change_tensors
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("vocabulary", "activation", "shard"), [(50257, "gelu_new", "1GB"), (50304, "gelu_pytorch_tanh", "4KB")]
 )
@@ -74,6 +75,7 @@ LAYOUTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_every_layout_gives_the_same_weights(tmp_path, layout):
     tensors = bare_model(tmp_path)
@@ -142,6 +144,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("why", FAULTS)
 def test_anything_else_is_refused_in_one_line(tmp_path, why):
     bare_model(tmp_path)

@@ -2,6 +2,8 @@
 
 import json
 
+import pytest
+
 from fedgpt2.cli.main import main
 from fedgpt2.network.chain.subnet import Subnet
 from fedgpt2.system.launch.local_miners import free_ports
@@ -11,6 +13,7 @@ from .fake_chain import NETUID, OWNER, FakeChain
 from .test_run import HOST, create_key
 
 
+@pytest.mark.slow
 def test_the_pay_of_the_owners_hotkeys_is_burned_and_the_doctor_says_so(tmp_path, capsys, monkeypatch):
     chain, keys = FakeChain(), {role: create_key(tmp_path, role, "wallet") for role in ("validator", "miner")}
     chain.register(keys["validator"], permit=True, coldkey=OWNER, row={1: 65535}, updated=chain.block)

@@ -92,6 +92,7 @@ def validator(subnet, chain, signers, tmp_path):
         yield Validator(subnet, chain, signers, ledger)
 
 
+@pytest.mark.slow
 @BOTH_MODES
 @pytest.mark.parametrize("round_blocks", [POLL, 900], ids=["short rounds", "long rounds"])
 @pytest.mark.parametrize("restarts", [False, True], ids=["steady", "restarts"])
@@ -135,6 +136,7 @@ async def test_a_run_that_begins_late_in_an_epoch_pays_its_first_rounds_with_the
     assert validator.payouts() == validator.shares()
 
 
+@pytest.mark.slow
 @BOTH_MODES
 async def test_periods_merge_after_an_outage_over_a_whole_epoch(validator, chain, commit_reveal):
     chain.commit_reveal = commit_reveal
@@ -148,6 +150,7 @@ async def test_periods_merge_after_an_outage_over_a_whole_epoch(validator, chain
     assert validator.says("is repeated in 1 more epoch") == 1
 
 
+@pytest.mark.slow
 @BOTH_MODES
 async def test_a_payout_that_the_chain_takes_late_delays_the_next(validator, chain, commit_reveal):
     chain.commit_reveal = commit_reveal
@@ -160,6 +163,7 @@ async def test_a_payout_that_the_chain_takes_late_delays_the_next(validator, cha
     assert validator.payouts() == validator.shares([0], [1, 2])
 
 
+@pytest.mark.slow
 @BOTH_MODES
 @pytest.mark.parametrize("arrives", [False, True])
 async def test_a_crash_while_sending_neither_repeats_nor_loses_a_payout(validator, chain, commit_reveal, arrives):
@@ -209,6 +213,7 @@ async def test_a_round_that_ends_after_its_payout_corrects_it(validator, chain, 
     assert validator.payouts() == validator.shares()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rules", "cause"),
     [

@@ -187,6 +187,7 @@ def config(tmp_path, words, preset):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_one_process", "short_samples")
 async def test_miners_are_found_on_the_chain_and_their_pay_is_set_as_weights(chain, keys, config, words, tmp_path):
     miners, subnet, stop = Miners(chain, words, tmp_path), CountedSubnet(config.chain, chain), Stop()

@@ -62,6 +62,7 @@ def test_slices_are_short_views_at_first():
     assert bytes(slices[-1]) == np.float32(1.0).tobytes()
 
 
+@pytest.mark.slow
 def test_slices_grow_while_each_is_taken_at_once_and_not_after_a_wait(monkeypatch):
     blob, now, sizes = blob_of(256 * SLICE_BYTES), [0.0], []
     monkeypatch.setattr("fedgpt2.network.link.blobs.time", SimpleNamespace(monotonic=lambda: now[0]))

@@ -43,6 +43,7 @@ async def until(condition, seconds: float = TIMEOUT) -> None:
             await asyncio.sleep(0.01)
 
 
+@pytest.mark.slow
 async def test_blobs_go_both_ways_and_the_axon_answers_on(axon, line, connect, direct):
     client = connect(line.port)
     for seed in range(3):
@@ -54,6 +55,7 @@ async def test_blobs_go_both_ways_and_the_axon_answers_on(axon, line, connect, d
     assert len(direct) == 6
 
 
+@pytest.mark.slow
 async def test_a_download_called_off_is_gone_on_with(axon, line, connect):
     blob, incoming = make_blob(10 * FLOATS), make_incoming(make_blob(10 * FLOATS))
     axon.blobs[blob.ref.digest] = blob

@@ -47,6 +47,7 @@ def heed_hangup() -> None:
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 def test_a_signal_lets_the_program_finish(number):
     with start("await asyncio.sleep(0.1)") as process:
@@ -54,6 +55,7 @@ def test_a_signal_lets_the_program_finish(number):
         assert process.wait(TIMEOUT) == 7
 
 
+@pytest.mark.slow
 def test_nohup_is_obeyed():
     with start("await asyncio.sleep(0)", "nohup") as process:
         process.send_signal(signal.SIGHUP)
@@ -63,6 +65,7 @@ def test_nohup_is_obeyed():
         assert process.wait(TIMEOUT) == 7
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("then", [f"await asyncio.sleep({FOREVER})", f"await asyncio.to_thread(time.sleep, {FOREVER})"])
 def test_a_later_interrupt_leaves_at_once(then, promised):
     with start(then) as process:
@@ -79,6 +82,7 @@ def test_a_later_interrupt_leaves_at_once(then, promised):
 AGAIN = "import signal; signal.raise_signal(signal.SIGINT)"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", [signal.SIGINT, signal.SIGTERM])
 def test_an_interrupt_that_follows_at_once_breaks_off_neither_saving_nor_what_comes_after(first):
     with start(f"{AGAIN}; await asyncio.sleep(0.1)", patience=FOREVER, after=AGAIN) as process:
@@ -86,12 +90,14 @@ def test_an_interrupt_that_follows_at_once_breaks_off_neither_saving_nor_what_co
         assert process.wait(TIMEOUT) == 7
 
 
+@pytest.mark.slow
 def test_a_later_interrupt_breaks_off_what_comes_after():
     with start("pass", after=f"sys.stderr = None; time.sleep({PATIENCE}); {AGAIN}") as process:
         process.send_signal(signal.SIGINT)
         assert process.wait(TIMEOUT) == -signal.SIGINT
 
 
+@pytest.mark.slow
 def test_a_second_interrupt_exits_with_unread_output():
     with start(f"print('unread', end=''); await asyncio.sleep({FOREVER})") as process:
         process.send_signal(signal.SIGINT)

@@ -179,6 +179,7 @@ CASES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 async def test_a_body_ends_as_over_http(case):
     sent, reason = CASES[case]
@@ -213,6 +214,7 @@ async def test_an_answer_ends_as_over_http(case):
     assert (here.failure.reason, here.failure.culprit, here.answered) == (reason, culprit, signed)
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(st.data())
 async def test_any_header_ends_as_over_http(data):

@@ -32,6 +32,7 @@ def test_bytes_reach_the_library_whole_and_at_once():
     assert seconds < 1  # 20 MB take several seconds byte by byte
 
 
+@pytest.mark.slow
 def test_the_scenes_with_a_relay(tmp_path):
     if not has_namespaces():
         pytest.skip("iroh asks the router, so it needs a network namespace, and this system gives none")

@@ -193,6 +193,7 @@ def stale_head() -> bytes:
     return head.replace(nonce, b"X-Bittensor-Nonce: %d" % (time.time_ns() - 60 * 10**9))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("head", "reason"),
     [
@@ -272,6 +273,7 @@ async def test_a_message_that_is_cut_off_leaves_the_axon_well(axon, connect):
 PENDING_GZIP = gzip.compress(b'{"state":"pending"}', mtime=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("answer", "kind", "reason"),
     [

@@ -63,6 +63,7 @@ async def test_a_cancelled_caller_leaves_the_thread_to_finish():
     assert await asyncio.to_thread(done.wait, TIMEOUT)
 
 
+@pytest.mark.slow
 def test_the_exit_does_not_wait():
     code = (
         "import asyncio, time\n"

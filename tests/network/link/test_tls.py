@@ -101,6 +101,7 @@ async def there_and_back(axon, client, blob):
     return (await client.get_blob(make_incoming(blob))).data == blob.data
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("offered", [True, False])
 async def test_nothing_can_be_read_on_the_way_if_the_miner_offers_tls(pair, offered):
     axon, client, middle = pair
@@ -113,6 +114,7 @@ async def test_nothing_can_be_read_on_the_way_if_the_miner_offers_tls(pair, offe
     assert (b"/v1/blobs" in middle.seen) != offered
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("meddling", "cause"),
     [
@@ -130,6 +132,7 @@ async def test_a_proxy_that_wants_to_read_is_refused_with_the_cause(pair, meddli
     assert axon.calls == []
 
 
+@pytest.mark.slow
 async def test_a_changed_bit_ends_the_connection_and_the_transfer_goes_on(pair):
     (axon, client, middle), blob = pair, make_blob(500_000)
     axon.blobs[blob.ref.digest], incoming = blob, make_incoming(blob)
@@ -159,6 +162,7 @@ async def test_an_older_version_of_tls_is_refused():
     await server.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("encrypts", "meddling", "outcome", "readable"),
     [

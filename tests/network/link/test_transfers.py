@@ -65,6 +65,7 @@ async def test_what_is_held_whole_is_not_sent(axon, connect):
     assert (client.bytes_sent, client.bytes_received, axon.calls) == (0, 0, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cut", [1000, 1_500_000, 3_999_999])
 async def test_a_cut_upload_goes_on_where_it_broke(axon, line, connect, cut):
     blob, client = make_blob(FLOATS), connect(line.port)
@@ -81,6 +82,7 @@ async def test_a_cut_upload_goes_on_where_it_broke(axon, line, connect, cut):
     assert client.bytes_sent - sent == blob.ref.length - have
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cut", [1000, 1_500_000, 3_999_999])
 async def test_a_cut_download_goes_on_where_it_broke(axon, line, connect, cut):
     blob, client, incoming = make_blob(FLOATS), connect(line.port), make_incoming(make_blob(FLOATS))
@@ -117,6 +119,7 @@ async def test_a_sender_that_stalls_ends_in_time_and_what_it_sent_is_kept(axon):
     writer.close()
 
 
+@pytest.mark.slow
 async def test_a_receiver_that_stalls_is_cut_off_in_time(axon):
     blob = make_blob(10 * FLOATS)
     axon.blobs[blob.ref.digest] = blob
@@ -133,6 +136,7 @@ async def test_a_receiver_that_stalls_is_cut_off_in_time(axon):
     writer.close()
 
 
+@pytest.mark.slow
 async def test_a_receiver_that_hangs_up_ends_the_transfer(axon):
     blob = make_blob(10 * FLOATS)
     axon.blobs[blob.ref.digest] = blob

@@ -25,6 +25,7 @@ def call(tmp_path):
     return called
 
 
+@pytest.mark.slow
 def test_the_headline_says_when_its_loss_was_measured(call):
     data = {"initial_loss": 6.255, "start": {"unigram_loss": 5.0}, "rounds": [{"round": 44, "val_loss": None}]}
     _, value, note = call("lossTile", data)
@@ -39,6 +40,7 @@ def test_a_miner_that_has_left_shares_no_rank(call):
     assert dict(call("ranks", rows)) == {"host": 1, "left": 2}
 
 
+@pytest.mark.slow
 def test_fine_tuning_is_compared_with_its_start_and_not_with_a_baseline_above_it(call):
     rounds = [{"round": 1, "train_loss": 4.3, "val_loss": 4.0}]
     data = {"initial_loss": 4.5, "start": {"unigram_loss": 6.48, "bigram_loss": 4.2}, "rounds": rounds}
@@ -47,6 +49,7 @@ def test_fine_tuning_is_compared_with_its_start_and_not_with_a_baseline_above_it
     assert len(call("baselines", data | {"initial_loss": 10.8})) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("among_friends", [True, False])
 def test_only_strangers_are_counted_as_possibly_hostile(call, among_friends):
     rounds = [{"round": 7, "admitted": 4, "refused": 0, "failed": 1, "f": 1}]

@@ -114,6 +114,7 @@ def test_many_refusals_are_counted() -> None:
     assert second == f"  1 miner failed: {EXPLANATIONS[Reason.LATE].meaning}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reason", Reason)
 def test_the_lines_of_a_round_fit_100_columns_and_have_no_private_words(reason: Reason) -> None:
     start = msgspec.structs.replace(START, rounds=200_000, tokens=10**11, text_tokens=10**8, trained=10**10)

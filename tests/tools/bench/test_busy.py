@@ -58,6 +58,7 @@ def projected(multiple, pause, evaluation=0.0, saving=0.0):
     return project(CONFIG, stages, [*evaluated, checkpoint])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pause", [0.0, 0.3, 0.93])
 def test_five_stages_stand_for_all_steps_of_the_schedule(pause):
     exact = (2.5e9 / A100 + 9792 * 0.03) / (2.5e9 / 2 / A100 + 9792 * pause)
@@ -65,6 +66,7 @@ def test_five_stages_stand_for_all_steps_of_the_schedule(pause):
         assert projected(1, pause)[clock]["speedup"] == pytest.approx(exact, rel=0.003)
 
 
+@pytest.mark.slow
 def test_larger_batches_evaluations_and_checkpoints_are_charged():
     hours = projected(1, 0.0)["wall"]["hours"]
     assert projected(2, 0.0)["wall"]["hours"] == pytest.approx(1.2 * hours, abs=0.01)

@@ -96,6 +96,7 @@ class FakeWorker:
         return {"peak_mb": 100.0}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("steps", [0, 2])
 @pytest.mark.parametrize("precision", ["bf16", "fp32"])
 def test_the_report_carries_every_row_and_target(precision, steps, monkeypatch, capsys):

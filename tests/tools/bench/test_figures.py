@@ -52,6 +52,7 @@ def test_the_runs_on_pay_are_of_committed_code(name):
     assert "-dirty" not in (figures.RESULTS / f"{name}.jsonl").read_text()
 
 
+@pytest.mark.slow
 def test_a_new_record_changes_both_pages(results):
     path = results / "summary.json"
     summary = json.loads(path.read_text())

@@ -37,6 +37,7 @@ def test_an_unknown_attack_is_a_bad_flag():
         build_attack("flip")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("answer", ["fp32", "bf16"])
 @pytest.mark.parametrize("name", NAMES)
 def test_the_validator_says_to_each_what_it_should(name, answer):
@@ -46,6 +47,7 @@ def test_the_validator_says_to_each_what_it_should(name, answer):
     assert judged(view, submissions(attack, view)) == REFUSED.get(name, [None] * 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_a_seed_decides_everything(name):
     def bodies() -> list[object]:
@@ -79,6 +81,7 @@ def test_any_number_of_hostile_miners_finds_something_to_send(name, h, f):
         assert len(attack(stage.view(number))) == f
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in NAMES if name not in REFUSED])
 def test_honest_gradients_are_left_as_they_were(name):
     stage, attack = Stage(), build_attack(name)

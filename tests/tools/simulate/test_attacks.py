@@ -73,6 +73,7 @@ def test_mimic_sends_the_row_furthest_along_what_differs_most():
     assert torch.equal(formulas.mimic(rows, 2), rows[3])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["default", "trimmed_mean", "multi_krum"])
 @pytest.mark.parametrize(("adaptive", "fixed"), [("opt_ipm", formulas.ipm), ("opt_alie", formulas.alie)])
 def test_an_adaptive_attack_is_no_weaker_than_a_fixed_one(name, adaptive, fixed):

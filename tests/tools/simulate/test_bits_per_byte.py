@@ -26,6 +26,7 @@ def config_in(folder, vocabulary):
     return SimulationConfig(miners=1, rounds=2, model=Model("1x1x8x16", vocabulary=vocabulary), data=data, run=run)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("vocabulary", [0, 400])
 def test_they_are_the_bits_of_the_held_out_text_over_its_bytes(tmp_path, vocabulary):
     config, run = config_in(tmp_path, vocabulary), tmp_path / "run"
@@ -42,6 +43,7 @@ def test_they_are_the_bits_of_the_held_out_text_over_its_bytes(tmp_path, vocabul
         assert not any("bits_per_byte" in body for body in ledger.lines())
 
 
+@pytest.mark.slow
 def test_a_resumed_run_keeps_them_and_its_tokeniser(tmp_path):
     config, run = config_in(tmp_path, 400), tmp_path / "run"
     bits, file = simulate(config).final_bits_per_byte, (run / "tokenizer.json").read_bytes()

@@ -1,5 +1,6 @@
 """A host on a slow uplink: answers that overtake the updates, and orders of more than a batch."""
 
+import pytest
 import torch
 
 from fedgpt2.config import Optimizer
@@ -10,6 +11,7 @@ from tests.tools.simulate.test_streaming import SPEED, length, run  # noqa: F401
 from tests.training.algorithms.test_streaming_miner import SHAPE, start
 
 
+@pytest.mark.slow
 def test_uploads_and_downloads_overlap_and_no_miner_waits(run):  # noqa: F811
     home = {"host": True, "down": 100.0, "up": 1.5, "validator_up": 3.0}
     told = run(miners=3, tokens=18_000, emulate=home)

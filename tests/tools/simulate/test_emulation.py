@@ -50,12 +50,14 @@ def test_the_planner_chooses_codecs_and_keeps_the_miners_busy(quick):
     assert sum(each.tokens for each in miners) / 2 / LINK["speed"] > 0.9 * (max(each.seconds for each in miners) + 0.1)
 
 
+@pytest.mark.slow
 def test_slow_links_get_no_sparse_codecs_and_compute_nothing_ahead_by_default(quick):
     told = run(quick(rounds=4, emulate=LINK, data={"windows": auto(2), "max_pages": 0}, optimizer=MUON))
     assert not any(record.plan.transfers for record in told.records)
     assert all(record.applied for record in told.records)
 
 
+@pytest.mark.slow
 def test_a_given_share_is_computed_with_the_weights_of_the_round_before(quick):
     fresh, late = (run(quick(codec={"profile": "lan"}, round={"ahead": share})).records for share in (0.0, 0.5))
     assert [*late[0].plan.transfers.ahead.values()] == [16, 16]

@@ -89,6 +89,7 @@ def gradient(at: FlatState, windows: np.ndarray) -> torch.Tensor:
     return out.flat
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ALONE)
 def test_each_attack_meets_what_stops_it(name):
     hostile, stop = Hostile([name], EXACT), threading.Event()
@@ -187,6 +188,7 @@ def test_the_same_work_is_answered_the_same_way_by_another_process():
     assert one == other
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*sorted(set(NAMES) - set(ALONE)), "flip"])
 def test_an_attack_that_needs_others_is_a_bad_flag(name):
     with pytest.raises(UsageError, match=f"--attack {name}: no attack of a miner alone; one of sign_flip, "):

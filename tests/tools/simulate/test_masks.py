@@ -70,6 +70,7 @@ def paid(told, *, hostile=False):
     return [own[-1].verified_tokens / sum(each.tokens for each in own) for own in rows]
 
 
+@pytest.mark.slow
 def test_miners_with_unequal_targets_are_one_big_batch(run, tmp_path, monkeypatch):
     batches = {}
     read = Corpus.batch
@@ -90,6 +91,7 @@ def test_miners_with_unequal_targets_are_one_big_batch(run, tmp_path, monkeypatc
     assert error(model.weights.flat, record.lr * wanted.flat) < 1e-5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("answer", [label, pytest.param(letters, marks=LONG)])
 def test_checks_tell_all_work_from_half(run, answer):
     told = run(answer, rounds=7, byzantine=1, attack="log_half_windows", ranking={"tokens": 10_000})

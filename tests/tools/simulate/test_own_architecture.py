@@ -168,6 +168,7 @@ def test_the_aggregation_leaves_out_a_hostile_miner(simulated, attack):
     assert result.final_val_loss < rounds[0].initial_val_loss - 0.5
 
 
+@pytest.mark.slow
 def test_its_run_is_resumed_and_sampled_but_not_exported_as_a_gpt2(simulated, tmp_path):
     run = {"dir": str(tmp_path / "run")}
     simulated(miners=2, rounds=1, run=run)

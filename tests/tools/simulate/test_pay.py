@@ -52,6 +52,7 @@ def test_one_miner_and_two_are_paid_in_full(run, miners):
     assert [(miner.pay, miner.work.paid, miner.work.tokens) for miner in honest] == [(1 / miners, 1.0, 256)] * miners
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("attack", ["half_windows", pytest.param("half_tokens", marks=LONG)])
 def test_half_of_the_work_gets_about_half_of_the_pay_and_less_weight(run, attack):
     (hostile,), (honest,), rounds = run(miners=2, byzantine=1, attack=attack, rounds=6)
@@ -75,6 +76,7 @@ def test_a_part_of_each_sequence_does_not_pass_for_a_whole_span(run):
     assert honest == 1.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "attack",
     [
@@ -107,24 +109,28 @@ def test_beside_an_attack_that_does_work_honest_miners_are_paid_in_full(run, att
     assert [miner.work.paid for miner in honest] == [1.0, 1.0]
 
 
+@pytest.mark.slow
 def test_a_quiet_backdoor_has_no_weight_from_the_first_round_on(run):
     (hostile,), honest, rounds = run(miners=4, byzantine=1, attack="backdoor_quiet", rounds=2)
     assert not any(miner.weight for record in rounds for miner in record.miners if miner.hotkey == hostile.hotkey)
     assert all(miner.weight for miner in honest)
 
 
+@pytest.mark.slow
 def test_audits_in_several_groups_find_the_same_work(run, monkeypatch):
     monkeypatch.setattr("fedgpt2.validator.audit.traces.spans._TOGETHER", 1)
     (hostile,), honest, _ = run(miners=3, byzantine=1, attack="wrong_data", rounds=2)
     assert [miner.work.paid for miner in (hostile, *honest)] == [0.0, 1.0, 1.0]
 
 
+@pytest.mark.slow
 def test_training_on_a_rivals_text_does_not_lower_its_pay(run):
     (hostile,), (victim,), _ = run(miners=2, byzantine=1, attack="frame", rounds=3)
     assert victim.work.paid == 1.0
     assert victim.pay >= hostile.pay
 
 
+@pytest.mark.slow
 def test_a_miners_trace_does_not_depend_on_what_others_send(run, monkeypatch):
     monkeypatch.setattr("fedgpt2.validator.audit.seed.RoundSeed.for_audits", lambda seed: 5)
     picks = Corpus.score_picks
@@ -153,6 +159,7 @@ def test_local_steps_are_audited(run, preset, codec, data, rate):
     assert [miner.work.paid for miner in (hostile, *honest)] == [0.0, 1.0]
 
 
+@pytest.mark.slow
 def test_zero_denormal_and_huge_contributions_are_audited_like_any(run):
     def filled(value):
         return lambda task: torch.full_like(task.weights, value)
@@ -164,6 +171,7 @@ def test_zero_denormal_and_huge_contributions_are_audited_like_any(run):
     assert [len(record.evidence.traces) for record in rounds] == [5, 5]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("audits", [0, 1])
 def test_as_many_are_audited_as_asked_and_without_audits_all_are_paid(run, audits):
     _, miners, (record,) = run(miners=2, rounds=1, ranking={"audits": audits})
@@ -171,12 +179,14 @@ def test_as_many_are_audited_as_asked_and_without_audits_all_are_paid(run, audit
     assert sorted(miner.pay for miner in miners) == ([0.0, 1.0] if audits else [0.5, 0.5])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tokens", [32, pytest.param(200, marks=LONG)])
 def test_audits_use_the_tokens_that_they_are_given(run, tokens):
     *_, (record,) = run(miners=2, rounds=1, ranking={"tokens": tokens})
     assert 0.5 * tokens <= sum(trace.spans * trace.span for trace in record.evidence.traces) <= tokens
 
 
+@pytest.mark.slow
 def test_a_setting_of_the_rule_by_places_chooses_it(run):
     _, miners, (record,) = run(miners=3, rounds=1, ranking={"tau": 0.5})
     assert (record.evidence.rule.rule, record.evidence.rule.audits) == ("contribution", 4)
@@ -184,6 +194,7 @@ def test_a_setting_of_the_rule_by_places_chooses_it(run):
     assert [miner.work for miner in miners] == [None] * 3
 
 
+@pytest.mark.slow
 def test_the_ledger_replays_exactly_and_receipts_explain_the_pay(run, tmp_path):
     (hostile,), (honest,), live = run(miners=2, byzantine=1, attack="gaussian", rounds=2, run={"dir": str(tmp_path)})
     with closing(Ledger(tmp_path / "ledger.sqlite", reading=True)) as ledger:

@@ -31,6 +31,7 @@ def dense_damage(rule: Pipeline, honest: torch.Tensor, sent: torch.Tensor) -> fl
     return float((out - honest.mean(0)).norm())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("noise", [0.05, 2.0])
 @pytest.mark.parametrize("name", PIPELINES)
 def test_a_trial_finds_the_damage_that_is_done(name, noise):
@@ -63,6 +64,7 @@ def test_the_search_sends_what_a_dense_one_would(name, attack):
     assert torch.allclose(sent, written_out(stage, honest, noise, mean, std), rtol=1e-3, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("attack", ["opt_ipm", "opt_alie"])
 @pytest.mark.parametrize("name", ["default", "krum", "trimmed_mean", "nnm_median"])
 def test_nothing_is_aggregated_to_find_the_strength(attack, name, monkeypatch):

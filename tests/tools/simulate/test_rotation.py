@@ -2,6 +2,8 @@
 
 from contextlib import closing
 
+import pytest
+
 from fedgpt2.cli.main import main
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.tools.simulate.program import simulate
@@ -13,6 +15,7 @@ def orders(folder):
     return [[(miner.hotkey, miner.slot, miner.status) for miner in miners] for miners in rounds]
 
 
+@pytest.mark.slow
 def test_all_miners_get_work_and_a_resumed_run_and_its_replay_are_the_same(small, tmp_path):
     def run(name, rounds):
         data = {"max_slots": 4, "trial_share": 0.5}

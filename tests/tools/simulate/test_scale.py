@@ -20,6 +20,7 @@ def defaults(line):
     return with_simulation_defaults(parse(SimulationConfig(), line.split(), prog="test"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("ends", "rounds"), [({"tokens": "1k"}, 32), ({"tokens": "1k", "rounds": 3}, 3)])
 def test_tokens_or_typed_rounds_end_a_simulation(words, short_samples, ends, rounds):
     result = fedgpt2.run_simulation(

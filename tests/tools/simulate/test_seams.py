@@ -63,6 +63,7 @@ def registered(monkeypatch):
     ATTACKS.register("halved", Entry(Halved, "half of an honest gradient"))
 
 
+@pytest.mark.slow
 def test_what_a_test_registers_takes_part_in_a_round(small, registered):
     config = small(
         miners=5,
@@ -111,6 +112,7 @@ def test_the_document_names_every_example_with_its_setting(name):
     assert f"{setting} examples.{name}:{found}" in example.__doc__
 
 
+@pytest.mark.slow
 def test_an_example_attack_is_admitted_and_has_a_vote(small, monkeypatch):
     monkeypatch.chdir(ROOT)
     result = simulate(small(miners=4, byzantine=1, rounds=1, attack="examples.attack:against_the_largest"))
@@ -122,6 +124,7 @@ def _hostile(result):
     return {miner.hotkey for miner in result.miners if miner.hostile}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "said"),
     [
@@ -135,6 +138,7 @@ def test_a_path_that_does_not_load_is_one_line(small, changes, said):
         simulate(small(**changes))
 
 
+@pytest.mark.slow
 def test_an_optimizer_that_fails_ends_the_run_with_one_line(small):
     with pytest.raises(
         SetupError, match=r"--optimizer\.name tests\.tools\.simulate\.test_seams:Broken: ValueError: no"

@@ -87,6 +87,7 @@ def test_the_round_is_the_validators_own():
     assert program.build_context is validator_program.build_context
 
 
+@pytest.mark.slow
 def test_the_document_has_the_names_of_the_design(small):
     config = small(byzantine=1, ranking={"rule": "verified", "audits": 8})  # the document states what `auto` became
     document = simulate(config).document()
@@ -117,6 +118,7 @@ def test_settings_of_another_type_are_refused_at_once():
         Data(windows="2")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("attack", [pytest.param("none", marks=pytest.mark.slow(ci=False)), "sign_flip"])
 def test_a_seed_decides_everything(small, attack):
     config = small(attack=attack, byzantine=1)
@@ -127,6 +129,7 @@ def test_a_seed_decides_everything(small, attack):
     assert {m.hotkey for m in first.miners} != {m.hotkey for m in other.miners}
 
 
+@pytest.mark.slow
 def test_which_miners_are_hostile_is_drawn(small):
     drawn = [
         [m.hostile for m in simulate(small(attack="late", byzantine=2, rounds=1, run={"seed": seed})).miners]
@@ -136,6 +139,7 @@ def test_which_miners_are_hostile_is_drawn(small):
     assert len(set(map(tuple, drawn))) > 1
 
 
+@pytest.mark.slow
 @pytest.mark.gpt2_vocabulary
 def test_miners_at_one_step_are_one_big_batch(small, tmp_path):
     config = small(rounds=5, optimizer=SGD, aggregation=MEAN, run={"dir": str(tmp_path / "run"), "eval_every": 9})
@@ -163,12 +167,14 @@ def _big_batch(config, weights):
     corpus.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [pytest.param("fp32", marks=pytest.mark.slow(ci=False)), "bf16"])
 def test_both_codecs_learn(small, codec):
     result = simulate(small(rounds=6, codec={"state": codec, "gradient": codec}, optimizer={"warmup": 0, "lr": 1e-2}))
     assert result.val_loss[-1] < result.val_loss[0] - 0.05
 
 
+@pytest.mark.slow
 def test_honest_miners_have_the_same_text_whatever_admitted_answers_the_others_send(small):
     windows = {"none": {}, "sign_flip": {}}
     for attack, seen in windows.items():
@@ -183,6 +189,7 @@ def test_honest_miners_have_the_same_text_whatever_admitted_answers_the_others_s
         assert np.array_equal(kept, windows["none"][hotkey])
 
 
+@pytest.mark.slow
 @pytest.mark.gpt2_vocabulary
 def test_absent_miners_are_not_asked_and_none_are_honest(small):
     absent = simulate(small(attack="absent", byzantine=2))
@@ -195,6 +202,7 @@ def test_absent_miners_are_not_asked_and_none_are_honest(small):
 # --- what attacks see, and what becomes of their submissions ---
 
 
+@pytest.mark.slow
 def test_the_view_is_the_round(small):
     result, attack = simulate_attack(small, minus_the_mean, byzantine=2, aggregation=MEAN, miners=5)
     first, second = attack.views
@@ -212,6 +220,7 @@ def test_the_view_is_the_round(small):
     assert [row.hostile_share for row in result.rounds] == pytest.approx([0.4, 0.4])
 
 
+@pytest.mark.slow
 def test_attacks_see_the_previous_weights_and_the_unclipped_aggregate(small):
     kept = []
 
@@ -229,11 +238,13 @@ def test_attacks_see_the_previous_weights_and_the_unclipped_aggregate(small):
     assert float(torch.nn.functional.cosine_similarity(step, formed, dim=0)) == pytest.approx(1.0, abs=1e-4)
 
 
+@pytest.mark.slow
 def test_attacks_see_the_runs_own_rule(small):
     _, attack = simulate_attack(small, minus_the_mean, miners=5, rounds=1, aggregation={"rule": "median"})
     assert attack.views[0].pipeline == Pipeline((), Median())
 
 
+@pytest.mark.slow
 def test_attacks_compute_at_any_weights_on_any_windows(small):
     found = []
 
@@ -246,6 +257,7 @@ def test_attacks_compute_at_any_weights_on_any_windows(small):
     assert result.rounds[0].hostile_share == pytest.approx(0.25)  # an honest answer as any other
 
 
+@pytest.mark.slow
 def test_the_honest_gradients_are_never_copied(small, monkeypatch):
     asked = []
     gradients = honest_miners.HonestMiners.gradients
@@ -280,6 +292,7 @@ REFUSALS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", REFUSALS)
 def test_an_invalid_submission_is_refused_for_its_reason(small, case):
     reply, status, reason = REFUSALS[case]
@@ -290,6 +303,7 @@ def test_an_invalid_submission_is_refused_for_its_reason(small, case):
     assert result.rounds[0].hostile_share == 0.0
 
 
+@pytest.mark.slow
 def test_a_submission_may_be_read_only_memory(small):
     def reply(view, i):
         sent = minus_the_mean(view, i)
@@ -302,6 +316,7 @@ def test_a_submission_may_be_read_only_memory(small):
 # --- honest miners that do otherwise ---
 
 
+@pytest.mark.slow
 def test_a_behaviour_takes_the_place_of_one_miners_gradient(small):
     tasks, plain = [], simulate(small(rounds=1))
 
@@ -316,6 +331,7 @@ def test_a_behaviour_takes_the_place_of_one_miners_gradient(small):
     assert simulate(small(rounds=1), behaviours={2: honest_miners.as_asked}).final_val_loss == plain.final_val_loss
 
 
+@pytest.mark.slow
 def test_a_behaviour_may_send_what_it_likes_or_nothing(small):
     def now_and_then(task):
         return None if task.round == 1 else torch.randn(task.weights.shape, generator=task.rng) * 1e-3
@@ -327,6 +343,7 @@ def test_a_behaviour_may_send_what_it_likes_or_nothing(small):
     assert all(row.cosine is not None for row in result.rounds)
 
 
+@pytest.mark.slow
 def test_a_loss_that_is_no_number_is_no_answer(small):
     def broken(task):
         return task.gradient(task.weights * float("inf"), task.windows)
@@ -335,6 +352,7 @@ def test_a_loss_that_is_no_number_is_no_answer(small):
     assert dict(result.board.miners["miner-1"].reasons) == {"compute_failed": 1}
 
 
+@pytest.mark.slow
 def test_a_quorum_is_met_by_others_every_round(small):
     result = simulate(small(rounds=4, round={"quorum": 0.5}, aggregation={"rule": "mean"}))
     accounts = result.board.miners.values()
@@ -353,6 +371,7 @@ def test_what_a_quorum_leaves_out_depends_on_the_seed_only(small):
     assert left_out[0] != left_out[1]
 
 
+@pytest.mark.slow
 def test_honest_bodies_are_received_where_they_were_computed(small, monkeypatch):
     def no_copy(pool, owner, size):
         raise AssertionError(owner)
@@ -364,6 +383,7 @@ def test_honest_bodies_are_received_where_they_were_computed(small, monkeypatch)
 # --- limits ---
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "line"),
     [
@@ -396,6 +416,7 @@ def test_a_folder_that_holds_something_is_left_alone(small, tmp_path):
     assert (tmp_path / "notes.txt").read_text() == "mine"
 
 
+@pytest.mark.slow
 def test_a_simulation_goes_on_where_it_ended(small, tmp_path):
     """As if there had been no end: the schedule, the text, the windows it is scored on are those of the whole."""
     schedule = {"horizon": 4}
@@ -411,6 +432,7 @@ def test_a_simulation_goes_on_where_it_ended(small, tmp_path):
         simulate(small(rounds=6, run={"dir": str(tmp_path / "parts"), "seed": 7}))
 
 
+@pytest.mark.slow
 def test_a_simulation_that_is_over_is_reported_whole_again(small, tmp_path):
     once, again = (simulate(small(run={"dir": str(tmp_path)})) for _ in range(2))
     assert again.final_val_loss == once.final_val_loss is not None
@@ -423,11 +445,13 @@ def test_more_miners_wanted_than_take_part(small):
         simulate(small(round={"min_miners": 5}))
 
 
+@pytest.mark.slow
 def test_a_training_that_diverges_says_so(small):
     with pytest.raises(SetupError, match="training has diverged"):
         simulate(small(rounds=3, optimizer={**SGD, "lr": 1e9}, aggregation=MEAN))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("attack", ["copy", "gaussian", "replay_aggregate", "time_coupled"])
 def test_an_attack_on_honest_gradients_fails_where_there_are_none(small, attack):
     config = small(
@@ -458,6 +482,7 @@ def test_the_embedded_corpus_has_a_page_for_each_of_a_thousand():
     assert sum(map(len, finer.texts.values())) == sum(map(len, source.texts.values()))
 
 
+@pytest.mark.slow
 async def test_told_to_stop_it_ends_soon_with_what_there_is(small):
     stop, began = Stop(), threading.Event()
 
@@ -476,6 +501,7 @@ async def test_told_to_stop_it_ends_soon_with_what_there_is(small):
     assert [row.round for row in result.rounds] == [1]
 
 
+@pytest.mark.slow
 async def test_told_to_stop_while_it_reads_what_was_before(small, monkeypatch):
     stop, began, release = Stop(), threading.Event(), threading.Event()
 
@@ -499,6 +525,7 @@ async def test_told_to_stop_before_it_began(small):
     assert (result.finished, result.rounds, result.final_val_loss) == (False, (), None)
 
 
+@pytest.mark.slow
 async def test_inside_an_event_loop_it_says_what_to_do_and_that_works(small):
     with pytest.raises(UsageError, match=r"inside an event loop.*await run_simulation"):
         simulate(small())
@@ -506,6 +533,7 @@ async def test_inside_an_event_loop_it_says_what_to_do_and_that_works(small):
     assert len(result.rounds) == 1
 
 
+@pytest.mark.slow
 def test_the_behaviours_of_the_document_work(small):
     text = (Path(__file__).parents[3] / "docs" / "simulation.md").read_text()
     code = textwrap.dedent(text[text.index("    def half(") : text.index("    fedgpt2.run_simulation(miners=6, beh")])
@@ -523,6 +551,7 @@ def test_the_behaviours_of_the_document_work(small):
     assert dict(result.board.miners["miner-2"].statuses) == {"admitted": 2}
 
 
+@pytest.mark.slow
 def test_attacks_see_the_weights_of_rounds_they_were_suspended_in(small):
     weights, rounds = {}, {}
 
@@ -550,6 +579,7 @@ class Records(Observer):
         self.miners += record.miners
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "why"),
     [
@@ -580,6 +610,7 @@ def test_an_error_in_an_attack_ends_the_simulation(small):
         simulate_attack(small, broken, rounds=1)
 
 
+@pytest.mark.slow
 def test_an_error_after_all_have_computed_ends_the_simulation(small, monkeypatch):
     def broken(*_):
         raise KeyError("no arrivals")
@@ -589,6 +620,7 @@ def test_an_error_after_all_have_computed_ends_the_simulation(small, monkeypatch
         simulate(small(rounds=1))
 
 
+@pytest.mark.slow
 def test_a_simulation_starts_from_a_published_model(small, tmp_path):
     transformers = pytest.importorskip("transformers")
     shape = transformers.GPT2Config(n_layer=1, n_head=1, n_embd=8, n_positions=32)

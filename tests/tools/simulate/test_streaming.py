@@ -55,6 +55,7 @@ def length(record):
     return max(miner.seconds for miner in record.miners) + LINK["pause"]
 
 
+@pytest.mark.slow
 def test_miners_on_slow_links_learn_without_a_pause(run):
     told = run(tokens=10_000, round={"streaming": "planned"})
     first, *later = told.records
@@ -97,6 +98,7 @@ def test_each_miner_is_paid_by_its_speed(run, request, order, seed):
     assert [miner.pay for miner in late] == pytest.approx([1 / 7, 2 / 7, 4 / 7], abs=0.06)
 
 
+@pytest.mark.slow
 def test_miners_that_lack_text_for_a_whole_round_are_not_taken_to_be_faster(run, by_slots, monkeypatch):
     assign = Corpus.assign
     monkeypatch.setattr(Corpus, "assign", lambda self, number, slot, n, *_: assign(self, number, slot, min(n, 3)))
@@ -106,6 +108,7 @@ def test_miners_that_lack_text_for_a_whole_round_are_not_taken_to_be_faster(run,
     assert told.records[-2].plan.forecast.alone == pytest.approx(told.records[1].plan.forecast.alone, rel=0.5)
 
 
+@pytest.mark.slow
 def test_miners_finish_the_order_that_they_have_begun_when_the_rounds_get_shorter(run, monkeypatch):
     told = Told()
     monkeypatch.setattr(Workload, "pause", property(lambda _: 2.0 if len(told.records) < 6 else LINK["pause"]))
@@ -116,6 +119,7 @@ def test_miners_finish_the_order_that_they_have_begun_when_the_rounds_get_shorte
         assert {miner.hotkey: miner.tokens for miner in record.miners} == before.plan.streaming.next_tokens
 
 
+@pytest.mark.slow
 def test_a_miner_that_replaces_another_delays_only_the_round_of_its_first_answer(run, monkeypatch):
     told, present = Told(), Collector.present
 
@@ -135,6 +139,7 @@ def test_a_miner_that_replaces_another_delays_only_the_round_of_its_first_answer
     assert len({miner.tokens for miner in told.records[-3].miners}) == 1
 
 
+@pytest.mark.slow
 def test_a_run_goes_on_from_its_checkpoint_with_and_without_streaming(run, tmp_path):
     folder, on = {"dir": str(tmp_path / "run")}, {"streaming": "on"}
     first = run(run=folder, round=on, rounds=6, tokens=0).records
@@ -147,6 +152,7 @@ def test_a_run_goes_on_from_its_checkpoint_with_and_without_streaming(run, tmp_p
     assert not (tmp_path / "run" / "checkpoints" / "round-000010" / "velocity.safetensors").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changes", [{"rounds": 3}, {"codec": {"gradient": "planned"}}])
 def test_typed_settings_keep_the_gradients(run, changes):
     assert not any(
@@ -154,6 +160,7 @@ def test_typed_settings_keep_the_gradients(run, changes):
     )
 
 
+@pytest.mark.slow
 def test_the_validators_link_is_shared_unless_it_has_a_mirror(run):
     def download(**more):
         first = run(tokens=200, emulate=more).records[0].miners[0]
@@ -172,6 +179,7 @@ def test_attackers_with_an_honest_log_take_part_and_lose_their_weight(run):
     assert hostile.weight < 0.05
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "advice"),
     [

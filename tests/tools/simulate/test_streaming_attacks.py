@@ -1,11 +1,13 @@
 """Attacks beside honest work, in whole runs with streaming local steps."""
 
+import pytest
 import torch
 
 from fedgpt2.tools.simulate.attacks.poisoning import Bias
 from tests.tools.simulate.test_streaming import AUDITED, run  # noqa: F401
 
 
+@pytest.mark.slow
 def test_a_backdoor_has_no_weight_after_the_probation_and_honest_miners_keep_theirs(run):  # noqa: F811
     settings = {"model": {"preset": "2x1x64x16x257"}, "ranking": AUDITED, "tokens": 0, "rounds": 12}
     told = run(miners=4, byzantine=1, attack="backdoor_logged", emulate={"down": 5000.0, "up": 1000.0}, **settings)
@@ -16,6 +18,7 @@ def test_a_backdoor_has_no_weight_after_the_probation_and_honest_miners_keep_the
         assert {miner.hotkey for miner in record.miners if miner.weight} == honest
 
 
+@pytest.mark.slow
 def test_the_bias_reaches_every_fragment(run, monkeypatch):  # noqa: F811
     cosines = []
     attack = Bias.__call__

@@ -33,6 +33,7 @@ def result(small, tmp_path):
     return simulate(config, Observer())
 
 
+@pytest.mark.slow
 def test_it_pays_the_miners_and_explains_that_in_their_receipts(result, tmp_path):
     with closing(Ledger(tmp_path / "ledger.sqlite", reading=True)) as ledger:
         *_, last = ledger.records()
@@ -44,6 +45,7 @@ def test_it_pays_the_miners_and_explains_that_in_their_receipts(result, tmp_path
         assert words in receipts[miner.hotkey].detail
 
 
+@pytest.mark.slow
 def test_the_ranking_command_replays_it_once_the_user_names_it(result, tmp_path, capsys):
     def ranking(*flags):
         code = main(["ranking", "--run.dir", str(tmp_path), *flags])
@@ -62,6 +64,7 @@ def test_the_ranking_command_replays_it_once_the_user_names_it(result, tmp_path,
     assert (code, "1 times downhill" in history) == (0, True)
 
 
+@pytest.mark.slow
 def test_a_meter_that_fails_ends_the_run_with_one_line(small):
     with pytest.raises(SetupError, match=r"^--ranking.rule .*Unmeasurable: its meter .*: RuntimeError: no idea$"):
         simulate(small(ranking=Ranking(rule=f"{__name__}:Unmeasurable")), Observer())

@@ -48,6 +48,7 @@ class Trajectory(fedgpt2.Observer):
         self.rounds.append(f"{record.rule} f={record.f} {miners}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [

@@ -41,6 +41,7 @@ def share(miner):
     return miner.verified_tokens / (ROUNDS * miner.tokens)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "drifts"),
     [
@@ -59,6 +60,7 @@ def test_honest_work_is_verified_in_full(run, settings, drifts):
     assert any(check.steps for check in checks) is drifts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("attack", "most"),
     [
@@ -75,6 +77,7 @@ def test_a_false_log_earns_less_than_its_computing(run, attack, most):
     assert min(map(share, honest)) == 1.0
 
 
+@pytest.mark.slow
 def test_under_local_steps_the_coverage_shows_half_of_each_window(run):
     _, (cheat,), checks = run(attack="log_half", byzantine=1, **LOCAL)
     later = [check for check in checks if check.steps]
@@ -82,6 +85,7 @@ def test_under_local_steps_the_coverage_shows_half_of_each_window(run):
     assert min(check.coverage for check in later if check.hotkey != cheat.hotkey) > 0.9
 
 
+@pytest.mark.slow
 def test_under_local_steps_all_miners_are_checked_in_the_same_rounds_and_steps(small):
     config = small(model={"preset": "1x1x16x16", "vocabulary": 300}, data={"windows": 6}, rounds=8, **LOCAL | SPARSE)
     seen = Records()
@@ -92,6 +96,7 @@ def test_under_local_steps_all_miners_are_checked_in_the_same_rounds_and_steps(s
     assert any(map(any, steps))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("factor", [0.0, 1e-6, -1.0])
 def test_an_honest_log_beside_a_worthless_answer_is_not_paid(run, factor):
     def send(view):
@@ -102,12 +107,14 @@ def test_an_honest_log_beside_a_worthless_answer_is_not_paid(run, factor):
     assert (cheat.pay, cheat.weight) == (0.0, 0.0)
 
 
+@pytest.mark.slow
 def test_a_missing_log_is_the_miners_fault(run):
     _, (miner,), _ = run(lambda view: [Logged(view.work(0, None).row, None)], byzantine=1, rounds=1)
     assert (miner.status, miner.fault, miner.reason) == ("refused", "MINER", "bad_message")
     assert "work log" in miner.detail
 
 
+@pytest.mark.slow
 def test_miners_without_a_log_are_paid_by_their_traces(run):
     honest, _, checks = run(gradient={"log": "off"})
     assert not checks

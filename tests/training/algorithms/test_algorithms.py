@@ -42,6 +42,7 @@ def test_a_plan_decides_the_way_of_its_round():
     assert [way.name for way in ways] == ["one gradient", "computing ahead"]
 
 
+@pytest.mark.slow
 def test_the_planner_asks_the_ways_without_loading_torch():
     program = "import sys, fedgpt2.validator.plan.gradient_orders\n"
     program += "assert 'fedgpt2.training.algorithms' in sys.modules and 'torch' not in sys.modules"
@@ -73,6 +74,7 @@ def test_a_test_for_the_way_is_recognised(code):
     assert any(tells_the_way(node) for node in ast.walk(ast.parse(code)))
 
 
+@pytest.mark.slow
 def test_no_other_file_tests_for_a_way():
     words = rf"\.({'|'.join(TELLING)})\b|\.algorithms\.|LOCAL_STEPS|LocalSteps|ALGORITHMS"
     nodes = ((path, node) for path, tree in trees(sources(*MAY_KNOW), words) for node in ast.walk(tree))

@@ -58,6 +58,7 @@ def test_a_late_miner_keeps_its_sequences_while_it_is_away(fault, keeper):
     assert [alone.orders[0], back.orders[1]].index(first.orders[1]) == keeper
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("buffers", [1, 3])
 @pytest.mark.parametrize("seed", range(10))
 def test_each_sequence_of_an_epoch_is_admitted_once_whoever_is_late_or_never_returns(seed, buffers):

@@ -106,6 +106,7 @@ def bases(log):
     return [int(step.base) for step in log.steps]
 
 
+@pytest.mark.slow
 @settings(max_examples=15)
 @given(windows=st.integers(1, 9), steps=st.integers(1, 5), part=st.integers(1, 5))
 def test_steps_may_cut_the_parts_in_any_way(windows, steps, part):
@@ -115,6 +116,7 @@ def test_steps_may_cut_the_parts_in_any_way(windows, steps, part):
     assert {step.reach for step in log.steps} == {float(np.float32(0.05 * 6 * steps))}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("ahead", "expected"), [(2, [1, 2, 2]), (3, [1, 1, 2, 2]), (6, [1, 1, 1])])
 def test_steps_that_were_taken_ahead_name_the_weights_of_the_round_before(ahead, expected):
     core = new_core()
@@ -129,6 +131,7 @@ def test_in_duplex_rounds_a_step_names_the_weights_of_two_rounds_before():
     assert bases(answer(core, order(3), go_on(core, order(2), 2, held=PARENTS[1]))) == [1, 3, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keeps_head", [False, True], ids=["the head start is dropped", "it has no states"])
 def test_windows_that_have_had_their_step_are_logged_at_the_broadcast_weights(keeps_head):
     core = new_core()

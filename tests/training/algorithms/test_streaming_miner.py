@@ -99,6 +99,7 @@ def plain_loop(windows, **settings):
     return optimizer.weights.flat
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ahead", "changes", "kept"),
     [(3, {}, True), (4, {"windows": 2}, True), (3, {"early": 0}, True), (3, {}, False)],
@@ -138,12 +139,14 @@ def test_a_round_whose_answer_was_lost_is_trained_again(core, order):
 TYPED = [{"clip": 0.0}, {"eps": 0.1}, {"name": "adamw", "momentum": 0.5, "beta2": 0.7}, {"weight_decay": 3.0}]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", TYPED, ids=str)
 def test_streaming_steps_have_the_typed_settings(core, order, settings):
     answer_and_go_on(core, order(1, **settings))
     torch.testing.assert_close(core.own.optimizer.weights.flat, plain_loop([*TEXT[1, :4], *TEXT[2, :4]], **settings))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [*TYPED, {"name": "sgd"}], ids=str)
 def test_local_steps_have_the_typed_settings(core, order, settings):
     answer(core, order(1, local_steps=4, **settings))

@@ -71,6 +71,7 @@ def combined(gradients, history, rule="default", trust=None):
     return aggregate(rule, by, gradients, history, seed, out=torch.ones(SIZE), corpus=plain_text, trust=trust)
 
 
+@pytest.mark.slow
 def test_a_constant_bias_of_an_established_miner_is_found(admitted):
     history = {}
     left_out = []
@@ -89,6 +90,7 @@ def test_admitted_fragments_take_the_memory_of_their_own_values(admitted):
     assert 0 < sum(leased) < noise(0).nbytes / 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", ["default", "mean", "median", "nnm_trimmed_mean"])
 @pytest.mark.parametrize("index", range(2))  # one of them has the incomplete last block
 def test_their_aggregate_is_that_of_the_whole_vectors(admitted, rule, index):

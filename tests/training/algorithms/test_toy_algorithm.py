@@ -66,6 +66,7 @@ def two_rounds(config):
     return seen
 
 
+@pytest.mark.slow
 def test_planner_order_simulated_miner_and_step_ask_it(small, register):  # noqa: F811
     config = small(
         miners=1,

@@ -33,6 +33,7 @@ def miner(tmp_path, monkeypatch):
     return build(SETTINGS, CPU, say=said.append), pipe, said, calls
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "finding"),
     [

@@ -50,6 +50,7 @@ def trial(monkeypatch):
     return make
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seconds", "always", "finding"),
     [(0.5, False, "used: 2.00"), (0.99, False, "not used: 1.01"), (2.0, True, "used: 0.50")],
@@ -101,6 +102,7 @@ def test_a_cancelled_trial_is_repeated(trial):
     assert said[-1].startswith("torch.compile is used")
 
 
+@pytest.mark.slow
 def test_changing_shapes_end_the_trials(trial):
     exact, said = trial(lambda block, x: block(x))
     for length in range(2, 9):

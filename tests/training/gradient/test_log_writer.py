@@ -49,6 +49,7 @@ def test_the_golden_log(golden):
     golden("work_log.json", {"seed": SEED, "round": 7, "first_sums": sketch[:8].tolist(), "work_log": text})
 
 
+@pytest.mark.slow
 @settings(max_examples=25)
 @given(part=st.integers(1, 8), micro_batch=st.integers(1, 8), calls=st.integers(1, 4), plain=st.booleans())
 def test_neither_micro_batches_nor_calls_change_log_or_gradient(part, micro_batch, calls, plain):

@@ -36,6 +36,7 @@ def train(steps, precision):
     return losses
 
 
+@pytest.mark.slow
 def test_the_loss_curve_is_the_recorded_one():
     losses = train(20, "fp32")
     if os.environ.get("FEDGPT2_WRITE_GOLDEN") == "1":
@@ -44,5 +45,6 @@ def test_the_loss_curve_is_the_recorded_one():
     assert losses[-1] < losses[0] - 1.0
 
 
+@pytest.mark.slow
 def test_bf16_stays_near_it():
     assert train(20, "bf16") == pytest.approx(json.loads(GOLDEN.read_text()), abs=0.05)

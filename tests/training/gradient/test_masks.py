@@ -34,6 +34,7 @@ def test_a_batch_without_targets_has_a_gradient_of_zeros():
     assert (result.loss, result.tokens, gradient.norm()) == (0.0, 16, 0.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("windows", [1, 4])
 @pytest.mark.parametrize("strategy", [EXACT, partial(EXACT)], ids=["sketching", "piece by piece"])
 def test_work_ahead_and_its_log_count_targets(strategy, windows):
@@ -66,6 +67,7 @@ def test_a_strategy_gets_token_ids_unless_it_declares_more():
     assert given == [BATCH]
 
 
+@pytest.mark.slow
 def test_a_plugin_for_token_ids_refuses_masks(tmp_path, monkeypatch):
     (tmp_path / "plain.py").write_text("def gradient(weights, tokens, shape): return weights, float(tokens.sum())")
     monkeypatch.syspath_prepend(tmp_path)

@@ -44,6 +44,7 @@ def dense(model, windows=WINDOWS):
     return Result(float(loss.detach()), tokens[:, 1:].numel()), grads
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", STRATEGIES.names)
 @pytest.mark.parametrize("dtype", [np.uint16, pytest.param(np.int64, marks=pytest.mark.slow(ci=False))])
 def test_every_strategy_gives_the_mean_gradient(model, strategy, dtype):
@@ -113,6 +114,7 @@ def test_long_windows_make_small_micro_batches_on_a_cpu():
     assert exact._windows_at_once(torch.device("meta"), 4096) == 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "names"),
     [
@@ -132,6 +134,7 @@ def test_bad_settings_are_one_line(settings, names):
     assert "\n" not in str(caught.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["1 +", "undefined_name", "raise ValueError('first\\nsecond')", "exit()"])
 def test_a_plugin_that_does_not_load_is_bad_usage(source, tmp_path, monkeypatch):
     name = f"broken_{abs(hash(source))}"
@@ -148,6 +151,7 @@ def test_a_plugin_of_the_current_folder_is_found(tmp_path, monkeypatch):
     assert build(Gradient(strategy="plugin", plugin="plugin_of_this_folder:f"), CPU)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("function", "says"),
     [
@@ -174,6 +178,7 @@ def test_a_plugin_that_fails_is_a_refusal_with_one_line(model, function, says):
     assert torch.equal(model.weights.flat, before.flat)
 
 
+@pytest.mark.slow
 def test_a_plugin_that_never_returns_is_killed_when_it_is_told_to_stop(model, promised):
     plugin = build(Gradient(strategy="plugin", plugin="tests.training.gradient.plugins:hangs"), CPU)
     out, stop = model.weights.empty_like(), threading.Event()
@@ -186,6 +191,7 @@ def test_a_plugin_that_never_returns_is_killed_when_it_is_told_to_stop(model, pr
     assert plugin(model, np.ones_like(WINDOWS), out=out, stop=threading.Event()).loss == 1.0
 
 
+@pytest.mark.slow
 def test_a_plugin_may_answer_in_float64_and_any_memory_order(model):
     _, out = compute(model, "plugin", plugin="tests.training.gradient.plugins:wide")
     assert torch.equal(out.flat, model.weights.flat)

@@ -9,6 +9,7 @@ from fedgpt2.training.optim.flat import FlatOptimizer
 from fedgpt2.training.optim.optimizers import OPTIMIZERS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OPTIMIZERS.names)
 def test_weights_and_state_are_those_of_prepared_steps(name):
     shape = Model("2x2x4x8").shape

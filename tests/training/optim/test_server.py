@@ -63,6 +63,7 @@ def test_a_continuation_is_bit_identical(name):
         assert torch.equal(second.tensors()[key], tensor)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_without_gradients_the_state_decays_to_zero_and_is_never_subnormal(name):
     optimizer = ServerOptimizer(Optimizer(name=name, momentum=0.6, beta2=0.6), normal(1), SPEC)
@@ -74,6 +75,7 @@ def test_without_gradients_the_state_decays_to_zero_and_is_never_subnormal(name)
     assert not sizes.any()
 
 
+@pytest.mark.slow
 def test_without_gradients_a_state_that_is_updated_in_place_decays_to_zero():
     optimizer = ServerOptimizer(Optimizer(name="adamw", momentum=0.6, beta2=0.6), normal(1), SPEC)
     optimizer.update(normal(2), 1e-3)

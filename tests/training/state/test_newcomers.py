@@ -95,6 +95,7 @@ def test_a_miner_without_signs_gets_complete_weights_until_the_updates_are_dense
     assert sent == ["int4", "fp32", "int4", "bf16", "int4"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "most"), [("signs64", 40), ("signs256", 25)])
 def test_a_newcomer_on_100_mbits_joins_rounds_of_3_seconds_whenever_it_comes(name, most):
     versions, orders = begun(name), []

@@ -106,6 +106,7 @@ def test_updates_lead_from_any_earlier_weights_to_the_same_ones(updated):
         assert torch.equal(theirs.flat, received(updated).flat)
 
 
+@pytest.mark.slow
 def test_what_an_update_loses_comes_with_the_next(updated):
     for seed in range(50):
         step(updated, seed)

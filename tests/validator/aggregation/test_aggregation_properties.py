@@ -79,6 +79,7 @@ def attacked(draw: st.DrawFn) -> tuple[np.ndarray, int, int]:
         return x.astype(np.float32), f, seed
 
 
+@pytest.mark.slow
 @many
 def test_no_hostile_row_makes_an_aggregate_unbounded(examples):
     @settings(max_examples=examples)
@@ -96,6 +97,7 @@ def test_no_hostile_row_makes_an_aggregate_unbounded(examples):
     check()
 
 
+@pytest.mark.slow
 @many
 def test_more_hostile_rows_than_f_leave_it_finite_all_the_same(examples):
     @settings(max_examples=examples)
@@ -124,6 +126,7 @@ def close(a: np.ndarray, b: np.ndarray, scale: float) -> bool:
     return bool(np.abs(a - b).max() <= 2e-5 * scale)
 
 
+@pytest.mark.slow
 @for_rules(name for name in dense.PIPELINES if "bucketing" not in name)  # which draws its own order
 @few
 @given(gradients(), st.randoms(use_true_random=False))
@@ -136,6 +139,7 @@ def test_the_order_of_contributions_does_not_matter(name, rows, random):
     assert np.allclose(np.array(how.weights)[order], how_again.weights, atol=1e-4)
 
 
+@pytest.mark.slow
 @for_rules(dense.PIPELINES)
 @few
 @given(gradients(), st.integers(-80, 80), st.integers(0, 9))
@@ -151,6 +155,7 @@ def test_it_scales_with_what_is_sent(name, rows, power, seed):
 MOVES_ALONG = [name for name in dense.PIPELINES if "clipped" not in name and "arc" not in name and name != "default"]
 
 
+@pytest.mark.slow
 @for_rules(MOVES_ALONG)
 @few
 @given(gradients(), st.integers(-(2**14), 2**14))
@@ -163,6 +168,7 @@ def test_it_moves_along_with_what_is_sent(name, rows, by):
     assert close(out + shift, moved, np.abs(x + shift).max())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", dense.PIPELINES)
 @few
 @given(gradients(), st.integers(0, 9))
@@ -182,6 +188,7 @@ def test_it_agrees_with_a_dense_reference(name, rows, seed):
 SPANS = [name for name in dense.PIPELINES if not isinstance(RULES[name].rule, CoordinatewiseRule)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SPANS)
 @few
 @given(gradients(), st.integers(0, 9))

@@ -20,6 +20,7 @@ def test_every_rule_both_have_is_compared():
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("case", GOLDEN["cases"], ids=lambda case: f"n={len(case['rows'])} f={case['f']}")
 def test_it_is_what_byzfl_makes_of_the_same_rows(case, name):

@@ -34,6 +34,7 @@ def test_no_honest_miner_is_found_whatever_the_size_of_its_order(seed):
     assert foreign(excesses(*honest(seed, (1, 2, 4, 8, 16))), 2) == ()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("scale", [1e-6, 1.0, 1e6])
 def test_a_phrase_is_found_at_any_scale_the_loudest_first(seed, scale):

@@ -51,11 +51,13 @@ def test_only_with_the_key_can_a_vector_be_hidden():
     assert any(project([hidden], bytes([i]) * 32).any() for i in range(20))
 
 
+@pytest.mark.slow
 def test_noise_is_left_out_hardly_ever():
     _, left_out = after(range(60))
     assert sum(map(len, left_out)) <= 60 * len(MINERS) / 100
 
 
+@pytest.mark.slow
 def test_a_miner_with_less_text_has_more_noise_and_stays():
     def change(_number, rows):
         rows[0].sub_(COMMON).mul_(2).add_(COMMON)
@@ -63,6 +65,7 @@ def test_a_miner_with_less_text_has_more_noise_and_stays():
     assert not any(0 in found for found in after(range(40), change)[1])
 
 
+@pytest.mark.slow
 def test_the_same_bias_every_round_is_found_and_forgiven_when_it_ends():
     bias = torch.randn(D, generator=torch.Generator().manual_seed(99))
 
@@ -76,6 +79,7 @@ def test_the_same_bias_every_round_is_found_and_forgiven_when_it_ends():
     assert after(range(20, 60), history=history)[1][-1] == ()
 
 
+@pytest.mark.slow
 def test_who_missed_rounds_in_which_all_changed_is_not_left_out():
     first, second = 2 * torch.randn(2, D, generator=torch.Generator().manual_seed(98))
 
@@ -90,6 +94,7 @@ def test_who_missed_rounds_in_which_all_changed_is_not_left_out():
         assert 11 not in deviating(history, there, 3)
 
 
+@pytest.mark.slow
 def test_only_f_are_left_out_and_the_farthest_first():
     def change(_number, rows):
         for i, row in enumerate(rows[:4]):
@@ -99,6 +104,7 @@ def test_only_f_are_left_out_and_the_farthest_first():
     assert after(range(20), change, f=0)[1][-1] == ()
 
 
+@pytest.mark.slow
 def test_who_sends_nothing_is_left_out_and_overflow_harms_nobody():
     def change(number, rows):
         rows[0].zero_()
@@ -110,6 +116,7 @@ def test_who_sends_nothing_is_left_out_and_overflow_harms_nobody():
     assert all(torch.isfinite(values).all() for values in history.values())
 
 
+@pytest.mark.slow
 def test_a_history_is_never_changed_and_forgets_who_is_gone():
     first = updated({}, MINERS, sent(1), [1.0] * 12, KEY)
     kept = {name: values.clone() for name, values in first.items()}
@@ -121,6 +128,7 @@ def test_a_history_is_never_changed_and_forgets_who_is_gone():
     assert np.isfinite(float(later["M0"].norm()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("centred", "found"), [(False, ()), (True, (0, 1, 2))])
 def test_while_all_gradients_agree_only_a_centred_history_shows_a_bias(centred, found):
     history, bias = {}, 0.02 * torch.randn(D, generator=torch.Generator().manual_seed(99))
@@ -140,6 +148,7 @@ def test_a_verified_miner_may_deviate_a_little_more():
     assert [left_out(1.5, 0.0), left_out(1.5, 1.0), left_out(2.5, 1.0)] == [(0,), (), (0,)]
 
 
+@pytest.mark.slow
 def test_a_centred_history_leaves_no_noise_out_however_unequal():
     history = {}
     for number in range(20):

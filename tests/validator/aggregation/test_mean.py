@@ -22,6 +22,7 @@ def test_counts_must_be_positive(tokens: list[int]) -> None:
         token_weights(tokens)
 
 
+@pytest.mark.slow
 @given(n=st.integers(1, 6), seed=st.integers(0, 2**32))
 def test_agrees_with_a_dense_reference_across_blocks(n: int, seed: int) -> None:
     generator = torch.Generator().manual_seed(seed)

@@ -34,6 +34,7 @@ def run(name: str, rows: list[torch.Tensor], f: int, **more):
     return out, how
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", dense.PIPELINES)
 @pytest.mark.parametrize("value", [NAN, INF, -INF, 3e38])
 def test_a_row_that_is_not_finite_is_left_out_and_was_one_of_the_f(name, value):
@@ -70,6 +71,7 @@ def test_a_huge_row_is_aggregated_as_exactly_as_any(name):
     assert np.linalg.norm(out.numpy()) < 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", dense.PIPELINES)
 @pytest.mark.parametrize("n", [1, 2, 3, 4])
 @pytest.mark.parametrize("f", [0, 1, 2, 9])
@@ -85,6 +87,7 @@ def test_few_miners_and_any_f_give_something_sensible(name, n, f):
         assert how.weights == pytest.approx((1.0,))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", dense.PIPELINES)
 @pytest.mark.parametrize("value", [0.0, 1.5, 1e30, 1e-36])
 def test_where_all_agree_the_aggregate_is_what_they_say(name, value):

@@ -37,6 +37,7 @@ def test_no_rule_is_less_robust_than_recorded(measured, rule):
         assert now["cosine"] == pytest.approx(before["cosine"], abs=0.01), attack
 
 
+@pytest.mark.slow
 def test_the_default_holds_its_direction_under_every_attack(measured):
     assert all(cell["kappa"] < 0.15 and cell["cosine"] > 0.5 for cell in measured["default"].values())
 
@@ -54,6 +55,7 @@ def test_copies_gain_nothing_by_their_number(measured):
         assert measured["default"][f"{attack}, copies"]["kappa"] < measured["default"][attack]["kappa"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("noise", [0.003, 0.03, 0.3])
 @pytest.mark.parametrize("attack", ["sign_flip", "ipm 100", "opt_ipm", "alie 4", "scale 1e6", "zero", "mimic, copies"])
 def test_honest_miners_who_agree_are_not_taken_for_copies(monkeypatch, noise, attack):

@@ -59,6 +59,7 @@ def test_norms_inner_products_and_projections_are_those_of_the_dense_form(seed, 
     assert_near(project(rows, KEY), project(dense, KEY))
 
 
+@pytest.mark.slow
 @settings(max_examples=12)
 @given(seed=seeds, f=st.integers(0, 2))
 def test_the_verified_mean_is_that_of_the_dense_form(seed, f):
@@ -71,6 +72,7 @@ def test_the_verified_mean_is_that_of_the_dense_form(seed, f):
     assert_near(found, wanted)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*RULES.names, "own"])
 @pytest.mark.parametrize("hostile", [1.0, 1e30])
 def test_every_rule_gives_the_weights_and_the_aggregate_of_the_dense_form(name, hostile):

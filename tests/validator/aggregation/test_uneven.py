@@ -77,6 +77,7 @@ def test_no_honest_miner_is_found(optimizer, bits):
         assert found(rows, fragment, muon=optimizer == "muon") == ()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bits", [1, 2])
 @pytest.mark.parametrize("scale", [1e-6, 1e6])
 def test_a_phrase_of_frequent_tokens_is_found_in_every_round_at_any_scale(bits, scale):
@@ -105,6 +106,7 @@ def test_a_few_long_blocks_of_old_error_feedback_are_no_phrase():
     assert found([*rows[:3], honest.flat, rows[4]], fragment) == ()
 
 
+@pytest.mark.slow
 def test_a_single_row_of_the_head_is_found_among_adams_steps():
     fragment, rows = rounds("adamw", 2)[-1]
     hostile = random_weights(SHAPE, 0)

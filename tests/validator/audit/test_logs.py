@@ -29,6 +29,7 @@ def test_for_small_a_log_is_short_and_its_checks_are_cheap(windows, name):
     assert usual_chance(parts) * 2 * size / windows <= (0.05 if name == "sparse2048" else 0.025)
 
 
+@pytest.mark.slow
 @given(seed=st.integers(0, 1000), used=st.sampled_from([8, 16, 32]), drift=st.sampled_from([0.0, 1.0]))
 def test_drift_lowers_the_cosine_but_not_the_coverage(seed, used, drift):
     rng = np.random.default_rng(seed)

@@ -29,6 +29,7 @@ def matches(rng, share, strength, manner=EXACT):
     return np.where(rng.random(AUDIT.spans) < share, used, unused), rng.normal(0, 1, 96)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("manner", [EXACT, LOCAL], ids=["exact", "local"])
 @pytest.mark.parametrize("strength", [3.0, 8.0])
 @pytest.mark.parametrize("share", [0.25, 0.5, 0.75, 1.0])
@@ -79,6 +80,7 @@ def test_many_spans_of_few_windows_are_less_certain():
     assert few < many / 10 <= AUDIT.spans / 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("preset", PRESETS)
 def test_an_audit_fits_into_every_order(preset):
     shape = PRESETS[preset]
@@ -92,6 +94,7 @@ def test_an_audit_fits_into_every_order(preset):
         assert audit.held_out >= 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("preset", [name for name in PRESETS if name != "tiny"])
 @pytest.mark.parametrize("manner", MANNERS)
 @pytest.mark.parametrize("assigned", [1 << 16, 1 << 19, 1 << 22])

@@ -94,6 +94,7 @@ async def cheated(folder, cheat, kind=()):
     return reports, line, next((folder / "b" / "evidence").iterdir())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cheat", "kind", "charge"),
     [
@@ -128,6 +129,7 @@ def changed_report(source, target, change):
     return target
 
 
+@pytest.mark.slow
 async def test_a_follower_cannot_frame_a_leader(tmp_path, capsys):
     _, line, folder = await cheated(tmp_path, one_row)
     command = shlex.split(line.partition("check it with: fedgpt2 ")[2])

@@ -16,6 +16,7 @@ from .stage import SMALL, VALIDATORS, leader, settings
 LEADER = VALIDATORS[0]
 
 
+@pytest.mark.slow
 async def test_what_counts_against_a_leader(tmp_path):
     async with leader(settings(tmp_path, **SMALL), miners=1) as lead:
         await lead.rounds(1)

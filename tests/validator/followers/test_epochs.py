@@ -31,6 +31,7 @@ def conversations(tmp_path):
     return {"data.source": str(source), "model.preset": "1x1x8x32", "data.seq_len": 32}
 
 
+@pytest.mark.slow
 async def test_a_successor_goes_on_with_the_epoch_of_packed_conversations(tmp_path, conversations):
     async with leader(settings(tmp_path / "a", **SMALL | conversations)) as first:
         first.ctx.listener.ask_for_checkpoint(VALIDATORS[1].hotkey)
@@ -89,6 +90,7 @@ async def test_orders_with_other_sequences_than_the_record_states_are_proof(tmp_
     assert "other sequences" in checked.detail
 
 
+@pytest.mark.slow
 async def test_a_released_follower_that_comes_during_a_round_never_gets_a_deal(tmp_path, monkeypatch, released):
     ordered = asyncio.Event()
     has_joined = asyncio.Event()

@@ -37,6 +37,7 @@ KINDS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 async def test_a_follower_that_joins_late_leads_on_from_the_same_state(tmp_path, kind):
     miners = 4 if "aggregation.rule" in kind else 2
@@ -122,6 +123,7 @@ async def test_a_follower_goes_back_with_a_leader_that_has_crashed_and_accuses_n
     assert models_of(tmp_path / "b") == models_of(tmp_path / "a")
 
 
+@pytest.mark.slow
 async def test_receipts_wait_for_a_follower_but_rounds_do_not(tmp_path):
     async with leader(settings(tmp_path / "a", **SMALL, **{"followers.wait_seconds": 600})) as first:
         publisher, receipts, slow = first.ctx.listener, first.miners[0].receipts, VALIDATORS[1].hotkey
@@ -136,6 +138,7 @@ async def test_receipts_wait_for_a_follower_but_rounds_do_not(tmp_path):
         assert [receipt.round for receipt in receipts] == [1, 2, 3]
 
 
+@pytest.mark.slow
 async def test_a_follower_has_a_round_before_the_leader_has_audited_it(tmp_path):
     async with (
         leader(settings(tmp_path / "a", **SMALL)) as first,
@@ -155,6 +158,7 @@ async def test_a_follower_has_a_round_before_the_leader_has_audited_it(tmp_path)
     assert len(followed.evidence.traces) == len(record.evidence.traces) == 2
 
 
+@pytest.mark.slow
 async def test_the_receipts_of_a_published_round_bind_the_leaders_ledger(tmp_path):
     async with leader(settings(tmp_path / "a", **SMALL)) as first:
         await first.rounds(2)
@@ -170,6 +174,7 @@ async def test_the_receipts_of_a_published_round_bind_the_leaders_ledger(tmp_pat
             ledger.verify(receipts)
 
 
+@pytest.mark.slow
 async def test_a_dead_follower_holds_receipts_only_for_a_while(tmp_path):
     async with leader(settings(tmp_path / "a", **SMALL, **{"followers.wait_seconds": 0.05})) as first:
         await first.ctx.listener.acknowledge(VALIDATORS[1].hotkey, 0, "")
@@ -179,6 +184,7 @@ async def test_a_dead_follower_holds_receipts_only_for_a_while(tmp_path):
         await first.ctx.listener.finish()
 
 
+@pytest.mark.slow
 async def test_a_follower_is_told_what_it_lacks(tmp_path, words):
     async with leader(settings(tmp_path / "a", **SMALL)) as first:
         for source in ("refinedweb", str(words)):

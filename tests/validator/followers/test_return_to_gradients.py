@@ -28,6 +28,7 @@ async def test_a_follower_that_joins_after_streaming_takes_the_leaders_steps(tmp
     assert resumed.ctx.training.optimizer.rule_steps == counted
 
 
+@pytest.mark.slow
 async def test_a_leader_that_invents_outer_steps_is_reported(tmp_path):
     async with (
         leader(settings(tmp_path / "a", **GRADIENTS)) as first,

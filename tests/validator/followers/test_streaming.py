@@ -13,6 +13,7 @@ from .stage import SMALL, VALIDATORS, follower, leader, models_of, settings
 STREAMING = SMALL | {"data.windows": 0, "optimizer.batch": 64, "round.streaming": "on"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", [pytest.param("fp32", marks=pytest.mark.slow(ci=False)), "bf16"])
 async def test_a_follower_goes_along_into_streaming_and_leads_on(tmp_path, state):
     async with (
@@ -34,6 +35,7 @@ async def test_a_follower_goes_along_into_streaming_and_leads_on(tmp_path, state
     assert (record.parent, record.applied, bool(record.plan.streaming)) == (last.model, True, True)
 
 
+@pytest.mark.slow
 async def test_a_leader_that_takes_another_outer_step_is_reported(tmp_path, monkeypatch):
     async with (
         leader(settings(tmp_path / "a", **STREAMING)) as first,
@@ -61,6 +63,7 @@ async def test_a_leader_that_changes_its_outer_momentum_is_reported(tmp_path):
         await second.says("wrong_step")
 
 
+@pytest.mark.slow
 async def test_a_follower_of_an_earlier_version_gets_rounds_that_it_can_read(tmp_path, monkeypatch):
     monkeypatch.setattr(client, "_READS", "")
     async with leader(settings(tmp_path / "a", **STREAMING)) as first:

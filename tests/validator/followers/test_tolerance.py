@@ -39,6 +39,7 @@ def sent(name, weights, held):
     return Blob.of(name, body.header, body.data, base="0" * 64), FlatState(SCHEMA, held.flat + change)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [name if name in USUAL else pytest.param(name, marks=pytest.mark.slow(ci=False)) for name in codec.names("update")],

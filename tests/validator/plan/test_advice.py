@@ -26,6 +26,7 @@ def said(config: ValidatorConfig, plans) -> str:
     return "\n".join(lines)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("given", "speeds", "advice", "followed"),
     [

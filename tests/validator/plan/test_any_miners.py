@@ -85,6 +85,7 @@ def settings(preset, codec, draw):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.parametrize("seed", range(25))
 def test_any_mix_of_miners_gets_a_plan(corpus, preset, codec, seed):

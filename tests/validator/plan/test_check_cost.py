@@ -8,6 +8,7 @@ from fedgpt2.errors import UsageError
 EIGHT = {"speeds": ["110000"] * 8}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("link", [{}, {"down": 1000, "up": 1000}], ids=["at home", "1 Gbit/s"])
 def test_exact_checks_add_less_than_a_twentieth_for_eight_miners(link):
     cheap = fedgpt2.forecast(**EIGHT, validator=link)

@@ -86,6 +86,7 @@ def test_the_choice_does_not_depend_on_the_size_if_links_and_speeds_keep_their_r
     assert found[0].estimate.cost == pytest.approx(found[1].estimate.cost, rel=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tokens", [10**5, 10**6, 10**7, 10**8, 10**9, 10**10])
 @pytest.mark.parametrize("up", [0.5, 5, 50, 500])
 def test_a_friend_never_slows_a_run(tokens, up):
@@ -206,6 +207,7 @@ def test_the_batch_follows_the_tokens_unless_it_is_given_or_the_run_is_older():
     assert (new.round.streaming, old.round.streaming) == ("planned", "off")
 
 
+@pytest.mark.slow
 def test_the_command_names_the_validators_link_and_what_helps(capsys):
     flags = ["plan", "--speeds", *[str(SPEED)] * 8, "--down", "100", "--up", "20", "--tokens", "2.5B"]
     assert main(flags) == 0

@@ -187,6 +187,7 @@ def test_a_resumed_run_remembers_who_stayed_away_for_long():
         assert active(each, [HERE, THERE], 55, 1) == [HERE, THERE]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lapsing", [late, gone])
 async def test_the_round_gives_a_rest_to_a_miner_that_is_silent_or_gone_and_to_nobody_else(running, config, lapsing):
     with running(config, {MINERS[0]: answer, MINERS[1]: lapsing, MINERS[2]: nan, MINERS[3]: answer}) as run:
@@ -252,6 +253,7 @@ def test_the_cause_of_a_miss_is_what_took_the_time(order, cause):
     assert membership.member("new").cause == cause
 
 
+@pytest.mark.slow
 def test_a_miner_that_slows_the_run_is_tried_ever_more_rarely():
     membership = Membership(Rules(adapts=True))
     trials = []

@@ -109,6 +109,7 @@ def test_the_plan_says_that_fast_miners_wait_for_slow_ones():
     assert (plan.record.limit, windows(plan)[1]) == ("share", 2 * windows(plan)[0])
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(
     speeds=st.lists(st.sampled_from([3.0, 200.0, 5000.0, A100, AT_ONCE]), min_size=1, max_size=17),

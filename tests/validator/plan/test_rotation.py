@@ -61,17 +61,20 @@ class Subnet:
         return Trace(hotkey=hotkey, layer=0, spans=32, span=1, share=worked, trials=30.0, sigmas=12 * worked)
 
 
+@pytest.mark.slow
 def test_each_of_256_miners_on_32_slots_has_work_within_50_rounds():
     subnet = Subnet(32, honest=256)
     assert len(subnet.run(29)) == 256
     assert all(record.applied and len(record.miners) == 32 for record in subnet.records)
 
 
+@pytest.mark.slow
 def test_equal_miners_get_about_equal_work():
     orders = Subnet(4, honest=12).run(400)
     assert min(orders.values()) > 0.7 * 400 * 4 / 12
 
 
+@pytest.mark.slow
 def test_a_faster_newcomer_wins_a_seat_and_keeps_it_and_its_slot():
     subnet = Subnet(8, honest=16)
     subnet.run(30)
@@ -82,6 +85,7 @@ def test_a_faster_newcomer_wins_a_seat_and_keeps_it_and_its_slot():
     assert len({each.slot for record in subnet.records[-40:] for each in record.miners if "fast" in each.hotkey}) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["lazy", "silent", "fast"])
 def test_a_flood_of_new_hotkeys_gets_only_the_trial_slots_and_stops_no_step(kind):
     subnet = Subnet(8, honest=8)

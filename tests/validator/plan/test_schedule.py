@@ -188,6 +188,7 @@ def test_validation_costs_about_a_twentieth_of_the_training(epoch, epochs):
     assert 0.02 < evaluations * sequences * 128 / 3 / config.tokens < 0.06
 
 
+@pytest.mark.slow
 def test_with_patience_a_small_text_is_evaluated_in_every_pass():
     config = flags("--model.init x --run.patience 3")
     evaluated = [at.after // 1024 for at in positions(1024, 8192) if evaluation_due(config, at)]

@@ -139,6 +139,7 @@ def test_a_first_batch_that_was_given_is_not_raised():
     assert sum(one.tokens.values()) < 230_000
 
 
+@pytest.mark.slow
 def test_a_link_that_cannot_keep_up_is_left_out_with_the_reason_and_tried_again():
     rounds = Federation().run([HOME] * 3 + [SLOW], 250)
     (why,) = rounds[2].chosen.left_out.values()
@@ -169,6 +170,7 @@ def test_a_run_stays_with_updates_that_a_released_miner_reads_unless_it_is_an_ex
     assert (ratio(one.chosen.update) > 0, 3 in one.tokens) == (True, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("up", [12, 17, 24, 34])
 def test_noise_does_not_make_the_codecs_flap(up):
     rounds = Federation(noise=0.15).run([replace(HOME, up=up)] * 4, 120)[30:]
@@ -219,6 +221,7 @@ def test_a_small_model_computes_nothing_ahead():
     assert not any(one.chosen.ahead for one in rounds)
 
 
+@pytest.mark.slow
 @settings(max_examples=25, derandomize=True, deadline=None)
 @given(down=st.floats(5, 100), up=st.floats(1, 20), round_trip=st.floats(0.04, 0.5))
 def test_a_miner_gains_no_tokens_by_slowing_its_link(down, up, round_trip):

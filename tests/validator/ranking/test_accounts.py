@@ -179,6 +179,7 @@ ROUNDS = st.lists(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(ROUNDS)
 def test_any_evidence_gives_shares_whatever_the_order_of_miners_and_the_same_again_from_json(rounds):

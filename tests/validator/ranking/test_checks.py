@@ -55,6 +55,7 @@ def test_checks_go_where_the_doubt_is():
     assert chances == [0.1, *[1.0] * 7, 0.0, 1.0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("skips", [lambda chance, draw: draw < 0.2, lambda chance, draw: chance <= 0.1])
 def test_skipping_some_rounds_earns_less_than_the_others_are_worth(skips):
     rng = np.random.default_rng(0)

@@ -74,6 +74,7 @@ def world(rounds: int, seed: int = 0, replays: int = 1) -> list[RoundRecord]:
     return made
 
 
+@pytest.mark.slow
 @given(SEEDS, st.integers(1, 3), st.lists(st.floats(-1e3, 1e3), min_size=3, max_size=3))
 def test_baseline_vectors_change_the_contribution_by_the_length_alone(seed: int, k: int, amounts: list[float]) -> None:
     draw = np.random.default_rng(seed)
@@ -129,6 +130,7 @@ def _steps(before: Table, after: Table) -> list[float]:
     ]
 
 
+@pytest.mark.slow
 @given(SEEDS, st.floats(1e-3, 1e3))
 def test_a_replay_contributes_at_most_its_residual_fraction(seed: int, noise: float) -> None:
     draw = np.random.default_rng(seed)
@@ -140,6 +142,7 @@ def test_a_replay_contributes_at_most_its_residual_fraction(seed: int, noise: fl
         assert found <= own + 1e-9
 
 
+@pytest.mark.slow
 @given(SEEDS, st.floats(1e-6, 1e6))
 def test_length_changes_neither_contribution_nor_score(seed: int, by: float) -> None:
     draw = np.random.default_rng(seed)
@@ -152,6 +155,7 @@ def test_length_changes_neither_contribution_nor_score(seed: int, by: float) -> 
     assert scores[2] == scores[0]
 
 
+@pytest.mark.slow
 @given(SEEDS, st.floats(1e-3, 1e3))
 def test_a_steep_round_counts_no_more_than_another(seed: int, by: float) -> None:
     draw = np.random.default_rng(seed)
@@ -162,6 +166,7 @@ def test_a_steep_round_counts_no_more_than_another(seed: int, by: float) -> None
     assert -1.0 <= plain <= 1.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_a_replay_has_no_share(seed: int) -> None:
     rounds = world(40, seed)
@@ -171,6 +176,7 @@ def test_a_replay_has_no_share(seed: int) -> None:
     assert standing["r0"] == 7
 
 
+@pytest.mark.slow
 def test_a_miner_that_turns_to_replays_loses_its_share_within_memory() -> None:
     rounds = world(30)
     tail = []
@@ -275,6 +281,7 @@ def test_a_round_without_measurement_changes_no_average() -> None:
     assert fold([*rounds[:7], gone]).entries[7][1]["mallory"].ranking.proven is None
 
 
+@pytest.mark.slow
 @given(SEEDS)
 def test_the_score_is_the_product_of_what_a_receipt_says(seed: int) -> None:
     rounds = noisy_rounds({"a": 4.0, "b": 3.0, "c": 2.0, "d": 1.0}, 5, seed, d=D)

@@ -29,6 +29,7 @@ def outside(x: np.ndarray, free: list[tuple[BaselineVector, np.ndarray]]) -> np.
     return x - q @ (q.T @ x)
 
 
+@pytest.mark.slow
 @given(SEEDS, st.integers(1, 5), st.integers(0, 4))
 def test_credit_is_that_of_the_dense_projection(seed: int, n: int, k: int) -> None:
     xs, (g,), free = vectors(n, seed), vectors(1, seed + 1), basis(k, seed + 2)
@@ -40,6 +41,7 @@ def test_credit_is_that_of_the_dense_projection(seed: int, n: int, k: int) -> No
         assert found[f"m{i}"].residual_fraction == pytest.approx(np.linalg.norm(left) / length)
 
 
+@pytest.mark.slow
 @given(SEEDS, st.integers(1, 4), st.lists(st.floats(-1e3, 1e3), min_size=4, max_size=4))
 def test_any_combination_of_baseline_vectors_is_removed(seed: int, k: int, amounts: list[float]) -> None:
     (x, g), free = vectors(2, seed), basis(k, seed + 1)
@@ -59,6 +61,7 @@ def test_a_combination_of_baseline_vectors_has_no_credit(seed: int, k: int, amou
     assert found.residual_fraction < 1e-5
 
 
+@pytest.mark.slow
 @given(SEEDS, st.floats(1e-6, 1e6))
 def test_credit_does_not_grow_with_length(seed: int, by: float) -> None:
     (x, g), free = vectors(2, seed), basis(2, seed + 1)

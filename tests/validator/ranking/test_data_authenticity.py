@@ -66,6 +66,7 @@ def test_a_low_median_is_replaced_by_a_half() -> None:
     assert authenticity(known) == {name: pytest.approx(wanted) for name in "abc"}
 
 
+@pytest.mark.slow
 @given(SEEDS, st.integers(4, 12), st.floats(0.0, 3.0))
 def test_an_audit_shows_about_1_for_honest_work_and_0_for_the_work_of_others(seed: int, n: int, true: float) -> None:
     """However much the gradients have in common."""
@@ -78,6 +79,7 @@ def test_an_audit_shows_about_1_for_honest_work_and_0_for_the_work_of_others(see
     assert all(abs(trace) < 0.5 for trace in traces(texts, shifted).values())
 
 
+@pytest.mark.slow
 @given(SEEDS, st.floats(0.1, 10.0))
 def test_a_larger_batch_passes_too_and_the_length_of_a_gradient_makes_no_difference(seed: int, scale: float) -> None:
     draw = np.random.default_rng(seed)
@@ -128,6 +130,7 @@ def hostile_places(rounds: list[RoundRecord]) -> list[int]:
     return [line.rank for line in ranks(fold(rounds, rule()).table) if line.hotkey.startswith("mallory")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("attack", ["mean", "noisy"])
 def test_a_gradient_made_without_the_assigned_text_ends_below_every_honest_miner(attack: str) -> None:
     for seed in range(3):
@@ -204,6 +207,7 @@ def test_a_quarter_of_the_miners_does_not_set_what_an_audit_shows() -> None:
     assert found[Hotkey("h0")] == 1.0
 
 
+@pytest.mark.slow
 @given(SEEDS)
 def test_hotkeys_make_no_difference(seed: int) -> None:
     """Every bit of it: however a hotkey was ground."""

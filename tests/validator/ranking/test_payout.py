@@ -25,6 +25,7 @@ def after(*verdicts: Verdict | None, bad: bool = False, rating: Rating | None = 
     return standings["it"]
 
 
+@pytest.mark.slow
 @given(st.lists(st.floats(-100, 100), min_size=1, max_size=50), st.integers(1, 30))
 def test_an_average_lies_among_its_values_and_forgets(values: list[float], rounds: int) -> None:
     average = Average()

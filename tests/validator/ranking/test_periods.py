@@ -91,6 +91,7 @@ def test_an_unknown_proof_is_refused_and_an_exact_one_needs_periods():
     check_ranking(Ranking(proof="exact", memory=20, period=1000))  # as a resumed run has them
 
 
+@pytest.mark.slow
 @given(st.lists(st.lists(st.tuples(st.booleans(), st.integers(1, 1000)), max_size=3), min_size=1, max_size=8))
 def test_each_token_is_paid_once_and_one_period_late_however_long_the_rounds_are(periods):
     """A period has some orders, each before or after its payout."""
@@ -147,6 +148,7 @@ def expected_pay(credit, orders, number, *, is_doomed=False, rounds_open=0):
     return paid + chance * drawn + (1 - chance) * spared
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(1, 10_000), st.booleans(), st.booleans()), min_size=1, max_size=9))
 def test_a_streaming_miner_expects_exactly_what_it_has_computed(orders):
     computed = sum(tokens for tokens, is_computed, _ in orders if is_computed)

@@ -32,6 +32,7 @@ def test_a_score_that_is_not_finite_is_refused(value: float) -> None:
         places({NAMES[0]: value, NAMES[1]: 1.0}, [])
 
 
+@pytest.mark.slow
 @given(RATINGS, SCORES)
 def test_only_places_count(ratings: dict[Hotkey, Rating], scores: dict[Hotkey, float]) -> None:
     after = rated(ratings, scores)

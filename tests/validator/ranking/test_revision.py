@@ -40,6 +40,7 @@ def mixed_world(rounds: int) -> list[RoundRecord]:
     return made
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["noisy", "mean", "mixed"])
 def test_another_rule_is_another_revision(golden: Callable[[str, object], None], name: str) -> None:
     """Where this fails, equal evidence ranks otherwise than before: raise REVISION and write its golden files."""

@@ -90,6 +90,7 @@ def test_a_plugin_that_fails_is_named():
         advance(Table(), unmeasured(1, evidence))
 
 
+@pytest.mark.slow
 def test_the_rule_by_places_is_loaded_when_used_and_ranks_without_torch():
     (record,) = noisy_rounds({"a": 1.0, "b": 2.0, "c": 3.0}, 1, rule=Ranking(rule="contribution"))
     program = """

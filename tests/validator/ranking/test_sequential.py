@@ -129,6 +129,7 @@ def test_a_minority_can_neither_accuse_nor_cover_another_miner(proven, hostile):
     assert trust(table, "b") == TRUSTED
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("skips", [lambda chance, draw: draw < 0.25, lambda chance, draw: chance < 1])
 def test_working_in_some_rounds_or_only_when_watched_does_not_pay(proven, skips):
     rng = np.random.default_rng(0)
@@ -143,6 +144,7 @@ def test_working_in_some_rounds_or_only_when_watched_does_not_pay(proven, skips)
     assert lines(table)["a"].total < worked
 
 
+@pytest.mark.slow
 def test_false_alarms_are_as_rare_as_stated():
     findings = [Finding.SUSPICIOUS, Finding.BLANK, Finding.PASSED]
     drawn = np.random.default_rng(0).choice(3, 200_000, p=[1 / 15, 1 / 1000, 14 / 15 - 1 / 1000])

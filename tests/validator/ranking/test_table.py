@@ -40,6 +40,7 @@ def test_better_gradients_rank_higher() -> None:
     assert all(line.sigma < 8.0 and line.tier == "paid" and line.refusals == 0 for line in lines)
 
 
+@pytest.mark.slow
 @given(st.integers(0, 1000), st.integers(1, 7))
 def test_the_ranking_of_a_beginning_is_the_beginning_of_the_ranking(seed: int, cut: int) -> None:
     rounds = noisy_rounds(HONEST, 8, seed, d=20)
@@ -120,6 +121,7 @@ def test_free_riders_end_below_every_honest_miner() -> None:
     assert set(order(rounds)[:6]) == {f"h{i}" for i in range(6)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("k", [2, 3, 5])
 @pytest.mark.parametrize("turns", [False, True])
 @pytest.mark.parametrize("seed", [0, *(pytest.param(each, marks=pytest.mark.slow(ci=False)) for each in (1, 2))])
