@@ -32,7 +32,9 @@ class Progress:
         """Add a round. While the orders grow, earlier rounds say little about later ones, and are forgotten."""
         self._rounds += 1
         self._tokens += record.progress
-        if record.plan is not None and record.plan.limit == "growth":
+        plan = record.plan
+        # a closing round takes in work that was computed before it began, so it shows no speed by itself
+        if plan is not None and plan.limit == "growth" and not (plan.streaming and plan.streaming.is_closing):
             self._recent.clear()
         self._recent.append((record.progress, record.seconds.total))
         self.gain = record.gain or None
