@@ -25,13 +25,12 @@ _PROOFS = {
 
 def figures(record: Row) -> Row:
     """Return the values that the templates use: a mapping for each question, and the commit, date and hardware."""
-    cheats = [each for scene in ("gradients", "streaming") for each in record.get(scene, {}).get("cheats", ())]
     origin = {name: record[name] for name in ("commit", "date", "hardware")}
     return origin | {
         "alone": _alone(record),
         "friends": _friends(record["friend"], record["groups"]["rows"]),
         "gpus": _gpus(record["two-miners"], record["four-miners"]),
-        "cheats": _cheats(cheats, record["attack"]),
+        "cheats": _cheats([*record["gradients"]["cheats"], *record["streaming"]["cheats"]], record["attack"]),
     }
 
 
@@ -97,8 +96,7 @@ def _cheats(miners: Sequence[Row], attack: Row) -> Row:
     lines = []
     for proof, words in _PROOFS.items():
         earned = [each["earned"] for each in cheats if each["proof"] == proof]
-        pay = f"**{_span(earned)}**" if earned else "not measured"
-        lines.append([f"skipping work: {words}", "pay for a unit of computing", pay, "honest: 1"])
+        lines.append([f"skipping work: {words}", "pay for a unit of computing", f"**{_span(earned)}**", "honest: 1"])
     default, mean = (compared(attack[rule], attack["absent"]) for rule in ("default", "mean"))
     outcomes = (
         ("hostile", "its updates that are used", ".0%"),
