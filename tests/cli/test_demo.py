@@ -113,6 +113,7 @@ def test_on_a_terminal_it_asks_for_prompts_until_ctrl_d(shown: Shown) -> None:
     with subprocess.Popen(command, stdin=theirs, stdout=theirs, stderr=theirs, env=environment()) as child:
         os.close(theirs)
         said = until(ours, "> ")
+        assert f"loading {shown.folder}" in said
         assert "Ctrl-D ends" in said
         for prompt in ("We the", "naïve"):
             os.write(ours, f"{prompt}\n".encode())

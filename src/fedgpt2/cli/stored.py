@@ -97,7 +97,10 @@ def run_sample(settings: SampleSettings) -> int:
     asks = not settings.prompt and sys.stdin.isatty() and sys.stdout.isatty()
     check_chat(settings.chat, settings.system, has_question=asks or bool(settings.prompt))
     device = resolve(settings.device)
-    model = open_any(settings.model or _run_or_export(settings.run_dir), settings.round or None, device)
+    name = settings.model or _run_or_export(settings.run_dir)
+    if sys.stderr.isatty():  # a large model takes minutes
+        print(f"loading {name}", file=sys.stderr)
+    model = open_any(name, settings.round or None, device)
     reply = _replier(model, settings)
     with device_errors(device):
         if asks:

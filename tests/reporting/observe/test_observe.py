@@ -179,7 +179,8 @@ def test_the_console_shows_the_run() -> None:
         "wrong_shape 3x",
         "[bold]a miner left",
         "3 rounds in runs/x",
-        HELD_OUT,
+        f"{HELD_OUT} validation loss",
+        f"{UNIGRAM} unigram",
     ):
         assert part in text
     assert "round 3 of 20" in terminal.getvalue()

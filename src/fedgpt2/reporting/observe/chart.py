@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-__all__ = ["loss_chart"]
+__all__ = ["legend", "loss_chart"]
 
 Points = Sequence[tuple[int, float]]
 
@@ -41,6 +41,13 @@ def loss_chart(train: Points, held_out: Points, unigram: float | None, *, width:
     if unigram is not None:
         labels[line_of(unigram)] = unigram
     return [f"{_label(labels.get(i))} {''.join(line).rstrip()}" for i, line in enumerate(grid)]
+
+
+def legend(chart: Sequence[str]) -> str:
+    """Return the line that stands below the lines of a `loss_chart`, and names the marks that occur in them."""
+    drawn = "".join(chart)
+    names = {TRAIN: "training loss", HELD_OUT: "validation loss", UNIGRAM: "unigram model"}
+    return " " * _MARGIN + "   ".join(f"{mark} {name}" for mark, name in names.items() if mark in drawn)
 
 
 def _sparse(series: Points, most: int) -> Points:

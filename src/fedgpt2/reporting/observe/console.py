@@ -16,7 +16,7 @@ from rich.text import Text
 
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
 from fedgpt2.reporting.observe.board import Board, MinerStats, totals_of
-from fedgpt2.reporting.observe.chart import loss_chart
+from fedgpt2.reporting.observe.chart import legend, loss_chart
 from fedgpt2.reporting.observe.display import BAR_WIDTH, Display
 from fedgpt2.reporting.observe.earlier import read_losses, read_results
 from fedgpt2.reporting.observe.observer import Observer, RunEnd, RunStart
@@ -239,9 +239,9 @@ def _chart(board: Board, width: int, height: int) -> RenderableType:
         board.held_out if board.initial is None else [(0, board.initial), *board.held_out],
         board.start.unigram_loss,
         width=min(width, _CHART_WIDTH),
-        height=height,
+        height=height - 1,
     )
-    text = Text("\n".join(lines), no_wrap=True)
+    text = Text("\n".join([*lines, legend(lines)]), no_wrap=True)
     text.highlight_regex("·", "cyan")
     text.highlight_regex("●", "bold green")
     text.highlight_regex("╌", "yellow")
