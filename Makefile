@@ -91,9 +91,10 @@ $(RUN_STAMP): $(BIN)/python requirements.txt pyproject.toml
 	touch $@
 
 $(LONG_STAMP): $(TEST_STAMP) requirements-integration.txt
-	$(BIN)/python -m pip install --quiet -r requirements-integration.txt
+	$(BIN)/python -m pip install --quiet --no-compile -r requirements-integration.txt
 	touch $@
 
+# compiling takes most of an installation's time, and the tests import few of these modules
 $(TEST_STAMP): $(RUN_STAMP) requirements-test.txt
-	$(BIN)/python -m pip install --quiet -r requirements-test.txt
+	$(BIN)/python -m pip install --quiet --no-compile -r requirements-test.txt
 	touch $@
