@@ -92,11 +92,13 @@ def test_a_free_rider_gets_neither_pay_nor_weight_and_takes_none_from_others(run
     assert [miner.pay for miner in honest] == [0.5, 0.5]
 
 
-@LONG
+@pytest.mark.slow
 def test_who_works_once_and_then_replays_is_paid_for_that_round(run):
-    (hostile,), honest, _ = run(miners=3, byzantine=1, attack="replay_aggregate", rounds=4)
-    assert hostile.weight == 0.0
-    assert hostile.pay / honest[0].pay == pytest.approx(1 / 4, abs=0.1)
+    (hostile,), honest, rounds = run(miners=3, byzantine=1, attack="replay_aggregate", rounds=5)
+    for record in rounds[3:]:  # three audits have found no work by then
+        pay = {miner.hotkey: miner.pay for miner in record.miners}
+        assert pay[hostile.hotkey] / pay[honest[0].hotkey] == pytest.approx(1 / record.round, abs=0.01)
+    assert hostile.weight == 0.0  # an audit decides the weight of the next round
 
 
 @LONG

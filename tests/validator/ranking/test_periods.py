@@ -287,3 +287,18 @@ def test_weights_that_predict_badly_cost_the_stake_even_with_a_right_gradient(ri
 def test_a_cancelled_check_costs_as_much_as_the_last_one():
     table = after(after(worked(9), checks=check(0.989)), plan=STREAMING, draws=DRAW)
     assert 0.98 * line(table).credit < line(ending(table, "cancelled")).credit < line(table).credit
+
+
+def test_without_a_discount_unclear_audits_are_paid_until_three_show_that_the_work_has_stopped():
+    def credit(*audits):
+        table = Table()
+        for share, sigmas in audits:
+            trace = Trace(hotkey="a", layer=0, spans=8, span=8, share=share, trials=8, sigmas=sigmas)
+            table = after(table, weak=("a",), traces=(trace,))
+        return line(table).credit
+
+    clear, faint, blank = (1.0, 20.0), (1.0, 1.5), (0.0, 0.0)
+    assert credit(clear, faint, faint, faint) == 400
+    assert credit(clear, blank, blank) > 100
+    assert credit(clear, blank, blank, blank) == pytest.approx(100)
+    assert credit(clear, *[blank] * 30) == pytest.approx(100)

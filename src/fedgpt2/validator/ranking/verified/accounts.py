@@ -73,6 +73,7 @@ class Account:
     exact: float | None = None  # share of the work that its last exact check found; None if that had no result
     is_weak: bool = False  # whether its last order could not be checked exactly
     loss: Loss | None = None
+    on_trust: float = 0.0  # credit of its orders without a work log since the last audit that clearly found work
 
     @property
     def log(self) -> CheckHistory | StreamHistory:

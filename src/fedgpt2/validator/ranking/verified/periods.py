@@ -73,6 +73,8 @@ def _with_order(
     is_weak = hotkey in (record.evidence.weak or ()) and not entry.direct
     streams = bool(record.plan and record.plan.streaming)
     earned = _earned(before, account, record, check, is_weak=is_weak)
+    if is_weak and not account.log:
+        account, earned = _on_trust(account, earned)
     if account.barred and not entry.direct:
         earned = min(0.0, earned) - _unearned(before, account)
 
@@ -109,6 +111,20 @@ def _earned(before: Account, account: Account, record: RoundRecord, check: Check
     if not account.checks:  # it has only streamed so far, or `Ranking.audits` has never reached it
         return entry.tokens * (account.exact or 0.0)
     return entry.tokens * account.checks.earned(checked=check is not None)
+
+
+def _on_trust(account: Account, earned: float) -> tuple[Account, float]:
+    """Return the account of a miner without a work log, and what its newest order earns instead of `earned`.
+
+    Without a discount, earlier audits vouch for an order whose own is unclear. Once the audits show that the miner has
+    stopped working, it loses all that it got in this way.
+    """
+    trace = account.entries[-1].trace
+    if trace and is_clear(trace):
+        return replace(account, on_trust=0.0), earned
+    if account.traces.lapse:
+        return replace(account, on_trust=0.0), -account.on_trust
+    return replace(account, on_trust=account.on_trust + earned), earned
 
 
 def _unearned(before: Account, account: Account) -> float:
