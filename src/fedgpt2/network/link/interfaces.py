@@ -9,7 +9,8 @@ import psutil
 
 __all__ = ["Interface", "has_address", "interfaces", "is_nearby", "is_private"]
 
-_FAR_AWAY = ("198.51.100.1", 1)  # only the default route leads there (RFC 5737)
+# Only the default route leads there: nobody has this address (RFC 7526), while labs do use those for documentation.
+_FAR_AWAY = ("192.88.99.1", 1)
 _OF_CONTAINERS = ("docker", "br-", "virbr", "cni", "podman", "lxc", "lxd")  # how the names of their bridges begin
 
 
