@@ -138,6 +138,8 @@ def test_the_estimate_covers_what_gpt2_small_takes_on_the_device(codecs):
     start = FlatState(schema, torch.empty(sum(map(math.prod, schema.values())), device="cuda:0"))
     training = Training(config, start.device, start)
     assert second_device.state.live <= requirements.device_bytes(config) - working_bytes(config.model.shape) / 2
+    if config.codec.sends_updates:  # such a run may begin to stream
+        training.stream_from(start.empty_like())
     training.optimizer.prepare(training.aggregate)
     training.trial(0.1, windows)
     training.evaluation.gradient(training.before, windows[:2])

@@ -7,7 +7,7 @@ from msgspec import UNSET
 
 from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.validator.followers import client
-from fedgpt2.validator.plan import choice, forecast
+from fedgpt2.validator.plan import algorithm, forecast
 
 from . import stage
 from .stage import follower, leader, models_of, settings
@@ -18,10 +18,11 @@ from .test_streaming import STREAMING
 def slow_uplink(monkeypatch):
     """Let the planner choose one bit, and duplex rounds whenever it may."""
 
-    def estimates(run, machines, *, duplex, **_):
+    def estimates(run, machines, *, duplex):
+        yield next(forecast.estimates(run, machines))  # that of gradients
         yield forecast.streaming_estimate(run, machines, forecast.Exchange(6, 1, 1, duplex))
 
-    monkeypatch.setattr(choice, "estimates", estimates)
+    monkeypatch.setattr(algorithm, "estimates", estimates)
     monkeypatch.setattr(stage, "ConnectedMiner", partial(ConnectedMiner, duplex=True))
 
 
