@@ -17,9 +17,11 @@ This is the validator's side; `link.calling` is the miner's.
 import asyncio
 import hashlib
 import socket
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from typing import NamedTuple
+from weakref import WeakSet
 
 from fedgpt2.errors import PeerError, ProtocolError, Reason, Refused
 from fedgpt2.network.link.floods import connection_to_close, max_strangers, network_of
@@ -69,8 +71,9 @@ class ReverseListener:
         self._authenticator = Authenticator(receiver, allowed=allowed, proxies=proxies)
         # by lower-case hotkey, because the host names of URLs have no capitals
         self._idle: dict[str, asyncio.Queue[socket.socket]] = {miner.lower(): asyncio.Queue() for miner in allowed}
+        self._in_use: defaultdict[str, WeakSet[socket.socket]] = defaultdict(WeakSet)
         self._handshakes: dict[_Handshake, tuple[socket.socket, str]] = {}  # with the address; the oldest first
-        self._instances = Instances(self.hang_up)
+        self._instances = Instances(self._challenge)
         self._most = max_strangers()  # maximum number of handshakes at a time
         self._accepting: asyncio.Task[None] | None = None
 
@@ -113,6 +116,7 @@ class ReverseListener:
         while True:
             found = await self._idle[host].get()
             if _is_open(found):
+                self._in_use[host].add(found)
                 return found
             found.close()
 
@@ -134,6 +138,17 @@ class ReverseListener:
         self._handshakes[task] = caller, network
         task.add_done_callback(self._end_handshake)
         return task
+
+    def _challenge(self, miner: Hotkey) -> bool:
+        """Make a running miner call again; returns whether it had a connection to lose."""
+        if self.hang_up(miner):
+            return True
+        # On a slow link none is idle. A request that loses its connection is repeated.
+        for connection in self._in_use[miner.lower()]:
+            with suppress(OSError):  # it is closed already
+                connection.shutdown(socket.SHUT_RDWR)
+                return True
+        return False
 
     async def _accept(self, listening: socket.socket) -> None:
         with listening:

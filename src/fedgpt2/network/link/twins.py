@@ -1,7 +1,7 @@
 """Tell a miner that has restarted from a second machine with the same hotkey, such as the clone of a virtual machine.
 
-Each start of a miner names itself by a random *instance*. When a new instance calls, the validator closes the idle
-connections of the earlier one. If that is still running, it replaces them at once, and keeps the hotkey.
+Each start of a miner names itself by a random *instance*. When a new instance calls, the validator closes a
+connection of the earlier one. If that is still running, it replaces the connection at once, and keeps the hotkey.
 """
 
 import asyncio
@@ -28,9 +28,9 @@ class _Holder:
 class Instances:
     """Knows which instance holds each hotkey."""
 
-    def __init__(self, hang_up: Callable[[Hotkey], bool]) -> None:
-        """`hang_up` closes the idle connections of a hotkey, and returns whether any was open."""
-        self._hang_up = hang_up
+    def __init__(self, challenge: Callable[[Hotkey], bool]) -> None:
+        """`challenge` closes at least one open connection of a hotkey, and returns whether there was any."""
+        self._challenge = challenge
         self._holders: dict[Hotkey, _Holder] = {}
 
     def holds(self, hotkey: Hotkey, instance: str) -> bool:
@@ -46,7 +46,7 @@ class Instances:
         now = asyncio.get_running_loop().time()
         if now >= holder.challenged_until:  # the calls of one instance share a challenge
             holder.called.clear()
-            holder.challenged_until = now + (_RETURN_SECONDS if self._hang_up(hotkey) else 0.0)
+            holder.challenged_until = now + (_RETURN_SECONDS if self._challenge(hotkey) else 0.0)
         with suppress(TimeoutError):
             async with asyncio.timeout_at(holder.challenged_until):
                 await holder.called.wait()
