@@ -11,9 +11,9 @@ from fedgpt2.validator.ranking.verified.sequential import CONVICTED, Suspicion
 from fedgpt2.validator.ranking.verified.streaming import StreamHistory
 
 
-def suspected(cosine=0.8, useful=True, suspicion=None):
+def suspected(cosine=0.8, useful=True, suspicion=None, share=0.7):
     check = Check(hotkey="5Fast", parts=(0,), chance=1.0, steps=20, cosine=cosine, coverage=0.9, alignment=0.15)
-    stream = StreamHistory((Judged(check, 0.7, useful),) * 3, suspicion or Suspicion(odds=125.0), rounds=20)
+    stream = StreamHistory((Judged(check, share, useful),) * 3, suspicion or Suspicion(odds=125.0), rounds=20)
     return Account(stream=stream, streak=20, exact=1.0)
 
 
@@ -29,9 +29,10 @@ def test_a_suspected_miner_that_passes_its_exact_check_stays_proven():
         replace(suspected(), is_weak=True),
         suspected(useful=False),
         suspected(cosine=0.05),
+        suspected(share=0.25),
         suspected(suspicion=CONVICTED),
     ],
-    ids=["unchecked", "failed", "weak", "useless", "blank", "convicted"],
+    ids=["unchecked", "failed", "weak", "useless", "blank", "a quarter", "convicted"],
 )
 def test_any_other_suspected_miner_is_on_probation(account):
     assert not account.trust.proven

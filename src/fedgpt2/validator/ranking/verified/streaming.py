@@ -72,9 +72,13 @@ class StreamHistory:
 
     @property
     def doubts_only_the_amount(self) -> bool:
-        """Whether there is no verdict, and each remembered check shows the assigned text and a useful answer."""
+        """Whether there is no verdict, and each remembered check shows a useful answer and half of the work or more.
+
+        Drift does not explain a smaller share, so an exact check from before a miner began to cheat cannot excuse it.
+        """
         is_sound = all(each.useful and each.check.cosine >= 2 * _NOISE for each in self.judged)
-        return is_sound and not self.suspicion.convicted
+        shows_half = all(each.share >= 0.5 for each in self.judged)
+        return is_sound and shows_half and not self.suspicion.convicted
 
     @property
     def confirmed(self) -> float:
