@@ -122,7 +122,7 @@ def _on_trust(account: Account, earned: float) -> tuple[Account, float]:
     trace = account.entries[-1].trace
     if trace and is_clear(trace):
         return replace(account, on_trust=0.0), earned
-    if account.traces.lapse:
+    if account.traces.has_stopped:
         return replace(account, on_trust=0.0), -account.on_trust
     return replace(account, on_trust=account.on_trust + earned), earned
 
