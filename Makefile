@@ -84,8 +84,8 @@ $(BIN)/python:
 $(RUN_STAMP): $(BIN)/python requirements.txt pyproject.toml
 	@echo "Installing into $(VENV). On Linux, PyTorch comes with CUDA: an estimated 3 GB to download."
 	@echo "docs/troubleshooting.md says how to get the much smaller PyTorch for CPUs."
-	$(BIN)/python -m pip install $$(grep '^torch==' requirements.txt)
-	$(BIN)/python -m pip install --quiet -r requirements.txt
+	$(BIN)/python -m pip install $(PIP_FLAGS) $$(grep '^torch==' requirements.txt)
+	$(BIN)/python -m pip install $(PIP_FLAGS) --quiet -r requirements.txt
 	$(BIN)/python -m pip install --quiet --no-deps --editable .
 	$(BIN)/python -m compileall -q src
 	touch $@
@@ -95,6 +95,7 @@ $(LONG_STAMP): $(TEST_STAMP) requirements-integration.txt
 	touch $@
 
 # compiling takes most of an installation's time, and the tests import few of these modules
+$(TEST_STAMP): PIP_FLAGS := --no-compile
 $(TEST_STAMP): $(RUN_STAMP) requirements-test.txt
-	$(BIN)/python -m pip install --quiet --no-compile -r requirements-test.txt
+	$(BIN)/python -m pip install $(PIP_FLAGS) --quiet -r requirements-test.txt
 	touch $@
