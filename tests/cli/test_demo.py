@@ -36,7 +36,6 @@ from tests.support.waiting import TIMEOUT
 TEXT = "The state of the Union is strong, naïve\n\n  and 1,234 tokens long."
 
 
-@pytest.mark.slow
 def test_the_demo_shows_what_it_promises(shown: Shown) -> None:
     assert (shown.code, shown.err) == (0, "")
     assert re.search(r"too few rounds \(6\) to show a validation loss below 6\.\d\d\n", shown.out)
@@ -133,7 +132,6 @@ def until(terminal: int, end: str) -> str:
     return said.decode()
 
 
-@pytest.mark.slow
 def test_transformers_opens_the_export_and_agrees(
     exported: Path, shown: Shown, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -155,7 +153,6 @@ def test_transformers_opens_the_export_and_agrees(
     assert tokenizer.model_max_length == ours.shape.block_size
 
 
-@pytest.mark.slow
 def test_an_export_is_read_back_to_the_bit_and_evaluated(
     exported: Path, shown: Shown, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -204,7 +201,6 @@ def test_a_folder_without_a_run_is_one_line(
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "command", ["sample --tokens 2", "export --out model", "ranking", "evaluate --data.source sample --windows 1"]
 )
