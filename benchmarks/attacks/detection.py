@@ -38,7 +38,7 @@ from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.tools.bench.report import commit, hardware
 from fedgpt2.tools.simulate.attacks.base import Gradients, Logged, LoggedAttack, RoundView
 from fedgpt2.types import Trust
-from fedgpt2.validator.ranking.verified.accounts import Account
+from fedgpt2.validator.ranking.verified.account import Account
 
 TABLE = RESULTS / "detection.jsonl"
 Row = dict[str, Any]

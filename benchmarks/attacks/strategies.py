@@ -50,7 +50,7 @@ from fedgpt2.types import Digest, Hotkey, WorkId
 from fedgpt2.validator.audit.exact.open_checks import DEADLINE, OVERDUE
 from fedgpt2.validator.audit.logs.checks import usual_chance
 from fedgpt2.validator.plan.speed import GROWTH
-from fedgpt2.validator.ranking.verified.accounts import Account
+from fedgpt2.validator.ranking.verified.account import Account
 from fedgpt2.validator.ranking.verified.checks import PENALTY
 from fedgpt2.validator.ranking.verified.credit import covered_chance, period_by_rounds
 from fedgpt2.validator.ranking.verified.periods import add_paid_round

@@ -26,7 +26,7 @@ from fedgpt2.protocol.tensors import blob_digest
 from fedgpt2.training.gradient.log_writer import LogWriter
 from fedgpt2.training.gradient.strategy import Exact, Result
 from fedgpt2.validator.ranking.table import Table, advance
-from fedgpt2.validator.ranking.verified.accounts import Account
+from fedgpt2.validator.ranking.verified.account import Account
 
 _USUAL_SIZE = 8  # `Strategy.honest_size` of a miner with the usual speed
 _LOOK_SECONDS = 1.0

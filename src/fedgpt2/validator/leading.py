@@ -33,7 +33,7 @@ from fedgpt2.validator.miners.time_limit import wait_limit
 from fedgpt2.validator.ordering import PreparedRound
 from fedgpt2.validator.plan.schedule import Position, is_over, server_rate
 from fedgpt2.validator.ranking.table import distrusted, doubts_in, no_evidence
-from fedgpt2.validator.ranking.verified.accounts import PROBATION
+from fedgpt2.validator.ranking.verified.account import PROBATION
 from fedgpt2.validator.roles import Stated
 from fedgpt2.validator.round_state import Aggregated, Decided, RoundState, Stepped, admitted_in
 from fedgpt2.validator.speculation import Speculator

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from fedgpt2.protocol.round_record import Check
-from fedgpt2.validator.ranking.verified.accounts import Account
+from fedgpt2.validator.ranking.verified.account import Account
 from fedgpt2.validator.ranking.verified.checks import Judged
 from fedgpt2.validator.ranking.verified.sequential import CONVICTED, Suspicion
 from fedgpt2.validator.ranking.verified.streaming import StreamHistory

@@ -11,7 +11,7 @@ from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.plan.membership import Member
 from fedgpt2.validator.ranking.table import Table
-from fedgpt2.validator.ranking.verified.accounts import Account
+from fedgpt2.validator.ranking.verified.account import Account
 
 __all__ = ["is_on_retrial"]
 

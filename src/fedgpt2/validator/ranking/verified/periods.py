@@ -6,7 +6,7 @@ An order is credited at once, and a check takes back what it finds missing, divi
     local steps with their states  one step is recomputed when its state has arrived (`Draw`, `Opening`)
     anything else                  a *weaker proof*: the audits of `streaming` and `traces`, less `Ranking.discount`
 
-`accounts` keeps the evidence that decides a miner's weight in the aggregate, and `credit` the payouts.
+An `account` keeps the evidence that decides a miner's weight in the aggregate, and `credit` the payouts.
 """
 
 from collections.abc import Mapping
@@ -17,7 +17,8 @@ from msgspec import UNSET
 from fedgpt2.protocol.pay import Opening, Period
 from fedgpt2.protocol.round_record import Check, RoundRecord
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.ranking.verified.accounts import Account, Loss, add_round
+from fedgpt2.validator.ranking.verified.account import Account, Loss
+from fedgpt2.validator.ranking.verified.accounts import add_round
 from fedgpt2.validator.ranking.verified.checks import PENALTY, exact_share
 from fedgpt2.validator.ranking.verified.credit import period_by_rounds
 from fedgpt2.validator.ranking.verified.traces import is_clear

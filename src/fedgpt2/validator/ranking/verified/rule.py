@@ -12,14 +12,8 @@ from fedgpt2.protocol.round_record import MinerRanking, MinerRecord, RoundRecord
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.ranking.rank import Rank, lines_by_score, placed, plain_verdict
 from fedgpt2.validator.ranking.rule import REVISION, Doubts, RankingRule
-from fedgpt2.validator.ranking.verified.accounts import (
-    DIRECT_CREDIT,
-    SEQUENTIAL,
-    Account,
-    Loss,
-    add_round,
-    usual_signal,
-)
+from fedgpt2.validator.ranking.verified.account import DIRECT_CREDIT, Account, Loss
+from fedgpt2.validator.ranking.verified.accounts import SEQUENTIAL, add_round, usual_signal
 from fedgpt2.validator.ranking.verified.periods import accounts_at, add_paid_round
 
 __all__ = ["VERIFIED", "Verified"]
