@@ -302,5 +302,5 @@ def test_without_a_discount_unclear_audits_are_paid_until_three_show_that_the_wo
     assert credit(clear, blank, blank) > 100
     assert credit(clear, blank, blank, blank) == pytest.approx(100)
     assert credit(clear, *[blank] * 30) == pytest.approx(100)
-    just_clear = [(1.0, 3.0)] * 10  # honest work that shows so faintly is sometimes missed
-    assert credit(*just_clear, blank, blank, blank) >= credit(*just_clear, blank, blank)
+    lossy = [(1.0, 5.0)] * 10  # honest work that shows no more strongly is sometimes missed
+    assert credit(*lossy, blank, blank, blank) >= credit(*lossy, blank, blank)

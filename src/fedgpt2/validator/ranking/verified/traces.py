@@ -18,7 +18,7 @@ _MIN_SHARE = 0.06  # text from the same documents leaves a trace of up to this s
 _SURE, _LASTING = 4.5, 1.2  # sigmas of all audits together, and of each on average, from which there is a trace
 _TAILS = 2.0  # sigmas added, because a single audit has heavier tails than a normal distribution
 _NONE, _CLEAR = 1.0, 2.0  # sigmas of one audit below which it shows no trace, and from which it shows one
-_STRONG = 2 * _CLEAR  # mean sigmas from which honest work is hardly ever missed
+_STRONG = 8.0  # mean sigmas of a trace that does not fade away; without a lossy codec, traces have about 19
 _UNDECIDED = 2  # audits of a newcomer that may show too little before it loses its weight
 
 
@@ -106,9 +106,9 @@ class TraceHistory:
 
     @property
     def has_stopped(self) -> bool:
-        """Whether there is a `lapse` that chance cannot explain, because the audits before it average four sigmas.
+        """Whether there is a `lapse` that chance cannot explain, because the audits before it were strong.
 
-        Where traces are fainter, as with a lossy codec, an honest miner has a few blank audits in a row now and then.
+        Where traces are fainter, as with a lossy codec, those of an honest miner can fade to nothing late in a run.
         """
         if not self.lapse:
             return False
