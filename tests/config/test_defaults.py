@@ -15,7 +15,7 @@ from fedgpt2.cli.parsing import parse
 from fedgpt2.config import SimulationConfig, ValidatorConfig
 from fedgpt2.config.changes import changed_defaults, describe_changes
 from fedgpt2.config.conditions import ALWAYS
-from fedgpt2.config.defaults import TABLE, peak_rate, resolve
+from fedgpt2.config.defaults import DEFAULTS, TABLE, peak_rate, resolve
 from fedgpt2.config.flags import flags_of, replace_values, values_of
 from fedgpt2.config.table import is_open
 from tests.released.archives import HERE
@@ -46,11 +46,15 @@ def test_each_version_gives_the_values_that_it_was_released_with(version):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", ["38efb05", "8fc1136", "4d680da"])
+@pytest.mark.parametrize("commit", ["38efb05", "8fc1136", "4d680da", "ed2887e"])
 def test_later_releases_keep_the_values_of_all_their_automatic_settings(commit):
     released = json.loads((HERE / f"defaults-{commit}.json").read_text())
     for line, values in released["cases"].items():
         assert resolved(line, released["version"], released["columns"].split()) == values.split(), line
+
+
+def test_a_version_that_only_a_later_leader_knows_counts_as_todays():
+    assert resolve(typed(REMOTE_NANO), DEFAULTS + 1) == resolve(typed(REMOTE_NANO))
 
 
 def test_every_automatic_setting_has_a_row_that_always_fits():

@@ -27,6 +27,9 @@ SETTINGS = (
     "optimizer.name=adamw",
     "optimizer.batch=8192",
     "optimizer.critical_batch=9000",
+    "optimizer.lr=0.001",
+    "chain.netuid=3 chain.network=test ranking.memory=30",
+    "chain.netuid=3 chain.network=test ranking.discount=0.25 ranking.proof=cheap",
 )
 
 

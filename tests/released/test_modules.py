@@ -77,7 +77,8 @@ SINCE_SIXTH = {
     "validator.plan.streaming": "plan_streaming",
     "validator.run.summary": "Knowledge",
 }
-REPLACED = {"8fc1136": SINCE_FIFTH, "4d680da": SINCE_SIXTH}
+SINCE_SEVENTH = {}
+REPLACED = {"8fc1136": SINCE_FIFTH, "4d680da": SINCE_SIXTH, "ed2887e": SINCE_SEVENTH}
 
 each_release = pytest.mark.parametrize("release", MODULES)
 

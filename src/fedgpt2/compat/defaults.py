@@ -4,6 +4,7 @@ from fedgpt2.config.conditions import (
     ALWAYS,
     BELOW_SMALL,
     BY_TOKENS,
+    COULD_STREAM,
     FIXED_ORDERS,
     FROM_SCRATCH,
     GRADIENTS,
@@ -22,12 +23,14 @@ from fedgpt2.config.conditions import (
     REMOTE_STREAMING,
     SCALE,
     TUNING,
+    UNFOLLOWED,
+    UNTUNED,
     equals,
     not_given,
 )
 from fedgpt2.config.table import Condition, Default, Formula, RunConfig, Value
 
-__all__ = ["FIFTH", "FIRST", "FOURTH", "SECOND", "SIXTH", "THIRD"]
+__all__ = ["FIFTH", "FIRST", "FOURTH", "SECOND", "SEVENTH", "SIXTH", "THIRD"]
 
 
 def _row(values: dict[str, Value | Formula], condition: Condition = ALWAYS) -> Default:
@@ -190,6 +193,8 @@ def _narrow_lora_rate(config: RunConfig) -> float:
     return 1.2e-3 * min(max(width, 192), 768) / width
 
 
+_NARROW_LORA_RATE = _row({"optimizer.lr": Formula("by width", _narrow_lora_rate)}, LORA)
+
 # Version 0.4.0 differs from 0.3.0 by these rows. Its momenta depend on the optimizer, and so follow the rows for that.
 _OPTIMIZER = next(index for index, row in enumerate(FIFTH) if row.values == {"optimizer.momentum": 0.9})
 
@@ -197,9 +202,29 @@ SIXTH = (
     _row({"optimizer.warmup_exchanges": 9}, FROM_SCRATCH & _NO_WARMUP),
     _row({"optimizer.warmup_exchanges": 0, "optimizer.outer_step": "tapered", "run.check_budget": 0.1}),
     _row({"lora.embeddings": "template"}),
-    _row({"optimizer.lr": Formula("by width", _narrow_lora_rate)}, LORA),
+    _NARROW_LORA_RATE,
     *FIFTH[:_OPTIMIZER],
     _row({"optimizer.momentum": 0.9, "optimizer.beta2": 0.95}, RECIPE & _ADAMW),
     _row({"optimizer.momentum": 0.9, "optimizer.beta2": 0.99}, RECIPE & REMOTE_STREAMING),
     *FIFTH[_OPTIMIZER:],
+)
+
+_BY_PERIODS = Condition("pay has periods", lambda config: config.ranking.period > 0)
+
+# Version 0.5.0 plans no codecs, and adds these rows. Its decay depends on the rows for the links, and so follows them.
+_UNPLANNED = tuple(row for row in SIXTH if row.values.get("codec.gradient") != "planned")
+_LINKS_END = next(index for index, row in enumerate(FIFTH) if row.values.get("round.streaming") == "off")
+
+SEVENTH = (
+    *(row for row in FIFTH[:_LINKS_END] if row in _UNPLANNED),
+    _row({"optimizer.decay": "level"}, not_given("optimizer.lr") & COULD_STREAM & UNFOLLOWED),
+    _row({"optimizer.decay": "cosine", "lora.bits": 16}),
+    _NARROW_LORA_RATE,
+    _row({"optimizer.lr": 2e-5}, UNTUNED),
+    *_UNPLANNED,
+    _row({"ranking.period": 1000}, not_given("ranking.memory") & equals("ranking.rule", "verified")),
+    _row({"ranking.period": 0, "ranking.memory": 20}),
+    _row({"ranking.proof": "exact"}, _BY_PERIODS),
+    _row({"ranking.discount": 0.5}, _BY_PERIODS & ON_SUBNET),
+    _row({"ranking.proof": "cheap", "ranking.discount": 0.0}),
 )

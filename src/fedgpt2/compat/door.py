@@ -26,6 +26,7 @@ def register() -> None:
     TABLES.register_lazily("4", "fedgpt2.compat.defaults:FOURTH")
     TABLES.register_lazily("5", "fedgpt2.compat.defaults:FIFTH")
     TABLES.register_lazily("6", "fedgpt2.compat.defaults:SIXTH")
+    TABLES.register_lazily("7", "fedgpt2.compat.defaults:SEVENTH")
     LAWS.register_lazily("constant", "fedgpt2.compat.streaming_laws:CONSTANT")
     for name in _FAMILIES:
         ARCHITECTURES.register_lazily(name, "fedgpt2.compat.families.spec:RELEASED")
