@@ -6,18 +6,24 @@ import time
 import pytest
 from msgspec.structs import replace
 
+from fedgpt2.config import ValidatorConfig
+from fedgpt2.config.flags import replace_values
 from fedgpt2.config.network import ReversePort
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.network.link.interfaces import Interface
 from fedgpt2.reporting.ledger.invitations import Invitations, Relay, changing, read_invitations
+from fedgpt2.reporting.ledger.run_info import read_info, write_info
+from fedgpt2.settings import auto
 from fedgpt2.validator.miners.invitation import has_moved, move_invitations
 from fedgpt2.validator.miners.link_notices import dead_links_line, listening_of, reach_line
+from fedgpt2.validator.miners.links import with_port_of_links
 from fedgpt2.validator.miners.refusals import RefusalLog
 from tests.network.link.test_interfaces import have_cards
 from tests.released.archives import unpack
 
 HERE = "192.168.1.2:8089"
 THERE = "192.168.7.7:8089"
+FORWARDED = "192.168.1.5:9000"
 RELAY = Relay(setting="public", url="https://relay.example", endpoint="ab" * 32, key="cd" * 32)
 
 
@@ -52,6 +58,7 @@ def test_dead_links_are_named_with_a_remedy(before, change, named, spared):
         ({}, {}),
         ({}, {"relay": RELAY}),
         ({"listening": ""}, {"relay": RELAY}),  # `invite` on a released run
+        ({"listening": "", "place": FORWARDED}, {"listening": HERE}),  # a released run with --validator.address
         ({"relay": RELAY}, {"listening": THERE}),
         ({"shares_text": False, "private_text": True}, {"listening": THERE, "hotkey": "OTHER"}),  # none was printed
     ],
@@ -76,6 +83,43 @@ def test_links_keep_their_address_for_as_long_as_the_machine_has_it(tmp_path, mo
     have_cards(monkeypatch, {"wlan0": "192.168.7.7"}, "wlan0")
     assert has_moved(stored, port)
     assert move_invitations(tmp_path, port).place == THERE
+
+
+@pytest.mark.parametrize("is_typed_again", [True, False])
+def test_a_released_run_behind_a_forwarded_port_does_not_move_to_that_port(tmp_path, is_typed_again):
+    folder = unpack("joined", tmp_path)
+    config = replace_values(
+        ValidatorConfig(), {"run.dir": str(folder), "validator.port": auto(8089), "validator.invite": True}
+    )
+    assert with_port_of_links(config).validator.port == 29727
+
+    with changing(folder) as stored:
+        stored.place = FORWARDED
+    info = read_info(folder)
+    info.settings["validator"] |= {"address": FORWARDED, "port": 8089}
+    write_info(folder, info)
+    if is_typed_again:
+        config = replace_values(config, {"validator.address": FORWARDED})
+    assert with_port_of_links(config).validator.port == 8089
+
+
+def test_links_return_from_a_vpn_after_each_gap_of_the_wifi(tmp_path, monkeypatch):
+    port = ReversePort(port=8089)
+    with changing(tmp_path) as stored:
+        stored.add(1)
+    for place in (HERE, THERE):
+        wifi = {"wlan0": place.partition(":")[0]}
+        have_cards(monkeypatch, wifi, "wlan0")
+        assert move_invitations(tmp_path, port).place == place
+        have_cards(monkeypatch, {"tun0": "10.8.0.6"}, "tun0")
+        in_gap = move_invitations(tmp_path, port)
+
+        have_cards(monkeypatch, {"tun0": "10.8.0.6"} | wifi, "tun0")
+        assert has_moved(in_gap, port)
+        after = move_invitations(tmp_path, port)
+        assert after.place == place
+        assert not has_moved(after, port)
+        assert "work again" in dead_links_line(in_gap, after, "fedgpt2 invite")
 
 
 def test_a_private_address_is_called_so_beside_the_machines_others():

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from fedgpt2.config import path_of
 from fedgpt2.config.network import InviteSettings
-from fedgpt2.errors import UsageError
+from fedgpt2.errors import SetupError, UsageError
 from fedgpt2.network.link.calling import checked_place
 from fedgpt2.reporting.ledger.invitations import FILE, Invitation, Invitations, changing, read_invitations
 from fedgpt2.reporting.ledger.ledger import Ledger
@@ -22,13 +22,22 @@ __all__ = ["run"]
 def run(settings: InviteSettings) -> int:
     """Print the command with which a machine joins, and nothing else, on standard output. Raises UsageError."""
     folder = _run_with_invitations(settings.run_dir)
-    if settings.relay:
-        _set_relay(folder, checked_relay(settings.relay, "--relay"))
+    # A running host acts on each change at once, so nothing is stored before all flags are checked.
+    relay = checked_relay(settings.relay, "--relay")
+    makes_link = not (settings.withdraw or settings.list or relay == "off")
+    invitations = read_invitations(folder)
+    if makes_link:
+        _check_link(invitations, settings)
+    if not set(settings.withdraw) <= {str(each.number) for each in invitations.links}:
+        raise UsageError("--withdraw takes the numbers of links, which fedgpt2 invite --list shows")
+
+    if relay:
+        _set_relay(folder, relay)
     if settings.withdraw:
         _withdraw(folder, settings.withdraw)
     if settings.list:
         _list(folder)
-    if not (settings.withdraw or settings.list or settings.relay == "off"):
+    if makes_link:
         _make(folder, settings)
     return 0
 
@@ -51,8 +60,10 @@ def _run_with_invitations(run_dir: str) -> Path:
 def _set_relay(folder: Path, setting: str) -> None:
     before = read_invitations(folder)
     relay = asyncio.run(relay_for(setting, before, _say))
+    if setting != (relay.setting if relay else "off"):
+        raise SetupError(f"--relay {setting} has failed, so the run's links are unchanged")
     with changing(folder) as invitations:
-        invitations.relay = relay
+        invitations.use_relay(relay)
     if line := dead_links_line(before, invitations, _command(folder)):
         _say(line)
 
@@ -61,14 +72,20 @@ def _command(folder: Path) -> str:
     return shlex.join(["fedgpt2", "invite", "--run.dir", str(folder)])
 
 
-def _make(folder: Path, settings: InviteSettings) -> None:
-    place = settings.address and checked_place(settings.address, "--address")
+def _check_link(invitations: Invitations, settings: InviteSettings) -> None:
+    """Raise UsageError unless the `settings` describe a link that can work."""
+    if settings.address:
+        checked_place(settings.address, "--address")
     if settings.text and settings.own_copy:
         raise UsageError("--text sends the data set, and --own_copy does not: leave one out")
+    if invitations.private_text and not (invitations.shares_text or settings.text or settings.own_copy):
+        raise UsageError("miners need your data set: --text sends it to them; --own_copy says that they have it")
+
+
+def _make(folder: Path, settings: InviteSettings) -> None:
+    place = settings.address and checked_place(settings.address, "--address")
     text = settings.text if settings.text or settings.own_copy else None
     with changing(folder) as invitations:
-        if text is None and invitations.private_text and not invitations.shares_text:
-            raise UsageError("miners need your data set: --text sends it to them; --own_copy says that they have it")
         made = invitations.add(settings.people, place=place, text=text, note=settings.note)
     print(invitations.command(made))
     if invitations.private_text and not invitations.gives_text(made):
@@ -81,8 +98,6 @@ def _make(folder: Path, settings: InviteSettings) -> None:
 def _withdraw(folder: Path, numbers: tuple[str, ...]) -> None:
     with changing(folder) as invitations:
         known = {str(each.number): each for each in invitations.links}
-        if not set(numbers) <= known.keys():
-            raise UsageError("--withdraw takes the numbers of links, which fedgpt2 invite --list shows")
         for number in numbers:
             known[number].withdrawn = True
     for number in numbers:

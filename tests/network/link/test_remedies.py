@@ -40,6 +40,18 @@ def test_a_failure_has_a_remedy(monkeypatch, error, host, words):
     assert all(word in line for word in words)
 
 
+def test_a_paused_host_on_tailscale_is_in_another_network_only_for_a_friend_without_it(monkeypatch):
+    have_cards(monkeypatch, {"eth0": "192.168.5.3", "tun0": "100.70.1.2"}, "eth0")
+    assert "no run listens" in why_not_connected(ConnectionRefusedError(), "100.101.3.4")
+    have_cards(monkeypatch, {"eth0": "192.168.5.3"}, "eth0")
+    assert "private address" in why_not_connected(SILENCE, "100.101.3.4")
+
+
+def test_a_silent_relay_may_be_one_that_cannot_be_used():
+    line = why_not_relayed(SILENCE, "https://relay", has_relay=False)
+    assert all(word in line for word in ("proxy", "token", "authority"))
+
+
 def test_a_silent_relay_is_told_from_a_silent_run():
     assert "https://relay" in why_not_relayed(SILENCE, "https://relay", has_relay=False)
     assert "paused" in why_not_relayed(SILENCE, "https://relay", has_relay=True)

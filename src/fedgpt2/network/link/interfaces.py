@@ -11,6 +11,8 @@ __all__ = ["Interface", "has_address", "interfaces", "is_nearby", "is_private"]
 
 # Only the default route leads there: nobody has this address (RFC 7526), while labs do use those for documentation.
 _FAR_AWAY = ("192.88.99.1", 1)
+# Tailscale routes all of this range (RFC 6598), but the netmask of its interface covers only the machine's own address.
+_TAILSCALE = ipaddress.IPv4Network("100.64.0.0/10")
 _OF_CONTAINERS = ("docker", "br-", "virbr", "cni", "podman", "lxc", "lxd")  # how the names of their bridges begin
 
 
@@ -64,7 +66,10 @@ def is_nearby(host: str) -> bool:
         address = ipaddress.IPv4Address(host)
     except ValueError:
         return False
-    return any(address in each.address.network for each in interfaces())
+    own = [each.address for each in interfaces()]
+    if address in _TAILSCALE and any(each.ip in _TAILSCALE for each in own):
+        return True
+    return any(address in each.network for each in own)
 
 
 def _default_address() -> str | None:

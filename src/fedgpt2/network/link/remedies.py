@@ -6,6 +6,7 @@ import ssl
 from fedgpt2.config.network import is_loopback
 from fedgpt2.errors import NetworkError, PeerError, Reason
 from fedgpt2.network.link.interfaces import is_nearby, is_private
+from fedgpt2.network.link.relay.endpoint import LIMITS
 
 __all__ = ["NotAValidatorError", "why_not_connected", "why_not_relayed"]
 
@@ -59,7 +60,7 @@ def why_not_relayed(error: PeerError | OSError, url: str, *, has_relay: bool) ->
     if not has_relay:
         return (
             f"neither the link's address nor the relay {url} responds; check this machine's internet connection, "
-            "or ask the host for a link with another relay"
+            f"or ask the host for a link with another relay; {LIMITS}"
         )
     return f"the run does not respond at its relay; it may be paused or offline, and if it is not, {_NEW_LINK}"
 

@@ -22,6 +22,8 @@ __all__ = ["FILE", "Invitation", "Invitations", "Relay", "changing", "join_comma
 
 FILE = "invitations.json"
 
+_Key = Annotated[str, Meta(pattern="^[0-9a-f]{64}$")]
+
 
 class Invitation(Struct, kw_only=True):
     """One link, and the miners that have used it."""
@@ -48,7 +50,7 @@ class Relay(Struct, kw_only=True, frozen=True):
     setting: str  # `public`, or the URL
     url: str
     endpoint: str  # the public key of the run's endpoint, as hex
-    key: Annotated[str, Meta(pattern="^[0-9a-f]{64}$")]  # its secret key
+    key: _Key  # its secret key
     after: int = 0  # the links up to this number are older, so they may have been sent without it
 
 
@@ -63,6 +65,18 @@ class Invitations(Struct, kw_only=True):
     links: list[Invitation] = []
     listening: str = ""  # this machine's own HOST:PORT, to which `place` may be forwarded; earlier releases lack it
     relay: Relay | None = None
+    listened: list[str] = []  # the earlier values of `listening`, which links may still name
+    unused_key: _Key | None = None  # the secret key of a relay that is switched off, which links may still name
+
+    @property
+    def relay_key(self) -> str | None:
+        """The secret key of the run's endpoint, as hex; None if the run has never had a relay."""
+        return self.relay.key if self.relay else self.unused_key
+
+    def use_relay(self, relay: Relay | None) -> None:
+        """Let the links name this relay, or none. The key stays, so that they work again when the relay returns."""
+        self.unused_key = None if relay else self.relay_key
+        self.relay = relay
 
     def add(self, people: int, *, place: str = "", text: bool | None = None, note: str = "") -> Invitation:
         """Make a link."""

@@ -16,7 +16,7 @@ from fedgpt2.errors import Reason, Refused, SetupError
 from fedgpt2.event_loop import off_loop
 from fedgpt2.network.link.calling import checked_place
 from fedgpt2.network.link.client import Address
-from fedgpt2.network.link.interfaces import has_address, interfaces
+from fedgpt2.network.link.interfaces import interfaces
 from fedgpt2.network.link.ports import host_and_port, reachable
 from fedgpt2.network.link.reverse import Guest
 from fedgpt2.protocol.identity.links import new_secret, proof_of
@@ -48,7 +48,7 @@ def open_invitations(run_dir: Path, config: ValidatorConfig, hotkey: Hotkey, rel
     with changing(run_dir) as invitations:
         _place(invitations, config.validator)
         invitations.hotkey = hotkey
-        invitations.relay = relay
+        invitations.use_relay(relay)
         invitations.shares_text = data.share
         invitations.private_text = data.source not in ("sample", "refinedweb") and "hf://" not in data.source
         invitations.text_flags = [flag for flag in source if flag.partition("=")[0] not in _OF_MACHINE]
@@ -66,21 +66,29 @@ def move_invitations(run_dir: Path, port: ReversePort) -> Invitations:
 
 
 def has_moved(invitations: Invitations, port: ReversePort) -> bool:
-    """Whether this machine has lost the address that the links name, and has another."""
+    """Whether this machine has lost the links' address and has another, or has got an earlier one back."""
     return invitations.listening != _listening(invitations, port)
 
 
 def _place(invitations: Invitations, port: ReversePort) -> None:
+    last = listening_of(invitations, is_forwarded=bool(port.address))
     invitations.listening = _listening(invitations, port)
+    if last not in ("", invitations.listening, *invitations.listened):
+        invitations.listened.append(last)
     invitations.place = checked_place(port.address, "--validator.address") if port.address else invitations.listening
 
 
 def _listening(invitations: Invitations, port: ReversePort) -> str:
-    """Return this machine's HOST:PORT. It keeps the links' address while it has that, or has none at all."""
+    """Return this machine's HOST:PORT, with the likeliest of its addresses that links have ever named, if it has one.
+
+    So links that have moved to a VPN during a gap of the Wi-Fi move back. Without any address, they keep their last.
+    """
     host = reachable(port.host)
-    earlier = listening_of(invitations).rpartition(":")[0]
-    if earlier and host != port.host and (has_address(earlier) or not interfaces()):
-        host = earlier
+    last = listening_of(invitations).rpartition(":")[0]
+    if last and host != port.host:
+        named = {last, *(each.rpartition(":")[0] for each in invitations.listened)}
+        present = [str(each.address.ip) for each in interfaces()] or [last]
+        host = next((each for each in present if each in named), host)
     return host_and_port(host, port.port)
 
 

@@ -17,6 +17,10 @@ __all__ = ["RelayKeeper", "checked_relay", "relay_for"]
 _PUBLIC = "public"
 _OFF = "off"
 _KEY_BYTES = 32
+_NO_PUBLIC = (
+    "no public relay responds, so the links do not get one; they need an internet connection without a proxy. "
+    "To try again, enter: fedgpt2 invite --relay public"
+)
 
 
 def checked_relay(text: str, flag: str) -> str:
@@ -30,7 +34,8 @@ def checked_relay(text: str, flag: str) -> str:
 async def relay_for(setting: str, invitations: Invitations, say: Callable[[str], None]) -> Relay | None:
     """Return the relay of a run with these `invitations`, and say first what using it means. Raises SetupError.
 
-    `setting`: a `checked_relay`. The run keeps its relay if that is empty or unchanged, and always its key.
+    `setting`: a `checked_relay`. The run keeps its relay if that is empty or unchanged, or if it asks for a public
+    relay and none responds. It always keeps its key.
     """
     kept = invitations.relay
     if setting == _OFF or not (setting or kept):
@@ -40,8 +45,14 @@ async def relay_for(setting: str, invitations: Invitations, say: Callable[[str],
         say(disclosure(kept.url))
         return kept
     say(disclosure("one of those of n0, who make iroh" if setting == _PUBLIC else setting))
-    url = relay_url(await nearest_public_relay(), _PUBLIC) if setting == _PUBLIC else setting
-    key = bytes.fromhex(kept.key) if kept else secrets.token_bytes(_KEY_BYTES)
+    url = setting
+    if setting == _PUBLIC:
+        nearest = await nearest_public_relay()
+        if not nearest:  # The links would name a guess for the rest of the run, however far away that relay is.
+            say(_NO_PUBLIC)
+            return await relay_for("", invitations, say)
+        url = relay_url(nearest, _PUBLIC)
+    key = bytes.fromhex(invitations.relay_key or secrets.token_hex(_KEY_BYTES))
     after = max((each.number for each in invitations.handed_out()), default=0)
     return Relay(setting=setting, url=url, endpoint=endpoint_id(key), key=key.hex(), after=after)
 

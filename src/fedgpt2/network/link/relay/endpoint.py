@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "ALPN",
+    "LIMITS",
     "disclosure",
     "endpoint_id",
     "is_online",
@@ -25,6 +26,7 @@ __all__ = [
 ]
 
 ALPN = b"fedgpt2/1"
+LIMITS = "a relay cannot be used through a proxy, with an access token, or with a private certificate authority"
 _INSTALL = 'python -m pip install "iroh==1.2.0"'  # as the extra `relay` has it
 _ONLINE_SECONDS = 10.0  # in which a relay that can be reached has answered
 _QUIC_PORT = 7842  # at which relays tell an endpoint its public address
@@ -94,13 +96,13 @@ async def open_endpoint(relays: Sequence[str], key: bytes | None = None) -> Asyn
 
 
 async def nearest_public_relay() -> str:
-    """Return the URL of the free relay of iroh's makers that responds fastest; any of them if none responds."""
+    """Return the URL of the free relay of iroh's makers that responds fastest; empty if none responds."""
     import iroh
 
     urls = sorted(iroh.RelayMode.default_mode().relay_map().urls())
     async with open_endpoint(urls) as endpoint:
         await is_online(endpoint)
-        return endpoint.addr().relay_url() or urls[0]
+        return endpoint.addr().relay_url() or ""
 
 
 async def is_online(endpoint: "iroh.Endpoint") -> bool:
@@ -127,7 +129,7 @@ async def keep_online(endpoint: "iroh.Endpoint", url: str, say: Callable[[str], 
         elif was_online and not online:
             say(
                 f"the relay {url} cannot be reached, so nobody can connect through it; trying again. "
-                "If that lasts, check this machine's internet connection and the relay's URL"
+                f"If that lasts, check this machine's internet connection and the relay's URL; {LIMITS}"
             )
         was_online = online
         if online:
