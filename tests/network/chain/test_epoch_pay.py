@@ -3,6 +3,7 @@
 from collections import Counter
 from contextlib import closing, suppress
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 from msgspec import structs
@@ -19,6 +20,7 @@ from fedgpt2.validator.run.summary import RankingState
 from tests.support.records import miner_record, round_record
 
 POLL = 30  # blocks
+RELEASED_ENTRY = Path(__file__).with_name("payout-ed2887e.json").read_text()
 BOTH_MODES = pytest.mark.parametrize("commit_reveal", [False, True], ids=["plain", "commit-reveal"])
 
 
@@ -255,6 +257,17 @@ async def test_ctrl_c_leaves_at_once_and_says_what_is_left(validator):
     stop.set()
     await validator.pay.finish(stop, is_over=True)
     assert "the same command pays the unpaid credit" in validator.said[-1]
+
+
+async def test_a_payout_that_release_ed2887e_has_committed_is_paid_once(validator, chain):
+    chain.commit_reveal = True
+    await validator.run(1.6, POLL)  # as far as the release had come when it stored the entry
+    validator.ledger.set_meta({"payout": RELEASED_ENTRY})
+    validator.restart()
+    await validator.run(0.4, POLL)
+    assert len(chain.commits) == 1
+    await validator.settle()
+    assert validator.payouts() == validator.shares()
 
 
 def test_a_damaged_entry_is_not_taken_for_a_new_run(validator):
