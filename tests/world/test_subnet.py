@@ -70,6 +70,7 @@ def test_the_same_command_pays_the_rest_also_for_a_follower_whose_leader_is_gone
 
     async def scene(world):
         subnet = WorldSubnet(world, tempo=20, commit_reveal=True)
+        subnet.chain.register(subnet.chain.owner_hotkey)
         miners = [subnet.mine(world.machine(name, 10), data) for name in ("first", "second")]
         leader, follower = world.machine("leader", 1e4, link=4), world.machine("follower", 1e4, link=4)
         follows = data | {"follow": f"{leader.hotkey}@127.0.0.1:{port}"}

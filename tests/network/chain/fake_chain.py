@@ -3,6 +3,7 @@
 It has the rules of a real subnet on which this package depends, as https://github.com/opentensor/subtensor had them in
 June 2026 (commit 14bc6f9): who may publish an address, a commitment or weights, and how often; the reveal of committed
 weights; permits, activity and pay at an epoch. `tests_integration/test_runtime.py` checks a real chain's encoding.
+Of Null consensus it has only the pay without weights (https://github.com/RaoFoundation/subtensor, `null_epoch.rs`).
 """
 
 import asyncio
@@ -29,6 +30,7 @@ OWNER = "coldkey of the owner"
 PLAINTEXTS = {}  # encrypted weights -> (uids, weights, version key); a real chain gets the key from drand
 _COMMITMENT_SPACE, _LEAST_SPACE = 3100, 100  # bytes of a hotkey in an epoch, and the least that a commitment takes
 _REVEAL_BLOCKS = 3  # bittensor encrypts weights for a key that appears so long after their epoch has begun
+_KEPT_BLOCKS = 256  # whose state a node keeps
 
 
 @contextmanager
@@ -93,6 +95,8 @@ class FakeChain:
     owner_hotkey: str = "hotkey of the owner"
     commit_reveal: bool = False
     reveal_epochs: int = 1
+    reveals_early: bool = False  # whether the key to committed weights is there in the very block that ends an epoch
+    consensus: str = "Yuma"
     neurons: list = field(default_factory=list)  # by uid
     weights: list = field(default_factory=list)  # (block, hotkey, {hotkey: u16}) of all weights that were stored
     commits: list = field(default_factory=list)  # (epoch, hotkey, encrypted weights) that wait for their reveal
@@ -109,6 +113,7 @@ class FakeChain:
         self._began, self._first, self._epoch = time.monotonic(), self.block, self.block // self.tempo
         self._epoch_block = self._epoch * self.tempo  # with which the present epoch began
         self._epochs = []
+        self._past_rows = {}  # block -> all rows of weights, for the end of each epoch and the block before it
         self._lock = threading.Lock()
         self.unblocked.set()
 
@@ -153,6 +158,8 @@ class FakeChain:
         for uid, miner in enumerate(self.neurons):
             votes = [(row.get(uid, 0) / (sum(row.values()) or 1), stake) for row, stake in rows]
             earned[miner.hotkey] = sum(min(weight, _consensus(votes)) * stake for weight, stake in votes)
+        if self.consensus == "Null" and not any(earned.values()):
+            earned = dict.fromkeys(earned, 1.0)
         paid = [each.hotkey for each in self.neurons if each.coldkey != OWNER and each.hotkey != self.owner_hotkey]
         return {hotkey: earned[hotkey] / sum(earned.values()) for hotkey in paid if earned[hotkey]}
 
@@ -185,6 +192,10 @@ class FakeChain:
         """Pay by the weights, and give permits."""
         self._epoch += 1
         self._epoch_block += self.tempo
+        self._past_rows[self._epoch_block - 1] = [each.row for each in self.neurons]
+        if self.reveals_early:
+            self._reveal()
+        self._past_rows[self._epoch_block] = [each.row for each in self.neurons]
         held = {
             each.hotkey: {self.neurons[uid].hotkey: weight for uid, weight in each.row.items() if weight}
             for each in self.neurons
@@ -195,6 +206,15 @@ class FakeChain:
         largest = sorted(staked, key=lambda each: each.stake)[-self.max_validators :]
         for each in self.neurons:
             each.permit = each in largest or each.hotkey == self.owner_hotkey
+
+    def _row_at(self, uid, block_hash):
+        block = self.block if block_hash is None else int(block_hash, 16)
+        if block == self.block or block not in self._past_rows:
+            return self.neurons[uid].row
+        if block < self.block - _KEPT_BLOCKS:
+            raise ChainError(f"State discarded for {block_hash}")
+        rows = self._past_rows[block]
+        return rows[uid] if uid < len(rows) else {}
 
     # --- what bittensor calls ---
 
@@ -222,14 +242,15 @@ class FakeChain:
         await self._reached()
         return {
             "Uids": lambda: self._uids().get(params[1]),
-            "Weights": lambda: list(self.neurons[params[1]].row.items()),
+            "Weights": lambda: list(self._row_at(params[1], block_hash).items()),
             "StakeThreshold": lambda: int(self.least_stake * RAO),
             "CommitRevealWeightsEnabled": lambda: self.commit_reveal,
             "WeightsSetRateLimit": lambda: self.weights_rate_limit,
             "LastUpdate": lambda: [neuron.updated for neuron in self.neurons],
+            "ValidatorPermit": lambda: [neuron.permit for neuron in self.neurons],
             "MinAllowedWeights": lambda: self.fewest_weights,
             "MaxWeightsLimit": lambda: int(65535 * self.max_weight),
-            "SubnetEpochConsensus": lambda: "Yuma",
+            "SubnetEpochConsensus": lambda: self.consensus,
             "Tempo": lambda: self.tempo,
             "RevealPeriodEpochs": lambda: self.reveal_epochs,
             "LastEpochBlock": lambda: self._epoch_block,

@@ -12,14 +12,16 @@ from fedgpt2.config import Ranking
 from fedgpt2.errors import ChainError, RunDirectoryError
 from fedgpt2.event_loop import Stop
 from fedgpt2.protocol.pay import Draw, Opening
+from fedgpt2.protocol.round_record import Trace
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.validator.miners.epoch_pay import EpochPay, stored_payout
-from fedgpt2.validator.ranking.table import advance, no_evidence
+from fedgpt2.validator.ranking.table import advance, no_evidence, ranks
 from fedgpt2.validator.run.summary import RankingState
 from tests.support.records import miner_record, round_record
 
 POLL = 30  # blocks
+LEAST = 1 / 65535  # the smallest weight on the chain, relative to the largest
 RELEASED_ENTRY = Path(__file__).with_name("payout-ed2887e.json").read_text()
 BOTH_MODES = pytest.mark.parametrize("commit_reveal", [False, True], ids=["plain", "commit-reveal"])
 
@@ -77,6 +79,21 @@ class Validator(Observer):
             await self.run(0.5)
         pytest.fail("the validator never leaves")
 
+    async def finish(self):
+        """End the run, and pay the rest."""
+        stop = Stop()
+        stop.set()
+        await self.pay.finish(stop, is_over=True)
+        await self.settle()
+
+    def paid(self):
+        """Each hotkey's pay so far; the miners' pay in one epoch is 1."""
+        return sum(map(Counter, self.payouts()), Counter())
+
+    def deserved(self):
+        """What `paid` should be in the end, if each period is worth one epoch."""
+        return pytest.approx(sum((Counter(each.expected) for each in self.shares()), Counter()), abs=1e-3)
+
     def payouts(self):
         return [epoch.pay for epoch in self.chain.epochs if epoch.pay]
 
@@ -90,6 +107,7 @@ class Validator(Observer):
 @pytest.fixture
 def validator(subnet, chain, signers, tmp_path):
     chain.block = 3 * chain.tempo
+    chain.epochs.clear()  # those before the run
     with closing(Ledger(tmp_path / "ledger.sqlite")) as ledger:
         yield Validator(subnet, chain, signers, ledger)
 
@@ -120,7 +138,131 @@ async def test_a_payout_waits_a_while_for_an_open_check(validator, chain, arrive
     if arrives:
         validator.round(openings=(Opening(first, validator.ranking.table.round, "uploaded", cosine=1.0),))
     await validator.run(0.5)
-    assert [pay.keys() for pay in validator.payouts()] == [{first, second} if arrives else {second}]
+    held_back = [pytest.approx({first: LEAST, second: 1.0}, rel=1e-3)]
+    assert validator.payouts() == (validator.shares([0]) if arrives else held_back)
+
+
+def draws(*miners):
+    return tuple(Draw(hotkey, 0, "1" * 64) for hotkey in miners)
+
+
+@pytest.mark.slow
+@BOTH_MODES
+async def test_where_checks_hold_all_credit_back_nobody_gets_zero_and_noise_no_pay(validator, chain, commit_reveal):
+    chain.commit_reveal = commit_reveal
+    chain.register(chain.owner_hotkey)
+    first, second, cheat, idle = validator.miners
+    await validator.poll()
+    validator.round(3000, 1000, 10**9, draws=draws(first, second, cheat))
+    await validator.run(2)
+    passed = [Opening(hotkey, 1, "uploaded", cosine=1.0) for hotkey in (first, second)]
+    validator.round(3000, 1000, openings=(*passed, Opening(cheat, 1, "missing")))
+    await validator.finish()
+    assert all(epoch.pay.keys() >= {first, second} for epoch in chain.epochs[commit_reveal:][:3])
+    assert validator.paid() == pytest.approx({first: 0.75, second: 0.25, cheat: 0}, abs=3 * LEAST)
+    assert idle not in validator.paid()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_owner", [True, False])
+@pytest.mark.parametrize("max_weight", [1.0, 0.6, 0.3])
+async def test_fresh_keys_that_stall_their_uploads_earn_next_to_nothing(validator, chain, has_owner, max_weight):
+    chain.max_weight = max_weight
+    if has_owner:
+        chain.register(chain.owner_hotkey)
+    cheats = validator.miners[2:]
+    await validator.poll()
+    validator.round(10**6, 1, 10**9, 10**9, draws=draws(*cheats))
+    await validator.run(4)
+    assert validator.paid().total() == pytest.approx(1, abs=1e-3)
+    assert all(validator.paid()[hotkey] <= 4 * LEAST for hotkey in cheats)
+    assert validator.says("no owner's hotkey") == (not has_owner)
+    assert validator.says("max_weights_limit") == (max_weight < 1)
+
+
+@pytest.mark.slow
+@BOTH_MODES
+async def test_rounds_that_outlast_an_epoch_leave_no_epoch_of_zero(validator, chain, commit_reveal):
+    chain.commit_reveal = commit_reveal
+    chain.register(chain.owner_hotkey)
+    await validator.run(8.5, 1080, restarts=True)
+    assert all(epoch.pay.keys() == set(validator.miners[:2]) for epoch in chain.epochs[commit_reveal:])
+    await validator.finish()
+    assert validator.paid() == validator.deserved()
+    assert chain.weights[-1][2].keys() == {validator.signer.hotkey}  # burning would cost the subnet TAO
+    assert validator.says("dropped") == validator.says("repeated") == 0
+
+
+@pytest.mark.parametrize("fewest", [1, 3])
+async def test_under_null_consensus_idle_hotkeys_earn_neither_in_a_run_nor_after_it(validator, chain, fewest):
+    chain.consensus = "Null"
+    chain.fewest_weights = fewest
+    chain.register(chain.owner_hotkey)
+    await validator.run(3, 1080)
+    await validator.finish()
+    assert validator.paid() == validator.deserved()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_owner", [True, False])
+@pytest.mark.parametrize("early", [{1}, {2}, {2, 3}, {2, 4}, {7}, range(2, 99)], ids=str)
+async def test_later_payouts_make_up_for_early_reveals(validator, chain, early, has_owner):
+    chain.commit_reveal = True
+    if has_owner:
+        chain.register(chain.owner_hotkey)
+    for epoch in range(8):
+        await validator.poll()  # the last epoch ends here
+        chain.reveals_early = epoch in early
+        await validator.run(1, 4 * POLL if epoch < 6 else None, restarts=True)
+    await validator.poll()
+    chain.reveals_early = 8 in early
+    await validator.finish()
+    assert validator.paid() == validator.deserved()
+    assert validator.says("an epoch early")
+
+
+@pytest.mark.slow
+async def test_miners_whose_checks_are_open_in_turn_are_paid_in_each_epoch_and_by_their_tokens(validator, chain):
+    chain.register(chain.owner_hotkey)
+    openings = ()
+    for number, drawn in enumerate(2 * validator.miners, 1):
+        await validator.poll()
+        validator.round(4000, 3000, 2000, 1000, draws=draws(drawn), openings=openings)
+        openings = (Opening(drawn, number, "uploaded", cosine=1.0),)
+        await validator.run(1)
+    validator.round(4, 3, 2, 1, openings=openings)
+    assert all(epoch.pay.keys() == set(validator.miners) for epoch in chain.epochs)
+    await validator.finish()
+    # Credit that is held back makes one payout thinner and the next one fuller, and the chain pays both alike.
+    assert [validator.paid()[each] for each in validator.miners] == pytest.approx([3.2, 2.4, 1.6, 0.8], abs=0.1)
+
+
+async def test_the_credit_that_a_deregistered_hotkey_forfeits_is_reported_once(validator, chain):
+    await validator.run(1.25, POLL)
+    chain.deregister(validator.miners[0])
+    await validator.settle()
+    assert validator.says("forfeits") == 1
+    assert validator.says(f"{validator.miners[0]} is not registered, and forfeits its unpaid 15,000 tokens") == 1
+
+
+async def test_a_hotkey_that_is_deregistered_after_its_pay_forfeits_nothing(validator, chain):
+    await validator.run(1, POLL)
+    await validator.run(1.25)
+    chain.deregister(validator.miners[0])
+    await validator.settle()
+    assert not validator.says("forfeits")
+
+
+async def test_miners_that_all_earn_only_a_tenth_share_the_whole_pay(validator):
+    miners = tuple(validator.miners[:2])
+    rule = Ranking(rule="verified", period=1000, discount=0.9)
+    traces = tuple(Trace(hotkey=each, layer=0, spans=64, span=16, share=1.0, trials=64, sigmas=20) for each in miners)
+    await validator.poll()
+    for _ in range(20):
+        validator.round(3000, 1000, rule=rule, weak=miners, traces=traces)
+    assert [line.total for line in ranks(validator.ranking.table)] == pytest.approx([6000, 2000], rel=0.1)
+    await validator.settle()
+    assert validator.payouts() == validator.shares()
 
 
 async def test_credit_stays_unpaid_until_the_middle_of_the_next_epoch(validator, chain):

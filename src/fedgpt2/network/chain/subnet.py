@@ -31,6 +31,7 @@ __all__ = ["Standing", "Subnet", "open_subnet", "poll", "repeat"]
 T = TypeVar("T")
 
 _FIRST_PAUSE = 5.0  # seconds; it doubles after each poll, because a new run gives up if it finds no miners in a minute
+_MAX_AGE = 240  # blocks; a node that is no archive discards the state of a block after about 256 more
 
 # raised by bittensor if it cannot read an answer, for example because the chain was upgraded and bittensor was not
 _UNREADABLE = (ArithmeticError, AttributeError, LookupError, RuntimeError, TypeError, ValueError)
@@ -59,7 +60,7 @@ class Subnet:
         """Return the neurons of the subnet, by ascending uid."""
 
         async def read(client: "Client") -> Sequence[Neuron]:
-            return await self._neurons(client, await self._metagraph(client))
+            return await self._neurons(client, await self._metagraph(client), is_null=await self._is_null(client))
 
         return await self._request(read)
 
@@ -74,13 +75,16 @@ class Subnet:
 
         async def read(client: "Client") -> Standing:
             graph = await self._metagraph(client)
-            neurons = await self._neurons(client, graph)
+            is_null = await self._is_null(client)
+            neurons = await self._neurons(client, graph, is_null=is_null)
             uid = next((each.uid for each in neurons if each.hotkey == validator), None)
             if uid is None:
                 return Standing(neurons, None)
             row = await self._row(client, uid, graph.block)
             limit = await client.query(("SubtensorModule", "MaxWeightsLimit"), [self.config.netuid], block=graph.block)
-            return Standing(neurons, weights_of(graph, uid, row, LARGEST if limit is None else int(limit)))
+            held = weights_of(graph, uid, row, LARGEST if limit is None else int(limit))
+            is_early = await self._is_revealed_early(client, uid, held)
+            return Standing(neurons, replace(held, is_null=is_null, is_revealed_early=is_early))
 
         standing = await self._request(read)
         self._recent = time.monotonic(), standing.neurons
@@ -143,10 +147,22 @@ class Subnet:
             raise ChainError("there is no such subnet")
         return graph
 
-    async def _neurons(self, client: "Client", graph: "Metagraph") -> Sequence[Neuron]:
+    async def _neurons(self, client: "Client", graph: "Metagraph", *, is_null: bool) -> Sequence[Neuron]:
         least_stake = await client.query(("SubtensorModule", "StakeThreshold"))
+        return neurons_of(graph, int(least_stake or 0), is_null=is_null)
+
+    async def _is_null(self, client: "Client") -> bool:
         consensus = await client.query(("SubtensorModule", "SubnetEpochConsensus"), [self.config.netuid])
-        return neurons_of(graph, int(least_stake or 0), is_null=consensus in ("Null", {"Null": None}))
+        return consensus in ("Null", {"Null": None})
+
+    async def _is_revealed_early(self, client: "Client", uid: int, held: ChainWeights) -> bool:
+        """Whether the block that last paid has revealed new weights of the validator `uid`; False if it is too old."""
+        if not (held.reveal_epochs and held.epoch) or held.block - held.epoch > _MAX_AGE:
+            return False
+        before = await self._row(client, uid, held.epoch - 1)
+        after = await self._row(client, uid, held.epoch)
+        # A deregistration also changes the row, but only by setting a weight to 0.
+        return after.keys() != before.keys() or any(weight not in (0, before[miner]) for miner, weight in after.items())
 
     async def _row(self, client: "Client", uid: int, block: int) -> dict[int, int]:
         """Return the weights of the validator `uid` at `block`: uid -> weight."""

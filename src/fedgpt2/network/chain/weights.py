@@ -39,6 +39,9 @@ class ChainWeights:
     rate_limit: int = 0  # least time between two sendings
     fewest: int = 0  # hotkeys that must have a weight, unless the validator's own is the only one
     joined: Mapping[Hotkey, int] = field(default_factory=dict)  # when each hotkey was registered
+    owner: Hotkey | None = None  # the hotkey of the subnet's owner, if it is registered; the chain burns its pay
+    is_null: bool = False  # whether the subnet has Null consensus, which pays all hotkeys alike if no weight counts
+    is_revealed_early: bool = False  # whether weights were revealed in the block `epoch`, just before it paid
 
     @property
     def aged(self) -> bool:
@@ -64,17 +67,20 @@ class ChainWeights:
         """Return how many epochs have ended since a transaction in `block`; the chain pays before it runs those."""
         return max(0, math.ceil((self.epoch - block) / self.tempo))
 
+    def cut(self, weights: Mapping[Hotkey, float]) -> dict[Hotkey, float]:
+        """Return `weights` as shares with the sum 1, cut to the subnet's limit as bittensor's client does it."""
+        from bittensor.intents.weights import clip_to_max_weight
+
+        return dict(zip(weights, clip_to_max_weight(list(weights.values()), self.limit), strict=True))
+
     def shows(self, sent: Mapping[Hotkey, float], block: int | None = None) -> bool:
         """Whether the chain holds the weights `sent`, apart from rounding and from miners that have left since.
 
         Hotkeys that were registered after `block`, at which the weights were sent, are left out as well: encrypted
         weights name uids, so a hotkey that takes over a uid before the reveal gets its weight.
         """
-        from bittensor.intents.weights import clip_to_max_weight
-
         stayed = {hotkey for hotkey in self.registered if block is None or self.joined.get(hotkey, 0) <= block}
-        cut = zip(sent, clip_to_max_weight(list(sent.values()), self.limit), strict=True)
-        wanted = _relative({hotkey: weight for hotkey, weight in cut if hotkey in stayed})
+        wanted = _relative({hotkey: weight for hotkey, weight in self.cut(sent).items() if hotkey in stayed})
         held = _relative({hotkey: weight for hotkey, weight in self.weights.items() if hotkey in stayed})
         return all(abs(wanted.get(hotkey, 0.0) - held.get(hotkey, 0.0)) <= _ROUNDING for hotkey in {*wanted, *held})
 
@@ -101,6 +107,7 @@ def weights_of(graph: "Metagraph", uid: int, row: Mapping[int, int], limit: int 
         rate_limit=int(rules["weights_rate_limit"]),
         fewest=min(int(rules["min_allowed_weights"]), len(hotkeys)),
         joined={Hotkey(each.hotkey): each.block_at_registration for each in graph.neurons},
+        owner=Hotkey(graph.owner_hotkey) if graph.owner_hotkey in hotkeys else None,
     )
 
 

@@ -7,6 +7,7 @@ from functools import cache
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.errors import RunDirectoryError, TooEarlyError
@@ -21,7 +22,8 @@ from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.text import many
 from fedgpt2.system.storage.files import exclusive
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.miners.payouts import Payout, epochs_of_a_payout, weights_for
+from fedgpt2.validator.miners.arrears import Arrears, shares_of
+from fedgpt2.validator.miners.payouts import Payout, are_cleared, epochs_of_a_payout, payout_weights
 from fedgpt2.validator.ranking.table import payout, pays_by_period, ranks
 from fedgpt2.validator.run.settings import has_checkpoint
 from fedgpt2.validator.run.summary import RankingState, read_rounds
@@ -58,11 +60,14 @@ class EpochPay:
         self._observer = observer
         self._payout = stored
         self._is_over = False
+        self._forfeiting: set[Hotkey] = set()  # unregistered miners whose loss has been reported
         self._advise = cache(self._say)
         ranking.period = stored.period
 
-    async def update(self, standing: Standing) -> None:
+    async def update(self, standing: Standing, *, has_rounds: bool = True) -> None:
         """Make the next payout if it is due, and send the weights that the chain lacks.
+
+        `has_rounds`: False if the run is only opened to pay it, so that its miners do not work.
 
         Raises ChainError, also if the validator is not registered or has no permit.
         """
@@ -73,10 +78,15 @@ class EpochPay:
         if held is None:
             return
         self._check_rules(held)
+        self._report_forfeits(held)
         if self._payout.may_end(held, has_open_checks=self._at_stake() > 0):
             self._report_overpay(held)
-            await self._store(self._payout.next(is_last=self._is_over))
-        weights = weights_for(self._tokens(self._payout.period, held), self._signer.hotkey, neurons, held.fewest)
+            arrears = self._arrears_after(self._payout, held)
+            await self._store(replace(self._payout.next(is_last=self._is_over), arrears=arrears))
+        shares = shares_of(self._claims(held))
+        is_training = has_rounds and not self._is_over
+        waiting = self._waiting(held) if shares or is_training else set()
+        weights = payout_weights(shares, waiting, self._signer.hotkey, neurons, held)
         if not self._payout.needs(weights, held):
             return
         await self._store(self._payout.sending(weights, held))
@@ -88,11 +98,13 @@ class EpochPay:
 
     def is_settled(self, held: ChainWeights) -> bool:
         """Whether all credit of registered miners is paid, and the chain will pay nobody again by these weights."""
-        own, present = {self._signer.hotkey}, self._payout
+        own = self._signer.hotkey
+        present = self._payout.seen(held)
         later = self._tokens(Period(_NEVER, present.period.paid_until, _NEVER), held)
-        is_sent = any(each.weights.keys() - own for each in present.sendings)
-        is_waiting = not present.is_shown and (is_sent or self._tokens(present.period, held))
-        return not (later or is_waiting or held.weights.keys() - own)
+        is_sent = not all(are_cleared(each.weights, own, held) for each in present.sendings)
+        is_waiting = not present.is_shown and (is_sent or shares_of(self._claims(held)))
+        owed = shares_of(self._arrears_after(present, held).claims({}, held.registered))
+        return not (later or is_waiting or owed) and are_cleared(held.weights, own, held)
 
     async def finish(self, stop: Stop, *, is_over: bool) -> None:
         """If the run `is_over`, pay the rest and clear the weights, unless `stop` is set; else say what is left."""
@@ -132,11 +144,13 @@ class EpochPay:
         """Take note of the epoch, and report weights that have arrived or are lost."""
         before, seen = self._payout, self._payout.seen(held)
         is_dropped = seen.is_dropped(held)
-        await self._store(Payout(seen.period) if is_dropped else seen)
+        await self._store(Payout(seen.period, arrears=seen.arrears) if is_dropped else seen)
         if is_dropped:
             self._say(f"the chain has dropped {self._described(held)}; sending anew")
         elif seen.is_shown and not before.is_shown:
             self._say(f"set {self._described(held)}")
+            if seen.is_early:
+                self._say("the chain has paid by these weights an epoch early; later payouts make up for that")
 
     async def _store(self, present: Payout) -> None:
         """Let `present` take effect once it would survive a crash."""
@@ -150,29 +164,66 @@ class EpochPay:
         tokens = payout(self._ranking.table, period) if period.paid_until else None
         return {hotkey: count for hotkey, count in (tokens or {}).items() if hotkey in held.registered}
 
+    def _claims(self, held: ChainWeights) -> Mapping[Hotkey, float]:
+        """Return the registered miners' claims on the present payout, in units of one payout."""
+        return self._payout.arrears.claims(self._tokens(self._payout.period, held), held.registered)
+
+    def _arrears_after(self, present: Payout, held: ChainWeights) -> Arrears:
+        """Return what the `present` payout leaves to the next."""
+        return present.arrears.after(self._claims(held), is_early=present.is_early, epochs=epochs_of_a_payout(held))
+
+    def _waiting(self, held: ChainWeights) -> set[Hotkey]:
+        """Return the registered miners that had unpaid credit or an open check after the last round.
+
+        Payouts since then do not count, so a miner stays among them however long the present round takes.
+        """
+        lines = ranks(self._ranking.table)
+        return {line.hotkey for line in lines if (line.credit or 0) > 0 or line.at_stake} & held.registered
+
     def _at_stake(self) -> int:
         """Return the unpaid tokens that open checks hold back."""
         return sum(max(0, line.credit or 0) for line in ranks(self._ranking.table) if line.at_stake)
 
     def _described(self, held: ChainWeights) -> str:
         period = self._payout.period
-        if tokens := self._tokens(period, held):
-            work = f"{sum(tokens.values()):,.0f} tokens before block {period.paid_until}"
-            return f"the weights of {many(len(tokens), 'miner')} for {work}"
+        if shares := shares_of(self._claims(held)):
+            tokens = sum(self._tokens(period, held).values())
+            work = f"{tokens:,.0f} tokens before block {period.paid_until}" if tokens else "pay that they have missed"
+            return f"the weights of {many(len(shares), 'miner')} for {work}"
         return f"weights that pay nobody, as nothing is due from before block {period.paid_until}"
 
     def _check_rules(self, held: ChainWeights) -> None:
-        """Say once if the subnet's rules or the polls do not allow a payout in each epoch."""
+        """Say once if the subnet's rules or the polls do not allow a payout, or a weight above 0, in each epoch."""
         if (epochs := epochs_of_a_payout(held)) > 1:
             limit = f"its weights_rate_limit is {held.rate_limit} blocks, and an epoch has {held.tempo}"
             cause = f"it reveals weights after {epochs} epochs" if held.reveal_epochs == epochs else limit
             self._advise(f"{cause}, so each payout covers {epochs} epochs and stands for as many")
         if self._subnet.config.poll_seconds > (longest := held.tempo * _BLOCK_SECONDS / _LEAST_POLLS):
             self._advise(f"an epoch has only {held.tempo} blocks; set --chain.poll_seconds {longest:g}, or pay is late")
+        empty_epoch = "pays all hotkeys alike" if held.is_null else "exposes the miners to eviction"
+        if held.owner is None:
+            self._advise(f"no owner's hotkey is registered, so an epoch in which nothing is due {empty_epoch}")
+        if held.limit < 1:
+            self._advise(f"it has a max_weights_limit, so an epoch in which nothing is due {empty_epoch}")
+
+    def _report_forfeits(self, held: ChainWeights) -> None:
+        """Say once of each miner that is not registered how much credit the chain cannot pay it."""
+        taken = self._payout.taken
+        is_paid = taken is not None and held.epochs_since(taken) > held.reveal_epochs
+        self._forfeiting -= held.registered
+        for line in ranks(self._ranking.table.at(self._payout.period)):
+            if line.hotkey in held.registered or line.hotkey in self._forfeiting:
+                continue
+            tokens = max(0, line.credit or 0) + (0.0 if is_paid else line.payout or 0.0)
+            if tokens:
+                self._forfeiting.add(line.hotkey)
+                loss = f"forfeits its unpaid {tokens:,.0f} tokens unless it registers before their payout"
+                self._say(f"miner {line.hotkey} is not registered, and {loss}")
 
     def _report_overpay(self, held: ChainWeights) -> None:
         """Say if the payout that ends now has paid miners in too many epochs."""
-        taken, pays = self._payout.taken, held.weights.keys() - {self._signer.hotkey}
+        taken = self._payout.taken
+        pays = shares_of(self._claims(held))
         if taken and pays and (further := held.epochs_since(taken) - epochs_of_a_payout(held)) > 0:
             self._say(f"the last payout was not replaced in time, and is repeated in {many(further, 'more epoch')}")
 
@@ -214,7 +265,7 @@ async def pay_stored_run(config: ValidatorConfig, subnet: Subnet, signer: Signer
             if standing.held and pay.is_settled(standing.held):
                 say_once(f"{subnet}: {_ALL_PAID}")
             else:
-                await pay.update(standing)
+                await pay.update(standing, has_rounds=False)
 
         await repeat(subnet, step, observer.notice)
 

@@ -11,9 +11,12 @@ exactly one epoch:
 
 A payout that is late delays the next one, which then covers several periods. One that never shows is sent again. The
 first half of an epoch is left alone so that miners always have unpaid credit to lose.
+
+A full subnet evicts the hotkey that got least in the last epoch. So a miner that waits for its pay gets the smallest
+weight that there is, which is too little to cheat for. `arrears` makes up for weights that were revealed too early.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -22,8 +25,10 @@ from fedgpt2.network.chain.neurons import Neuron
 from fedgpt2.network.chain.weights import LARGEST, ChainWeights
 from fedgpt2.protocol.pay import Period
 from fedgpt2.types import Hotkey
+from fedgpt2.validator.miners.arrears import Arrears
+from fedgpt2.validator.ranking.rank import to_u16
 
-__all__ = ["Payout", "Sending", "epochs_of_a_payout", "weights_for"]
+__all__ = ["Payout", "Sending", "are_cleared", "epochs_of_a_payout", "payout_weights", "weights_for"]
 
 _SPARE_BLOCKS = 10  # by which a poll and a transaction may delay weights
 
@@ -47,6 +52,8 @@ class Payout(Struct, frozen=True):
     sendings: tuple[Sending, ...] = ()  # oldest first
     taken: int | None = None  # block in which the chain has accepted the first of them
     is_shown: bool = False  # whether the chain has held one of them
+    is_early: bool = False  # whether the chain has revealed one of them just before an epoch paid, instead of after
+    arrears: Arrears = Arrears()
 
     def seen(self, held: ChainWeights) -> "Payout":
         """Return the payout with what the chain says: its present epoch, and what became of the sendings."""
@@ -59,7 +66,8 @@ class Payout(Struct, frozen=True):
         taken = held.updated if self.taken is None else self.taken
         is_revealed = held.epochs_since(taken) >= held.reveal_epochs
         is_shown = is_revealed and any(held.shows(each.weights, each.block) for each in self.sendings)
-        return replace(payout, taken=taken, is_shown=is_shown)
+        is_early = is_shown and held.is_revealed_early and held.epochs_since(taken) == held.reveal_epochs
+        return replace(payout, taken=taken, is_shown=is_shown, is_early=is_early)
 
     def is_dropped(self, held: ChainWeights) -> bool:
         """Whether the chain has accepted the weights, but does not show them when it should.
@@ -94,13 +102,17 @@ class Payout(Struct, frozen=True):
             return False
         if self.taken is None:
             return True
-        is_current = self.sendings[-1].is_accepted(held) and self.sendings[-1].weights == weights
+        is_current = self.sendings[-1].is_accepted(held) and _rounded(self.sendings[-1].weights) == _rounded(weights)
         return not is_current and not held.epochs_since(self.taken)
 
     def sending(self, weights: Mapping[Hotkey, float], held: ChainWeights) -> "Payout":
         """Return the payout just before its `weights` are sent."""
         accepted = [each for each in self.sendings if each.is_accepted(held)]
         return replace(self, sendings=(*accepted, Sending(dict(weights), held.block, held.updated)))
+
+
+def _rounded(weights: Mapping[Hotkey, float]) -> dict[Hotkey, int]:
+    return dict(zip(weights, to_u16(list(weights.values())), strict=True))
 
 
 def epochs_of_a_payout(held: ChainWeights) -> int:
@@ -111,6 +123,39 @@ def epochs_of_a_payout(held: ChainWeights) -> int:
     """
     spare = min(_SPARE_BLOCKS, held.tempo // 4)
     return max(held.reveal_epochs, (held.rate_limit + spare) // held.tempo + 1)
+
+
+def payout_weights(
+    shares: Mapping[Hotkey, float],
+    waiting: Collection[Hotkey],
+    validator: Hotkey,
+    neurons: Sequence[Neuron],
+    held: ChainWeights,
+) -> dict[Hotkey, float]:
+    """Return the weights of a payout, with the smallest weight for each miner that waits for its pay.
+
+    `shares`: each registered miner's share of the payout; empty if nothing is due.
+    `waiting`: the registered miners that should not get an epoch of zero.
+    `validator`: the hotkey that sets the weights.
+    `neurons`, `held`: the subnet's hotkeys and rules.
+    """
+    # The chain divides its whole sum by the weights, so a weight is small only beside a large one. If nothing is due,
+    # that is the owner's, whose pay is burned. Under Null consensus, this is also the only way to pay nobody.
+    if not shares and held.owner and held.limit >= 1 and (waiting or held.is_null):
+        shares = {held.owner: 1.0}
+    # If the shares cannot take the whole sum within the subnet's limit, unchecked work would get the rest.
+    if len(shares) * held.limit >= 1:
+        cut = held.cut(shares)
+        shares = dict.fromkeys(waiting, max(cut.values()) / LARGEST) | cut
+    return weights_for(shares, validator, neurons, held.fewest)
+
+
+def are_cleared(weights: Mapping[Hotkey, float], validator: Hotkey, held: ChainWeights) -> bool:
+    """Whether the `validator`'s `weights` pay no miner, so that it can leave them on the chain after its run."""
+    if weights.keys() <= {validator}:
+        return True
+    above_least = [hotkey for hotkey, weight in _rounded(weights).items() if weight > 1]
+    return held.is_null and above_least == [held.owner] and len(weights) <= max(1, held.fewest)
 
 
 def weights_for(
