@@ -97,6 +97,8 @@ async def prepare_round(ctx: RunContext, now: RoundState, *, everyone: bool) -> 
     )
     left_out = plan.record.left_out
     _tell_excluded(selection, connected, left_out)
+    for hotkey in left_out.keys() & selection.roster.slots.keys():
+        ctx.membership.close_vacancies(hotkey, selection.roster.members)
     _note_waiting(ctx, connected, plan)
     _note_forecast(ctx, plan)
     asked = {issued.miner.hotkey for issued in orders}

@@ -271,6 +271,16 @@ def test_a_miner_that_was_left_out_is_tried_when_another_leaves():
     assert membership.member("third", {"a", "third"}).status is MinerStatus.JOINING
 
 
+def test_a_vacancy_stays_until_the_planner_has_declined_to_fill_it():
+    rounds = [planned(1, [miner_record("a"), miner_record("b")], third="too many")]
+    rounds.append(planned(2, [miner_record("a")], third="too many"))
+    membership = membership_after(rounds, adapts=True)
+    assert membership.member("third", {"a", "third"}).status is MinerStatus.JOINING
+    membership.close_vacancies("third", {"a", "third"})
+    assert membership.member("third", {"a", "third"}).status is MinerStatus.LEFT_OUT
+    assert membership.member("third", {"third"}).status is MinerStatus.JOINING
+
+
 @pytest.mark.parametrize("first", TRANSITIONS)
 def test_every_state_can_lead_to_every_other(first):
     reached = {first}

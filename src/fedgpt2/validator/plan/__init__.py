@@ -23,7 +23,7 @@ Each module answers one question:
     candidates         Which speed and link is each miner believed to have?
     workload           What have the rounds measured? `speed` and `link` do that for one miner.
     gain               What has the group gained against one machine?
-    membership         In which state is each miner?
+    membership         In which state is each miner, and has it the weights?
     roster             Who has a slot? `rotation` decides if there are too few.
     queue              Which newcomers must wait for their download?
     quorum             How many answers does a step need?

@@ -18,7 +18,7 @@ class Candidate:
     machine: Machine
     is_local: bool = False  # whether it is on the validator's machine
     is_host: bool = False  # whether it is also the operator's own
-    joining: float = 0.0  # seconds until it has the weights
+    joining: float = 0.0  # Its download of the weights takes so many seconds; 0 means that it needs none.
     duplex: bool = True  # whether it can answer before it has the update
     sharers: int = 1  # miners that shared the validator's uplink when its link was measured
     has_answered: bool = True  # if not, its speed and its upload are guesses

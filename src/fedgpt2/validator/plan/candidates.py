@@ -14,7 +14,7 @@ from fedgpt2.validator.plan.algorithm import Candidate
 from fedgpt2.validator.plan.forecast import Machine
 from fedgpt2.validator.plan.gain import GainMeter
 from fedgpt2.validator.plan.link import ROUND_TRIPS
-from fedgpt2.validator.plan.membership import Membership
+from fedgpt2.validator.plan.membership import Membership, Weights
 from fedgpt2.validator.plan.roster import Roster
 from fedgpt2.validator.plan.run_size import body_bytes
 from fedgpt2.validator.plan.speed import GROWTH, Speed
@@ -42,10 +42,15 @@ class Group:
     leaving: Collection[Hotkey] = ()  # those that go as soon as they have handed in their steps
     parting: Mapping[Hotkey, str] = field(default_factory=dict)  # see `Plan.parting`, of the round before
 
+    def having(self, *weights: Weights) -> set[Hotkey]:
+        """Return the connected miners that have one of these kinds of `weights`."""
+        return {hotkey for hotkey, member in self.roster.members.items() if self.membership.weights(member) in weights}
+
     @property
     def receiving(self) -> set[Hotkey]:
-        """The newcomers whose download takes longer than a round."""
-        return self.roster.having(MinerStatus.JOINING) & self.roster.missed
+        """The joining miners whose download has outlasted an order. It may bring updates or the complete weights."""
+        joining = self.roster.having(MinerStatus.JOINING) - self.having(Weights.CURRENT)
+        return {hotkey for hotkey in joining if self.roster.members[hotkey].has_begun}
 
     @property
     def verified(self) -> dict[Hotkey, float]:
@@ -89,8 +94,11 @@ def candidates_of(
     local = {each.hotkey for each in group.miners if each.loopback}
     machines = machines_of(workload, [each.hotkey for each in group.miners], local)
     whole = body_bytes(config.model.shape, ROUNDED_CODEC, "state")
-    is_checking = any(each.hotkey in workload.current for each in group.miners if not each.own)
+    current = group.having(Weights.CURRENT)
+    is_checking = any(each.hotkey in current for each in group.miners if not each.own)
     receiving = group.receiving
+    # A few updates cost next to nothing. Those that outlast an order may be as large as the complete weights.
+    lacking = group.having(Weights.NONE) | receiving
     candidates = {}
     for miner in group.miners if machines else ():
         hotkey = miner.hotkey
@@ -104,7 +112,7 @@ def candidates_of(
             machine,
             is_local=miner.loopback,
             is_host=miner.is_host,
-            joining=0.0 if hotkey in workload.current else whole * machine.down,
+            joining=whole * machine.down if hotkey in lacking else 0.0,
             duplex=duplex and miner.duplex,
             sharers=speed.link.most_sharers,
             has_answered=speed.pace is not None and not (speed.is_guess and not speed.largest),

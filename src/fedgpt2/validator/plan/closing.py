@@ -10,6 +10,7 @@ from fedgpt2.protocol.streaming import BITS, LEAVING_SECONDS, Fragment
 from fedgpt2.validator.plan.candidates import Group, machines_of
 from fedgpt2.validator.plan.forecast import Exchange, Run, gap
 from fedgpt2.validator.plan.lineup import UNCONFIRMED, Lineup
+from fedgpt2.validator.plan.membership import Weights
 from fedgpt2.validator.plan.workload import Workload
 
 __all__ = ["closing_lineup"]
@@ -29,7 +30,8 @@ def closing_lineup(lineup: Lineup, workload: Workload, run: Run, group: Group, *
     if not stream or stream.is_closing:
         return None
     local = [each.hotkey for each in group.miners if each.loopback]
-    present = [each.hotkey for each in group.miners if each.streams and each.hotkey in workload.current]
+    current = group.having(Weights.CURRENT)
+    present = [each.hotkey for each in group.miners if each.streams and each.hotkey in current]
     credible = [hotkey for hotkey in present if lineup.left_out.get(hotkey) != UNCONFIRMED]
     measured = machines_of(workload, credible, local)
     least_bytes = Fragment(0, 1, min(BITS)).data_bytes(run.parameters)

@@ -20,7 +20,7 @@ from fedgpt2.validator.plan.algorithm import Candidate, Forecaster
 from fedgpt2.validator.plan.best_group import best_group, why_not, without_stragglers
 from fedgpt2.validator.plan.candidates import HOME_UPLINK, Group, candidates_of
 from fedgpt2.validator.plan.forecast import Estimate, Exchange, Machine, Run, streaming_estimate
-from fedgpt2.validator.plan.membership import NEWCOMERS, TRIAL_ROUNDS, TRIAL_SECONDS, Member, Membership
+from fedgpt2.validator.plan.membership import NEWCOMERS, TRIAL_ROUNDS, TRIAL_SECONDS, Member, Membership, Weights
 from fedgpt2.validator.plan.speed import GROWTH
 from fedgpt2.validator.plan.workload import Workload, max_outliers, upper_quartile
 
@@ -43,7 +43,7 @@ class Lineup:
     machines: Mapping[Hotkey, Machine]  # of the miners that get an order
     outside: Collection[Hotkey] = ()  # those of them for which the round is not sized
     left_out: Mapping[Hotkey, str] = field(default_factory=dict)  # with the reasons
-    token_factor: float = 1.0  # that the miners inside are expected to have, as far as they have answered
+    token_factor: float = 1.0  # The miners inside that have answered need so many times one machine's tokens.
 
     @property
     def inside(self) -> dict[Hotkey, Machine]:
@@ -99,7 +99,7 @@ def lineup_for(
     if len(candidates.keys() - set(group.leaving)) >= config.round.min_miners:
         forecaster = forecaster.without(group.leaving)
 
-    failing = _failing(config, forecaster, group) | _too_late(config, forecaster, group)
+    failing = _failing(config, forecaster, group) | _too_late(config, workload, forecaster, group)
     forecaster = forecaster.without(failing)
     judge = _judge(config, workload, forecaster, group)
     allows = partial(_allows, config, group, forecaster.candidates, len(candidates))
@@ -169,19 +169,25 @@ def _failing(config: ValidatorConfig, forecaster: Forecaster, group: Group) -> d
     return failing
 
 
-def _too_late(config: ValidatorConfig, forecaster: Forecaster, group: Group) -> dict[Hotkey, str]:
-    """Return a host's newcomers whose download has not begun, and would take a tenth of the time that the run has left.
+def _too_late(config: ValidatorConfig, workload: Workload, forecaster: Forecaster, group: Group) -> dict[Hotkey, str]:
+    """Return a host's newcomers whose download would still take a tenth of the time that the run has left.
 
-    It lengthens the rounds of all others, and so do the checks of a probation.
+    It lengthens the rounds of all others, and so do the checks of a probation. Only a miner's own link counts, which
+    the beginning of its download measures: a guess would turn away a friend on a fast link without ever trying it.
     """
     candidates = forecaster.candidates
     working = [each.machine.speed for each in candidates.values() if not each.joining]
     if not _has_host(candidates) or len(working) < config.round.min_miners:
         return {}
     longest = _JOINING_SHARE * forecaster.left / sum(working)
-    members = group.roster.members
-    new = [key for key in candidates if members[key].status is MinerStatus.JOINING and not members[key].has_begun]
-    return {key: _LATE for key in new if not candidates[key].is_local and candidates[key].joining > longest}
+    new = group.roster.having(MinerStatus.JOINING) & group.having(Weights.NONE)
+    late = {}
+    for hotkey, candidate in candidates.items():
+        if hotkey in new and not candidate.is_local and workload.speed(hotkey).link.down:
+            _, began = group.roster.members[hotkey].since
+            if candidate.joining - (group.membership.seconds - began) > longest:
+                late[hotkey] = _LATE
+    return late
 
 
 def _judge(config: ValidatorConfig, workload: Workload, forecaster: Forecaster, group: Group) -> Forecaster:
@@ -195,6 +201,7 @@ def _judge(config: ValidatorConfig, workload: Workload, forecaster: Forecaster, 
     speeds = {}
     for hotkey, each in candidates.items():
         if each.is_host and forecaster.alone:
+            # A budget of 1 means that checks have no limit, and not that they take all time, so it counts as 0.
             speeds[hotkey] = forecaster.alone * (1 - config.run.check_budget % 1)
         elif not (each.is_local or group.trust.get(hotkey, Trust()).proven):
             speeds[hotkey] = min(each.machine.speed, credible)

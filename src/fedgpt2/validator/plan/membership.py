@@ -41,7 +41,7 @@ from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.plan.rotation import Stay
-from fedgpt2.validator.plan.workload import OVERTIME, late_after, quarter
+from fedgpt2.validator.plan.workload import OVERTIME, got_weights, late_after, quarter
 
 __all__ = [
     "NEWCOMERS",
@@ -52,6 +52,7 @@ __all__ = [
     "Member",
     "Membership",
     "Rules",
+    "Weights",
     "still_receiving",
 ]
 
@@ -68,6 +69,14 @@ class Event(Enum):
     NEEDS_WAITING = auto()  # it cannot get the weights unless the rounds wait, and the planner has kept it
     SLOWS_RUN = auto()
     PAUSE_ENDED = auto()
+
+
+class Weights(Enum):
+    """Which weights a miner has before a round. `Membership.weights` decides that for the whole planner."""
+
+    CURRENT = auto()  # It got those of the last round.
+    RECENT = auto()  # It has missed some rounds, and can catch up by their updates.
+    NONE = auto()  # It needs the complete weights.
 
 
 _WITH_AN_ORDER = {
@@ -136,7 +145,7 @@ class Member:
     missing_since: float = 0.0  # the beginning of the first of them
     cause: Cause = "device"  # of the last of them
     downloads: int = 0  # orders in which it was still receiving the weights, less those with an answer since
-    weights_of: int = 0  # the last round whose weights it got
+    weights_of: int = 0  # This is the last round whose weights it got; `Membership.weights` interprets it.
     ordered_at: float = -1.0  # the end of its last round with an order; negative before the first
     suspensions: int = 0
     suspended_until: int = 0  # a round
@@ -195,13 +204,23 @@ class Membership:
         if recall:
             member = member.on(Event.PAUSE_ENDED, number, self.seconds)
 
-        is_behind = self._has_updates and (member.weights_of < self.round or not self.round)
+        is_behind = self._has_updates and self.weights(member) is not Weights.CURRENT
         is_new = self.rules.adapts and self.round > 0 and hotkey not in self.members
         if is_behind or is_new:
             return member.on(Event.LACKS_WEIGHTS, number, self.seconds)
         if not (self._has_updates or self.host) and self.has_had_time(member, trials=2):
             return member.on(Event.NEEDS_WAITING, number, self.seconds)
         return member
+
+    def weights(self, member: Member) -> Weights:
+        """Return which weights a miner has before the next round.
+
+        Those from before a time left out do not count, because the run may have kept no updates meanwhile.
+        """
+        if member.weights_of == self.round > 0:
+            return Weights.CURRENT
+        too_old = max(0, member.returned_in - 1, self.round - MAX_UPDATES)
+        return Weights.RECENT if member.weights_of > too_old else Weights.NONE
 
     def has_had_time(self, member: Member, trials: int = 1) -> bool:
         """Whether a miner has had its status for `trials` times 3 rounds and 20 seconds, and an order in that time."""
@@ -255,7 +274,8 @@ class Membership:
         working = [each.hotkey for each in record.miners if each.admitted and each.hotkey != self.host]
         left_out = record.plan.left_out if record.plan else {}
         for hotkey, why in left_out.items():
-            self.leave_out(hotkey, why, working)
+            if self.member(hotkey).status is not MinerStatus.LEFT_OUT:  # Each record repeats the earlier ones.
+                self.leave_out(hotkey, why, working)
         limits = _Limits.of(record, self.rules.deadline)
         for miner in record.miners:
             if miner.hotkey not in left_out:
@@ -272,11 +292,11 @@ class Membership:
 
         `why`: the reason to show.
         `working`: the miners that go on. The miner returns early if one of them disconnects.
-        If the miner is already left out, only its list of such miners changes: any not in `working` are dropped.
+        If the miner is already left out, its pause goes on, and only those in `working` can still bring it back.
         """
         member = self.member(hotkey)
         if member.status is MinerStatus.LEFT_OUT:
-            self.members[hotkey] = replace(member, beside=tuple(each for each in member.beside if each in working))
+            self.close_vacancies(hotkey, working)
             return
         pause = min(_FIRST_PAUSE * _PAUSE_GROWTH**member.exclusions, _MAX_PAUSE)
         self.members[hotkey] = replace(
@@ -291,6 +311,14 @@ class Membership:
             beside=tuple(working),
             host_speed=self.host_speed,
         )
+
+    def close_vacancies(self, hotkey: Hotkey, connected: Collection[Hotkey]) -> None:
+        """Note that a left-out miner is not wanted in the place of those that are no longer `connected`.
+
+        It would otherwise be recalled in every round. No record shows this, so after a restart it is weighed once more.
+        """
+        if member := self.members.get(hotkey):
+            self.members[hotkey] = replace(member, beside=tuple(each for each in member.beside if each in connected))
 
     def _after_order(self, member: Member, miner: MinerRecord, record: RoundRecord, limits: "_Limits") -> Member:
         number = record.round
@@ -315,7 +343,7 @@ class Membership:
             missing_since=member.missing_since if member.missed else self.seconds,
             cause=_cause(miner),
             downloads=member.downloads + 1 if lacks_weights or is_receiving else max(0, member.downloads - (not harm)),
-            weights_of=number if miner.admitted or miner.sent is not None else member.weights_of,
+            weights_of=number if got_weights(miner) else member.weights_of,
             suspended_until=min(member.suspended_until, number),
             stay=member.stay.after(number, miner),
         )

@@ -7,10 +7,9 @@ and no download would show the speed of a miner's own link.
 from collections.abc import Collection, Sequence
 
 from fedgpt2.network.link.base import ConnectedMiner
-from fedgpt2.protocol.messages import MAX_UPDATES
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.plan.membership import Membership
+from fedgpt2.validator.plan.membership import Membership, Weights
 
 __all__ = ["DOWNLOADS", "queued"]
 
@@ -29,8 +28,7 @@ def queued(miners: Sequence[ConnectedMiner], membership: Membership, min_miners:
     lacking = [
         hotkey
         for hotkey, member in members.items()
-        if member.status is MinerStatus.JOINING
-        and not member.weights_of > max(0, member.returned_in - 1, membership.round - MAX_UPDATES)
+        if member.status is MinerStatus.JOINING and membership.weights(member) is Weights.NONE
     ]
     # those that have begun go on; the others follow in the order of their arrival, and then those that had their trial
     lacking.sort(key=lambda key: (not members[key].has_begun, members[key].exclusions))

@@ -32,6 +32,7 @@ from fedgpt2.validator.plan.closing import closing_lineup
 from fedgpt2.validator.plan.forecast import Run, speculation_estimate
 from fedgpt2.validator.plan.gradient_orders import Plan, plan_round
 from fedgpt2.validator.plan.lineup import Lineup, lineup_for
+from fedgpt2.validator.plan.membership import Weights
 from fedgpt2.validator.plan.offers import Bound, Offer
 from fedgpt2.validator.plan.run_size import run_of
 from fedgpt2.validator.plan.schedule import Overheads, round_tokens
@@ -81,7 +82,7 @@ class Request:
     offers: Mapping[Hotkey, Offer] = field(default_factory=dict)
     bounds: Mapping[Hotkey, Bound] = field(default_factory=dict)
     overheads: Overheads | None = None
-    downloading: Collection[Hotkey] = ()  # the miners that still receive the weights, and so get no order
+    downloading: Collection[Hotkey] = ()  # The last orders of these miners are still open, so they get no new ones.
     audited: bool = False  # if so, and the data `has_short_answers`, miners neither stream nor compute ahead
     may_close: bool = True  # whether streaming ends with a round that exchanges all fragments
     stops: bool = False  # whether the validator ends after this round
@@ -157,6 +158,7 @@ def _stream_terms(
         hosts=hosts,
         free_rate=request.features.outer_lr,
         may_close=request.may_close,
+        behind=request.group.having(Weights.RECENT, Weights.NONE) if request.group else (),
     )
 
 

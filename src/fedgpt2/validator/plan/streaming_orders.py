@@ -45,6 +45,7 @@ class StreamTerms:
     may_close: bool = True  # whether the last streaming round exchanges all fragments
     closes: bool = False  # whether this round does so, although the run's length is not reached
     goes_on: bool = True  # whether the run streams after this round
+    behind: Collection[Hotkey] = ()  # These miners lack the weights of the last round, and so may not answer.
 
 
 def plan_streaming(terms: StreamTerms, lineup: Lineup, room: Mapping[Hotkey, int]) -> Plan:
@@ -76,7 +77,7 @@ def plan_streaming(terms: StreamTerms, lineup: Lineup, room: Mapping[Hotkey, int
     of_host = max((count for hotkey, count in asked.items() if hotkey in terms.hosts), default=0)
     grown = {hotkey: max(GROWTH * count, of_host * (hotkey in workload.unsent)) for hotkey, count in asked.items()}
     sizes = {key: _next_windows(workload.speed(key), grown[key], full[key], seq_len) for key in asked}
-    following = _in_step(workload, _following(workload, sizes, terms.histories), period)
+    following = _in_step(workload, _following(terms.behind, sizes, terms.histories), period)
     at = Position(terms.number, workload.tokens, seq_len * sum(asked.values()))
     following = _until_end(terms.config, at.after, following, seq_len)
     stream = _steps(terms, lineup, at, period, asked=asked, following=following, full=full)
@@ -120,7 +121,7 @@ def _steps(
 
     has_begun = workload.stream and any(hotkey in workload.leads for hotkey in lineup.machines)
     steps = workload.stream.next_steps if workload.stream and has_begun else steps_for(asked)
-    working = [full[hotkey] for hotkey in asked if hotkey in workload.current]
+    working = [full[hotkey] for hotkey in asked if hotkey not in terms.behind]
     left = exchanges_left(config, at) if terms.goes_on else 0.0
     momentum, outer_lr = LAWS[config.optimizer.outer_step].outer(working or [1], left, may_state_rate=terms.free_rate)
     update_bytes, _ = exchange.bytes(run.parameters)
@@ -257,16 +258,16 @@ def _next_windows(speed: Speed, grown: int, full: int, seq_len: int) -> int:
 
 
 def _following(
-    workload: Workload, wanted: Mapping[Hotkey, int], histories: Mapping[Hotkey, float] | None
+    behind: Collection[Hotkey], wanted: Mapping[Hotkey, int], histories: Mapping[Hotkey, float] | None
 ) -> dict[Hotkey, int]:
     """Return the `wanted` sequences of each next order, cut so that no miner has too large a share (`max_share`).
 
-    Miners that still download the weights, as `workload` shows, are neither counted nor cut.
+    Miners that are `behind`, and so still download the weights, are neither counted nor cut.
     `histories`: how far audits have lifted each miner's cap, 0 to 1; None: there are no caps.
     """
     if histories is None:
         return dict(wanted)
-    present = [hotkey for hotkey in wanted if hotkey in workload.current]
+    present = [hotkey for hotkey in wanted if hotkey not in behind]
     shares = bounded([wanted[hotkey] for hotkey in present], [histories[hotkey] for hotkey in present])
     return {**wanted, **{hotkey: max(1, count) for hotkey, count in zip(present, shares, strict=True)}}
 

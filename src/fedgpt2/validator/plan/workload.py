@@ -19,12 +19,17 @@ from fedgpt2.types import Hotkey
 from fedgpt2.validator.plan.link import Download, with_even_rates, with_even_shares
 from fedgpt2.validator.plan.speed import Lead, Speed, remembered
 
-__all__ = ["OVERTIME", "Workload", "late_after", "max_outliers", "quarter", "upper_quartile"]
+__all__ = ["OVERTIME", "Workload", "got_weights", "late_after", "max_outliers", "quarter", "upper_quartile"]
 
 
 OVERTIME = 1.25  # periods after which a streaming miner's answer keeps the others from computing
 _SHRINK = 4  # if no miner answered in time, their orders are divided by this
 _CHOICES = 8  # number of rounds whose codecs are kept
+
+
+def got_weights(miner: MinerRecord) -> bool:
+    """Whether a miner has received the weights of the round of this record."""
+    return miner.admitted or miner.sent is not None
 
 
 def late_after(usual: float) -> float:
@@ -59,7 +64,7 @@ class Workload:
     asked: tuple[Hotkey, ...] = ()  # the miners of the last round
     pauses: tuple[float, ...] = ()  # seconds of the last rounds in which all miners waited for the validator
     stated_pause: float | None = None  # replaces the measured one, in a simulation
-    current: tuple[Hotkey, ...] = ()  # the miners that got the weights of the last round
+    current: tuple[Hotkey, ...] = ()  # These miners got the last round's weights, so their next transfer is one update.
     ahead: dict[Hotkey, Lead] = field(default_factory=dict)
     updates: tuple[str, ...] = ()  # codecs that the planner chose, oldest first
     update_bytes: int = 0  # of the last one, at most
@@ -68,9 +73,9 @@ class Workload:
     deck: Deck = field(default_factory=Deck)  # the sequences that are still to be given out
     failed: tuple[Hotkey, ...] = ()  # the miners of the last round whose orders were lost, the latest last
     vanished_in: StreamRecord | None = None  # the last round that lost a miner, while updates since then are kept
-    rounds_to_return: int = 0  # for which they are
+    rounds_to_return: int = 0  # Those updates are kept for so many further rounds.
     seconds: float = 0.0  # of the last round
-    downloads: int = 0  # that went on beside it
+    downloads: int = 0  # So many downloads went on beside the last round.
     reduced_in: int | None = None  # the last round whose step the loss gate has reduced or skipped
     unchecked_pauses: tuple[float, ...] = ()  # `pauses` without the loss gate and the audits
     unsent: tuple[Hotkey, ...] = ()  # the streaming miners whose steps the model does not contain in full
@@ -133,7 +138,7 @@ class Workload:
         self.unsent = tuple(sorted(holders)) if stream and not stream.is_closing else ()
         in_time = [miner for miner in miners if miner.status != "failed"]
         self.leads = _leads(in_time, stream.next_tokens if stream else {}, self.seconds)
-        self.current = tuple(miner.hotkey for miner in miners if miner.sent is not None or miner.admitted)
+        self.current = tuple(miner.hotkey for miner in miners if got_weights(miner))
         for hotkey in plan.left_out if plan else ():  # its next trial measures it anew
             self.speeds.pop(hotkey, None)
 
