@@ -14,6 +14,7 @@ HERE = Path(__file__).parent
 FOURTH = "38efb05-runs"
 FIFTH = "8fc1136-runs"
 SIXTH = "4d680da-runs"
+SEVENTH = "ed2887e-runs"
 ARCHIVES = {
     "first": "0a6a106-first",
     "default": "a612d1d-default",
@@ -74,12 +75,25 @@ SIXTH_FLAGS = {
 `sparse` has the optimizer of larger models, because with that of small ones no miner computes ahead.
 """
 
-SHIRKER = "R2"  # the miner of `checked` that fails checks
+SEVENTH_ROUNDS = {"staked": 200, "logged": 24, "stopped": 5, "invited": 24}
+_FOUR = (*FIFTH_FLAGS["streamed"], "--round.min_miners", 4)
+SEVENTH_FLAGS = {
+    "staked": (*_FOUR, "--ranking.period", 20, "--ranking.discount", 0.5),
+    "logged": (*_FOUR, "--ranking.period", 8, "--round.streaming", "off"),
+    "stopped": FIFTH_FLAGS["streamed"],
+    "invited": (*FIFTH_FLAGS["streamed"], "--gradient.precision", "fp32"),
+}
+"""The same for ed2887e. Its `train` wrote the last of these runs, and its `validator` the others."""
+
+SHIRKER = "R2"  # the miner of `checked`, `staked` and `logged` that fails checks
+WITHOUT_LOG = "R3"  # the miner of `staked` and `logged` that sends no work log
+WITHOUT_STATES = "R4"  # the miner of `staked` that runs 4d680da, and so gets no exact checks
 
 
 def unpack(name, folder):
     """Unpack an archive into `folder`; returns its run directory."""
     stems = ARCHIVES | {"project": PROJECT} | dict.fromkeys(FIFTH_FLAGS, FIFTH) | dict.fromkeys(SIXTH_FLAGS, SIXTH)
+    stems |= dict.fromkeys(SEVENTH_FLAGS, SEVENTH)
     with tarfile.open(fileobj=io.BytesIO(_decompressed(stems[name]))) as archive:
         archive.extractall(folder, **TAR_FILTER)  # noqa: S202  (our own archive)
     return folder / name

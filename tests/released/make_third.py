@@ -6,6 +6,7 @@ import subprocess
 import sys
 import tarfile
 import tempfile
+import threading
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -26,7 +27,9 @@ def start_miner(stack, name, *flags, ready):
     argv = command("miner", *own, *MACHINE, "--data.source", "sample", "--gradient.precision", "fp32", *flags)
     miner = stack.enter_context(subprocess.Popen(argv, stdout=subprocess.PIPE, text=True))
     stack.callback(miner.kill)
-    return next(line for line in miner.stdout if ready in line)
+    found = next(line for line in miner.stdout if ready in line)
+    threading.Thread(target=miner.stdout.read, daemon=True).start()  # A full pipe would block the miner.
+    return found
 
 
 def validator(run, *flags, hotkey="V"):

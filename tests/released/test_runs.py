@@ -1,4 +1,4 @@
-"""The runs of 8fc1136 and 4d680da open whole, and are ranked, exported and resumed as their releases did it."""
+"""The runs of 8fc1136 and later open whole, and are ranked, exported and resumed as their releases did it."""
 
 from contextlib import closing
 
@@ -10,16 +10,17 @@ from safetensors.torch import load_file
 import fedgpt2
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.validator.ranking.replay import replay
 from fedgpt2.validator.ranking.table import ranks
 from fedgpt2.validator.run.summary import read_rounds
 from tests.federation.federation import free_port
 from tests.federation.program import start_server
 from tests.federation.test_released_runs import federation, like, ranking, read  # noqa: F401
-from tests.released.archives import FIFTH_ROUNDS, HONEST, SHIRKER, SIXTH_ROUNDS, unpack, write_hotkey
+from tests.released.archives import FIFTH_ROUNDS, HONEST, SEVENTH_ROUNDS, SHIRKER, SIXTH_ROUNDS, unpack, write_hotkey
 
 # ruff: noqa: F811  (the imported fixture)
 
-ROUNDS = FIFTH_ROUNDS | SIXTH_ROUNDS
+ROUNDS = FIFTH_ROUNDS | SIXTH_ROUNDS | SEVENTH_ROUNDS
 
 
 @pytest.fixture
@@ -71,7 +72,7 @@ def test_it_is_exported_as_before(federation, name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["streamed", "checked"], indirect=True)
+@pytest.mark.parametrize("name", ["streamed", "checked", "staked"], indirect=True)
 def test_a_restart_knows_all_rounds_of_a_ledger_with_a_summary(federation, name):
     with closing(Ledger(federation.folder / name / "ledger.sqlite")) as ledger:
         assert ledger.summary()
@@ -98,8 +99,8 @@ def resume(federation, name, rounds):
         "device": "cpu",
         "run": {"dir": name, "threads": 1},
     }
-    if name in ("streamed", "checked"):
-        keys = HONEST[:2] if name == "streamed" else (*HONEST[:2], SHIRKER)
+    if name in ("streamed", "checked", "staked", "logged", "stopped"):
+        keys = HONEST[:2] if name in ("streamed", "stopped") else (*HONEST[:2], SHIRKER)
         ports = [str(federation.miner(key).port) for key in keys]
         fedgpt2.run_validator(rounds=rounds, axons={"addresses": ports}, round={"min_miners": len(keys)}, **machine)
     elif name == "sparse":
@@ -183,3 +184,34 @@ def test_a_host_goes_on_alone_and_its_friend_keeps_its_verified_tokens(federatio
     assert all(row["applied"] for row in rows)
     assert after[friend] == before[friend] > 0
     assert sum(after.values()) == sum(before.values()) + sum(row["tokens"] for row in rows)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", SEVENTH_ROUNDS, indirect=True)
+def test_each_round_with_pay_by_periods_replays_bit_for_bit(name):
+    records = list(fedgpt2.open_run(name).records())
+    for record, (_, again) in zip(records, replay(records), strict=True):
+        then = as_json(record.miners)
+        assert like(as_json(again.miners), then) == then, record.round
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", SEVENTH_ROUNDS, indirect=True)
+def test_each_miner_keeps_its_credit_or_its_debt_when_the_run_goes_on(federation, name):
+    """No payout falls into the new rounds, and `stopped` was stopped while an honest miner's check was open."""
+    shirker = write_hotkey(federation.wallets, "miners", SHIRKER)
+    before = {miner["hotkey"]: miner for miner in read(federation, f"{name}.ranking.json")["miners"]}
+    assert any(miner["at_stake"] for hotkey, miner in before.items() if hotkey != shirker) == (name == "stopped")
+    rows, _ = further_rounds(federation, name)
+    after = {miner["hotkey"]: miner for miner in ranking(federation, name)["miners"]}
+
+    admitted = [miner for row in rows for miner in row["miners"] if miner["status"] == "admitted"]
+    assert admitted
+    for hotkey, then in before.items():
+        now = after[hotkey]
+        worked = sum(miner["tokens"] for miner in admitted if miner["hotkey"] == hotkey)
+        assert now["payout"] == then["payout"]
+        if hotkey == shirker:
+            assert now["credit"] <= then["credit"] + worked
+        else:
+            assert (now["credit"], now["total"]) == (then["credit"] + worked, then["total"] + worked)
