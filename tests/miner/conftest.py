@@ -166,8 +166,10 @@ class Rig:
 
 
 @pytest.fixture
-def rig(tmp_path, source, corpus, signers):
+def rig(tmp_path, source, corpus, signers, monkeypatch):
     """`async with rig(...) as running`: starts a miner; the same folder each time, so a second start is a restart."""
+    # its validators are gone when it stops, so no receipt or upload is worth waiting for
+    monkeypatch.setattr("fedgpt2.miner.leaving.UnsentSteps.stall_seconds", 0.0)
 
     @asynccontextmanager
     async def start(strategy=EXACT, encoder=None, limits=None, validators=(), text=source, cache=None, trainer=None):

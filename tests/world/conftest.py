@@ -18,6 +18,13 @@ def flags(library):
 
 
 @pytest.fixture
+def streaming(flags):
+    """The flags of a validator whose two listed miners stream, with exact checks."""
+    del flags["data.share"]
+    return flags | {"round.streaming": "on", "round.min_miners": 2}
+
+
+@pytest.fixture
 def run(tmp_path, short_samples):
     """Plays a scene; the programs' output shows if the test fails."""
 

@@ -1,5 +1,6 @@
 """Streaming miners that show their weights when they are checked."""
 
+import asyncio
 import threading
 from dataclasses import dataclass
 from functools import partial
@@ -16,6 +17,7 @@ from fedgpt2.training.optim.diloco import OwnWeights
 from fedgpt2.validator.audit.exact.upload import Upload
 from tests.support.platforms import needs_world
 from tests.world import invariants
+from tests.world.checked import slow_uploads
 from tests.world.machines import present_machine
 
 pytestmark = needs_world
@@ -31,13 +33,6 @@ class Skipping:
         batch = Batch.of(windows)
         used = batch.prefix(3 * batch.seq_len // 4) if self.is_on.is_set() else batch
         return Result(Exact(8, "fp32")(model, used, out=out, stop=stop).loss, batch.n_tokens)
-
-
-@pytest.fixture
-def streaming(flags):
-    """The validator's flags. A state takes two rounds to upload."""
-    del flags["data.share"]
-    return flags | {"round.streaming": "on", "round.min_miners": 2}
 
 
 def start(world, flags, **parts):
@@ -57,7 +52,11 @@ def openings(validator, miner):
 
 def uploads_held():
     """Let no state arrive. So small a one would be complete before a stopped program has handed in its steps."""
-    return mock.patch.object(Upload, "pull", mock.AsyncMock())
+
+    async def nothing(*_):
+        await asyncio.sleep(0.5)
+
+    return mock.patch.object(Upload, "pull", nothing)
 
 
 def is_just_drawn(validator, miner):
@@ -78,6 +77,7 @@ def test_leader_and_follower_find_who_skips_work_and_the_run_ends_without_an_ope
     is_on = threading.Event()
 
     async def scene(world):
+        slow_uploads(world, 5)  # two rounds
         follower = world.machine("follower", 1e4, link=4)
         served = {"followers.port": port, "followers.hotkeys": [follower.hotkey], "rounds": 14}
         validator, honest, cheat, _ = start(world, streaming | served, strategy=Skipping(is_on))
@@ -130,8 +130,8 @@ def test_a_miner_that_computes_at_weights_of_its_own_choice_earns_nothing(run, s
 def test_a_miner_that_is_stopped_or_killed_after_its_draw_uploads_when_it_returns(run, streaming):
     async def scene(world):
         validator, first, second, own = start(world, streaming)
-        assert await validator.until(partial(is_just_drawn, validator, first), 100)
         with uploads_held():
+            assert await validator.until(partial(is_just_drawn, validator, first), 100)
             await first.until(lambda: any(first.folder.glob("*/states/*.open.*")))
             await first.end()
         assert any("an exact check is still open" in line for line in first.lines)
@@ -148,30 +148,15 @@ def test_a_miner_that_is_stopped_or_killed_after_its_draw_uploads_when_it_return
 
 
 @pytest.mark.slow
-def test_a_restart_of_the_validator_cancels_its_open_checks_at_no_cost(run, streaming):
-    async def scene(world):
-        validator, first, _, _ = start(world, streaming)
-        assert await validator.until(partial(is_just_drawn, validator, first), 100)
-        with uploads_held():
-            await validator.end()
-        assert await validator.validate(streaming).until(partial(openings, validator, first), 100)
-        await validator.end()
-        return validator, first
-
-    validator, miner = run(scene)
-    assert openings(validator, miner)[0].outcome == "cancelled"
-    assert credited(validator, miner) == 1
-
-
-@pytest.mark.slow
 def test_a_miner_gains_nothing_by_withholding_its_upload_until_a_restart(run, streaming, monkeypatch):
-    monkeypatch.setattr("fedgpt2.validator.exact_checks.OVERDUE", 2)
+    monkeypatch.setattr("fedgpt2.validator.audit.exact.open_checks.DEADLINE", 12)
 
     async def scene(world):
         flags = streaming | {"round.min_miners": 1}
         validator, first, _, _ = start(world, flags)
-        assert await validator.until(partial(is_just_drawn, validator, first), 100)
-        await first.kill()
+        with uploads_held():
+            assert await validator.until(partial(is_just_drawn, validator, first), 100)
+            await first.kill()
         drawn_in = len(validator.records)
         assert await validator.until(lambda: len(validator.records) > drawn_in + 3, 100)
         await validator.end()

@@ -68,11 +68,13 @@ def _copy(source: Path, out: Path, most: int) -> int:
                 _link(source / "checkpoints" / name, secured / name)
                 check_complete(secured / name)
                 _link(source / "updates", secured / "updates")
+                _link(source / "checks", secured / "checks")
                 break
         else:
             raise CheckpointError(f"{source}: its checkpoints are replaced too quickly; raise --checkpoint.keep")
         shutil.copytree(secured / name, out / "checkpoints" / name)
         shutil.copytree(secured / "updates", out / "updates")
+        shutil.copytree(secured / "checks", out / "checks")
     return number
 
 

@@ -13,6 +13,7 @@ from fedgpt2.validator.ranking import registry as ranking
 __all__ = ["register"]
 
 _SPARSE_CODECS = ("top512", "top128", "top64", "top32", *PLANNED_ANSWERS[1:], *PLANNED_UPDATES[1:])
+_OPEN_CHECKS = "fedgpt2.validator.audit.exact.open_checks"
 _FAMILIES = ("llama", "mistral", "ministral", "qwen2", "qwen3", "gemma", "gemma2", "gemma3_text", "phi3", "smollm3")
 
 
@@ -38,6 +39,7 @@ def register() -> None:
     on_import("fedgpt2.training.algorithms", _add_algorithms)
     on_import("fedgpt2.validator.plan.gradient_orders", _add_codec_planner)
     on_import("fedgpt2.validator.plan.round_plan", _add_offers)
+    on_import(_OPEN_CHECKS, lambda: add_former_names_of(_OPEN_CHECKS))
 
 
 def _add_codecs() -> None:

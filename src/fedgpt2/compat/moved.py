@@ -148,6 +148,7 @@ MOVED: Mapping[str, str] = {
     "simulate.scene:Reply": "tools.simulate.attacks.base:Submission",
     "simulate.scene:Scene": "tools.simulate.attacks.base:RoundView",
     "training.algorithms.one_gradient:ComputingAhead": "compat.algorithms.computing_ahead:ComputingAhead",
+    "validator.audit.exact.open_checks:OVERDUE": "compat.cancelled_checks:OVERDUE",
     "validator.miners.choosing:forecast_of": "validator.plan.round_plan:forecast_of",
     "validator.miners.choosing:run_of": "validator.plan.run_size:run_of",
     "validator.miners.supply:within": "data.sampler:within",

@@ -55,12 +55,11 @@ class KeptStates:
         self._folder = folder
         self._lock = threading.Lock()
         self._states = _stored(folder) if folder else []  # oldest first
-        self._unsent: set[str] = set()  # digests of opened states whose last bytes nobody has read
+        self._is_closed = False
 
-    @property
-    def has_unsent(self) -> bool:
-        """Whether a validator has opened a state since the start, and has yet to fetch its end."""
-        return any(each.round is None and each.digest in self._unsent for each in self._states)
+    def find(self, digest: str) -> tuple[str, int] | None:
+        """Return the validator and the bytes of a state; None if it is not kept. This alone never blocks."""
+        return next(((each.validator, each.size) for each in self._states if each.digest == digest), None)
 
     def keep(self, order: Order, states: Mapping[str, bytes | memoryview]) -> None:
         """Keep the `states`, by digest, that the log of the answer to `order` names."""
@@ -74,7 +73,7 @@ class KeptStates:
             self._states += new
             surplus = self._surplus(order.sender, budget)
             self._drop(lambda each: each.validator == order.sender and (each.run_id, each.round) in surplus)
-            if sum(len(each.body or b"") for each in self._states) > budget:
+            if self._is_closed or sum(len(each.body or b"") for each in self._states) > budget:
                 self._states = [self._saved(each) for each in self._states]
 
     def _surplus(self, validator: str, budget: float) -> list[tuple[str, int | None]]:
@@ -99,7 +98,6 @@ class KeptStates:
                 oldest = [each for each in checks if not is_of_run(each)][: 1 - _OPEN_RUNS]
                 self._drop(lambda each: each.round is None and (is_of_run(each) or each in oldest))
                 self._states.append(self._saved(opened))
-                self._unsent = {opened.digest, *self._unsent} & {each.digest for each in self._states}
             self._drop(lambda each: is_of_run(each) and each.round is not None and each.round <= receipt.round)
         return opened is not None
 
@@ -119,13 +117,13 @@ class KeptStates:
         with self._lock:
             for state in self._states:
                 if state.digest == digest:
-                    self._unsent -= {digest} if start + length >= state.size else set()
                     return self._read(state, start, length)
         raise Refused(Reason.UNKNOWN_BLOB, f"no kept state is {digest}")
 
     def close(self) -> None:
-        """Write the states that are only in memory. Call it before the program ends."""
+        """Write the states that are only in memory, and later ones at once. Call it when the program begins to end."""
         with self._lock:
+            self._is_closed = True
             self._states = [self._saved(each) for each in self._states]
 
     def _read(self, state: _State, start: int = 0, length: int | None = None) -> bytes:

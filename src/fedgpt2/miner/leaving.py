@@ -31,6 +31,12 @@ class UnsentSteps:
         self._further = 0  # orders that were not closing, since the miner is leaving
         self._changed = asyncio.Event()
 
+    @property
+    def stall_seconds(self) -> float:
+        """The time without progress after which a leaving miner gives up on a receipt or an upload."""
+        longest = self._order.budget_seconds if self._order else 0.0  # the last round may have had an outage
+        return max(LEAVING_SECONDS, min(_SILENT_ROUNDS * self._round_seconds, longest))
+
     def ordered(self, order: Order) -> None:
         """Note that the miner has begun an `order`."""
         if order == self._order:

@@ -295,7 +295,7 @@ async def serve(
                 ready(address)
             with suppress(Stopped):
                 await until_stopped(stop, asyncio.shield(miner.failed))
-            await miner.unsent.hand_in(say)
+            await miner.leave(news.closing)
     finally:
         for task in background:
             task.cancel()

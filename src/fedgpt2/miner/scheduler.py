@@ -76,6 +76,7 @@ class Scheduler:
         self._turn_ended = asyncio.Event()
         self._accepting = asyncio.Lock()
         self._closing = False
+        self._is_declining = False
 
     def fail(self, error: BaseException) -> None:
         """Set `error` on the future `failed`, which ends the program. Only the first error counts."""
@@ -121,6 +122,14 @@ class Scheduler:
             self.turns.end(time.monotonic())
             self._turn_ended.set()
 
+    async def decline(self) -> None:
+        """Refuse new orders, and drop the current one unless it is answered. Answers can still be fetched."""
+        async with self._accepting:
+            self._is_declining = True
+            if self.current is not None and self.current.result is None:
+                await self.drop(self.current)
+            self._context.ahead.abandon()
+
     async def close(self) -> None:
         """Refuse new orders, cancel the current job, and wait a few seconds for it to end."""
         self._closing = True
@@ -158,6 +167,8 @@ class Scheduler:
             own = next((job for job in self.jobs_of(order.sender) if job.plan.order.run_id == order.run_id), None)
             if own is not None and own.plan.work_id == plan.work_id and own.valid:
                 return own
+            if self._is_declining:  # no validator holds this reason against a miner, or lets a round wait for it
+                raise Refused(Reason.CANCELLED, "the miner is leaving")
             await off_loop(self._journal.check_age, order, plan.work_id)
             if (job := self.current) is not None and _replaces(order, job.plan.order):
                 if order.succeeds(job.plan.order) and await self._hand_over(job, plan):

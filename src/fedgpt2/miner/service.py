@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from functools import partial
 
 from fedgpt2.config import MinerLimits
@@ -14,6 +14,7 @@ from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.leaving import UnsentSteps
 from fedgpt2.miner.metrics import MinerMetrics
 from fedgpt2.miner.orders import Plan, check_order, check_shape, largest_model
+from fedgpt2.miner.owed_states import OwedStates
 from fedgpt2.miner.scheduler import Scheduler
 from fedgpt2.miner.testimony import Testimonies
 from fedgpt2.model.hardware import physical_memory
@@ -64,6 +65,7 @@ class Miner:
         self.bases = bases
         self.downloader = context.downloader
         self._context = context
+        self._owed = OwedStates(context.trainer.states)
         self._journal = journal
         self._limits = limits
         self._only = only
@@ -130,6 +132,8 @@ class Miner:
 
     def phase(self) -> Phase | None:
         """What the miner does for the current order, as text and progress; None if it has nothing to do."""
+        if self._owed.phase:
+            return self._owed.phase
         job = self._scheduler.current
         if job is None or job.task.done():
             return self.bases.phase() if self.bases else None
@@ -176,6 +180,8 @@ class Miner:
             return WorkStatus(state="pending")
         if job.result.blob is None:
             self._scheduler.check_open()  # a job cancelled by the shutdown must not be reported as a failed order
+        else:
+            self._owed.answered(job.plan.order)
         return WorkStatus(state="done", answer=job.result.envelope)
 
     async def cancel(self, work: str, caller: Hotkey) -> None:
@@ -213,7 +219,9 @@ class Miner:
 
         Only a validator that has an answer knows the `digest`, so any caller that names it may read the state.
         """
-        return await off_loop(self._context.trainer.states.read, digest, start, min(length, STATE_PIECE_BYTES))
+        piece = await off_loop(self._context.trainer.states.read, digest, start, min(length, STATE_PIECE_BYTES))
+        self._owed.sent(digest, start, len(piece))
+        return piece
 
     def answer_sent(self, job: Job) -> None:
         """Note that the validator has the whole answer of `job`. It counts only once the miner has the update, too."""
@@ -252,6 +260,7 @@ class Miner:
                 await self._scheduler.drop(job)
         if await off_loop(self._context.trainer.states.take_receipt, receipt):
             self._routine(f"round {receipt.round}: a step is drawn for an exact check; its weights will be uploaded")
+        self._owed.receipted(receipt)
         if self._context.trainer.local is not None:  # after the job has ended, because it saves the state
             await off_loop(self._context.trainer.local.take_receipt, receipt)
 
@@ -271,11 +280,21 @@ class Miner:
         else:
             self._say(line)
 
+    async def leave(self, gone: Container[str]) -> None:
+        """Do what a stop needs to lose neither steps nor pay. `gone`: the validators that have said that they end."""
+        await off_loop(self._context.trainer.states.close)  # first, because a second Ctrl-C or a kill may follow
+        await self.unsent.hand_in(self._say)
+        if (job := self._scheduler.current) and job.result and job.result.blob:  # it may be fetched at any moment
+            self._owed.answered(job.plan.order)
+        if self._owed.waits_for(self.unsent.stall_seconds, gone):
+            await self._scheduler.decline()  # or each further answer could be drawn in its turn
+            await self._owed.stay(self.unsent.stall_seconds, gone, self._say)
+
     async def close(self) -> None:
         """Refuse new orders, cancel the current job and wait a few seconds for it; save the states of local steps."""
         await self._scheduler.close()
         await off_loop(self._context.trainer.states.close)
-        if self._context.trainer.states.has_unsent:
+        if self._owed.has_unsent:
             self._say("an exact check is still open: start this miner again soon, or it may lose its unpaid credit")
         await self.downloader.close()
         if self.bases:

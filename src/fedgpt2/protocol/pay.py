@@ -33,7 +33,7 @@ class Opening(Struct, frozen=True):
     """How an exact check has ended.
 
     `uploaded`: the state has arrived, and was recomputed; `missing`: it has not; `cancelled`: the validator could not
-    make the check, for example after its restart.
+    make the check, for example after a takeover.
     """
 
     hotkey: Hotkey

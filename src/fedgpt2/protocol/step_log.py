@@ -47,7 +47,7 @@ __all__ = [
 ]
 
 STATE = Fragment(0, 1, 4)  # the codec of a state
-STATE_PIECE_BYTES = 1 << 19  # most bytes of a state in one response
+STATE_PIECE_BYTES = 1 << 22  # most bytes of a state in one response
 NO_DISTANCE = "0" * 64  # in place of a state's digest: the step was computed at the broadcast weights themselves
 
 _FOLDED = 16  # buckets of a section; a cosine near 1 needs few
@@ -91,9 +91,9 @@ def pieces_of(request: LogRequest, steps: Sequence[LoggedStep]) -> list[slice]:
 
 
 def upload_share(answer_bytes: int) -> int:
-    """Return the bytes of a state that a validator fetches in a round whose answers have so many bytes.
+    """Return the least bytes of a state that a validator fetches in a round whose answers have so many bytes.
 
-    Half an answer fits into the pause between two of them; a request for less than 16 KiB would be mostly overhead.
+    They end an upload in time even if the link is never idle. A request for less than 16 KiB would be mostly overhead.
     """
     return max(answer_bytes // 2, 1 << 14)
 

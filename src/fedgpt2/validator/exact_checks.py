@@ -1,11 +1,11 @@
 """The exact checks of streaming miners, in the order in which a round comes to them.
 
-    pull_states     once the answers are in, the leader fetches a further share of each open check's state
     choose_checks   before the step, the leader draws steps, and lists the checks that end; its record names both
     settle_checks   after the step, leader and followers recompute the uploaded states, and keep what new draws need
+    pull_states     the leader then fetches these states in the background, whether or not rounds go on
     finish_checks   in the run's last round, the leader waits for the states that are left
 
-`audit.exact` has the parts.
+`audit.exact` has the parts. A cancelled check costs nothing, so nothing that a miner does may cancel one.
 """
 
 import asyncio
@@ -18,15 +18,16 @@ import numpy as np
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from fedgpt2.errors import CorpusError, ProtocolError, Refused
-from fedgpt2.event_loop import Stopped, until_stopped
+from fedgpt2.errors import CorpusError, PeerError, ProtocolError, Refused
+from fedgpt2.event_loop import Stopped, off_loop, until_stopped
 from fedgpt2.protocol.pay import Opening
 from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.protocol.streaming import LEAVING_SECONDS
 from fedgpt2.protocol.work_log import log_request
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.audit.exact.draws import draw_steps
-from fedgpt2.validator.audit.exact.open_checks import OVERDUE, HeldCheck
+from fedgpt2.validator.audit.exact.open_checks import DEADLINE, HeldCheck
 from fedgpt2.validator.audit.exact.recompute import loss_rise, recompute
 from fedgpt2.validator.audit.seed import RoundSeed
 from fedgpt2.validator.audit.sequences import draw_held_out
@@ -34,11 +35,21 @@ from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.ranking.rule import Doubts
 from fedgpt2.validator.round_state import Aggregated, ExactChecks, RoundState
 
-__all__ = ["cancel_checks", "choose_checks", "finish_checks", "pull_states", "settle_checks", "with_openings"]
+__all__ = [
+    "await_uploads",
+    "cancel_checks",
+    "choose_checks",
+    "end_uploads",
+    "finish_checks",
+    "pull_states",
+    "settle_checks",
+    "with_openings",
+]
 
 _LOGGER = logging.getLogger(__name__)
-_ATTEMPTS = 3
-_RETRY_SECONDS = 1.0  # at the end of a run, after a connection has failed
+_ATTEMPTS = 3  # that fail in a row, a second apart, before a validator that ends gives up on an upload
+_SHORT_PIECE = 1 << 19  # bytes; an answer may have to share its link with the rest of one piece
+_TICK = 0.05  # seconds between two looks at a busy link
 
 
 def choose_checks(ctx: RunContext, aggregated: Aggregated, doubts: Doubts) -> ExactChecks:
@@ -46,8 +57,16 @@ def choose_checks(ctx: RunContext, aggregated: Aggregated, doubts: Doubts) -> Ex
     held = ctx.checks.held
     openings = [*ctx.checks.ended(aggregated.position.round)]
     states = {each.state.digest: held[each.hotkey].upload.buffer for each in openings if each.state}
-    draws = draw_steps(aggregated.admitted, doubts.collateral_of_draws, aggregated.seed.for_steps())
-    return ExactChecks(draws, tuple(openings), states)
+    openings += [Opening(key, number, "cancelled") for key, number in doubts.open_checks.items() if key not in held]
+
+    # A step that cannot be checked is not drawn. Otherwise a cheat could name one to get rid of its open check.
+    draws = []
+    admitted = {each.hotkey: each for each in aggregated.admitted}
+    for draw in draw_steps(aggregated.admitted, doubts.collateral_of_draws, aggregated.seed.for_steps()):
+        gradient = admitted[draw.hotkey]
+        if gradient.steps and not ctx.checks.is_excused(gradient.steps.steps[draw.step], gradient.issued.order):
+            draws.append(draw)
+    return ExactChecks(tuple(draws), tuple(openings), states)
 
 
 def settle_checks(ctx: RunContext, aggregated: Aggregated, chosen: ExactChecks, doubts: Doubts) -> ExactChecks:
@@ -56,7 +75,7 @@ def settle_checks(ctx: RunContext, aggregated: Aggregated, chosen: ExactChecks, 
     `ctx`: whose `training.before` still has the round's weights.
     `aggregated`: its contributions.
     `chosen`: by the leader.
-    `doubts`: of this validator's ranking. Open checks that only the ranking knows are cancelled, unless overdue.
+    `doubts`: of this validator's ranking. A follower cancels the open checks that it or its leader has lost.
     """
     orders = [each.result.issued.order for each in aggregated.results]
     asking = [order for order in orders if (request := log_request(order)) and request.states]
@@ -65,9 +84,10 @@ def settle_checks(ctx: RunContext, aggregated: Aggregated, chosen: ExactChecks, 
 
     openings = {each.hotkey: _settled(ctx, each, chosen.states, aggregated.seed) for each in chosen.openings}
     for hotkey, number in doubts.open_checks.items():
+        if aggregated.position.round > number + 2 * DEADLINE:  # a leader that knew of it would have ended it
+            ctx.checks.release(hotkey, number)
         if hotkey not in ctx.checks.held and hotkey not in openings:
-            is_overdue = aggregated.position.round - number > OVERDUE
-            openings[hotkey] = Opening(hotkey, number, "missing" if is_overdue else "cancelled")
+            openings[hotkey] = Opening(hotkey, number, "cancelled")
 
     draws = []
     admitted = {each.hotkey: each for each in aggregated.admitted}
@@ -75,6 +95,7 @@ def settle_checks(ctx: RunContext, aggregated: Aggregated, chosen: ExactChecks, 
         gradient = admitted.pop(draw.hotkey, None)
         if gradient and gradient.steps and draw.step < len(gradient.steps.steps):  # a leader may state anything
             ctx.checks.hold(draw, gradient, ctx.directory.buffers.take)
+            ctx.directory.check_files.note_draw(ctx.checks.held[draw.hotkey])
             draws.append(draw)
     return ExactChecks(tuple(draws), tuple(openings.values()))
 
@@ -85,12 +106,12 @@ def _settled(ctx: RunContext, opening: Opening, states: Mapping[str, memoryview]
     if opening.outcome != "uploaded":
         return opening
     cancelled = Opening(opening.hotkey, opening.round, "cancelled")
-    if check is None or check.base is None:  # this follower has joined since the draw
+    if check is None or check.base is None or check.is_excused:  # this follower has joined too late
         return cancelled
     upload = check.upload
     state = states.get(upload.digest) if upload.buffer.nbytes else upload.buffer
-    if state is None:  # the leader offers another state than the miner has signed for
-        return Opening(opening.hotkey, opening.round, "missing")
+    if state is None:  # the leader has checked another step, from a round that its crash has undone
+        return cancelled
     try:
         text = ctx.corpus.batch(check.drawn.order.assignment)
     except (CorpusError, Refused) as error:
@@ -114,45 +135,78 @@ def _settled(ctx: RunContext, opening: Opening, states: Mapping[str, memoryview]
 
 
 def pull_states(ctx: RunContext) -> None:
-    """Fetch one round's share of each state that is on its way, in the background."""
+    """Begin to fetch the states that are not on their way yet. Call it at the start, and after each round's draws."""
     for hotkey, check in ctx.checks.held.items():
+        upload = check.upload
+        if upload.is_running:
+            upload.due += upload.share
+        elif check.is_waiting:
+            upload.is_running = True
+            ctx.collector.spawn(_fetch(ctx, hotkey, check))
+
+
+async def _fetch(ctx: RunContext, hotkey: Hotkey, check: HeldCheck) -> None:
+    """Fetch a state, except while the round waits for its miner's uplink; then store it, and confirm it."""
+    upload = check.upload
+    while check.is_waiting and ctx.checks.held.get(hotkey) is check:
         link = ctx.collector.link_to(hotkey)
-        if link and check.is_waiting and not check.upload.running.locked():
-            ctx.collector.spawn(check.upload.pull(link.read_state, check.upload.share))
+        if link is None:
+            upload.failures += 1
+        elif ctx.collector.is_sending(hotkey) and not upload.failures:
+            # The round waits for the other direction. Requests queue there, so each asks for a whole answer's bytes.
+            await upload.pull(link.read_state, 2 * upload.share)
+        elif ctx.collector.is_receiving(hotkey) and upload.have >= upload.due:
+            await asyncio.sleep(_TICK)
+        else:
+            await upload.pull(link.read_state, min(upload.share, _SHORT_PIECE))
+        if upload.failures:
+            await asyncio.sleep(1)
+    if upload.is_complete:
+        await off_loop(ctx.directory.check_files.note_upload, check)
+        if link := ctx.collector.link_to(hotkey):
+            with suppress(PeerError):  # a miner that is leaving then merely waits longer
+                await link.read_state(upload.digest, upload.have, 1)
+    upload.is_running = False
+
+
+async def await_uploads(ctx: RunContext, seconds: float) -> None:
+    """Wait at most so many `seconds` for the states of the miners that can be reached."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            for check in ctx.checks.held.values():
+                while check.upload.is_running and check.upload.failures < _ATTEMPTS:  # noqa: ASYNC110
+                    await asyncio.sleep(_TICK)
+
+
+async def end_uploads(ctx: RunContext) -> None:
+    """Wait at most `--round.deadline` for the states, and count the others as missing. For a run's last round."""
+    await await_uploads(ctx, ctx.config.round.deadline)
+    for check in ctx.checks.held.values():
+        check.upload.is_lost = not check.upload.is_complete
 
 
 async def finish_checks(ctx: RunContext, now: RoundState, seed: RoundSeed) -> list[Opening]:
-    """Wait at most `--round.deadline` for the states of all open checks, and return the results. For a last round.
+    """End the checks that a run's last round has left open, and return their results.
 
-    If the validator is told to stop, checks without a state are cancelled; otherwise they count as missing.
+    If the validator is told to stop, it waits for another minute. Checks without a state then stay open.
     """
-    held = ctx.checks.held
-    with suppress(TimeoutError, Stopped):
-        async with asyncio.timeout(ctx.config.round.deadline):
-            await until_stopped(ctx.stop, asyncio.gather(*(_pull_all(ctx, *each) for each in held.items())))
+    try:
+        await until_stopped(ctx.stop, end_uploads(ctx))
+    except Stopped:
+        await await_uploads(ctx, LEAVING_SECONDS)
     openings = []
-    for hotkey, check in held.items():
-        late = Opening(hotkey, check.round, "cancelled" if ctx.stop.is_set() else "missing")
-        opening = check.opening(hotkey, now.number) or late
-        states = {check.upload.digest: check.upload.buffer}
-        openings.append(await now.work("rank", _settled, ctx, opening, states, seed))
+    for hotkey, check in ctx.checks.held.items():
+        if opening := check.opening(hotkey, now.number):
+            states = {check.upload.digest: check.upload.buffer}
+            openings.append(await now.work("rank", _settled, ctx, opening, states, seed))
     return openings
 
 
-async def _pull_all(ctx: RunContext, hotkey: Hotkey, check: HeldCheck) -> None:
-    """Fetch the rest of a state. It gives up on a miner that is not connected, or whose connection fails thrice."""
-    upload = check.upload
-    for attempt in range(_ATTEMPTS):
-        link = ctx.collector.link_to(hotkey)
-        if link is None or not check.is_waiting:
-            return
-        await asyncio.sleep(attempt * _RETRY_SECONDS)
-        await upload.pull(link.read_state, upload.buffer.nbytes)
-
-
 def cancel_checks(ctx: RunContext) -> list[Opening]:
-    """Return the cancellation of all open checks, for a follower's last round: no later one brings their states."""
-    return [Opening(hotkey, check.round, "cancelled") for hotkey, check in ctx.checks.held.items()]
+    """Cancel all open checks, for a follower's last round: no later one brings their states."""
+    openings = [Opening(hotkey, check.round, "cancelled") for hotkey, check in ctx.checks.held.items()]
+    ctx.checks.held = {}
+    return openings
 
 
 def with_openings(record: RoundRecord, openings: Iterable[Opening]) -> RoundRecord:

@@ -26,7 +26,7 @@ from fedgpt2.validator.audit.budget import Checks, draw_checks
 from fedgpt2.validator.audit.sequences import draw_scoring
 from fedgpt2.validator.candidate import candidate_weights, is_predictable
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.exact_checks import choose_checks, finish_checks, pull_states, with_openings
+from fedgpt2.validator.exact_checks import choose_checks, end_uploads, finish_checks, pull_states, with_openings
 from fedgpt2.validator.judging import table_before, trust_of
 from fedgpt2.validator.miners.outage import NoGradientError
 from fedgpt2.validator.miners.time_limit import wait_limit
@@ -81,7 +81,6 @@ class Leading:
         """Check the contributions, and store the digests of the admitted ones before anything is drawn from them."""
         ctx = self._ctx
         now = self.now
-        pull_states(ctx)  # the answers are in, so the miners' uplinks are idle until the next orders
         # A follower may have come since the orders left, and must be able to repeat the step.
         ctx.training.optimizer.counts_apart = ctx.listener.features.outer_steps
         doubted = distrusted(ctx.ranking.table, self._prepared.roster.slots)
@@ -126,6 +125,8 @@ class Leading:
         if step.applied and scoring is not None:
             trial = partial(training.trial, windows=scoring.windows)
             step = await now.work("gate", try_step, config.aggregation, trial, lr=step.lr, before=scoring.train_loss)
+        if is_over(config, aggregated.position) and not combined.reason:
+            await end_uploads(ctx)  # followers cancel what this record leaves open, so a cheat would stall until now
         exact = choose_checks(ctx, aggregated, doubts_in(table_before(ctx, aggregated)))
         aggregated = dataclasses.replace(aggregated, combined=combined)
         return Decided(aggregated, step, checks, scoring, initial_val_loss, exact)
@@ -137,6 +138,7 @@ class Leading:
 
     async def conclude(self, decided: Decided, record: RoundRecord) -> RoundRecord:
         """Add the roster, the group's gain, and the windows of the loss gate; at the run's end, the last checks."""
+        pull_states(self._ctx)
         if self._ctx.checks.held and is_over(self._ctx.config, Stepped(decided, record).position):
             record = with_openings(record, await finish_checks(self._ctx, self.now, decided.aggregated.seed))
         gate_picks = decided.scoring.picks if decided.scoring else ()

@@ -22,7 +22,7 @@ from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.orders import OrderBook
 from fedgpt2.validator.ranking.rank import by_place
-from fedgpt2.validator.ranking.table import check_ranking, ranks
+from fedgpt2.validator.ranking.table import check_ranking, doubts_in, pays_by_period, ranks
 from fedgpt2.validator.run.directory import RunDirectory
 from fedgpt2.validator.run.summary import read_rounds
 from fedgpt2.validator.step.training import Training
@@ -79,7 +79,10 @@ def build_context(
     orders = OrderBook(config, corpus, signer, directory.run_id, term)
     with contextlib.closing(directory.ledger.reader()) as ledger:
         known = read_rounds(config, ledger, timed=timed, direct=directory.direct)
-    return RunContext(config, directory, training, corpus, orders, collector, report, stop, *known, timed=timed)
+    ctx = RunContext(config, directory, training, corpus, orders, collector, report, stop, *known, timed=timed)
+    if pays_by_period(config.ranking):
+        ctx.checks = directory.restore_checks(doubts_in(ctx.ranking.table).open_checks, signer.hotkey)
+    return ctx
 
 
 def run_start(ctx: RunContext, axons: Sequence[str], done: int) -> RunStart:

@@ -19,6 +19,7 @@ from fedgpt2.types import Hotkey
 from fedgpt2.validator.audit.logs.short_answers import has_short_answers
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.direct.switch import Switch
+from fedgpt2.validator.exact_checks import await_uploads, pull_states
 from fedgpt2.validator.leading import Judged
 from fedgpt2.validator.miners.outage import FIRST_PAUSE, NoGradientError, NoQuorumError, Outage, attempt_after_refusal
 from fedgpt2.validator.plan.schedule import Position, evaluation_due, is_over, stops_early
@@ -54,6 +55,7 @@ async def run_rounds(
     rounds.has_stalled = has_stalled(_best(ctx), ctx.config.run.patience)
     _recall_names(await off_loop(ctx.directory.ledger.names), observer)
     _announce(ctx, done, observer)
+    pull_states(ctx)
     saying = asyncio.create_task(_say_stopping(ctx, observer))
     try:
         while not (rounds.is_over or rounds.has_stalled):
@@ -70,6 +72,8 @@ async def run_rounds(
                 await rounds.judged
         finally:
             saying.cancel()
+    if not rounds.is_over:
+        await rounds.collect_states()
     if not (rounds.is_over or rounds.has_stalled):
         return rounds.number
     with suppress(Stopped):
@@ -131,6 +135,16 @@ class _Rounds:
         stepped = await take_step(ctx, role, decided)
         pending = PendingRound(now, stepped.record, stepped.position, partial(judge_round, ctx, role, stepped))
         await (await self._begin_judging(pending))
+
+    async def collect_states(self) -> None:
+        """Give the uploads of open checks the rest of the minute, because their miners may be gone after a restart."""
+        ctx = self.ctx
+        if ctx.collector.may_order and any(check.upload.is_running for check in ctx.checks.held.values()):
+            await off_loop(ctx.directory.save_last, ctx.training, ctx.config.checkpoint.keep)
+            self.observer.announce(
+                "fetching the weights for exact checks, within a minute; Ctrl-C again leaves at once"
+            )
+            await await_uploads(ctx, min(LEAVING_SECONDS, self.deadline - asyncio.get_running_loop().time()))
 
     async def _begin_judging(self, pending: PendingRound) -> Judged:
         """Note that the step of a round is taken, and start its second half."""

@@ -1,6 +1,7 @@
 """Check a streaming miner's states: read the log of its steps, open one, fetch its state, and recompute the step."""
 
 import math
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -89,6 +90,8 @@ async def _check_rounds(miner: MinerUnderTest, report: Report) -> None:
     await miner.answer(third)
     await miner.client.deliver_receipt(miner.receipt(third))
     await _check_kept(miner, report, second, "An opened state after a later receipt that opens none")
+    with suppress(PeerError):  # a confirmation needs no response; without one, the miner would be slow to stop
+        await miner.client.read_state(second.step.state, state_bytes(weights.schema), 1)
 
 
 def _order(miner: MinerUnderTest, weights: FlatState, lr: float) -> Work:

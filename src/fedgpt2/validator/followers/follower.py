@@ -13,7 +13,6 @@ from fedgpt2.model.hardware import trim_heap_if_due
 from fedgpt2.protocol.following import RunStatement, statement_digest
 from fedgpt2.protocol.messages import Envelope
 from fedgpt2.reporting.observe.observer import Observer
-from fedgpt2.validator.audit.exact.open_checks import OpenChecks
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.followers.blob_folder import BlobFolder
 from fedgpt2.validator.followers.client import Leader, OutOfStepError
@@ -26,6 +25,7 @@ from fedgpt2.validator.followers.replay import Replay
 from fedgpt2.validator.followers.reports import Reporter
 from fedgpt2.validator.followers.signed_round import Finding, InvalidRoundError, SignedRound
 from fedgpt2.validator.followers.witnesses import Witnesses
+from fedgpt2.validator.ranking.table import doubts_in
 from fedgpt2.validator.round import judge_round, take_step, train_round
 from fedgpt2.validator.run.summary import read_rounds
 
@@ -119,7 +119,7 @@ class Follower:
         ctx.directory.rewind(number, ctx.config)
         known = read_rounds(ctx.config, ctx.directory.ledger)
         ctx.ranking.table = known.ranking.table
-        ctx = replace(ctx, checks=OpenChecks())  # it would miss the ends of the open ones
+        ctx.checks = ctx.directory.restore_checks(doubts_in(ctx.ranking.table).open_checks, self._leader.hotkey)
         self.ctx = replace(ctx, membership=known.membership, workload=known.workload, gain=known.gain)
 
     async def _load(self, checkpoint: SignedCheckpoint) -> None:

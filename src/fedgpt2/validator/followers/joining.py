@@ -58,9 +58,17 @@ def add_past(ctx: RunContext, rounds: tuple[PastRound, ...]) -> None:
         if last and record.parent != ledger.model_after(last):
             raise OutOfStepError("its history has changed")
         unaudited = msgspec.structs.replace(no_evidence(ctx.config.ranking), period=record.evidence.period)
+        _drop_ended_checks(ctx, record)
         note_round(ctx, record)
         take_slots(ledger, record)
         commit_round(ctx, msgspec.structs.replace(record, evidence=unaudited), signed, with_receipts=False)
+
+
+def _drop_ended_checks(ctx: RunContext, record: RoundRecord) -> None:
+    """Forget the exact checks that a missed round has settled or replaced; the next round cancels them."""
+    ended = {opening.hotkey for opening in record.evidence.openings or ()}
+    ended |= {draw.hotkey for draw in record.evidence.draws or ()}
+    ctx.checks.held = {hotkey: check for hotkey, check in ctx.checks.held.items() if hotkey not in ended}
 
 
 def take_slots(ledger: Ledger, record: RoundRecord) -> None:

@@ -336,6 +336,17 @@ class Collector:
         """Return the link to the miner with this hotkey; None if it is not connected."""
         return next((link for link in self._links.values() if link.miner.hotkey == hotkey), None)
 
+    def is_sending(self, hotkey: Hotkey) -> bool:
+        """Whether this miner's order, or its weights, are still on their way."""
+        return any(not each.sent for each in self._under_way(hotkey))
+
+    def is_receiving(self, hotkey: Hotkey) -> bool:
+        """Whether the body of this miner's answer is on its way, which takes no time in a simulation."""
+        return self._deadlines and any(each.described and not each.received for each in self._under_way(hotkey))
+
+    def _under_way(self, hotkey: Hotkey) -> list[Traffic]:
+        return [traffic for issued, task, traffic in self._offers if issued.miner.hotkey == hotkey and not task.done()]
+
     # --- receipts ---
 
     def deliver(self) -> None:

@@ -28,10 +28,13 @@ def exact_check_seconds(run: Run, choice: Lineup, period_rounds: int, *, has_bas
     rounding = 0.0 if has_base else rounds * estimate.steps * _ROUNDING_TOKENS / fmean(each.speed for each in machines)
 
     _, answer_bytes = estimate.exchange.bytes(run.parameters)
-    share = upload_share(answer_bytes)
-    wait = max(0.0, (answer_bytes + share) * max(each.up for each in machines) - estimate.period)
+    byte_seconds = max(each.up for each in machines)
+    idle = max(0.0, estimate.period - answer_bytes * byte_seconds)
+    # An upload takes the link's idle time. Only if that is too short for its least share, the round gets longer.
+    busy = max(idle, upload_share(answer_bytes) * byte_seconds)
+    wait = busy - idle
     # A miner's n-th order is drawn with the chance 1 / n, and n falls back to half a period after each payout.
-    upload_rounds = STATE.data_bytes(run.parameters) / share
+    upload_rounds = max(1.0, STATE.data_bytes(run.parameters) * byte_seconds / busy)
     first = min(rounds, 1.5 * period_rounds)
     uploads = 1 + math.log(max(1.0, first / upload_rounds)) + math.log(3) * (rounds - first) / period_rounds
     return rounding + wait * min(rounds, len(machines) * uploads * upload_rounds)

@@ -11,7 +11,7 @@ import json
 import re
 import secrets
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
 import msgspec
@@ -45,7 +45,9 @@ from fedgpt2.training import codec
 from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.training.state.versions import read_blobs, remove_blobs, save_blobs
 from fedgpt2.types import Hotkey, WorkId
+from fedgpt2.validator.audit.exact.open_checks import OpenChecks
 from fedgpt2.validator.run.chat_template import store_template
+from fedgpt2.validator.run.check_files import CheckFiles
 from fedgpt2.validator.run.round_lines import append_round, mend_lines
 from fedgpt2.validator.run.settings import earlier_schedule, has_checkpoint, new_run_advice, settings_json
 from fedgpt2.validator.run.tokenizer import store_tokenizer
@@ -76,6 +78,8 @@ class RunDirectory:
         self._init_digest = found.identity.init_digest if found else _folder_digest(self.init)
         self.buffers = BufferPool(scratch_folder(config))
         self.outbox = Outbox(ledger.waiting_receipts())
+        self.check_files = CheckFiles(path / "checks")
+        self._checks = OpenChecks()
         self.manifest = manifest
         self.base: BaseRef | None = None  # where the frozen weights below its adapters come from
         self._blobs: set[str] | None = None  # digests of the blobs saved with the last checkpoint; None until `save`
@@ -189,6 +193,11 @@ class RunDirectory:
         training.restore(checkpoint, read_blobs(self.path / "updates", read_state(checkpoint.state).updates))
         return number
 
+    def restore_checks(self, listed: Mapping[Hotkey, int], leader: str) -> OpenChecks:
+        """Return the open exact checks, which each checkpoint saves from now on. Arguments: `CheckFiles.load`."""
+        self._checks = OpenChecks(self.check_files.load(listed, leader, self.buffers.take))
+        return self._checks
+
     def _there(self) -> set[str]:
         """Names of the checkpoints on disk; somebody may have removed a damaged one."""
         return {path.name for path in self.checkpoints.iterdir()}
@@ -222,6 +231,7 @@ class RunDirectory:
         """Write a checkpoint after round `number`; returns its name, which the caller commits to the ledger."""
         began, blobs = time.monotonic(), training.versions.kept
         save_blobs(self.path / "updates", blobs)
+        self.check_files.save(self._checks.held)
         self._blobs = {blob.ref.digest for blob in blobs}
         name = checkpoints.save(self.checkpoints, number, training.capture(self.run_id, number, attempt))
         self._budget.add(time.monotonic() - began, _checkpoint_bytes(training))
@@ -274,6 +284,7 @@ class RunDirectory:
             self.ledger.prune_summaries(oldest)
         if self._blobs is not None:
             remove_blobs(self.path / "updates", self._blobs)
+            self.check_files.prune()
 
 
 @contextlib.contextmanager

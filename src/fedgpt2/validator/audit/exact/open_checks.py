@@ -1,6 +1,6 @@
 """What a validator keeps for its exact checks: the last broadcast weights, and each drawn step until it is settled.
 
-Nothing here is saved. After a restart or a takeover, the ranking has open checks that are not here; they are cancelled.
+`validator.run.check_files` keeps the drawn steps across a restart.
 """
 
 from collections import deque
@@ -12,10 +12,11 @@ import torch
 from msgspec import UNSET
 
 from fedgpt2.model.state import FlatState
-from fedgpt2.protocol.messages import BlobRef
+from fedgpt2.protocol.messages import BlobRef, Order
 from fedgpt2.protocol.pay import MAX_UPLOADS, Draw, Opening
-from fedgpt2.protocol.step_log import NO_DISTANCE, STATE, upload_share
+from fedgpt2.protocol.step_log import NO_DISTANCE, STATE, LoggedStep, upload_share
 from fedgpt2.protocol.work_log import log_request
+from fedgpt2.registry import announce_import
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.training.codec.distance import add_distance, state_bytes
 from fedgpt2.types import Hotkey
@@ -23,11 +24,9 @@ from fedgpt2.validator.admitted import AdmittedGradient
 from fedgpt2.validator.audit.exact.recompute import DrawnStep
 from fedgpt2.validator.audit.exact.upload import Upload
 
-__all__ = ["DEADLINE", "OVERDUE", "HeldCheck", "OpenChecks"]
+__all__ = ["DEADLINE", "HeldCheck", "OpenChecks", "upload_for"]
 
-DEADLINE = 128  # rounds after its draw in which a state must arrive; at its pace, an upload takes at most 41
-OVERDUE = DEADLINE // 2  # after these, a restart no longer cancels the check, because a cheat could wait for one
-
+DEADLINE = 128  # rounds after its draw in which a state must arrive; at its slowest, an upload takes 41
 _RECENT = 3  # rounds whose weights a step can begin from: its own, and two more if its miner worked ahead in duplex
 
 
@@ -46,13 +45,10 @@ class HeldCheck:
     drawn: DrawnStep
     base: FlatState | None  # the broadcast weights that it names, in a file; None if the validator does not have them
     reach: float  # that the step states, or less if the orders did not allow so much
-    is_excused: bool  # whether the validator may lack `base` by its own fault
+    is_excused: bool  # see `OpenChecks.is_excused`; only a follower holds such a check
     upload: Upload
-
-    @property
-    def round(self) -> int:
-        """The round in which it was drawn."""
-        return self.drawn.order.round
+    round: int = 0  # of the draw that it settles
+    since: int = 0  # the round of the first draw that it has replaced, directly or not; else its own
 
     @property
     def is_waiting(self) -> bool:
@@ -72,7 +68,7 @@ class HeldCheck:
         """Return how the check ends in round `number`; None if it stays open."""
         upload = self.upload
         if self.base is None:
-            return Opening(hotkey, self.round, "cancelled" if self.is_excused else "missing")
+            return Opening(hotkey, self.round, "missing")
         if upload.is_complete:
             ref = BlobRef(digest=upload.digest, length=upload.buffer.nbytes, codec=STATE.name)
             return Opening(hotkey, self.round, "uploaded", ref if ref.length else UNSET)
@@ -81,13 +77,22 @@ class HeldCheck:
         return None
 
 
+def upload_for(drawn: DrawnStep, allocate: Callable[[int], memoryview]) -> Upload:
+    """Return the upload that a step needs, with a buffer from `allocate`. Blocking."""
+    order = drawn.order
+    digest = drawn.log.steps[drawn.step].state
+    buffer = memoryview(b"") if digest == NO_DISTANCE else allocate(state_bytes(order.model.schema()))
+    fragment = algorithm_of_order(order).fragment(order) or STATE
+    return Upload(digest, buffer, upload_share(fragment.data_bytes(order.model.spec().parameters)))
+
+
 class OpenChecks:
     """The exact checks of one validator, at most one for each miner."""
 
-    def __init__(self) -> None:
-        self.held: Mapping[Hotkey, HeldCheck] = {}  # is replaced, never changed, so that any thread may read it
+    def __init__(self, held: Mapping[Hotkey, HeldCheck] | None = None) -> None:
+        self.held = held or {}  # is replaced, never changed, so that any thread may read it
         self._recent: deque[_Broadcast] = deque(maxlen=_RECENT)
-        self._rounds = range(0)  # that it has seen without a gap
+        self._rounds = range(0)  # from the first that it has seen to the last
 
     def remember(self, number: int, digest: str, weights: FlatState, reach: float | None) -> None:
         """Note a round, before its draws. Blocking.
@@ -96,15 +101,23 @@ class OpenChecks:
         `digest`, `weights`: its broadcast weights, which are copied.
         `reach`: the largest that its orders allow; None if none of them asks for states.
         """
-        if not self._rounds or number != self._rounds.stop:
+        if reach is None or number != self._rounds.stop:
             self._recent.clear()
-            self._rounds = range(number, number)
-        self._rounds = range(self._rounds.start, number + 1)
+        self._rounds = range(self._rounds.start or number, number + 1)
         if reach is None:
-            self._recent.clear()
             return
         copy = self._recent[0].weights if len(self._recent) == _RECENT else FlatState(weights.schema)
         self._recent.append(_Broadcast(digest, copy.copy_(weights), reach))
+
+    def is_excused(self, step: LoggedStep, order: Order) -> bool:
+        """Whether a `step` of the answer to `order` may stem from a round before this validator's start.
+
+        It cannot be checked then. That is possible only in the first two rounds, whatever miners do.
+        """
+        seen = order.round - (self._rounds.start or order.round)
+        bases = [order.parent, *(each.digest for each in self._recent)]
+        reach = max([algorithm_of_order(order).reach(order), *(each.reach for each in self._recent)])
+        return seen < _RECENT - 1 and (step.base not in bases or step.reach > reach)
 
     def hold(self, draw: Draw, gradient: AdmittedGradient, allocate: Callable[[int], memoryview]) -> None:
         """Keep what is needed for a `draw` from a contribution of the last round, in place of the miner's open check.
@@ -113,19 +126,19 @@ class OpenChecks:
         """
         order = gradient.issued.order
         request = log_request(order)
-        fragment = algorithm_of_order(order).fragment(order)
-        if request is None or fragment is None or gradient.steps is None:
+        if request is None or gradient.steps is None:
             raise ValueError(f"the answer of {draw.hotkey} has no log of steps")
         step = gradient.steps.steps[draw.step]
-        schema = order.model.schema()
-        buffer = memoryview(b"") if step.state == NO_DISTANCE else allocate(state_bytes(schema))
-        share = upload_share(fragment.data_bytes(order.model.spec().parameters))
+        drawn = DrawnStep(order, request, gradient.steps, draw.step)
+        replaced = self.held.get(draw.hotkey)
         check = HeldCheck(
-            drawn=DrawnStep(order, request, gradient.steps, draw.step),
+            drawn=drawn,
             base=self._base(step.base, allocate),
             reach=min(step.reach, max(each.reach for each in self._recent)),
-            is_excused=len(self._rounds) < _RECENT,
-            upload=Upload(step.state, buffer, share),
+            is_excused=self.is_excused(step, order),
+            upload=upload_for(drawn, allocate),
+            round=order.round,
+            since=replaced.since if replaced else order.round,
         )
         self.held = {**self.held, draw.hotkey: check}
 
@@ -157,3 +170,6 @@ class OpenChecks:
             return None
         self.held = {other: each for other, each in self.held.items() if other != hotkey}
         return check
+
+
+announce_import(__name__)
