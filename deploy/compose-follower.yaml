@@ -12,7 +12,7 @@ x-fedgpt2: &fedgpt2
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  stop_grace_period: 30s
+  stop_grace_period: 5m # a minute for the last steps, then the upload for an exact check
 
 x-validator: &validator
   <<: *fedgpt2

@@ -18,6 +18,7 @@ spec:
     metadata: {labels: {app: validator}}
     spec:
       enableServiceLinks: false # Kubernetes would add variables to the environment that look like settings
+      terminationGracePeriodSeconds: 300 # a minute for the last steps, then the upload for an exact check
       securityContext:
         runAsNonRoot: true
         fsGroup: 10001
@@ -55,6 +56,7 @@ spec:
     metadata: {labels: {app: miner}}
     spec:
       enableServiceLinks: false # Kubernetes would add variables to the environment that look like settings
+      terminationGracePeriodSeconds: 300 # a minute for the last steps, then the upload for an exact check
       securityContext:
         runAsNonRoot: true
         fsGroup: 10001
