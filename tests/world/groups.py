@@ -134,7 +134,7 @@ def run_group(group, library, folder, log=None, more=None):
     hostile = {friend.hotkey for friend in stage.friends if friend.sends_junk}
     stored = list(fedgpt2.open_run(host.folder).records())
     epochs = None if group.stop or not isinstance(flags.get("epochs"), int) else flags["epochs"]
-    problems = [*host.world.errors, *host.world.failures, *invariants.safety(host, epochs, hostile)]
+    problems = [*host.world.errors, *host.world.failures, *invariants.safety(host, epochs, hostile, stage.cut_off)]
     problems += invariants.steady_steps(host, stage.outages)
     problems += invariants.keeps_pace(host, stage.host_rates, stage.outages)
     problems += invariants.nothing_unsent(stored, excused=hostile | stage.struck)
@@ -219,6 +219,7 @@ class _Stage:
         self.outages = []  # in which the host was down
         self.host_rates = [(0.0, self.host.device.rate)]  # times, and its tokens a second from then on
         self.struck = set()  # the hotkeys of the miners that a fault may have cost their unsent steps
+        self.cut_off = []  # a hotkey for each fault that may have kept its miner from uploading a state
         self.present = []  # the friends that have been connected and well for the last minute
         self.ended = 0.0
 
@@ -312,6 +313,8 @@ class _Stage:
 
     async def _harm(self, fault, friend):
         healed = self._world.now + fault.seconds
+        if fault.kind in ("kill", "dies", "sleep", "hangs", "chokes"):
+            self.cut_off.append(friend.hotkey)
         if fault.kind in ("kill", "dies"):
             await friend.kill()
             self.at(healed, partial(self.join, friend))

@@ -5,6 +5,7 @@ from itertools import pairwise
 from statistics import median
 
 import fedgpt2
+from fedgpt2.validator.ranking.table import Table, advance, doubts_in
 from tests.world.machines import kind_of
 
 MAX_IDLE_ROUNDS = 5
@@ -17,10 +18,12 @@ _MIN_PACE = 0.5
 _NEARBY = 10  # rounds on each side from which the usual length of a round is taken
 
 
-def safety(host, epochs, hostile=()):
+def safety(host, epochs, hostile=(), cut_off=()):
     """Check the stored run of `host`: the chain of weights, each sequence once an epoch, blame, credit, the export.
 
     `hostile`: the miners that may be blamed, and that have earned no credit.
+    `cut_off`: a miner's hotkey for each time that it died or lost its link. That may cost it the stake of one open
+    check, and no more. A clean stop and a restart of the host cost nothing.
     """
     run = fedgpt2.open_run(host.folder)
     records = list(run.records())
@@ -42,9 +45,31 @@ def safety(host, epochs, hostile=()):
     if epochs and (sorted(by_epoch) != list(range(epochs)) or len(set(by_epoch.values())) > 1):
         yield f"the epochs have {dict(by_epoch)} sequences"
     for line in run.ranking():
-        if line.total < 0.99 * tokens[line.hotkey] and line.hotkey not in hostile:
-            yield f"{line.hotkey[1:4]} is credited {line.total} of its {tokens[line.hotkey]} tokens"
+        if line.hotkey not in hostile:
+            yield from _fair_credit(records, line, tokens[line.hotkey], cut_off.count(line.hotkey))
     fedgpt2.export(host.folder, host.folder / "exported")
+
+
+def _fair_credit(records, line, tokens, times_cut_off):
+    stakes = _missed_stakes(records, line.hotkey)
+    if len(stakes) > times_cut_off:
+        yield f"{line.hotkey[1:4]} has missed {len(stakes)} exact checks, but was cut off {times_cut_off} times"
+    if line.total < 0.99 * max(0, tokens - sum(stakes)):
+        yield f"{line.hotkey[1:4]} is credited {line.total} of its {tokens} tokens"
+
+
+def _missed_stakes(records, hotkey):
+    """Return for each check whose state a miner did not upload the unpaid credit that it had then."""
+    openings = ((record.round, each) for record in records for each in record.evidence.openings or ())
+    missed = [number for number, each in openings if each.hotkey == hotkey and each.outcome == "missing"]
+    stakes = []
+    table = Table()
+    for record in records[: max(missed, default=0)]:
+        if record.round in missed:
+            order = sum(miner.tokens for miner in record.miners if miner.hotkey == hotkey and miner.admitted)
+            stakes.append(doubts_in(table).collateral.get(hotkey, 0) + order)
+        table, _ = advance(table, record)
+    return stakes
 
 
 def unsent_tokens(records):
