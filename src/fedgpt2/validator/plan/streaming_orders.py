@@ -177,7 +177,9 @@ def _present_orders(
         elif named and speed.largest:
             seconds /= GROWTH  # if it was late or away, it first has to catch up
         fresh = min(_windows(seconds * machine.speed, seq_len), full[hotkey], _grown(workload, hotkey, seq_len))
-        max_order = max(GROWTH * full[hotkey], longest * machine.speed / seq_len)
+        # The planned speed also falls while the host checks much, which is no reason to drop an order that has begun.
+        own_speed = max(machine.speed, 1 / speed.pace if speed.pace else 0.0)
+        max_order = max(GROWTH * full[hotkey], longest * own_speed / seq_len)
         begun = named.get(hotkey, math.inf) <= max_order  # else it has become much slower
         windows[hotkey] = named[hotkey] if begun else fresh
     return windows
