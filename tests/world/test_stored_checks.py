@@ -116,6 +116,30 @@ def test_a_cheat_that_names_unknown_weights_after_a_restart_gets_no_check_cancel
     run(scene)
 
 
+def test_a_cheat_that_comes_just_for_a_restart_is_checked_at_once(run, rarely_saved):
+    name_weights = LogWriter.name_weights
+
+    def unknown(log, _base, *more):
+        name_weights(log, "ab" * 32, *more)
+
+    async def scene(world):
+        wanted = steer_draws(world)
+        validator, cheat, _, own = start(world, rarely_saved)
+        await rounds(validator, 4)
+        await cheat.end()
+        await rounds(validator, 5)
+        await validator.end()
+        validator.records.clear()
+        wanted.append(cheat.hotkey)
+        with mock.patch.object(LogWriter, "name_weights", unknown):
+            cheat.mine(own)
+            await asyncio.sleep(10)
+            assert await outcome(validator.validate(rarely_saved), cheat) == "missing"
+        assert openings(validator, cheat)[0].round <= validator.records[1].round
+
+    run(scene)
+
+
 def test_an_honest_miner_whose_steps_began_before_a_crash_loses_nothing(run, streaming):
     async def never(*_):
         await asyncio.Event().wait()

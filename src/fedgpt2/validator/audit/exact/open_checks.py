@@ -4,8 +4,9 @@
 """
 
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from itertools import islice
 from typing import NamedTuple
 
 import torch
@@ -14,6 +15,7 @@ from msgspec import UNSET
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.messages import BlobRef, Order
 from fedgpt2.protocol.pay import MAX_UPLOADS, Draw, Opening
+from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.protocol.step_log import NO_DISTANCE, STATE, LoggedStep, upload_share
 from fedgpt2.protocol.work_log import log_request
 from fedgpt2.registry import announce_import
@@ -93,6 +95,12 @@ class OpenChecks:
         self.held = held or {}  # is replaced, never changed, so that any thread may read it
         self._recent: deque[_Broadcast] = deque(maxlen=_RECENT)
         self._rounds = range(0)  # from the first that it has seen to the last
+        self._working: set[Hotkey] | None = None  # at a leader's start; a follower may excuse any miner
+
+    def lead_after(self, newest_first: Iterable[RoundRecord]) -> None:
+        """Excuse only the miners of the last rounds, or a cheat could come just for a restart. Blocking."""
+        last = islice(newest_first, _RECENT)
+        self._working = {miner.hotkey for record in last for miner in record.miners if miner.admitted}
 
     def remember(self, number: int, digest: str, weights: FlatState, reach: float | None) -> None:
         """Note a round, before its draws. Blocking.
@@ -114,6 +122,8 @@ class OpenChecks:
 
         It cannot be checked then. That is possible only in the first two rounds, whatever miners do.
         """
+        if self._working is not None and order.receiver not in self._working:
+            return False
         seen = order.round - (self._rounds.start or order.round)
         bases = [order.parent, *(each.digest for each in self._recent)]
         reach = max([algorithm_of_order(order).reach(order), *(each.reach for each in self._recent)])
