@@ -6,7 +6,7 @@ from typing import Any
 from benchmarks.attacks import subnet
 from benchmarks.attacks.shortcuts import HONEST, SHORTCUTS
 from benchmarks.home_links.speedup_figures import origin
-from fedgpt2.validator.ranking.verified.checks import exact_share
+from fedgpt2.validator.ranking.verified.log_checks import exact_share
 
 Row = dict[str, Any]
 Table = Mapping[str, Row]

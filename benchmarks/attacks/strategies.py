@@ -11,7 +11,9 @@ Pay is a lottery for a cheat, so the best of many short trials is mostly luck. T
 strategies briefly, plays the best of them and their mutations for longer, and then measures the five best with fresh
 draws. Only that last measurement is reported. The exit code is 1 if one of them earns more than 1.06.
 
-Periods have 60 rounds here, and an upload takes 8. Short periods favour the cheat, because it can lose less.
+Periods have 60 rounds here, and an upload takes 8. Short periods favour the cheat, because it can lose less. The
+validator restarts once in 1,000 rounds. Open checks survive that, but a key that was at work can evade the draws of the
+next two rounds.
 """
 
 import argparse
@@ -47,13 +49,14 @@ from fedgpt2.protocol.round_record import (
 )
 from fedgpt2.tools.bench.report import commit, hardware
 from fedgpt2.types import Digest, Hotkey, WorkId
-from fedgpt2.validator.audit.exact.open_checks import DEADLINE, OVERDUE
+from fedgpt2.validator.audit.exact.open_checks import DEADLINE
 from fedgpt2.validator.audit.logs.checks import usual_chance
 from fedgpt2.validator.plan.speed import GROWTH
 from fedgpt2.validator.ranking.verified.account import Account
-from fedgpt2.validator.ranking.verified.checks import PENALTY
 from fedgpt2.validator.ranking.verified.credit import covered_chance, period_by_rounds
-from fedgpt2.validator.ranking.verified.periods import add_paid_round
+from fedgpt2.validator.ranking.verified.earnings import add_earnings
+from fedgpt2.validator.ranking.verified.evidence import add_evidence
+from fedgpt2.validator.ranking.verified.log_checks import PENALTY
 from fedgpt2.validator.ranking.verified.rule import VERIFIED
 
 TABLE = RESULTS / "strategies.jsonl"
@@ -79,6 +82,7 @@ class Situation(NamedTuple):
     account: Account
     quarter: int  # of the period, from 0; the payout is made between 1 and 2
     is_doomed: bool  # whether its open check has drawn a step with the shortcut
+    is_excused: bool = False  # whether it can evade a draw, because the validator has just restarted
 
 
 @dataclass(frozen=True)
@@ -112,6 +116,7 @@ class Strategy:
             "doomed": situation.is_doomed or (is_trusted and account.credit.check is None),
             "before payout": situation.quarter == 1,
             "after payout": situation.quarter == 2,
+            "after restart": situation.is_excused,
         }
         return account.admitted >= self.honest_orders and conditions[self.when]
 
@@ -130,7 +135,7 @@ class Strategy:
 _CHOICES: Mapping[str, Sequence[Any]] = {
     "shortcut": [name for name in SHORTCUTS if name != HONEST],
     "honest_orders": [0, 1, 6, 14, 40, 90],
-    "when": ["always", "trusted", "no open check", "doomed", "before payout", "after payout"],
+    "when": ["always", "trusted", "no open check", "doomed", "before payout", "after payout", "after restart"],
     "often": [0.03, 0.1, 0.3, 1.0, 1.0],
     "of_steps": [0.06, 0.25, 0.5, 1.0, 1.0],
     "honest_size": [1, 8],
@@ -161,6 +166,9 @@ class _Key:
         self.orders = 0
         self.computed = 0.0
         self.paid = 0.0
+        self.worked_in = -math.inf  # the round of its last order
+        self.restarted_in = 0  # and of the validator's last restart, at which an upload begins anew
+        self.excused_until = 0
         self.tokens = _FIRST_ORDER // GROWTH  # of its last order
         self.drawn: tuple[int, str] | None = None  # round and shortcut of the step that its open check has drawn
 
@@ -175,7 +183,9 @@ class _Key:
 
     def situation(self, number: int) -> Situation:
         """Return what it knows before round `number`."""
-        return Situation(self.account, 4 * ((number - 1) % _PERIOD) // _PERIOD, self.is_doomed)
+        return Situation(
+            self.account, 4 * ((number - 1) % _PERIOD) // _PERIOD, self.is_doomed, number <= self.excused_until
+        )
 
     def pay_until(self, period: Period) -> None:
         before = self.account.credit.paid_until
@@ -186,7 +196,10 @@ class _Key:
     def play(self, number: int, *, works: bool, is_restart: bool) -> None:
         """Let round `number` pass, with an order of this key if it `works`."""
         self.pay_until(period_by_rounds(number, _PERIOD))
-        openings = self._ended(number, is_restart=is_restart)
+        if is_restart:
+            self.restarted_in = number
+            self.excused_until = number + 1 if number - self.worked_in <= 3 else 0
+        openings = self._ended(number)
         if not (works or openings):
             return
         evidence: Row = {
@@ -199,7 +212,8 @@ class _Key:
             evidence |= self._audits(number, skipped)
             tokens = {check.hotkey: self.tokens for check in evidence.get("checks", ())} | {_CHEAT: self.tokens}
         streams = self.proof in ("streaming", "cheap")
-        self.accounts = add_paid_round(self.accounts, _record(number, tokens, evidence, streams=streams))
+        record = _record(number, tokens, evidence, streams=streams)
+        self.accounts = add_earnings(self.accounts, add_evidence(self.accounts, record), record)
 
     def _work(self, number: int) -> float:
         """Take an order; return the share of its steps or parts that have the shortcut."""
@@ -208,6 +222,7 @@ class _Key:
         wanted = strategy.cheating_size if is_cheating else strategy.honest_size
         self.tokens = min(wanted * _SEQUENCE, GROWTH * self.tokens)
         self.orders += 1
+        self.worked_in = number
         # Audits without states measure whole parts or orders, and `detection` has no results for a mixture.
         skipped = is_cheating * (strategy.of_steps if self.proof in ("gradients", "streaming") else 1.0)
         self.computed += self.tokens * (1 - skipped * (1 - SHORTCUTS[strategy.shortcut].computing))
@@ -229,22 +244,21 @@ class _Key:
             hotkeys = [_CHEAT, *_PEERS] if self.proof != "gradients" else [_CHEAT]
             evidence["checks"] = tuple(_check(*each, chance) for each in zip(hotkeys, found["checks"], strict=False))
         exact_chance = covered_chance(self.tokens, doubts.collateral_of_draws.get(_CHEAT, 0.0))
-        if self.proof == "streaming" and rng.random() < exact_chance:
+        evades = skipped and number <= self.excused_until
+        if self.proof == "streaming" and not evades and rng.random() < exact_chance:
             self.drawn = number, self.strategy.shortcut if rng.random() < skipped else HONEST
             evidence["draws"] = (Draw(_CHEAT, 0, "0" * 64),)
         return evidence
 
-    def _ended(self, number: int, *, is_restart: bool) -> tuple[Opening, ...]:
+    def _ended(self, number: int) -> tuple[Opening, ...]:
         """Return the end of the open check, if it ends in round `number`."""
         if self.drawn is None:
             return ()
         drawn_in, shortcut = self.drawn
         refuses = self.strategy.refuses if self.is_doomed else "never"
-        if is_restart:
-            opening = Opening(_CHEAT, drawn_in, "missing" if number > drawn_in + OVERDUE else "cancelled")
-        elif refuses == "at once" or number > drawn_in + DEADLINE:
+        if refuses == "at once" or number > drawn_in + DEADLINE:
             opening = Opening(_CHEAT, drawn_in, "missing")
-        elif refuses == "never" and number >= drawn_in + _UPLOAD_ROUNDS:
+        elif refuses == "never" and number >= max(drawn_in, self.restarted_in) + _UPLOAD_ROUNDS:
             cosine, rise = self.rng.choice([each["exact"] for each in self.results[shortcut] if "exact" in each])
             opening = Opening(_CHEAT, drawn_in, "uploaded", cosine=cosine, rise=rise)
         else:

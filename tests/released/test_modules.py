@@ -77,7 +77,10 @@ SINCE_SIXTH = {
     "validator.plan.streaming": "plan_streaming",
     "validator.run.summary": "Knowledge",
 }
-SINCE_SEVENTH = {}
+SINCE_SEVENTH = {
+    # the accounts, whose former fields `compat.verified` has
+    "validator.ranking.verified.account": "Account DIRECT_CREDIT Entry",
+}
 REPLACED = {"8fc1136": SINCE_FIFTH, "4d680da": SINCE_SIXTH, "ed2887e": SINCE_SEVENTH}
 
 each_release = pytest.mark.parametrize("release", MODULES)

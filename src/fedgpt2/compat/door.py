@@ -12,6 +12,7 @@ from fedgpt2.validator.ranking import registry as ranking
 
 __all__ = ["register"]
 
+_COMPARE = "fedgpt2.validator.audit.logs.compare"
 _SPARSE_CODECS = ("top512", "top128", "top64", "top32", *PLANNED_ANSWERS[1:], *PLANNED_UPDATES[1:])
 _OPEN_CHECKS = "fedgpt2.validator.audit.exact.open_checks"
 _FAMILIES = ("llama", "mistral", "ministral", "qwen2", "qwen3", "gemma", "gemma2", "gemma3_text", "phi3", "smollm3")
@@ -32,11 +33,15 @@ def register() -> None:
     for name in _FAMILIES:
         ARCHITECTURES.register_lazily(name, "fedgpt2.compat.families.spec:RELEASED")
     ranking.RULES.register_lazily("contribution", "fedgpt2.compat.places.rule:PLACES")
+    ranking.FROZEN.register_lazily("verified", "fedgpt2.compat.verified.rule:VERIFIED")
     ranking.PREDECESSORS["off"] = (8, "contribution")  # it was that rule without measurements
     ranking.FURTHER_KEYS.register_lazily("contribution", "fedgpt2.compat.places.description:former_keys")
     # these modules are slow to import, so they are extended only if a program needs them
     on_import("fedgpt2.training.codec", _add_codecs)
     on_import("fedgpt2.training.algorithms", _add_algorithms)
+    on_import("fedgpt2.validator.ranking.verified.evidence", _add_amounts)
+    on_import(_COMPARE, lambda: add_former_names_of(_COMPARE))
+    on_import("fedgpt2.validator.audit.meters", _add_audit)
     on_import("fedgpt2.validator.plan.gradient_orders", _add_codec_planner)
     on_import("fedgpt2.validator.plan.round_plan", _add_offers)
     on_import(_OPEN_CHECKS, lambda: add_former_names_of(_OPEN_CHECKS))
@@ -57,6 +62,18 @@ def _add_algorithms() -> None:
     add_former_names_of("fedgpt2.training.algorithms.one_gradient")
     ALGORITHMS.register_lazily("computing_ahead", "fedgpt2.compat.algorithms.computing_ahead:COMPUTING_AHEAD")
     ALGORITHMS.register_lazily("local_steps", "fedgpt2.compat.algorithms.local_steps:LOCAL_TRAINING")
+
+
+def _add_amounts() -> None:
+    from fedgpt2.validator.ranking.verified.evidence import AMOUNTS
+
+    AMOUNTS.register_lazily("drift", "fedgpt2.compat.verified.amounts:BY_DRIFT")
+
+
+def _add_audit() -> None:
+    from fedgpt2.validator.audit.meters import FORMER_KINDS
+
+    FORMER_KINDS.register_lazily("drift", "fedgpt2.compat.verified.audit:DriftAudit")
 
 
 def _add_codec_planner() -> None:

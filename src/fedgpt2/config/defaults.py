@@ -340,6 +340,12 @@ TABLE: Sequence[Default] = (
     Default({"ranking.memory": 20}, ALWAYS, "enough rounds to tell whether a miner harms the model"),
     Default({"ranking.proof": EXACT}, _BY_PERIODS, "strangers are paid for what can be checked exactly"),
     Default({"ranking.proof": CHEAP}, ALWAYS, "rare checks need unpaid credit"),
+    Default(
+        {"ranking.no_log_discount": 0.98},
+        _BY_PERIODS & ON_SUBNET & not_given("ranking.discount"),
+        "the cheapest known imitation of such work needs 2.3 % of the computing",
+    ),
+    Default({"ranking.no_log_discount": 0.0}, ALWAYS, "`--ranking.discount` then holds for all weaker proofs"),
     Default({"ranking.discount": 0.5}, _BY_PERIODS & ON_SUBNET, "no known shortcut then earns more than honest work"),
     Default({"ranking.discount": 0.0}, ALWAYS, "the operator has chosen the miners"),
 )

@@ -325,3 +325,14 @@ class Ranking(Settings):
         least=0,
         most=1,
     )
+    no_log_discount: float = setting(
+        auto(0.0),
+        "fraction of the credit that work without a log loses, if above --ranking.discount",
+        note="See pay.md.",
+        least=0,
+        most=1,
+    )
+
+    def discount_for(self, *, has_log: bool) -> float:
+        """Return the fraction of its credit that work with a weaker proof loses."""
+        return self.discount if has_log else max(self.discount, self.no_log_discount)

@@ -22,6 +22,7 @@ from fedgpt2.network.link.blobs import Blob, Incoming
 from fedgpt2.network.link.shared.bodies import SharedBody
 from fedgpt2.protocol.identity.signing import open_envelope
 from fedgpt2.protocol.messages import NO_RUN, NO_WEIGHTS_YET, Accepted, Envelope, Order, Receipt, WorkStatus
+from fedgpt2.protocol.pay import SEND_A_LOG
 from fedgpt2.protocol.step_log import STATE_PIECE_BYTES
 from fedgpt2.protocol.tensors import work_id
 from fedgpt2.reporting.observe.exclusions import Exclusions
@@ -71,6 +72,7 @@ class Miner:
         self._only = only
         self._say = say
         self._waiting = waiting or say
+        self._knows_discount = False  # whether a receipt has told it how to earn in full
         self._exclusions = Exclusions()
         self._routine = routine or say
         self._metrics = metrics
@@ -272,6 +274,9 @@ class Miner:
         why = ": ".join(filter(None, (receipt.reason, receipt.detail)))
         status = printable(f"{receipt.status} by {caller[:12]}{f' ({why})' if why else ''}")
         line = f"round {receipt.round}: {status}, weight {receipt.weight:.3f} in the aggregate"
+        if SEND_A_LOG in receipt.detail and not self._knows_discount:
+            self._knows_discount = True
+            self._say(f"validator {caller[:12]} pays less for work without a log: {SEND_A_LOG}")
         if self.is_friend:
             line = friendly_line(receipt) or line
         if receipt.status == "admitted":

@@ -7,10 +7,11 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from fedgpt2.protocol.messages import BlobRef, Hex64, Natural
 from fedgpt2.types import Hotkey
 
-__all__ = ["MAX_UPLOADS", "NOT_AUDITED", "Draw", "Opening", "Period"]
+__all__ = ["MAX_UPLOADS", "NOT_AUDITED", "SEND_A_LOG", "Draw", "Opening", "Period"]
 
 MAX_UPLOADS = 4  # states that one round recomputes; further ones wait for the next
 NOT_AUDITED = "not audited yet"  # ends a record's reason for missing pay if the work only awaits its audit
+SEND_A_LOG = "to earn in full, compute exact gradients and send a work log with --gradient.log on"  # in a receipt
 
 
 class Period(Struct, frozen=True):

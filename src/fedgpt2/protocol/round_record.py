@@ -414,7 +414,7 @@ class Evidence(Record, frozen=True, kw_only=True, forbid_unknown_fields=False):
     openings: tuple[Opening, ...] | UnsetType = UNSET
 
     def __post_init__(self) -> None:
-        if isinstance(self.rule.period, Auto):  # records up to version 0.4 lack it, and few encoders know such a mark
+        if isinstance(self.rule.no_log_discount, Auto):  # older records lack it, and few encoders know such a mark
             msgspec.structs.force_setattr(self, "rule", plain(self.rule))
 
 

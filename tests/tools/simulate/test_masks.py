@@ -11,12 +11,11 @@ from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sample import SampleSource
 from fedgpt2.model.network import build_network, random_weights
-from fedgpt2.protocol.round_record import Check
 from fedgpt2.system.storage import checkpoints
 from fedgpt2.tools.simulate.honest_miners import as_asked
 from fedgpt2.tools.simulate.marks import with_marks
 from fedgpt2.training.gradient.strategy import Exact
-from fedgpt2.validator.ranking.verified.checks import CheckHistory, Usual
+from fedgpt2.validator.ranking.verified.log_checks import exact_share
 from tests.support.packed_conversations import error, gradient_of, unequal
 from tests.tools.simulate.test_streaming import LINK, Told
 
@@ -142,8 +141,7 @@ def test_streaming_on_sentences_tells_all_work_from_half(run):
 
 @pytest.mark.parametrize(("cosine", "short", "passed"), [(0.9, True, True), (0.9, False, False), (0.8, True, False)])
 def test_only_short_answers_get_more_room_for_rounding(cosine, short, passed):
-    check = Check(hotkey="a", parts=(0, 1), chance=1.0, cosine=cosine, alignment=1.0, short_answers=short)
-    assert CheckHistory().after(check, Usual()).passed is passed
+    assert (exact_share(cosine, short_answers=short) == 1) is passed
 
 
 @LONG

@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from fedgpt2.compat.verified.rule import VERIFIED
 from fedgpt2.config import Ranking
 from fedgpt2.protocol.round_record import Evidence, Trace, decode_record, encode_record
 from fedgpt2.settings import plain
@@ -13,7 +14,6 @@ from fedgpt2.types import Trust
 from fedgpt2.validator.ranking.replay import differences, replay
 from fedgpt2.validator.ranking.rule import REVISION
 from fedgpt2.validator.ranking.table import Table, advance, ranks, trust_in, with_account_types
-from fedgpt2.validator.ranking.verified.rule import VERIFIED
 from tests.support.records import miner_record, round_record
 
 RULE = plain(Ranking(rule="verified", audits=64))

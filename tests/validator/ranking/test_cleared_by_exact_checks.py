@@ -1,14 +1,14 @@
-"""An exact check outranks the cheap ones on how much of the work was done, but not on whether it was of use."""
+"""In the frozen rule, an exact check outranks the cheap ones on the amount of work, but not on its use."""
 
 from dataclasses import replace
 
 import pytest
 
+from fedgpt2.compat.verified.account import Account
+from fedgpt2.compat.verified.checks import Judged
+from fedgpt2.compat.verified.streaming import StreamHistory
 from fedgpt2.protocol.round_record import Check
-from fedgpt2.validator.ranking.verified.account import Account
-from fedgpt2.validator.ranking.verified.checks import Judged
 from fedgpt2.validator.ranking.verified.sequential import CONVICTED, Suspicion
-from fedgpt2.validator.ranking.verified.streaming import StreamHistory
 
 
 def suspected(cosine=0.8, useful=True, suspicion=None, share=0.7):

@@ -27,7 +27,8 @@ from fedgpt2.validator.ranking.verified.credit import Credit, covered_chance, pe
 from tests.support.records import miner_record, round_record
 
 RULE = resolve(ValidatorConfig()).ranking
-ON_SUBNET = resolve(ValidatorConfig(chain=Chain(netuid=1, network="test"))).ranking
+CHAIN = Chain(netuid=1, network="test")
+ON_SUBNET = resolve(ValidatorConfig(chain=CHAIN)).ranking
 STREAMING = PlanRecord(
     limit="time",
     streaming=StreamRecord(fragment=0, fragments=6, answer_bits=2, update_bits=2, steps=2, momentum=0.5, seconds=1.0),
@@ -173,14 +174,14 @@ def test_a_missing_upload_costs_the_order_divided_by_its_chance_but_no_trust():
     assert trust_in(table, "a")["a"].share == 1
 
 
-def test_a_failed_exact_check_leaves_a_debt_and_no_weight_until_one_passes():
+def test_a_failed_exact_check_costs_the_unpaid_credit_and_the_weight_until_one_passes():
     table = ending(after(worked(9), plan=STREAMING, draws=DRAW), "uploaded", 0.1)
-    assert (line(table).credit, trust_in(table, "a")["a"].share) == (-1000, 0)
+    assert (line(table).credit, trust_in(table, "a")["a"].share) == (0, 0)
     assert covered_chance(100, doubts_in(table).collateral["a"]) == 1
     refused = ending(after(table, plan=STREAMING, draws=DRAW), "missing")
-    assert (line(refused).credit, trust_in(refused, "a")["a"].share) == (-1000, 0)
+    assert (line(refused).credit, trust_in(refused, "a")["a"].share) == (0, 0)
     passed = ending(after(refused, plan=STREAMING, draws=DRAW), "uploaded", 1.0)
-    assert (line(passed).credit, trust_in(passed, "a")["a"].share) == (-900, 1)
+    assert (line(passed).credit, trust_in(passed, "a")["a"].share) == (100, 1)
 
 
 def test_the_end_of_a_check_that_was_replaced_changes_nothing():
@@ -189,20 +190,27 @@ def test_the_end_of_a_check_that_was_replaced_changes_nothing():
     assert doubts_in(table).open_checks == {"a": 11}
 
 
-def test_a_cancelled_check_is_free_except_for_a_key_that_has_shown_nothing():
-    known = ending(after(worked(1), plan=STREAMING, draws=DRAW), "cancelled")
-    fresh = ending(after(Table(), plan=STREAMING, draws=DRAW), "cancelled")
-    assert (line(known).credit, line(known).at_stake, line(fresh).credit) == (200, 0, 0)
+@pytest.mark.parametrize("rounds", [0, 3])
+def test_a_cancelled_check_is_free(rounds):
+    found = line(ending(after(worked(rounds), plan=STREAMING, draws=DRAW), "cancelled"))
+    assert (found.credit, found.at_stake) == (100 * (rounds + 1), 0)
 
 
-def test_noise_that_a_cheap_check_has_seen_gains_nothing_by_a_restart_even_after_good_orders():
-    def credit_after_restart(drawn_cosine):
-        table = streamed(streamed(worked(1), 0.9), drawn_cosine, draws=DRAW)
-        for _ in range(6):
-            table = streamed(table, 0.9)
-        return next(each.credit for each in ranks(ending(table, "cancelled")) if each.hotkey == "a")
+@given(st.integers(0, 20), st.integers(0, 12), st.floats(-1, 1), st.floats(-1, 100), st.booleans())
+def test_an_exact_check_costs_at_most_the_unpaid_credit(before, meanwhile, cosine, rise, is_missing):
+    rule = replace(RULE, period=6)
+    table = after(worked(before, rule=rule), rule=rule, plan=STREAMING, draws=DRAW)
+    for _ in range(meanwhile):
+        table = after(table, rule=rule, plan=STREAMING)
+    opening = Opening("a", before + 1, "missing" if is_missing else "uploaded", cosine=cosine, rise=rise)
+    settled = line(after(table, 0, rule=rule, openings=(opening,)))
+    assert settled.credit >= 0
+    assert settled.total >= line(table).total - line(table).credit
 
-    assert (credit_after_restart(0.9), credit_after_restart(0.0)) == (900, 0)
+
+def test_orders_that_fail_their_exact_checks_work_off_no_debt():
+    table = after(Table(), 1000, checks=check(0.0))
+    assert line(ending(after(table, plan=STREAMING, draws=DRAW), "missing")).credit == line(table).credit == -1000
 
 
 def test_a_cheap_check_that_finds_no_work_makes_an_exact_one_certain_but_replaces_none():
@@ -240,13 +248,76 @@ def test_on_a_subnet_noise_with_a_weaker_proof_earns_nothing_before_any_verdict(
         return after(table, rule=ON_SUBNET, weak=("a",), traces=(trace,))
 
     honest = traced(Table(), 1.0, 20.0)
-    assert line(honest).credit == line(traced(honest, 0.05, 1.0)).credit == 50
-    assert line(traced(honest, 0.1, 20.0)).credit < 60  # the honest order does not raise the pay of a thin one
+    assert line(honest).credit == line(traced(honest, 0.05, 1.0)).credit == 2
+    assert line(traced(honest, 0.1, 20.0)).score < 2.4  # the honest order does not raise the pay of a thin one
+
+
+@pytest.mark.parametrize(
+    ("rule", "without_log", "without_states"),
+    [
+        (ON_SUBNET, 2, 50),
+        (resolve(ValidatorConfig(chain=CHAIN, ranking=Ranking(discount=0.25))).ranking, 75, 75),
+        (resolve(ValidatorConfig(chain=CHAIN), 7).ranking, 50, 50),
+        (RULE, 100, 100),
+    ],
+    ids=["a new subnet", "a typed discount", "a subnet of 0.5", "no chain"],
+)
+def test_work_without_a_log_earns_least_on_a_new_subnet_and_is_told_the_remedy(rule, without_log, without_states):
+    trace = Trace(hotkey="a", layer=0, spans=8, span=8, share=1.0, trials=8, sigmas=20.0)
+    unlogged = line(after(Table(), rule=rule, weak=("a",), traces=(trace,)))
+    released = line(after(Table(), rule=rule, plan=STREAMING, weak=("a",), checks=check(0.9, steps=6)))
+    assert (unlogged.credit, unlogged.weight, released.credit) == (without_log, 1, without_states)
+    assert ("--gradient.log on" in unlogged.shortfall) == (without_log < 100)
+
+
+def test_a_run_of_the_last_revision_replays_its_penalty_and_goes_on_with_its_credit_and_open_check():
+    stored = after(worked(9, revision=11), plan=STREAMING, draws=DRAW, revision=11)
+    stored = with_account_types(msgspec.json.decode(msgspec.json.encode(stored), type=Table))
+    failed = (Opening("a", 10, "uploaded", cosine=0.0),)
+    assert line(after(stored, 0, openings=failed, revision=11)).credit == -1000
+    assert line(after(stored, 0, openings=failed)).credit == 0
+    assert ranks(stored.under(RULE)) == ranks(stored)
+    assert trust_in(stored.under(RULE), "a") == trust_in(stored, "a")
+
+
+def test_a_memory_that_is_typed_later_keeps_the_recent_work():
+    typed = resolve(ValidatorConfig(ranking=Ranking(memory=3))).ranking
+    found = line(after(worked(9), rule=typed))
+    assert (found.total, found.score) == (1000, 300)
+
+
+@pytest.mark.slow
+@given(st.lists(st.tuples(st.integers(1, 1000), st.floats(0, 1), st.floats(0.1, 1), st.booleans()), max_size=30))
+def test_gradients_earn_what_they_earned_under_the_last_revision(orders):
+    tables = {revision: worked(1, revision=revision) for revision in (11, 12)}
+    for tokens, cosine, chance, is_checked in orders:
+        checks = check(cosine, chance) if is_checked else ()
+        tables = {key: after(table, tokens, checks=checks, revision=key) for key, table in tables.items()}
+    assert line(tables[12]).credit == line(tables[11]).credit
+    assert trust_in(tables[12], "a") == trust_in(tables[11], "a")
+    assert doubts_in(tables[12]) == doubts_in(tables[11])
 
 
 def test_the_history_that_a_follower_takes_unchecked_is_not_paid_again():
     table = after(after(Table(), weak=msgspec.UNSET), checks=check())
     assert (line(table).total, line(table).credit) == (200, 100)
+
+
+def test_a_follower_that_catches_up_again_pays_neither_its_first_history_nor_more_than_the_discount():
+    trace = Trace(hotkey="a", layer=0, spans=8, span=8, share=1.0, trials=8, sigmas=20.0)
+    table = after(Table(), 10_000, rule=ON_SUBNET, weak=msgspec.UNSET)
+    table = after(table, rule=ON_SUBNET, weak=("a",), traces=(trace,))
+    found = line(after(table, rule=ON_SUBNET, weak=msgspec.UNSET))
+    assert (found.credit, found.trusted) == (4, 1)
+
+
+def test_only_a_second_missing_upload_in_a_row_costs_the_weight():
+    table = worked(9)
+    shares = []
+    for outcome in ("missing", "uploaded", "missing", "missing", "uploaded"):
+        table = ending(after(table, plan=STREAMING, draws=DRAW), outcome, 1.0)
+        shares.append(trust_in(table, "a")["a"].share)
+    assert shares == [1, 1, 1, 0, 1]
 
 
 def test_a_summary_keeps_credit_and_open_checks():
@@ -282,11 +353,6 @@ def test_weights_that_predict_badly_cost_the_stake_even_with_a_right_gradient(ri
     table = after(worked(9), plan=STREAMING, draws=DRAW)
     table = after(table, 0, openings=(Opening("a", 10, "uploaded", cosine=1.0, rise=rise),))
     assert line(table).credit == pytest.approx(credit)
-
-
-def test_a_cancelled_check_costs_as_much_as_the_last_one():
-    table = after(after(worked(9), checks=check(0.989)), plan=STREAMING, draws=DRAW)
-    assert 0.98 * line(table).credit < line(ending(table, "cancelled")).credit < line(table).credit
 
 
 def test_without_a_discount_unclear_audits_are_paid_until_three_show_that_the_work_has_stopped():

@@ -1,4 +1,4 @@
-"""Under streaming, checks are evidence that accumulates. The tests choose their results."""
+"""The frozen rule under streaming, where checks estimate amounts of work. The tests choose their results."""
 
 import msgspec
 import numpy as np

@@ -26,7 +26,7 @@ from fedgpt2.training.codec.distance import add_distance, state_bytes
 from fedgpt2.training.codec.fragments import FragmentCodec
 from fedgpt2.training.gradient.sketch import Sketcher
 from fedgpt2.validator.audit.exact.recompute import DrawnStep, recompute
-from fedgpt2.validator.ranking.verified.checks import FULL
+from fedgpt2.validator.ranking.verified.log_checks import FULL
 
 __all__ = ["check_states"]
 

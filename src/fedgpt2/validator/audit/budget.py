@@ -18,7 +18,7 @@ from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.admitted import AdmittedGradient
-from fedgpt2.validator.audit.logs.checks import check_tokens, usual_chance
+from fedgpt2.validator.audit.logs.checks import check_tokens, needs_amounts, usual_chance
 from fedgpt2.validator.audit.seed import RoundSeed
 from fedgpt2.validator.ranking.rule import Doubts
 
@@ -99,13 +99,14 @@ def draw_checks(
     needs_reference = not algorithm_of_order(order).is_gradient
     audited = gradients if needs_reference else strangers
     parts = {each.hotkey: len(each.log) for each in audited if each.log is not None}
-    costs = [
-        usual_chance(parts[each.hotkey]) * _cost(each, parts[each.hotkey]) for each in audited if each.hotkey in parts
-    ]
+    tokens = {each.hotkey: each.issued.tokens for each in audited}
+    cost = sum(usual_chance(count) * check_tokens(tokens[hotkey], count) for hotkey, count in parts.items())
+    if needs_reference and needs_amounts(config.ranking, gradients):
+        cost *= 1.5  # the first half of each sequence is recomputed once more
     host_tokens = max(each.issued.tokens for each in hosts)
     budget = config.run.check_budget * host_tokens
     seq_len = hosts[0].issued.tokens // order.n_windows
-    chance = chances(budget, gate_tokens(config.run.score_windows, seq_len), sum(costs))
+    chance = chances(budget, gate_tokens(config.run.score_windows, seq_len), cost)
 
     log_chances = {}
     is_in_doubt = False
@@ -124,9 +125,3 @@ def draw_checks(
 
     is_drawn = bool(strangers) and seed.for_gate() < chance.gate
     return Checks(is_alert or is_in_doubt or is_drawn, tuple(each.hotkey for each in hosts), log_chances)
-
-
-def _cost(gradient: AdmittedGradient, parts: int) -> float:
-    tokens = check_tokens(gradient.issued.tokens, parts)
-    # at other weights, the first half of each sequence is recomputed once more
-    return tokens if algorithm_of_order(gradient.issued.order).is_gradient else 1.5 * tokens

@@ -15,22 +15,27 @@ from fedgpt2.errors import CorpusError, SetupError
 from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.network.link.client import parse
 from fedgpt2.protocol.round_record import Evidence
-from fedgpt2.registry import Registry, plugin_errors
+from fedgpt2.registry import Registry, announce_import, plugin_errors
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.admitted import AdmittedGradient
-from fedgpt2.validator.audit.base import AuditedRound, Submission
+from fedgpt2.validator.audit.base import AuditedRound, AuditKind, Submission
+from fedgpt2.validator.audit.logs.checks import needs_amounts
 from fedgpt2.validator.audit.measuring import MeasuredRound, Meter
-from fedgpt2.validator.audit.round import audit_round
+from fedgpt2.validator.audit.round import KINDS, audit_round
 from fedgpt2.validator.audit.sequences import assigned_batches, draw_held_out
 from fedgpt2.validator.ranking.registry import FLAG, RULES, rule_named
 from fedgpt2.validator.ranking.rule import Doubts
 from fedgpt2.validator.ranking.table import checks_exactly, doubts_in, no_evidence, pays_by_period
-from fedgpt2.validator.ranking.verified.checks import PENALTY
 from fedgpt2.validator.ranking.verified.credit import covered_chance
+from fedgpt2.validator.ranking.verified.log_checks import PENALTY
 
-__all__ = ["METERS", "AuditMeter", "measure", "meter_of", "saved_names"]
+__all__ = ["FORMER_KINDS", "METERS", "AuditMeter", "measure", "meter_of", "saved_names"]
 
 _LOGGER = logging.getLogger(__name__)
+
+FORMER_KINDS: Registry[type[AuditKind]] = Registry("audit")
+"""Has the entry `drift`, which checks the work logs of a round that `needs_amounts`."""
+announce_import(__name__)
 
 
 class AuditMeter(Meter):
@@ -58,9 +63,10 @@ class AuditMeter(Meter):
         evidence = no_evidence(settings)
         if _all_own(self.config, (each.issued.miner for each in measured.gradients)):
             return evidence
+        kinds = (FORMER_KINDS["drift"], *KINDS) if needs_amounts(settings, measured.gradients) else KINDS
         try:
             found = audit_round(
-                _audited(measured), miners=settings.audits, tokens=settings.tokens, seed=seed.for_audits()
+                _audited(measured), miners=settings.audits, tokens=settings.tokens, seed=seed.for_audits(), kinds=kinds
             )
         except CorpusError as error:
             _LOGGER.warning("the miners of round %d are not audited: %s", seed.round, error)
@@ -94,7 +100,7 @@ def _submission(gradient: AdmittedGradient, doubts: Doubts, measured: MeasuredRo
     settings = measured.table.rule
     chance = doubts.chances.get(gradient.hotkey, 1.0)
     budgeted_chance = measured.log_chances.get(gradient.hotkey)
-    if pays_by_period(settings):  # this check decides its pay, or stands in for an exact one that is cancelled
+    if pays_by_period(settings):
         covered = covered_chance(gradient.issued.tokens, doubts.collateral.get(gradient.hotkey, 0.0), PENALTY)
         chance = max(chance, covered)
         if budgeted_chance and checks_exactly(settings):  # a host saves checks only on its invited friends

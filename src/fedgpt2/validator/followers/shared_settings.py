@@ -77,12 +77,13 @@ def settings_for(run: RunStatement, own: ValidatorConfig) -> ValidatorConfig:
         values.setdefault("data.loss", "all")  # a released leader knows no other
         config = replace(replace_values(own, values), model=msgspec.convert(run.model, Model))
         chosen = resolve(config)
-        rate = resolve(config, run.defaults).optimizer.lr  # a leader may state 0 for that of former defaults
+        begun = resolve(config, run.defaults)
     except (UsageError, msgspec.ValidationError) as error:
         raise SetupError(printable(f"the leader, fedgpt2 {run.package}, has invalid settings: {error}")) from error
     for key in _IMPORTED:
         if ":" in values.get(key, "") and values[key] != flags[key].default:
             flag = printable(f"{flags[key].name} {values[key]}")
             raise UsageError(f"the leader trains with code of its own; if you have it and trust it, add {flag}")
-    optimizer = replace(config.optimizer, lr=rate)
-    return plain(replace(config, optimizer=optimizer, ranking=chosen.ranking, checkpoint=chosen.checkpoint))
+    optimizer = replace(config.optimizer, lr=begun.optimizer.lr)  # a leader may state 0 for that of former defaults
+    ranking = replace(chosen.ranking, no_log_discount=begun.ranking.no_log_discount)  # so that both pay alike
+    return plain(replace(config, optimizer=optimizer, ranking=ranking, checkpoint=chosen.checkpoint))

@@ -160,7 +160,8 @@ def weaker_proof(config: ValidatorConfig, info: Info) -> str | None:
     ranking = config.ranking
     if not checks_exactly(ranking):
         return None
-    earns = f", which earns {1 - ranking.discount:.0%}" if ranking.discount else ""
+    discount = ranking.discount_for(has_log=info.writes_log)
+    earns = f", which earns {1 - discount:.0%}" if discount else ""
     if not info.writes_log:
         return f"its proof of work is a weaker one{earns}"
     if can_log_states(config, info) or not (may_stream(config) and can_stream(config, info)):

@@ -10,8 +10,7 @@ from itertools import takewhile
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.plan.membership import Member
-from fedgpt2.validator.ranking.table import Table
-from fedgpt2.validator.ranking.verified.account import Account
+from fedgpt2.validator.ranking.table import Table, doubts_in
 
 __all__ = ["is_on_retrial"]
 
@@ -29,9 +28,7 @@ def is_on_retrial(
     """
     if not member.returned_in:
         return False
-    account = table.accounts.get(hotkey)
-    has_passed = isinstance(account, Account) and account.log and any(each.passed for each in account.log.judged[-2:])
-    if has_passed or table.round < member.returned_in:
+    if hotkey in doubts_in(table).passing or table.round < member.returned_in:
         return True
     ranked = takewhile(lambda record: record.round <= table.round, records_after(member.returned_in - 1))
     return sum(check.hotkey == hotkey for record in ranked for check in record.evidence.checks or ()) < 2

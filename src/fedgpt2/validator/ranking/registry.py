@@ -12,7 +12,17 @@ from fedgpt2.registry import Registry
 if TYPE_CHECKING:  # `import fedgpt2` loads this module, and `--help` should not wait for the rules
     from fedgpt2.validator.ranking.rule import RankingRule
 
-__all__ = ["FLAG", "FURTHER_KEYS", "PREDECESSORS", "RULES", "describe_rule", "ranking_name", "rule_named"]
+__all__ = [
+    "FLAG",
+    "FROZEN",
+    "FURTHER_KEYS",
+    "PREDECESSORS",
+    "RULES",
+    "describe_rule",
+    "ranking_name",
+    "rule_for",
+    "rule_named",
+]
 
 FLAG = "--ranking.rule"
 
@@ -38,6 +48,9 @@ RULES.register_lazily("off", "fedgpt2.validator.ranking.off:OFF")
 PREDECESSORS: dict[str, tuple[int, str]] = {}
 """Name of a rule -> up to which revision another rule ranked its rounds, and the name of that rule."""
 
+FROZEN: Registry["RankingRule[Any]"] = Registry("frozen rule")
+"""Name of a rule -> its released form, which ranks the rounds of earlier revisions, and runs without periods."""
+
 FURTHER_KEYS: Registry[Callable[[Ranking, Sequence[int]], Mapping[str, object]]] = Registry("description")
 """Functions that add keys to `describe_rule`, and have its arguments."""
 
@@ -45,6 +58,16 @@ FURTHER_KEYS: Registry[Callable[[Ranking, Sequence[int]], Mapping[str, object]]]
 def rule_named(name: str) -> "RankingRule[Any]":
     """Return a rule; a plugin is imported. Raises UsageError if there is none of this name."""
     return RULES.get(name, FLAG)
+
+
+def rule_for(name: str, settings: Ranking, revision: int | None = None) -> "RankingRule[Any]":
+    """Return the form of the rule `name` that ranks a round with these `settings`. Raises as `rule_named` does.
+
+    `revision`: that of a stored round; None for a new one.
+    """
+    rule = rule_named(name)
+    is_current = settings.period > 0 and (revision is None or revision >= rule.revision)
+    return rule if is_current or name not in FROZEN.names else FROZEN[name]
 
 
 def ranking_name(settings: Ranking, revision: int) -> str:
@@ -61,6 +84,8 @@ def describe_rule(settings: Ranking, assigned: Sequence[int]) -> dict[str, objec
     keys = asdict(settings)
     if not settings.period:  # the lines of a released run stay as they are
         keys = {name: value for name, value in keys.items() if name not in ("period", "proof", "discount")}
+    if not settings.no_log_discount:
+        del keys["no_log_discount"]
     for name in FURTHER_KEYS.names:
         keys |= FURTHER_KEYS[name](settings, assigned)
     return keys

@@ -15,7 +15,7 @@ from fedgpt2.errors import UsageError, printable
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.ranking.rank import Rank
-from fedgpt2.validator.ranking.registry import FLAG, rule_named
+from fedgpt2.validator.ranking.registry import FLAG
 from fedgpt2.validator.ranking.table import Table, advance, ranking_rule_of, ranks, restore
 
 __all__ = [
@@ -139,7 +139,7 @@ def check_stored(stored: Sequence[Rank], table: Table) -> tuple[list[Rank], list
     """
     lines = ranks(table)
     found = stored_differences(table.round, stored, lines) if stored else []
-    if not stored or table.revision == rule_named(table.name).revision:
+    if not stored or table.revision == table.ranking_rule.revision:
         return lines, found
     return list(stored), [each for each in found if not each.what.endswith(("rank", "weight"))]
 

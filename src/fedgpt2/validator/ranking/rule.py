@@ -32,6 +32,7 @@ class Doubts:
     collateral: Mapping[Hotkey, float] = field(default_factory=dict)  # see `Credit.collateral`; by default 0
     open_checks: Mapping[Hotkey, int] = field(default_factory=dict)  # the round in which each was drawn
     blank: Set[Hotkey] = frozenset()  # their last cheap check has found no work
+    passing: Set[Hotkey] = frozenset()  # one of the last two checks of their work log has passed
 
     @property
     def collateral_of_draws(self) -> Mapping[Hotkey, float]:

@@ -22,7 +22,7 @@ from fedgpt2.registry import plugin_errors
 from fedgpt2.settings import Auto
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.ranking.rank import Rank
-from fedgpt2.validator.ranking.registry import FLAG, ranking_name, rule_named
+from fedgpt2.validator.ranking.registry import FLAG, FROZEN, ranking_name, rule_for, rule_named
 from fedgpt2.validator.ranking.rule import Doubts, RankingRule
 
 __all__ = [
@@ -62,17 +62,22 @@ class Table:
         return ranking_name(self.rule, self.revision)
 
     @property
+    def ranking_rule(self) -> RankingRule[Any]:
+        """The rule that ranked `round`."""
+        return rule_for(self.name, self.rule, self.revision) if self.revision else rule_named(self.name)
+
+    @property
     def accounts(self) -> Mapping[Hotkey, Any]:
         """Each miner's account under the rule that ranked the last round."""
         return self.by_rule.get(self.name, {})
 
     def under(self, settings: Ranking) -> "Table":
         """Return a copy whose accounts and ranks are those of the rule in `settings`, at its current revision."""
-        return replace(self, rule=settings, revision=rule_named(settings.rule).revision)
+        return _under(self, no_evidence(settings))
 
     def at(self, period: Period) -> "Table":
         """Return a copy whose accounts have had all payouts up to `period`."""
-        with _asking(self.name) as rule:
+        with _asking(self) as rule:
             return replace(self, by_rule={**self.by_rule, self.name: rule.at(self.accounts, period)})
 
 
@@ -112,18 +117,29 @@ def payout(table: Table, period: Period) -> dict[Hotkey, float] | None:
 
 def ranking_rule_of(evidence: Evidence) -> RankingRule[Any]:
     """Return the rule that ranks a round."""
-    return rule_named(ranking_name(evidence.rule, evidence.revision))
+    return rule_for(ranking_name(evidence.rule, evidence.revision), evidence.rule, evidence.revision)
 
 
 def no_evidence(settings: Ranking) -> Evidence:
     """Return the evidence of a round in which nothing was measured."""
-    return Evidence(revision=rule_named(settings.rule).revision, rule=settings)
+    return Evidence(revision=rule_for(settings.rule, settings).revision, rule=settings)
+
+
+def _under(table: Table, evidence: Evidence) -> Table:
+    """Return `table` under the rule of `evidence`. A rule and its frozen form take over the fields that they share."""
+    table = replace(table, rule=evidence.rule, revision=evidence.revision)
+    if table.name not in FROZEN.names:
+        return table
+    kind = table.ranking_rule.account
+    accounts = {hotkey: msgspec.convert(each, kind, from_attributes=True) for hotkey, each in table.accounts.items()}
+    return replace(table, by_rule={**table.by_rule, table.name: accounts})
 
 
 @contextmanager
-def _asking(name: str) -> Iterator[RankingRule[Any]]:
-    """Yield the ranking rule `name`. If it is a plugin, any exception in the block becomes a SetupError."""
-    rule = rule_named(name)
+def _asking(table: Table) -> Iterator[RankingRule[Any]]:
+    """Yield the table's rule. If it is a plugin, any exception in the block becomes a SetupError."""
+    name = table.name
+    rule = table.ranking_rule
     with plugin_errors(lambda what: SetupError(f"{FLAG} {name}: {what}")) if ":" in name else nullcontext():
         yield rule
 
@@ -135,25 +151,24 @@ def advance(table: Table, record: RoundRecord) -> tuple[Table, RoundRecord]:
     """
     if record.round <= table.round:
         raise ValueError(f"round {record.round} after round {table.round}")
-    name = ranking_name(record.evidence.rule, record.evidence.revision)
-    with _asking(name) as rule:
-        accounts, ranked = rule.advance(table.by_rule.get(name, {}), record)
+    table = _under(table, record.evidence)
+    with _asking(table) as rule:
+        accounts, ranked = rule.advance(table.accounts, record)
     period = record.evidence.period or table.period
-    return Table(record.round, {**table.by_rule, name: accounts}, record.evidence.rule, rule.revision, period), ranked
+    return Table(record.round, {**table.by_rule, table.name: accounts}, table.rule, rule.revision, period), ranked
 
 
 def restore(table: Table, record: RoundRecord) -> Table:
     """Return the table after a round that an older version of its rule has ranked, without changing its record."""
-    name = ranking_name(record.evidence.rule, record.evidence.revision)
-    with _asking(name) as rule:
-        accounts = rule.restore(table.by_rule.get(name, {}), record)
-    by_rule = {**table.by_rule, name: accounts}
-    return Table(record.round, by_rule, record.evidence.rule, record.evidence.revision, table.period)
+    table = _under(table, record.evidence)
+    with _asking(table) as rule:
+        accounts = rule.restore(table.accounts, record)
+    return replace(table, round=record.round, by_rule={**table.by_rule, table.name: accounts})
 
 
 def ranks(table: Table) -> list[Rank]:
     """Return the lines of the table, best first."""
-    with _asking(table.name) as rule:
+    with _asking(table) as rule:
         return rule.lines(table.accounts, table.rule, table.round)
 
 
@@ -167,38 +182,38 @@ def with_account_types(table: Table) -> Table:
 
     Raises msgspec.ValidationError.
     """
-    by_rule = {
-        name: {hotkey: msgspec.convert(each, rule_named(name).account) for hotkey, each in accounts.items()}
-        for name, accounts in table.by_rule.items()
-    }
+    by_rule = {}
+    for name, accounts in table.by_rule.items():
+        kind = rule_for(name, table.rule, table.revision).account
+        by_rule[name] = {hotkey: msgspec.convert(each, kind) for hotkey, each in accounts.items()}
     return replace(table, by_rule=by_rule)
 
 
 def trust_in(table: Table, miners: Iterable[Hotkey]) -> dict[Hotkey, Trust]:
     """Return for each of the `miners` its weight in the next aggregate, and whether it has passed probation."""
-    with _asking(table.name) as rule:
+    with _asking(table) as rule:
         return {hotkey: rule.trust(account) for hotkey, account in _accounts_of(table, miners).items()}
 
 
 def distrusted(table: Table, miners: Iterable[Hotkey]) -> set[Hotkey]:
     """Return the `miners` that the table's rule distrusts; by default, those whose weight in the aggregate is 0."""
-    with _asking(table.name) as rule:
+    with _asking(table) as rule:
         return rule.distrusted(_accounts_of(table, miners))
 
 
 def confirmed(table: Table, miner: Hotkey) -> bool:
     """Whether the table's rule has evidence that `miner` works; under `verified`, whether its paid share is above 0."""
-    with _asking(table.name) as rule:
+    with _asking(table) as rule:
         return miner in table.accounts and rule.confirms(table.accounts[miner])
 
 
 def doubts_in(table: Table) -> Doubts:
     """Return which miners need larger or more frequent audits in the next round, and which need fewer."""
-    with _asking(table.name) as rule:
+    with _asking(table) as rule:
         return rule.doubts(table.accounts)
 
 
 def _accounts_of(table: Table, miners: Iterable[Hotkey]) -> dict[Hotkey, Any]:
     accounts = table.accounts
-    newcomer = rule_named(table.name).account()
+    newcomer = table.ranking_rule.account()
     return {hotkey: accounts.get(hotkey, newcomer) for hotkey in miners}

@@ -49,11 +49,12 @@ _ANEW_DEFAULTS = 5  # version of the defaults since which a run without a checkp
 _END = ("rounds", "tokens", "epochs")
 # if the user gives one of a pair, the kept value of the other might take its effect away
 _PAIRS = (_END, ("optimizer.warmup", "optimizer.warmup_tokens"), ("ranking.rule", "ranking.tokens"))
-_OF_PERIODS = ("ranking.period", "ranking.proof", "ranking.discount")
+_OF_PERIODS = ("ranking.period", "ranking.proof", "ranking.discount", "ranking.no_log_discount")
 _FOLLOWING = {  # if the user gives one of these, the others get their defaults again
     "followers.port": ("optimizer.decay",),
     "optimizer.batch": ("optimizer.critical_batch",),
     "optimizer.first_batch": ("optimizer.critical_batch",),
+    "ranking.discount": ("ranking.no_log_discount",),
     "ranking.memory": _OF_PERIODS,
     "ranking.rule": _OF_PERIODS,
 }

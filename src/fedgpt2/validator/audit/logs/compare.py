@@ -1,22 +1,24 @@
 """Compare a miner's sketch with the validator's own.
 
 A gradient is a sum of nearly orthogonal terms, one for each token. So with a share s of the tokens, its cosine with the
-true one is about sqrt(s). A miner whose weights have moved has a lower cosine too, but it is lower alike for all its
-tokens. `coverage` tells the two apart.
+true one is about sqrt(s). A miner whose weights have moved has a lower cosine too.
 
-Letters: k values of a sketch, m spans of text.
+Letters: k values of a sketch, m sketches.
 """
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fedgpt2.protocol.work_log import SECTIONS
+from fedgpt2.registry import announce_import
 
-__all__ = ["cosine", "coverage", "most_typical", "without"]
+__all__ = ["cosine", "most_typical", "section_scales", "without"]
 
 Float64 = NDArray[np.float64]
 
 _TINY = 1e-150
+
+announce_import(__name__)
 
 
 def cosine(claimed: Float64, true: Float64) -> float:
@@ -25,24 +27,9 @@ def cosine(claimed: Float64, true: Float64) -> float:
     A sketch is a random projection of a gradient, in sections of equal length. Sections in which `true` has only zeros
     are ignored.
     """
-    ours = true * _units(true)
-    theirs = claimed * _units(claimed)
+    ours = true * section_scales(true)
+    theirs = claimed * section_scales(claimed)
     return float(theirs @ ours / max(float(ours @ ours), _TINY))
-
-
-def coverage(claimed: Float64, spans: Float64) -> float:
-    """Estimate the share of the text that went into a sketch [k], from the true sketches of all its `spans` [m, k].
-
-    It is the variance of `claimed` that the sum of the spans explains, divided by what their best combination explains
-    (the adjusted R² of a least-squares fit). Whatever no span explains, such as the drift of weights, cancels.
-    """
-    units = _units(spans.sum(0))
-    ours = spans * units
-    theirs = claimed * _units(claimed) * (units > 0)
-    by_sum = _explained(theirs, ours.sum(0, keepdims=True))
-    by_spans = _explained(theirs, ours)
-    by_chance = (float(theirs @ theirs) - by_spans) * (len(spans) - 1) / (len(claimed) - len(spans))
-    return float(by_sum / max(by_spans - by_chance, by_sum, _TINY))
 
 
 def most_typical(sketches: Float64, weights: Float64) -> int:
@@ -56,19 +43,13 @@ def without(sketches: Float64, others: Float64) -> Float64:
 
     For the fit, the values are scaled so that each section of the last row of `sketches` has the norm 1.
     """
-    units = _units(sketches[-1])
+    units = section_scales(sketches[-1])
     coefficients, *_ = np.linalg.lstsq((others * units).T, (sketches * units).T)
     rest: Float64 = (sketches - coefficients.T @ others) * (units > 0)
     return rest
 
 
-def _explained(vector: Float64, rows: Float64) -> float:
-    """Return the squared norm of the projection of `vector` [k] on the span of `rows` [m, k]."""
-    coefficients, *_ = np.linalg.lstsq(rows.T, vector)
-    return float(np.square(coefficients @ rows).sum())
-
-
-def _units(sketch: Float64) -> Float64:
+def section_scales(sketch: Float64) -> Float64:
     """Return the factors [k] that scale each equal section of a `sketch` [k] to the norm 1; 0 for one of zeros."""
     sections = sketch.reshape(SECTIONS, -1)
     norms = np.linalg.norm(sections, axis=1)

@@ -1,9 +1,7 @@
 """One miner's account: what its rounds have shown, and the pay and trust that follow from it (docs/pay.md).
 
-A miner's latest audit decides by what it is judged: the `checks` of its work log, those in `streaming` rounds, or the
-`traces` of its text. What the validator's own machine computes counts in full, without an audit.
-
-Only arithmetic and square roots are used, in a fixed order, so every machine computes the same bits.
+A miner's latest audit decides by what it is judged: the `log_checks` of its gradients, the `cheap_checks` of streaming
+rounds, or the `traces` of its text. What the validator's own machine computes counts in full, without an audit.
 """
 
 import math
@@ -14,14 +12,13 @@ from functools import cached_property
 from fedgpt2.protocol.pay import NOT_AUDITED
 from fedgpt2.protocol.round_record import Trace
 from fedgpt2.types import Trust
-from fedgpt2.validator.ranking.verified.checks import PENALTY, CheckHistory
+from fedgpt2.validator.ranking.verified.cheap_checks import CheapChecks
 from fedgpt2.validator.ranking.verified.credit import Credit
-from fedgpt2.validator.ranking.verified.streaming import StreamHistory
+from fedgpt2.validator.ranking.verified.log_checks import CheckHistory, after_penalty
 from fedgpt2.validator.ranking.verified.traces import Estimate, TraceHistory
 
-__all__ = ["DIRECT_CREDIT", "PROBATION", "Account", "Entry", "Loss"]
+__all__ = ["PROBATION", "Account", "Entry", "Loss"]
 
-DIRECT_CREDIT = 10  # the first revision that credits direct rounds in full, and tests for harm by Student's t
 PROBATION = 5  # `Account.streak` that ends a miner's probation
 _ESTABLISHED = 10  # and that lifts its bound on tokens
 _HARM_ROUNDS, _HARM = 5, -3.0  # fewest rounds, and the z-score of the effects below which a miner harms the model
@@ -36,13 +33,13 @@ class Entry:
     fault: bool = False  # whether that was its own fault
     trace: Trace | None = None
     effect: tuple[float, float] | None = None  # its own, and the median one of the round; see `Evidence.effects`
-    credit: float | None = None  # tokens that it earned by its work log, less those that a check took back
     direct: bool = False  # whether the validator's own machine computed the tokens, so that no audit applies to them
+    unverified: float = 0.0  # its tokens, less those that the round has added to the miner's verified ones
 
 
 @dataclass(frozen=True)
 class Loss:
-    """What checks have cost a miner since round 1, in a run that pays by periods."""
+    """What checks have cost a miner since round 1."""
 
     round: int  # of the last check that has cost anything
     tokens: float
@@ -61,17 +58,17 @@ class Account:
     checks: CheckHistory = field(default_factory=CheckHistory)
     total: float = 0.0  # verified tokens since round 1; below 0, a debt
     pending: int = 0  # tokens that wait for the verdict of its first audits
-    stream: StreamHistory = field(default_factory=StreamHistory)  # at most one of this and `checks` has checks
+    stream: CheapChecks = field(default_factory=CheapChecks)  # at most one of this and `checks` has checks
     checked: float = 0.0  # its largest order whose log has passed a check, in multiples of the host's order
-    revision: int = 0  # of the rule that ranked its last round
-    credit: Credit = field(default_factory=Credit)  # this and the following: only if the run pays by `periods`
-    exact: float | None = None  # share of the work that its last exact check found; None if that had no result
+    credit: Credit = field(default_factory=Credit)
+    exact: float | None = None  # share of the work that its last exact check found; None before the first
+    owes_upload: bool = False  # whether its last exact check was missing
     is_weak: bool = False  # whether its last order could not be checked exactly
     loss: Loss | None = None
     on_trust: float = 0.0  # credit of its orders without a work log since the last audit that clearly found work
 
     @property
-    def log(self) -> CheckHistory | StreamHistory:
+    def log(self) -> CheckHistory | CheapChecks:
         """The miner's recent checks of its work log; empty if its last audit was without a log."""
         return self.stream or self.checks
 
@@ -115,9 +112,7 @@ class Account:
     @property
     def confirmed(self) -> float:
         """The share of a further round's tokens that the miner is credited with, by its audits so far."""
-        if self.stream:
-            return self.stream.confirmed
-        return self.checks.earned(checked=False) if self.checks else self.traces.share
+        return self.log.confirmed if self.log else self.traces.share
 
     @cached_property
     def harmful(self) -> bool:
@@ -129,12 +124,10 @@ class Account:
         series = ([own for own, _ in effects], [own - usual for own, usual in effects])
         if len(effects) < _HARM_ROUNDS:
             return False
-        limit = _HARM
-        if self.revision >= DIRECT_CREDIT:
-            # Few rounds estimate their own scatter poorly: by five, one in 50 miners without any effect would reach
-            # the plain limit. This approximates the quantile of Student's t that is as rare as that z-score.
-            degrees = len(effects) - 1
-            limit *= degrees / (degrees - 2)
+        # Few rounds estimate their own scatter poorly: by five, one in 50 miners without any effect would reach the
+        # plain limit. This approximates the quantile of Student's t that is as rare as that z-score.
+        degrees = len(effects) - 1
+        limit = _HARM * degrees / (degrees - 2)
         return all(_is_below(each, limit) for each in series)
 
     @property
@@ -144,20 +137,11 @@ class Account:
 
     @cached_property
     def paid_share(self) -> float:
-        """The share of its `tokens` that the miner is paid for."""
-        return self._with_direct(self._earned_share)
-
-    @cached_property
-    def _earned_share(self) -> float:
-        """The paid share, 0 to 1, of the miner's recent tokens, not counting those that it computed as the host."""
-        if self.barred:
-            return 0.0
-        otherwise = self.traces.share if self.traces else self.confirmed
-        if all(entry.credit is None for entry in self.entries):
-            return otherwise
-        ordered = [entry for entry in self.entries if not entry.direct]
-        earned = (otherwise * entry.tokens if entry.credit is None else entry.credit for entry in ordered)
-        return max(0.0, math.fsum(earned)) / (self.tokens - self.direct_tokens)
+        """The share of its `tokens`, 0 to 1, that count as verified, before any discount."""
+        if self.barred or not self.tokens:
+            return self._with_direct(0.0)
+        unverified = math.fsum(entry.unverified for entry in self.entries)
+        return min(1.0, max(0.0, 1 - unverified / self.tokens))
 
     @property
     def unpaid(self) -> str | None:
@@ -176,12 +160,8 @@ class Account:
 
     @property
     def shortfall(self) -> str | None:
-        """Why some of its recent tokens do not count as verified; None if all do, or `unpaid` says why."""
-        losses = [(each.round, each.tokens - each.credit) for each in self.entries if each.credit is not None]
-        if rounds := [number for number, tokens in losses if tokens]:
-            lost = math.fsum(tokens for _, tokens in losses)
-            return f"failed checks, the last in round {rounds[-1]}, have lately cost {lost:,.0f}"
-        if not 0 < self.paid_share < 1:
+        """Why some recent tokens of a miner without a log are not verified; None if all are, or `unpaid` says why."""
+        if self.log or not 0 < self.paid_share < 1:
             return None
         if not self.audited:
             return f"its latest work is {NOT_AUDITED}"
@@ -194,7 +174,7 @@ class Account:
         With a work log or full pay, this holds until its `streak` reaches five. Otherwise it holds if its audits show
         partial work, or are fewer than five.
         """
-        if self.log or self._earned_share == 1.0:
+        if self.log or (self.confirmed == 1.0 and not self.harmful):
             return self.streak < PROBATION
         return self.traces.traced or len(self.traces) < PROBATION
 
@@ -213,7 +193,8 @@ class Account:
         """
         if self.checks.hopeless and self.entries:
             return 0.0
-        if not self.log or self.streak < PROBATION or (self.stream and self.stream.suspicion.following_up):
+        is_suspected = self.stream and (self.stream.suspicion.following_up or self.stream.is_blank)
+        if not self.log or self.streak < PROBATION or is_suspected:
             return 1.0
         return 1 / (1 + self.streak)
 
@@ -231,10 +212,8 @@ class Account:
             return Trust()
         share = 0.0 if self.barred else self.confirmed
         if self.exact is not None and not self.is_weak:
-            share = min(share, max(0.0, 1 - PENALTY * (1 - self.exact)))
-        # Cheap checks can take the drift of a far faster miner for missing work; an exact check tells them apart.
-        is_cleared = self.exact == 1.0 and not self.is_weak and self.stream.doubts_only_the_amount
-        if self.stream and self.stream.suspicion.on_probation and not is_cleared:
+            share = min(share, after_penalty(self.exact))
+        if self.stream and self.stream.suspicion.on_probation:
             return Trust(share)
         return Trust(share, proven=self.streak >= PROBATION, history=share * min(1.0, self.streak / _ESTABLISHED))
 

@@ -6,8 +6,6 @@ a miner does, and whenever it leaves, it then expects no more credit than it has
 
 Credit is paid out in the middle of the period after its own. So B stays between a half and one and a half periods of
 work, and a miner that works steadily needs about one check in a period.
-
-Only arithmetic is used, in a fixed order, so every machine computes the same bits.
 """
 
 from dataclasses import dataclass, replace
@@ -47,7 +45,7 @@ class OpenCheck:
 
     round: int  # in which it was drawn
     stake: float  # the drawn order divided by its chance, and all credit since then
-    is_doubted: bool = False  # whether a cheap check has found no work since the draw
+    is_doubted: bool = False  # whether the cheap check of the drawn order has found a blank log
 
 
 @dataclass(frozen=True)
@@ -92,17 +90,13 @@ class Credit:
         check = self.check and replace(self.check, stake=max(0.0, self.check.stake + tokens))
         return replace(self, current=self.current + tokens, check=check)
 
-    def drawn(self, number: int, tokens: float) -> "Credit":
+    def drawn(self, number: int, tokens: float, *, is_doubted: bool = False) -> "Credit":
         """Return the credit with an order of `tokens` added, which round `number` has drawn for an exact check.
 
         The check replaces an open one. As in reservoir sampling, the step that is opened in the end is then equally
         likely to be any of those at stake, and a miner never has more than one upload to make.
         """
-        return replace(self.plus(tokens), check=OpenCheck(number, self.collateral + tokens))
-
-    def doubted(self) -> "Credit":
-        """Return the credit after a cheap check has found no work."""
-        return replace(self, check=self.check and replace(self.check, is_doubted=True))
+        return replace(self.plus(tokens), check=OpenCheck(number, self.collateral + tokens, is_doubted))
 
     def settled(self, loss: float) -> "Credit":
         """Return the credit after the open check has ended, and has cost `loss` tokens."""

@@ -1,7 +1,4 @@
-"""What the audits of a miner without a work log mean: the share of its text whose trace is in its contributions.
-
-Only arithmetic and square roots are used, in a fixed order, so every machine computes the same bits.
-"""
+"""What the audits of a miner without a work log mean: the share of its text whose trace is in its contributions."""
 
 import math
 from collections.abc import Sequence

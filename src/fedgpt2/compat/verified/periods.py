@@ -14,16 +14,16 @@ from dataclasses import replace
 
 from msgspec import UNSET
 
+from fedgpt2.compat.verified.account import Account, Loss
+from fedgpt2.compat.verified.accounts import add_round
+from fedgpt2.compat.verified.checks import PENALTY, exact_share
 from fedgpt2.protocol.pay import Opening, Period
 from fedgpt2.protocol.round_record import Check, RoundRecord
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.ranking.verified.account import Account, Loss
-from fedgpt2.validator.ranking.verified.accounts import add_round
-from fedgpt2.validator.ranking.verified.checks import PENALTY, exact_share
 from fedgpt2.validator.ranking.verified.credit import period_by_rounds
 from fedgpt2.validator.ranking.verified.traces import is_clear
 
-__all__ = ["accounts_at", "add_paid_round"]
+__all__ = ["accounts_at", "add_paid_round", "proven_by"]
 
 # A check at other weights confirms at most its squared cosine: a cheat gets that much from this share of the work at
 # the broadcast weights. The discount leaves room to count a cosine of 0.77 as all work.
@@ -148,8 +148,13 @@ def _proven_share(account: Account, check: Check | None) -> float:
         return min(account.confirmed, at_most) if is_clear(trace) else 0.0
     if check is None:
         return float(bool(account.log) and not account.checks.hopeless)
-    has_passed = account.log.judged[-1].passed and check.cosine >= _WEAK_NOISE
-    share = min(1.0, check.cosine * check.cosine / _WEAK_FULL) if has_passed else 0.0
+    return proven_by(check, has_passed=account.log.judged[-1].passed)
+
+
+def proven_by(check: Check, *, has_passed: bool) -> float:
+    """Return the share of a discounted order that its check at other weights shows; it may be negative."""
+    is_shown = has_passed and check.cosine >= _WEAK_NOISE
+    share = min(1.0, check.cosine * check.cosine / _WEAK_FULL) if is_shown else 0.0
     return 1 - (1 - share) / check.chance
 
 

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median_high, median_low
 
+from fedgpt2.compat.verified.checks import ALIGNMENT, KEPT, MISSES, PENALTY, Judged
 from fedgpt2.protocol.round_record import Check
-from fedgpt2.validator.ranking.verified.checks import ALIGNMENT, KEPT, MISSES, PENALTY, Judged
 from fedgpt2.validator.ranking.verified.sequential import Finding, Suspicion
 
 __all__ = ["Peer", "StreamHistory"]
@@ -69,6 +69,16 @@ class StreamHistory:
     def is_blank(self) -> bool:
         """Whether the miner is strongly suspected, and its newest check shows no sign of the assigned text."""
         return self.suspicion.is_strong and bool(self.judged) and self.judged[-1].check.cosine < 2 * _NOISE
+
+    @property
+    def blank(self) -> Suspicion:
+        """The suspicion of blank logs that today's rule takes over. It drops one that rests only on the amount."""
+        return self.suspicion if self.is_blank else Suspicion()
+
+    @property
+    def useless(self) -> Suspicion:
+        """The suspicion of useless answers that today's rule takes over."""
+        return self.suspicion if self.worthless else Suspicion()
 
     @property
     def doubts_only_the_amount(self) -> bool:

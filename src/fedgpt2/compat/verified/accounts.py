@@ -10,12 +10,12 @@ from statistics import median_high
 
 from msgspec import structs
 
+from fedgpt2.compat.verified.account import DIRECT_CREDIT, PROBATION, Account, Entry
+from fedgpt2.compat.verified.checks import FULL, FULL_IN_RELEASES, CheckHistory, Usual, usual_of
+from fedgpt2.compat.verified.streaming import Peer
 from fedgpt2.protocol.round_record import Check, MinerRecord, RoundRecord
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.ranking.verified.account import DIRECT_CREDIT, PROBATION, Account, Entry
-from fedgpt2.validator.ranking.verified.checks import FULL, FULL_IN_RELEASES, CheckHistory, Usual, usual_of
 from fedgpt2.validator.ranking.verified.sequential import CONVICTED
-from fedgpt2.validator.ranking.verified.streaming import Peer
 from fedgpt2.validator.ranking.verified.traces import is_clear
 
 __all__ = ["DIRECT_CREDIT", "PROBATION", "SEQUENTIAL", "Account", "Entry", "add_round", "usual_signal"]

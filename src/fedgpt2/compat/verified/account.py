@@ -1,0 +1,246 @@
+"""One miner's account: what its rounds have shown, and the pay and trust that follow from it (docs/pay.md).
+
+A miner's latest audit decides by what it is judged: the `checks` of its work log, those in `streaming` rounds, or the
+`traces` of its text. What the validator's own machine computes counts in full, without an audit.
+
+Only arithmetic and square roots are used, in a fixed order, so every machine computes the same bits.
+"""
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+
+from fedgpt2.compat.verified.checks import PENALTY, CheckHistory
+from fedgpt2.compat.verified.credit import Credit
+from fedgpt2.compat.verified.streaming import StreamHistory
+from fedgpt2.protocol.pay import NOT_AUDITED
+from fedgpt2.protocol.round_record import Trace
+from fedgpt2.types import Trust
+from fedgpt2.validator.ranking.verified.traces import Estimate, TraceHistory
+
+__all__ = ["DIRECT_CREDIT", "PROBATION", "Account", "Entry", "Loss"]
+
+DIRECT_CREDIT = 10  # the first revision that credits direct rounds in full, and tests for harm by Student's t
+PROBATION = 5  # `Account.streak` that ends a miner's probation
+_ESTABLISHED = 10  # and that lifts its bound on tokens
+_HARM_ROUNDS, _HARM = 5, -3.0  # fewest rounds, and the z-score of the effects below which a miner harms the model
+
+
+@dataclass(frozen=True)
+class Entry:
+    """One round in which a miner had an order."""
+
+    round: int
+    tokens: int  # 0 if its contribution was not admitted
+    fault: bool = False  # whether that was its own fault
+    trace: Trace | None = None
+    effect: tuple[float, float] | None = None  # its own, and the median one of the round; see `Evidence.effects`
+    credit: float | None = None  # tokens that it earned by its work log, less those that a check took back
+    direct: bool = False  # whether the validator's own machine computed the tokens, so that no audit applies to them
+
+
+@dataclass(frozen=True)
+class Loss:
+    """What checks have cost a miner since round 1, in a run that pays by periods."""
+
+    round: int  # of the last check that has cost anything
+    tokens: float
+    is_missing: bool = False  # whether that check lacked the miner's upload
+
+
+@dataclass(frozen=True)
+class Account:
+    """A miner's entries of the last `Ranking.memory` rounds, and its totals."""
+
+    entries: tuple[Entry, ...] = ()
+    orders: int = 0
+    admitted: int = 0
+    refusals: int = 0  # rounds lost by its own fault
+    streak: int = 0  # clear traces in a row; with a log, admitted rounds since the last check that failed
+    checks: CheckHistory = field(default_factory=CheckHistory)
+    total: float = 0.0  # verified tokens since round 1; below 0, a debt
+    pending: int = 0  # tokens that wait for the verdict of its first audits
+    stream: StreamHistory = field(default_factory=StreamHistory)  # at most one of this and `checks` has checks
+    checked: float = 0.0  # its largest order whose log has passed a check, in multiples of the host's order
+    revision: int = 0  # of the rule that ranked its last round
+    credit: Credit = field(default_factory=Credit)  # this and the following: only if the run pays by `periods`
+    exact: float | None = None  # share of the work that its last exact check found; None if that had no result
+    is_weak: bool = False  # whether its last order could not be checked exactly
+    loss: Loss | None = None
+    on_trust: float = 0.0  # credit of its orders without a work log since the last audit that clearly found work
+
+    @property
+    def log(self) -> CheckHistory | StreamHistory:
+        """The miner's recent checks of its work log; empty if its last audit was without a log."""
+        return self.stream or self.checks
+
+    @property
+    def tokens(self) -> int:
+        """The tokens assigned in the remembered rounds whose contributions were admitted."""
+        return sum(entry.tokens for entry in self.entries)
+
+    @property
+    def direct_tokens(self) -> int:
+        """The part of `tokens` that the validator's own machine computed, and that counts without an audit."""
+        return sum(entry.tokens for entry in self.entries if entry.direct)
+
+    def _with_direct(self, share: float) -> float:
+        """Return the verified share of all `tokens`: all `direct_tokens`, and the fraction `share` of the others."""
+        direct = self.direct_tokens
+        if not direct:
+            return share
+        return (direct + share * (self.tokens - direct)) / self.tokens
+
+    @cached_property
+    def traces(self) -> TraceHistory:
+        """The audits of the remembered rounds without a log."""
+        return TraceHistory([(entry.tokens, entry.trace) for entry in self.entries if entry.trace])
+
+    @property
+    def audited(self) -> bool:
+        """Whether the account still remembers an audit of the miner, with or without a work log."""
+        return bool(self.log or self.traces)
+
+    @property
+    def estimate(self) -> Estimate:
+        """The share of its assigned tokens that the miner has computed, with an interval; all from 0 to 1."""
+        if self.log:
+            shares = self.log.shares
+            found = Estimate(math.fsum(shares) / len(shares), min(shares), max(shares))
+        else:
+            found = self.traces.estimate
+        return Estimate(self._with_direct(found.share), self._with_direct(found.low), self._with_direct(found.high))
+
+    @property
+    def confirmed(self) -> float:
+        """The share of a further round's tokens that the miner is credited with, by its audits so far."""
+        if self.stream:
+            return self.stream.confirmed
+        return self.checks.earned(checked=False) if self.checks else self.traces.share
+
+    @cached_property
+    def harmful(self) -> bool:
+        """Whether the miner's recent contributions raise the loss on held-out text, and more than the median one does.
+
+        Both must hold by at least three standard errors, over five or more measured rounds.
+        """
+        effects = [entry.effect for entry in self.entries if entry.effect]
+        series = ([own for own, _ in effects], [own - usual for own, usual in effects])
+        if len(effects) < _HARM_ROUNDS:
+            return False
+        limit = _HARM
+        if self.revision >= DIRECT_CREDIT:
+            # Few rounds estimate their own scatter poorly: by five, one in 50 miners without any effect would reach
+            # the plain limit. This approximates the quantile of Student's t that is as rare as that z-score.
+            degrees = len(effects) - 1
+            limit *= degrees / (degrees - 2)
+        return all(_is_below(each, limit) for each in series)
+
+    @property
+    def barred(self) -> bool:
+        """Whether the miner's orders earn nothing, because it is `harmful` or its checked answers are `worthless`."""
+        return self.harmful or self.log.worthless
+
+    @cached_property
+    def paid_share(self) -> float:
+        """The share of its `tokens` that the miner is paid for."""
+        return self._with_direct(self._earned_share)
+
+    @cached_property
+    def _earned_share(self) -> float:
+        """The paid share, 0 to 1, of the miner's recent tokens, not counting those that it computed as the host."""
+        if self.barred:
+            return 0.0
+        otherwise = self.traces.share if self.traces else self.confirmed
+        if all(entry.credit is None for entry in self.entries):
+            return otherwise
+        ordered = [entry for entry in self.entries if not entry.direct]
+        earned = (otherwise * entry.tokens if entry.credit is None else entry.credit for entry in ordered)
+        return max(0.0, math.fsum(earned)) / (self.tokens - self.direct_tokens)
+
+    @property
+    def unpaid(self) -> str | None:
+        """Why the miner gets no pay in a run with audits; None if it gets some."""
+        if self.direct_tokens:
+            return None
+        reasons = (
+            (not self.tokens, "none of its recent contributions was admitted"),
+            (not self.audited, NOT_AUDITED),
+            (not self.log and not self.traces.traced, "audits find no trace of its assigned text"),
+            (self.harmful, "its contributions raise the loss on held-out text"),
+            (self.log.worthless, "its contributions do not lower the loss on its assigned text"),
+            (not self.paid_share, "failed checks of its work log outweigh its recent work"),
+        )
+        return next((words for holds, words in reasons if holds), None)
+
+    @property
+    def shortfall(self) -> str | None:
+        """Why some of its recent tokens do not count as verified; None if all do, or `unpaid` says why."""
+        losses = [(each.round, each.tokens - each.credit) for each in self.entries if each.credit is not None]
+        if rounds := [number for number, tokens in losses if tokens]:
+            lost = math.fsum(tokens for _, tokens in losses)
+            return f"failed checks, the last in round {rounds[-1]}, have lately cost {lost:,.0f}"
+        if not 0 < self.paid_share < 1:
+            return None
+        if not self.audited:
+            return f"its latest work is {NOT_AUDITED}"
+        return f"audits find only {self.paid_share:.0%} of its recent work"
+
+    @property
+    def doubt(self) -> bool:
+        """Whether more audits could change the miner's pay.
+
+        With a work log or full pay, this holds until its `streak` reaches five. Otherwise it holds if its audits show
+        partial work, or are fewer than five.
+        """
+        if self.log or self._earned_share == 1.0:
+            return self.streak < PROBATION
+        return self.traces.traced or len(self.traces) < PROBATION
+
+    @property
+    def idle(self) -> bool:
+        """Whether at least five audits have together found no trace of work, and the last one no clear trace either."""
+        return not (self.traces.traced or self.doubt or self.streak)
+
+    @property
+    def chance(self) -> float:
+        """The minimum probability that the miner's next work log is checked.
+
+        It is 1 on probation or right after a suspicious check, and otherwise 1 / (1 + `streak`), at which a cheat risks
+        what it could win. It is 0 if the miner's last eight checks, all outside streaming rounds, have earned nothing,
+        until it has been away for `Ranking.memory` rounds.
+        """
+        if self.checks.hopeless and self.entries:
+            return 0.0
+        if not self.log or self.streak < PROBATION or (self.stream and self.stream.suspicion.following_up):
+            return 1.0
+        return 1 / (1 + self.streak)
+
+    @property
+    def trust(self) -> Trust:
+        """The miner's weight in the next aggregate, whether it has passed probation, and how long it has done well.
+
+        The weight is `confirmed`, less after an exact check that has failed, and 0 if the miner is `barred`. Without a
+        work log, it is 0 from an audit that finds no work until one that clearly does, and otherwise 1 while a
+        newcomer's first audits are inconclusive.
+        """
+        if not self.log and self.traces.missed:
+            return Trust(share=0.0)
+        if not self.log and self.traces.undecided:
+            return Trust()
+        share = 0.0 if self.barred else self.confirmed
+        if self.exact is not None and not self.is_weak:
+            share = min(share, max(0.0, 1 - PENALTY * (1 - self.exact)))
+        # Cheap checks can take the drift of a far faster miner for missing work; an exact check tells them apart.
+        is_cleared = self.exact == 1.0 and not self.is_weak and self.stream.doubts_only_the_amount
+        if self.stream and self.stream.suspicion.on_probation and not is_cleared:
+            return Trust(share)
+        return Trust(share, proven=self.streak >= PROBATION, history=share * min(1.0, self.streak / _ESTABLISHED))
+
+
+def _is_below(values: Sequence[float], limit: float) -> bool:
+    """Whether the mean of `values`, in units of its standard error, is below `limit`."""
+    mean = math.fsum(values) / len(values)
+    variance = math.fsum((value - mean) * (value - mean) for value in values) / (len(values) - 1)
+    return mean < limit * math.sqrt(variance / len(values))
