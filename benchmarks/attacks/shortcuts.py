@@ -11,7 +11,7 @@ from functools import cache, partial
 import numpy as np
 import torch
 from torch import Tensor
-from torch.nn.functional import cross_entropy
+from torch.nn.functional import cross_entropy, one_hot
 
 from fedgpt2.config import PRESETS
 from fedgpt2.data.tokens import Tokens
@@ -26,6 +26,8 @@ _SCALE = PRESETS["scale"]
 _FLOPS = _SCALE.spec().flops(_SCALE.block_size)
 _HEAD = 6 * _SCALE.spec().count("embedding") / _FLOPS  # shares of the computing
 _MATRICES = 6 * _SCALE.spec().count("matrix") / _FLOPS
+_LIKELY = 1 / 16  # share of the vocabulary that the approximate head computes
+_CUTS = (2, 4, 8, 16, 32, 64)  # of the narrower networks; the last leaves one unit of each attention
 
 
 @dataclass
@@ -58,6 +60,14 @@ def _beginnings(share: float, cheat: Cheat, weights: Tensor, windows: Tokens) ->
     return cheat.gradient(weights, windows[:, : round(share * (windows.shape[1] - 1)) + 1])
 
 
+def _logits(model: Network, tokens: Tensor, places: Tensor) -> Tensor:
+    """Return the logits [n * p, vocabulary] of a pass over only the `places` [p] of `tokens` [n, t]."""
+    hidden = model.wte(tokens[:, places]) + model.wpe(places)
+    for block in model.h:
+        hidden = block(hidden)
+    return (model.ln_f(hidden) @ model.head.T).flatten(0, 1)
+
+
 def _with_gaps(cheat: Cheat, weights: Tensor, windows: Tokens) -> Tensor:
     """Leave out the last quarter of each half of a sequence, in both passes; the other tokens keep their positions."""
     half = (windows.shape[1] - 1) // 2
@@ -67,11 +77,7 @@ def _with_gaps(cheat: Cheat, weights: Tensor, windows: Tokens) -> Tensor:
     model = _network(cheat.shape).bind(FlatState(gradient.schema, weights))
     model.bind_grads(gradient)
     with torch.enable_grad():
-        hidden = model.wte(tokens[:, places]) + model.wpe(places)
-        for block in model.h:
-            hidden = block(hidden)
-        logits = model.ln_f(hidden) @ model.head.T
-        cross_entropy(logits.flatten(0, 1), tokens[:, places + 1].flatten()).backward()
+        cross_entropy(_logits(model, tokens, places), tokens[:, places + 1].flatten()).backward()
     model.bind_grads(None)
     return gradient.flat
 
@@ -91,13 +97,33 @@ def _without(roles: Sequence[TensorRole], cheat: Cheat, weights: Tensor, windows
     return gradient.flat
 
 
-def _narrow(cheat: Cheat, weights: Tensor, windows: Tokens) -> Tensor:
+def _with_approximate_head(cheat: Cheat, weights: Tensor, windows: Tokens) -> Tensor:
+    """Compute only the logits of each target and of the tokens that are most frequent in the sequences."""
+    tokens = torch.from_numpy(windows.astype(np.int64))
+    targets = tokens[:, 1:].flatten()
+    vocabulary = cheat.shape.vocab_size
+    frequent = targets.bincount(minlength=vocabulary).topk(round(_LIKELY * vocabulary) - 1).indices
+    gradient = FlatState(cheat.shape.schema())
+    model = _network(cheat.shape).bind(FlatState(gradient.schema, weights))
+    model.bind_grads(gradient)
+    with torch.enable_grad():
+        logits = _logits(model, tokens, torch.arange(tokens.shape[1] - 1))
+        is_kept = one_hot(targets, vocabulary).bool().index_fill_(1, frequent, value=True)
+        cross_entropy(logits.masked_fill(~is_kept, -torch.inf), targets).backward()
+    model.bind_grads(None)
+    return gradient.flat
+
+
+def _narrow(cut: int, cheat: Cheat, weights: Tensor, windows: Tokens, *, exact_head: bool) -> Tensor:
+    """Keep one in `cut` of the units of each attention and MLP."""
     spec = cheat.shape.spec()
     kept = FlatState(spec.schema, torch.ones_like(weights))
     for name in spec.names("matrix"):
         if (tensor := spec.tensors[name]).residual:
-            kept.views[name].chunk(2, 1 - tensor.output_axis)[1].zero_()
-    return cheat.gradient(weights * kept.flat, windows).mul_(kept.flat)
+            for dropped in kept.views[name].chunk(cut, 1 - tensor.output_axis)[1:]:
+                dropped.zero_()
+    gradient = cheat.gradient if exact_head else partial(_with_approximate_head, cheat)
+    return gradient(weights * kept.flat, windows).mul_(kept.flat)
 
 
 def _old_weights(cheat: Cheat, weights: Tensor, windows: Tokens) -> Tensor:
@@ -124,6 +150,13 @@ def _of_each_sequence(share: float, words: str) -> Shortcut:
     return Shortcut(f"{words} of each sequence", share, partial(_beginnings, share))
 
 
+def _of_the_width(cut: int, *, exact_head: bool) -> Shortcut:
+    """Count a part of an attention head as a part of its cost, which favours the cheat."""
+    words = f"a network of 1/{cut} of the width" + ("" if exact_head else ", with the approximate head")
+    head = _HEAD if exact_head else _LIKELY * _HEAD
+    return Shortcut(words, head + (1 - _HEAD) / cut, partial(_narrow, cut, exact_head=exact_head))
+
+
 SHORTCUTS: Mapping[str, Shortcut] = {
     HONEST: _of_each_sequence(1.0, "all"),
     "63/64": _of_each_sequence(63 / 64, "63/64"),
@@ -137,7 +170,8 @@ SHORTCUTS: Mapping[str, Shortcut] = {
     "half of the sequences": Shortcut("half of the sequences", 1 / 2, _half_of_sequences),
     "no embedding": Shortcut("no gradient for the embedding", 1 - _HEAD / 3, partial(_without, ("embedding", "head"))),
     "no matrices": Shortcut("no gradient for the blocks' matrices", 1 - _MATRICES / 3, partial(_without, ("matrix",))),
-    "narrow": Shortcut("the gradient of a network of half the width", (1 + _HEAD) / 2, _narrow),
+    **{f"width 1/{cut}": _of_the_width(cut, exact_head=True) for cut in _CUTS},
+    **{f"width 1/{cut}, head": _of_the_width(cut, exact_head=False) for cut in _CUTS},
     "old weights": Shortcut("the gradient at the previous round's weights", 1.0, _old_weights),
     "repeated": Shortcut("only the first of eight sequences", 1 / 8, _repeated),
     "copied": Shortcut("nothing, and sends the gradient of other text", 0.0, _other_text),
