@@ -20,6 +20,13 @@ class Period(Struct, frozen=True):
     number: Natural = 0  # of the period to which new credit belongs
     paid_from: Natural = 0  # the present payout has the credit from this period on; earlier credit was paid before
     paid_until: Natural = 0  # the credit of this period and of later ones is unpaid
+    # The miners whose checks were open when the present payout was made. A round that was under way then, or a crash,
+    # can change that in the accounts, but not on the chain. Unset: the accounts decide.
+    held_back: tuple[Hotkey, ...] | UnsetType = UNSET
+
+    def holds_back(self, miner: Hotkey) -> bool | None:
+        """Whether the present payout leaves out a `miner` for an open check; None if its account decides that."""
+        return None if self.held_back is UNSET else miner in self.held_back
 
 
 class Draw(Struct, frozen=True):

@@ -16,7 +16,7 @@ from fedgpt2.protocol.round_record import Trace
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.validator.miners.epoch_pay import EpochPay, stored_payout
-from fedgpt2.validator.ranking.table import advance, no_evidence, ranks
+from fedgpt2.validator.ranking.table import advance, doubts_in, no_evidence, ranks
 from fedgpt2.validator.run.summary import RankingState
 from tests.support.records import miner_record, round_record
 
@@ -269,7 +269,7 @@ async def test_credit_stays_unpaid_until_the_middle_of_the_next_epoch(validator,
     await validator.run(1.5, POLL)
     assert validator.ranking.period.paid_until == 3 * chain.tempo
     await validator.poll()
-    assert structs.astuple(validator.ranking.period) == (4 * chain.tempo, 3 * chain.tempo, 4 * chain.tempo)
+    assert structs.astuple(validator.ranking.period) == (4 * chain.tempo, 3 * chain.tempo, 4 * chain.tempo, ())
 
 
 async def test_a_run_that_begins_late_in_an_epoch_pays_its_first_rounds_with_the_next(validator, chain):
@@ -416,3 +416,25 @@ def test_a_damaged_entry_is_not_taken_for_a_new_run(validator):
     validator.ledger.set_meta({"payout": "{"})
     with pytest.raises(RunDirectoryError, match="last payout is damaged"):
         validator.restart()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("was_open", [False, True])
+async def test_a_check_that_a_late_round_or_a_crash_opens_or_ends_neither_repeats_nor_loses_pay(validator, was_open):
+    first, second = validator.miners[:2]
+
+    def passed():
+        drawn_in = doubts_in(validator.ranking.table).open_checks[first]
+        return {"openings": (Opening(first, drawn_in, "uploaded", cosine=1.0),)}
+
+    await validator.poll()
+    validator.round(1000, 1000, draws=draws(first) if was_open else ())
+    await validator.run(1.4)
+    before_payout = validator.ranking.period
+    await validator.run(0.6)
+    validator.restart()
+    validator.round(1000, 1000, period=before_payout, **(passed() if was_open else {"draws": draws(first)}))
+    validator.round(1000, 1000, **({} if was_open else passed()))
+    credit = {line.hotkey: line.credit for line in ranks(validator.ranking.table)}
+    assert validator.paid()[first] == pytest.approx(0 if was_open else 0.5, abs=1e-3)
+    assert credit == {first: 3000 if was_open else 2000, second: 2000}

@@ -24,7 +24,7 @@ from fedgpt2.system.storage.files import exclusive
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.miners.arrears import Arrears, shares_of
 from fedgpt2.validator.miners.payouts import Payout, are_cleared, epochs_of_a_payout, payout_weights
-from fedgpt2.validator.ranking.table import payout, pays_by_period, ranks
+from fedgpt2.validator.ranking.table import doubts_in, payout, pays_by_period, ranks
 from fedgpt2.validator.run.settings import has_checkpoint
 from fedgpt2.validator.run.summary import RankingState, read_rounds
 
@@ -82,7 +82,9 @@ class EpochPay:
         if self._payout.may_end(held, has_open_checks=self._at_stake() > 0):
             self._report_overpay(held)
             arrears = self._arrears_after(self._payout, held)
-            await self._store(replace(self._payout.next(is_last=self._is_over), arrears=arrears))
+            period = self._payout.next(is_last=self._is_over).period
+            checked = tuple(doubts_in(self._ranking.table).open_checks)
+            await self._store(Payout(replace(period, held_back=checked), arrears=arrears))
         shares = shares_of(self._claims(held))
         is_training = has_rounds and not self._is_over
         waiting = self._waiting(held) if shares or is_training else set()

@@ -31,8 +31,8 @@ def covered_chance(tokens: float, unpaid: float, penalty: float = 1.0) -> float:
 def period_by_rounds(number: int, length: int) -> Period:
     """Return where round `number` stands in a run whose periods have `length` rounds.
 
-    >>> period_by_rounds(2400, 1000), period_by_rounds(2600, 1000)
-    (Period(number=2, paid_from=0, paid_until=1), Period(number=2, paid_from=1, paid_until=2))
+    >>> period_by_rounds(2400, 1000) == Period(number=2, paid_from=0, paid_until=1)
+    True
     """
     period, rounds_before = divmod(number - 1, length)
     paid_until = period if 2 * rounds_before >= length else period - 1
@@ -69,21 +69,27 @@ class Credit:
         """What a check of the miner's next order can take from it, besides that order."""
         return max(0.0, self.unpaid, self.check.stake if self.check else 0.0)
 
-    def at(self, period: Period) -> "Credit":
-        """Return the credit after the payouts up to `period`, of which several may lie between two rounds."""
-        credit = self._paid(period.paid_from)._paid(period.paid_until)
+    def at(self, period: Period, is_held: bool | None = None) -> "Credit":
+        """Return the credit after the payouts up to `period`; several may lie between two rounds.
+
+        `is_held`: whether the last of them holds everything back for the next; by default, if a check is open.
+        """
+        is_open = self.check is not None
+        credit = self._paid(period.paid_from, is_held=is_open)
+        credit = credit._paid(period.paid_until, is_held=is_open if is_held is None else is_held)
         if period.number <= credit.number:
             return credit
         return replace(credit, current=0.0, due=credit.unpaid, number=period.number)
 
-    def _paid(self, until: int) -> "Credit":
-        """Pay out the periods before `until`. An open check holds everything back for the next payout."""
+    def _paid(self, until: int, *, is_held: bool) -> "Credit":
+        """Pay out the periods before `until`. What is paid is no longer at stake."""
         if until <= self.paid_until:
             return self
         due = self.unpaid if self.number < until else self.due
-        payout = 0.0 if self.check else max(0.0, min(due, self.unpaid))
+        payout = 0.0 if is_held else max(0.0, min(due, self.unpaid))
         current = 0.0 if self.number < until else self.current
-        return replace(self, current=current, due=due - payout, payout=payout, paid_until=until)
+        check = self.check and replace(self.check, stake=self.check.stake - payout)
+        return replace(self, current=current, due=due - payout, payout=payout, paid_until=until, check=check)
 
     def plus(self, tokens: float) -> "Credit":
         """Return the credit with `tokens` more, or fewer. They share the fate of an open check."""

@@ -36,7 +36,7 @@ _RISES = (0.35, 0.5)
 
 def accounts_at(accounts: Mapping[Hotkey, Account], period: Period) -> dict[Hotkey, Account]:
     """Return the accounts after all payouts up to `period`."""
-    return {hotkey: replace(account, credit=account.credit.at(period)) for hotkey, account in accounts.items()}
+    return {key: replace(each, credit=each.credit.at(period, period.holds_back(key))) for key, each in accounts.items()}
 
 
 def discount_of(account: Account, settings: Ranking) -> float:
