@@ -133,7 +133,8 @@ def _results(records: Sequence[RoundRecord], taken: dict[tuple[int, str], str]) 
             else:
                 found["checks"] = [_values(each, _CHECK) for each in (checks[hotkey], *honest[:_PEERS])]
             if opening := openings.get((record.round, hotkey)):
-                found["exact"] = [opening.cosine, opening.rise]
+                # This miner's weights are damaged by its earlier shortcuts, so the loss is judged by an honest one's.
+                found["exact"] = [opening.cosine, openings[record.round, honest[0].hotkey].rise]
             results[taken[record.round, hotkey]].append(found)
     return results
 
