@@ -49,7 +49,7 @@ async def run_rounds(
     With a `switch`, the rounds are direct ones while no other machine takes part.
     """
     attempt = await off_loop(ctx.directory.ledger.attempt)
-    await off_loop(ctx.checks.lead_after, ctx.directory.ledger.newest())
+    await off_loop(ctx.checks.lead_after, done, ctx.directory.ledger.records)
     watch = Watch(ctx.config, observer, short_answers=await off_loop(has_short_answers, ctx.corpus))
     rounds = _Rounds(ctx, observer, watch, done + 1, attempt, first_pause, switch)
     rounds.is_over = is_over(ctx.config, Position(done, ctx.workload.tokens))

@@ -6,7 +6,6 @@
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from itertools import islice
 from typing import NamedTuple
 
 import torch
@@ -97,9 +96,9 @@ class OpenChecks:
         self._rounds = range(0)  # from the first that it has seen to the last
         self._working: set[Hotkey] | None = None  # at a leader's start; a follower may excuse any miner
 
-    def lead_after(self, newest_first: Iterable[RoundRecord]) -> None:
-        """Excuse only the miners of the last rounds, or a cheat could come just for a restart. Blocking."""
-        last = islice(newest_first, _RECENT)
+    def lead_after(self, number: int, records_after: Callable[[int], Iterable[RoundRecord]]) -> None:
+        """Excuse only the miners of the last rounds to `number`, or a cheat could come for a restart. Blocking."""
+        last = records_after(max(0, number - _RECENT))
         self._working = {miner.hotkey for record in last for miner in record.miners if miner.admitted}
 
     def remember(self, number: int, digest: str, weights: FlatState, reach: float | None) -> None:
