@@ -30,6 +30,7 @@ def figures(record: Row) -> Row:
         "alone": _alone(record),
         "friends": _friends(record["friend"], record["groups"]["rows"]),
         "gpus": _gpus(record["two-miners"], record["four-miners"]),
+        "cheats_commit": " and ".join(sorted({record[scene]["commit"] for scene in ("gradients", "streaming")})),
         "cheats": _cheats([*record["gradients"]["cheats"], *record["streaming"]["cheats"]], record["attack"]),
     }
 
