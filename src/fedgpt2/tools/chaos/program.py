@@ -1,6 +1,7 @@
 """Run `fedgpt2 chaos`: start a federation, measure it with and without faults, and check what it has kept."""
 
 import asyncio
+import math
 import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -33,8 +34,10 @@ __all__ = ["run"]
 _INTERRUPTED = 130
 _START_SECONDS = 600.0  # time limit for the start of all programs on a busy machine
 _CALM = 0.2  # length of the time without faults, as a fraction of the time with faults
-_LEAST_CALM = 10.0  # seconds
+_LEAST_CALM = 15.0  # seconds
 _PART_SECONDS = 300.0  # after so many seconds with faults, the run is measured again without faults
+_SHORT_PART_SECONDS = 45.0  # the same in a short run, which has up to `_SHORT_PARTS` parts
+_SHORT_PARTS = 4
 _RECOVERY_ROUNDS = 2  # after faults, when all programs run again; they count as rounds with faults
 _FIRST_ROUNDS = 8  # not counted, because programs are slow at first, and planned orders grow
 _LAST_ROUNDS = 5  # without faults and with all miners
@@ -136,11 +139,15 @@ class _Chaos:
         seconds, first_term = 60.0 * settings.minutes, self._term
         planned = schedule(settings.seed, [VALIDATOR, *miners], seconds, settings.interval)
         planned = with_deaths(planned, settings.seed, settings.interval) if settings.followers else planned
-        parts = max(1, round(seconds / _PART_SECONDS))
-        calm, disturbed = [], []
+        # A machine's speed drifts by as much as the faults cost. So the baseline is spread over the whole run.
+        short_parts = min(_SHORT_PARTS, int(seconds / _SHORT_PART_SECONDS))
+        parts = max(1, short_parts, round(seconds / _PART_SECONDS))
+        stay_calm = partial(self._follow, max(_LEAST_CALM, _CALM * seconds / parts), self._stop.is_set)
+        calm = [await self._period(stay_calm())]
+        disturbed = []
         for start, end in pairwise(seconds * part / parts for part in range(parts + 1)):
-            calm.append(await self._period(self._follow(max(_LEAST_CALM, _CALM * (end - start)), self._stop.is_set)))
             disturbed.append(await self._period(self._disturb(planned, start, end)))
+            calm.append(await self._period(stay_calm()))
         self._check_time(self._rounds + 1)
         restarts = [spent for member in self._federation.members for spent in member.start_seconds[1:]]
         takeovers = self._term - first_term if settings.followers else None
@@ -161,10 +168,9 @@ class _Chaos:
         """Cause the faults from second `start` to `end` of the schedule, and wait until the run has recovered."""
         began, stopped = time.monotonic() - start, self._stop.is_set
         async with asyncio.TaskGroup() as faults:
-            for fault in planned:
-                if start <= fault.second < end:
-                    faults.create_task(self._cause(fault, began))
+            causing = [faults.create_task(self._cause(each, began)) for each in planned if start <= each.second < end]
             await self._follow(end - start, stopped)
+            await self._follow(math.inf, lambda: all(task.done() for task in causing))
         await self._follow(_END_SECONDS, lambda: stopped() or all(each.ready() for each in self._federation.members))
         recovered = self._rounds + _RECOVERY_ROUNDS
         await self._follow(_END_SECONDS, lambda: stopped() or self._rounds >= recovered)
