@@ -59,6 +59,17 @@ def test_norms_inner_products_and_projections_are_those_of_the_dense_form(seed, 
     assert_near(project(rows, KEY), project(dense, KEY))
 
 
+@settings(max_examples=12)
+@given(seed=seeds, count=st.sampled_from([0, 1, 300]), one_differs=st.booleans())
+def test_rows_with_the_same_positions_have_the_inner_products_of_the_dense_form(seed, count, one_differs):
+    rng = np.random.default_rng(seed)
+    positions = drawn(rng, count).positions
+    rows = [Sparse(positions.clone(), drawn(rng, count).values, D) for _ in range(3)]
+    rows += [drawn(rng, count)] * one_differs
+    exact = torch.stack([row.to_dense() for row in rows]).double()
+    assert_near(inner(rows, 2), exact[:2] @ exact.T)
+
+
 @pytest.mark.slow
 @settings(max_examples=12)
 @given(seed=seeds, f=st.integers(0, 2))

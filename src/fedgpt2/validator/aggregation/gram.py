@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedgpt2.model.state import blocks, device_norm, device_of, sum_products
-from fedgpt2.validator.aggregation.sparse import Row, Sparse, by_form, partial_grams
+from fedgpt2.validator.aggregation.sparse import Row, Sparse, by_form, partial_grams, without_common_zeros
 
 __all__ = ["Float64", "Mixtures", "gram", "inner", "inner_products", "median", "norm"]
 
@@ -184,9 +184,10 @@ def inner_products(
 ) -> Float64:
     """Compute the inner products of `rows[:first]` with all rows, [first, n]; each row is multiplied by its scale.
 
-    Sums are in `dtype` within a block, for two sparse rows always in fp32, and in float64 across blocks.
+    Sums are in `dtype` within a block, for sparse rows with different positions in fp32, and in float64 across blocks.
     """
-    (dense, sparse), found = by_form(rows), np.zeros((first, len(rows)))
+    dense, sparse = by_form(without_common_zeros(rows))
+    found = np.zeros((first, len(rows)))
     scales = np.ones(len(rows)) if scales is None else scales
     sparse = {i: row if scales[i] == 1.0 else row * float(scales[i]) for i, row in sparse.items()}
     if leading := [i for i in dense if i < first]:

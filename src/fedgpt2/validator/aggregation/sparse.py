@@ -21,7 +21,18 @@ from torch.nn.functional import embedding_bag
 
 from fedgpt2.model.state import FlatState
 
-__all__ = ["Matrix", "Row", "Sparse", "SparseMatrix", "by_form", "matrix", "partial_grams", "parts", "row_norms"]
+__all__ = [
+    "Matrix",
+    "Row",
+    "Sparse",
+    "SparseMatrix",
+    "by_form",
+    "matrix",
+    "partial_grams",
+    "parts",
+    "row_norms",
+    "without_common_zeros",
+]
 
 _TABLE = 1 << 22  # values of the table in `partial_grams`: 16 MiB, which stay in the CPU's cache; elsewhere at least d
 _AT_ONCE = 64  # parts into which a row is cut by one call
@@ -144,6 +155,20 @@ def by_form(rows: Sequence[Row]) -> tuple[dict[int, Tensor], dict[int, Sparse]]:
     """Return the dense rows and the sparse ones, each by their index."""
     dense = {i: row for i, row in enumerate(rows) if not isinstance(row, Sparse)}
     return dense, {i: row for i, row in enumerate(rows) if isinstance(row, Sparse)}
+
+
+def without_common_zeros(rows: Sequence[Row]) -> Sequence[Row]:
+    """Return rows with the same inner products: only their entries, if all have the same positions, as fragments do.
+
+    Rows on a GPU stay as they are, because the comparison would wait for it.
+    """
+    dense, sparse = by_form(rows)
+    if dense or any(row.device.type != "cpu" for row in rows):
+        return rows
+    positions = sparse[0].positions
+    if len(positions) and all(torch.equal(row.positions, positions) for row in sparse.values()):
+        return [row.values for row in sparse.values()]
+    return rows
 
 
 def parts(values: Row, edges: Sequence[int]) -> Callable[[int], Row]:
