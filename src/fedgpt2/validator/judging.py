@@ -39,6 +39,7 @@ __all__ = [
     "commit_round",
     "evaluate_latest",
     "evaluate_round",
+    "is_evaluated",
     "measure_round",
     "note_chores",
     "note_round",
@@ -100,12 +101,18 @@ def table_before(ctx: RunContext, aggregated: Aggregated) -> Table:
     return table.at(aggregated.period or period_by_rounds(aggregated.position.round, settings.period))
 
 
+def is_evaluated(ctx: RunContext, at: Position) -> bool:
+    """Whether the validation loss is measured after the round `at`, which is the last one that was noted."""
+    streaming = len(ctx.workload.leads)
+    return evaluation_due(ctx.config, at, ctx.first_pass, max(1, streaming))
+
+
 async def evaluate_round(ctx: RunContext, now: RoundState, at: Position) -> tuple[float | None, str | None]:
     """If it is due, compute the validation loss, keep the weights if they are the best, and let the model write a text.
 
     Returns None for both otherwise, or if stopped. Where the same device also trains, both are done more rarely.
     """
-    if ctx.stop.is_set() or not evaluation_due(ctx.config, at, ctx.first_pass):
+    if ctx.stop.is_set() or not is_evaluated(ctx, at):
         return None, None
     evaluation = ctx.training.evaluation
     best = ctx.training.best
@@ -157,7 +164,7 @@ def note_chores(ctx: RunContext, stepped: Stepped) -> None:
     if not checks.hosts or ctx.workload.stated_pause is not None:  # a simulation charges no chores
         return
     tokens = checks.gate_tokens + checks.tokens
-    if evaluation_due(ctx.config, stepped.position, ctx.first_pass):
+    if is_evaluated(ctx, stepped.position):
         tokens += evaluation_tokens(ctx.config, len(ctx.report))
     doubted = [hotkey for hotkey, chance in checks.log_chances.items() if chance >= 1 and hotkey not in checks.hosts]
     ctx.workload.add_chores(checks.hosts, tokens, doubted)

@@ -20,9 +20,10 @@ from fedgpt2.validator.audit.logs.short_answers import has_short_answers
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.direct.switch import Switch
 from fedgpt2.validator.exact_checks import await_uploads, pull_states
+from fedgpt2.validator.judging import is_evaluated
 from fedgpt2.validator.leading import Judged
 from fedgpt2.validator.miners.outage import FIRST_PAUSE, NoGradientError, NoQuorumError, Outage, attempt_after_refusal
-from fedgpt2.validator.plan.schedule import Position, evaluation_due, is_over, stops_early
+from fedgpt2.validator.plan.schedule import Position, is_over, stops_early
 from fedgpt2.validator.round import judge_round, lead_round, take_step
 from fedgpt2.validator.round_state import PendingRound, RoundState
 from fedgpt2.validator.run.notices import Watch, rate_notice, stalled_notice
@@ -239,11 +240,7 @@ def _best(ctx: RunContext) -> Best | None:
 def _may_stall(ctx: RunContext, at: Position) -> bool:
     """Whether the evaluation of a round could end the run, so that no further orders should leave before it."""
     best = _best(ctx)
-    return (
-        best is not None
-        and best.later + 1 >= ctx.config.run.patience
-        and evaluation_due(ctx.config, at, ctx.first_pass)
-    )
+    return best is not None and best.later + 1 >= ctx.config.run.patience and is_evaluated(ctx, at)
 
 
 def _report_stall(ctx: RunContext, observer: Observer) -> bool:

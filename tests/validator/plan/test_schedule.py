@@ -172,6 +172,18 @@ def test_earlier_fine_tuning_keeps_its_defaults(version):
     assert learning_rate(config, Position(50, 10**6, 8192)) == 1e-5
 
 
+@pytest.mark.parametrize("machines", [2, 3, 4])
+def test_a_group_is_evaluated_at_the_times_of_one_machine_until_the_text_repeats(machines):
+    config = flags("--model.init x --run.patience 3")
+    rounds = [*positions(machines * 1000, 2000)]
+    epoch = rounds[999].after + 1
+    alone = [at.round for at in positions(1000, 1000) if evaluation_due(config, at, epoch)]
+    later = [at.round for at in rounds[1000:] if evaluation_due(config, at, epoch)]
+    assert alone
+    assert later
+    assert [at.round for at in rounds if evaluation_due(config, at, epoch, machines)] == alone + later
+
+
 def test_the_first_pass_over_a_text_needs_few_evaluations():
     config = flags("--model.init x --run.patience 3")
     evaluated = [at.after // 1024 for at in positions(1024, 192) if evaluation_due(config, at, first_pass=100_000)]

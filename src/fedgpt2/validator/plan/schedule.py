@@ -106,7 +106,7 @@ def max_order_windows(config: ValidatorConfig) -> int:
     return config.data.windows or max(1, _full_round(config) // seq_len)
 
 
-def evaluation_due(config: ValidatorConfig, at: Position, first_pass: int = 0) -> bool:
+def evaluation_due(config: ValidatorConfig, at: Position, first_pass: int = 0, machines: int = 1) -> bool:
     """Whether the validation loss is measured after the round `at`.
 
     That is after the last round, and every `--run.eval_every` rounds. Without that setting it is every 16 full batches,
@@ -114,11 +114,16 @@ def evaluation_due(config: ValidatorConfig, at: Position, first_pass: int = 0) -
     first, because a small data set is soon learnt by heart.
     `first_pass`: the tokens of an epoch if evaluations take time from training, otherwise 0. The more frequent ones
     then begin after that epoch, and all are spaced to cost a twentieth of the work, but at most an epoch apart.
+    `machines`: how many train. In that epoch, they are evaluated at about the times at which one alone would be,
+    because one does all evaluations, and nothing is learnt by heart yet.
     """
     if is_over(config, at):
         return True
     if config.run.eval_every:
         return at.round % config.run.eval_every == 0
+    if at.after < first_pass:
+        before = at.before // machines
+        at = Position(at.round, before, at.after // machines - before)
     every = _EVALUATE * _full_round(config)
     # half of the bit length is the number of digits in base four
     has_quadrupled = (at.after.bit_length() + 1) // 2 > (at.before.bit_length() + 1) // 2
