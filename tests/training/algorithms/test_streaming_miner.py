@@ -153,6 +153,23 @@ def test_local_steps_have_the_typed_settings(core, order, settings):
     torch.testing.assert_close(start().flat - core.out.flat, plain_loop(TEXT[1, :4], **settings))
 
 
+@pytest.mark.parametrize(
+    ("preset", "settings", "eps"),
+    [
+        ("nano", {}, 5e-6),
+        ("nano", {"batch": 81_920}, 5e-7),
+        ("nano", {"eps": 1e-9}, 1e-9),
+        ("nano", {"name": "adamw"}, 1e-8),
+        ("scale", {"name": "muon_whitened"}, 1e-8),
+    ],
+)
+def test_miners_damp_rare_tokens_only_in_a_large_whitened_embedding(preset, settings, eps):
+    config = resolve(ValidatorConfig(model=Model(preset), optimizer=Optimizer(**settings)))
+    plan = PlanRecord(limit="time", streaming=STREAM)
+    stated = algorithm_of(config, plan).instructions(config, plan, RATE).optimizer
+    assert Optimizer(**stated).eps == pytest.approx(eps, rel=0.05)
+
+
 def test_only_miners_that_announce_it_get_the_settings(order):
     assert "optimizer" not in order(1, clip=0.5, miner=replace(MINER, reads_optimizer=False)).ext
 

@@ -41,7 +41,7 @@ from typing import TYPE_CHECKING, cast
 from msgspec import UNSET, structs, to_builtins
 
 from fedgpt2.config import Optimizer
-from fedgpt2.config.conditions import may_stream, streaming_obstacle
+from fedgpt2.config.conditions import MOSTLY_EMBEDDING, may_stream, streaming_obstacle
 from fedgpt2.config.table import RunConfig
 from fedgpt2.errors import Reason, Refused, UsageError
 from fedgpt2.protocol.messages import Assignment, Order
@@ -61,6 +61,7 @@ if TYPE_CHECKING:
 __all__ = ["Streaming"]
 
 _MEMORY = 0.8  # of a miner's momentum, in passes over the fragments; a longer one would outlast the updates
+_EPS_TOKENS = 0.04  # Adam's epsilon times the batch size; five times as much also slows the seen tokens
 _MAX_REACH = 3e38  # finite in fp32
 _BUFFERS = 6  # own weights, their origin, the residual, Adam's two moments, and temporary values of a step or fragment
 
@@ -105,7 +106,7 @@ class Streaming(Algorithm):
             ext={"stream": to_builtins(_request(config.optimizer, stream, rate))},
             next_tokens=stream.next_tokens,
             answer_codec=stream.answers.name,
-            optimizer=self.miner_settings(config),
+            optimizer=_damping(config) | self.miner_settings(config),
         )
 
     def miner_settings(self, config: RunConfig) -> dict[str, object]:
@@ -318,6 +319,17 @@ def _sequences(text: Assignment, round: int) -> tuple[Hashable, ...]:
             (text.manifest, buffer, place) for buffer, start, stop in text.sequences for place in range(start, stop)
         )
     return tuple((text.manifest, round, text.slot, place) for place in range(sum(map(len, text.windows))))
+
+
+def _damping(config: RunConfig) -> dict[str, object]:
+    """Return the miners' default `eps` if the model is mostly a whitened embedding; otherwise nothing.
+
+    A token that a miner has not seen has a tiny gradient, which Adam would enlarge to a full step. Such steps undo what
+    the other miners learn about it. Epsilon damps them; like a rare token's gradient, it falls with the batch size.
+    """
+    if config.optimizer.name != "muon_whitened" or not MOSTLY_EMBEDDING.holds(config):
+        return {}
+    return {"eps": _EPS_TOKENS / config.optimizer.batch}
 
 
 def _request(optimizer: Optimizer, stream: StreamRecord, rate: float) -> StreamRequest:
