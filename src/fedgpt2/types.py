@@ -48,6 +48,8 @@ class Trust(Struct, frozen=True):
     proven: bool = False  # whether its probation is over
     history: float = 0.0  # 0 to 1: how far the planner's bound on its share of a round's tokens is lifted
     invited: bool = False  # whether it is a host's friend, which the aggregation treats as proven from the start
+    is_host: bool = False  # whether its contribution is the one with which those of friends are compared
+    required_agreement: float | None = None  # a friend's contribution has no weight below this cosine with the host's
 
 
 @dataclass(frozen=True)

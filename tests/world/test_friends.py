@@ -15,6 +15,7 @@ from fedgpt2.validator.audit.friends import draw_friend_checks, mean_check_share
 from fedgpt2.validator.ranking.rule import Doubts
 from tests.support.platforms import needs_world
 from tests.world import invariants
+from tests.world.library import Line
 from tests.world.machines import kind_of, play
 from tests.world.test_groups import together, why_idle
 
@@ -22,15 +23,31 @@ pytestmark = [needs_world, pytest.mark.usefixtures("short_samples")]
 
 SPEED = 128  # tokens a second
 SECONDS = {1: 320, 3: 190}  # by the number of friends, for about 150 rounds
+SHORT = 160  # seconds, for about 70 rounds of pretraining with one friend
+ATTACKS = {  # the factors on a contribution's values, from normal noise and the round's number
+    "noise": lambda noise, _: noise,
+    "flip": lambda *_: -1,
+    "noise in odd rounds": lambda noise, number: noise if number % 2 else 1,
+    "large noise with signal": lambda noise, _: 10 + 17 * noise,
+}
 
 
-def start(world, library, n_friends):
-    """Return a host and its friends, which stream with Muon."""
+def start(world, library, n_friends, job="toy"):
+    """Return a host and its friends, which stream with Muon. The `job` "nano" is the toy with the warm-up of nano."""
     batch = {"optimizer.batch": 512, "optimizer.first_batch": 512}
     data = {"data.source": library.text(), "data.share": True, "run.eval_windows": 32}
     flags = {"model.preset": "1x1x32x16x300", "round.streaming": "on", "direct": "on"} | batch | data
-    host = world.machine("host", SPEED, link=4).train(flags)
-    return host, [world.machine(f"friend{number}", SPEED).join(host) for number in range(n_friends)]
+    speed = SPEED
+    consent = {}
+    if job == "nano":
+        flags["optimizer.warmup_exchanges"] = 2
+    elif job == "lora":
+        del flags["model.preset"]
+        flags |= library.flags(Line("lora", characters=200_000)) | {"run.eval_windows": 16}
+        speed = 2 * SPEED
+        consent = {"base.allow": [flags["model.init"]]}
+    host = world.machine("host", speed, link=4).train(flags)
+    return host, [world.machine(f"friend{number}", speed).join(host, consent) for number in range(n_friends)]
 
 
 async def progress(host, seconds):
@@ -45,13 +62,13 @@ def answers_of(hotkey, records):
 
 
 def corrupt(friend, attack, log):
-    """Let a friend compute as before, but send noise of the same size or flipped signs, with a true or false log."""
+    """Let a friend compute as before, but send what one of the `ATTACKS` makes of it, with a true or false log."""
     encode = HonestEncoder.encode
 
     def corrupted(encoder, order, work_id, result, gradient):
         if order.receiver == friend.hotkey:
             values = gradient.flat
-            values.mul_(-1 if attack == "flip" else values.clone().normal_(generator=friend.noise))
+            values.mul_(ATTACKS[attack](values.clone().normal_(generator=friend.noise), order.round))
             if log == "false" and result.log is not None:
                 result = replace(result, log=np.random.default_rng(order.round).normal(size=result.log.shape))
         return encode(encoder, order, work_id, result, gradient)
@@ -64,7 +81,9 @@ def honest(library, tmp_path_factory):
     """Returns for a number of honest friends the host, its progress, and the calls that drew its checks."""
 
     @cache
-    def played(n_friends, seconds):
+    def played(n_friends, seconds, job="toy"):
+        if job == "lora":
+            library.flags(Line("lora"))  # trains the base, which cannot be done within another world
         calls = []
 
         def noting(*args, **kwargs):
@@ -74,7 +93,7 @@ def honest(library, tmp_path_factory):
 
         async def scene(world):
             world.patches.enter_context(mock.patch.object(leading, "draw_friend_checks", noting))
-            host, _ = start(world, library, n_friends)
+            host, _ = start(world, library, n_friends, job)
             return host, await progress(host, seconds), calls
 
         return play(scene, tmp_path_factory.mktemp("honest"), log=print)
@@ -139,3 +158,36 @@ def test_a_harmful_friend_loses_its_weight_and_the_run_keeps_its_progress(
     assert "audits" in why_idle(harmful)
     assert all(miner.weight for friend in others for miner in answers_of(friend.hotkey, rounds))
     assert kept >= 0.95 * without_it
+
+
+LONG_WARM_UP = pytest.mark.xfail(reason="keeps 94.9 %: the group's warm-up of nine exchanges costs 3 %", strict=True)
+
+
+@pytest.mark.parametrize(
+    ("job", "attack", "most_with_weight"),
+    [
+        pytest.param("toy", "noise", 2, marks=[pytest.mark.slow(ci=False), LONG_WARM_UP]),
+        pytest.param("nano", "noise", 2, marks=pytest.mark.slow),
+        pytest.param("nano", "flip", 2, marks=pytest.mark.slow(ci=False)),
+        pytest.param("nano", "noise in odd rounds", 5, marks=pytest.mark.slow),
+        pytest.param("toy", "large noise with signal", np.inf, marks=pytest.mark.slow),
+        pytest.param("lora", "noise", 2, marks=pytest.mark.slow(ci=False)),
+        pytest.param("lora", "flip", 2, marks=pytest.mark.slow(ci=False)),
+    ],
+)
+def test_a_short_run_keeps_its_progress_if_its_only_friend_turns_harmful(
+    run, library, honest, job, attack, most_with_weight
+):
+    _, alone, _ = honest(0, SHORT, job)
+
+    async def scene(world):
+        host, (friend,) = start(world, library, 1, job)
+        await together(host, friend, 20)
+        corrupt(friend, attack, "true")
+        first = len(host.records)
+        return await progress(host, SHORT), host.records[first:], friend
+
+    kept, rounds, harmful = run(scene)
+    assert kept >= 0.95 * alone
+    assert sum(miner.weight > 0 for miner in answers_of(harmful.hotkey, rounds)) <= most_with_weight
+    assert sum(len(record.evidence.checks or ()) for record in rounds) <= 4

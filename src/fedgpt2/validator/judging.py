@@ -47,7 +47,7 @@ __all__ = [
     "trust_of",
 ]
 
-_FULL_TRUST = Trust(proven=True, history=1.0)
+_FULL_TRUST = Trust(proven=True, history=1.0, is_host=True)
 _SAMPLE_SECONDS = 60.0  # between two texts that the model writes, if the device could train meanwhile
 
 

@@ -13,6 +13,7 @@ from fedgpt2.validator.aggregation.verified import verified_mean
 
 D = 2000
 NEW, PROVEN, NONE = Trust(), Trust(1.0, proven=True, history=1.0), Trust(share=0.0)
+HOST, FRIEND = Trust(proven=True, is_host=True), Trust(invited=True)
 
 
 def gradients(count, seed=0):
@@ -53,6 +54,26 @@ def test_a_group_on_probation_that_adds_one_vector_is_filtered(honest, seed):
 def test_miners_without_weight_count_as_the_hostile_ones():
     weights, _ = mean(gradients(8), [NONE] + [NEW] * 7, f=2, left_out=[1])
     assert weights == pytest.approx([0.0] * 2 + [1 / 6] * 6)
+
+
+@pytest.mark.parametrize("n_friends", [1, 3])
+def test_friends_cannot_raise_the_norm_to_which_they_are_clipped_beyond_twice_the_hosts(n_friends):
+    own, *others = gradients(1 + n_friends)
+    _, out = mean([own, *(1000 * row for row in others)], [HOST] + [FRIEND] * n_friends)
+    assert out.norm() < 2
+
+
+def test_a_slow_host_does_not_shorten_the_larger_orders_of_its_friends():
+    own, *others = gradients(3)
+    weights, _ = mean([own / 4, *others], [HOST, FRIEND, FRIEND], tokens=[100, 950, 950])
+    assert weights == pytest.approx((0.05, 0.475, 0.475))
+
+
+@pytest.mark.parametrize(("factor", "expected"), [(1, (0.5, 0.5)), (-1, (1, 0)), (0, (1, 0))])
+def test_a_friend_without_its_required_agreement_leaves_the_whole_step_to_the_host(factor, expected):
+    own, other = gradients(2)
+    weights, _ = mean([own, factor * other], [HOST, Trust(invited=True, required_agreement=0.06)])
+    assert weights == pytest.approx(expected)
 
 
 def test_no_invited_friend_is_dropped_for_being_new():

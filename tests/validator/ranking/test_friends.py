@@ -65,3 +65,23 @@ def test_noise_that_passes_beside_an_unlucky_host_is_still_audited_at_once():
     table = streamed(run, table, 1, a={"alignment": 0.001}, b=None, c=None, d={"alignment": -0.1})
     assert "a" not in doubts_in(table).suspected
     assert doubts_in(table).agreement_limits["a"] > 0.05
+
+
+def test_a_friend_must_agree_from_a_second_failure_that_disagrees_until_it_passes():
+    table = hosted(Table(), 0.3, rounds=10)
+    assert trust(hosted(table, 0.3, rounds=3, check=WORTHLESS)).required_agreement is None
+    table = hosted(hosted(table, 0.0, check=WORTHLESS), 0.3, rounds=5)
+    assert "a" in doubts_in(table).required_agreements
+    assert trust(table).required_agreement is None
+    table = hosted(table, 0.0, check=WORTHLESS)
+    assert 0.05 < trust(table).required_agreement < 0.15
+    assert trust(hosted(table, 0.0, check=PASSING)).required_agreement is None
+
+
+def test_one_check_of_the_host_is_enough_for_a_verdict_after_which_one_answer_needs_no_check():
+    table = hosted(hosted(Table(), 0.3, rounds=10), 0.0, check=WORTHLESS)
+    run = FRIENDS | {"hosts": ("d",), "agreements": {"a": 0.0}}
+    table = streamed(run, table, 2, a=WORTHLESS, b=None, c=None, d=None)
+    assert (trust(table), doubts_in(table).just_convicted) == (Trust(share=0.0), {"a"})
+    later = doubts_in(hosted(table, 0.0))
+    assert (later.just_convicted, later.suspected) == (set(), {"a"})

@@ -4,7 +4,10 @@ Earlier audits have given each miner a `Trust`. A contribution is left out if it
 against most others, or if the miner is on probation and a filter finds it among the f farthest out. The rest is clipped
 to the median norm and averaged. So in any round, hostile miners with a share s of the weight move the result by at most
 2 s times the median norm, as under centered clipping around 0 (Karimireddy, He, Jaggi, "Learning from History for
-Byzantine Robust Optimization", 2021, arXiv 2012.10333). A host's invited friends are never on probation here.
+Byzantine Robust Optimization", 2021, arXiv 2012.10333).
+
+A host's invited friends are never on probation here. They may be half of the miners or more, so the host's contribution
+bounds the median norm, and one that lacks its `Trust.required_agreement` with it is left out.
 
 Letters: n contributions, of which f may be hostile; d parameters.
 """
@@ -18,7 +21,7 @@ from torch import Tensor
 
 from fedgpt2.types import Trust
 from fedgpt2.validator.aggregation.base import Aggregate, Dropped
-from fedgpt2.validator.aggregation.gram import Float64, Mixtures, gram, median
+from fedgpt2.validator.aggregation.gram import Float64, Mixtures, gram, inner, median
 from fedgpt2.validator.aggregation.rules import weighted_mean
 from fedgpt2.validator.aggregation.sparse import Row
 from fedgpt2.validator.aggregation.stages import clusters, shrink
@@ -29,6 +32,7 @@ Mask = NDArray[np.bool_]
 
 _AGAINST = 0.25  # share of the cosine -1 / sqrt(n), which the opposite of their mean has with orthogonal vectors
 _SIGMAS = 3.0
+_LONGEST = 2.0  # norm that counts towards the median, in norms of the host; honest friends on nano reach 1.7
 _PASSES = 8  # of the filter; with more doubtful miners, a pass removes several
 
 
@@ -54,11 +58,14 @@ def verified_mean(
     work = np.array([count * each.share for count, each in zip(tokens, trust, strict=True)])
     lacking = int((work == 0.0).sum())
     work[list(left_out)] = 0.0
+    host = _host_of_friends(tokens, trust)
+    disagreeing = [] if host is None else _disagreeing(rows, norms, trust, host)
+    work[disagreeing] = 0.0
     if not work.any() or (f and lacking > f and 2 * lacking >= len(rows)):
         return None
     vectors, used = gram(rows, norms), work > 0.0
     groups, lengths = clusters(vectors), vectors.norms()
-    clipping = shrink(lengths, float(median(lengths[used])))
+    clipping = shrink(lengths, float(median(_plausible(lengths, tokens, host)[used])))
     proven = np.array([each.proven or each.invited for each in trust])
     if masked:
         on_probation = (tuple(i for i in group if not proven[i]) for group in groups)
@@ -74,10 +81,40 @@ def verified_mean(
         work[group] /= max(1, np.count_nonzero(work[group]))
     weights = [float(weight) for weight in clipping * work / work.sum()]
     weighted_mean(rows, weights, out)
-    dropped = {i: Dropped.DISTRUSTED for i, each in enumerate(trust) if not each.share}
+    dropped = dict.fromkeys(disagreeing, Dropped.DISAGREEING)
+    dropped |= {i: Dropped.DISTRUSTED for i, each in enumerate(trust) if not each.share}
     dropped |= {int(i): Dropped.OPPOSING for i in np.flatnonzero(opposing)}
     dropped |= {int(i): Dropped.OUTLIER for i in np.flatnonzero(used & (work == 0.0))}
     return Aggregate(tuple(weights), tuple(groups), max(0, doubtful), dropped)
+
+
+def _host_of_friends(tokens: Sequence[int], trust: Sequence[Trust]) -> int | None:
+    """Return the index of the host's contribution with the most tokens; None without a host or without friends."""
+    if not any(each.invited for each in trust):
+        return None
+    hosts = [i for i, each in enumerate(trust) if each.is_host and tokens[i]]
+    return max(hosts, key=lambda i: tokens[i], default=None)
+
+
+def _plausible(lengths: Float64, tokens: Sequence[int], host: int | None) -> Float64:
+    """Return the `lengths`, each at most what honest work on its `tokens` reaches beside that of the `host`."""
+    if host is None or not lengths[host]:
+        return lengths
+    # A larger order may have more local steps, which add up like a random walk.
+    growth = np.sqrt(np.maximum(1.0, np.array(tokens) / tokens[host]))
+    bounded: Float64 = np.minimum(lengths, _LONGEST * growth * lengths[host])
+    return bounded
+
+
+def _disagreeing(rows: Sequence[Row], norms: Sequence[float], trust: Sequence[Trust], host: int) -> list[int]:
+    """Return the indices of the rows whose cosine with that of the `host` is below `Trust.required_agreement`."""
+    found = []
+    for i, each in enumerate(trust):
+        if each.required_agreement is not None:
+            product = inner([rows[host], rows[i]], 1)[0, 1]
+            if product <= each.required_agreement * norms[host] * norms[i]:
+                found.append(i)
+    return found
 
 
 def _opposing(vectors: Mixtures, used: Mask, count: int) -> Mask:

@@ -2,14 +2,19 @@
 
 The host's own contribution is a reference that is honest and costs nothing. A friend's *agreement* is the cosine of its
 contribution with that one, as in FLTrust (Cao, Fang, Liu, Gong, 2021, arXiv 2012.13995). There the cosine becomes a
-weight. Here it only decides how soon a friend is audited, because honest gradients can disagree too:
+weight. Here it mainly decides how soon a friend is audited, because honest gradients can disagree too:
 
     at once    its agreement is below its `Account.agreement_limit`, or it has just failed a check
     soon       no check has passed yet, a suspicion is left, or most of its last five agreements are low
     rarely     otherwise
 
 Only the first case can exceed `--run.check_budget`. The other audits take one friend at a time, so that each is short.
-The loss gate is drawn rarely too, but tests every step after a failed check or a reduced step.
+The loss gate is drawn rarely too, but tests every step after a reduced one, and most after a failed check.
+
+Convicting a friend must not cost more than its harm. So while it has an `Account.required_agreement`, only those of its
+contributions that lack it are audited at once. The host's last check is their reference, and only flipped ones call for
+the gate. The answer that follows a verdict was ordered before it, and calls for no check.
+
 As in `budget`, all costs are in tokens of the host's training.
 """
 
@@ -78,13 +83,17 @@ def draw_friend_checks(
     host = max(hosts, key=lambda each: each.issued.tokens)
     budget = config.run.check_budget * host.issued.tokens
     agreements = _agreements(host, friends)
-    unlike = {key for key, found in agreements.items() if found < doubts.agreement_limits.get(key, LEAST_AGREEMENT)}
-    suspected = agreements.keys() & doubts.suspected
+    is_gradient = algorithm_of_order(host.issued.order).is_gradient
+    required = {} if is_gradient else doubts.required_agreements
+    lacking = {key for key in agreements.keys() & required.keys() if agreements[key] < required[key]}
+    others = agreements.keys() - required.keys() - doubts.just_convicted
+    unlike = {key for key in others if agreements[key] < doubts.agreement_limits.get(key, LEAST_AGREEMENT)}
+    suspected = others & doubts.suspected
 
     parts = {each.hotkey: len(each.log) for each in gradients if each.log is not None}
     costs = {each.hotkey: check_tokens(each.issued.tokens, parts[each.hotkey]) for each in gradients}
     # A check at other weights than the friend's means something only beside one of the host's own log.
-    reference = 0.0 if algorithm_of_order(host.issued.order).is_gradient else costs[host.hotkey]
+    reference = 0.0 if is_gradient else costs[host.hotkey]
     chances = {}
     for share, group in ((_RARELY, agreements.keys() & doubts.cleared), (_SOON, agreements.keys() - doubts.cleared)):
         for hotkey in sorted(group):
@@ -96,9 +105,12 @@ def draw_friend_checks(
     if unlike or suspected or (drawn and reference):
         chances[host.hotkey] = min(1.0, sum(chances.values()))
         drawn.add(host.hotkey)
+    drawn |= lacking
+    chances |= dict.fromkeys(lacking, 1.0)
 
     gate_windows, gate_cost = _gate_size(config, host)
     is_opposed = any(agreements[hotkey] < 0 for hotkey in unlike)
+    is_opposed |= any(agreements[hotkey] < -required[hotkey] for hotkey in lacking)
     gate = is_alert or is_opposed or bool(suspected) or seed.for_gate() < _GATE * budget / gate_cost
     return Checks(
         gate=gate,

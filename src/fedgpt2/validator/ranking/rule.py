@@ -33,8 +33,10 @@ class Doubts:
     open_checks: Mapping[Hotkey, int] = field(default_factory=dict)  # the round in which each was drawn
     blank: Set[Hotkey] = frozenset()  # their last cheap check has found no work
     passing: Set[Hotkey] = frozenset()  # one of the last two checks of their work log has passed
-    # These three decide the audits of invited friends; see the properties of `Account`.
+    # These decide the audits of invited friends; see the properties of `Account`.
     agreement_limits: Mapping[Hotkey, float] = field(default_factory=dict)
+    required_agreements: Mapping[Hotkey, float] = field(default_factory=dict)
+    just_convicted: Set[Hotkey] = frozenset()
     suspected: Set[Hotkey] = frozenset()
     cleared: Set[Hotkey] = frozenset()
 

@@ -72,6 +72,7 @@ class Account:
     is_weak: bool = False  # whether its last order could not be checked exactly
     loss: Loss | None = None
     on_trust: float = 0.0  # credit of its orders without a work log since the last audit that clearly found work
+    is_just_convicted: bool = False  # whether the check of its last order has taken an invited friend's weight
 
     @property
     def log(self) -> CheckHistory | CheapChecks:
@@ -140,6 +141,21 @@ class Account:
             return self._low_agreement
         honest = self._honest_agreements
         return min([self._low_agreement, *(each - max(abs(each) / 2, _SCATTER) for each in honest)])
+
+    @property
+    def required_agreement(self) -> float | None:
+        """The agreement that a streaming friend's next contribution needs to avoid an audit; None for most friends.
+
+        It applies from a contribution that has both disagreed and failed its check until a passed check or the verdict.
+        Honest work has one such failure now and then, so it decides the weight only after a second.
+        """
+        suspicion = self.stream.suspicion
+        if not (self.stream and suspicion.is_strong) or suspicion.convicted:
+            return None
+        last = self.stream.judged[-1]
+        required = max(self._low_agreement, 3 * _SCATTER)
+        has_disagreed = last.agreement is not None and last.agreement < required
+        return required if has_disagreed and not last.passed else None
 
     def is_unlike_its_work(self, agreement: float) -> bool:
         """Whether a friend's `agreement` is low, and by more than chance if it has ever been found honest."""
@@ -281,7 +297,7 @@ class Account:
         if self.exact is not None and not self.is_weak:
             share = min(share, after_penalty(self.exact))
         if self.stream and self.stream.suspicion.on_probation:
-            return Trust(share)
+            return Trust(share, required_agreement=self.required_agreement)
         return Trust(share, proven=self.streak >= PROBATION, history=share * min(1.0, self.streak / _ESTABLISHED))
 
 

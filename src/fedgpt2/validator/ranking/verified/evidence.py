@@ -78,6 +78,9 @@ def add_evidence(accounts: Accounts, record: RoundRecord) -> dict[Hotkey, Accoun
         is_sound = account.log.judged[-1].passed if check else agrees
         if is_sound:
             account = _with_size(account, record)
+        if agreement is not None:
+            had_weight = before[miner.hotkey].trust.share > 0
+            account = replace(account, is_just_convicted=had_weight and not account.trust.share)
         updated[miner.hotkey] = _with_streak(account) if miner.admitted else account
     return updated
 
@@ -139,9 +142,11 @@ def _with_cheap_check(account: Account, check: Check, before: Accounts, record: 
     peers = {key: [each.check for each in stream.judged] + new.get(key, []) for key, stream in others.items()}
     known = [hotkey for hotkey in peers if peers[hotkey]]
     agreement = account.entries[-1].agreement
-    if agreement is not None:  # friends are checked one at a time, each beside the host
-        known = [hotkey for hotkey in record.evidence.hosts or () if hotkey in new] or known
     fresh = [hotkey for hotkey in known if hotkey in new or record.round <= others[hotkey].fresh_until]
+    hosts = [hotkey for hotkey in record.evidence.hosts or () if hotkey in known]
+    if agreement is not None and hosts:  # The host was checked in this round, or beside the friend's first failure.
+        known = [hotkey for hotkey in hosts if hotkey in new] or hosts
+        fresh = known
     standard = [peers[hotkey] for hotkey in fresh or known]
 
     failure = Finding.SUSPICIOUS

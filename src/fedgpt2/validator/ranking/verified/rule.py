@@ -75,6 +75,8 @@ class Verified(RankingRule[Account]):
             blank={hotkey for hotkey, account in accounts.items() if account.stream.is_blank},
             passing={hotkey for hotkey, each in accounts.items() if any(one.passed for one in each.log.judged[-2:])},
             agreement_limits={hotkey: account.agreement_limit for hotkey, account in friends.items()},
+            required_agreements={key: least for key, each in friends.items() if (least := each.required_agreement)},
+            just_convicted={hotkey for hotkey, account in friends.items() if account.is_just_convicted},
             suspected={hotkey for hotkey, account in friends.items() if account.is_suspected},
             cleared={hotkey for hotkey, account in friends.items() if account.is_cleared},
         )
