@@ -1,8 +1,8 @@
 """Write the pages with measured figures from the records: `python -m benchmarks.figures`.
 
 The words are in `templates/`, as format strings. A field such as `{lora_cpu[gb]:.1f}` reads the record
-`results/lora-cpu-DATE.json`; `figures` adds what has to be computed. The results page and the README use only
-`results/summary.json`. A test checks that the pages are current.
+`results/lora-cpu-DATE.json`; `figures` adds what has to be computed. The results page, the README and its picture
+use only `results/summary.json` and `results/race.jsonl`. A test checks that the pages are current.
 """
 
 import json
@@ -15,13 +15,15 @@ from benchmarks import RESULTS, ROOT
 from benchmarks.attacks import detection, pay_figures, robustness_streaming, subnet
 from benchmarks.groups import figures as group_figures
 from benchmarks.home_links import speedup_figures
-from benchmarks.summary import RECORD, tables
+from benchmarks.race.table import read_rows
+from benchmarks.summary import RECORD, finals, picture, tables
 
 __all__ = ["figures", "filled", "main", "pages"]
 
 HERE = Path(__file__).resolve().parent
 MARKERS = ("<!-- figures: written by benchmarks/figures.py -->", "<!-- /figures -->")  # in README.md
 PAGE = ROOT / "docs" / "results.md"
+PICTURE = ROOT / "docs" / "race.svg"
 FURTHER = HERE / "figures.md"
 README = ROOT / "README.md"
 
@@ -35,14 +37,17 @@ def main() -> None:
 
 
 def pages(results: Path) -> dict[Path, str]:
-    """Return the text of each page with figures, for the records in the folder `results`."""
-    values = tables.figures(json.loads((results / RECORD.name).read_text()))
+    """Return the text of each page with figures and of the picture, for the records in the folder `results`."""
+    summary = json.loads((results / RECORD.name).read_text())
+    race = read_rows(results / "race.jsonl", "dictionary")
+    values = {**tables.figures(summary), "race": finals.figures(race)}
     begin, end = MARKERS
     before, rest = README.read_text(encoding="utf-8").split(begin)
     _, after = rest.split(end)
     return {
         PAGE: filled("results.md", values),
         README: f"{before}{begin}\n{filled('headlines.md', values)}{end}{after}",
+        PICTURE: filled("race.svg", picture.figures(race)),
         FURTHER: filled("figures.md", figures(results)),
     }
 

@@ -1,6 +1,6 @@
-"""Measure the four tables of docs/results.md on this commit, and write the page: `make results`.
+"""Measure the tables of docs/results.md, except the race, on this commit, and write the page: `make results`.
 
-It needs Linux, root for network namespaces, two idle cores, 16 GB of memory and the hub. Finished measurements are kept
+It needs Linux, two idle cores, 16 GB of memory and the hub. Finished measurements are kept
 in runs/results/COMMIT, so you can stop it at any time, and the same command goes on.
 """
 
@@ -16,10 +16,8 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks import ROOT, figures
-from benchmarks.groups.friend import check_machine
 from benchmarks.summary import RECORD
 from benchmarks.summary.measurements import TIMED, VIRTUAL
-from benchmarks.summary.picture import draw
 from fedgpt2.tools.bench.report import hardware
 
 
@@ -53,10 +51,11 @@ def _take(folder: Path, name: str) -> None:
 
 
 def main() -> None:
-    """Measure what is missing, and write the record, the pages and the picture."""
+    """Measure what is missing, and write the record and the pages."""
     argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter).parse_args()
     commit = clean_commit(ROOT)
-    check_machine()
+    if sys.platform != "linux" or len(os.sched_getaffinity(0)) < 2:
+        sys.exit("the measurements need Linux and two cores")
     folder = ROOT / "runs" / "results" / commit
     folder.mkdir(parents=True, exist_ok=True)
     try:
@@ -69,8 +68,7 @@ def main() -> None:
     record = {"commit": commit, "date": f"{datetime.now(UTC):%Y-%m-%d}", "hardware": hardware(), **measured}
     RECORD.write_text(json.dumps(record) + "\n")
     figures.main()
-    draw(record["friend"], ROOT / "docs" / "friend.svg")
-    print("wrote docs/results.md, its picture and the README's figures; check that the words still fit the figures")
+    print("wrote docs/results.md; check that the words still fit the figures")
 
 
 if __name__ == "__main__":

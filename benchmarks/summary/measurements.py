@@ -7,7 +7,6 @@ takes one, and writes it to FOLDER/NAME.json. The folder also gets the logs.
 
 import gc
 import json
-import shutil
 import sys
 import tempfile
 from collections.abc import Callable
@@ -23,7 +22,6 @@ from tests.world.library import Library, Line
 from benchmarks import recipes
 from benchmarks.attacks import robustness_streaming, strategies, subnet
 from benchmarks.data.speeches import speeches
-from benchmarks.groups import friend
 from fedgpt2.system.storage.files import write_durably
 
 __all__ = ["TIMED", "VIRTUAL"]
@@ -42,13 +40,6 @@ _ATTACKED_TOKENS = 900_000
 def recipe(name: str, _folder: Path) -> Row:
     """Return the measured part of a row of `make recipes`."""
     return recipes.run(name, speeches().encode()).measured
-
-
-def with_friend(folder: Path) -> Row:
-    """Run the README's LoRA line with a friend, alone, and as a plain loop."""
-    runs = folder / "friend"
-    shutil.rmtree(runs, ignore_errors=True)  # of an attempt that was stopped
-    return friend.measure(speeches(), runs, friend.MINUTES)
 
 
 def groups(_folder: Path) -> Row:
@@ -78,10 +69,7 @@ def attack(_folder: Path) -> Row:
 
 Measurements = dict[str, Callable[[Path], Row]]
 
-TIMED: Measurements = {
-    **{name: partial(recipe, name) for name in ("two-miners", "four-miners", "distilgpt2", "smollm2")},
-    "friend": with_friend,
-}
+TIMED: Measurements = {name: partial(recipe, name) for name in ("two-miners", "four-miners", "distilgpt2", "smollm2")}
 """Those that read the real clock, and so need the machine to themselves."""
 
 VIRTUAL: Measurements = {

@@ -13,8 +13,7 @@ __all__ = ["figures"]
 Row = Mapping[str, Any]
 
 _MODELS = {"distilgpt2": "distilgpt2 (82M)", "smollm2": "SmolLM2 (135M)"}
-_REAL_RUNS = {"loop": "a loop with peft", "alone": "the host alone", "friend": "**the host and a friend**"}
-_WORLD_RUNS = {"lora": "LoRA until Ctrl-C, test world", "pretrain": "pretraining to a fixed length, test world"}
+_WORLD_RUNS = {"lora": "LoRA until Ctrl-C", "pretrain": "pretraining to a fixed length"}
 _PROOFS = {
     "gradients": "rounds of one gradient",
     "streaming": "streaming rounds",
@@ -28,7 +27,7 @@ def figures(record: Row) -> Row:
     origin = {name: record[name] for name in ("commit", "date", "hardware")}
     return origin | {
         "alone": _alone(record),
-        "friends": _friends(record["friend"], record["groups"]["rows"]),
+        "friends": _friends(record["groups"]["rows"]),
         "gpus": _gpus(record["two-miners"], record["four-miners"]),
         "cheats_commit": " and ".join(sorted({record[scene]["commit"] for scene in ("gradients", "streaming")})),
         "cheats": _cheats([*record["gradients"]["cheats"], *record["streaming"]["cheats"]], record["attack"]),
@@ -55,26 +54,19 @@ def _side(pairs: Sequence[Row], side: str) -> list[str]:
     return [f"{loss:.3f}", f"{seconds:.0f} s", f"{gb:.1f} GB"]
 
 
-def _friends(real: Row, world: Sequence[Row]) -> Row:
+def _friends(world: Sequence[Row]) -> Row:
     def cells(run: Row, alone: Row) -> list[str]:
         speed = (run["tokens"] / run["seconds"]) / (alone["tokens"] / alone["seconds"])
         return [f"{run['seconds']:.0f} s", f"{run['tokens']:,}", f"{speed:.2f}", f"{run['loss']:.3f}"]
 
     lines = []
-    for name, trainer in _REAL_RUNS.items():
-        title = "" if lines else "LoRA on distilgpt2 (82M), real processes"
-        lines.append([title, trainer, *cells(real[name], real["alone"])])
     hosts = {run["line"]: run for run in world if not run["friends"]}
     for run in world:
         names = ["", f"the host and {run['friends']} friends"]
         if not run["friends"]:
             names = [_WORLD_RUNS[run["line"]], "the host alone"]
         lines.append([*names, *cells(run, hosts[run["line"]])])
-    return real | {
-        "table": _table(lines),
-        "over_alone": real["friend"]["tokens"] / real["alone"]["tokens"],
-        "over_loop": real["friend"]["tokens"] / real["loop"]["tokens"],
-    }
+    return {"table": _table(lines)}
 
 
 def _gpus(two: Row, four: Row) -> Row:

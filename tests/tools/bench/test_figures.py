@@ -8,8 +8,10 @@ from pathlib import Path
 import pytest
 
 from benchmarks import figures, recipes
-from benchmarks.figures import FURTHER, PAGE, README
+from benchmarks.figures import FURTHER, PAGE, PICTURE, README
 from benchmarks.home_links.speedup_figures import Baseline
+from benchmarks.race.table import store_row
+from tests.support.race import PAIR, row, with_goal
 
 
 @pytest.fixture
@@ -53,15 +55,16 @@ def test_the_runs_on_pay_are_of_committed_code(name):
 
 
 @pytest.mark.slow
-def test_a_new_record_changes_both_pages(results):
+def test_new_records_change_the_pages_and_the_picture(results):
     path = results / "summary.json"
-    summary = json.loads(path.read_text())
-    summary["friend"]["friend"]["tokens"] = round(7.77 * summary["friend"]["alone"]["tokens"])
-    path.write_text(json.dumps(summary | {"commit": "abc1234"}))
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"commit": "abc1234"}))
+    (results / "race.jsonl").unlink()
+    for each in with_goal(row(PAIR, {193: 4.0})).values():
+        store_row(results / "race.jsonl", each)
     pages = figures.pages(results)
-    for page in (README, PAGE):
+    assert "abc1234" in pages[PAGE]
+    for page in (README, PAGE, PICTURE):
         assert "7.77" in pages[page]
-        assert "abc1234" in pages[page]
 
 
 def test_the_readme_has_the_line_that_the_recipes_run():

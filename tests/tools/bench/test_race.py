@@ -11,33 +11,17 @@ import torch
 from benchmarks import ROOT
 from benchmarks.race import RaceError
 from benchmarks.race.curves import Point, next_to_score, time_to
-from benchmarks.race.heats import JOBS, Heat, stages
+from benchmarks.race.heats import JOBS, stages
 from benchmarks.race.inputs import prepare_text
 from benchmarks.race.report import report
 from benchmarks.race.rivals.muon import Muon
 from benchmarks.race.rounds import Profile, Span, profile_of, spans_of, tokens_by_minute
 from benchmarks.race.rules import recipe_for, speedup, time_limit
-from benchmarks.race.table import Result, Row, read_rows, store_row
+from benchmarks.race.table import read_rows, store_row
 from benchmarks.race.watching import Watcher
 from fedgpt2.protocol.round_record import Gain, PhaseSeconds
+from tests.support.race import ALONE, DDP, PAIR, row, with_goal
 from tests.support.records import round_record
-
-ALONE = Heat("nano", "ours")
-PAIR = Heat("nano", "ours", machines=2)
-DDP = Heat("nano", "ddp", machines=2)
-
-
-def row(heat, losses, minutes=(), recipe=None):
-    """A run with these `losses` by their seconds."""
-    curve = [Point(seconds, 100 * seconds, loss) for seconds, loss in losses.items()]
-    profile = Profile(list(minutes), speed=100, checks=0.05, gate=0.01, screen=1.8) if heat.is_ours else None
-    result = Result(curve=curve, sent_bytes=[10**6], idle=[0.1] * heat.machines, profile=profile, recipe=recipe)
-    return Row(heat=heat, text="dictionary", commit="abc", hardware="", folder=heat.name, result=result)
-
-
-def with_goal(*others):
-    alone = row(ALONE, {500: 5.0, 1500: 4.0}, minutes=[50, 100, 100, 100])
-    return {each.heat: each for each in (alone, *others)}
 
 
 @pytest.mark.parametrize(("goal", "seconds"), [(4.75, 150), (4.0, 300), (6.0, 100), (3.9, None)])
