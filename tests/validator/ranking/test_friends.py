@@ -22,7 +22,7 @@ def test_a_friend_is_credited_and_may_grow_before_its_first_audit():
     table = hosted(Table(), 0.3, rounds=10)
     assert trust(table) == Trust(1.0, proven=True, history=1.0)
     assert doubts_in(table).checked["a"] == 1
-    assert "a" not in doubts_in(table).suspected | doubts_in(table).cleared
+    assert "a" in doubts_in(table).cleared - doubts_in(table).suspected
 
 
 def test_an_order_that_disagrees_allows_no_larger_ones():
@@ -63,6 +63,15 @@ def test_noise_that_passes_beside_an_unlucky_host_is_still_audited_at_once():
     run = FRIENDS | {"hosts": ("d",), "agreements": {"a": 0.0}}
     table = hosted(Table(), 0.3, rounds=10)
     table = streamed(run, table, 1, a={"alignment": 0.001}, b=None, c=None, d={"alignment": -0.1})
+    assert "a" not in doubts_in(table).suspected
+    assert doubts_in(table).agreement_limits["a"] > 0.05
+
+
+def test_a_contribution_that_disagrees_and_barely_passes_is_neither_excused_nor_blamed():
+    run = FRIENDS | {"hosts": ("d",), "agreements": {"a": 0.0}}
+    table = hosted(Table(), 0.3, rounds=10)
+    table = streamed(run, table, 1, a={"alignment": 0.02}, b=None, c=None, d={"alignment": 0.1})
+    assert trust(table).share == 1
     assert "a" not in doubts_in(table).suspected
     assert doubts_in(table).agreement_limits["a"] > 0.05
 

@@ -5,7 +5,7 @@ contribution with that one, as in FLTrust (Cao, Fang, Liu, Gong, 2021, arXiv 201
 weight. Here it mainly decides how soon a friend is audited, because honest gradients can disagree too:
 
     at once    its agreement is below its `Account.agreement_limit`, or it has just failed a check
-    soon       no check has passed yet, a suspicion is left, or most of its last five agreements are low
+    soon       it answers for the first time, a suspicion is left, or most of its last five agreements are low
     rarely     otherwise
 
 Only the first case can exceed `--run.check_budget`. The other audits take one friend at a time, so that each is short.
@@ -44,7 +44,7 @@ _LONGEST_GATE = 0.5  # as a share of the host's order; the miners wait for the g
 
 
 def mean_check_share(budget: float) -> float:
-    """Return the mean share of its time that a host spends on checking honest friends, at most, once each has passed.
+    """Return the mean share of its time that a host spends on checking honest friends, at most.
 
     `budget`: `--run.check_budget`, below 1.
 

@@ -173,10 +173,11 @@ class Account:
 
     @property
     def is_cleared(self) -> bool:
-        """Whether a friend's last check has passed, no suspicion is left, and most of its last five answers agree."""
-        if not self.log or (self.stream and self.stream.suspicion.odds > 1):
+        """Whether a friend has passed its last check if any, is not in doubt, and mostly agrees in five answers."""
+        if self.stream and self.stream.suspicion.odds > 1:
             return False
-        return self.log.judged[-1].passed and median(self._agreements[-5:] or [0.0]) >= self._low_agreement
+        has_failed = bool(self.log) and not self.log.judged[-1].passed
+        return not has_failed and median(self._agreements[-5:] or [0.0]) >= self._low_agreement
 
     @property
     def estimate(self) -> Estimate:

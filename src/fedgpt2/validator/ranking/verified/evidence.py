@@ -14,7 +14,7 @@ from fedgpt2.protocol.round_record import Check, MinerRecord, RoundRecord, Trace
 from fedgpt2.registry import Registry, announce_import
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.ranking.verified.account import LEAST_AGREEMENT, PROBATION, Account, Entry
-from fedgpt2.validator.ranking.verified.cheap_checks import is_plainly_blank, judge
+from fedgpt2.validator.ranking.verified.cheap_checks import is_barely_useful, is_plainly_blank, judge
 from fedgpt2.validator.ranking.verified.log_checks import ALIGNMENT, CheckHistory, Judged, exact_share
 from fedgpt2.validator.ranking.verified.sequential import CONVICTED, Finding
 from fedgpt2.validator.ranking.verified.traces import is_clear
@@ -75,7 +75,8 @@ def add_evidence(accounts: Accounts, record: RoundRecord) -> dict[Hotkey, Accoun
             account = _with_history(account, CheckHistory())
         agreement = account.entries[-1].agreement
         agrees = agreement is not None and agreement >= max(LEAST_AGREEMENT, before[miner.hotkey].agreement_limit)
-        is_sound = account.log.judged[-1].passed if check else agrees
+        is_judged = bool(account.log) and account.log.judged[-1].check is check
+        is_sound = account.log.judged[-1].passed if is_judged else agrees
         if is_sound:
             account = _with_size(account, record)
         if agreement is not None:
@@ -159,6 +160,9 @@ def _with_cheap_check(account: Account, check: Check, before: Accounts, record: 
     judged = replace(judge(check, standard), agreement=agreement)
     if account.is_weak and not trusts_streaming(record.evidence.rule):
         judged = replace(judged, share=AMOUNTS["drift"].share(check, before, record))
+    has_fallen = failure is Finding.CONFIRMED and before[check.hotkey].agreement_limit > LEAST_AGREEMENT
+    if has_fallen and judged.passed and is_barely_useful(check, standard):
+        return account  # It proves nothing either way, and a pass would excuse such an agreement from now on.
     stream = account.stream
     if account.checks and not account.confirmed and not account.checks.judged[-1].check.steps:
         # A check at the miner's own weights is exact, so its verdict holds when the run begins to stream.
