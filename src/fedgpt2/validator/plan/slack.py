@@ -20,6 +20,7 @@ def slack_of(
 ) -> dict[Hotkey, float]:
     """Return the seconds by which each miner will be done before the host, or before most others if they are later.
 
+    They are negative for a miner that is later still, so that its order is not rounded up again.
     Only miners that have begun their orders have an entry, and none has if the host or all others have not.
     `workload`: has the miners' head starts and the host's chores.
     `machines`: the miners for which the round waits.
@@ -42,4 +43,4 @@ def slack_of(
         else:  # A miner with a slower link than most must be done sooner.
             ends[hotkey] = computing + max(0.0, gaps[hotkey] - usual_gap)
     last = max(median_low(ends[hotkey] for hotkey in others), *(ends[hotkey] for hotkey in hosts))
-    return {hotkey: max(0.0, last - end) for hotkey, end in ends.items()}
+    return {hotkey: last - end for hotkey, end in ends.items()}
