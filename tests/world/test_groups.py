@@ -131,13 +131,16 @@ def test_a_friend_keeps_the_batch_and_checks_keep_their_budget(run, flags):
         host = world.machine("host", 32, link=100).train(flags | {"tokens": 20_000})
         friend = world.machine("friend", 32, link=100).join(host)
         await together(host, friend, 45)
+        await host.until(lambda: any(record.evidence.checks for record in host.records), 300)
         return host, friend
 
     host, friend = run(scene)
     rounds = [record for record in host.records if works(friend, record)]
     assert {kind_of(record) for record in rounds} == {"gradients"}
     assert min(record.tokens for record in rounds[:-1]) >= 112
-    assert {check.hotkey for record in rounds for check in record.evidence.checks or ()} == {friend.hotkey}
+    checks = [check for record in rounds for check in record.evidence.checks or ()]
+    assert friend.hotkey in {check.hotkey for check in checks}
+    assert all(check.hotkey == friend.hotkey for check in checks if check.chance < 1)  # the host's only in doubt
     gates = sum(gate_tokens(len(record.evidence.picks), 16) for record in rounds)
     audits = sum(miner.tokens for record in rounds if record.evidence.checks for miner in record.miners) / 2
     assert gates + audits < 0.1 * 32 * sum(record.seconds.total for record in rounds)

@@ -147,7 +147,7 @@ class Account:
         """The agreement that a streaming friend's next contribution needs to avoid an audit; None for most friends.
 
         It applies from a contribution that has both disagreed and failed its check until a passed check or the verdict.
-        Honest work has one such failure now and then, so it decides the weight only after a second.
+        Honest work has one such failure now and then, so it decides the weight only after a second, or a blank log.
         """
         suspicion = self.stream.suspicion
         if not (self.stream and suspicion.is_strong) or suspicion.convicted:
@@ -297,7 +297,8 @@ class Account:
         share = 0.0 if self.barred else self.confirmed
         if self.exact is not None and not self.is_weak:
             share = min(share, after_penalty(self.exact))
-        if self.stream and self.stream.suspicion.on_probation:
+        is_blank_too = self.stream.is_blank and self.required_agreement is not None
+        if is_blank_too or (self.stream and self.stream.suspicion.on_probation):
             return Trust(share, required_agreement=self.required_agreement)
         return Trust(share, proven=self.streak >= PROBATION, history=share * min(1.0, self.streak / _ESTABLISHED))
 
