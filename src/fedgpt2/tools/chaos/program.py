@@ -144,9 +144,11 @@ class _Chaos:
         parts = max(1, short_parts, round(seconds / _PART_SECONDS))
         stay_calm = partial(self._follow, max(_LEAST_CALM, _CALM * seconds / parts), self._stop.is_set)
         calm = [await self._period(stay_calm())]
-        disturbed = []
+        disturbed: list[Period] = []
         for start, end in pairwise(seconds * part / parts for part in range(parts + 1)):
-            disturbed.append(await self._period(self._disturb(planned, start, end)))
+            due = [fault for fault in planned if start <= fault.second < end]
+            spent = sum(period.whole for period in disturbed)
+            disturbed.append(await self._period(self._disturb(due, spent, end)))
             calm.append(await self._period(stay_calm()))
         self._check_time(self._rounds + 1)
         restarts = [spent for member in self._federation.members for spent in member.start_seconds[1:]]
@@ -164,12 +166,17 @@ class _Chaos:
         alive = self._alive_at_commit - alive_before
         return Period(first, self._rounds, self._ran - self._waited - before, self._commit - began, alive)
 
-    async def _disturb(self, planned: Sequence[PlannedFault], start: float, end: float) -> None:
-        """Cause the faults from second `start` to `end` of the schedule, and wait until the run has recovered."""
-        began, stopped = time.monotonic() - start, self._stop.is_set
+    async def _disturb(self, due: Sequence[PlannedFault], spent: float, end: float) -> None:
+        """Cause the faults of the part that ends at second `end` of the schedule, and wait for the recovery.
+
+        `spent`: the seconds of the earlier parts. Their recoveries shorten this one, or they would dilute the faults.
+        """
+        start = min([spent, *(fault.second for fault in due)])
+        began = time.monotonic() - start
+        stopped = self._stop.is_set
         async with asyncio.TaskGroup() as faults:
-            causing = [faults.create_task(self._cause(each, began)) for each in planned if start <= each.second < end]
-            await self._follow(end - start, stopped)
+            causing = [faults.create_task(self._cause(each, began)) for each in due]
+            await self._follow(end - spent, stopped)
             await self._follow(math.inf, lambda: all(task.done() for task in causing))
         await self._follow(_END_SECONDS, lambda: stopped() or all(each.ready() for each in self._federation.members))
         recovered = self._rounds + _RECOVERY_ROUNDS
