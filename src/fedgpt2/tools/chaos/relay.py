@@ -118,6 +118,8 @@ class Relay:
             while data := await reader.read(_READ_BYTES):
                 altered = await self._alter[direction](data)
                 if not connection.forgotten:
+                    if writer.is_closing():  # uvloop would raise a RuntimeError
+                        break
                     writer.write(altered)
                     await writer.drain()
         if not connection.forgotten:
