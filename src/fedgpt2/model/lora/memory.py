@@ -8,7 +8,7 @@ from fedgpt2.types import ModelShape
 
 __all__ = ["LOGIT_TOKENS", "base_bytes", "fit_pass", "least_bytes", "logits_bytes", "pass_bytes"]
 
-LOGIT_TOKENS = 256  # whose logits are in memory at once; few, since a frozen head has no gradient to add up
+LOGIT_TOKENS = 256  # whose logits are on a GPU at once; few, since a frozen head has no gradient to add up
 
 
 def base_bytes(shape: ModelShape, item_bytes: int = 2) -> int:
@@ -21,7 +21,7 @@ def base_bytes(shape: ModelShape, item_bytes: int = 2) -> int:
 
 
 def logits_bytes(shape: ModelShape) -> int:
-    """Return the bytes that each network keeps for its logits."""
+    """Return the bytes that each network keeps for its logits on a GPU."""
     return 4 * LOGIT_TOKENS * shape.vocab_size
 
 

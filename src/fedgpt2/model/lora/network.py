@@ -21,16 +21,17 @@ from fedgpt2.model.network import Network, Reader, RunBlock, build_network
 from fedgpt2.model.state import FlatState
 from fedgpt2.types import ModelShape
 
-__all__ = ["LoraNetwork", "fit_on_cpu", "initialise", "peft_config"]
+__all__ = ["LoraNetwork", "fit_on_cpu", "initialise", "logit_tokens", "peft_config"]
 
-_CPU_TOKENS = 512  # of a pass; frozen matrices have no gradient to add up, so longer ones mostly cost memory
+# A CPU rearranges a matrix for each product, which takes as long as multiplying it with about 50 tokens.
+_CPU_TOKENS = 1024  # of a pass; longer ones mostly cost memory
+_CPU_LOGITS = 1 << 26  # in memory at once, if that is more than on a GPU
 _SPARE_BYTES = 32  # for each trained value, that a pass leaves to the other threads: eight vectors in fp32
 
 
 class LoraNetwork(Network):
     """The modules of any other architecture, with frozen layers and adapters in place of its linear layers."""
 
-    logit_tokens = dict.fromkeys(CHUNK, LOGIT_TOKENS)
     can_compile = False  # the trial of the compiler has a process of its own, which would need a second base
 
     def __init__(self, shape: ModelShape, weights: FlatState) -> None:
@@ -78,6 +79,7 @@ class LoraNetwork(Network):
 
     def _use(self, base: FrozenBase) -> None:
         self._base: FrozenBase = base
+        self.logit_tokens = dict.fromkeys(CHUNK, logit_tokens(self.shape, base.device))
         for name, owner in self._frozen_owners.items():
             if isinstance(owner, FrozenLinear) and name in base.matrices:
                 owner.matrix = base.matrices[name]
@@ -126,6 +128,14 @@ def fit_on_cpu(shape: ModelShape, length: int, most: int) -> tuple[int, bool]:
     base = base_bytes(shape, base_dtype(torch.device("cpu")).itemsize)
     free = physical_memory() - base - _SPARE_BYTES * shape.spec().parameters
     return fit_pass(shape, length, min(most, max(1, _CPU_TOKENS // length)), free / 2)
+
+
+def logit_tokens(shape: ModelShape, device: torch.device) -> int:
+    """Return the number of tokens whose logits are in the memory of `device` at once."""
+    tokens = _CPU_TOKENS if device.type == "cpu" else LOGIT_TOKENS
+    while tokens > LOGIT_TOKENS and tokens * shape.vocab_size > _CPU_LOGITS:
+        tokens //= 2
+    return tokens
 
 
 def peft_config(shape: ModelShape, **more: object) -> Any:  # noqa: ANN401  (a class of peft)

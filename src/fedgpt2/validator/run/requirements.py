@@ -18,7 +18,7 @@ from fedgpt2.model.families.spec import is_of_library, require_library
 from fedgpt2.model.hardware import physical_memory
 from fedgpt2.model.lora.frozen import base_dtype
 from fedgpt2.model.lora.memory import base_bytes, pass_bytes
-from fedgpt2.model.lora.network import fit_on_cpu
+from fedgpt2.model.lora.network import fit_on_cpu, logit_tokens
 from fedgpt2.model.lora.spec import require_libraries
 from fedgpt2.reporting.observe.text import many, volume
 from fedgpt2.system.storage.files import existing, memory_backed
@@ -196,9 +196,9 @@ def _base_on_host(config: ValidatorConfig, device: torch.device) -> int:
         return 8 * max(tensor.size for tensor in shape.spec().frozen.values())
     seq_len = config.data.seq_len or shape.window
     windows, recomputing = fit_on_cpu(shape, seq_len, max_order_windows(config))
-    return base_bytes(shape, base_dtype(device).itemsize) + pass_bytes(
-        shape, windows * seq_len, recomputing=recomputing
-    )
+    activations = pass_bytes(shape, windows * seq_len, recomputing=recomputing)
+    logits = 4 * logit_tokens(shape, device) * shape.vocab_size
+    return base_bytes(shape, base_dtype(device).itemsize) + activations + logits
 
 
 def host_memory(config: ValidatorConfig, device: torch.device, *, direct: bool) -> int:
