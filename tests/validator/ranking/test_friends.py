@@ -25,6 +25,11 @@ def test_a_friend_is_credited_and_may_grow_before_its_first_audit():
     assert "a" in doubts_in(table).cleared - doubts_in(table).suspected
 
 
+def test_a_first_gradient_is_no_standard_for_the_local_steps_that_follow():
+    """A real run with LoRA had these agreements."""
+    assert 0.05 < doubts_in(hosted(Table(), 0.5)).agreement_limits["a"] < 0.14
+
+
 def test_an_order_that_disagrees_allows_no_larger_ones():
     assert "a" not in doubts_in(hosted(Table(), 0.0)).checked
 

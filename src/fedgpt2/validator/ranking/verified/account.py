@@ -128,7 +128,8 @@ class Account:
 
     @property
     def _low_agreement(self) -> float:
-        return max(LEAST_AGREEMENT, _FALL * median(self._agreements or [0.0]))
+        # A first answer counts half: it is often a gradient, and agrees three times as well as later local steps.
+        return max(LEAST_AGREEMENT, _FALL * median([0.0, *self._agreements]))
 
     @cached_property
     def agreement_limit(self) -> float:
