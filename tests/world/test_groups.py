@@ -126,6 +126,12 @@ def test_friends_that_have_handed_in_their_steps_to_be_left_out_are_left_out(lib
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("short_samples")
+def test_a_slow_newcomer_does_not_stall_a_step_that_needs_it_because_a_miner_has_died(library, tmp_path):
+    assert run_group(draw_group(27), library, tmp_path).problems == []
+
+
+@pytest.mark.slow
 def test_a_friend_keeps_the_batch_and_checks_keep_their_budget(run, flags):
     async def scene(world):
         host = world.machine("host", 32, link=100).train(flags | {"tokens": 20_000})

@@ -185,6 +185,8 @@ def _present_orders(
     """
     named = dict(named)
     longest = GROWTH * max(period, workload.stream.seconds if workload.stream else 0.0)
+    # A newcomer may be as slow as the slowest miner, and the step needs its answer if another one vanishes.
+    first = min([FIRST_WINDOWS, *filter(None, named.values())])
     windows = {}
     for hotkey, machine in machines.items():
         # a miner that has not begun yet has only the time that the gap leaves, or the others would wait for it
@@ -195,7 +197,8 @@ def _present_orders(
             named[hotkey] = min(named[hotkey] + further, full[hotkey], speed.largest // seq_len)
         elif named and speed.largest:
             seconds /= GROWTH  # if it was late or away, it first has to catch up
-        fresh = min(_windows(seconds * machine.speed, seq_len), full[hotkey], _grown(workload, hotkey, seq_len))
+        grown = first if speed.most is None else _windows(speed.most, seq_len)
+        fresh = min(_windows(seconds * machine.speed, seq_len), full[hotkey], grown)
         max_order = max(GROWTH * full[hotkey], longest * machine.speed / seq_len)
         begun = named.get(hotkey, math.inf) <= max_order  # else it has become much slower
         windows[hotkey] = named[hotkey] if begun else fresh
@@ -244,11 +247,6 @@ def _closing(stream: StreamRecord, run: Run, machines: Collection[Machine], *, i
 
 def _windows(tokens: float, seq_len: int) -> int:
     return max(1, int(tokens / seq_len + _ROUNDING))
-
-
-def _grown(workload: Workload, hotkey: Hotkey, seq_len: int) -> int:
-    most = workload.speed(hotkey).most
-    return FIRST_WINDOWS if most is None else _windows(most, seq_len)
 
 
 def _next_windows(speed: Speed, grown: int, full: int, seq_len: int) -> int:
