@@ -33,6 +33,7 @@ from fedgpt2.validator.plan.lineup import Lineup
 from fedgpt2.validator.plan.link import ROUND_TRIPS
 from fedgpt2.validator.plan.quorum import is_safe
 from fedgpt2.validator.plan.run_size import body_bytes, run_of
+from fedgpt2.validator.plan.schedule import evaluation_tokens
 from fedgpt2.validator.program import open_text
 from fedgpt2.validator.ranking.table import check_ranking
 from fedgpt2.validator.ranking.verified.account import PROBATION
@@ -45,6 +46,7 @@ GRADIENTS = "a gradient a round"  # `Forecast.way` of a run that does not stream
 _PASSES = 8
 _MIN_GPU_FLOPS = 1e12  # a second
 _CPU_STEP_TOKENS = 160.0  # They take as long as an optimizer step of `nano` on one core.
+_START_SECONDS = 20.0  # from a command to its first step, on one core
 _FRIEND_CHECKS = mean_check_share(CHECK_BUDGET)
 _HOST = Hotkey("1")
 _CHECKED = 0.25  # share of an order that a check of its work log recomputes: two parts of eight
@@ -84,9 +86,10 @@ def forecast(
     resolved = resolve(validator)
     run = run_of(resolved, given.validator.pause)
     is_cpu = _is_cpu(speeds[0], resolved)
+    on_host = resolved
     if is_cpu:  # it fine-tunes on shorter sequences, so a small batch can be shared
-        on_cpu = resolve(replace(validator, device="cpu"))
-        run = replace(run, seq_len=on_cpu.data.seq_len or run.seq_len)
+        on_host = resolve(replace(validator, device="cpu"))
+        run = replace(run, seq_len=on_host.data.seq_len or run.seq_len)
     weights = body_bytes(resolved.model.shape, ROUNDED_CODEC, "state")
     has_base = bool(resolved.model.shape.spec().frozen)  # a step on adapters takes next to no time
     step_tokens = given.step_tokens
@@ -101,16 +104,21 @@ def forecast(
             return 0.0
         return exact_check_seconds(run, chosen, resolved.ranking.period, has_base=has_base) / 3600
 
+    def hours_alone(speed: float) -> float:
+        training = run.tokens * (1 + step_tokens / run.batch) / speed
+        return (_fixed_seconds(on_host, speed) + training) / 3600
+
     def hours_of(chosen: Lineup) -> float:
         if len(chosen.machines) == 1:  # `train` then works as a plain loop, without the validator's pause
-            return _hours_alone(run, speeds[0], step_tokens)
+            return hours_alone(speeds[0])
         distrust = _strangers_seconds(run, chosen) if given.ranking.proof == EXACT else 0.0
-        return (_group_seconds(chosen, weights, step_tokens) + distrust) / 3600 + of_checks(chosen)
+        training = _group_seconds(chosen, weights, step_tokens) + distrust
+        return (_fixed_seconds(on_host, speeds[0]) + training) / 3600 + of_checks(chosen)
 
     return Forecast(
         hours=hours_of(choice),
         hours_of_checks=of_checks(choice),
-        hours_alone=_hours_alone(run, max(speeds), step_tokens),
+        hours_alone=hours_alone(max(speeds)),
         hours_with_mirror=hours_of(mirrored),
         hours_with_fast_validator=hours_of(unlimited),
         tokens=run.tokens,
@@ -128,18 +136,21 @@ def _is_cpu(speed: float, config: ValidatorConfig) -> bool:
     return shape.spec().flops(shape.window) * speed < _MIN_GPU_FLOPS
 
 
-def _hours_alone(run: Run, speed: float, step_tokens: float) -> float:
-    return run.tokens * (1 + step_tokens / run.batch) / speed / 3600
+def _fixed_seconds(config: ValidatorConfig, speed: float) -> float:
+    """Return the time in which nobody trains: a host of this `speed` starts, and evaluates at both ends of the run."""
+    return _START_SECONDS + 2 * evaluation_tokens(config, config.run.eval_windows) / speed
 
 
 def _group_seconds(choice: Lineup, weights: int, step_tokens: float) -> float:
-    """Return the time of the whole run, with optimizer steps, checks and the first download of `weights` bytes."""
+    """Return the time of all rounds, with steps, checks, the friends' start and their first `weights` bytes."""
     estimate = choice.estimate
     machines = choice.machines.values()
     steps = estimate.seconds / estimate.period * estimate.steps
     stepping = steps * step_tokens / fmean(each.speed for each in machines)
     download = weights * max(each.down for each in machines)
-    return download + estimate.seconds + stepping
+    hosts_share = choice.machines[_HOST].speed / sum(each.speed for each in machines)
+    starting = _START_SECONDS * (1 - hosts_share)  # they start on the host's invitation, and it trains meanwhile
+    return starting + download + estimate.seconds + stepping
 
 
 def _strangers_seconds(run: Run, choice: Lineup) -> float:

@@ -71,6 +71,15 @@ def test_a_forecast_still_takes_a_plain_size():
     assert fedgpt2.forecast(ForecastSettings(("1000",), model=ModelSize("nano"))).hours > 0
 
 
+def test_a_short_run_pays_for_its_start_and_its_evaluations(hub):
+    def seconds(speed, tokens):
+        found = fedgpt2.forecast(speeds=(speed,), model={"init": NAME}, lora={"rank": 4}, tokens=tokens)
+        return 3600 * found.hours - tokens / float(speed)
+
+    assert seconds("10", 50_000) > seconds("100", 50_000) > 10
+    assert seconds("100", 500_000) == pytest.approx(seconds("100", 50_000))
+
+
 def test_cpus_share_a_small_batch_because_their_sequences_are_short(hub):
     change_json(hub.folder / "config.json", hidden_size=768, max_position_embeddings=1024)
     short_run = {"model": {"init": NAME}, "lora": {"rank": 16}, "tokens": 50_000}

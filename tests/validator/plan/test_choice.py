@@ -215,7 +215,7 @@ def test_the_command_names_the_validators_link_and_what_helps(capsys):
     assert all(words in text for words in ("validator's bandwidth is the bottleneck", "mirror", "estimate"))
     assert main([*flags, "--json", "--step_tokens", "0", "--validator.down", "0", "--validator.up", "0"]) == 0
     found = json.loads(capsys.readouterr().out)
-    assert found["hours_alone"] == pytest.approx(2.5e9 / SPEED / 3600)
+    assert 3600 * found["hours_alone"] == pytest.approx(20 + 2.5e9 / SPEED, abs=1)  # with the start
     assert found["hours"] == pytest.approx(found["group_tokens"] / 7.9 / SPEED / 3600, rel=0.01)  # the host checks too
 
 
