@@ -39,6 +39,7 @@ _PART_SECONDS = 300.0  # after so many seconds with faults, the run is measured 
 _SHORT_PART_SECONDS = 45.0  # the same in a short run, which has up to `_SHORT_PARTS` parts
 _SHORT_PARTS = 4
 _RECOVERY_ROUNDS = 2  # after faults, when all programs run again; they count as rounds with faults
+_TAKEOVER_ROUNDS = 12  # the same after a takeover: the new follower fetches the run, and then audits every miner
 _FIRST_ROUNDS = 8  # not counted, because programs are slow at first, and planned orders grow
 _LAST_ROUNDS = 5  # without faults and with all miners
 _END_SECONDS = 60.0  # time limit for the validator to end or start, without the rounds
@@ -174,12 +175,13 @@ class _Chaos:
         start = min([spent, *(fault.second for fault in due)])
         began = time.monotonic() - start
         stopped = self._stop.is_set
+        term = self._term
         async with asyncio.TaskGroup() as faults:
             causing = [faults.create_task(self._cause(each, began)) for each in due]
             await self._follow(end - spent, stopped)
             await self._follow(math.inf, lambda: all(task.done() for task in causing))
         await self._follow(_END_SECONDS, lambda: stopped() or all(each.ready() for each in self._federation.members))
-        recovered = self._rounds + _RECOVERY_ROUNDS
+        recovered = self._rounds + (_RECOVERY_ROUNDS if self._term == term else _TAKEOVER_ROUNDS)
         await self._follow(_END_SECONDS, lambda: stopped() or self._rounds >= recovered)
 
     async def _cause(self, planned: PlannedFault, began: float) -> None:
