@@ -1,5 +1,6 @@
 """The finals of the race as a headline and a table. Both must be true whichever heats have run."""
 
+from dataclasses import replace
 from itertools import groupby
 
 from benchmarks.race.heats import CONTESTANTS, JOBS, SEED, Heat, stages
@@ -20,7 +21,7 @@ def figures(rows: Rows) -> dict[str, str]:
         lines.append([f"**{JOB_NAMES[job]}**", *[""] * 7])
         lines += [[label(heat), outcome(heat, rows), *_cells(heat, rows)] for heat in heats if heat.job == job]
     return {
-        "headline": "\n".join([*_claims(rows), *_gaps(rows)]),
+        "headline": "\n".join([*_claims(rows), *_rivals(rows), *_gaps(rows)]),
         "table": "\n".join(f"| {' | '.join(cells)} |" for cells in lines),
         "processors": " and ".join(sorted({row.hardware.split(",")[0] for row in rows.values()})) or "unknown",
     }
@@ -106,6 +107,19 @@ def _claim(row: Row, rows: Rows) -> str:
     if arrival(row, rows):
         return f"reached the test loss of one alone **{gain:.2f} times as soon**, in {job}."
     return f"were stopped short of one machine's loss, and reached their own **{gain:.2f} times as soon**, in {job}."
+
+
+def _rivals(rows: Rows) -> list[str]:
+    """Return a list item for each of our groups that a rival has raced, whoever has won."""
+    scored = [heat for heat in finals(rows) if heat in rows and _is_scored(rows[heat], rows)]
+    items = []
+    for ours in (heat for heat in scored if heat.is_ours and heat.machines > 1):
+        field = [heat for heat in scored if replace(heat, contestant="ours") == ours]
+        if len(field) > 1:
+            field.sort(key=lambda heat: speedup(rows[heat], rows) or 0, reverse=True)
+            places = "; ".join(f"{_NAMES[heat.contestant]} {outcome(heat, rows)}" for heat in field)
+            items.append(f"- With {_machines(ours)} in {JOB_NAMES[ours.job]}, the speed-ups were: {places}.")
+    return items
 
 
 def _gaps(rows: Rows) -> list[str]:

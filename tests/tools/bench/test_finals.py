@@ -29,7 +29,7 @@ def headline(rows):
 
 
 def claimed(rows):
-    return re.findall(r"\d+\.\d+", headline(rows))
+    return re.findall(r"(\d+\.\d+) times", headline(rows))
 
 
 @pytest.mark.parametrize("size", range(6))
@@ -40,7 +40,9 @@ def test_any_subset_shows_what_was_measured_and_names_the_rest(size):
         compared = [heat for heat in subset if heat.goal in rows]
         assert set(bars(rows)) == {heat.name for heat in compared}
         assert claimed(rows) == [f"{heat.machines}.00" for heat in compared if heat in (PAIR, FOUR)]
-        assert ("DDP" in headline(rows)) == (DDP not in rows)
+        has_raced = {PAIR, DDP} <= set(compared)
+        assert ("DDP 2.00" in headline(rows)) == has_raced
+        assert ("DDP" in headline(rows)) == (has_raced or DDP not in rows)
         for heat in heats:
             assert ("not measured" in line(heat, rows)) == (heat not in rows)
             assert "did not arrive" not in line(heat, rows)
@@ -57,6 +59,11 @@ def test_the_headline_has_our_best_and_worst_run_and_a_faster_rival_the_longer_b
     rows = with_goal(*pairs, row(DDP, {500: 4.0}))
     assert claimed(rows) == ["2.00", "0.50"]
     assert bars(rows)[DDP.name][0] == pytest.approx(3 * bars(rows)[ALONE.name][0], abs=2)
+
+
+def test_the_headline_names_a_rival_that_has_won_before_us():
+    shown = headline(with_goal(row(PAIR, {750: 4.0}), row(DDP, {500: 4.0})))
+    assert shown.index("DDP 3.00") < shown.index("fedgpt2 2.00")
 
 
 @pytest.mark.parametrize(("loss", "gains"), [(4.5, ["1.25"]), (6.0, [])])
