@@ -93,8 +93,14 @@ def connect(all_reduce):
 
 @isolated
 def test_nccl_is_told_its_gpu():
-    told = connect(lambda _numbers: None)
+    told = connect(lambda numbers: numbers.mul_(2))
     assert (told["backend"], told["device_id"], torch.cuda.current_device()) == ("nccl", torch.device("cuda:1"), 1)
+
+
+@isolated
+def test_one_wrong_number_in_the_sum_of_nccl_ends_the_run():
+    with pytest.raises(SetupError, match="wrong sums"):
+        connect(lambda numbers: numbers[:-1].mul_(2))
 
 
 @isolated

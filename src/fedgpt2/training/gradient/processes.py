@@ -159,15 +159,15 @@ def _connect(device: torch.device, store: Any, rank: int, size: int, *, local: b
         if device.type == "cuda":
             store.set(f"ready {rank}", "")
             store.wait([f"ready {each}" for each in range(size)])  # so that no slow start counts as a hang
-            _try_nccl(partial(join, device_id=device), device)  # without it, NCCL may guess and use GPU 0
+            _try_nccl(partial(join, device_id=device), device, size)  # without it, NCCL may guess and use GPU 0
         else:
             join()
     return Processes(rank, size, connections)
 
 
-def _try_nccl(join: Callable[[], None], device: torch.device) -> None:
-    """Join the group, and add up a few numbers. Raises SetupError if that fails, or hangs in a call of NCCL."""
-    done: Future[None] = Future()
+def _try_nccl(join: Callable[[], None], device: torch.device, size: int) -> None:
+    """Join a group of `size` GPUs, and add up some numbers. Raises SetupError if NCCL fails, hangs or adds wrongly."""
+    done: Future[bool] = Future()
 
     def attempt() -> None:
         try:
@@ -175,15 +175,15 @@ def _try_nccl(join: Callable[[], None], device: torch.device) -> None:
             join()
             numbers = torch.ones(_TRIAL_NUMBERS, device=device)
             dist.all_reduce(numbers)
-            numbers[0].item()
+            is_right = bool((numbers == size).all())
         except RuntimeError as error:
             done.set_exception(error)
         else:
-            done.set_result(None)
+            done.set_result(is_right)
 
     threading.Thread(target=attempt, name="NCCL", daemon=True).start()
     try:
-        done.result(_TRIAL_SECONDS)
+        is_right = done.result(_TRIAL_SECONDS)
     except TimeoutError:
         raise SetupError(
             f"the GPUs exchanged nothing within {_TRIAL_SECONDS:g} s, as happens with IOMMU or ACS: set "
@@ -194,6 +194,10 @@ def _try_nccl(join: Callable[[], None], device: torch.device) -> None:
             f"NCCL cannot connect the GPUs ({first_line(error)}): in Docker, add --shm-size=1g --ulimit memlock=-1, "
             "or use one GPU with --device cuda:0"
         ) from error
+    if not is_right:  # unlike cards have done so without an error (https://github.com/NVIDIA/nccl-tests/issues/131)
+        raise SetupError(
+            "NCCL gives wrong sums on these GPUs: set NCCL_P2P_DISABLE=1, or use one GPU with --device cuda:0"
+        )
 
 
 def _answer(store: Any, others: int, host: str) -> tuple[str, list[Connection]]:  # noqa: ANN401
