@@ -59,6 +59,13 @@ def test_a_gpu_that_torch_cannot_use_is_named_with_the_build_that_can(capability
 
 
 @isolated
+def test_beside_a_newer_torch_the_advice_names_a_version_that_has_the_build():
+    with machine((6, 1), 580):
+        torch.__version__ = "2.16.0+cu130"
+        assert "torch==2.13.0+cu126" in hardware.why_no_gpu()
+
+
+@isolated
 def test_under_uvx_the_advice_is_its_flag():
     with machine((6, 1), 580):
         sys.prefix = "/home/ada/.cache/uv/archive-v0/WlcZC2VxvyXj8Hnk"

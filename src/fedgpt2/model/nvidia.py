@@ -16,7 +16,8 @@ __all__ = ["count", "free_memory", "has_kernels", "why_no_kernels", "why_none"]
 
 _LEAST_DRIVER = {12: 525, 13: 580}  # by CUDA's major version; from the release notes of NVIDIA's toolkit
 # The capabilities that each of PyTorch's builds runs on, oldest CUDA first; from PYTORCH_RELEASES_CODE_CC in torch.cuda
-_BUILDS = {"12.6": (5.0, 9.0), "12.9": (7.5, 12.1), "13.0": (7.5, 12.1)}
+_BUILDS = {"12.6": (5.0, 9.0), "12.9": (7.5, 12.1), "13.0": (7.5, 12.1), "13.2": (7.5, 12.1)}
+_TORCH = "2.13.0"  # has all these builds; 2.15 has dropped that for CUDA 12.6
 _SMI_SECONDS = 20
 
 
@@ -71,9 +72,8 @@ def _advice(capability: float | None, driver: int) -> str:
     builds = [cuda for cuda, (least, most) in _BUILDS.items() if capability is None or least <= capability <= most]
     if not builds:
         return "look for a build that supports it at https://pytorch.org/get-started/locally"
-    version = torch.__version__.partition("+")[0]
     build = "cu" + builds[0].replace(".", "")
-    step = f"enter `pip install torch=={version}+{build} --extra-index-url https://download.pytorch.org/whl/{build}`"
+    step = f"enter `pip install torch=={_TORCH}+{build} --extra-index-url https://download.pytorch.org/whl/{build}`"
     if Path(sys.prefix).parent.name.startswith("archive-v"):  # an environment in uv's cache, which pip does not reach
         step = f"start uvx with `--torch-backend {build}`"
     least = _least_driver(builds[0])
