@@ -21,12 +21,6 @@ def test_every_order_has_parts_that_a_miner_accepts(windows, length, steps, bits
     assert min(2, windows) <= -(-windows // size) <= MOST_PARTS
 
 
-@given(windows=st.integers(2, 16))
-def test_a_friend_computes_a_small_step_in_two_passes(windows):
-    size = part_windows(windows, 128, step=windows, answer_bytes=1 << 18, of_host=windows)
-    assert size < windows <= 2 * size
-
-
 @given(windows=st.integers(64, 1 << 13), name=st.sampled_from(PLANNED_ANSWERS))
 def test_for_small_a_log_is_short_and_its_checks_are_cheap(windows, name):
     _, upload = codec.get(name, "gradient").size_bounds(PRESETS["small"].schema())

@@ -59,8 +59,7 @@ def part_windows(windows: int, seq_len: int, *, step: int, answer_bytes: int, of
     least, most = (tokens / seq_len for tokens in _TOKENS)
     least = max(least, min(of_host / 2, _FRIEND_TOKENS / seq_len))
     wanted = _power_of_two(min(max(windows / _PARTS, least), most))
-    # Two parts at the same weights cancel what all text shares. Among friends, the second may be shorter.
-    half_step = _power_of_two(step / 2 if of_host else (step + 1) / 4)
+    half_step = _power_of_two((step + 1) / 4)  # two parts at the same weights cancel what all text shares
     affordable = int(_UPLOAD * answer_bytes / log_bytes(1))
     most_parts = min(max(affordable, _PARTS, 2 * math.ceil(windows / step)), MOST_PARTS)
     return max(min(wanted, half_step), _power_of_two(windows / most_parts))
