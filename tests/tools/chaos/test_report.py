@@ -115,3 +115,10 @@ def test_late_rounds_and_crashes() -> None:
     report = make_report(replace(KEPT, late=["round 4: 13.0 s"], crashes=["miner-2 ended with 1"]), run(), [], MINERS)
     assert broken(report) == ["round 4: 13.0 s", "miner-2 ended with 1"]
     assert not report.holds
+
+
+def test_a_long_recovery_does_not_dilute_the_loss() -> None:
+    periods = {"calm": [Period(1, 2, 2.0, 2.0)], "disturbed": [Period(3, 6, 4.0, 4.2)]}
+    observed = replace(KEPT, takeovers=1, **periods)
+    assert make_report(replace(observed, planned_seconds=4.2), run(), [], MINERS).holds
+    assert broken(make_report(replace(observed, planned_seconds=2.0), run(), [], MINERS)) == ["90.0%"]

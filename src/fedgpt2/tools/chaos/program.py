@@ -156,7 +156,16 @@ class _Chaos:
         takeovers = self._term - first_term if settings.followers else None
         last = await self._finish()
         return Observed(
-            calm, disturbed, last, self._faults, self._late, self._crashes, restarts, takeovers, settings.streams
+            calm,
+            disturbed,
+            last,
+            self._faults,
+            self._late,
+            self._crashes,
+            restarts,
+            takeovers,
+            settings.streams,
+            planned_seconds=seconds,
         )
 
     async def _period(self, work: Awaitable[None]) -> Period:

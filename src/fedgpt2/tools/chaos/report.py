@@ -53,6 +53,7 @@ class Observed:
     restarts: Sequence[float]  # CPU seconds of each
     takeovers: int | None = None  # None: there was no follower
     streams: bool = False  # then every miner computes all the time, so none can stand in for one that is down
+    planned_seconds: float = math.inf  # of the time with faults, which the last recovery may overrun
 
 
 @dataclass(frozen=True)
@@ -110,9 +111,9 @@ def make_report(
     # the programs share the cores of this machine, so a restart takes time from all others
     seconds = _seconds(disturbed) - restart_seconds / usable_cores()
     tokens, expected = _tokens(disturbed, records), _tokens(calm, records) * seconds / max(_seconds(calm), 1.0)
-    share = tokens / expected if expected > 0 else 0.0
+    share = _undiluted(tokens / expected, observed) if expected > 0 else 0.0
     possible = _tokens(calm, records) * _alive(disturbed) / max(_alive(calm), 1.0)
-    of_living = tokens / possible if possible else 0.0
+    of_living = _undiluted(tokens / possible, observed) if possible else 0.0
     if observed.streams:
         throughput = _at_least(_LEAST_OF_LIVING, of_living, "of the living machines' tokens were admitted")
     else:
@@ -125,7 +126,7 @@ def make_report(
         Promise("at the end, all miners had the weights of the validator", [*_behind(observed, records, miners)]),
         Promise("no program ended by itself", observed.crashes),
     ]
-    whole = _rate(disturbed, records) / (_rate(calm, records) or math.inf)
+    whole = _undiluted(_rate(disturbed, records) / (_rate(calm, records) or math.inf), observed)
     if observed.takeovers is not None:
         kept = f"over the whole time, at least {_LEAST_SHARE:.0%} as many tokens were admitted as without faults"
         promises.append(Promise(kept, [f"{whole:.1%}"] if whole < _LEAST_SHARE else []))
@@ -146,6 +147,14 @@ def make_report(
         promises=promises,
         holds=not any(promise.violations for promise in promises),
     )
+
+
+def _undiluted(share: float, observed: Observed) -> float:
+    """Return a share of tokens as if all that was lost had been lost within the planned time."""
+    stretch = sum(period.whole for period in observed.disturbed) / observed.planned_seconds
+    if stretch <= 1 or share >= 1:
+        return share
+    return max(0.0, 1 - stretch * (1 - share))
 
 
 def _at_least(least: float, share: float, what: str) -> Promise:
