@@ -59,8 +59,8 @@ class Heat:
 
     @property
     def trials(self) -> list["Heat"]:
-        """The heats that choose the recipe of this rival."""
-        return [Heat(self.job, self.contestant, self.machines, self.half, trial=number) for number in TRIALS]
+        """The heats that choose the recipe of this rival. A larger group takes that of the pair."""
+        return [Heat(self.job, self.contestant, min(self.machines, 2), trial=number) for number in TRIALS]
 
 
 def stages(jobs: Sequence[str]) -> Iterator[list[Heat]]:
@@ -74,6 +74,6 @@ def stages(jobs: Sequence[str]) -> Iterator[list[Heat]]:
     fours = [Heat(job, "ours", machines=4, half=True) for job in jobs]
     distant_pairs = [replace(pair, seed=2, round_trip=40) for pair in pairs]
     rivals = [replace(group, contestant=name) for group in pairs + fours for name in ("ddp", "torchft")]
-    trials = [trial for rival in rivals for trial in rival.trials]
+    trials = [trial for rival in rivals if rival.machines == 2 for trial in rival.trials]
     for heat in pairs + fours + distant_pairs + trials + rivals:
         yield [heat]
