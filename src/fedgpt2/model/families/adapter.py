@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from fedgpt2.errors import SetupError
 from fedgpt2.model.families.building import (
     LibraryModel,
+    caching_reader,
     config_of,
     fill_constants,
     route,
@@ -83,13 +84,7 @@ class Adapter(Network):
 
     def reader(self) -> Reader:
         """See `Network`; it keeps keys and values if the model can."""
-        from transformers import DynamicCache
-
-        if not self._traits.caches:
-            return super().reader()
-        model = self._library()
-        past = DynamicCache(config=model.config)
-        return lambda tokens: states_before_head(model, tokens[None], past_key_values=past, use_cache=True)[:, -1]
+        return caching_reader(self._library()) if self._traits.caches else super().reader()
 
 
 def initialise(shape: ModelShape, seed: int) -> FlatState:

@@ -14,12 +14,13 @@ import torch
 from jaxtyping import Float, Int
 from torch import Tensor, nn
 
-from fedgpt2.model.network import RunBlock
+from fedgpt2.model.network import Reader, RunBlock
 
 __all__ = [
     "FUSED",
     "LibraryModel",
     "blocks_of",
+    "caching_reader",
     "config_of",
     "constants_of",
     "fill_constants",
@@ -96,6 +97,28 @@ def states_before_head(
     finally:
         _RUN.reset(before)
     raise ValueError("the model does not call its output head")
+
+
+def caching_reader(model: LibraryModel) -> Reader:
+    """Return a `Reader` for a routed model that keeps keys and values, as long as the library's `generate` would."""
+    from transformers import DynamicCache
+
+    past = DynamicCache(config=model.config)
+    parts: list[Tensor] = []
+
+    def read(tokens: Tensor) -> Tensor:
+        nonlocal past
+        parts.append(tokens)
+        text = torch.cat(parts)
+        inputs = model.prepare_inputs_for_generation(
+            text[None], next_sequence_length=len(tokens), cache=past, use_cache=True
+        )
+        if inputs.get("cache") is None:  # it is out of date, as where LongRoPE changes its frequencies
+            past = DynamicCache(config=model.config)
+            tokens = text
+        return states_before_head(model, tokens[None], cache=past, use_cache=True)[:, -1]
+
+    return read
 
 
 class _AtHead(BaseException):  # so that no handler of the library takes it for an error

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.multiprocessing.reductions import StorageWeakRef
-from transformers import DynamicCache, PreTrainedConfig
+from transformers import PreTrainedConfig
 from transformers.pytorch_utils import Conv1D
 
 from fedgpt2.errors import UsageError
@@ -23,6 +23,7 @@ from fedgpt2.model.families.building import (
     FUSED,
     LibraryModel,
     blocks_of,
+    caching_reader,
     fill_constants,
     route,
     states_before_head,
@@ -187,14 +188,12 @@ def _packs(model: LibraryModel, tokens: Tensor) -> bool:
 
 def _caches(model: LibraryModel, tokens: Tensor) -> bool:
     """Whether a text that is read token by token with a cache gives the states that it gives at once."""
-    text = tokens[:1]
     try:
-        past = DynamicCache(config=model.config)
-        parts = text.tensor_split([-2, -1], 1)
-        states = [states_before_head(model, each, past_key_values=past, use_cache=True) for each in parts]
+        read = caching_reader(model)
+        states = [read(part) for part in tokens[0].tensor_split([-2, -1])]
     except _FAILURES:  # the model has a cache of its own kind
         return False
-    return _is_close(torch.cat(states, 1), states_before_head(model, text))
+    return _is_close(torch.cat(states), states_before_head(model, tokens[:1])[0, -3:])
 
 
 def _use(model: LibraryModel, length: int) -> Use:

@@ -37,7 +37,7 @@ INSTALL = (  # a validator also gives this advice to its miners, and does not kn
     'run python -m pip install -e ".[transformers]" in the project\'s folder, or give uvx --with "transformers<6"'
 )
 # the lowest version of each optional package, and the first that is too new, as in pyproject.toml
-_VERSIONS = {"transformers": ((5, 23), (6, 0)), "peft": ((0, 22), (1, 0)), "bitsandbytes": ((0, 51), (1, 0))}
+_VERSIONS = {"transformers": ((5, 25), (6, 0)), "peft": ((0, 22), (1, 0)), "bitsandbytes": ((0, 51), (1, 0))}
 
 
 @cache
@@ -75,7 +75,7 @@ def require_library(architecture: str) -> None:
     """Raise SetupError unless transformers is installed. It is not imported, which would take seconds."""
     if not _has_library():
         kind = "this model" if architecture == _NAME else f"a model of the type {architecture}"
-        raise SetupError(f"{kind} needs transformers 5.23 or a later 5: {INSTALL}")
+        raise SetupError(f"{kind} needs transformers 5.25 or a later 5: {INSTALL}")
 
 
 class Family:

@@ -36,7 +36,7 @@ INSTALL = (
 def require_libraries(adapters: Adapters) -> None:
     """Raise SetupError unless the packages for these adapters are installed. They are not imported."""
     if not UNQUANTISED.available():
-        raise SetupError(f"--lora.rank needs peft 0.22 and transformers 5.23, or later ones: {INSTALL}")
+        raise SetupError(f"--lora.rank needs peft 0.22 and transformers 5.25, or later ones: {INSTALL}")
     if adapters.bits == 4 and not FOUR_BITS.available():
         raise SetupError(f"--lora.bits 4 needs bitsandbytes 0.51 or later: {INSTALL}")
 
