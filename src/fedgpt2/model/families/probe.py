@@ -24,6 +24,7 @@ from fedgpt2.model.families.building import (
     LibraryModel,
     blocks_of,
     caching_reader,
+    config_of,
     fill_constants,
     route,
     states_before_head,
@@ -35,6 +36,7 @@ __all__ = ["Use", "probe"]
 
 _LENGTH = 16  # tokens of a test
 _MEASURED = 256  # tokens whose activations are counted; recurrent layers pad fewer to their chunks
+_CHUNKS = ("chunk_size", "mamba_chunk_size")
 _LARGE = 32 * 2048  # layers times width, beyond which a quarter of those tokens must do
 _USUAL_LENGTH = 1024  # for which the matrices of a plain attention are estimated
 _ROUNDING = 1e-4  # between two ways to compute the same, relative to the largest value
@@ -51,7 +53,8 @@ class Use:
 
 def probe(config: Mapping[str, Any], context: int) -> tuple[Traits, Use]:
     """Probe the model with this config.json and context length. Raises UsageError if it would be computed wrongly."""
-    reference = _stand_in(config, "eager")
+    brief = _with_short_chunks(config)
+    reference = _stand_in(brief, "eager")
     tokens = _tokens(reference, 2, min(_LENGTH, context))
     with torch.no_grad():
         scale, cap = _logit_function(reference, tokens)
@@ -60,12 +63,21 @@ def probe(config: Mapping[str, Any], context: int) -> tuple[Traits, Use]:
         if not logits.isfinite().all():
             raise UsageError("its logits are not finite")
 
-        attention, model = _fastest(config, reference, tokens, logits, scale, cap)
+        attention, model = _fastest(brief, reference, tokens, logits, scale, cap)
         _check_causal(model, tokens)
         packs = not _depends_on_length(model.config) and _packs(model, tokens)
         traits = Traits(attention, scale, cap, packs=packs, caches=_caches(model, tokens))
+    if brief != config:  # the memory depends on the real chunks
+        model = _stand_in(config, attention)
+        route(model)
     is_large = len(blocks_of(model)[1]) * model.get_input_embeddings().weight.shape[1] > _LARGE
     return traits, _use(model, min(_MEASURED // 4 if is_large else _MEASURED, context))
+
+
+def _with_short_chunks(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a configuration that computes the same, but whose recurrent layers do not pad a test to a long chunk."""
+    stated = config_of(config).to_dict()
+    return {**config, **{name: _LENGTH for name in _CHUNKS if (stated.get(name) or 0) > _LENGTH}}
 
 
 def _stand_in(config: Mapping[str, Any], attention: str) -> LibraryModel:
