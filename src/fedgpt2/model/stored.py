@@ -44,7 +44,8 @@ class StoredTensors:
         self._rename(spec)
         if not spec.names("head"):
             self._tie(shape)
-        self._check(shape, (*spec.names("embedding", "head"), spec.head_bias) if any_vocabulary else ())
+        tables = [name for name in spec.names("table") if spec.schema[name][0] == shape.vocab_size]
+        self._check(shape, (*spec.names("embedding", "head"), *tables, spec.head_bias) if any_vocabulary else ())
 
     @property
     def weight_map(self) -> dict[str, str]:

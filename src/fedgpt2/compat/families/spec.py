@@ -47,6 +47,9 @@ class _Released(families.Family):
     def config(self, shape: ModelShape) -> dict[str, Any]:
         return library_config(shape)
 
+    def vocabulary(self, shape: ModelShape) -> dict[str, int]:
+        return {"vocab_size": shape.vocab_size}
+
     def end_tokens(self, shape: ModelShape) -> list[int]:
         return list(options_of(shape).eos_token_id)
 

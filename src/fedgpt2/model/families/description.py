@@ -58,6 +58,7 @@ class Description(Struct, frozen=True, omit_defaults=True):
     head_bias: str = ""
     published: dict[_Name, _Name] = {}  # the names in checkpoints, where they differ from those of the modules
     wrapped: bool = False  # whether transformers opens the original with its layers for images or sound
+    growing: tuple[str, ...] = ()  # further tensors, and entries of `config`, whose size is that of the vocabulary
 
 
 def harmless(value: Any) -> Any:  # noqa: ANN401  (JSON)
@@ -86,7 +87,7 @@ def tensors_of(description: Description, vocab_size: int) -> dict[str, TensorSpe
     """Return the tensors by their names, for a vocabulary that may have another size than the described one."""
     tensors = {}
     for entry, layer in _placed(description):
-        is_by_token = entry.role in ("embedding", "head") or entry.name == description.head_bias
+        is_by_token = entry.role in ("embedding", "head") or entry.name in (description.head_bias, *description.growing)
         size = (vocab_size, *entry.shape[1:]) if is_by_token else entry.shape
         tensor = TensorSpec(size, entry.role, layer, output_axis=entry.output_axis, residual=entry.residual)
         tensors[entry.name.replace(BLOCK, str(layer))] = tensor

@@ -17,7 +17,7 @@ from fedgpt2.model.families.building import blocks_of, config_of, without_weight
 from fedgpt2.model.families.description import Description, harmless
 from fedgpt2.model.families.examination import Findings
 from fedgpt2.model.families.probe import probe
-from fedgpt2.model.families.tensors import check_structure, entries_of, head_bias_of, published_names
+from fedgpt2.model.families.tensors import check_structure, entries_of, growing_with_vocabulary, head_bias_of, published_names
 from fedgpt2.registry import plugin_errors
 from fedgpt2.types import MOST_WIDTH
 
@@ -79,6 +79,7 @@ def _findings_of(stated: Mapping[str, Any]) -> Findings:
         head_bias=head_bias_of(model),
         published=published_names(model),
         wrapped=wrapped,
+        growing=growing_with_vocabulary(model),
     )
     return Findings((layers, 1 if width % heads else heads, width, context, tokens), description, traits)
 

@@ -111,7 +111,13 @@ class Family:
     def config(self, shape: ModelShape) -> dict[str, Any]:
         """Return the content of config.json. Raises UsageError."""
         described = description_of(shape)
-        return described.config | {"architectures": [described.model_class], "vocab_size": shape.vocab_size}
+        return described.config | {"architectures": [described.model_class]} | self.vocabulary(shape)
+
+    def vocabulary(self, shape: ModelShape) -> dict[str, int]:
+        """Return the entries of `config` that state the size of the vocabulary."""
+        further = [name for name in description_of(shape).growing if name.isidentifier()]
+        sizes: dict[str, int] = harmless(dict.fromkeys(["vocab_size", *further], shape.vocab_size))
+        return sizes
 
     def end_tokens(self, shape: ModelShape) -> list[int]:
         """Return the tokens that end a generation by `config`, whatever the tokeniser says of them."""

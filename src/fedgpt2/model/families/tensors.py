@@ -3,6 +3,7 @@
 import re
 from collections import defaultdict
 from collections.abc import Collection
+from copy import deepcopy
 
 from msgspec import structs
 from torch import Tensor, nn
@@ -14,7 +15,7 @@ from fedgpt2.model.network import Network
 from fedgpt2.model_spec import TensorRole
 from fedgpt2.types import MOST_LAYERS, MOST_WIDTH
 
-__all__ = ["check_structure", "entries_of", "head_bias_of", "published_names", "stored_tensors"]
+__all__ = ["check_structure", "entries_of", "growing_with_vocabulary", "head_bias_of", "published_names", "stored_tensors"]
 
 _MAX_CONSTANTS = 1 << 28  # values; every machine of a run computes and keeps them
 
@@ -90,6 +91,21 @@ def entries_of(model: LibraryModel, matrices: Collection[str]) -> tuple[Entry, .
     if len(with_matrix) < len(blocks):
         raise UsageError("some of its blocks have no linear layer that is applied once to each token")
     return tuple(structs.replace(entry, layers=tuple(numbers)) for entry, numbers in layers.items())
+
+
+def growing_with_vocabulary(model: LibraryModel) -> tuple[str, ...]:
+    """Return `Description.growing`. To find it, the library adds a token to a copy of the model."""
+    tokens = len(model.get_input_embeddings().weight)
+    tables = [name for name in stored_tensors(model) if _role(model, name, ()) == "table"]
+    candidates = [name for name in tables if len(model.get_parameter(name)) == tokens]
+    if not candidates:
+        return ()
+    entries = [name for name, value in model.config.to_dict().items() if value == tokens]
+    grown = deepcopy(model)
+    grown.resize_token_embeddings(tokens + 1, mean_resizing=False)
+    sizes = {name: len(grown.get_parameter(name)) for name in candidates}
+    sizes |= {name: getattr(grown.config, name) for name in entries}
+    return tuple(name for name, size in sizes.items() if size > tokens)
 
 
 def published_names(model: LibraryModel) -> dict[str, str]:
