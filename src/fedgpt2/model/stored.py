@@ -15,11 +15,12 @@ from fedgpt2.errors import UsageError
 from fedgpt2.model_spec import ModelSpec
 from fedgpt2.types import ModelShape
 
-__all__ = ["HEAD", "StoredTensors", "open_tensors", "published_name"]
+__all__ = ["HEAD", "TEXT_MODEL", "StoredTensors", "open_tensors", "published_name"]
 
 _LOGGER = logging.getLogger(__name__)
 
 HEAD = "lm_head.weight"  # the other name of a tied embedding
+TEXT_MODEL = re.compile(r"(language|text)_model\.")  # its module in a model that also reads images
 _BLOCKS = ("h.", "model.layers.")  # how the names of their tensors begin
 _WRAPPERS = ("module.", "_orig_mod.", "transformer.")  # of DistributedDataParallel, torch.compile and GPT2LMHeadModel
 
@@ -145,7 +146,7 @@ def published_name(name: str) -> str:
     """Return the name of a tensor without the prefixes of modules that have wrapped its model."""
     while name.startswith(_WRAPPERS):
         name = name.partition(".")[2]
-    return name.replace("language_model.", "", 1)  # of a model that also reads images
+    return TEXT_MODEL.sub("", name, count=1)
 
 
 def _damage(file: Path, error: Exception) -> str:

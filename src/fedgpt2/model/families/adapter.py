@@ -89,13 +89,13 @@ class Adapter(Network):
 
 def initialise(shape: ModelShape, seed: int) -> FlatState:
     """Let transformers draw the weights of a new model, on the CPU. Raises as `Adapter` does."""
-    from transformers import AutoModelForCausalLM
+    from fedgpt2.model.families.text_models import language_model
 
     family: Any = architecture_of(shape)
     family.traits(shape)  # no configuration is built before it is examined
     with torch.random.fork_rng(devices=()):
         torch.default_generator.manual_seed(seed)
-        drawn = AutoModelForCausalLM.from_config(config_of(family.config(shape)), dtype=torch.float32).state_dict()
+        drawn = language_model(config_of(family.config(shape))).state_dict()
     state = FlatState(shape.schema())
     for name, view in state.views.items():
         view.copy_(drawn[name])

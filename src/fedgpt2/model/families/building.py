@@ -48,11 +48,11 @@ def config_of(stated: Mapping[str, Any]) -> Any:  # noqa: ANN401  (a class of tr
 
 def without_weights(stated: Mapping[str, Any], attention: str) -> LibraryModel:
     """Build the model of a config.json on the meta device, without dropout. `attention`: the name of its kernel."""
-    from transformers import AutoModelForCausalLM
+    from fedgpt2.model.families.text_models import language_model
 
     _register_attention()
     with torch.device("meta"):
-        model = AutoModelForCausalLM.from_config(config_of(stated), attn_implementation=attention, dtype=torch.float32)
+        model = language_model(config_of(stated), attn_implementation=attention)
     return model.eval()
 
 

@@ -10,7 +10,6 @@ from typing import Any
 import msgspec
 import transformers
 from huggingface_hub.errors import StrictDataclassError
-from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 
 from fedgpt2.errors import UsageError
 from fedgpt2.model.families.building import blocks_of, config_of, without_weights
@@ -18,6 +17,7 @@ from fedgpt2.model.families.description import Description, harmless
 from fedgpt2.model.families.examination import Findings
 from fedgpt2.model.families.probe import probe
 from fedgpt2.model.families.tensors import check_structure, entries_of, growing_with_vocabulary, head_bias_of, published_names
+from fedgpt2.model.families.text_models import causal_class, is_text_model
 from fedgpt2.registry import plugin_errors
 from fedgpt2.types import MOST_WIDTH
 
@@ -63,7 +63,7 @@ def _findings_of(stated: Mapping[str, Any]) -> Findings:
     context = min([MOST_WIDTH, *limits[:1]])
     traits, use = probe(text, context)
     is_plain = traits.logit_scale == 1.0 and traits.logit_cap is None
-    if not (is_plain or stated["model_type"] in MODEL_FOR_CAUSAL_LM_MAPPING_NAMES):
+    if not (is_plain or causal_class(stated["model_type"])):
         raise UsageError("its text model changes its logits, which the whole model with its own head may not do")
 
     tokens, width = model.get_input_embeddings().weight.shape
@@ -89,16 +89,16 @@ def _text_model(stated: Mapping[str, Any]) -> tuple[dict[str, Any], bool]:
     if (kind := stated.get("model_type")) not in transformers.CONFIG_MAPPING:
         raise UsageError(f"it has no model of the type {kind!r:.40}")
     whole = config_of(stated)
-    text = getattr(whole, "text_config", whole)
-    if text.model_type not in MODEL_FOR_CAUSAL_LM_MAPPING_NAMES:
-        raise UsageError("it is no causal language model")
+    text = whole.get_text_config()
+    if not is_text_model(text.model_type):
+        raise UsageError(f"transformers cannot build its text model, a {text.model_type}, as a language model")
     if text is whole:
         return dict(stated), False
     own = harmless(msgspec.json.decode(text.to_json_string()))
-    classes = MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
-    wrapped = classes.get(whole.model_type) != classes[text.model_type]
-    if wrapped and "tie_word_embeddings" in stated:  # the head belongs to the wrapper
-        own["tie_word_embeddings"] = stated["tie_word_embeddings"]
+    text_class = causal_class(text.model_type)
+    wrapped = text_class is None or text_class != causal_class(whole.model_type)
+    if wrapped and ("tie_word_embeddings" in stated or text_class is None):  # the head belongs to the wrapper
+        own["tie_word_embeddings"] = getattr(whole, "tie_word_embeddings", False)
     return own, wrapped
 
 

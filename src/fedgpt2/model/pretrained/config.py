@@ -75,7 +75,9 @@ def _is_known(kind: str) -> bool:
     import_library()
     from transformers.models.auto import modeling_auto as types
 
-    return kind in types.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES or kind in types.MODEL_FOR_MULTIMODAL_LM_MAPPING_NAMES
+    from fedgpt2.model.families.text_models import is_text_model
+
+    return is_text_model(kind) or kind in types.MODEL_FOR_MULTIMODAL_LM_MAPPING_NAMES
 
 
 def _check_gpt2(folder: Path, config: Mapping[str, Any]) -> None:
