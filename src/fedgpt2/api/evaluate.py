@@ -18,6 +18,7 @@ from fedgpt2.api.evaluated_text import EvaluatedText, evaluated_text
 from fedgpt2.api.models import LanguageModel, open_any
 from fedgpt2.api.records import store_records
 from fedgpt2.api.runs import StoredRun
+from fedgpt2.api.settings import warn
 from fedgpt2.api.tasks import score_tasks
 from fedgpt2.batch import Batch
 from fedgpt2.config import Data, DataSource
@@ -27,6 +28,7 @@ from fedgpt2.data.sources import open_corpus
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.model.hardware import device_errors, gradient_precision, resolve
 from fedgpt2.model.loss import mean_loss, without_overflow
+from fedgpt2.model.precision import measured_precision
 from fedgpt2.model.scores.score import Score
 from fedgpt2.settings import part_of
 from fedgpt2.validator.run.settings import stored_model
@@ -125,10 +127,11 @@ def _measure(model: LanguageModel, text: EvaluatedText) -> Evaluation:
     steps = math.ceil(text.tokens / (per_batch * text.seq_len))
     bar = partial(track, console=Console(stderr=True), transient=True, disable=not sys.stderr.isatty())
     device = model.network.device
-    precision = gradient_precision(device) if device.type == "cuda" else "fp32"  # as for the validation loss of `train`
+    fastest = gradient_precision(device) if device.type == "cuda" else "fp32"  # as for the validation loss of `train`
     nats, tokens, size = 0.0, 0, 0
     for batch in bar(_batches(text.windows, per_batch), "evaluating", total=steps):
         predicted = batch.targets
+        precision = measured_precision(model.network, batch, fastest, warn)
         nats += predicted.size * without_overflow(
             partial(mean_loss, model.network, batch, micro_batch=per_batch), precision
         )

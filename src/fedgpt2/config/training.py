@@ -129,7 +129,7 @@ class Gradient(Settings):
     micro_batch: int = setting(
         8, "micro-batch size: maximum number of sequences per forward and backward pass", least=1
     )
-    precision: str = setting("auto", "bf16, fp16 (on a GPU), fp32, or auto: the fastest on the device")
+    precision: str = setting("auto", "bf16, fp16 (on a GPU), fp32, or auto: the fastest that is exact enough")
     compile: str = setting(
         "auto", "torch.compile: on, off, or auto: on CUDA, if a trial is faster and gives equal results"
     )

@@ -10,10 +10,12 @@ import torch
 from jaxtyping import Float, Int
 from torch import Tensor
 
+from fedgpt2.batch import Batch
 from fedgpt2.errors import UsageError
 from fedgpt2.model.hardware import gradient_precision
 from fedgpt2.model.loss import arithmetic
 from fedgpt2.model.network import Network, Reader
+from fedgpt2.model.precision import measured_precision
 from fedgpt2.model.tokenizer.base import Tokenizer
 
 __all__ = ["Sampling", "generate", "write"]
@@ -84,7 +86,9 @@ def generate(
         tokens, read, length = prompt.cpu().long(), model.reader(), 0
         unread = tokens[-most:]
         # In any other type than its own, each token would convert every matrix.
-        precision = gradient_precision(model.device) if model.shape.lora else "fp32"
+        fastest = gradient_precision(model.device) if model.shape.lora else "fp32"
+        window = torch.cat([unread, unread[:1]])  # so that even a single token has a target
+        precision = measured_precision(model, Batch(window[None].numpy()), fastest)
         for _ in range(n):
             if length + len(unread) > most:
                 unread, read, length = tokens[-max(1, most // 2) :], model.reader(), 0

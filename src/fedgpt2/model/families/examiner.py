@@ -16,7 +16,13 @@ from fedgpt2.model.families.building import blocks_of, config_of, without_weight
 from fedgpt2.model.families.description import Description, harmless
 from fedgpt2.model.families.examination import Findings
 from fedgpt2.model.families.probe import probe
-from fedgpt2.model.families.tensors import check_structure, entries_of, growing_with_vocabulary, head_bias_of, published_names
+from fedgpt2.model.families.tensors import (
+    check_structure,
+    entries_of,
+    growing_with_vocabulary,
+    head_bias_of,
+    published_names,
+)
 from fedgpt2.model.families.text_models import causal_class, is_text_model
 from fedgpt2.registry import plugin_errors
 from fedgpt2.types import MOST_WIDTH

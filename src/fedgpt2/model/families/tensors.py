@@ -15,7 +15,14 @@ from fedgpt2.model.network import Network
 from fedgpt2.model_spec import TensorRole
 from fedgpt2.types import MOST_LAYERS, MOST_WIDTH
 
-__all__ = ["check_structure", "entries_of", "growing_with_vocabulary", "head_bias_of", "published_names", "stored_tensors"]
+__all__ = [
+    "check_structure",
+    "entries_of",
+    "growing_with_vocabulary",
+    "head_bias_of",
+    "published_names",
+    "stored_tensors",
+]
 
 _MAX_CONSTANTS = 1 << 28  # values; every machine of a run computes and keeps them
 

@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 from weakref import WeakValueDictionary
@@ -121,7 +122,7 @@ def _cache(file: Path, content: bytes) -> None:
 
 
 def base_dtype(device: torch.device) -> torch.dtype:
-    """Return the type of an unquantised base: bf16, except on a CPU that is faster in fp32."""
+    """Return the type of an unquantised base: bf16, except on a CPU that is faster in fp32. See `_held_as` too."""
     return torch.float32 if device.type == "cpu" and native_precision(device) == "fp32" else torch.bfloat16
 
 
@@ -137,9 +138,22 @@ def load_base(shape: ModelShape, device: torch.device) -> FrozenBase:
     """
     key = _key(shape, device)
     with _LOADING:
-        base = _LOADED.get(key) or _read(shape, device, stored_base(shape).read_into)
-        _LOADED[key] = base
+        base = _LOADED.get(key)
+        if base is None:
+            stored = stored_base(shape)
+            base = _read(shape, device, stored.read_into, partial(_held_as, stored, device))
+            _LOADED[key] = base
     return base
+
+
+def _held_as(stored: StoredTensors, device: torch.device, name: str) -> torch.dtype:
+    """Return `base_dtype`, or fp16 if that is nearer to a stored tensor: rounding makes another model of the base."""
+    usual = base_dtype(device)
+    values = stored.mapped(name)
+    if usual in (torch.float32, values.dtype) or not torch.stack(values.aminmax()).half().isfinite().all():
+        return usual
+    rows = values[:: 1 + len(values) // 64].float()
+    return min(usual, torch.float16, key=lambda dtype: float((rows.to(dtype) - rows).norm()))
 
 
 @contextmanager
@@ -155,7 +169,7 @@ def random_base(shape: ModelShape, device: torch.device) -> Iterator[None]:
 
     key = _key(shape, device)
     nameless = structs.replace(shape, lora=structs.replace(adapters_of(shape), base=""))  # so that nothing is cached
-    base = _read(nameless, device, fill)
+    base = _read(nameless, device, fill, lambda _name: base_dtype(device))
     _LOADED[key] = base
     try:
         yield
@@ -173,13 +187,17 @@ def _key(shape: ModelShape, device: torch.device) -> object:
     return adapters.base, adapters.bits, shape.without_lora(), device
 
 
-def _read(shape: ModelShape, device: torch.device, read_into: Callable[[str, Tensor], Tensor]) -> FrozenBase:
+def _read(
+    shape: ModelShape,
+    device: torch.device,
+    read_into: Callable[[str, Tensor], Tensor],
+    dtype_of: Callable[[str], torch.dtype],
+) -> FrozenBase:
     base = FrozenBase(device, {}, {})
-    dtype = base_dtype(device)
     is_quantised = adapters_of(shape).bits == 4
     for name, spec in shape.spec().frozen.items():
         if spec.role == "matrix":
-            matrix = read_into(name, torch.empty(spec.shape, dtype=torch.float32 if is_quantised else dtype))
+            matrix = read_into(name, torch.empty(spec.shape, dtype=torch.float32 if is_quantised else dtype_of(name)))
             if spec.output_axis:
                 matrix = matrix.T.contiguous()
             base.matrices[name] = (
@@ -187,7 +205,7 @@ def _read(shape: ModelShape, device: torch.device, read_into: Callable[[str, Ten
             )
         else:
             is_large = spec.role in ("embedding", "head", "table")
-            values = read_into(name, torch.empty(spec.shape, dtype=dtype if is_large else torch.float32))
+            values = read_into(name, torch.empty(spec.shape, dtype=dtype_of(name) if is_large else torch.float32))
             base.others[name] = values.to(device)
     return base
 

@@ -21,6 +21,7 @@ from fedgpt2.model.hardware import first_line, gradient_precision, out_of_memory
 from fedgpt2.model.head import Check, new_sum
 from fedgpt2.model.loss import add_gradient, arithmetic
 from fedgpt2.model.network import Kernels, Network
+from fedgpt2.model.precision import measured_precision
 from fedgpt2.model.state import FlatState
 from fedgpt2.training.gradient.compiler import Compiler, Trial
 from fedgpt2.training.gradient.loss_scale import LossScale, ScaleOverflowError
@@ -107,6 +108,7 @@ class Exact:
     precision: str  # bf16, fp16 or fp32
     compiler: Compiler | None = None  # None: nothing is compiled
     say: Callable[[str], None] = _LOGGER.info  # prints a line for the operator
+    is_typed: bool = True  # False: a finer precision replaces `precision` for a model that needs it
     _halved: dict[tuple[ModelShape, int], int] = field(default_factory=dict, init=False)  # by model and window length
     _recomputed: set[tuple[ModelShape, int]] = field(default_factory=set, init=False)
     _said: set[str] = field(default_factory=set, init=False)
@@ -119,7 +121,9 @@ class Exact:
             raise UsageError(f"--gradient.micro_batch {config.micro_batch}: at least 1")
         precision = gradient_precision(device) if config.precision == "auto" else config.precision
         arithmetic(device, precision)
-        return cls(config.micro_batch, precision, Compiler.build(config.compile, device))
+        return cls(
+            config.micro_batch, precision, Compiler.build(config.compile, device), is_typed=config.precision != "auto"
+        )
 
     def __call__(self, model: Network, batch: BatchLike, *, out: FlatState, stop: threading.Event) -> Result:
         """See `Strategy`; checks `stop` between micro-batches and between transformer blocks."""
@@ -147,10 +151,11 @@ class Exact:
         grads = out if out.device == model.device else model.weights.empty_like()
         if grads.schema != model.weights.schema:
             raise ValueError("the state is of another model")
+        precision = measured_precision(model, batch, self.precision, self.say, is_typed=self.is_typed)
         model.bind_grads(grads)
         try:
             on_device = list(DeviceBatch.of(batch, model.device).split([len(piece) for piece in pieces]))
-            loss = self._retrying(model, on_device, note, grads, partial(check_stop, stop))
+            loss = self._retrying(model, on_device, precision, note, grads, partial(check_stop, stop))
         finally:
             model.bind_grads(None)
         if grads is not out:
@@ -162,7 +167,7 @@ class Exact:
         return self._halved.get((model.shape, length)) or self._windows_at_once(model.device, length)
 
     def _retrying(
-        self, model: Network, pieces: Sequence[DeviceBatch], note: _Note, grads: FlatState, check: Check
+        self, model: Network, pieces: Sequence[DeviceBatch], wanted: str, note: _Note, grads: FlatState, check: Check
     ) -> float:
         """Run `_accumulate`; if it fails, again with a lower loss scale, less memory or plain kernels."""
         longest = max(pieces, key=len)
@@ -172,7 +177,7 @@ class Exact:
             kernels = None
             is_compiled = self._may_compile(model, pieces, size)
             size = min(size, len(longest))
-            precision, factor = self._arithmetic(model.shape)
+            precision, factor = self._arithmetic(model.shape, wanted)
             run = partial(self._accumulate, model, grads, size, precision, factor, check, note)
             try:
                 if recomputing:
@@ -192,7 +197,7 @@ class Exact:
                 self.compiler = None
                 self.say(f"torch.compile is no longer used: {first_line(error)}")
             else:
-                if self.precision == "fp16":
+                if wanted == "fp16":
                     self._scales[model.shape].succeeded()
                 return loss
 
@@ -233,10 +238,10 @@ class Exact:
             self.say(f"{model.device} is out of memory: activations are recomputed, which takes a third longer")
         return True
 
-    def _arithmetic(self, shape: ModelShape) -> tuple[str, float | None]:
+    def _arithmetic(self, shape: ModelShape, wanted: str) -> tuple[str, float | None]:
         """Return the precision of the next gradient of a model, and its `LossScale.factor` if that is fp16."""
-        if self.precision != "fp16":
-            return self.precision, None
+        if wanted != "fp16":
+            return wanted, None
         factor = self._scales[shape].factor
         return "fp16" if factor else "fp32", factor
 

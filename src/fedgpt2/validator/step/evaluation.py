@@ -20,6 +20,7 @@ from fedgpt2.model.factors import Factors, token_factors
 from fedgpt2.model.hardware import native_precision
 from fedgpt2.model.loss import mean_loss, part_losses, without_overflow
 from fedgpt2.model.network import Network, build_network
+from fedgpt2.model.precision import measured_precision
 from fedgpt2.model.pretrained.tokenizer import added_ids
 from fedgpt2.model.sample import generate
 from fedgpt2.model.state import FlatState
@@ -72,8 +73,9 @@ class Evaluation:
         """Compute the loss of `weights`, which must be on the optimizer's device. It may be NaN or infinite."""
         batch = Batch.of(windows)
         with self._measuring:
-            measure = partial(mean_loss, self.network(weights), batch, micro_batch=_micro_batch(batch))
-            return without_overflow(measure, self.loss_precision)
+            model = self.network(weights)
+            measure = partial(mean_loss, model, batch, micro_batch=_micro_batch(batch))
+            return without_overflow(measure, measured_precision(model, batch, self.loss_precision))
 
     @one_at_a_time()
     def parts_of(self, weights: FlatState, batch: Batch) -> tuple[float, ...]:
@@ -81,7 +83,7 @@ class Evaluation:
         with self._measuring:
             model = self.network(weights)
             measure = partial(part_losses, model, batch, part_sizes(batch), micro_batch=_micro_batch(batch))
-            return tuple(without_overflow(measure, self.loss_precision))
+            return tuple(without_overflow(measure, measured_precision(model, batch, self.loss_precision)))
 
     @one_at_a_time()
     def sample(self, tokenizer: Tokenizer, held_out: Batch | None = None) -> str:
@@ -116,7 +118,7 @@ class Evaluation:
     def gradient_of(self, weights: FlatState, windows: BatchLike) -> Tensor:
         """Like `gradient`, but the result may hold NaN or Inf."""
         self.precision = self.precision or native_precision(weights.device)
-        exact = Exact(max(1, _GRADIENT_TOKENS // (Batch.of(windows).seq_len + 1)), self.precision)
+        exact = Exact(max(1, _GRADIENT_TOKENS // (Batch.of(windows).seq_len + 1)), self.precision, is_typed=False)
         exact(self.network(weights), windows, out=self.scratch, stop=threading.Event())
         return self.scratch.flat
 
