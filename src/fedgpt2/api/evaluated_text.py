@@ -101,7 +101,10 @@ def _whole(model: LanguageModel, files: Files, windows: int | None, seq_len: int
 
 def _template(model: LanguageModel) -> ChatTemplate:
     """Return the template in which the model was trained on conversations, or would be."""
-    return PLAIN if model.template == PLAIN else with_end_token(model.template or PLAIN, model.tokenizer)
+    if model.template == PLAIN:
+        return PLAIN
+    template = with_end_token(model.template or PLAIN, model.tokenizer)
+    return template if model.usage.learnt_template else template.revised()
 
 
 def _longest(model: LanguageModel) -> int:

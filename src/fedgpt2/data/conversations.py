@@ -161,6 +161,7 @@ def _remarks(chat: Chat, transcript: Transcript) -> list[str]:
         "end with a message that gets no answer": answered and chat.messages[-1].role != "assistant",
         "have a role other than system, user, assistant and tool, which is no answer": not roles <= _ROLES,
         "get an end token after an answer, where the template writes none": transcript.added_ends,
+        "have an answer that does not follow the generation prompt; check enable_thinking": transcript.unprompted,
         "lose reasoning that the template leaves out": transcript.lost_reasoning,
         "lose their tools, which the template leaves out and no answer calls": transcript.lost_tools,
     }

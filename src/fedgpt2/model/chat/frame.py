@@ -81,6 +81,20 @@ class Frame:
             return len(self._call_opening)
         return len(gap) - len(gap.rstrip(" "))
 
+    def is_prompted(self, text: str, start: int) -> bool:
+        """Whether the answer at `start` follows the whole generation prompt, or else continues a turn."""
+        header = text.rfind(self._header, max(0, start - len(self._prompt)), start) if self._header else -1
+        return header < 0 or text.startswith(self._prompt.rstrip(), header)
+
+    def empty_thought(self, text: str, start: int) -> str:
+        """Return the empty thought that ends the generation prompt, if that is all which the answer at `start` lacks."""
+        rest = self._prompt.removeprefix(self._header)  # <think>\n\n</think>\n\n
+        tokens = _SPECIAL.findall(rest)
+        is_closed = len(tokens) > 1  # after an open one, the model would learn to answer within its thought
+        if is_closed and text.endswith(self._header, 0, start) and not text.startswith(tokens[0], start):
+            return rest
+        return ""
+
     def ending(self, gap: str, arguments: str) -> int | None:
         """Return the length of `gap`, the text up to the next message, through the end token; None if it has none.
 

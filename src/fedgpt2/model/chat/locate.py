@@ -10,6 +10,8 @@ import json
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import groupby
+from operator import itemgetter
 from typing import Literal, NamedTuple
 
 from msgspec.structs import replace
@@ -74,6 +76,18 @@ class Located:
 
     extents: dict[int, Span] = field(default_factory=dict)  # message -> from its first piece to its last
     lost: list[Piece] = field(default_factory=list)
+    pieces: list[tuple[int, Span]] = field(default_factory=list)  # each with its message
+
+    def stretches(self) -> list[tuple[int, Span]]:
+        """Return the `extents` in the order of the text, each cut where another message interrupts it.
+
+        Mistral moves the system message into the last question, and Gemma 4 puts a tool's result into an answer.
+        """
+        stretches = []
+        for message, neighbours in groupby(sorted(self.pieces, key=itemgetter(1)), itemgetter(0)):
+            spans = [span for _, span in neighbours]
+            stretches.append((message, (spans[0][0], spans[-1][1])))
+        return stretches
 
 
 def locate(pieces: Sequence[Piece], text: str, tagged_text: str) -> Located:
@@ -85,6 +99,7 @@ def locate(pieces: Sequence[Piece], text: str, tagged_text: str) -> Located:
         if span is None or not has_value(text[slice(*span)], piece.text):
             located.lost.append(piece)
             continue
+        located.pieces.append((piece.message, span))
         start, stop = located.extents.get(piece.message, span)
         located.extents[piece.message] = (min(start, span[0]), max(stop, span[1]))
     return located

@@ -10,6 +10,8 @@ import msgspec
 __all__ = ["MOST_BYTES", "PLAIN", "Chat", "ChatTemplate", "Conversation", "Message", "Use", "plain_template"]
 
 MOST_BYTES = 1 << 20  # of a template's source; published ones have less than 20 kB
+# It stands among a template's tokens, because released peers refuse further fields in a manifest.
+_REVISED = ("fedgpt2_rules", "0.6")
 
 
 class Use(Enum):
@@ -67,6 +69,17 @@ class ChatTemplate(msgspec.Struct, frozen=True):
     def built_in(self) -> bool:
         """Whether its program is one of this module, which a miner may run whoever names it."""
         return self.source in (PLAIN.source, _TURNS, _BEGIN + _TURNS)
+
+    @property
+    def is_revised(self) -> bool:
+        """Whether answers are found by today's rules. A run from before version 0.6 keeps its text and its masks."""
+        return _REVISED in self.tokens
+
+    def revised(self) -> "ChatTemplate":
+        """Return this template as a new run uses it. For a built-in one, the rules make no difference."""
+        if self.built_in or self.is_revised:
+            return self
+        return msgspec.structs.replace(self, tokens=(*self.tokens, _REVISED))
 
     def digest(self) -> str:
         """Return a digest (BLAKE3, hex) that differs between templates, for the keys of caches."""

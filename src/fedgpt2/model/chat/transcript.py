@@ -3,8 +3,9 @@
 A template's {% generation %} marks give the spans, as in transformers. Where it has none, `chat.frame` gives them.
 """
 
+import dataclasses
 import json
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -13,7 +14,7 @@ from itertools import chain, count, islice
 from msgspec.structs import replace
 
 from fedgpt2.model.chat.frame import Frame, probes
-from fedgpt2.model.chat.locate import Located, Tagged, has_value, locate
+from fedgpt2.model.chat.locate import Located, Piece, Tagged, has_value, locate
 from fedgpt2.model.chat.render import Failure, Output, Rejection, Span, render_chats
 from fedgpt2.model.chat.template import Chat, ChatTemplate, Message, Use
 
@@ -29,6 +30,7 @@ class Transcript:
     added_ends: bool  # whether an answer got an end token that the template does not write
     lost_reasoning: bool  # many templates keep only that of the last turn
     lost_tools: bool  # only if none of them is called
+    unprompted: bool = False  # whether an answer to learn follows another text than the generation prompt
 
 
 @dataclass(frozen=True)
@@ -72,7 +74,12 @@ def _transcribe(template: ChatTemplate, chats: Sequence[Chat], no_arguments: obj
         output, tagged_output = islice(replies, 2)
         if isinstance(output, Output):
             located = locate(twin.pieces, output.text, _text(tagged_output))
-            yield _checked(chat, output, located, frames[repr(chat.variables)])
+            frame = frames[repr(chat.variables)]
+            if template.is_revised:
+                yield _revised(chat, output, located, frame)
+            else:
+                extents = sorted(located.extents.items(), key=lambda item: item[1])
+                yield _checked(chat, output, extents, located.lost, frame)
         else:
             yield output
 
@@ -81,29 +88,62 @@ def _text(reply: Output | Rejection | Failure) -> str:
     return reply.text if isinstance(reply, Output) else ""
 
 
-def _checked(chat: Chat, output: Output, located: Located, frame: Frame) -> Transcript | Omission:
-    for piece in located.lost:
+def _revised(chat: Chat, output: Output, located: Located, frame: Frame) -> Transcript | Omission:
+    """Return a transcript in which no answer includes another message, and each follows the generation prompt."""
+    stretches = located.stretches()
+    others = [first for number, (first, _) in stretches if chat.messages[number].role != "assistant"]
+    if any(bisect_left(others, start) < bisect_left(others, stop) for start, stop in output.marked):
+        output = Output(output.text, marked=())
+    result = _checked(chat, output, stretches, located.lost, frame)
+    return _prompted(chat, result, frame) if isinstance(result, Transcript) else result
+
+
+def _prompted(chat: Chat, transcript: Transcript, frame: Frame) -> Transcript:
+    """Put `Frame.empty_thought` before each answer to learn, outside of its spans."""
+    text = transcript.text
+    parts = []
+    answers = {}
+    copied = 0
+    shift = 0
+    unprompted = False
+    for number, spans in transcript.answers.items():
+        first = spans[0][0]
+        if chat.messages[number].use is Use.LEARNT and not frame.is_prompted(text, first):
+            thought = frame.empty_thought(text, first)
+            unprompted |= not thought
+            parts += [text[copied:first], thought]
+            copied = first
+            shift += len(thought)
+        answers[number] = [(start + shift, stop + shift) for start, stop in spans]
+    return dataclasses.replace(transcript, text="".join(parts) + text[copied:], answers=answers, unprompted=unprompted)
+
+
+def _checked(
+    chat: Chat, output: Output, extents: Sequence[tuple[int, Span]], lost: Sequence[Piece], frame: Frame
+) -> Transcript | Omission:
+    """`extents`: the messages in the order of the text; one that is interrupted stands there several times."""
+    for piece in lost:
         message = chat.messages[piece.message]
         # Templates drop earlier reasoning on purpose. DeepSeek-R1's also cuts it out of the answer that teaches it.
         cut_out = piece.message == len(chat.messages) - 1 and not message.reasoning
         if piece.kind != "reasoning" or cut_out:
             return Omission(f"the {piece.kind} of message {piece.message + 1} (role {message.role[:40]})")
 
-    # In the order of the text: Mistral moves the system message into the last question.
-    extents = sorted(located.extents.items(), key=lambda item: item[1])
     stops = [*(start for _, (start, _) in extents), len(output.text)][1:]
+    surroundings: defaultdict[int, str] = defaultdict(str)
     start = 0
     for (number, extent), stop in zip(extents, stops, strict=True):
-        for call in chat.messages[number].calls:
-            if not has_value(output.text[start:stop], call["function"]["arguments"]):
-                return Omission(f"the arguments of the tool call of message {number + 1} (role assistant)")
+        surroundings[number] += output.text[start:stop]
         start = extent[1]
+    for number, near in surroundings.items():
+        if not all(has_value(near, call["function"]["arguments"]) for call in chat.messages[number].calls):
+            return Omission(f"the arguments of the tool call of message {number + 1} (role assistant)")
 
     text, answers = _answers(chat, output, extents, frame)
     lost_tools = bool(chat.tools) and not _offers_tools(chat, text, answers)
     if lost_tools and any(message.calls for message in chat.messages):
         return Omission("the tools that the assistant calls")
-    return Transcript(text, answers, len(text) > len(output.text), bool(located.lost), lost_tools)
+    return Transcript(text, answers, len(text) > len(output.text), bool(lost), lost_tools)
 
 
 def _answers(
@@ -117,14 +157,14 @@ def _answers(
     previous = 0  # where the previous message stops
     for i, (number, (first, last)) in enumerate(extents):
         message = chat.messages[number]
-        if message.role != "assistant" or (marked and number not in marked and message.use is Use.LEARNT):
+        if message.role != "assistant" or (marked and i not in marked and message.use is Use.LEARNT):
             previous = last
             continue
         following = extents[i + 1] if i + 1 < len(extents) else None
         gap = text[last : following[1][0] if following else len(text)]
         ending = frame.ending(gap, str(message.calls[-1:]))
         stop = last + (ending or (frame.rest_of_call(gap) if message.calls else 0))
-        spans = marked.get(number) or [(first - frame.opening(text[previous:first]), stop)]
+        spans = marked.get(i) or [(first - frame.opening(text[previous:first]), stop)]
         if ending and text[spans[-1][1] : stop].strip():  # the marks leave out the end token
             spans[-1] = (spans[-1][0], stop)
         previous = spans[-1][1]
@@ -135,20 +175,20 @@ def _answers(
         if ending is None and not goes_on and not text[first:previous].rstrip().endswith(frame.end_token):
             cuts.append(previous)
             spans[-1] = (spans[-1][0], previous + len(frame.end_token))
-        answers[number] = [(start + shift, stop + shift) for start, stop in spans]
+        answers.setdefault(number, []).extend((start + shift, stop + shift) for start, stop in spans)
     parts = (text[start:stop] for start, stop in zip(cuts, [*cuts[1:], len(text)], strict=True))
     return frame.end_token.join(parts), answers
 
 
 def _marked(chat: Chat, output: Output, extents: Sequence[tuple[int, Span]]) -> dict[int, list[Span]]:
-    """Return the marked spans by message. One with only an end token belongs to the answer beside it."""
+    """Return the marked spans by their index in `extents`. An end token belongs to the answer beside it."""
     marked: defaultdict[int, list[Span]] = defaultdict(list)
     stops = [stop for _, (_, stop) in extents]
     for start, stop in output.marked:
         i = bisect_right(stops, start)
         overlaps = i < len(extents) and extents[i][1][0] < stop
-        near = extents[i if overlaps else max(i - 1, 0) : i + 1]
-        answers = [number for number, _ in near if chat.messages[number].role == "assistant"]
+        near = range(len(extents))[i if overlaps else max(i - 1, 0) : i + 1]
+        answers = [each for each in near if chat.messages[extents[each][0]].role == "assistant"]
         if answers:
             marked[answers[0]].append((start, stop))
     return marked

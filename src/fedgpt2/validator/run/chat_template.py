@@ -38,9 +38,11 @@ def new_template(model: Model, *, masks: bool = True) -> ChatTemplate:
     from fedgpt2.model.pretrained import folder  # imports torch, which `fedgpt2 data` seldom needs
 
     template = folder.initial_template(model) or PLAIN
-    if not masks or "eos_token" in dict(template.tokens):
+    if not masks:
         return template
-    return with_end_token(template, folder.initial_tokenizer(model))
+    if "eos_token" not in dict(template.tokens):
+        template = with_end_token(template, folder.initial_tokenizer(model))
+    return template.revised()
 
 
 def with_end_token(template: ChatTemplate, tokenizer: Tokenizer) -> ChatTemplate:
