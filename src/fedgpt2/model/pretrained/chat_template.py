@@ -1,5 +1,7 @@
 """The chat template in a model's folder."""
 
+import re
+from collections.abc import Mapping
 from datetime import date
 from pathlib import Path
 
@@ -13,9 +15,21 @@ from fedgpt2.model.tokenizer import ref
 from fedgpt2.model.tokenizer.base import END_OF_TEXT
 from fedgpt2.system.storage.files import disk_errors, write_durably
 
-__all__ = ["TEMPLATE_FILE", "read_template", "write_template"]
+__all__ = [
+    "TEMPLATE_FILE",
+    "TEMPLATE_FILES",
+    "joined",
+    "read_sources",
+    "read_template",
+    "write_sources",
+    "write_template",
+]
 
 TEMPLATE_FILE = "chat_template.jinja"
+_NAMED = "additional_chat_templates"  # a folder
+_OF_PROCESSOR = ("chat_template.json", "processor_config.json")
+TEMPLATE_FILES = (TEMPLATE_FILE, f"{_NAMED}/*.jinja", *_OF_PROCESSOR)
+_NAME = re.compile(r"[\w-]{1,80}", re.ASCII)
 
 
 class _Named(Struct):
@@ -24,7 +38,7 @@ class _Named(Struct):
 
 
 class _Config(Struct):
-    """tokenizer_config.json, where transformers 4 kept the template."""
+    """tokenizer_config.json, where transformers 4 kept the template, or a file of the processor."""
 
     chat_template: str | list[_Named] | None = None
     tokenizer_class: str | None = None
@@ -33,9 +47,7 @@ class _Config(Struct):
 def read_template(folder: Path) -> ChatTemplate | None:
     """Return the template that transformers would apply; None if there is none or an empty one. Raises UsageError."""
     config = read_json(folder / "tokenizer_config.json", _Config, ref.MOST_BYTES) or _Config()
-    source = read_text(folder / TEMPLATE_FILE, MOST_BYTES)
-    if source is None:
-        source = _default(config.chat_template)
+    source = joined(read_sources(folder))
     if not source.strip():
         return None
     if source == PLAIN.source:  # an export's; with tokens, it would count as a model's own
@@ -49,10 +61,30 @@ def read_template(folder: Path) -> ChatTemplate | None:
     return ChatTemplate(source.replace("\r\n", "\n"), tuple(sorted(tokens.items())), day)
 
 
-def _default(stated: str | list[_Named] | None) -> str:
-    if isinstance(stated, list):
-        return next((each.template for each in stated if each.name == "default"), "")
-    return stated or ""
+def read_sources(folder: Path) -> dict[str, str]:
+    """Return a model's templates by name: those of its tokeniser, or else of its processor. Raises UsageError."""
+    files = {file.stem: file for file in sorted((folder / _NAMED).glob("*.jinja")) if _NAME.fullmatch(file.stem)}
+    if (folder / TEMPLATE_FILE).exists():
+        files["default"] = folder / TEMPLATE_FILE
+    if files:
+        return {name: read_text(file, MOST_BYTES) or "" for name, file in files.items()}
+    for name in ("tokenizer_config.json", *_OF_PROCESSOR):
+        stated = (read_json(folder / name, _Config, ref.MOST_BYTES) or _Config()).chat_template
+        if stated and isinstance(stated, str):
+            return {"default": stated}
+        if stated and isinstance(stated, list):
+            return {each.name: each.template for each in stated if _is_text(each.name + each.template)}
+    return {}
+
+
+def joined(sources: Mapping[str, str]) -> str:
+    """Return one program that chooses among the `sources` as transformers does: `tool_use` if there are tools."""
+    usual = sources.get("default", "")
+    if not usual.strip() or "tool_use" not in sources:
+        return usual
+    # Jinja drops the line break after a tag, and the one at the end of a program.
+    with_tools, without = (source.removesuffix("\n") for source in (sources["tool_use"], usual))
+    return f"{{% if tools %}}\n{with_tools}{{% else %}}\n{without}{{% endif %}}"
 
 
 def _is_text(source: str) -> bool:
@@ -62,8 +94,19 @@ def _is_text(source: str) -> bool:
 
 def write_template(folder: Path, template: ChatTemplate | None) -> None:
     """Write a model's template, or remove that of an earlier export. Raises DiskFullError or RunDirectoryError."""
-    if template is None:
-        with disk_errors(folder):
-            (folder / TEMPLATE_FILE).unlink(missing_ok=True)
-    else:
-        write_durably(folder / TEMPLATE_FILE, template.source.encode())
+    write_sources(folder, {"default": template.source} if template else {})
+
+
+def write_sources(folder: Path, sources: Mapping[str, str]) -> None:
+    """Write templates by name, in place of any earlier ones. Raises DiskFullError or RunDirectoryError."""
+    files = {
+        folder / (TEMPLATE_FILE if name == "default" else f"{_NAMED}/{name}.jinja"): source
+        for name, source in sources.items()
+        if _NAME.fullmatch(name)  # a miner gets the names from its validator
+    }
+    with disk_errors(folder):
+        for earlier in {folder / TEMPLATE_FILE, *(folder / _NAMED).glob("*.jinja")} - files.keys():
+            earlier.unlink(missing_ok=True)
+        for file, source in files.items():
+            file.parent.mkdir(exist_ok=True)
+            write_durably(file, source.encode())

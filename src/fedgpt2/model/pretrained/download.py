@@ -13,7 +13,7 @@ from typing import Any
 from fedgpt2.errors import UsageError
 from fedgpt2.model.pretrained import weights
 from fedgpt2.model.pretrained.adapter_config import ADAPTER_CONFIG, ADAPTER_WEIGHTS, is_adapter
-from fedgpt2.model.pretrained.chat_template import TEMPLATE_FILE
+from fedgpt2.model.pretrained.chat_template import TEMPLATE_FILES
 from fedgpt2.model.pretrained.config import read_config
 from fedgpt2.model.pretrained.json_files import read_json
 from fedgpt2.model.pretrained.tokenizer_files import FILES, FOREIGN
@@ -50,7 +50,7 @@ def find_model(
         hint = "; the GPT-2 models are openai-community/gpt2, gpt2-medium etc." if name.startswith("gpt2") else ""
         hint = "; did you mean distilbert/distilgpt2?" if name == "distilgpt2" else hint
         raise UsageError(f"{name}: no such folder, and no OWNER/NAME of the hub{hint}")
-    folder = _download(name, [*_CONFIGS, TEMPLATE_FILE, *FILES, *FOREIGN], _unshown, revision)
+    folder = _download(name, [*_CONFIGS, *TEMPLATE_FILES, *FILES, *FOREIGN], _unshown, revision)
     if (folder / ADAPTER_CONFIG).is_file() and not _has_whole_model(name, folder):
         return _download(name, [ADAPTER_WEIGHTS], progress or _unshown, revision)  # they may change the base's sizes
     config = read_config(folder)  # refuses another architecture before its weights are fetched

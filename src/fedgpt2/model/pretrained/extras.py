@@ -7,6 +7,7 @@ import msgspec
 from msgspec import Struct
 
 from fedgpt2.model.chat.template import ChatTemplate
+from fedgpt2.model.pretrained.chat_template import read_sources
 from fedgpt2.model.pretrained.generation import known_settings
 from fedgpt2.model.pretrained.json_files import read_bytes, read_json
 from fedgpt2.model.tokenizer.ref import MOST_BYTES
@@ -34,6 +35,7 @@ class Extras(Struct, frozen=True):
     generation: dict[str, Any] = {}  # generation_config.json
     tokenizer_settings: dict[_TokenizerSetting, bool | str] = {}
     files: dict[_File, bytes] = {}
+    templates: dict[str, str] = {}  # by name, if it has several
 
 
 class Usage(Struct, frozen=True):
@@ -54,4 +56,5 @@ def read_extras(folder: Path) -> Extras:
     stated = read_json(folder / "tokenizer_config.json", dict[str, Any], MOST_BYTES) or {}
     settings = {name: stated[name] for name in get_args(_TokenizerSetting) if isinstance(stated.get(name), bool | str)}
     files = {name: content for name in get_args(_File) if (content := read_bytes(folder / name, MOST_BYTES))}
-    return Extras(generation, settings, files)
+    templates = {name: source.replace("\r\n", "\n") for name, source in read_sources(folder).items()}
+    return Extras(generation, settings, files, templates if len(templates) > 1 else {})

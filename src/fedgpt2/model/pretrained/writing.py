@@ -10,12 +10,11 @@ import msgspec
 from fedgpt2.config.model import Model
 from fedgpt2.errors import ChatTemplateError, UsageError
 from fedgpt2.model.chat.stops import end_of_turn
-from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.families.spec import is_of_library
 from fedgpt2.model.pretrained.adapter_config import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from fedgpt2.model.pretrained.adapter_weights import adapter_files, merged_tensors
 from fedgpt2.model.pretrained.bases.keeping import set_aside
-from fedgpt2.model.pretrained.chat_template import write_template
+from fedgpt2.model.pretrained.chat_template import joined, write_sources
 from fedgpt2.model.pretrained.config import model_config
 from fedgpt2.model.pretrained.extras import Usage
 from fedgpt2.model.pretrained.generation import end_tokens, known_settings
@@ -63,10 +62,10 @@ def write_model(
             roles["eos_token"] = usage.end_of_turn
 
     named = tuple(roles.items())
-    template = usage.template and _with_own_tokens(usage.template, roles)
+    templates = _templates(usage, roles)
     settings: list[tuple[str, object]] = [*usage.extras.tokenizer_settings.items()]
-    if template:  # Ollama reads it only there
-        settings.append(("chat_template", template.source))
+    if templates:  # Ollama reads it only there
+        settings.append(("chat_template", templates["default"]))
     texts = tokenizer_files(shape.block_size, tokenizer, named, settings)
     texts |= _config_files(model, role_ids(tokenizer, named), ends, usage.extras.generation, dtype)
     files: dict[str, bytes] = dict(usage.extras.files.items())
@@ -89,7 +88,7 @@ def write_model(
             (folder / name).unlink(missing_ok=True)
     for name, content in files.items():
         write_durably(folder / name, content)
-    write_template(folder, template)
+    write_sources(folder, templates)
 
 
 def with_end_of_turn(usage: Usage, tokenizer: Tokenizer) -> Usage:
@@ -126,9 +125,14 @@ def _config_files(
     return {"config.json": to_json(config), "generation_config.json": to_json(defaults | kept)}
 
 
-def _with_own_tokens(template: ChatTemplate, roles: Mapping[str, str]) -> ChatTemplate:
-    """Return a template that writes the same text as in training, although the export's tokens have these `roles`."""
-    trained = dict(template.tokens)
-    changed = [role for role, token in roles.items() if role in template.source and token != trained.get(role)]
+def _templates(usage: Usage, roles: Mapping[str, str]) -> dict[str, str]:
+    """Return templates by name that write the same text as in training, although the tokens now have these `roles`."""
+    if usage.template is None:
+        return {}
+    sources = usage.extras.templates
+    if "default" not in sources or joined(sources) != usage.template.source:
+        sources = {"default": usage.template.source}
+    trained = dict(usage.template.tokens)
+    changed = [role for role, token in roles.items() if role in usage.template.source and token != trained.get(role)]
     lines = [f"{{% set {role} = {json.dumps(trained.get(role, ''), ensure_ascii=False)} %}}\n" for role in changed]
-    return msgspec.structs.replace(template, source="".join(lines) + template.source)
+    return {name: "".join(lines) + source for name, source in sources.items()}
