@@ -1,6 +1,7 @@
 """A conversation with a model."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from typing import Any
 
 from fedgpt2.api.models import LanguageModel
 from fedgpt2.errors import ChatTemplateError
@@ -16,11 +17,17 @@ __all__ = ["Dialogue"]
 class Dialogue:
     """Keeps the turns, and gives them to the model in its chat template, or in the plain one if it has none."""
 
-    def __init__(self, model: LanguageModel, sampling: Sampling, system: str = "") -> None:
-        """`system`: the first message; empty: the template's default. Blocking. Raises ChatTemplateError."""
+    def __init__(
+        self, model: LanguageModel, sampling: Sampling, system: str = "", variables: Mapping[str, Any] | None = None
+    ) -> None:
+        """`system`: the first message; empty: the template's default. Blocking. Raises ChatTemplateError.
+
+        `variables` of the template override those with which the model was trained.
+        """
         self._network = model.network
         self._tokenizer = model.tokenizer.for_prompts()
         self._template = model.template or PLAIN
+        self._variables = model.usage.with_variables(variables).extras.variables
         self._sampling = sampling
         self._stops = [*stops_of(self._template, added_ids(model.tokenizer)), *model.generation.stops]
         self._messages = [Message("system", system)] if system else []
@@ -38,7 +45,8 @@ class Dialogue:
 
     def _prompt(self, messages: list[Message]) -> list[int]:
         """Return the tokens of `apply_chat_template`, which adds no BOS token: that is the template's task."""
-        tokens: list[int] = self._tokenizer.encode(render(self._template, messages, prompt=True)).tolist()
+        text = render(self._template, messages, prompt=True, variables=self._variables)
+        tokens: list[int] = self._tokenizer.encode(text).tolist()
         if not tokens:
             raise ChatTemplateError("the model's chat template makes no text of the conversation; leave --chat out")
         if self._template != PLAIN:

@@ -7,6 +7,7 @@ config.json generation_config.json      with the initial model's generation sett
 tokenizer.json tokenizer_config.json special_tokens_map.json
 vocab.json merges.txt added_tokens.json tokenizer.model     for GPT-2's tokeniser, or if the initial model has them
 chat_template.jinja     the template of the initial model, or the plain one
+chat_template_kwargs.json       the variables that it had in training, if any
 Modelfile               the same template for Ollama, if the model knows it
 README.md run.json      model card, and data of the run
 scores.json             the scores of these weights, if `fedgpt2 evaluate --tasks` has measured any
@@ -16,7 +17,7 @@ adapter_config.json, in place of model.safetensors and config.json.
 """
 
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from itertools import islice
@@ -73,6 +74,7 @@ def export(
     dtype: str = "fp32",
     adapter: bool = False,
     bases: Sequence[str] = (),
+    chat_template_kwargs: Mapping[str, Any] | None = None,
 ) -> Export:
     """Write a run's model, tokenizer and model card to the folder `out`, as `fedgpt2 export` does.
 
@@ -80,6 +82,7 @@ def export(
     `dtype`: fp32, or bf16 for half the size; the run's scores are not those of rounded weights, and are then left out.
     `adapter`: write the adapters of a LoRA run as peft reads them, instead of merging them into their base.
     `bases`: folders in which to look for that base, if it has moved.
+    `chat_template_kwargs` override the variables with which the model was trained, such as `enable_thinking`.
     """
     if dtype not in DTYPES:
         raise UsageError(f"--dtype {dtype}: one of {', '.join(DTYPES)}")
@@ -97,15 +100,16 @@ def export(
     digest = model_digest(weights.schema, weights.memory())
     facts = _facts(stored, number) | {"dtype": dtype}
     scores = read_scores(stored.path, digest) if DTYPES[dtype] == weights.flat.dtype else []
-    usage = with_end_of_turn(usage, tokenizer)
+    usage = with_end_of_turn(usage.with_variables(chat_template_kwargs), tokenizer)
     write_model(out, settings, tokenizer, weights, usage, dtype, adapter=adapter, base=stored.path / KEPT)
     if scores:
         add_scores(out, digest, scores)
     texts = {"run.json": to_json(facts), "README.md": card(facts, scores, usage.template, adapter=adapter)}
     if usage.template and not adapter and (usage.learnt_template or not usage.template.built_in):
         begin = "" if tokenizer.begin is None else tokenizer.decode([tokenizer.begin]).decode(errors="replace")
+        stops = [usage.end_of_turn] if usage.end_of_turn else []
         with suppress(ChatTemplateError):  # `with_end_of_turn` has reported it
-            texts["Modelfile"] = modelfile(usage.template, begin, [usage.end_of_turn] if usage.end_of_turn else [])
+            texts["Modelfile"] = modelfile(usage.template, begin, stops, usage.extras.variables)
     for name, text in texts.items():
         write_durably(out / name, text.encode())
     return Export(out, stored.path, number)

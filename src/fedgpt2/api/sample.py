@@ -1,7 +1,7 @@
 """Generate text with a model."""
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import torch
@@ -30,13 +30,15 @@ def sample(
     device: str = "auto",
     chat: bool = False,
     system: str = "",
+    chat_template_kwargs: Mapping[str, Any] | None = None,
 ) -> str:
     """Return `prompt` and its continuation by a run or another model (see `evaluate`), as `fedgpt2 sample` prints.
 
     With `chat`, return only the answer to `prompt`, after the message `system` if there is one. A setting that is
     None is that of the model's generation_config.json; without one, 100 tokens, temperature 0.8 and `top_k` 50.
+    `chat_template_kwargs` override the variables with which the model was trained, such as `enable_thinking`.
     """
-    check_chat(chat, system, has_question=bool(prompt))
+    check_chat(chat, system, has_question=bool(prompt), has_variables=bool(chat_template_kwargs))
     place = resolve(device)
     found = open_any(model, round, place)
     sampling = sampling_of(
@@ -50,7 +52,7 @@ def sample(
     )
     with device_errors(place):
         if chat:
-            return "".join(Dialogue(found, sampling, system).answer(prompt))
+            return "".join(Dialogue(found, sampling, system, chat_template_kwargs).answer(prompt))
         return prompt + "".join(continuation(found, prompt, sampling))
 
 
@@ -72,10 +74,12 @@ def sampling_of(model: LanguageModel, seed: int, **given: float | None) -> Sampl
     return Sampling(**chosen, ends=model.end_tokens, generator=torch.Generator().manual_seed(seed))
 
 
-def check_chat(chat: bool, system: str, *, has_question: bool) -> None:
-    """Raise UsageError unless `--chat`, `--system` and `--prompt` fit together."""
+def check_chat(chat: bool, system: str, *, has_question: bool, has_variables: bool = False) -> None:
+    """Raise UsageError unless `--chat` and the flags that depend on it fit together."""
     if system and not chat:
         raise UsageError("--system is the first message of a conversation; add --chat")
+    if has_variables and not chat:
+        raise UsageError("--chat_template_kwargs are the variables of a chat template; add --chat")
     if chat and not has_question:
         raise UsageError("--chat needs a message to answer; give --prompt")
 

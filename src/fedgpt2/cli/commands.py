@@ -59,6 +59,7 @@ __all__ = [
 ]
 
 _DEVICE_HELP = "PyTorch device for computing: cpu, cuda, cuda:N, mps, or auto: cuda if there is one"
+_VARIABLES_HELP = "variables of the chat template, as a JSON object; they override those of the training data"
 _RUN_HELP = "run directory; in a folder of runs, the one that trained last is used"
 
 
@@ -158,6 +159,7 @@ class SampleSettings:
     seed: int = setting(0, "seed of the random draws", least=0, most=LARGEST_SEED)
     round: int = setting(0, "round of the checkpoint to use; 0: the best or newest", least=0)
     device: str = setting("auto", _DEVICE_HELP)
+    chat_template_kwargs: str = setting("", _VARIABLES_HELP)
 
 
 @dataclass(frozen=True)
@@ -228,6 +230,7 @@ class ExportSettings:
     bases: tuple[str, ...] = setting(
         (), "folder of the run's base model, if that has moved", flag="base.allow", paths=True
     )
+    chat_template_kwargs: str = setting("", _VARIABLES_HELP)
 
 
 @dataclass(frozen=True)

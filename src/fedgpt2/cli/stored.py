@@ -19,6 +19,7 @@ from fedgpt2.api.sample import check_chat, continuation, sampling_of
 from fedgpt2.cli.commands import BackupSettings, EvaluateSettings, ExportSettings, SampleSettings
 from fedgpt2.config import DataSource, path_of
 from fedgpt2.errors import UsageError
+from fedgpt2.model.chat.variables import typed_variables
 from fedgpt2.model.hardware import device_errors, prepare, resolve
 from fedgpt2.settings import Auto
 
@@ -43,6 +44,7 @@ def run_export(settings: ExportSettings) -> int:
         dtype=settings.dtype,
         adapter=settings.adapter,
         bases=settings.bases,
+        chat_template_kwargs=typed_variables(settings.chat_template_kwargs),
     )
     print(f"{found.path}: round {found.round} of {found.run}")
     return 0
@@ -95,13 +97,16 @@ def _run_tasks(settings: EvaluateSettings) -> int:
 def run_sample(settings: SampleSettings) -> int:
     """Continue or answer `--prompt`, or each text that the user enters in the terminal; return the exit code."""
     asks = not settings.prompt and sys.stdin.isatty() and sys.stdout.isatty()
-    check_chat(settings.chat, settings.system, has_question=asks or bool(settings.prompt))
+    variables = typed_variables(settings.chat_template_kwargs)
+    check_chat(
+        settings.chat, settings.system, has_question=asks or bool(settings.prompt), has_variables=bool(variables)
+    )
     device = resolve(settings.device)
     name = settings.model or _run_or_export(settings.run_dir)
     if sys.stderr.isatty():  # a large model takes minutes
         print(f"loading {name}", file=sys.stderr)
     model = open_any(name, settings.round or None, device)
-    reply = _replier(model, settings)
+    reply = _replier(model, settings, variables)
     with device_errors(device):
         if asks:
             _ask(reply, "a message" if settings.chat else "a text to continue")
@@ -110,7 +115,9 @@ def run_sample(settings: SampleSettings) -> int:
     return 0
 
 
-def _replier(model: LanguageModel, settings: SampleSettings) -> Callable[[str], Iterable[str]]:
+def _replier(
+    model: LanguageModel, settings: SampleSettings, variables: dict[str, object]
+) -> Callable[[str], Iterable[str]]:
     """Return the function that gives what is printed for a prompt."""
     flags = {
         name: getattr(settings, name) for name in ("tokens", "temperature", "top_k", "top_p", "repetition_penalty")
@@ -121,7 +128,7 @@ def _replier(model: LanguageModel, settings: SampleSettings) -> Callable[[str], 
         return lambda prompt: chain([prompt], continuation(model, prompt, sampling))
     if model.template is None:
         print('the model has no chat template; using the plain one, "User: ... Assistant: ..."', file=sys.stderr)
-    return Dialogue(model, sampling, settings.system).answer
+    return Dialogue(model, sampling, settings.system, variables).answer
 
 
 def _run_or_export(folder: str) -> str:

@@ -10,6 +10,7 @@ from fedgpt2.errors import ChatTemplateError, ConversationsError, UnreadableText
 from fedgpt2.model.chat.render import OTHER_TEMPLATE, Failure, Rejection, Span, render_each
 from fedgpt2.model.chat.template import Chat, ChatTemplate, Conversation, Use
 from fedgpt2.model.chat.transcript import Omission, Transcript, transcribe
+from fedgpt2.model.chat.variables import VariableCount
 
 __all__ = ["Rendered", "Renderer"]
 
@@ -38,12 +39,13 @@ class Rendered(str):
 class Renderer:
     """Renders the conversations of one file, and tells it what the template leaves out."""
 
-    def __init__(self, file: OpenFile) -> None:
+    def __init__(self, file: OpenFile, variables: VariableCount | None = None) -> None:
         self.conversations = 0
         self.rejected = 0
         self.reason = ""  # of the first rejection
         self.left_out: Counter[str] = Counter()  # conversations beside the rejected ones, by reason
         self._file = file
+        self._variables = variables or VariableCount()
 
     def texts(self, batches: Iterable[Batch]) -> Iterator[Sequence[str] | LongDocument]:
         """Yield the batches with text for each conversation, without those that the template rejects.
@@ -116,6 +118,7 @@ class Renderer:
                 yield Rejection(f"{chat.place}: {result.reason}")
             else:
                 self._file.changes.update(_remarks(chat, result))
+                self._variables.add(chat.variables, template.source)
                 yield _rendered(chat, result)
 
     def _as_text(self, template: ChatTemplate, conversations: Sequence[Conversation]) -> Iterator[Rendered | Rejection]:

@@ -54,7 +54,8 @@ def finish(spool: Spool, division: Division, name: str, template: ChatTemplate |
     table, streams = append_table(spool.text, division.pages, spool.split)
     pools = {pool: len(division.pages[pool]) for pool in Pool}
     forms = spool.clean_forms if name == "text" else streams
-    reading = Reading(spool.new_rules, template if spool.rendered and template != PLAIN else None, spool.released)
+    used = template if spool.rendered and template != PLAIN else None
+    reading = Reading(spool.new_rules, used, spool.released, spool.variables.usual())
     append_header(spool.text, Header(name, forms, pools, table, division.starts, division.account, reading))
 
 

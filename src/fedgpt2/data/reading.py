@@ -1,7 +1,7 @@
 """The rules by which files are read, and what a manifest must say of a text that was read by them."""
 
-from dataclasses import dataclass
-from typing import Protocol, runtime_checkable
+from dataclasses import dataclass, field
+from typing import Any, Protocol, runtime_checkable
 
 from fedgpt2.model.chat.template import ChatTemplate
 
@@ -30,6 +30,7 @@ class Reading:
     new_rules: bool = False  # whether schemes 1 and 2 read other documents from its files
     template: ChatTemplate | None = None  # the model's own, if it has rendered any of them
     released: bool = True  # whether the schemes before 4 accept it
+    variables: dict[str, Any] = field(default_factory=dict, hash=False)  # of the template, in most conversations
 
 
 @runtime_checkable

@@ -35,6 +35,7 @@ from fedgpt2.data.splits import Split, splits_by_words, splits_of
 from fedgpt2.data.text import DOCUMENT_BYTES
 from fedgpt2.errors import UnreadableTextError
 from fedgpt2.model.chat.template import PLAIN
+from fedgpt2.model.chat.variables import VariableCount
 
 __all__ = ["ENTRY", "SPANS", "START", "Entries", "Progress", "Spool", "check_files", "decoded", "splits_in"]
 
@@ -83,6 +84,7 @@ class Spool:
     starts: dict[str, int] = field(default_factory=dict)  # path of each file that is used -> offset of its text
     clean_forms: list[tuple[SourceFile, ...]] = field(default_factory=list)  # of each file, the one to list first
     _files: dict[tuple[Split, bytes], str] = field(default_factory=dict)  # split and hash of the documents -> path
+    variables: VariableCount = field(default_factory=VariableCount)
 
     @property
     def has_spans(self) -> bool:
@@ -124,7 +126,7 @@ class Spool:
 
     def _add_file(self, file: OpenFile, size: int, split: Split) -> None:
         before, kind, whole = (self.size, self.documents), format_of(file), blake3.blake3()
-        renderer = Renderer(file)
+        renderer = Renderer(file, self.variables)
         for batch in renderer.texts(kind.read(file)):
             if isinstance(batch, LongDocument):
                 whole.update(self._add_long(batch.parts, split))

@@ -15,6 +15,7 @@ from msgspec import structs
 from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.config.defaults import with_profile
 from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.reading import reading_of
 from fedgpt2.data.sources import Progress, divide, open_source
 from fedgpt2.errors import CorpusError, NoMinersError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, entered_off_loop, off_loop, until_stopped
@@ -232,7 +233,9 @@ async def _train_on(
     config, corpus, template = run
     if corpus.manifest.must_be_sent and not config.data.share:
         observer.notice("this machine applies the model's chat template, so others can join only with --data.share")
-    opened = open_run_directory(config, corpus.manifest, tokenizer=corpus.tokenizer, template=template)
+    opened = open_run_directory(
+        config, corpus.manifest, tokenizer=corpus.tokenizer, template=template, reading=reading_of(corpus.source)
+    )
     async with entered_off_loop(opened) as directory:
         directory.direct = leadership.machine is not None
         config, training, done, report = await _load(run, device, directory, stop, observer)

@@ -5,7 +5,8 @@ So the texts that our template puts between the messages are found by trial, and
 """
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 from fedgpt2.model.chat.render import Rejection, render_each
 from fedgpt2.model.chat.template import ChatTemplate, Message
@@ -15,7 +16,9 @@ __all__ = ["modelfile"]
 _CONTENT = "content7319"  # no template has this word
 
 
-def modelfile(template: ChatTemplate, begin: str, stops: Sequence[str]) -> str:
+def modelfile(
+    template: ChatTemplate, begin: str, stops: Sequence[str], variables: Mapping[str, Any] | None = None
+) -> str:
     """Return the Modelfile of a model in the same folder. Blocking. Raises as `render_each` does.
 
     `begin`: the BOS token if the tokeniser adds one, as Ollama then does too. `stops`: texts that end an answer.
@@ -23,7 +26,8 @@ def modelfile(template: ChatTemplate, begin: str, stops: Sequence[str]) -> str:
     trials = [
         [Message(role, _CONTENT) for role in roles] for roles in (("user", "assistant", "user"), ("system", "user"))
     ]
-    texts = ["" if isinstance(text, Rejection) else text for text in render_each(template, trials, prompt=True)]
+    replies = render_each(template, trials, prompt=True, variables=variables)
+    texts = ["" if isinstance(reply, Rejection) else reply for reply in replies]
     dialogue, with_system = ([*map(_literal, text.removeprefix(begin).split(_CONTENT))] for text in texts)
     lines = ["FROM .", *(f'PARAMETER stop """{stop}"""' for stop in stops if '"' not in stop)]
     if len(dialogue) == 4:

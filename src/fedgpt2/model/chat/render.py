@@ -6,7 +6,7 @@ filling the memory, so it runs in a process of its own (`chat.worker`) that the 
 
 import json
 import signal
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -49,23 +49,36 @@ class Rejection:
     reason: str  # the template's words, printable
 
 
-def render(template: ChatTemplate, conversation: Conversation, *, prompt: bool = False) -> str:
+def render(
+    template: ChatTemplate,
+    conversation: Conversation,
+    *,
+    prompt: bool = False,
+    variables: Mapping[str, Any] | None = None,
+) -> str:
     """Return the text of one conversation. Blocking. Raises as `render_each` does, and also for a rejection."""
-    (text,) = render_each(template, [conversation], prompt=prompt)
+    (text,) = render_each(template, [conversation], prompt=prompt, variables=variables)
     if isinstance(text, Rejection):
         raise ChatTemplateError(f"the chat template rejects the conversation: {text.reason}")
     return text
 
 
 def render_each(
-    template: ChatTemplate, conversations: Iterable[Conversation], *, prompt: bool = False
+    template: ChatTemplate,
+    conversations: Iterable[Conversation],
+    *,
+    prompt: bool = False,
+    variables: Mapping[str, Any] | None = None,
 ) -> Iterator[str | Rejection]:
     """Yield the text of each conversation, in order; reads 8 MB of them ahead. Blocking.
 
     `prompt`: end each text with the start of the assistant's turn (`add_generation_prompt`).
+    `variables`: further ones of the template, such as `enable_thinking`.
     Raises ChatTemplateError if the template is invalid, fails, or exceeds a limit of `chat.worker`.
     """
-    chats = (Chat(messages, variables={"add_generation_prompt": prompt}) for messages in conversations)
+    chats = (
+        Chat(messages, variables={**(variables or {}), "add_generation_prompt": prompt}) for messages in conversations
+    )
     for reply in render_chats(template, chats):
         if isinstance(reply, Failure):
             raise ChatTemplateError(f"the chat template fails: {reply.reason}; {OTHER_TEMPLATE}")

@@ -1,5 +1,6 @@
 """What a model's folder has that training does not need, and that an export hands on to other programs."""
 
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Literal, get_args
 
@@ -12,7 +13,9 @@ from fedgpt2.model.pretrained.generation import known_settings
 from fedgpt2.model.pretrained.json_files import read_bytes, read_json
 from fedgpt2.model.tokenizer.ref import MOST_BYTES
 
-__all__ = ["Extras", "Usage", "read_extras"]
+__all__ = ["VARIABLES_FILE", "Extras", "Usage", "read_extras"]
+
+VARIABLES_FILE = "chat_template_kwargs.json"
 
 # Other forms of the vocabulary. The converter of llama.cpp needs tokenizer.model for Gemma, and prefers it for Llama 2.
 _File = Literal["tokenizer.model", "spiece.model", "vocab.txt", "vocab.json", "merges.txt", "added_tokens.json"]
@@ -36,6 +39,7 @@ class Extras(Struct, frozen=True):
     tokenizer_settings: dict[_TokenizerSetting, bool | str] = {}
     files: dict[_File, bytes] = {}
     templates: dict[str, str] = {}  # by name, if it has several
+    variables: dict[str, Any] = {}  # of the template, with which it was last trained
 
 
 class Usage(Struct, frozen=True):
@@ -45,6 +49,11 @@ class Usage(Struct, frozen=True):
     template: ChatTemplate | None = None
     learnt_template: bool = False  # whether the run has trained on conversations in this template
     end_of_turn: str | None = None  # the token that closes an answer; `writing.with_end_of_turn` finds it
+
+    def with_variables(self, variables: Mapping[str, Any] | None) -> "Usage":
+        """Return the same with other values for some variables of the template."""
+        extras = msgspec.structs.replace(self.extras, variables={**self.extras.variables, **(variables or {})})
+        return msgspec.structs.replace(self, extras=extras)
 
 
 def read_extras(folder: Path) -> Extras:
@@ -57,4 +66,5 @@ def read_extras(folder: Path) -> Extras:
     settings = {name: stated[name] for name in get_args(_TokenizerSetting) if isinstance(stated.get(name), bool | str)}
     files = {name: content for name in get_args(_File) if (content := read_bytes(folder / name, MOST_BYTES))}
     templates = {name: source.replace("\r\n", "\n") for name, source in read_sources(folder).items()}
-    return Extras(generation, settings, files, templates if len(templates) > 1 else {})
+    variables = read_json(folder / VARIABLES_FILE, dict[str, Any], MOST_BYTES) or {}
+    return Extras(generation, settings, files, templates if len(templates) > 1 else {}, variables)

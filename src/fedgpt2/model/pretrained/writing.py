@@ -16,7 +16,7 @@ from fedgpt2.model.pretrained.adapter_weights import adapter_files, merged_tenso
 from fedgpt2.model.pretrained.bases.keeping import set_aside
 from fedgpt2.model.pretrained.chat_template import joined, write_sources
 from fedgpt2.model.pretrained.config import model_config
-from fedgpt2.model.pretrained.extras import Usage
+from fedgpt2.model.pretrained.extras import VARIABLES_FILE, Usage
 from fedgpt2.model.pretrained.generation import end_tokens, known_settings
 from fedgpt2.model.pretrained.json_files import to_json
 from fedgpt2.model.pretrained.tokenizer import added_ids, role_ids, stated_roles, tokenizer_files
@@ -68,6 +68,8 @@ def write_model(
         settings.append(("chat_template", templates["default"]))
     texts = tokenizer_files(shape.block_size, tokenizer, named, settings)
     texts |= _config_files(model, role_ids(tokenizer, named), ends, usage.extras.generation, dtype)
+    if usage.extras.variables:
+        texts[VARIABLES_FILE] = to_json(usage.extras.variables)
     files: dict[str, bytes] = dict(usage.extras.files.items())
     files |= {name: text.encode() for name, text in texts.items()}
     if adapter:
@@ -84,7 +86,7 @@ def write_model(
             write_weights(folder, shape.schema(), tensors, dtype, shape.spec().published)
         # an earlier export may have been of the other kind, or have had another tokeniser
         other_kind = (SINGLE, "config.json") if adapter else (ADAPTER_WEIGHTS, ADAPTER_CONFIG)
-        for name in {*other_kind, *FILES, *FOREIGN} - files.keys():
+        for name in {*other_kind, *FILES, *FOREIGN, VARIABLES_FILE} - files.keys():
             (folder / name).unlink(missing_ok=True)
     for name, content in files.items():
         write_durably(folder / name, content)

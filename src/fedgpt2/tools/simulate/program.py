@@ -20,6 +20,7 @@ from fedgpt2.config import Axons, Checkpoint, Data, Emulation, Gradient, Simulat
 from fedgpt2.config.defaults import with_simulation_defaults
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.page_source import PageSource, Pool
+from fedgpt2.data.reading import reading_of
 from fedgpt2.data.sample import DealtSample, SampleSource
 from fedgpt2.data.sources import divide, open_source
 from fedgpt2.errors import NoMinersError, UsageError
@@ -182,7 +183,14 @@ async def _train(run: PreparedRun, miners: SimulatedMiners, stop: Stop, observer
     config, participants, data = miners.config, miners.participants, settings.data
     shown = config.run.dir or "a temporary folder"
     draw = seeded_bytes(config.run.seed)
-    opened = open_run_directory(settings, corpus.manifest, draw, tokenizer=corpus.tokenizer, template=template)
+    opened = open_run_directory(
+        settings,
+        corpus.manifest,
+        draw,
+        tokenizer=corpus.tokenizer,
+        template=template,
+        reading=reading_of(corpus.source),
+    )
     with opened as directory:
         directory.ledger.lease_slots(participants.hotkeys, 0, data.max_slots, data.lease)  # absent miners keep theirs
         loading = load_run(

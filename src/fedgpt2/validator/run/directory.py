@@ -21,6 +21,7 @@ from fedgpt2.config.defaults import DEFAULTS
 from fedgpt2.config.model import preset_of
 from fedgpt2.data.assignment import key_digest
 from fedgpt2.data.manifest import Manifest, read_manifest
+from fedgpt2.data.reading import Reading
 from fedgpt2.errors import CheckpointError, DiskFullError, OtherOptimizerError, RunDirectoryError
 from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.pretrained.bases.keeping import keep_in_run
@@ -297,6 +298,7 @@ def open_run_directory(
     tokenizer: Tokenizer = GPT2_TOKENIZER,
     template: ChatTemplate | None = None,
     base: BaseRef | None = None,
+    reading: Reading | None = None,
 ) -> Iterator[RunDirectory]:
     """Create or open `--run.dir`. Raises RunDirectoryError if it holds another run or is in use.
 
@@ -305,6 +307,7 @@ def open_run_directory(
     `tokenizer`: the one that the manifest names.
     `template`: the chat template to keep, unless the run has begun; a follower has none.
     `base`: for a follower, the leader's description of the base model.
+    `reading`: that of the data set, whose variables are kept with the template.
     """
     path = path_of("--run.dir", config.run.dir)
     with disk_errors(path):
@@ -321,7 +324,7 @@ def open_run_directory(
             store_tokenizer(path, tokenizer)
             if template and not has_checkpoint(path):
                 store_template(path, template)
-                store_extras(path, config.model)
+                store_extras(path, config.model, reading)
             write_durably(path / "manifest.json", msgspec.json.format(manifest.to_bytes(), indent=2) + b"\n")
             directory = RunDirectory(path, config, manifest, ledger, key, found)
             directory.locked = locked

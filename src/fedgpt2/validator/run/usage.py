@@ -6,6 +6,7 @@ import msgspec
 
 from fedgpt2.config import Model
 from fedgpt2.data.manifest import read_manifest
+from fedgpt2.data.reading import Reading
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.model.pretrained.extras import Extras, Usage
 from fedgpt2.model.pretrained.folder import initial_extras
@@ -17,13 +18,17 @@ __all__ = ["EXTRAS_FILE", "store_extras", "stored_usage"]
 EXTRAS_FILE = "model_extras.json"
 
 
-def store_extras(path: Path, model: Model) -> None:
+def store_extras(path: Path, model: Model, reading: Reading | None = None) -> None:
     """Copy the extras of `model.origin` into the directory of a new run.
 
+    If the `reading` of its data has rendered conversations, their variables replace those of the model.
     Blocking. Raises UsageError for that model's files, DiskFullError or RunDirectoryError.
     """
     if model.origin:
-        write_durably(path / EXTRAS_FILE, msgspec.json.encode(initial_extras(model)))
+        extras = initial_extras(model)
+        if reading and reading.template:
+            extras = msgspec.structs.replace(extras, variables=reading.variables)
+        write_durably(path / EXTRAS_FILE, msgspec.json.encode(extras))
     else:
         with disk_errors(path):
             (path / EXTRAS_FILE).unlink(missing_ok=True)  # of an earlier start that reached no checkpoint
