@@ -13,7 +13,9 @@ from torch import Tensor
 from fedgpt2.batch import Batch
 from fedgpt2.config.model import Model, preset_of
 from fedgpt2.errors import ChatTemplateError, UsageError
+from fedgpt2.model.chat.render import render
 from fedgpt2.model.chat.stops import end_of_turn
+from fedgpt2.model.chat.template import ChatTemplate, Message
 from fedgpt2.model.lora.adapters import adapters_of
 from fedgpt2.model.lora.frozen import stored_base
 from fedgpt2.model.pretrained.chat_template import read_template
@@ -60,11 +62,16 @@ def stated_tokens(folder: Path, rows: int, tokenizer: Tokenizer, embeddings: str
     return _within_limit(str(folder), tokens)
 
 
-def with_untrained_tokens(model: Model, tokenizer: Tokenizer, training_data: Callable[[], Iterable[Batch]]) -> Model:
+def with_untrained_tokens(
+    model: Model,
+    tokenizer: Tokenizer,
+    training_data: Callable[[], Iterable[Batch]],
+    template: ChatTemplate | None = None,
+) -> Model:
     """Let new adapters also train the added tokens of the data whose rows in the base were never trained.
 
     Many embeddings have spare rows, which a token takes over when it is added. `training_data` is read only if there
-    are such tokens. Raises UsageError or SetupError.
+    are such tokens. `template`: the one that has rendered it. Raises UsageError or SetupError.
     """
     shape = model.shape
     adapters = adapters_of(shape)
@@ -73,11 +80,25 @@ def with_untrained_tokens(model: Model, tokenizer: Tokenizer, training_data: Cal
     added = {token for token in added_ids(tokenizer).values() if token < stored.rows(embeddings[0])}
     candidates = sorted(added - {*adapters.tokens})
     untrained = {token for name in embeddings for token in _untrained(stored.mapped(name), candidates)}
+    if untrained and template:
+        untrained -= _known_from_chat(template, tokenizer, untrained.union(adapters.tokens))
     if not untrained:
         return model
     used = {token for batch in training_data() for token in np.intersect1d(batch.tokens, [*untrained]).tolist()}
     adapters = structs.replace(adapters, tokens=_within_limit(model.init, used.union(adapters.tokens)))
     return replace(model, preset=preset_of(structs.replace(shape, lora=adapters)))
+
+
+def _known_from_chat(template: ChatTemplate, tokenizer: Tokenizer, new: Collection[int]) -> set[int]:
+    """Return the tokens of an ordinary exchange, unless the one that ends an answer is `new`.
+
+    A chat model has seen them all, though it may hardly have moved the row of one that it only reads.
+    """
+    closing = added_ids(tokenizer).get(end_of_turn(template, added_ids(tokenizer)) or "")
+    if closing is None or closing in new:
+        return set()
+    exchange = render(template, [Message("user", "Hello"), Message("assistant", "Hello")])
+    return {token for text, token in added_ids(tokenizer).items() if text in exchange}
 
 
 def _untrained(matrix: Tensor, tokens: list[int]) -> list[int]:

@@ -41,7 +41,8 @@ async def fetch_base(config: ValidatorConfig, corpus: Corpus, stop: Stop, observ
 
     def fetched(model: Model, progress: Callable[[float], None]) -> Model:
         if not adapters.base:
-            return with_untrained_tokens(with_base(model, progress), corpus.tokenizer, partial(_local_data, corpus))
+            data = partial(_local_data, corpus)
+            return with_untrained_tokens(with_base(model, progress), corpus.tokenizer, data, corpus.manifest.template)
         begun = read_info(run)
         former = begun.identity.init if begun else None
         restore_base(adapters.base, run, (*config.base.allow, model.init, former or ""), progress)
