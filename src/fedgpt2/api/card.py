@@ -10,6 +10,8 @@ import msgspec
 from fedgpt2.config.model import ModelSize
 from fedgpt2.model.chat.template import PLAIN, ChatTemplate
 from fedgpt2.model.pretrained.config import model_config
+from fedgpt2.model.pretrained.extras import VARIABLES_FILE
+from fedgpt2.model.pretrained.original import auto_class
 from fedgpt2.model.scores.score import Score
 from fedgpt2.system.storage.files import write_durably
 from fedgpt2.types import ModelShape
@@ -66,12 +68,26 @@ Pay is the share of the payout after the miner's last round. Miners choose their
 
 ## Use
 
-    {imports}
-    model, tokenizer = {model_class}.from_pretrained("."), AutoTokenizer.from_pretrained(".")
+{use}
 
 The model continues text with likely words; nothing it writes was checked. `run.json` holds all facts.
 The tokeniser is {tokenizer_origin}.
 {stopping}"""
+_MODEL = """\
+    from transformers import AutoTokenizer, {model_class}
+    model, tokenizer = {model_class}.from_pretrained("."), AutoTokenizer.from_pretrained(".")"""
+_ADAPTER = """\
+    from peft import AutoPeftModelForCausalLM
+    from transformers import AutoTokenizer
+    model, tokenizer = AutoPeftModelForCausalLM.from_pretrained("."), AutoTokenizer.from_pretrained(".")"""
+_ADAPTER_ON_CLASS = """\
+    from peft import PeftConfig, PeftModel
+    from transformers import AutoTokenizer, {model_class}
+    config, tokenizer = PeftConfig.from_pretrained("."), AutoTokenizer.from_pretrained(".")
+    base = {model_class}.from_pretrained(config.base_model_name_or_path, revision=config.revision)
+    if len(tokenizer) > base.get_input_embeddings().num_embeddings:
+        base.resize_token_embeddings(len(tokenizer))
+    model = PeftModel.from_pretrained(base, ".")"""
 # In generation_config.json, stop strings would make `pipeline` and every `generate` without a tokeniser fail.
 _STOPPING = r"""
 No token ends a turn in this chat template. For conversations, give `generate` the arguments
@@ -80,9 +96,20 @@ No token ends a turn in this chat template. For conversations, give `generate` t
 
 
 def card(
-    facts: Mapping[str, Any], scores: Sequence[Score], template: ChatTemplate | None = None, *, adapter: bool = False
+    facts: Mapping[str, Any],
+    scores: Sequence[Score],
+    template: ChatTemplate | None = None,
+    *,
+    adapter: bool = False,
+    whole: Mapping[str, Any] | None = None,
+    form: str = "auto",
+    variables: Mapping[str, Any] | None = None,
 ) -> str:
-    """Return the model card in Markdown. `facts`: the content of run.json; `adapter`: if it is not merged."""
+    """Return the model card in Markdown. `facts`: the content of run.json; `adapter`: if it is not merged.
+
+    `whole`: the config.json of the model around the text model, if the export serves that. `form`: as for `export`.
+    `variables`: those of the template.
+    """
     losses = [f"{point['loss']:.3f} (round {point['round']})" for point in facts["val_loss"]]
     losses = [f"{facts['initial_loss']:.3f} (before training)", *losses] if facts["initial_loss"] else losses
     model, source = facts["settings"]["model"], facts["settings"]["data"].get("source", "unknown")
@@ -90,21 +117,19 @@ def card(
     config = model_config(msgspec.convert(facts["model"], ModelShape).without_lora())
     (model_class,) = config["architectures"]
     family = "GPT-2" if config["model_type"] == "gpt2" else re.sub("(ForCausalLM|LMHeadModel)$", "", model_class)
-    imports = f"from transformers import AutoTokenizer, {model_class}"
-    if adapter:
-        model_class = "AutoPeftModelForCausalLM"
-        imports = f"from peft import {model_class}\n    from transformers import AutoTokenizer"
+    use = _use(config, whole, form, adapter=adapter)
+    if variables:
+        use += f"\n\nTo prompt it as in training, give `apply_chat_template` the variables in `{VARIABLES_FILE}`."
     return _CARD.format(
         **facts,
         library="peft" if adapter else "transformers",
-        imports=imports,
+        use=use,
         lora=_lora(facts["model"].get("lora"), adapter=adapter),
         origin=(f"base_model: {init}" if "/" in init else "license: other") if init else "license: mit",
         start=f" It is fine-tuned from `{init}`, whose licence applies." if init else "",
         preset=preset,
         model_type=config["model_type"],
         family=family,
-        model_class=model_class,
         losses=" → ".join(losses[:1] + losses[1:][-1:]) or "not measured",
         scores=_scores(scores),
         stopping=_STOPPING if template == PLAIN else "",
@@ -112,6 +137,23 @@ def card(
         text=_TEXTS.get(source, "a data set supplied by whoever ran the training; ask them for its licence"),
         table="\n".join(map(_miner_row, facts["miners"])),
         tokenizer_origin=_tokenizer_origin(facts.get("tokenizer"), model),
+    )
+
+
+def _use(text: Mapping[str, Any], whole: Mapping[str, Any] | None, form: str, *, adapter: bool) -> str:
+    """Return the code that opens the export. `text`: the config.json of the text model."""
+    (text_class,) = text["architectures"]
+    model_class = (whole.get("architectures") or ["AutoModelForMultimodalLM"])[0] if whole else text_class
+    if not adapter:
+        return _MODEL.format(model_class=model_class)
+    if not whole and form != "text":
+        return _ADAPTER
+    code = _ADAPTER_ON_CLASS.format(model_class=model_class)
+    if whole and form == "auto" and auto_class(whole) == text_class:
+        return f"{code}\n\nThe adapter also works on `{text_class}`."
+    other = "text" if whole else "published"
+    return (
+        f"{code}\n\nThe adapter works only on this class. `fedgpt2 export --adapter --form {other}` serves the other."
     )
 
 

@@ -2,7 +2,7 @@
 
 model.safetensors       the weights after the exported round, as miners receive them (their digest is in the ledger);
                         or, if the learning rate does not decay, the average of the weights over the last rounds.
-                        Tensors are named as in the published checkpoints; there is none for a tied output head
+                        Tensors are named as in the initial model, whose untrained ones are there too
 config.json generation_config.json      with the initial model's generation settings, and the end of a turn
 tokenizer.json tokenizer_config.json special_tokens_map.json
 vocab.json merges.txt added_tokens.json tokenizer.model     for GPT-2's tokeniser, or if the initial model has them
@@ -32,6 +32,7 @@ from fedgpt2.errors import ChatTemplateError, UsageError
 from fedgpt2.model.chat.modelfile import modelfile
 from fedgpt2.model.pretrained.bases.keeping import KEPT
 from fedgpt2.model.pretrained.json_files import to_json
+from fedgpt2.model.pretrained.original import FORMS, find_original, is_wrapper
 from fedgpt2.model.pretrained.weights import DTYPES
 from fedgpt2.model.pretrained.writing import with_end_of_turn, write_model
 from fedgpt2.model.scores.score import add_scores, read_scores
@@ -75,17 +76,22 @@ def export(
     adapter: bool = False,
     bases: Sequence[str] = (),
     chat_template_kwargs: Mapping[str, Any] | None = None,
+    form: str = "auto",
 ) -> Export:
     """Write a run's model, tokenizer and model card to the folder `out`, as `fedgpt2 export` does.
 
     `round`: that of the checkpoint; None: the newest. `overwrite`: write into a folder that is not empty.
     `dtype`: fp32, or bf16 for half the size; the run's scores are not those of rounded weights, and are then left out.
     `adapter`: write the adapters of a LoRA run as peft reads them, instead of merging them into their base.
-    `bases`: folders in which to look for that base, if it has moved.
+    `bases`: folders in which to look for that base or the initial model, if it has moved.
+    `form`: of a model that also reads images or sound, "published" writes the whole, and "text" its text model. "auto"
+    is the first, unless `AutoModelForCausalLM` opens only the second.
     `chat_template_kwargs` override the variables with which the model was trained, such as `enable_thinking`.
     """
     if dtype not in DTYPES:
         raise UsageError(f"--dtype {dtype}: one of {', '.join(DTYPES)}")
+    if form not in FORMS:
+        raise UsageError(f"--form {form}: one of {', '.join(FORMS)}")
     out = path_of("--out", os.fspath(out))
     if out.exists() and (not out.is_dir() or any(out.iterdir())) and not overwrite:
         raise UsageError(f"--out {out}: exists and is not empty; --overwrite writes into it")
@@ -96,15 +102,34 @@ def export(
     if lora and any(Path(copy[0].path).parent.resolve() == out.resolve() for copy in copies(lora.base)):
         raise UsageError(f"--out {out} holds the run's base model, which it still needs; name another folder")
 
-    settings, tokenizer, usage = text_parts(stored)
+    settings, tokenizer, usage = text_parts(stored, bases)
+    init = stored.facts["identity"].get("init")
+    names = [*bases, init] if init else bases
+    original = None if adapter else find_original(stored.shape, usage.extras, form, names)
     digest = model_digest(weights.schema, weights.memory())
     facts = _facts(stored, number) | {"dtype": dtype}
     scores = read_scores(stored.path, digest) if DTYPES[dtype] == weights.flat.dtype else []
     usage = with_end_of_turn(usage.with_variables(chat_template_kwargs), tokenizer)
-    write_model(out, settings, tokenizer, weights, usage, dtype, adapter=adapter, base=stored.path / KEPT)
+    write_model(
+        out,
+        settings,
+        tokenizer,
+        weights,
+        usage,
+        dtype,
+        adapter=adapter,
+        base=stored.path / KEPT,
+        original=original,
+        form=form,
+    )
     if scores:
         add_scores(out, digest, scores)
-    texts = {"run.json": to_json(facts), "README.md": card(facts, scores, usage.template, adapter=adapter)}
+    is_whole = form != "text" if adapter else original is not None
+    whole = usage.extras.config if is_whole and is_wrapper(stored.shape, usage.extras.config) else None
+    readme = card(
+        facts, scores, usage.template, adapter=adapter, whole=whole, form=form, variables=usage.extras.variables
+    )
+    texts = {"run.json": to_json(facts), "README.md": readme}
     if usage.template and not adapter and (usage.learnt_template or not usage.template.built_in):
         begin = "" if tokenizer.begin is None else tokenizer.decode([tokenizer.begin]).decode(errors="replace")
         stops = [usage.end_of_turn] if usage.end_of_turn else []

@@ -228,9 +228,14 @@ class ExportSettings:
     dtype: str = setting("fp32", "type of the weights: fp32, or bf16 for half the size")
     adapter: bool = setting(False, "write only the LoRA adapter, for peft; by default it is merged into its base")
     bases: tuple[str, ...] = setting(
-        (), "folder of the run's base model, if that has moved", flag="base.allow", paths=True
+        (), "folder of the run's base or initial model, if that has moved", flag="base.allow", paths=True
     )
     chat_template_kwargs: str = setting("", _VARIABLES_HELP)
+    form: str = setting(
+        "auto",
+        "of a model that also reads images or sound: published for the whole, text for its text model, or auto",
+        note="With auto, it is the whole model unless AutoModelForCausalLM opens only the text model.",
+    )
 
 
 @dataclass(frozen=True)

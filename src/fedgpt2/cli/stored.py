@@ -44,6 +44,7 @@ def run_export(settings: ExportSettings) -> int:
         dtype=settings.dtype,
         adapter=settings.adapter,
         bases=settings.bases,
+        form=settings.form,
         chat_template_kwargs=typed_variables(settings.chat_template_kwargs),
     )
     print(f"{found.path}: round {found.round} of {found.run}")

@@ -36,6 +36,7 @@ class StoredTensors:
         """
         if not files:
             raise UsageError("the model's index names no file with weights; copy or download the model again")
+        self.files = files
         self._folder = files[0].parent
         self._places: dict[str, tuple[Path, str]] = {}  # the file of each tensor, and its name there
         for file in files:
@@ -52,6 +53,10 @@ class StoredTensors:
     def weight_map(self) -> dict[str, str]:
         """The file of each tensor, both by their stored names, as transformers' index lists them."""
         return {stored_name: file.name for file, stored_name in self._places.values()}
+
+    def stored_name(self, name: str) -> str:
+        """Return the name that a tensor has in its file."""
+        return self._places[name][1]
 
     def rows(self, name: str) -> int:
         """Return the rows that are stored of an embedding."""

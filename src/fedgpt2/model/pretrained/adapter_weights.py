@@ -3,7 +3,10 @@
 peft stores the rows of trained tokens themselves, whereas a run trains what is added to the base's rows.
 """
 
+import re
 from collections.abc import Iterator
+from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -12,7 +15,7 @@ from safetensors.torch import save
 from torch import Tensor
 
 from fedgpt2.errors import UsageError
-from fedgpt2.model.families.spec import family_of
+from fedgpt2.model.families.spec import ARCHITECTURE, family_of, is_of_library
 from fedgpt2.model.lora.adapters import NEW_TOKENS, adapters_of, factor_names, target_modules
 from fedgpt2.model.lora.frozen import quantised, stored_base
 from fedgpt2.model.lora.spec import require_libraries
@@ -20,15 +23,36 @@ from fedgpt2.model.network import random_weights
 from fedgpt2.model.pretrained.adapter_config import ADAPTER_CONFIG, ADAPTER_WEIGHTS, MERGE, AdapterConfig
 from fedgpt2.model.pretrained.bases.origin import describe
 from fedgpt2.model.pretrained.json_files import to_json
+from fedgpt2.model.pretrained.weights import LazyTensor
 from fedgpt2.model.state import FlatState
-from fedgpt2.model.stored import HEAD, open_tensors, published_name
+from fedgpt2.model.stored import HEAD, TEXT_MODEL, open_tensors, published_name
 from fedgpt2.system.storage.bases import copies
 from fedgpt2.types import ModelShape
 
-__all__ = ["TrainedOn", "adapter_files", "changes_base", "merged_tensors", "read_adapter", "tensor_name", "trained_on"]
+__all__ = [
+    "TrainedOn",
+    "adapter_files",
+    "changes_base",
+    "merged",
+    "merged_tensors",
+    "read_adapter",
+    "tensor_name",
+    "trained_on",
+]
 
 _PEFT = "base_model.model."  # before the path of a layer in transformers' model
-_UNUSED = ("vision_tower.", "visual.", "audio_tower.", "multi_modal_projector.", ".original_module.")
+_OWN = "model."  # the path of a text model in its own class
+_UNUSED = (
+    "vision_model.",
+    "embed_vision.",
+    "embed_audio.",
+    "connector.",
+    "vision_tower.",
+    "visual.",
+    "audio_tower.",
+    "multi_modal_projector.",
+    ".original_module.",
+)
 _ROWS = "token_adapter.trainable_tokens_delta"
 
 
@@ -41,11 +65,19 @@ class TrainedOn(NamedTuple):
 
 def merged_tensors(shape: ModelShape, weights: FlatState) -> Iterator[Tensor]:
     """Yield the tensors of the base with the adapters added, one at a time, in fp32 and in the order of its schema."""
+    return (tensor.read() for tensor in merged(shape, weights).values())
+
+
+def merged(shape: ModelShape, weights: FlatState) -> dict[str, LazyTensor]:
+    """Return the `merged_tensors` by name."""
     adapters = adapters_of(shape)
     stored = stored_base(shape)
+    frozen = shape.spec().frozen
     if adapters.bits == 4:
         require_libraries(adapters)
-    for name, spec in sorted(shape.spec().frozen.items()):
+
+    def read(name: str) -> Tensor:
+        spec = frozen[name]
         values = stored.read_into(name, torch.empty(spec.shape))
         if spec.role == "matrix":
             matrix = values.T if spec.output_axis else values  # a view [out, in]
@@ -55,7 +87,9 @@ def merged_tensors(shape: ModelShape, weights: FlatState) -> Iterator[Tensor]:
             matrix.addmm_(weights.views[b], weights.views[a], alpha=adapters.alpha / adapters.rank)
         elif spec.role in NEW_TOKENS and adapters.tokens:
             values[list(adapters.tokens)] += weights.views[NEW_TOKENS[spec.role]]
-        yield values
+        return values
+
+    return {name: LazyTensor(frozen[name].shape, partial(read, name)) for name in sorted(frozen)}
 
 
 def adapter_files(
@@ -63,22 +97,20 @@ def adapter_files(
     weights: FlatState,
     dtype: torch.dtype,
     kept: Path | None = None,
+    form: str = "auto",
 ) -> dict[str, bytes]:
     """Return the two files that peft reads. Raises SetupError if the base is not on this machine.
 
-    `kept`: the folder to name as the base, if it has a copy.
+    `kept`: the folder to name as the base, if it has a copy. `form`: see `_text_paths`.
     """
     adapters = adapters_of(shape)
-    has_wrapper = any("language_model." in name for name in stored_base(shape).weight_map)
-    is_multimodal = has_wrapper and family_of(shape).is_wrapped(shape)
+    paths = _text_paths(shape, form)
     tokens = list(adapters.tokens)
     tensors = {}
     targets = target_modules(shape)
     token_layers = {}
-    for name, spec in shape.spec().frozen.items():
-        layer = _layer(shape, name)
-        if is_multimodal:
-            layer = layer.replace("model.", "model.language_model.", 1)
+    for path, (name, spec) in product(paths, shape.spec().frozen.items()):
+        layer = _layer(shape, name).replace(_OWN, path, 1)
         leaf = layer.rpartition(".")[2]
         if spec.role == "matrix":
             a, b = factor_names(name)
@@ -103,14 +135,31 @@ def adapter_files(
         "fan_in_fan_out": any(each.role == "matrix" and each.output_axis for each in shape.spec().frozen.values()),
         "bias": "none",
     }
-    if is_multimodal:  # the layers for images have the same names
+    if paths != [_OWN]:  # the layers for images have the same names
         endings = "|".join(each.removeprefix("model.") for each in targets)
-        config["target_modules"] = rf".*language_model\.(.*\.)?({endings})"
+        blocks = shape.without_lora().spec().names("matrix")[0].removeprefix(_OWN).partition(".")[0]
+        starts = "|".join(map(re.escape, paths))
+        config["target_modules"] = rf"({starts})(?={blocks}\.)(.*\.)?({endings})"
     if token_layers:
         config["trainable_token_indices"] = token_layers if len(token_layers) > 1 else tokens
     notes = {"format": "pt", "base_digest": adapters.base, "base_bits": str(adapters.bits)}
     converted = {_PEFT + name: values.detach().to(dtype, copy=True) for name, values in tensors.items()}
     return {ADAPTER_WEIGHTS: save(converted, notes), ADAPTER_CONFIG: to_json(config).encode()}
+
+
+def _text_paths(shape: ModelShape, form: str) -> list[str]:
+    """Return where the text model lies in each class that an adapter serves; peft skips the tensors of the other.
+
+    `form`: "text", "published" for the class that the base names, or "auto" for that and `AutoModelForCausalLM`'s.
+    """
+    if form == "text" or not is_of_library(shape):
+        return [_OWN]
+    is_wrapped = family_of(shape).is_wrapped(shape)
+    found = next(filter(None, map(TEXT_MODEL.search, stored_base(shape).weight_map)), None)
+    if not (found or (is_wrapped and family_of(shape) is ARCHITECTURE)):  # older files do not show their wrapper
+        return [_OWN]
+    within = _OWN + (found[0] if found else "language_model.")
+    return [within] if is_wrapped or form == "published" else [within, _OWN]
 
 
 def trained_on(folder: Path) -> TrainedOn:
@@ -144,7 +193,10 @@ def read_adapter(folder: Path, config: AdapterConfig, shape: ModelShape) -> Flat
     state = random_weights(shape, 0)
     for name, spec in shape.spec().frozen.items():
         stem = published_name(name).removesuffix(".weight")
-        layer = _layer(shape, name)
+        key = keys.get(f"{stem}.lora_A.weight") or keys.get(f"{stem}.{_ROWS}", "")
+        # The patterns of the configuration name the layers of the class on which it was trained.
+        within = TEXT_MODEL.search(key)
+        layer = _layer(shape, name).replace(_OWN, _OWN + (within[0] if within else ""), 1)
         if spec.role == "matrix" and f"{stem}.lora_A.weight" in unread:
             a, b = (state.views[factor] for factor in factor_names(name))
             rank = config.rank_of(layer)

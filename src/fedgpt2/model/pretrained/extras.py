@@ -1,5 +1,6 @@
 """What a model's folder has that training does not need, and that an export hands on to other programs."""
 
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Literal, get_args
@@ -10,15 +11,24 @@ from msgspec import Struct
 from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.pretrained.chat_template import read_sources
 from fedgpt2.model.pretrained.generation import known_settings
-from fedgpt2.model.pretrained.json_files import read_bytes, read_json
+from fedgpt2.model.pretrained.json_files import read_bytes, read_json, with_named_floats
 from fedgpt2.model.tokenizer.ref import MOST_BYTES
 
-__all__ = ["VARIABLES_FILE", "Extras", "Usage", "read_extras"]
+__all__ = ["PROCESSOR_FILES", "VARIABLES_FILE", "Extras", "Usage", "read_extras"]
 
 VARIABLES_FILE = "chat_template_kwargs.json"
 
 # Other forms of the vocabulary. The converter of llama.cpp needs tokenizer.model for Gemma, and prefers it for Llama 2.
 _File = Literal["tokenizer.model", "spiece.model", "vocab.txt", "vocab.json", "merges.txt", "added_tokens.json"]
+_ProcessorFile = Literal[
+    "processor_config.json",
+    "preprocessor_config.json",
+    "video_preprocessor_config.json",
+    "audio_tokenizer_config.json",
+    "chat_template.json",
+]
+PROCESSOR_FILES: tuple[_ProcessorFile, ...] = get_args(_ProcessorFile)
+_OF_PROCESSOR = re.compile(r"\w+_token|\w+_special_tokens|processor_class|response_\w+")
 # The entries of tokenizer_config.json that name neither code, nor files, nor tokens.
 _TokenizerSetting = Literal[
     "add_bos_token",
@@ -40,6 +50,10 @@ class Extras(Struct, frozen=True):
     files: dict[_File, bytes] = {}
     templates: dict[str, str] = {}  # by name, if it has several
     variables: dict[str, Any] = {}  # of the template, with which it was last trained
+    # Only the published form of an export has these. They may name code, so a miner never writes them.
+    config: dict[str, Any] = {}  # config.json
+    processor_files: dict[_ProcessorFile, bytes] = {}
+    processor_settings: dict[str, Any] = {}  # the entries of tokenizer_config.json that a processor reads
 
 
 class Usage(Struct, frozen=True):
@@ -58,13 +72,23 @@ class Usage(Struct, frozen=True):
 
 def read_extras(folder: Path) -> Extras:
     """Read the extras of the model in `folder`. Raises UsageError if a file is damaged or too large."""
+    config = with_named_floats(read_json(folder / "config.json", dict[str, Any], MOST_BYTES) or {})
     generation = read_json(folder / "generation_config.json", dict[str, Any], MOST_BYTES)
     if generation is None:  # older models have these settings in config.json
-        config = read_json(folder / "config.json", dict[str, Any], MOST_BYTES) or {}
-        generation = msgspec.to_builtins(known_settings(config))
+        text = config.get("text_config")
+        own = {name: value for name, value in config.items() if value is not None}
+        generation = msgspec.to_builtins(known_settings(text | own if isinstance(text, dict) else own))
     stated = read_json(folder / "tokenizer_config.json", dict[str, Any], MOST_BYTES) or {}
     settings = {name: stated[name] for name in get_args(_TokenizerSetting) if isinstance(stated.get(name), bool | str)}
     files = {name: content for name in get_args(_File) if (content := read_bytes(folder / name, MOST_BYTES))}
     templates = {name: source.replace("\r\n", "\n") for name, source in read_sources(folder).items()}
-    variables = read_json(folder / VARIABLES_FILE, dict[str, Any], MOST_BYTES) or {}
-    return Extras(generation, settings, files, templates if len(templates) > 1 else {}, variables)
+    return Extras(
+        generation,
+        settings,
+        files,
+        templates=templates if len(templates) > 1 else {},
+        variables=read_json(folder / VARIABLES_FILE, dict[str, Any], MOST_BYTES) or {},
+        config=config,
+        processor_files={name: raw for name in PROCESSOR_FILES if (raw := read_bytes(folder / name, MOST_BYTES))},
+        processor_settings={name: value for name, value in stated.items() if _OF_PROCESSOR.fullmatch(name)},
+    )

@@ -178,9 +178,17 @@ def initial_extras(model: Model) -> Extras:
     """Read the generation settings and further files of `model.origin`. Raises UsageError. Blocking."""
     folders = _described_in(model)
     extras = read_extras(folders.tokenizer)
-    if folders.adapter and not (folders.adapter / "generation_config.json").is_file():
-        return msgspec.structs.replace(extras, generation=read_extras(folders.base).generation)
-    return extras
+    if not folders.adapter:
+        return extras
+    base = read_extras(folders.base)
+    has_generation = (folders.adapter / "generation_config.json").is_file()
+    return msgspec.structs.replace(
+        extras,
+        generation=extras.generation if has_generation else base.generation,
+        config=base.config,
+        processor_files=base.processor_files,
+        processor_settings=base.processor_settings,
+    )
 
 
 def _described_in(model: Model) -> _Folders:

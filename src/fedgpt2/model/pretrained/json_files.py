@@ -3,13 +3,13 @@
 import codecs
 import json
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 
 from fedgpt2.errors import UsageError
 
-__all__ = ["read_bytes", "read_json", "read_text", "to_json"]
+__all__ = ["read_bytes", "read_json", "read_text", "to_json", "with_named_floats"]
 
 T = TypeVar("T")
 
@@ -55,3 +55,9 @@ def read_bytes(file: Path, most_bytes: int) -> bytes | None:
 def to_json(value: object) -> str:
     """Return the content of a JSON file that people read."""
     return json.dumps(value, indent=2, sort_keys=True, ensure_ascii=False) + "\n"
+
+
+def with_named_floats(config: dict[str, Any]) -> dict[str, Any]:
+    """Return a configuration in strict JSON, with {"__float__": "Infinity"} for that number, as transformers 5 has it."""
+    text = json.dumps(config, ensure_ascii=False).encode(errors="replace")
+    return dict(json.loads(text, parse_constant=lambda name: {"__float__": name}))

@@ -1,11 +1,13 @@
 """A model's weights in safetensors: one file, or shards with an index. The safetensors library checks them."""
 
 import json
+import math
 import struct
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from itertools import chain
 from pathlib import Path
-from typing import Any
+from string import ascii_uppercase
+from typing import Any, NamedTuple
 
 import torch
 from msgspec import Struct
@@ -14,15 +16,34 @@ from fedgpt2.errors import UsageError
 from fedgpt2.model.pretrained.json_files import read_json
 from fedgpt2.model.state import FlatState
 from fedgpt2.model.stored import StoredTensors
-from fedgpt2.protocol.tensors import PREFIX, write_header
+from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.system.storage.files import replace_durably
 from fedgpt2.types import ModelShape, Schema
 
-__all__ = ["DTYPES", "INDEX", "SINGLE", "only_pickles", "read_weights", "weight_files", "write_weights"]
+__all__ = [
+    "DTYPES",
+    "INDEX",
+    "SINGLE",
+    "LazyTensor",
+    "only_pickles",
+    "read_weights",
+    "weight_files",
+    "write_tensors",
+    "write_weights",
+]
 
 DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16}  # of an export
 SINGLE, INDEX = "model.safetensors", "model.safetensors.index.json"
+_CODES = {"fp32": "F32", "bf16": "BF16"}
 _PICKLES = ("pytorch_model.bin", "pytorch_model.bin.index.json")
+
+
+class LazyTensor(NamedTuple):
+    """A tensor that is read or computed only when it is written, so that no second model is in memory."""
+
+    shape: tuple[int, ...]
+    read: Callable[[], torch.Tensor]
+    fixed_type: str | None = None  # such as "I64" or "BOOL"; None: it takes the floating type of the file
 
 
 class _Index(Struct):
@@ -91,17 +112,40 @@ def write_weights(
     `tensors`: the values of `schema` in its order. A tied output head is left out, as in the published checkpoints.
     `published`: the names in the file, where they differ.
     """
-    header = _file_header(schema, "BF16" if DTYPES[dtype] == torch.bfloat16 else "F32", published or {})
-    # rounded one by one, so that no second model is in memory
-    parts = (part for tensor in tensors for part in torch.split(tensor.detach().flatten(), 1 << 24))
-    values = (part.to(DTYPES[dtype]).view(torch.uint8).numpy().data for part in parts)
-    replace_durably(folder / SINGLE, chain([header], values))
+    entries = {(published or {}).get(name, name): (_CODES[dtype], size) for name, size in schema.items()}
+    _write(folder, entries, tensors, DTYPES[dtype])
 
 
-def _file_header(schema: Schema, dtype: str, published: Mapping[str, str]) -> bytes:
-    """Return the bytes before the values in model.safetensors, with the `format` that transformers requires."""
-    canonical = json.loads(write_header(schema, dtype)[PREFIX:])
-    entries = {published.get(name, name): entry for name, entry in canonical.items()}
-    text = json.dumps({"__metadata__": {"format": "pt"}, **entries}, separators=(",", ":")).encode()
+def write_tensors(folder: Path, tensors: Mapping[str, LazyTensor], dtype: str) -> None:
+    """Write model.safetensors with these names, as `write_weights` does."""
+    codes = {name: tensor.fixed_type or _CODES[dtype] for name, tensor in tensors.items()}
+    names = sorted(tensors, key=lambda name: (-_item_bytes(codes[name]), name))  # so that each is aligned
+    entries = {name: (codes[name], tensors[name].shape) for name in names}
+    _write(folder, entries, (tensors[name].read() for name in names), DTYPES[dtype])
+
+
+def _write(
+    folder: Path,
+    entries: Mapping[str, tuple[str, tuple[int, ...]]],
+    tensors: Iterable[torch.Tensor],
+    dtype: torch.dtype,
+) -> None:
+    """`entries`: type and shape by name, in the order of the values in `tensors`."""
+    header: dict[str, object] = {"__metadata__": {"format": "pt"}}  # transformers requires it
+    start = 0
+    for name, (code, size) in entries.items():
+        stop = start + _item_bytes(code) * math.prod(size)
+        header[name] = {"dtype": code, "shape": size, "data_offsets": [start, stop]}
+        start = stop
+    text = json.dumps(header, separators=(",", ":")).encode()
     text += b" " * (-(PREFIX + len(text)) % 64)
-    return struct.pack("<Q", len(text)) + text
+
+    parts = (part for tensor in tensors for part in torch.split(tensor.detach().flatten(), 1 << 24))
+    rounded = (part.to(dtype) if part.is_floating_point() else part for part in parts)
+    values = (part.view(torch.uint8).numpy().data for part in rounded)
+    replace_durably(folder / SINGLE, chain([struct.pack("<Q", len(text)), text], values))
+
+
+def _item_bytes(code: str) -> int:
+    """Return the size of a value whose type safetensors calls BF16, I64, BOOL or the like."""
+    return int(code.lstrip(ascii_uppercase) or 8) // 8

@@ -4,6 +4,7 @@ import json
 import logging
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -12,19 +13,21 @@ from fedgpt2.errors import ChatTemplateError, UsageError
 from fedgpt2.model.chat.stops import end_of_turn
 from fedgpt2.model.families.spec import is_of_library
 from fedgpt2.model.pretrained.adapter_config import ADAPTER_CONFIG, ADAPTER_WEIGHTS
-from fedgpt2.model.pretrained.adapter_weights import adapter_files, merged_tensors
+from fedgpt2.model.pretrained.adapter_weights import adapter_files, merged
 from fedgpt2.model.pretrained.bases.keeping import set_aside
 from fedgpt2.model.pretrained.chat_template import joined, write_sources
 from fedgpt2.model.pretrained.config import model_config
 from fedgpt2.model.pretrained.extras import VARIABLES_FILE, Usage
 from fedgpt2.model.pretrained.generation import end_tokens, known_settings
 from fedgpt2.model.pretrained.json_files import to_json
+from fedgpt2.model.pretrained.original import Original, as_published
 from fedgpt2.model.pretrained.tokenizer import added_ids, role_ids, stated_roles, tokenizer_files
 from fedgpt2.model.pretrained.tokenizer_files import FILES, FOREIGN
-from fedgpt2.model.pretrained.weights import DTYPES, SINGLE, write_weights
+from fedgpt2.model.pretrained.weights import DTYPES, SINGLE, LazyTensor, write_tensors
 from fedgpt2.model.state import FlatState
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.system.storage.files import disk_errors, write_durably
+from fedgpt2.types import ModelShape
 
 __all__ = ["with_end_of_turn", "write_model"]
 
@@ -42,39 +45,24 @@ def write_model(
     *,
     adapter: bool = False,
     base: Path | None = None,
+    original: Original | None = None,
+    form: str = "auto",
 ) -> None:
     """Write weights, configuration, tokeniser and chat template. `dtype` is a key of `DTYPES`. Blocking.
 
     Adapters are merged into their base; with `adapter`, they are written alone, as peft reads them.
-    They then name the folder `base`, if that has a copy of theirs.
+    They then name the folder `base`, if that has a copy of theirs, and serve the classes of `form`.
+    Whole weights take the form of `original`; without one, they are the text model.
     Raises DiskFullError or RunDirectoryError, and UsageError for an architecture that is not of transformers.
     """
     shape = model.shape.without_lora()
     if shape.architecture and not is_of_library(shape):
         raise UsageError(f"only a model of transformers can be exported, and this one is a {shape.architecture}")
     usage = usage or Usage()
-    roles = stated_roles(tokenizer, model.token_roles)
-    ends = end_tokens(shape, tokenizer, model.token_roles, known_settings(usage.extras.generation))
-    added = added_ids(tokenizer)
-    if usage.end_of_turn and usage.end_of_turn in added:
-        ends = list(dict.fromkeys([*ends, added[usage.end_of_turn]]))
-        if usage.learnt_template:  # llama.cpp reads no list of end tokens, only the tokeniser's one
-            roles["eos_token"] = usage.end_of_turn
-
-    named = tuple(roles.items())
-    templates = _templates(usage, roles)
-    settings: list[tuple[str, object]] = [*usage.extras.tokenizer_settings.items()]
-    if templates:  # Ollama reads it only there
-        settings.append(("chat_template", templates["default"]))
-    texts = tokenizer_files(shape.block_size, tokenizer, named, settings)
-    texts |= _config_files(model, role_ids(tokenizer, named), ends, usage.extras.generation, dtype)
-    if usage.extras.variables:
-        texts[VARIABLES_FILE] = to_json(usage.extras.variables)
-    files: dict[str, bytes] = dict(usage.extras.files.items())
-    files |= {name: text.encode() for name, text in texts.items()}
+    files, templates = _files_beside_weights(model, tokenizer, usage, dtype, original)
     if adapter:
         del files["config.json"]  # with it, transformers would look for whole weights
-        files |= adapter_files(model.shape, weights, DTYPES[dtype], base)
+        files |= adapter_files(model.shape, weights, DTYPES[dtype], base, form)
     if adapter and model.shape.lora and model.shape.lora.tokens:
         _LOGGER.warning("the adapter trains new tokens, so give vLLM and llama.cpp the merged model instead")
 
@@ -82,8 +70,7 @@ def write_model(
     with disk_errors(folder):
         folder.mkdir(parents=True, exist_ok=True)
         if not adapter:
-            tensors = merged_tensors(model.shape, weights) if model.shape.lora else [weights.flat]
-            write_weights(folder, shape.schema(), tensors, dtype, shape.spec().published)
+            write_tensors(folder, _tensors(model.shape, weights, original), dtype)
         # an earlier export may have been of the other kind, or have had another tokeniser
         other_kind = (SINGLE, "config.json") if adapter else (ADAPTER_WEIGHTS, ADAPTER_CONFIG)
         for name in {*other_kind, *FILES, *FOREIGN, VARIABLES_FILE} - files.keys():
@@ -104,10 +91,59 @@ def with_end_of_turn(usage: Usage, tokenizer: Tokenizer) -> Usage:
         return usage
 
 
-def _config_files(
+def _tensors(shape: ModelShape, weights: FlatState, original: Original | None) -> dict[str, LazyTensor]:
+    """Return the content of model.safetensors."""
+    if shape.lora:
+        trained = merged(shape, weights)
+    else:
+        trained = {name: LazyTensor(tuple(view.shape), view.detach) for name, view in weights.views.items()}
+    if original and original.stored:
+        return as_published(shape.without_lora(), original.stored, trained)
+    published = shape.without_lora().spec().published
+    return {published.get(name, name): tensor for name, tensor in trained.items()}
+
+
+def _files_beside_weights(
+    model: Model, tokenizer: Tokenizer, usage: Usage, dtype: str, original: Original | None
+) -> tuple[dict[str, bytes], dict[str, str]]:
+    """Return the files of configuration, tokeniser and processor, and the chat templates, all by name."""
+    shape = model.shape.without_lora()
+    extras = usage.extras
+    roles = stated_roles(tokenizer, model.token_roles)
+    ends = end_tokens(shape, tokenizer, model.token_roles, known_settings(extras.generation))
+    added = added_ids(tokenizer)
+    if usage.end_of_turn and usage.end_of_turn in added:
+        ends = list(dict.fromkeys([*ends, added[usage.end_of_turn]]))
+        if usage.learnt_template:  # llama.cpp reads no list of end tokens, only the tokeniser's one
+            roles["eos_token"] = usage.end_of_turn
+
+    named = tuple(roles.items())
+    templates = _templates(usage, roles)
+    config, generation = _configs(model, role_ids(tokenizer, named), ends, extras.generation, dtype)
+    settings: list[tuple[str, object]] = [*extras.tokenizer_settings.items()]
+    files: dict[str, bytes] = dict(extras.files.items())
+    if original:
+        has_new_end = roles != stated_roles(tokenizer, model.token_roles)
+        ending = {"eos_token_id": config["eos_token_id"]} if has_new_end else {}
+        config = original.config_for(shape, config["dtype"]) | ending
+        settings += extras.processor_settings.items()
+        files |= extras.processor_files.items()
+    if templates:  # Ollama reads it only there
+        settings.append(("chat_template", templates["default"]))
+
+    texts = tokenizer_files(shape.block_size, tokenizer, named, settings)
+    texts |= {"config.json": to_json(config), "generation_config.json": to_json(generation)}
+    if templates and "chat_template.json" in files:  # a processor prefers it to all others
+        texts["chat_template.json"] = to_json({"chat_template": templates["default"]})
+    if extras.variables:
+        texts[VARIABLES_FILE] = to_json(extras.variables)
+    return files | {name: text.encode() for name, text in texts.items()}, templates
+
+
+def _configs(
     model: Model, roles: Mapping[str, int], ends: list[int], generation: Mapping[str, object], dtype: str
-) -> dict[str, str]:
-    """Return config.json and generation_config.json. `roles` maps names such as "pad_token" to ids."""
+) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the text model's config.json, and generation_config.json. `roles`: the id of "pad_token" and the like."""
     shape = model.shape
     end = roles.get("eos_token", ends[0])
     ids = {"bos_token_id": roles.get("bos_token", end), "eos_token_id": ends if len(ends) > 1 else ends[0]}
@@ -124,7 +160,7 @@ def _config_files(
             kept.pop(name, None)  # such as GPT-2's 50256, beside a smaller vocabulary
     if kept.get("eos_token_id") != ends:
         kept.pop("eos_token_id", None)
-    return {"config.json": to_json(config), "generation_config.json": to_json(defaults | kept)}
+    return config, defaults | kept
 
 
 def _templates(usage: Usage, roles: Mapping[str, str]) -> dict[str, str]:

@@ -1,0 +1,148 @@
+"""Give an export the form of the model from which its run began: its configuration, names and untrained parts.
+
+Only the text model is trained. Other programs expect it within the published one, beside layers for images or drafts.
+"""
+
+import logging
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from copy import deepcopy
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from fedgpt2.errors import UsageError
+from fedgpt2.model.families.spec import family_of, import_library, is_of_library, require_library
+from fedgpt2.model.lora.frozen import stored_base
+from fedgpt2.model.pretrained.adapter_base import base_of
+from fedgpt2.model.pretrained.adapter_config import is_adapter
+from fedgpt2.model.pretrained.download import find_model, local_model
+from fedgpt2.model.pretrained.extras import Extras, read_extras
+from fedgpt2.model.pretrained.weights import LazyTensor, weight_files
+from fedgpt2.model.stored import StoredTensors, open_tensors
+from fedgpt2.types import ModelShape
+
+__all__ = ["FORMS", "Original", "as_published", "auto_class", "find_original", "is_wrapper"]
+
+_LOGGER = logging.getLogger(__name__)
+
+FORMS = ("auto", "published", "text")
+_DROPPED = ("auto_map", "transformers_weights", "_name_or_path")  # they name files that an export lacks
+
+
+@dataclass(frozen=True)
+class Original:
+    """The model from which a run began."""
+
+    config: Mapping[str, Any]  # its config.json
+    stored: StoredTensors | None  # None: it is a text model whose files are gone
+
+    def config_for(self, shape: ModelShape, dtype: str) -> dict[str, Any]:
+        """Return config.json for weights of `shape`, whose vocabulary may have grown. `dtype`: such as "float32"."""
+        config = deepcopy({name: value for name, value in self.config.items() if name not in _DROPPED})
+        text = config.get("text_config") or config
+        if "vocab_size" in config and config["vocab_size"] == text.get("vocab_size"):
+            config["vocab_size"] = shape.vocab_size
+        text |= family_of(shape).vocabulary(shape)
+        for part in (config, *config.values()):
+            if isinstance(part, dict):
+                part.update({name: dtype for name in ("dtype", "torch_dtype") if part.get(name)})
+        return config | {"dtype": dtype}
+
+
+def is_wrapper(shape: ModelShape, config: Mapping[str, Any]) -> bool:
+    """Whether the model with this config.json has the text model `shape` as one of its parts."""
+    has_parts = any(name.endswith("_config") and isinstance(value, dict) for name, value in config.items())
+    return has_parts and is_of_library(shape) and config["model_type"] != _text_config(shape)["model_type"]
+
+
+def _text_config(shape: ModelShape) -> dict[str, Any]:
+    return family_of(shape).config(shape.without_lora())
+
+
+def auto_class(config: Mapping[str, Any]) -> str | None:
+    """Return the class as which `AutoModelForCausalLM` opens a config.json, if any. Raises SetupError."""
+    require_library(config["model_type"])
+    import_library()
+    from fedgpt2.model.families.text_models import causal_class
+
+    return causal_class(config["model_type"])
+
+
+def find_original(shape: ModelShape, extras: Extras, form: str, names: Sequence[str]) -> Original | None:
+    """Return the model whose form an export takes; None for the text model as it was trained. Blocking.
+
+    `form`: one of `FORMS`. `names`: folders or repositories that may have its weights; adapters know their base.
+    Raises UsageError if `form` demands what cannot be had.
+    """
+    config = extras.config
+    if form == "text" or not is_of_library(shape):
+        return None
+    text = _text_config(shape)
+    wraps = is_wrapper(shape, config)
+    if form == "auto" and wraps and auto_class(text) and not auto_class(config):
+        return None
+    if config and not wraps and not _is_language_model(config):
+        return None
+    stored = stored_base(shape) if shape.lora else next(_copies(shape, config, names, may_fetch=wraps), None)
+    if config and (stored or not wraps):
+        return Original(config, stored)
+
+    cause = "the model from which the run began is gone or has changed"
+    advice = "give `fedgpt2 export` a copy of it with --base.allow FOLDER"
+    if form == "published":
+        raise UsageError(f"--form published: {cause}; {advice}")
+    if wraps and names:
+        _LOGGER.warning("%s, so only the text model is exported; for the whole one, %s", cause, advice)
+    return None
+
+
+def _is_language_model(config: Mapping[str, Any]) -> bool:
+    """Whether a model was saved with the head that a run trains, and not without one or with a classifier's."""
+    return any(ending in str(config.get("architectures")) for ending in ("CausalLM", "LMHead"))
+
+
+def _copies(
+    shape: ModelShape, config: Mapping[str, Any], names: Iterable[str], *, may_fetch: bool
+) -> Iterator[StoredTensors]:
+    """Yield the tensors of each of the named models that still has this config.json."""
+    for name in names:
+        with suppress(UsageError):  # the caller says what is lost if none is left
+            folder = local_model(name) or (find_model(name) if may_fetch else None)
+            if folder and is_adapter(folder):
+                folder = base_of(folder, with_weights=True)
+            if folder and read_extras(folder).config == config:
+                files = [folder / file for file in weight_files(folder, config)]
+                yield StoredTensors(files, shape, any_vocabulary=True)
+
+
+def as_published(shape: ModelShape, stored: StoredTensors, trained: Mapping[str, LazyTensor]) -> dict[str, LazyTensor]:
+    """Return all tensors of the original under their stored names, with the `trained` values where there are any."""
+    spec = shape.spec()
+    own = {stored.stored_name(name): name for name in trained}
+    shared = [name for name in (*spec.names("embedding", "head"), spec.head_bias) if name]
+    tensors = {}
+    for file in stored.files:
+        with open_tensors(file) as opened:
+            for key in opened.offset_keys():
+                values = opened.get_tensor(key)
+                # Some files repeat a tied tensor, and no copy may keep the old values.
+                name = own.get(key) or next((each for each in shared if _is_copy(values, stored.mapped(each))), None)
+                fixed_type = None if values.is_floating_point() else opened.get_slice(key).get_dtype()
+                untrained = LazyTensor(tuple(values.shape), partial(_read, file, key), fixed_type)
+                tensors[key.removeprefix("module.").removeprefix("_orig_mod.")] = trained[name] if name else untrained
+    return tensors
+
+
+def _is_copy(one: Tensor, other: Tensor) -> bool:
+    return one.shape == other.shape and torch.equal(one.to(other.dtype), other)
+
+
+def _read(file: Path, key: str) -> Tensor:
+    with open_tensors(file) as opened:
+        values: Tensor = opened.get_tensor(key)
+    return values
