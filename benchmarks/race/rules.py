@@ -73,5 +73,5 @@ def recipe_for(heat: Heat, rows: Rows) -> Recipe:
     trials = [rows[trial] for trial in heat.trials if trial in rows]
     best = min(trials, key=lambda row: row.last.loss or math.inf, default=None)
     if best is None or best.result.recipe is None:
-        raise RaceError(f"{heat.name} needs a recipe: run {', '.join(each.name for each in heat.trials)} first")
+        raise RaceError(f"{heat.name} needs a recipe: run it with --trial 1, 2 and 3 first, on at most two machines")
     return best.result.recipe

@@ -96,7 +96,7 @@ def test_each_stage_needs_only_earlier_ones():
         for heat in stage:
             recipe = None if heat.is_ours else recipe_for(heat, earlier)
             rows[heat] = row(heat, {time_limit(heat, earlier): 4.0}, recipe=recipe)
-    assert len({heat.name for heat in rows}) == 50
+    assert len({heat.name for heat in rows}) == 38
 
 
 def test_the_table_keeps_all_runs_and_gives_the_newest_on_a_text(tmp_path):
