@@ -6,12 +6,14 @@ keeps its own gradient close to that in fp32, so programs on different devices a
 
 import logging
 from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 from weakref import WeakKeyDictionary
 
 import torch
 from jaxtyping import Float, Int
-from torch import Tensor, nn
+from torch import Tensor
 
 from fedgpt2.batch import Batch
 from fedgpt2.model.device_batch import DeviceBatch
@@ -22,9 +24,11 @@ __all__ = ["measured_precision"]
 
 _LOGGER = logging.getLogger(__name__)
 
-# An exact check needs 0.99 between two rounded gradients, and other texts fare worse than the measured one.
-_LEAST_COSINE = 0.998
+# An exact check needs 0.99 between two rounded gradients, and GPT-2's error varies threefold between texts.
+_LEAST_COSINE = 0.999
+_WITH_FP16 = "cuda"  # there it is as fast as bf16, and it has three more bits
 _TOKENS = 128
+_COMPARED = 1 << 20  # values of a gradient, roughly
 _SAMPLE = 4096  # weights by which a change of all of them is estimated
 
 
@@ -44,6 +48,7 @@ def measured_precision(
 
     It is measured on the beginning of `batch`, and again whenever the weights have changed by half their norm, as in a
     long run or in another one. `say` gets a line if `wanted` is too coarse; with `is_typed`, it is still returned.
+    A measurement leaves the model without a buffer for gradients, as `Network.bind_grads(None)` does.
     """
     if wanted == "fp32":
         return wanted
@@ -56,7 +61,7 @@ def measured_precision(
         if chosen not in (wanted, known and known.chosen):
             action = f"use --gradient.precision {chosen} or auto" if is_typed else f"computing in {chosen}"
             say(
-                f"{wanted} is too coarse for this model (its gradient has a cosine of {cosine:.3f} with fp32): {action}"
+                f"{wanted} is too coarse for this model (its gradient has a cosine of {cosine:.4f} with fp32): {action}"
             )
         findings[wanted] = _Finding(chosen, sample)
     return wanted if is_typed else findings[wanted].chosen
@@ -74,28 +79,33 @@ def _measure(model: Network, tokens: Int[Tensor, "1 l"], wanted: str) -> tuple[s
     cosine = cosine_in(wanted)
     if cosine >= _LEAST_COSINE:
         return wanted, cosine
-    # On a GPU, fp16 is as fast as bf16, and has three more bits.
-    if wanted == "bf16" and model.device.type == "cuda" and cosine_in("fp16") >= _LEAST_COSINE:
+    if wanted == "bf16" and model.device.type == _WITH_FP16 and cosine_in("fp16") >= _LEAST_COSINE:
         return "fp16", cosine
     return "fp32", cosine
 
 
 @torch.enable_grad()
 def _gradient(model: Network, tokens: Int[Tensor, "1 l"], precision: str) -> Float[Tensor, " n"]:
-    """Return the gradient of the loss at the input of the first block, on the CPU.
+    """Return evenly spaced values of the gradient of the blocks' matrices, on the CPU.
 
-    It has passed through every layer twice, and needs none of the memory that a gradient of the weights would.
+    The gradient of each matrix is dropped as soon as it is complete, so this fits wherever an evaluation does.
     """
-    recomputed = Kernels.recomputing().block
-    inputs: list[Tensor] = []
+    spec = model.shape.spec()
+    step = spec.parameters // _COMPARED | 1  # odd, so that it meets all columns
+    values: dict[str, Tensor] = {}
 
-    def run(block: nn.Module, x: Tensor, **context: object) -> Tensor:
-        if not inputs:
-            x = x.detach().requires_grad_()
-            inputs.append(x)
-        return recomputed(block, x, **context)
+    def take(name: str, matrix: Tensor) -> None:
+        if matrix.grad is not None:
+            values[name] = matrix.grad.flatten()[::step].clone()
+        matrix.grad = None
 
-    with model.turn():
-        loss = window_loss(model, DeviceBatch(tokens), divisor=1, precision=precision, kernels=Kernels(run, None))
-        (gradient,) = torch.autograd.grad(loss, inputs)
-    return gradient.flatten().cpu().double()
+    with model.turn(), ExitStack() as stack:
+        model.bind_grads(None)
+        stack.callback(model.bind_grads, None)
+        for name in spec.names("matrix"):
+            matrix = model.get_parameter(name).requires_grad_()
+            hook = matrix.register_post_accumulate_grad_hook(partial(take, name))  # type: ignore[no-untyped-call]
+            stack.callback(hook.remove)
+        loss = window_loss(model, DeviceBatch(tokens), divisor=1, precision=precision, kernels=Kernels.recomputing())
+        loss.backward()  # type: ignore[no-untyped-call]
+    return torch.cat([values[name] for name in sorted(values)]).cpu().double()
