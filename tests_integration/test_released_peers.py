@@ -17,6 +17,7 @@ from safetensors.numpy import load_file
 from tests.federation.federation import Federation, free_port, write_corpus
 from tests.federation.program import Spawned, wait_until
 from tests.model.adapters.bases import save_base
+from tests.released.archives import unpack
 from tests.support.platforms import TAR_FILTER
 
 from fedgpt2.config import Wallet
@@ -337,6 +338,15 @@ def test_a_released_miner_and_follower_train_adapters_with_muon(peers):
     assert all(each["outcome"] == "uploaded" and each["cosine"] > 0.99 for each in openings)
     assert [row["model"] for row in peers.rows("copy")] == [row["model"] for row in rows]
     assert not (peers.folder / "copy" / "evidence").exists()
+
+
+def test_a_released_miner_trains_a_wrapped_model_on_conversations_in_its_template(peers):
+    unpack("wrapped", peers.folder)
+    miners = [peers.miner(SEVENTH, "first"), peers.miner(TODAY, "second")]
+    peers.source = str(peers.folder / "wrapped.jsonl")
+    flags = ("--model.init", peers.folder / "wrapped-base", "--data.share", "--data.seq_len", 48)
+    peers.train(TODAY, miners, *flags, "--round.streaming", "off", windows=2)
+    assert [miner["status"] for miner in peers.rows()[-1]["miners"]] == ["admitted", "admitted"]
 
 
 def test_a_miner_without_local_steps_is_named_and_the_run_goes_on(peers):

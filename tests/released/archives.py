@@ -85,6 +85,13 @@ SEVENTH_FLAGS = {
 }
 """The same for ed2887e. Its `train` wrote the last of these runs, and its `validator` the others."""
 
+WRAPPED = "ed2887e-wrapped"
+WRAPPED_FLAGS = (
+    *("--model.init", "wrapped-base", "--data.source", "wrapped.jsonl", "--run.dir", "wrapped"),
+    *("--optimizer.lr", "0.003", "--optimizer.batch", "256", "--validator.port", "0", "--dashboard.port", "0"),
+)
+"""The flags of `train` of ed2887e, without the rounds."""
+
 SHIRKER = "R2"  # the miner of `checked`, `staked` and `logged` that fails checks
 WITHOUT_LOG = "R3"  # the miner of `staked` and `logged` that sends no work log
 WITHOUT_STATES = "R4"  # the miner of `staked` that runs 4d680da, and so gets no exact checks
@@ -93,7 +100,7 @@ WITHOUT_STATES = "R4"  # the miner of `staked` that runs 4d680da, and so gets no
 def unpack(name, folder):
     """Unpack an archive into `folder`; returns its run directory."""
     stems = ARCHIVES | {"project": PROJECT} | dict.fromkeys(FIFTH_FLAGS, FIFTH) | dict.fromkeys(SIXTH_FLAGS, SIXTH)
-    stems |= dict.fromkeys(SEVENTH_FLAGS, SEVENTH)
+    stems |= dict.fromkeys(SEVENTH_FLAGS, SEVENTH) | {"wrapped": WRAPPED}
     with tarfile.open(fileobj=io.BytesIO(_decompressed(stems[name]))) as archive:
         archive.extractall(folder, **TAR_FILTER)  # noqa: S202  (our own archive)
     return folder / name

@@ -84,10 +84,11 @@ _ADAPTER_ON_CLASS = """\
     from peft import PeftConfig, PeftModel
     from transformers import AutoTokenizer, {model_class}
     config, tokenizer = PeftConfig.from_pretrained("."), AutoTokenizer.from_pretrained(".")
-    base = {model_class}.from_pretrained(config.base_model_name_or_path, revision=config.revision)
+    base = {model_class}.from_pretrained(config.base_model_name_or_path, revision=config.revision{renaming})
     if len(tokenizer) > base.get_input_embeddings().num_embeddings:
         base.resize_token_embeddings(len(tokenizer))
     model = PeftModel.from_pretrained(base, ".")"""
+_RENAMING = r', key_mapping={r"language_model\.": "", r"text_model\.": ""}'
 # In generation_config.json, stop strings would make `pipeline` and every `generate` without a tokeniser fail.
 _STOPPING = r"""
 No token ends a turn in this chat template. For conversations, give `generate` the arguments
@@ -107,7 +108,7 @@ def card(
 ) -> str:
     """Return the model card in Markdown. `facts`: the content of run.json; `adapter`: if it is not merged.
 
-    `whole`: the config.json of the model around the text model, if the export serves that. `form`: as for `export`.
+    `whole`: the config.json of the model around the text model, in the export or its base. `form`: as for `export`.
     `variables`: those of the template.
     """
     losses = [f"{point['loss']:.3f} (round {point['round']})" for point in facts["val_loss"]]
@@ -146,15 +147,15 @@ def _use(text: Mapping[str, Any], whole: Mapping[str, Any] | None, form: str, *,
     model_class = (whole.get("architectures") or ["AutoModelForMultimodalLM"])[0] if whole else text_class
     if not adapter:
         return _MODEL.format(model_class=model_class)
-    if not whole and form != "text":
+    if not whole:
         return _ADAPTER
-    code = _ADAPTER_ON_CLASS.format(model_class=model_class)
-    if whole and form == "auto" and auto_class(whole) == text_class:
-        return f"{code}\n\nThe adapter also works on `{text_class}`."
-    other = "text" if whole else "published"
-    return (
-        f"{code}\n\nThe adapter works only on this class. `fedgpt2 export --adapter --form {other}` serves the other."
-    )
+    if form == "text":
+        code = _ADAPTER_ON_CLASS.format(model_class=text_class, renaming=_RENAMING)
+        return f"{code}\n\nIt has no effect on `{model_class}`; for that class, export it with `--form published`."
+    code = _ADAPTER_ON_CLASS.format(model_class=model_class, renaming="")
+    if form == "auto" and auto_class(whole) == text_class:
+        return f"{code}\n\nIt also has its tensors as `{text_class}` names them. peft warns of those that it skips."
+    return f"{code}\n\nIt has no effect on `{text_class}`; for that class, export it with `--form text`."
 
 
 def _lora(adapters: Mapping[str, Any] | None, *, adapter: bool) -> str:

@@ -124,8 +124,7 @@ def export(
     )
     if scores:
         add_scores(out, digest, scores)
-    is_whole = form != "text" if adapter else original is not None
-    whole = usage.extras.config if is_whole and is_wrapper(stored.shape, usage.extras.config) else None
+    whole = usage.extras.config if (adapter or original) and is_wrapper(stored.shape, usage.extras.config) else None
     readme = card(
         facts, scores, usage.template, adapter=adapter, whole=whole, form=form, variables=usage.extras.variables
     )

@@ -112,3 +112,16 @@ def test_a_base_is_quantised_only_once_and_again_if_its_cache_is_damaged(base, t
     monkeypatch.delattr("bitsandbytes.functional.quantize_4bit")
     exported(base, bits=4)
     assert torch.equal(ours(open_any(tmp_path / "adapter").network), expected)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("knows_the_end", [True, False])
+def test_a_token_that_opens_turns_is_new_only_if_the_one_that_ends_them_is(base, train, knows_the_end):
+    over, opening = add_tokens(base, "<over>", "<turn>")
+    (base / "chat_template.jinja").write_text("<turn>" + TEMPLATE.replace("m.role", "m.role[0]"))
+    tensors = {name: values.clone() for name, values in load_file(base / "model.safetensors").items()}
+    tensors["model.embed_tokens.weight"][opening if knows_the_end else over :] = 0.1
+    save_file(tensors, base / "model.safetensors")
+    records = [{"question": f"{number}?", "answer": "yes"} for number in range(40)]
+    run, _ = train(model__init=base, lora__rank=2, lora__embeddings="missing", data__source=records)
+    assert run.shape.lora.tokens == (() if knows_the_end else (over, opening))

@@ -18,7 +18,7 @@ def exchanges(*texts):
 
 def result(turn, messages, prompt="<go>assistant: ", **more):
     source = f"{{% for m in messages %}}{turn}{{% endfor %}}{{% if add_generation_prompt %}}{prompt}{{% endif %}}"
-    return transcribe(ChatTemplate(source, (("eos_token", "</s>"),)), [Chat(messages, **more)])[0]
+    return transcribe(ChatTemplate(source, (("eos_token", "</s>"),)).revised(), [Chat(messages, **more)])[0]
 
 
 def answers(transcript):
@@ -111,3 +111,27 @@ def test_the_plain_template_begins_with_bos_and_takes_thousands_of_turns():
     assert template.built_in
     assert transcript.text.startswith("<s>User: a\n\nAssistant: a</s>\n\nUser:")
     assert answers(transcript) == [" a</s>"] * 2000
+
+
+@pytest.mark.parametrize("marks", [("", ""), ("{% generation %}", "{% endgeneration %}")], ids=["plain", "marked"])
+def test_a_result_within_an_answer_is_not_learnt(marks):
+    body = CALLS + "{{ '(' + loop.nextitem.content + ')' if m.tool_calls and not loop.last }}"
+    body += "{{ m.content + '<end>' if m.content }}"
+    turn = "{% if m.role != 'tool' %}<go>{{ m.role }}: " + body.join(marks) + "{% endif %}"
+    messages = [Message("user", "Q"), Message("assistant", "wait", {"tool_calls": [CALL]}), Message("tool", "R")]
+    assert answers(result(turn, messages)) == [CALLED, "wait<end>"]
+
+
+def test_each_answer_follows_the_empty_thought_of_its_prompt():
+    prompt = "<go>assistant: <think></think>"
+    transcript = result(TURN, exchanges("Q", "a", "Q", "b"), prompt)
+    assert transcript.text == f"<go>user: Q<end>{prompt}a<end><go>user: Q<end>{prompt}b<end>"
+    assert answers(transcript) == ["a<end>", "b<end>"]
+    assert not transcript.unprompted
+
+
+@pytest.mark.parametrize(("thought", "answer"), [("<think>", "a"), ("<think></think>", "<think>x</think>a")])
+def test_an_answer_in_another_mode_than_its_prompt_is_reported(thought, answer):
+    transcript = result(TURN, exchanges("Q", answer), f"<go>assistant: {thought}")
+    assert transcript.text.endswith(f"assistant: {answer}<end>")
+    assert transcript.unprompted

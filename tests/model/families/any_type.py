@@ -62,6 +62,7 @@ _OWN = {  # what sets their published models apart, or what the common sizes do 
     "lfm2": {"layer_types": ["conv", "full_attention"] * 2},
 }
 _IMAGES = {"depth": 1, "num_hidden_layers": 1, "hidden_size": 32, "num_heads": 2, "num_attention_heads": 2}
+_IMAGES |= {"intermediate_size": 32, "out_hidden_size": 64, "position_embedding_size": 16}
 
 
 def _small(kind):
@@ -83,7 +84,7 @@ def small_config(kind):
     usual = AutoConfig.for_model(kind)
     if not hasattr(usual, "text_config"):
         return AutoConfig.for_model(kind, **_small(kind))
-    text = usual.text_config.model_type
+    text = "ministral3" if kind == "mistral3" else usual.text_config.model_type
     parts = {"text_config": {"model_type": text, **_small(text)}}
     if "vision_config" in usual.sub_configs:
         parts["vision_config"] = _IMAGES

@@ -1,6 +1,7 @@
 """Models that only transformers knows are computed as it does, or refused with the reason."""
 
 import json
+import os
 
 import msgspec
 import pytest
@@ -158,3 +159,22 @@ def test_without_transformers_the_extra_is_named(random_model, monkeypatch):
     monkeypatch.setattr("fedgpt2.model.families.spec._has_library", lambda: False)
     with pytest.raises(SetupError, match=r"\.\[transformers\]"):
         fedgpt2.sample(random_model("phi"))
+
+
+@pytest.mark.slow
+def test_installed_kernels_for_gpus_do_not_get_a_model_refused(tmp_path, monkeypatch):
+    kernels = "def causal_conv1d_fn(*_, **__): raise RuntimeError('no GPU')\ncausal_conv1d_update = causal_conv1d_fn"
+    (tmp_path / "causal_conv1d.py").write_text(kernels)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    config = small_config("lfm2")
+    config.vocab_size += 1  # so that no other test has examined it
+    config.save_pretrained(tmp_path)
+    assert sized(Model(config=str(tmp_path))).shape.n_layer == config.num_hidden_layers
+
+
+def test_sampling_past_the_original_context_of_longrope_reads_the_text_again(saved):
+    network = open_any(saved("phi4 mini")).network
+    text = torch.arange(27)
+    read = network.reader()
+    states = [read(part) for part in text.split([23, 1, 1, 1, 1])]
+    torch.testing.assert_close(states[-1], network(text[None])[:, -1])

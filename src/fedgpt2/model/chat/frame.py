@@ -87,7 +87,7 @@ class Frame:
         return header < 0 or text.startswith(self._prompt.rstrip(), header)
 
     def empty_thought(self, text: str, start: int) -> str:
-        """Return the empty thought that ends the generation prompt, if that is all which the answer at `start` lacks."""
+        """Return the empty thought that ends the generation prompt, if the answer at `start` lacks only that."""
         rest = self._prompt.removeprefix(self._header)  # <think>\n\n</think>\n\n
         tokens = _SPECIAL.findall(rest)
         is_closed = len(tokens) > 1  # after an open one, the model would learn to answer within its thought

@@ -162,7 +162,8 @@ def _answers(
             continue
         following = extents[i + 1] if i + 1 < len(extents) else None
         gap = text[last : following[1][0] if following else len(text)]
-        ending = frame.ending(gap, str(message.calls[-1:]))
+        is_resumed = number in answers  # after the result of its calls
+        ending = frame.ending(gap, "" if is_resumed else str(message.calls[-1:]))
         stop = last + (ending or (frame.rest_of_call(gap) if message.calls else 0))
         spans = marked.get(i) or [(first - frame.opening(text[previous:first]), stop)]
         if ending and text[spans[-1][1] : stop].strip():  # the marks leave out the end token

@@ -58,6 +58,6 @@ def to_json(value: object) -> str:
 
 
 def with_named_floats(config: dict[str, Any]) -> dict[str, Any]:
-    """Return a configuration in strict JSON, with {"__float__": "Infinity"} for that number, as transformers 5 has it."""
+    """Return a configuration in strict JSON, with {"__float__": "Infinity"} for that number, as transformers does."""
     text = json.dumps(config, ensure_ascii=False).encode(errors="replace")
     return dict(json.loads(text, parse_constant=lambda name: {"__float__": name}))

@@ -1,0 +1,19 @@
+"""The oldest transformers that pyproject.toml allows passes the tests of models. It needs the package index."""
+
+import os
+import re
+import subprocess
+import sys
+
+from tests.support.documents import ROOT
+
+
+def test_models_train_and_are_exported(tmp_path):
+    (oldest,) = set(re.findall(r'"transformers>=([\d.]+)', (ROOT / "pyproject.toml").read_text()))
+    install = ["install", "--no-deps", "--no-compile", "--target", tmp_path, f"transformers=={oldest}"]
+    subprocess.run([sys.executable, "-m", "pip", *install], check=True)
+    paths = os.pathsep.join(filter(None, [str(tmp_path), os.environ.get("PYTHONPATH")]))
+    files = [f"tests/model/families/test_{name}.py" for name in ("any_type", "published")]
+    subprocess.run(
+        [sys.executable, "-m", "pytest", *files], cwd=ROOT, env=os.environ | {"PYTHONPATH": paths}, check=True
+    )
