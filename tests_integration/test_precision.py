@@ -18,7 +18,7 @@ from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sample import SampleSource
 from fedgpt2.model.loss import dtype_of
 from fedgpt2.model.network import build_network, random_weights
-from fedgpt2.model.precision import measured_precision
+from fedgpt2.model.precision import measure_precision
 from fedgpt2.model.pretrained.folder import initial_tokenizer, initial_weights, sized, with_base
 from fedgpt2.protocol.step_log import folded
 from fedgpt2.training.gradient.sketch import Sketcher
@@ -66,14 +66,14 @@ def test_the_default_precision_is_exact_enough(name, lora, monkeypatch):
     imitate_gpu(monkeypatch)
     friend = build_network(settings.shape, weights)
     with TensorCores():
-        rounded = [gradient_of(Exact(1, "bf16", is_typed=False), friend, batch)[1].flat for batch in batches]
-    chosen = measured_precision(friend, batches[0], "bf16")
+        rounded = [gradient_of(Exact(1, "bf16", if_coarse="refine"), friend, batch)[1].flat for batch in batches]
+    finding = measure_precision(friend, batches[0], "bf16")
     pairs = zip(rounded, exact, strict=True)
     cosine = min(float(torch.cosine_similarity(one[::7].double(), other[::7].double(), 0)) for one, other in pairs)
     sketcher = Sketcher("ab" * 32, 1)
     claimed, true = (folded(np.stack([sketcher(each).double() for each in part])) for part in (rounded, exact))
     check = min(_agreement(claimed[i], true[i], true[j]) for i, j in combinations(range(len(batches)), 2))
-    sys.stdout.write(f"{name}, rank {lora.rank}: {chosen}, cosine {cosine:.4f}, check {check:.4f}\n")
-    assert (chosen == "fp32") == NEEDS_FP32[name]
+    sys.stdout.write(f"{name}, rank {lora.rank}: {finding}, cosine {cosine:.4f}, check {check:.4f}\n")
+    assert (finding.precision == "fp32") == NEEDS_FP32[name]
     assert cosine >= 0.99
     assert exact_share(check, short_answers=False) == 1

@@ -7,6 +7,7 @@ import torch
 from fedgpt2.batch import Batch
 from fedgpt2.config import Gradient
 from fedgpt2.model.gpt2 import GPT2, initialise
+from fedgpt2.model.precision import forgetting, measure_precision
 from fedgpt2.training import codec
 from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.training.state.versions import WeightVersions
@@ -36,7 +37,7 @@ def error_of(strategy, model):
 
 def test_a_miner_keeps_16_bits_until_it_gets_weights_that_need_more():
     lines = []
-    strategy = Exact(2, "bf16", say=lines.append, is_typed=False)
+    strategy = Exact(2, "bf16", say=lines.append, if_coarse="refine")
     model = GPT2(SHAPE, with_offset(0))
     assert 0 < error_of(strategy, model) < 0.05
     assert not lines
@@ -50,7 +51,9 @@ def test_a_typed_precision_stays_with_a_warning():
     lines = []
     strategy = Exact.build(Gradient(precision="bf16"), torch.device("cpu"))
     strategy.say = lines.append
-    assert error_of(strategy, GPT2(SHAPE, with_offset(1000))) > 0.1
+    model = GPT2(SHAPE, with_offset(1000))
+    measure_precision(model, BATCH, "bf16")  # as the first evaluation of `train` does
+    assert error_of(strategy, model) > 0.1
     assert "--gradient.precision fp32" in lines[0]
 
 
@@ -68,7 +71,21 @@ def test_the_validator_checks_and_evaluates_exactly_too():
 def test_a_gpu_takes_fp16_if_that_is_enough():
     second_device.install()
     lines = []
-    strategy = Exact(2, "bf16", say=lines.append, is_typed=False)
+    strategy = Exact(2, "bf16", say=lines.append, if_coarse="refine")
     for offset, precision in ((300, "fp16"), (10_000, "fp32")):
         assert error_of(strategy, GPT2(SHAPE, with_offset(offset).to("cuda:0"))) < 0.1
         assert f"in {precision}" in lines[-1]
+
+
+def test_the_weights_that_a_miner_uploads_decide_nothing_for_others():
+    harmless = with_offset(1000)
+    harmless.views["wte.weight"][:, 0] = 0
+    model = GPT2(SHAPE, harmless)
+    with forgetting(model):
+        assert measure_precision(model, BATCH, "bf16").precision == "bf16"
+    assert measure_precision(model.bind(with_offset(1000)), BATCH, "bf16").precision == "fp32"
+
+
+def test_where_no_gradient_can_be_computed_it_is_fp32():
+    with torch.inference_mode():
+        assert measure_precision(GPT2(SHAPE, with_offset(0)), BATCH, "bf16").precision == "fp32"

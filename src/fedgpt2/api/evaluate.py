@@ -28,7 +28,7 @@ from fedgpt2.data.sources import open_corpus
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.model.hardware import device_errors, gradient_precision, resolve
 from fedgpt2.model.loss import mean_loss, without_overflow
-from fedgpt2.model.precision import measured_precision
+from fedgpt2.model.precision import measure_precision
 from fedgpt2.model.scores.score import Score
 from fedgpt2.settings import part_of
 from fedgpt2.validator.run.settings import stored_model
@@ -131,9 +131,11 @@ def _measure(model: LanguageModel, text: EvaluatedText) -> Evaluation:
     nats, tokens, size = 0.0, 0, 0
     for batch in bar(_batches(text.windows, per_batch), "evaluating", total=steps):
         predicted = batch.targets
-        precision = measured_precision(model.network, batch, fastest, warn)
+        finding = measure_precision(model.network, batch, fastest)
+        if finding.notice() and not tokens:
+            warn(finding.notice())
         nats += predicted.size * without_overflow(
-            partial(mean_loss, model.network, batch, micro_batch=per_batch), precision
+            partial(mean_loss, model.network, batch, micro_batch=per_batch), finding.precision
         )
         tokens += predicted.size
         size += model.tokenizer.text_bytes(predicted)

@@ -4,9 +4,8 @@ Some trained models have logits or attention scores in the hundreds, where bf16 
 keeps its own gradient close to that in fp32, so programs on different devices agree without being told a precision.
 """
 
-import logging
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from weakref import WeakKeyDictionary
@@ -20,9 +19,7 @@ from fedgpt2.model.device_batch import DeviceBatch
 from fedgpt2.model.loss import to_tokens, window_loss
 from fedgpt2.model.network import Kernels, Network
 
-__all__ = ["measured_precision"]
-
-_LOGGER = logging.getLogger(__name__)
+__all__ = ["Finding", "forgetting", "measure_precision"]
 
 # An exact check needs 0.99 between two rounded gradients, and GPT-2's error varies threefold between texts.
 _LEAST_COSINE = 0.999
@@ -33,55 +30,82 @@ _SAMPLE = 4096  # weights by which a change of all of them is estimated
 
 
 @dataclass(frozen=True)
-class _Finding:
-    chosen: str
-    sample: Tensor  # of the weights that were measured
+class Finding:
+    """The fastest precision, from `wanted` upwards, in which a model's gradient is close to that in fp32."""
+
+    wanted: str
+    precision: str
+    cosine: float = 1.0  # of the gradient in `wanted`
+
+    def notice(self, *, is_typed: bool = False) -> str:
+        """Return a line if `wanted` is too coarse, else "". `is_typed`: whether it is used all the same."""
+        if self.cosine >= _LEAST_COSINE:
+            return ""
+        action = f"use --gradient.precision {self.precision} or auto" if is_typed else f"computing in {self.precision}"
+        evidence = f"its gradient has a cosine of {self.cosine:.4f} with fp32"
+        return f"{self.wanted} is too coarse for this model ({evidence}): {action}"
 
 
-_FINDINGS: WeakKeyDictionary[Network, dict[str, _Finding]] = WeakKeyDictionary()
+@dataclass(frozen=True)
+class _Measurement:
+    finding: Finding
+    sample: Tensor  # of the weights
+    length: int  # of the text
+
+    def covers(self, sample: Tensor, length: int) -> bool:
+        change = (sample - self.sample).norm()
+        return length <= self.length and bool(change <= min(sample.norm(), self.sample.norm()) / 2)
 
 
-def measured_precision(
-    model: Network, batch: Batch, wanted: str, say: Callable[[str], None] = _LOGGER.info, *, is_typed: bool = False
-) -> str:
-    """Return the fastest precision, from `wanted` upwards, in which the model's gradient is close to that in fp32.
+_MEASURED: WeakKeyDictionary[Network, dict[str, _Measurement]] = WeakKeyDictionary()
 
-    It is measured on the beginning of `batch`, and again whenever the weights have changed by half their norm, as in a
-    long run or in another one. `say` gets a line if `wanted` is too coarse; with `is_typed`, it is still returned.
-    A measurement leaves the model without a buffer for gradients, as `Network.bind_grads(None)` does.
+
+def measure_precision(model: Network, batch: Batch, wanted: str) -> Finding:
+    """Find the precision for a model, on the beginning of `batch`.
+
+    The result is kept until a longer text comes, or the weights have changed by half their norm, as in a long run or in
+    another one. Measuring leaves the model without a buffer for gradients, as `Network.bind_grads(None)` does.
     """
-    if wanted == "fp32":
-        return wanted
+    if wanted == "fp32" or torch.is_inference_mode_enabled():  # which allows no gradient
+        return Finding(wanted, "fp32")
     flat = model.weights.flat
-    sample = flat[:: 1 + len(flat) // _SAMPLE].to("cpu", copy=True)
-    findings = _FINDINGS.setdefault(model, {})
-    known = findings.get(wanted)
-    if known is None or (sample - known.sample).norm() > known.sample.norm() / 2:
-        chosen, cosine = _measure(model, to_tokens(batch.tokens[:1, : _TOKENS + 1], model.device), wanted)
-        if chosen not in (wanted, known and known.chosen):
-            action = f"use --gradient.precision {chosen} or auto" if is_typed else f"computing in {chosen}"
-            say(
-                f"{wanted} is too coarse for this model (its gradient has a cosine of {cosine:.4f} with fp32): {action}"
-            )
-        findings[wanted] = _Finding(chosen, sample)
-    return wanted if is_typed else findings[wanted].chosen
+    sample = flat[:: 1 + len(flat) // _SAMPLE].cpu().double()
+    tokens = batch.tokens[:1, : _TOKENS + 1]
+    measured = _MEASURED.setdefault(model, {})
+    if wanted in measured and measured[wanted].covers(sample, tokens.size):
+        return measured[wanted].finding
+    finding = _compare(model, to_tokens(tokens, model.device), wanted)
+    if finding is None:
+        return Finding(wanted, wanted)
+    measured[wanted] = _Measurement(finding, sample, tokens.size)
+    return finding
 
 
-def _measure(model: Network, tokens: Int[Tensor, "1 l"], wanted: str) -> tuple[str, float]:
-    """Return the precision to use, and the cosine that `wanted` has reached."""
+@contextmanager
+def forgetting(model: Network) -> Iterator[None]:
+    """What is measured within this context is not kept, so that a miner's weights decide nothing for others."""
+    before = dict(_MEASURED.get(model, {}))
+    try:
+        yield
+    finally:
+        _MEASURED[model] = before
+
+
+def _compare(model: Network, tokens: Int[Tensor, "1 l"], wanted: str) -> Finding | None:
+    """Return None if even the gradient in fp32 has no direction."""
     exact = _gradient(model, tokens, "fp32")
-    if not (exact.isfinite().all() and exact.any()):  # no precision would do better
-        return wanted, 1.0
+    if not (exact.isfinite().all() and exact.any()):
+        return None
 
     def cosine_in(precision: str) -> float:
         return float(torch.cosine_similarity(_gradient(model, tokens, precision), exact, 0).nan_to_num())
 
     cosine = cosine_in(wanted)
     if cosine >= _LEAST_COSINE:
-        return wanted, cosine
+        return Finding(wanted, wanted, cosine)
     if wanted == "bf16" and model.device.type == _WITH_FP16 and cosine_in("fp16") >= _LEAST_COSINE:
-        return "fp16", cosine
-    return "fp32", cosine
+        return Finding(wanted, "fp16", cosine)
+    return Finding(wanted, "fp32", cosine)
 
 
 @torch.enable_grad()

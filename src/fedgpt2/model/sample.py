@@ -15,7 +15,7 @@ from fedgpt2.errors import UsageError
 from fedgpt2.model.hardware import gradient_precision
 from fedgpt2.model.loss import arithmetic
 from fedgpt2.model.network import Network, Reader
-from fedgpt2.model.precision import measured_precision
+from fedgpt2.model.precision import measure_precision
 from fedgpt2.model.tokenizer.base import Tokenizer
 
 __all__ = ["Sampling", "generate", "write"]
@@ -85,10 +85,7 @@ def generate(
         most = model.shape.block_size
         tokens, read, length = prompt.cpu().long(), model.reader(), 0
         unread = tokens[-most:]
-        # In any other type than its own, each token would convert every matrix.
-        fastest = gradient_precision(model.device) if model.shape.lora else "fp32"
-        window = torch.cat([unread, unread[:1]])  # so that even a single token has a target
-        precision = measured_precision(model, Batch(window[None].numpy()), fastest)
+        precision = _precision(model, unread)
         for _ in range(n):
             if length + len(unread) > most:
                 unread, read, length = tokens[-max(1, most // 2) :], model.reader(), 0
@@ -105,6 +102,15 @@ def generate(
             yield int(unread)
 
     return draws()
+
+
+def _precision(model: Network, prompt: Int[Tensor, " t"]) -> str:
+    """Prefer the type in which the matrices are held: in any other, each token would convert them all."""
+    fastest = gradient_precision(model.device) if model.shape.lora else "fp32"
+    if fastest == "bf16" and model.device.type == "cuda" and model.head.dtype == torch.float16:
+        fastest = "fp16"
+    window = torch.cat([prompt, prompt[:1]])  # so that even a single token has a target
+    return measure_precision(model, Batch(window[None].numpy()), fastest).precision
 
 
 @torch.no_grad()

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from fedgpt2.errors import CorpusError, PeerError, ProtocolError, Refused
 from fedgpt2.event_loop import Stopped, off_loop, until_stopped
+from fedgpt2.model.precision import forgetting
 from fedgpt2.protocol.pay import Opening
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.protocol.streaming import LEAVING_SECONDS
@@ -122,15 +123,16 @@ def _settled(ctx: RunContext, opening: Opening, states: Mapping[str, memoryview]
     except ProtocolError:  # the miner has committed to bytes that are no state
         return replace(opening, cosine=0.0)
     evaluation = ctx.training.evaluation
-    found = recompute(
-        check.drawn,
-        text,
-        gradient=partial(evaluation.gradient_of, weights),
-        held_out=lambda: draw_held_out(ctx.corpus, seed, 1)[1],
-        rng=np.random.default_rng([seed.for_steps(), opening.round]),
-    )
-    base = check.base.to(weights.device)
-    rise = loss_rise(check.drawn, text, partial(evaluation.loss_of, weights), partial(evaluation.loss_of, base))
+    with forgetting(evaluation.network(weights)):
+        found = recompute(
+            check.drawn,
+            text,
+            gradient=partial(evaluation.gradient_of, weights),
+            held_out=lambda: draw_held_out(ctx.corpus, seed, 1)[1],
+            rng=np.random.default_rng([seed.for_steps(), opening.round]),
+        )
+        base = check.base.to(weights.device)
+        rise = loss_rise(check.drawn, text, partial(evaluation.loss_of, weights), partial(evaluation.loss_of, base))
     return replace(opening, cosine=found.cosine, rise=rise, short_answers=found.short_answers or UNSET)
 
 

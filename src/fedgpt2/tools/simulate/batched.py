@@ -77,7 +77,8 @@ class Batched:
             return
         tokens = to_tokens(Batch.join(group).tokens, model.device).view(len(group), *group[0].tokens.shape)
         grads = model.weights.flat.new_zeros(len(group), len(model.weights.flat))
-        dtype, check = dtype_of(self._exact.precision), partial(check_stop, stop)
+        dtype = dtype_of(self._exact.precision_for(model, group[0]))
+        check = partial(check_stop, stop)
         losses = model.fused_loss(tokens, divisor=group[0].n_tokens, dtype=dtype, grads=grads, check=check)
         results = zip(grads, losses.tolist(), strict=True)
         self._ready |= {windows.tobytes(): result for windows, result in zip(group, results, strict=True)}

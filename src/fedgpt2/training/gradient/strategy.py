@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import ClassVar, Protocol, runtime_checkable
+from typing import ClassVar, Literal, Protocol, runtime_checkable
 
 import torch
 from jaxtyping import Float32
@@ -21,7 +21,7 @@ from fedgpt2.model.hardware import first_line, gradient_precision, out_of_memory
 from fedgpt2.model.head import Check, new_sum
 from fedgpt2.model.loss import add_gradient, arithmetic
 from fedgpt2.model.network import Kernels, Network
-from fedgpt2.model.precision import measured_precision
+from fedgpt2.model.precision import measure_precision
 from fedgpt2.model.state import FlatState
 from fedgpt2.training.gradient.compiler import Compiler, Trial
 from fedgpt2.training.gradient.loss_scale import LossScale, ScaleOverflowError
@@ -108,7 +108,7 @@ class Exact:
     precision: str  # bf16, fp16 or fp32
     compiler: Compiler | None = None  # None: nothing is compiled
     say: Callable[[str], None] = _LOGGER.info  # prints a line for the operator
-    is_typed: bool = True  # False: a finer precision replaces `precision` for a model that needs it
+    if_coarse: Literal["keep", "warn", "refine"] = "keep"  # for a model that needs more bits than `precision` has
     _halved: dict[tuple[ModelShape, int], int] = field(default_factory=dict, init=False)  # by model and window length
     _recomputed: set[tuple[ModelShape, int]] = field(default_factory=set, init=False)
     _said: set[str] = field(default_factory=set, init=False)
@@ -122,7 +122,10 @@ class Exact:
         precision = gradient_precision(device) if config.precision == "auto" else config.precision
         arithmetic(device, precision)
         return cls(
-            config.micro_batch, precision, Compiler.build(config.compile, device), is_typed=config.precision != "auto"
+            config.micro_batch,
+            precision,
+            Compiler.build(config.compile, device),
+            if_coarse="refine" if config.precision == "auto" else "warn",
         )
 
     def __call__(self, model: Network, batch: BatchLike, *, out: FlatState, stop: threading.Event) -> Result:
@@ -151,7 +154,7 @@ class Exact:
         grads = out if out.device == model.device else model.weights.empty_like()
         if grads.schema != model.weights.schema:
             raise ValueError("the state is of another model")
-        precision = measured_precision(model, batch, self.precision, self.say, is_typed=self.is_typed)
+        precision = self.precision_for(model, batch)
         model.bind_grads(grads)
         try:
             on_device = list(DeviceBatch.of(batch, model.device).split([len(piece) for piece in pieces]))
@@ -161,6 +164,16 @@ class Exact:
         if grads is not out:
             out.copy_(grads)
         return Result(loss, batch.n_tokens)
+
+    def precision_for(self, model: Network, batch: Batch) -> str:
+        """Return the precision of a model's gradients. If `precision` is too coarse for it, that is said once."""
+        if self.if_coarse == "keep":
+            return self.precision
+        finding = measure_precision(model, batch, self.precision)
+        is_typed = self.if_coarse == "warn"
+        if line := finding.notice(is_typed=is_typed):
+            self._say_once(line)
+        return self.precision if is_typed else finding.precision
 
     def windows_at_once(self, model: Network, length: int) -> int:
         """Return the number of windows of `length` tokens in a micro-batch of `model`."""

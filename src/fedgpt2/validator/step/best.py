@@ -69,7 +69,7 @@ class BestWeights:
         Raises SetupError if the loss is not finite, because training has then diverged.
         """
         evaluation = self._evaluation
-        precision = evaluation.loss_precision  # losses in two precisions cannot be compared either
+        precision = evaluation.precision_of_losses(batch)  # losses in two precisions cannot be compared either
         digest = blob_digest(batch.tobytes(), b"" if precision == "fp32" else precision.encode())
         parts = evaluation.parts_of(self._versions.on_device(), batch)
         loss = sum(parts)

@@ -3,6 +3,7 @@
 Letters: d parameters.
 """
 
+import logging
 import math
 import threading
 from collections.abc import Sequence
@@ -20,7 +21,7 @@ from fedgpt2.model.factors import Factors, token_factors
 from fedgpt2.model.hardware import native_precision
 from fedgpt2.model.loss import mean_loss, part_losses, without_overflow
 from fedgpt2.model.network import Network, build_network
-from fedgpt2.model.precision import measured_precision
+from fedgpt2.model.precision import measure_precision
 from fedgpt2.model.pretrained.tokenizer import added_ids
 from fedgpt2.model.sample import generate
 from fedgpt2.model.state import FlatState
@@ -32,6 +33,8 @@ from fedgpt2.types import ModelShape
 from fedgpt2.validator.step.device_memory import free_bytes
 
 __all__ = ["Evaluation", "diverged", "noise", "part_sizes"]
+
+_LOGGER = logging.getLogger(__name__)
 
 _LOSS_TOKENS = 4096  # tokens per forward pass
 _SAMPLE_TOKENS = 40
@@ -48,6 +51,7 @@ class Evaluation:
         self.loss_precision = loss_precision
         self._measuring = threading.Lock()  # a loss that was given up at a stop goes on in its thread
         self.precision: str | None = None  # of `gradient`, bf16 or fp32; None until its first call chooses the faster
+        self._has_warned = False
         self._versions = versions
         self._model = build_network(shape, versions.on_device())
         self._on_host: Network | None = None
@@ -75,7 +79,7 @@ class Evaluation:
         with self._measuring:
             model = self.network(weights)
             measure = partial(mean_loss, model, batch, micro_batch=_micro_batch(batch))
-            return without_overflow(measure, measured_precision(model, batch, self.loss_precision))
+            return without_overflow(measure, measure_precision(model, batch, self.loss_precision).precision)
 
     @one_at_a_time()
     def parts_of(self, weights: FlatState, batch: Batch) -> tuple[float, ...]:
@@ -83,7 +87,12 @@ class Evaluation:
         with self._measuring:
             model = self.network(weights)
             measure = partial(part_losses, model, batch, part_sizes(batch), micro_batch=_micro_batch(batch))
-            return tuple(without_overflow(measure, measured_precision(model, batch, self.loss_precision)))
+            return tuple(without_overflow(measure, measure_precision(model, batch, self.loss_precision).precision))
+
+    def precision_of_losses(self, batch: Batch) -> str:
+        """Return `loss_precision`, or the finer one that the broadcast weights need."""
+        with self._measuring:
+            return measure_precision(self.network(self._versions.on_device()), batch, self.loss_precision).precision
 
     @one_at_a_time()
     def sample(self, tokenizer: Tokenizer, held_out: Batch | None = None) -> str:
@@ -118,8 +127,14 @@ class Evaluation:
     def gradient_of(self, weights: FlatState, windows: BatchLike) -> Tensor:
         """Like `gradient`, but the result may hold NaN or Inf."""
         self.precision = self.precision or native_precision(weights.device)
-        exact = Exact(max(1, _GRADIENT_TOKENS // (Batch.of(windows).seq_len + 1)), self.precision, is_typed=False)
-        exact(self.network(weights), windows, out=self.scratch, stop=threading.Event())
+        model = self.network(weights)
+        batch = Batch.of(windows)
+        finding = measure_precision(model, batch, self.precision)
+        if finding.notice() and not self._has_warned:
+            self._has_warned = True
+            _LOGGER.warning("in checks, %s", finding.notice())
+        exact = Exact(max(1, _GRADIENT_TOKENS // (batch.seq_len + 1)), finding.precision)
+        exact(model, windows, out=self.scratch, stop=threading.Event())
         return self.scratch.flat
 
     def factors(
