@@ -22,6 +22,8 @@ def test_it_goes_on_with_its_text_and_is_exported_in_both_forms(tmp_path, monkey
     manifest = read_manifest(run)
     fedgpt2.export(run, "text", form="text")
     torch.testing.assert_close(load_file("text/model.safetensors"), load_file("wrapped/export/model.safetensors"))
+    held_out = [fedgpt2.evaluate(each, "wrapped.jsonl", only_held_out=True) for each in (run, "wrapped/export")]
+    assert held_out[0].loss == pytest.approx(held_out[1].loss)
 
     assert main(["train", *WRAPPED_FLAGS, "--rounds", "4", "--wallet.path", "wallets"]) == 0
     assert read_manifest(run) == manifest

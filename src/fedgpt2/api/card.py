@@ -16,7 +16,9 @@ from fedgpt2.model.scores.score import Score
 from fedgpt2.system.storage.files import write_durably
 from fedgpt2.types import ModelShape
 
-__all__ = ["card", "is_export", "show_scores"]
+__all__ = ["REVISED_FACT", "card", "is_export", "show_scores"]
+
+REVISED_FACT = "revised_template"  # in run.json: see `ChatTemplate.is_revised`
 
 _TEXTS: Mapping[str, str] = {
     "sample": "the State of the Union addresses of the presidents of the United States, 1790 to 2021: works of the "
@@ -145,6 +147,9 @@ def _use(text: Mapping[str, Any], whole: Mapping[str, Any] | None, form: str, *,
     """Return the code that opens the export. `text`: the config.json of the text model."""
     (text_class,) = text["architectures"]
     model_class = (whole.get("architectures") or ["AutoModelForMultimodalLM"])[0] if whole else text_class
+    has_head = not text["model_type"].endswith("_text") or "CausalLM" in text_class
+    if not has_head and (form == "text" or not whole):
+        return "transformers has no class for this text model with its head. Use `fedgpt2 sample --model .` instead."
     if not adapter:
         return _MODEL.format(model_class=model_class)
     if not whole:
@@ -153,6 +158,8 @@ def _use(text: Mapping[str, Any], whole: Mapping[str, Any] | None, form: str, *,
         code = _ADAPTER_ON_CLASS.format(model_class=text_class, renaming=_RENAMING)
         return f"{code}\n\nIt has no effect on `{model_class}`; for that class, export it with `--form published`."
     code = _ADAPTER_ON_CLASS.format(model_class=model_class, renaming="")
+    if not has_head:
+        return code
     if form == "auto" and auto_class(whole) == text_class:
         return f"{code}\n\nIt also has its tensors as `{text_class}` names them. peft warns of those that it skips."
     return f"{code}\n\nIt has no effect on `{text_class}`; for that class, export it with `--form text`."

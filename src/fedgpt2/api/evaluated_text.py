@@ -7,6 +7,7 @@ from itertools import accumulate
 
 import numpy as np
 
+from fedgpt2.api.card import REVISED_FACT, is_export
 from fedgpt2.api.models import LanguageModel
 from fedgpt2.api.settings import warn
 from fedgpt2.batch import Batch
@@ -24,6 +25,8 @@ from fedgpt2.data.whole import PackedRows, Stream, read_whole
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.model.chat.template import PLAIN, ChatTemplate
 from fedgpt2.model.hardware import total_memory
+from fedgpt2.model.pretrained.download import local_model
+from fedgpt2.model.pretrained.json_files import read_json
 from fedgpt2.validator.run.chat_template import with_end_token
 from fedgpt2.validator.run.length import longest_within
 
@@ -104,7 +107,15 @@ def _template(model: LanguageModel) -> ChatTemplate:
     if model.template == PLAIN:
         return PLAIN
     template = with_end_token(model.template or PLAIN, model.tokenizer)
-    return template if model.usage.learnt_template else template.revised()
+    return template if model.usage.learnt_template or _has_earlier_rules(model.settings.init) else template.revised()
+
+
+def _has_earlier_rules(name: str) -> bool:
+    """Whether `name` is the export of a run from before version 0.6. Today's rules would hold out other text."""
+    folder = local_model(name)
+    if not (folder and is_export(folder)):
+        return False
+    return REVISED_FACT not in (read_json(folder / "run.json", dict[str, object]) or {})
 
 
 def _longest(model: LanguageModel) -> int:

@@ -24,7 +24,9 @@ from itertools import islice
 from pathlib import Path, PurePath
 from typing import Any
 
-from fedgpt2.api.card import card
+from msgspec import structs
+
+from fedgpt2.api.card import REVISED_FACT, card
 from fedgpt2.api.models import text_parts
 from fedgpt2.api.runs import StoredRun, open_run, open_weights
 from fedgpt2.config import path_of
@@ -32,7 +34,7 @@ from fedgpt2.errors import ChatTemplateError, UsageError
 from fedgpt2.model.chat.modelfile import modelfile
 from fedgpt2.model.pretrained.bases.keeping import KEPT
 from fedgpt2.model.pretrained.json_files import to_json
-from fedgpt2.model.pretrained.original import FORMS, find_original, is_wrapper
+from fedgpt2.model.pretrained.original import FORMS, find_original, is_wrapper, with_original_files
 from fedgpt2.model.pretrained.weights import DTYPES
 from fedgpt2.model.pretrained.writing import with_end_of_turn, write_model
 from fedgpt2.model.scores.score import add_scores, read_scores
@@ -102,12 +104,15 @@ def export(
     if lora and any(Path(copy[0].path).parent.resolve() == out.resolve() for copy in copies(lora.base)):
         raise UsageError(f"--out {out} holds the run's base model, which it still needs; name another folder")
 
-    settings, tokenizer, usage = text_parts(stored, bases)
-    init = stored.facts["identity"].get("init")
-    names = [*bases, init] if init else bases
+    settings, tokenizer, usage = text_parts(stored)
+    init = stored.facts["identity"].get("init") or settings.init
+    names = [*bases, str(stored.path.absolute() / KEPT), init] if init else bases
+    usage = structs.replace(usage, extras=with_original_files(stored.shape, usage.extras, names))
     original = None if adapter else find_original(stored.shape, usage.extras, form, names)
     digest = model_digest(weights.schema, weights.memory())
     facts = _facts(stored, number) | {"dtype": dtype}
+    if usage.template and usage.template.is_revised:
+        facts[REVISED_FACT] = True
     scores = read_scores(stored.path, digest) if DTYPES[dtype] == weights.flat.dtype else []
     usage = with_end_of_turn(usage.with_variables(chat_template_kwargs), tokenizer)
     write_model(

@@ -1,7 +1,6 @@
 """Open a model wherever it is: in a run, in a folder that transformers reads, or on the Hugging Face hub."""
 
 import os
-from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -19,9 +18,8 @@ from fedgpt2.model.lora.frozen import base_dtype
 from fedgpt2.model.lora.memory import base_bytes
 from fedgpt2.model.lora.spec import UNQUANTISED
 from fedgpt2.model.network import Network, build_network
-from fedgpt2.model.pretrained.bases.keeping import KEPT
 from fedgpt2.model.pretrained.download import local_model
-from fedgpt2.model.pretrained.extras import Extras, Usage
+from fedgpt2.model.pretrained.extras import Usage
 from fedgpt2.model.pretrained.folder import (
     initial_extras,
     initial_template,
@@ -135,28 +133,19 @@ def model_of(run: StoredRun, network: Network) -> LanguageModel:
     return LanguageModel(network, *text_parts(run), read_manifest(run.path))
 
 
-def text_parts(run: StoredRun, copies: Sequence[str] = ()) -> tuple[Model, Tokenizer, Usage]:
-    """Return all that a run's model has beside its weights. `copies`: folders that may have its initial model."""
+def text_parts(run: StoredRun) -> tuple[Model, Tokenizer, Usage]:
+    """Return all that a run's model has beside its weights."""
     settings = stored_model(run.facts.get("settings", {}), run.shape)
     tokenizer = stored_tokenizer(run.path, settings)
     usage = stored_usage(run.path)
     init = run.facts["identity"].get("init")
-    # Runs of earlier releases and of followers lack some extras, but their initial model may still be here.
-    folders = filter(None, map(local_model, [*copies, str(run.path / KEPT), init] if init else copies))
-    if not usage.extras.config and (folder := next(folders, None)):
+    # Runs of earlier releases and of followers have kept no extras, but their initial model may still be here.
+    if init and not (run.path / EXTRAS_FILE).exists() and (folder := local_model(init)):
         initial = Model(init=str(folder))
         try:
             if initial_tokenizer(initial).name == tokenizer.name:
-                usage = msgspec.structs.replace(usage, extras=_completed(run, usage.extras, initial_extras(initial)))
+                extras = msgspec.structs.replace(initial_extras(initial), config={})  # it may now have another size
+                usage = msgspec.structs.replace(usage, extras=extras)
         except UsageError as error:
             warn(f"going on without the generation settings of the initial model: {error}")
     return settings, tokenizer, usage
-
-
-def _completed(run: StoredRun, kept: Extras, found: Extras) -> Extras:
-    """Return the extras that were `found` in a folder, with those that the run has `kept` in their place."""
-    if not (run.path / EXTRAS_FILE).exists():
-        return found
-    return msgspec.structs.replace(
-        found, generation=kept.generation, tokenizer_settings=kept.tokenizer_settings, files=kept.files
-    )

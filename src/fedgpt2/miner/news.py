@@ -17,10 +17,13 @@ from fedgpt2.errors import FedGPT2Error, Reason, Refused, printable
 from fedgpt2.event_loop import off_loop
 from fedgpt2.miner.keeping import lack_of_space
 from fedgpt2.miner.service import Miner
+from fedgpt2.model.families.description import harmless
 from fedgpt2.model.pretrained.bases.keeping import KEPT, keep_beside
 from fedgpt2.model.pretrained.bases.origin import describe
 from fedgpt2.model.pretrained.extras import Usage
 from fedgpt2.model.pretrained.generation import known_settings
+from fedgpt2.model.pretrained.json_files import to_json
+from fedgpt2.model.pretrained.original import is_wrapper
 from fedgpt2.model.pretrained.writing import write_model
 from fedgpt2.model.state import FlatState
 from fedgpt2.model.tokenizer.base import Tokenizer
@@ -32,6 +35,7 @@ from fedgpt2.protocol.identity.signing import open_envelope
 from fedgpt2.protocol.messages import MANIFEST_CODEC, Accepted, BlobRef, Envelope, Lack
 from fedgpt2.protocol.news import FinalModel, News
 from fedgpt2.reporting.observe.miner_screen import MinerScreen
+from fedgpt2.system.storage.files import write_durably
 from fedgpt2.types import Hotkey, ModelShape
 from fedgpt2.units import volume
 
@@ -207,7 +211,11 @@ class _Download:
         lora = self._settings.shape.lora
         usage = self._usage()
         if lora and not describe(lora.base).repository:  # peft gets that from the hub again
+            is_new = not (folder / KEPT).exists()
             keep_beside(lora.base, folder)
+            if is_new and (folder / KEPT).exists() and is_wrapper(self._settings.shape, usage.extras.config):
+                # Orders describe only the text model, whose class would not find the tensors in these files.
+                write_durably(folder / KEPT / "config.json", to_json(harmless(usage.extras.config)).encode())
         write_model(
             folder, self._settings, self._tokenizer(), self._weights, usage, adapter=bool(lora), base=folder / KEPT
         )

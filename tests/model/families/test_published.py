@@ -18,7 +18,8 @@ from fedgpt2.model.pretrained.original import find_original
 from fedgpt2.model.pretrained.writing import write_model
 from tests.model.families.any_type import assert_same_logits, save_random, small_config
 from tests.model.families.chat_model import write_conversations
-from tests.model.families.models import save_tokenizer
+from tests.model.families.models import save_model, save_tokenizer
+from tests.model.pretrained.folders import change_json
 
 pytestmark = [
     pytest.mark.slow,
@@ -143,3 +144,10 @@ def test_every_table_grows_for_added_tokens_and_a_repeated_head_follows(lora, tm
     tokens = torch.tensor([[5, len(tokenizer) - 1, 7]])
     theirs = by_its_card(fedgpt2.export(run, tmp_path / "out"))
     torch.testing.assert_close(ours.logits(ours(tokens)), theirs(tokens).logits, rtol=1e-3, atol=1e-4)
+
+
+def test_a_run_from_before_the_published_form_takes_no_model_of_another_size_for_its_original(tmp_path):
+    run = train(save_model(tmp_path / "model"))
+    change_json(run / "model_extras.json", config={})
+    save_model(tmp_path / "model", intermediate_size=16)
+    assert_same_logits(open_any(run).network, by_its_card(fedgpt2.export(run, tmp_path / "out")))

@@ -50,7 +50,7 @@ class Extras(Struct, frozen=True):
     files: dict[_File, bytes] = {}
     templates: dict[str, str] = {}  # by name, if it has several
     variables: dict[str, Any] = {}  # of the template, with which it was last trained
-    # Only the published form of an export has these. They may name code, so a miner never writes them.
+    # Only the published form of an export has these. They may name code, so a miner writes none as it is.
     config: dict[str, Any] = {}  # config.json
     processor_files: dict[_ProcessorFile, bytes] = {}
     processor_settings: dict[str, Any] = {}  # the entries of tokenizer_config.json that a processor reads

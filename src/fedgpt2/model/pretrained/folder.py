@@ -178,6 +178,8 @@ def initial_extras(model: Model) -> Extras:
     """Read the generation settings and further files of `model.origin`. Raises UsageError. Blocking."""
     folders = _described_in(model)
     extras = read_extras(folders.tokenizer)
+    if not model.init:  # a model from random weights has no original
+        return msgspec.structs.replace(extras, config={})
     if not folders.adapter:
         return extras
     base = read_extras(folders.base)

@@ -4,17 +4,20 @@ Only the text model is trained. Other programs expect it within the published on
 """
 
 import logging
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Any
 
 import torch
+from msgspec import structs
 from torch import Tensor
 
+from fedgpt2.config import Model
 from fedgpt2.errors import UsageError
 from fedgpt2.model.families.spec import family_of, import_library, is_of_library, require_library
 from fedgpt2.model.lora.frozen import stored_base
@@ -22,11 +25,12 @@ from fedgpt2.model.pretrained.adapter_base import base_of
 from fedgpt2.model.pretrained.adapter_config import is_adapter
 from fedgpt2.model.pretrained.download import find_model, local_model
 from fedgpt2.model.pretrained.extras import Extras, read_extras
+from fedgpt2.model.pretrained.folder import initial_extras
 from fedgpt2.model.pretrained.weights import LazyTensor, weight_files
 from fedgpt2.model.stored import StoredTensors, open_tensors
 from fedgpt2.types import ModelShape
 
-__all__ = ["FORMS", "Original", "as_published", "auto_class", "find_original", "is_wrapper"]
+__all__ = ["FORMS", "Original", "as_published", "auto_class", "find_original", "is_wrapper", "with_original_files"]
 
 _LOGGER = logging.getLogger(__name__)
 
@@ -57,7 +61,7 @@ class Original:
 def is_wrapper(shape: ModelShape, config: Mapping[str, Any]) -> bool:
     """Whether the model with this config.json has the text model `shape` as one of its parts."""
     has_parts = any(name.endswith("_config") and isinstance(value, dict) for name, value in config.items())
-    return has_parts and is_of_library(shape) and config["model_type"] != _text_config(shape)["model_type"]
+    return has_parts and is_of_library(shape) and config.get("model_type") != _text_config(shape)["model_type"]
 
 
 def _text_config(shape: ModelShape) -> dict[str, Any]:
@@ -71,6 +75,27 @@ def auto_class(config: Mapping[str, Any]) -> str | None:
     from fedgpt2.model.families.text_models import causal_class
 
     return causal_class(config["model_type"])
+
+
+def with_original_files(shape: ModelShape, extras: Extras, names: Sequence[str]) -> Extras:
+    """Add the configuration and the processor, which followers and runs before version 0.6 have not kept. Blocking.
+
+    `names`: folders or repositories that may have the original.
+    """
+    if extras.config or not is_of_library(shape):
+        return extras
+    for name in names:
+        for found, _ in _copies(shape, [name], may_fetch=False):
+            current = found
+            if is_wrapper(shape, found.config):  # earlier versions have not downloaded its processor
+                current = initial_extras(Model(init=name))
+            return structs.replace(
+                extras,
+                config=found.config,
+                processor_files=current.processor_files,
+                processor_settings=found.processor_settings,
+            )
+    return extras
 
 
 def find_original(shape: ModelShape, extras: Extras, form: str, names: Sequence[str]) -> Original | None:
@@ -88,16 +113,17 @@ def find_original(shape: ModelShape, extras: Extras, form: str, names: Sequence[
         return None
     if config and not wraps and not _is_language_model(config):
         return None
-    stored = stored_base(shape) if shape.lora else next(_copies(shape, config, names, may_fetch=wraps), None)
+    copies = (tensors for found, tensors in _copies(shape, names, may_fetch=wraps) if found.config == config)
+    stored = stored_base(shape) if shape.lora else next(copies, None)
     if config and (stored or not wraps):
         return Original(config, stored)
 
-    cause = "the model from which the run began is gone or has changed"
+    cause = "the model from which the run began is not on this machine, or has changed"
     advice = "give `fedgpt2 export` a copy of it with --base.allow FOLDER"
     if form == "published":
         raise UsageError(f"--form published: {cause}; {advice}")
-    if wraps and names:
-        _LOGGER.warning("%s, so only the text model is exported; for the whole one, %s", cause, advice)
+    if names and (wraps or text["model_type"].endswith("_text")):
+        _LOGGER.warning("%s, so only the text model is exported; for its other parts, %s", cause, advice)
     return None
 
 
@@ -106,18 +132,18 @@ def _is_language_model(config: Mapping[str, Any]) -> bool:
     return any(ending in str(config.get("architectures")) for ending in ("CausalLM", "LMHead"))
 
 
-def _copies(
-    shape: ModelShape, config: Mapping[str, Any], names: Iterable[str], *, may_fetch: bool
-) -> Iterator[StoredTensors]:
-    """Yield the tensors of each of the named models that still has this config.json."""
-    for name in names:
+def _copies(shape: ModelShape, names: Sequence[str], *, may_fetch: bool) -> Iterator[tuple[Extras, StoredTensors]]:
+    """Yield extras and tensors of each named model that has the sizes of `shape`; first those on this machine."""
+    finders: list[Callable[[str], Path | None]] = [local_model, find_model] if may_fetch else [local_model]
+    for find, name in product(finders, names):
         with suppress(UsageError):  # the caller says what is lost if none is left
-            folder = local_model(name) or (find_model(name) if may_fetch else None)
+            folder = find(name)
             if folder and is_adapter(folder):
                 folder = base_of(folder, with_weights=True)
-            if folder and read_extras(folder).config == config:
-                files = [folder / file for file in weight_files(folder, config)]
-                yield StoredTensors(files, shape, any_vocabulary=True)
+            if folder:
+                extras = read_extras(folder)
+                files = [folder / file for file in weight_files(folder, extras.config)]
+                yield extras, StoredTensors(files, shape.without_lora(), any_vocabulary=True)
 
 
 def as_published(shape: ModelShape, stored: StoredTensors, trained: Mapping[str, LazyTensor]) -> dict[str, LazyTensor]:
