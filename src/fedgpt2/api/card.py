@@ -86,7 +86,7 @@ _ADAPTER_ON_CLASS = """\
     from peft import PeftConfig, PeftModel
     from transformers import AutoTokenizer, {model_class}
     config, tokenizer = PeftConfig.from_pretrained("."), AutoTokenizer.from_pretrained(".")
-    base = {model_class}.from_pretrained(config.base_model_name_or_path, revision=config.revision{renaming})
+    base = {model_class}.from_pretrained(config.base_model_name_or_path, revision=config.revision{options})
     if len(tokenizer) > base.get_input_embeddings().num_embeddings:
         base.resize_token_embeddings(len(tokenizer))
     model = PeftModel.from_pretrained(base, ".")"""
@@ -155,9 +155,10 @@ def _use(text: Mapping[str, Any], whole: Mapping[str, Any] | None, form: str, *,
     if not whole:
         return _ADAPTER
     if form == "text":
-        code = _ADAPTER_ON_CLASS.format(model_class=text_class, renaming=_RENAMING)
+        tying = f", tie_word_embeddings={text.get('tie_word_embeddings', True)}"  # the wrapper may decide that
+        code = _ADAPTER_ON_CLASS.format(model_class=text_class, options=_RENAMING + tying)
         return f"{code}\n\nIt has no effect on `{model_class}`; for that class, export it with `--form published`."
-    code = _ADAPTER_ON_CLASS.format(model_class=model_class, renaming="")
+    code = _ADAPTER_ON_CLASS.format(model_class=model_class, options="")
     if not has_head:
         return code
     if form == "auto" and auto_class(whole) == text_class:

@@ -4,6 +4,7 @@ from contextlib import ExitStack
 
 import pytest
 import torch
+from peft import AutoPeftModelForCausalLM
 
 import fedgpt2
 from fedgpt2.api.models import open_any
@@ -17,6 +18,9 @@ from fedgpt2.protocol.messages import Info
 from fedgpt2.validator.miners.agreement import why_left_out
 from tests.api.test_join import Seen, until
 from tests.model.adapters.bases import adapted
+from tests.model.families.any_type import assert_same_logits
+from tests.model.families.conftest import examined_here  # noqa: F401
+from tests.model.families.test_published import save_published
 
 pytestmark = pytest.mark.usefixtures("short_samples")
 
@@ -105,3 +109,13 @@ def test_a_miner_without_adapters_is_told_what_to_do(base, package, advice):
     line = why_left_out(ValidatorConfig(model=Model(preset_of(adapted(base)))), info, None)
     assert "adapters" in line
     assert advice in line
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("examined_here")
+def test_peft_opens_a_friends_adapter_on_a_shared_base_that_also_reads_images(group, tmp_path):
+    friend = group.miner("friend")
+    base = save_published(tmp_path / "whole", "gemma4")
+    group.host(base, friend, rounds=1, base={"share": True}, validator={"share_model": True}).program.ended.result()
+    (kept,) = tmp_path.glob("friend/kept/*")
+    assert_same_logits(open_any(kept).network, AutoPeftModelForCausalLM.from_pretrained(kept))

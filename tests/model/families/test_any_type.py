@@ -51,6 +51,7 @@ def with_options(shape, **changes):
 
 # a wrapper with recurrent layers that mix packed documents; a bias in the head; scaled logits
 @pytest.mark.usefixtures("examined_here")
+@pytest.mark.filterwarnings("ignore:Found unexpected adapter keys.*language_model")  # those for the whole Qwen3.5
 @pytest.mark.parametrize("kind", ["qwen3_5", "phi", "granite"])
 def test_all_weights_and_adapters_train_as_in_the_library(random_model, kind, tmp_path):
     check_full_training(random_model(kind), tmp_path / "full")

@@ -47,6 +47,10 @@ def config_in(folder):
     return json.loads((folder / "config.json").read_text())
 
 
+def settings_in(folder):
+    return transformers.AutoConfig.from_pretrained(folder).to_diff_dict()
+
+
 def train(model, **lora):
     home = model.parent
     fedgpt2.run_simulation(
@@ -79,7 +83,7 @@ def test_without_training_it_equals_the_original(kind, tmp_path):
     original = find_original(model.network.shape, model.usage.extras, "published", [str(folder)])
     write_model(out, model.settings, model.tokenizer, model.network.weights, model.usage, original=original)
     torch.testing.assert_close(*(load_file(each / "model.safetensors") for each in (out, folder)), rtol=0, atol=0)
-    assert config_in(out) == config_in(folder)
+    assert settings_in(out) == settings_in(folder)
     assert (out / "preprocessor_config.json").read_bytes() == (folder / "preprocessor_config.json").read_bytes()
     assert AutoTokenizer.from_pretrained(out).image_token_id == AutoTokenizer.from_pretrained(folder).image_token_id
 
@@ -125,7 +129,8 @@ def test_without_the_original_the_text_model_is_exported_and_a_copy_helps(tmp_pa
     with pytest.raises(UsageError, match=r"--base\.allow"):
         fedgpt2.export(run, tmp_path / "whole", form="published")
     whole = fedgpt2.export(run, tmp_path / "whole", bases=[str(moved)])
-    assert config_in(whole.path) == config_in(moved)
+    assert settings_in(whole.path) == settings_in(moved)
+    assert config_in(whole.path)["text_config"]["global_head_dim"] == 512  # for Ollama
     assert_same_logits(open_any(run).network, by_its_card(whole))
 
 

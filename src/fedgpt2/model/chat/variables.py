@@ -26,7 +26,7 @@ class VariableCount:
         """Count those variables of one conversation which the template with this `source` reads."""
         self.conversations += 1
         for name, value in variables.items():
-            text = json.dumps(value, sort_keys=True)
+            text = json.dumps(value, sort_keys=True, ensure_ascii=False).encode(errors="replace").decode()
             if name in source and len(text) <= _LONGEST:
                 self.settings[name, text] += 1
 

@@ -52,10 +52,21 @@ class Original:
         if "vocab_size" in config and config["vocab_size"] == text.get("vocab_size"):
             config["vocab_size"] = shape.vocab_size
         text |= family_of(shape).vocabulary(shape)
+        text |= _former_names(text)
         for part in (config, *config.values()):
             if isinstance(part, dict):
                 part.update({name: dtype for name in ("dtype", "torch_dtype") if part.get(name)})
         return config | {"dtype": dtype}
+
+
+def _former_names(text: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the sizes of Gemma 4's global layers as they were published. Ollama does not read them by layer."""
+    layers = text.get("per_layer_config")
+    if not (layers and str(text.get("model_type")).startswith("gemma4")):
+        return {}
+    sizes = next(iter(layers.values()))
+    names = {"head_dim": "global_head_dim", "num_key_value_heads": "num_global_key_value_heads"}
+    return {former: sizes[name] for name, former in names.items() if name in sizes}
 
 
 def is_wrapper(shape: ModelShape, config: Mapping[str, Any]) -> bool:
