@@ -340,9 +340,15 @@ def test_a_released_miner_and_follower_train_adapters_with_muon(peers):
     assert not (peers.folder / "copy" / "evidence").exists()
 
 
-def test_a_released_miner_trains_a_wrapped_model_on_conversations_in_its_template(peers):
+def test_a_released_miner_trains_a_wrapped_model_on_conversations_in_its_template(peers, sources):
     unpack("wrapped", peers.folder)
-    miners = [peers.miner(SEVENTH, "first"), peers.miner(TODAY, "second")]
+    library = peers.folder / "library"
+    install = ["install", "--no-deps", "--no-compile", "--target", library, "transformers==5.23.0"]  # as released
+    subprocess.run([sys.executable, "-m", "pip", *install], check=True)
+    peers.environment = {"PYTHONPATH": f"{sources[SEVENTH]}{os.pathsep}{library}"}
+    released = peers.miner(SEVENTH, "first")
+    peers.environment = {"TRANSFORMERS_VERBOSITY": "error"}  # it advises kernels for GPUs
+    miners = [released, peers.miner(TODAY, "second")]
     peers.source = str(peers.folder / "wrapped.jsonl")
     flags = ("--model.init", peers.folder / "wrapped-base", "--data.share", "--data.seq_len", 48)
     peers.train(TODAY, miners, *flags, "--round.streaming", "off", windows=2)

@@ -160,9 +160,18 @@ def assert_same_logits(network, theirs):
     assert torch.allclose(logits[range(5), written], logits.amax(-1))
 
 
+def frozen_as_built(model):
+    """`from_pretrained` forgets which parameters a class freezes, such as Marian's sinusoidal positions."""
+    with torch.device("meta"):
+        built = type(model)(model.config)
+    for name, parameter in built.named_parameters():
+        model.get_parameter(name).requires_grad = parameter.requires_grad
+    return model
+
+
 def check_full_training(folder, out):
     ours = open_any(folder)
-    theirs = in_transformers(folder)
+    theirs = frozen_as_built(in_transformers(folder))
     assert_same_gradient(ours.network, theirs)
     assert_as_exact_in_bf16(ours.network, theirs)
     write_model(out, ours.settings, ours.tokenizer, ours.network.weights)
