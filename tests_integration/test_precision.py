@@ -24,7 +24,7 @@ from fedgpt2.protocol.step_log import folded
 from fedgpt2.training.gradient.sketch import Sketcher
 from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.validator.audit.exact.recompute import _agreement
-from fedgpt2.validator.ranking.verified.checks import exact_share
+from fedgpt2.validator.ranking.verified.log_checks import exact_share
 
 PRODUCTS = (torch.ops.aten.mm, torch.ops.aten.addmm, torch.ops.aten.bmm)
 NEEDS_FP32 = {"EleutherAI/pythia-160m": True, "openai-community/gpt2": False, "HuggingFaceTB/SmolLM2-135M": False}

@@ -233,7 +233,7 @@ class ExportSettings:
     chat_template_kwargs: str = setting("", _VARIABLES_HELP)
     form: str = setting(
         "auto",
-        "of a model that also reads images or sound: published for the whole, text for its text model, or auto",
+        "for a model that also reads images: published (all of it), text (its text model) or auto",
         note="With auto, it is the whole model unless AutoModelForCausalLM opens only the text model.",
     )
 

@@ -60,24 +60,24 @@ class _Measurement:
 _MEASURED: WeakKeyDictionary[Network, dict[str, _Measurement]] = WeakKeyDictionary()
 
 
-def measure_precision(model: Network, batch: Batch, wanted: str) -> Finding:
-    """Find the precision for a model, on the beginning of `batch`.
+def measure_precision(model: Network, batch: Batch, precision: str) -> Finding:
+    """Find out whether `precision` suits a model, on the beginning of `batch`.
 
     The result is kept until a longer text comes, or the weights have changed by half their norm, as in a long run or in
     another one. Measuring leaves the model without a buffer for gradients, as `Network.bind_grads(None)` does.
     """
-    if wanted == "fp32" or torch.is_inference_mode_enabled():  # which allows no gradient
-        return Finding(wanted, "fp32")
+    if precision == "fp32" or torch.is_inference_mode_enabled():  # which allows no gradient
+        return Finding(precision, "fp32")
     flat = model.weights.flat
     sample = flat[:: 1 + len(flat) // _SAMPLE].cpu().double()
     tokens = batch.tokens[:1, : _TOKENS + 1]
     measured = _MEASURED.setdefault(model, {})
-    if wanted in measured and measured[wanted].covers(sample, tokens.size):
-        return measured[wanted].finding
-    finding = _compare(model, to_tokens(tokens, model.device), wanted)
+    if precision in measured and measured[precision].covers(sample, tokens.size):
+        return measured[precision].finding
+    finding = _compare(model, to_tokens(tokens, model.device), precision)
     if finding is None:
-        return Finding(wanted, wanted)
-    measured[wanted] = _Measurement(finding, sample, tokens.size)
+        return Finding(precision, precision)
+    measured[precision] = _Measurement(finding, sample, tokens.size)
     return finding
 
 
@@ -91,21 +91,21 @@ def forgetting(model: Network) -> Iterator[None]:
         _MEASURED[model] = before
 
 
-def _compare(model: Network, tokens: Int[Tensor, "1 l"], wanted: str) -> Finding | None:
+def _compare(model: Network, tokens: Int[Tensor, "1 l"], precision: str) -> Finding | None:
     """Return None if even the gradient in fp32 has no direction."""
     exact = _gradient(model, tokens, "fp32")
     if not (exact.isfinite().all() and exact.any()):
         return None
 
-    def cosine_in(precision: str) -> float:
-        return float(torch.cosine_similarity(_gradient(model, tokens, precision), exact, 0).nan_to_num())
+    def cosine_in(tried: str) -> float:
+        return float(torch.cosine_similarity(_gradient(model, tokens, tried), exact, 0).nan_to_num())
 
-    cosine = cosine_in(wanted)
+    cosine = cosine_in(precision)
     if cosine >= _LEAST_COSINE:
-        return Finding(wanted, wanted, cosine)
-    if wanted == "bf16" and model.device.type == _WITH_FP16 and cosine_in("fp16") >= _LEAST_COSINE:
-        return Finding(wanted, "fp16", cosine)
-    return Finding(wanted, "fp32", cosine)
+        return Finding(precision, precision, cosine)
+    if precision == "bf16" and model.device.type == _WITH_FP16 and cosine_in("fp16") >= _LEAST_COSINE:
+        return Finding(precision, "fp16", cosine)
+    return Finding(precision, "fp32", cosine)
 
 
 @torch.enable_grad()

@@ -106,11 +106,11 @@ def generate(
 
 def _precision(model: Network, prompt: Int[Tensor, " t"]) -> str:
     """Prefer the type in which the matrices are held: in any other, each token would convert them all."""
-    fastest = gradient_precision(model.device) if model.shape.lora else "fp32"
-    if fastest == "bf16" and model.device.type == "cuda" and model.head.dtype == torch.float16:
-        fastest = "fp16"
+    precision = gradient_precision(model.device) if model.shape.lora else "fp32"
+    if precision == "bf16" and model.device.type == "cuda" and model.head.dtype == torch.float16:
+        precision = "fp16"
     window = torch.cat([prompt, prompt[:1]])  # so that even a single token has a target
-    return measure_precision(model, Batch(window[None].numpy()), fastest).precision
+    return measure_precision(model, Batch(window[None].numpy()), precision).precision
 
 
 @torch.no_grad()

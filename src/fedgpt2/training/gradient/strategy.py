@@ -180,7 +180,13 @@ class Exact:
         return self._halved.get((model.shape, length)) or self._windows_at_once(model.device, length)
 
     def _retrying(
-        self, model: Network, pieces: Sequence[DeviceBatch], wanted: str, note: _Note, grads: FlatState, check: Check
+        self,
+        model: Network,
+        pieces: Sequence[DeviceBatch],
+        usual_precision: str,
+        note: _Note,
+        grads: FlatState,
+        check: Check,
     ) -> float:
         """Run `_accumulate`; if it fails, again with a lower loss scale, less memory or plain kernels."""
         longest = max(pieces, key=len)
@@ -190,7 +196,7 @@ class Exact:
             kernels = None
             is_compiled = self._may_compile(model, pieces, size)
             size = min(size, len(longest))
-            precision, factor = self._arithmetic(model.shape, wanted)
+            precision, factor = self._arithmetic(model.shape, usual_precision)
             run = partial(self._accumulate, model, grads, size, precision, factor, check, note)
             try:
                 if recomputing:
@@ -210,7 +216,7 @@ class Exact:
                 self.compiler = None
                 self.say(f"torch.compile is no longer used: {first_line(error)}")
             else:
-                if wanted == "fp16":
+                if usual_precision == "fp16":
                     self._scales[model.shape].succeeded()
                 return loss
 
@@ -251,10 +257,10 @@ class Exact:
             self.say(f"{model.device} is out of memory: activations are recomputed, which takes a third longer")
         return True
 
-    def _arithmetic(self, shape: ModelShape, wanted: str) -> tuple[str, float | None]:
+    def _arithmetic(self, shape: ModelShape, usual_precision: str) -> tuple[str, float | None]:
         """Return the precision of the next gradient of a model, and its `LossScale.factor` if that is fp16."""
-        if wanted != "fp16":
-            return wanted, None
+        if usual_precision != "fp16":
+            return usual_precision, None
         factor = self._scales[shape].factor
         return "fp16" if factor else "fp32", factor
 
