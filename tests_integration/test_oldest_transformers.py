@@ -4,12 +4,14 @@ import os
 import re
 import subprocess
 import sys
+import tomllib
 
 from tests.support.documents import ROOT
 
 
 def test_models_train_and_are_exported(tmp_path):
-    (oldest,) = set(re.findall(r'"transformers>=([\d.]+)', (ROOT / "pyproject.toml").read_text()))
+    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    (oldest,) = re.findall(r"transformers>=([\d.]+)", " ".join(extras["transformers"]))
     install = ["install", "--no-deps", "--no-compile", "--target", tmp_path, f"transformers=={oldest}"]
     subprocess.run([sys.executable, "-m", "pip", *install], check=True)
     paths = os.pathsep.join(filter(None, [str(tmp_path), os.environ.get("PYTHONPATH")]))
