@@ -48,7 +48,6 @@ def imitate_gpu(monkeypatch):
     monkeypatch.setattr("fedgpt2.model.precision._WITH_FP16", "cpu")
     monkeypatch.setattr("fedgpt2.model.lora.frozen.native_precision", lambda _: "bf16")
     monkeypatch.setattr("fedgpt2.model.lora.frozen._LOADED", {})
-    monkeypatch.setattr("fedgpt2.model.gpt2.GPT2.can_fuse", lambda *_: False)
 
 
 @pytest.mark.parametrize("lora", [Lora(), Lora(16)], ids=["all weights", "adapters"])

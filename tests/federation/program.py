@@ -42,7 +42,6 @@ _FORKS.set_forkserver_preload(
         "fedgpt2.reporting.dashboard.program",
         "fedgpt2.validator.followers.roles",
         "fedgpt2.training.gradient.registry",
-        "fedgpt2.model.backprop",
         "fedgpt2.model.gpt2",
         "hypothesis",
         "pytest",

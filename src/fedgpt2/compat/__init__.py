@@ -1,5 +1,5 @@
 """What only released programs and runs use: old paths, names, flags, formats, rules, algorithms and defaults.
 
 `door` adds these to today's registries. Otherwise only `api`, `cli` and the entry of `tools.simulate` import it, and
-`validator.round` looks up one released name here.
+`validator.round` and `model.network` each look up one released name here.
 """

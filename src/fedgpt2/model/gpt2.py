@@ -17,8 +17,6 @@ import torch.nn.functional as F
 from jaxtyping import Bool, Float, Int
 from torch import Tensor, nn
 
-from fedgpt2.model.backprop import is_small, small_loss
-from fedgpt2.model.head import Check
 from fedgpt2.model.network import Network, Reader, RunBlock
 from fedgpt2.model.state import FlatState
 from fedgpt2.types import ModelShape
@@ -153,17 +151,6 @@ class GPT2(Network):
         for block in self.h:
             x = run(block, x, attend=attend)
         return self.ln_f(x)  # type: ignore[no-any-return]
-
-    def can_fuse(self, length: int) -> bool:
-        """See `Network`; small models on a CPU use `backprop`."""
-        is_tied = not self.shape.options
-        return is_tied and self.device.type == "cpu" and is_small(self.shape) and length <= self.shape.block_size
-
-    def fused_loss(
-        self, tokens: Int[Tensor, "m b l"], *, divisor: int, dtype: torch.dtype, grads: Tensor | None, check: Check
-    ) -> Float[Tensor, " m"]:
-        """See `Network`."""
-        return small_loss(self.shape, self.weights, tokens, divisor=divisor, dtype=dtype, grads=grads, check=check)
 
     def reader(self) -> Reader:
         """See `Network`; it keeps keys and values."""

@@ -93,10 +93,6 @@ def add_gradient(
         loss = scaled(check=check, kernels=kernels)
         (loss * scale).backward()  # type: ignore[no-untyped-call]
         return loss.detach()
-    if kernels is None and not batch.is_masked and model.can_fuse(batch.seq_len):
-        dtype = dtype_of(precision)
-        groups = batch.tokens[None]
-        return model.fused_loss(groups, divisor=divisor, dtype=dtype, grads=grads.flat[None], check=check)[0]
     loss = window_loss(model, batch, divisor=divisor, precision=precision, check=check, kernels=kernels)
     loss.backward()  # type: ignore[no-untyped-call]
     return loss.detach()
@@ -114,10 +110,7 @@ def mean_loss(model: Network, windows: BatchLike, *, micro_batch: int, precision
     total = whole.n_targets
     loss = new_sum(model.device)
     for batch in whole.split(micro_batch):
-        if not batch.is_masked and model.can_fuse(batch.seq_len):
-            dtype = dtype_of(precision)
-            loss += model.fused_loss(batch.tokens[None], divisor=total, dtype=dtype, grads=None, check=lambda: None)[0]
-        elif batch.n_targets:
+        if batch.n_targets:
             with model.turn():
                 loss += window_loss(model, batch, divisor=total, precision=precision)
     return float(loss)

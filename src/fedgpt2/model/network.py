@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
+from pkgutil import resolve_name
 from typing import Any
 
 import torch
@@ -122,17 +123,15 @@ class Network(nn.Module, ABC):
         return most, False
 
     def can_fuse(self, length: int) -> bool:
-        """Whether the network has a `fused_loss`, faster than autograd, for windows of `length` tokens to read."""
+        """Tell released programs that there is no faster gradient than that of `loss.window_loss`."""
         return False
 
     def fused_loss(
         self, tokens: Int[Tensor, "m b l"], *, divisor: int, dtype: torch.dtype, grads: Tensor | None, check: Check
     ) -> Float[Tensor, " m"]:
-        """Compute `loss.window_loss` for each of m groups of windows, and add its gradient to a row of `grads` [m, d].
-
-        Only for windows that `can_fuse` accepts. `dtype`: that of matrix products.
-        """
-        raise NotImplementedError
+        """Call `compat.small_models.small_loss` for a released program."""
+        compute: Callable[..., Tensor] = resolve_name("fedgpt2.compat.small_models:small_loss")
+        return compute(self.shape, self.weights, tokens, divisor=divisor, dtype=dtype, grads=grads, check=check)
 
     def reader(self) -> Reader:
         """Return a function that reads a text: first any number of tokens, then one per call.

@@ -34,11 +34,9 @@ from fedgpt2.network.link.blobs import Blob
 from fedgpt2.network.link.memory import Answer, MemoryLink, unsigned
 from fedgpt2.protocol.messages import Envelope, Order, Receipt, decode
 from fedgpt2.protocol.tensors import PREFIX, work_id
-from fedgpt2.protocol.work_log import log_request
 from fedgpt2.system.storage.files import MemoryPool
 from fedgpt2.tools.simulate.attacks.base import Attack, LoggedAttack, RoundView, answer, submissions
 from fedgpt2.tools.simulate.attacks.noise import NoisePool
-from fedgpt2.tools.simulate.batched import Batched
 from fedgpt2.tools.simulate.emulation import EmulatedLink, Timetable
 from fedgpt2.tools.simulate.honest_miners import Behaviour, HonestMiners, as_asked
 from fedgpt2.tools.simulate.hostile_work import HostileWork
@@ -46,10 +44,9 @@ from fedgpt2.tools.simulate.participants import Participants, derive_seed
 from fedgpt2.tools.simulate.pending_orders import Outcome, PendingOrder, RoundOrders
 from fedgpt2.tools.simulate.ray_engine import RayEngine
 from fedgpt2.training import codec
-from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.training.gradient import registry
 from fedgpt2.training.gradient.log_writer import writes_log
-from fedgpt2.training.gradient.strategy import Exact, Strategy
+from fedgpt2.training.gradient.strategy import Strategy
 from fedgpt2.training.optim.server import ServerOptimizer
 from fedgpt2.training.state.versions import round_weights, rounding_update
 from fedgpt2.types import Digest, Hotkey
@@ -83,7 +80,7 @@ class SimulatedMiners:
         self._schema = config.model.shape.schema()
         network = build_network(config.model.shape, FlatState(self._schema).to(device))
         self._strategy = _strategy(config, network)
-        self._model = KeptModel(network, untouched=isinstance(self._strategy, Batched))
+        self._model = KeptModel(network)
         self._parallel = self._strategy.parallel if isinstance(self._strategy, RayEngine) else 1
         trainers = [self._trainer(hotkey) for hotkey in self._places]
         own = [behaviours.get(i, as_asked) for i in participants.honest]
@@ -194,7 +191,6 @@ class SimulatedMiners:
         weights = self._weights(order, round_.blobs)
         honest = [pending for pending in round_.orders if pending.order.receiver in self._places]
         hostile = [pending for pending in round_.orders if pending.order.receiver not in self._places]
-        self._expect([pending.order for pending in honest], weights)
         broadcast = FlatState(self._schema, weights)
         with ThreadPoolExecutor(self._parallel) as pool:
             each_answer = pool.map if self._parallel > 1 else map
@@ -220,20 +216,6 @@ class SimulatedMiners:
                 round_weights(FlatState(self._schema, weights))
         self._held = order.parent
         return weights
-
-    def _expect(self, orders: Sequence[Order], weights: Tensor) -> None:
-        """Name the plain gradients at `weights` that will be asked for, if the strategy can compute them together."""
-        if isinstance(self._strategy, Batched):
-            plain = filter(self._is_plain_gradient, orders)
-            self._strategy.expect(weights, (part for order in plain for part in self._parts(order)))
-
-    def _parts(self, order: Order) -> list[Batch]:
-        windows, request = self._windows(order), log_request(order)
-        return [windows[part] for part in request.parts(len(windows))] if request else [windows]
-
-    def _is_plain_gradient(self, order: Order) -> bool:
-        as_ordered = self._honest.works_as_asked(self._places[Hotkey(order.receiver)])
-        return as_ordered and algorithm_of_order(order).is_gradient and not self._timetable.head_start(order)
 
     def _honest_answer(self, pending: PendingOrder, weights: FlatState, halt: threading.Event) -> Outcome:
         order = pending.order
@@ -294,7 +276,4 @@ class SimulatedMiners:
 def _strategy(config: SimulationConfig, model: Network) -> Strategy:
     if config.engine == "ray":
         return RayEngine(config.model.shape, config.gradient, torch.get_num_threads())
-    strategy = registry.build(config.gradient, model.device, waits=True)
-    if isinstance(strategy, Exact) and strategy.compiler is None and model.can_fuse(model.shape.block_size):
-        return Batched(strategy)
-    return strategy
+    return registry.build(config.gradient, model.device, waits=True)
