@@ -6,8 +6,8 @@ import msgspec
 import pytest
 import torch
 
+from fedgpt2.compat.algorithms.local_state import LocalState
 from fedgpt2.errors import DiskFullError
-from fedgpt2.miner.local_state import LocalState
 from fedgpt2.model.state import FlatState
 from fedgpt2.model_spec import ModelSpec
 from fedgpt2.protocol.messages import LocalSteps, Order, Receipt

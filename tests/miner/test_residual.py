@@ -6,7 +6,7 @@ import msgspec
 import pytest
 import torch
 
-from fedgpt2.miner.local_state import LocalState
+from fedgpt2.compat.algorithms.local_state import LocalState
 from fedgpt2.miner.work import ComputeResult, HonestEncoder
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.messages import Caps

@@ -8,8 +8,8 @@ import msgspec
 import pytest
 import torch
 
-from fedgpt2.miner import saved_states
-from fedgpt2.miner.local_state import LocalState
+from fedgpt2.compat.algorithms import saved_states
+from fedgpt2.compat.algorithms.local_state import LocalState
 from fedgpt2.system.storage import checkpoints
 from fedgpt2.system.storage.budget import WriteBudget
 from tests.miner.test_local_state import CPU, at, contents, receipt, state, work

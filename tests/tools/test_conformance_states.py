@@ -3,10 +3,10 @@
 import pytest
 import torch
 
+from fedgpt2.compat.algorithms.local_state import LocalState
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.miner.axon import Axon
 from fedgpt2.miner.kept_states import KeptStates
-from fedgpt2.miner.local_state import LocalState
 from fedgpt2.miner.work import Trainer
 from fedgpt2.network.link.http_bodies import bytes_response
 from fedgpt2.protocol.messages import Info

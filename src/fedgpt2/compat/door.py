@@ -44,6 +44,8 @@ def register() -> None:
     on_import("fedgpt2.validator.audit.meters", _add_audit)
     on_import("fedgpt2.validator.plan.gradient_orders", _add_codec_planner)
     on_import("fedgpt2.validator.plan.round_plan", _add_offers)
+    on_import("fedgpt2.miner.feedback", _add_feedback)
+    on_import("fedgpt2.data.formats.frozen", _add_layouts)
     on_import(_OPEN_CHECKS, lambda: add_former_names_of(_OPEN_CHECKS))
 
 
@@ -86,3 +88,16 @@ def _add_offers() -> None:
     from fedgpt2.validator.plan.round_plan import OFFERS
 
     OFFERS.register_lazily(PLANNED, "fedgpt2.compat.planner.offers:offer_of")
+
+
+def _add_feedback() -> None:
+    from fedgpt2.miner.feedback import FEEDBACK_STATES
+
+    FEEDBACK_STATES.register_lazily("local", "fedgpt2.compat.algorithms.local_state:LocalState")
+
+
+def _add_layouts() -> None:
+    from fedgpt2.data.formats.frozen import FROZEN_LAYOUTS
+
+    add_former_paths_of("fedgpt2.data.formats")
+    FROZEN_LAYOUTS.register_lazily("3", "fedgpt2.compat.layouts:")

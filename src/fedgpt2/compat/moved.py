@@ -36,6 +36,7 @@ MOVED: Mapping[str, str] = {
     "conformance": "tools.conformance",
     "dashboard": "reporting.dashboard",
     "dashboard.readers": "reporting.dashboard.server",
+    "data.formats.former_layouts": "compat.layouts",
     "data.own_folders": "data.listing",
     "data.pages": "data.page_source",
     "data.tokenizer": "model.tokenizer.gpt2",
@@ -53,6 +54,8 @@ MOVED: Mapping[str, str] = {
     "model.families.options": "compat.families.options",
     "model.pretrained.family_config": "compat.families.config",
     "miner.info": "miner.axon",
+    "miner.local_state": "compat.algorithms.local_state",
+    "miner.saved_states": "compat.algorithms.saved_states",
     "miner.workspaces": "miner.workspace",
     "network.loop": "event_loop",
     "observe": "reporting.observe",
@@ -181,7 +184,8 @@ MOVED: Mapping[str, str] = {
 _ROOT = "fedgpt2."
 _SOURCE = Path(__file__).parents[2]
 _ENTRY = str(Path(__file__).absolute() / "MOVED")  # stands for the table in a `__path__`; no such folder exists
-_SLOW = ("fedgpt2.training.algorithms", "fedgpt2.training.codec")  # to import; `door` extends them when they are used
+# These are slow to import, so `door` extends them when they are used.
+_SLOW = ("fedgpt2.data.formats", "fedgpt2.training.algorithms", "fedgpt2.training.codec")
 
 
 def todays_path(former: str) -> str | None:

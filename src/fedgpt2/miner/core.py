@@ -25,7 +25,7 @@ from dataclasses import dataclass, replace
 
 from fedgpt2.batch import Batch, BatchLike, mean_over_targets
 from fedgpt2.errors import Reason, Refused
-from fedgpt2.miner.local_state import LocalState
+from fedgpt2.miner.feedback import FeedbackState
 from fedgpt2.miner.orders import answer_codec
 from fedgpt2.miner.work import AnswerEncoder, ComputeResult, Trainer
 from fedgpt2.model.state import FlatState
@@ -229,7 +229,7 @@ class TrainingCore:
         return ComputeResult(loss, batch.n_tokens, time.monotonic() - start, targets=batch.n_targets)
 
 
-def prepare_state(order: Order, own: OwnWeights, local: LocalState | None) -> None:
+def prepare_state(order: Order, own: OwnWeights, local: FeedbackState | None) -> None:
     """Restore the miner's optimizer for local steps to its state before `order`, if the algorithm keeps one.
 
     Frees whatever that algorithm does not need: the miner's `own` weights, and parts of its `local` state.

@@ -18,11 +18,11 @@ from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.miner.axon import Axon
 from fedgpt2.miner.bases import Bases
 from fedgpt2.miner.corpus import MinerCorpus, default_source
+from fedgpt2.miner.feedback import FEEDBACK_STATES
 from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.keeping import check_kept
 from fedgpt2.miner.kept_states import KeptStates
-from fedgpt2.miner.local_state import LocalState
 from fedgpt2.miner.metrics import MinerMetrics
 from fedgpt2.miner.news import NewsReader
 from fedgpt2.miner.pages import PageCache
@@ -150,7 +150,7 @@ async def _mine(
     signer = Signer(await off_loop(open_hotkey, config.wallet, create=alone or _is_guest(config), notice=say))
     # One folder per hotkey, so that miners on one machine share nothing.
     folder = path_of("--run.dir", config.run.dir) / signer.hotkey
-    local = None if encoder else LocalState(folder / "runs", device, budget=WriteBudget(time.monotonic()))
+    local = None if encoder else FEEDBACK_STATES["local"](folder / "runs", device, budget=WriteBudget(time.monotonic()))
     trainer = Trainer(device, strategy, local, offers_log, states=await off_loop(KeptStates, folder / "states"))
     # on a subnet, strangers may be validators; they could make the miner request addresses of its own network
     downloader = Downloader(config.limits, say, allowed=subnet is None or bool(config.axon.validators))

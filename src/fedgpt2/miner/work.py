@@ -8,8 +8,8 @@ from typing import Protocol
 import torch
 
 from fedgpt2.errors import DeviceError, Reason, Refused, SetupError
+from fedgpt2.miner.feedback import FeedbackState
 from fedgpt2.miner.kept_states import KeptStates
-from fedgpt2.miner.local_state import LocalState
 from fedgpt2.miner.orders import answer_codec
 from fedgpt2.model.hardware import check_alive, first_line, select
 from fedgpt2.model.network import Network, build_network
@@ -56,7 +56,7 @@ class AnswerEncoder(Protocol):
 class HonestEncoder:
     """Encodes the gradient on its device, with the order's codec. On a CPU, fp32 is sent without a copy."""
 
-    def __init__(self, local: LocalState | None = None, answers: SharedAnswers | None = None) -> None:
+    def __init__(self, local: FeedbackState | None = None, answers: SharedAnswers | None = None) -> None:
         """`local`: the state with the residual; pass the same object to `Trainer`.
 
         `answers` shares the results with validators on this machine.
@@ -89,7 +89,7 @@ class HonestEncoder:
             local.save(order)
         return describe(order, work_id, result, blob.ref), blob
 
-    def _state_for(self, order: Order, codec: Codec) -> LocalState | None:
+    def _state_for(self, order: Order, codec: Codec) -> FeedbackState | None:
         """Return the state before the order's round; None if the answer needs no error feedback."""
         algorithm = algorithm_of_order(order)
         if self._local is None or algorithm.keeps_optimizer:
@@ -136,7 +136,7 @@ class Trainer:
 
     device: torch.device
     strategy: Strategy
-    local: LocalState | None = None
+    local: FeedbackState | None = None
     writes_log: bool = False  # whether the miner offers a work log
     model: KeptModel = field(default_factory=KeptModel)
     states: KeptStates = field(default_factory=KeptStates)  # of the steps that the logs of its answers name

@@ -12,13 +12,13 @@ import pytest
 import torch
 from bittensor_core import Keypair
 
+from fedgpt2.compat.algorithms.local_state import LocalState
 from fedgpt2.config import Axon, Limits, MinerConfig, MinerLimits
 from fedgpt2.event_loop import Stop
 from fedgpt2.miner.ahead import WorkAhead
 from fedgpt2.miner.corpus import MinerCorpus
 from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal
-from fedgpt2.miner.local_state import LocalState
 from fedgpt2.miner.program import serve
 from fedgpt2.miner.work import HonestEncoder, Trainer
 from fedgpt2.network.link.base import Traffic

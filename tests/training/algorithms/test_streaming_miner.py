@@ -9,11 +9,11 @@ import pytest
 import torch
 from msgspec import structs
 
+from fedgpt2.compat.algorithms.local_state import LocalState
 from fedgpt2.config import Model, Optimizer, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.errors import ProtocolError
 from fedgpt2.miner.core import HeadStart, TrainingCore
-from fedgpt2.miner.local_state import LocalState
 from fedgpt2.miner.work import HonestEncoder, Trainer
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.network.link.base import ConnectedMiner

@@ -4,9 +4,10 @@ import re
 from collections.abc import Sequence
 from statistics import fmean
 
-from fedgpt2.data.formats import former_layouts, layouts
+from fedgpt2.data.formats import layouts
 from fedgpt2.data.formats.base import AS_TEXT, OpenFile
 from fedgpt2.data.formats.cells import Columns
+from fedgpt2.data.formats.frozen import FROZEN_LAYOUTS, FrozenLayout, FrozenTurns
 from fedgpt2.errors import Remedy, UnreadableTextError
 
 __all__ = ["SAMPLE_ROWS", "USUAL_NAMES", "AnyLayout", "AnyTurns", "choose_column", "find_layout"]
@@ -22,8 +23,8 @@ _ANSWERING = {*layouts.ANSWERS, "a", "answers", "reply", "summary", "antwort", "
 _GOOD = {"chosen", "preferred", "accepted", "good", "better", "best", "correct", "positive", "winner"}
 _BAD = {"rejected", "reject", "dispreferred", "bad", "worse", "worst", "wrong", "incorrect", "negative", "loser"}
 
-AnyLayout = layouts.Layout | former_layouts.Layout
-AnyTurns = layouts.Turns | former_layouts.Turns
+AnyLayout = layouts.Layout | FrozenLayout
+AnyTurns = layouts.Turns | FrozenTurns
 
 
 def find_layout(file: OpenFile, columns: Columns) -> AnyLayout | AnyTurns | None:
@@ -31,7 +32,7 @@ def find_layout(file: OpenFile, columns: Columns) -> AnyLayout | AnyTurns | None
 
     It is told to `file`.
     """
-    known = layouts if file.rules.whole else former_layouts
+    known = layouts if file.rules.whole else FROZEN_LAYOUTS["3"]
     layout: AnyLayout | AnyTurns | None
     if file.config.column:
         layout = known.named_layout(file.config.column, columns)

@@ -24,8 +24,8 @@ from fedgpt2.config import SimulationConfig
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.errors import MinerFault, PeerError, Reason, Refused
 from fedgpt2.event_loop import off_loop
+from fedgpt2.miner.feedback import FEEDBACK_STATES
 from fedgpt2.miner.kept_states import KeptStates
-from fedgpt2.miner.local_state import LocalState
 from fedgpt2.miner.work import ComputeResult, KeptModel, Trainer
 from fedgpt2.model.network import Network, build_network
 from fedgpt2.model.state import FlatState
@@ -124,7 +124,7 @@ class SimulatedMiners:
 
     def _trainer(self, owner: str) -> Trainer:
         folder = Path(self.config.run.dir) / "miners" / owner if self.config.run.dir else None
-        local = LocalState(folder, self.device, partial(ServerOptimizer, self.config.optimizer))
+        local = FEEDBACK_STATES["local"](folder, self.device, partial(ServerOptimizer, self.config.optimizer))
         # miners that compute at the same time may have different weights
         return Trainer(self.device, self._strategy, local, model=self._model if self._parallel == 1 else KeptModel())
 

@@ -21,9 +21,9 @@ from pathlib import Path
 
 import torch
 
+from fedgpt2.compat.algorithms.saved_states import RecentStates, SavedStates, run_name
 from fedgpt2.config import Optimizer
 from fedgpt2.errors import RunDirectoryError
-from fedgpt2.miner.saved_states import RecentStates, SavedStates, run_name
 from fedgpt2.model.state import FlatState
 from fedgpt2.model_spec import ModelSpec
 from fedgpt2.protocol.messages import Order, Receipt

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import msgspec
 
 from fedgpt2.data.formats.cells import Columns, Record, parsed
+from fedgpt2.data.formats.frozen import FrozenLayout, FrozenTurns
 from fedgpt2.model.chat.template import Conversation, Message
 
 __all__ = ["Layout", "Turns", "layout_of", "named_layout", "turns_of"]
@@ -29,7 +30,7 @@ _BETWEEN = "\n\n"  # an instruction and its input
 
 
 @dataclass(frozen=True)
-class Layout:
+class Layout(FrozenLayout):
     """Each record is a conversation. A column holds the text of one message, or a list of messages."""
 
     roles: tuple[tuple[str, str], ...]  # each column, in order, with the role of its text
@@ -61,7 +62,7 @@ class Layout:
 
 
 @dataclass(frozen=True)
-class Turns:
+class Turns(FrozenTurns):
     """Each record is one message."""
 
     speaker: str
