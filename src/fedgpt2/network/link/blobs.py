@@ -36,7 +36,7 @@ _FAST_SECONDS = 0.1  # a link is fast if it sends a slice within this time
 _READ_BYTES = 4 << 20  # maximum per read, so that other connections are served and hashing keeps up
 _HASH_BYTES = 4 << 20  # minimum hashed at a time: enough to be worth a call in a thread, few enough for the CPU's cache
 _INLINE_BYTES = 1 << 20  # so few are hashed on the event loop, in 0.2 ms: a call in a thread would take as long
-_CACHED_BYTES = 1 << 20  # copied at a time, so that they are hashed while the CPU's cache still holds them
+_CACHED_BYTES = 1 << 20  # copied at a time for each thread, which hashes them while the CPU's cache holds them
 
 Progress = Callable[[], None]
 
@@ -137,8 +137,8 @@ class Incoming:
         self.rest()[: view.nbytes] = view
         self.filled(view.nbytes)
 
-    async def copy(self, header: bytes, data: memoryview) -> None:
-        """Receive the whole blob from memory that may change meanwhile; the digest is that of the copy.
+    async def copy(self, header: bytes, data: memoryview, threads: int = 1) -> None:
+        """Receive the whole blob from memory that may change meanwhile, and hash the copy in so many `threads`.
 
         Raises ProtocolError as `feed` does, and NetworkError(cut_off) if a newer connection takes over.
         """
@@ -151,7 +151,7 @@ class Incoming:
         self.restart()  # until the copy is complete, another connection must begin anew
         if not fits:
             raise ProtocolError(f"{len(header) + data.nbytes} bytes, not {self.ref.length}", Reason.WRONG_LENGTH)
-        hashing = _Hash(header, target)
+        hashing = _Hash(header, target, threads)
         try:
             await off_loop(self._copy_slices, connection, data, target, hashing)
         except asyncio.CancelledError:
@@ -168,8 +168,9 @@ class Incoming:
     def _copy_slices(self, connection: int, data: memoryview, target: memoryview, hashing: "_Hash") -> None:
         source = np.frombuffer(data, np.uint8)
         copied = np.frombuffer(target, np.uint8)
-        for start in range(0, len(source), _CACHED_BYTES):
-            end = min(start + _CACHED_BYTES, len(source))
+        size = hashing.threads * _CACHED_BYTES
+        for start in range(0, len(source), size):
+            end = min(start + size, len(source))
             with self._copying:
                 if not self.is_latest(connection):
                     return
@@ -228,8 +229,9 @@ class Incoming:
 class _Hash:
     """Computes BLAKE3 of a header and a buffer while the buffer is filled, in a thread, one segment at a time."""
 
-    def __init__(self, header: bytes, data: memoryview) -> None:
-        self._blake = blake3(header)
+    def __init__(self, header: bytes, data: memoryview, threads: int = 1) -> None:
+        self.threads = threads
+        self._blake = blake3(header, max_threads=threads)
         self._data = data
         self._hashed = 0
         self._running: asyncio.Future[object] | None = None

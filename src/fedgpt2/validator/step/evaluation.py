@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedgpt2.batch import Batch, BatchLike
+from fedgpt2.config import Gradient
 from fedgpt2.errors import SetupError, printable
 from fedgpt2.model.factors import Factors, token_factors
 from fedgpt2.model.hardware import native_precision
@@ -30,7 +31,7 @@ from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.training.state.versions import WeightVersions
 from fedgpt2.types import ModelShape
-from fedgpt2.validator.step.device_memory import free_bytes
+from fedgpt2.validator.step.device_memory import free_bytes, working_bytes
 
 __all__ = ["Evaluation", "diverged", "noise", "part_sizes"]
 
@@ -39,7 +40,7 @@ _LOGGER = logging.getLogger(__name__)
 _LOSS_TOKENS = 4096  # tokens per forward pass
 _SAMPLE_TOKENS = 40
 _QUESTION_CHARACTERS = 200  # of the end of a question that a sample shows
-_GRADIENT_TOKENS = 1024  # tokens per forward and backward pass; more would raise the validator's peak memory
+_GRADIENT_TOKENS = 1024  # tokens per forward and backward pass for which the estimates of memory allow
 _MAX_PARTS = 16  # each costs a product with the output head
 _STANDARD_ERRORS = 2.0
 
@@ -79,7 +80,8 @@ class Evaluation:
         with self._measuring:
             model = self.network(weights)
             measure = partial(mean_loss, model, batch, micro_batch=_micro_batch(batch))
-            return without_overflow(measure, measure_precision(model, batch, self.loss_precision).precision)
+            precision = "fp32" if model is self._on_host else self.loss_precision
+            return without_overflow(measure, measure_precision(model, batch, precision).precision)
 
     @one_at_a_time()
     def parts_of(self, weights: FlatState, batch: Batch) -> tuple[float, ...]:
@@ -133,7 +135,7 @@ class Evaluation:
         if finding.notice() and not self._has_warned:
             self._has_warned = True
             _LOGGER.warning("in checks, %s", finding.notice())
-        exact = Exact(max(1, _GRADIENT_TOKENS // (batch.seq_len + 1)), finding.precision)
+        exact = Exact(_gradient_windows(model, batch.seq_len), finding.precision)
         exact(model, windows, out=self.scratch, stop=threading.Event())
         return self.scratch.flat
 
@@ -154,6 +156,16 @@ class Evaluation:
 
 def _micro_batch(batch: Batch) -> int:
     return max(1, _LOSS_TOKENS // (batch.seq_len + 1))
+
+
+def _gradient_windows(model: Network, seq_len: int) -> int:
+    """Return the sequences in a pass of an audit: on a GPU with memory to spare, as many as in a miner's."""
+    least = max(1, _GRADIENT_TOKENS // (seq_len + 1))
+    if model.device.type != "cuda" or model.shape.lora:  # a host's passes through a shared base need that memory
+        return least
+    spare = (free_bytes(model.device) - working_bytes(model.shape, seq_len)) // 3  # the rest would hold a miner
+    fitting = spare // (seq_len * model.shape.spec().activation_bytes)
+    return max(least, min(fitting, Gradient().micro_batch))
 
 
 def _first_exchange(batch: Batch | None) -> tuple[list[int], list[int]]:

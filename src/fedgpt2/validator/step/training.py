@@ -92,8 +92,7 @@ class Training:
         whole = codec.get(config.codec.state, "state")
         may_be_rounded = is_compact or may_stream(config)
         self.versions = WeightVersions(weights, whole, self._update_codec(), others, compact=may_be_rounded)
-        # training waits for the evaluations of direct rounds and of a shared base, and fp32 is slow on a GPU
-        precision = gradient_precision(device) if (direct or shape.lora) and device.type == "cuda" else "fp32"
+        precision = gradient_precision(device) if device.type == "cuda" else "fp32"
         self.evaluation = Evaluation(self.versions, shape, precision)
         self.best = BestWeights(self.versions, self.average, self.evaluation) if "best" in needed else None
         self.aggregate = weights.empty_like() if "aggregate" in needed else self.evaluation.scratch

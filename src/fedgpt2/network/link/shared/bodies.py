@@ -1,5 +1,6 @@
 """Write encoded tensors to a shared segment, and copy them out of one."""
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -18,6 +19,7 @@ from fedgpt2.types import Schema
 
 __all__ = ["SharedBody", "SharedScratch", "fallback_line"]
 
+_HASH_THREADS = 8  # More would wait for the memory.
 _HEADER_ROOM = 1 << 20  # bytes behind the data; a longer header makes the body travel over HTTP
 
 
@@ -52,12 +54,14 @@ class SharedBody:
         """Check that the header describes the tensors of `schema` in `codec`. Raises ProtocolError."""
         return codec.open(without_log(self.header[PREFIX:]), schema, self.body.data_bytes)
 
-    async def copy_to(self, incoming: Incoming) -> Blob:
+    async def copy_to(self, incoming: Incoming, at_once: int = 1) -> Blob:
         """Receive the body as from a socket; the result is a private copy with the right digest.
 
+        `at_once`: the number of such copies that share the cores.
         Raises the errors of `Incoming.copy` and `Incoming.finish`.
         """
-        await incoming.copy(self.header, self.data)
+        threads = min(math.ceil(torch.get_num_threads() / at_once), _HASH_THREADS)
+        await incoming.copy(self.header, self.data, threads)
         return await incoming.finish()
 
 

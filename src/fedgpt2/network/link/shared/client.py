@@ -115,7 +115,7 @@ class SharedClient:
         if (shared := self.gradient(work_id)) is None:
             return None
         try:
-            blob = await shared.copy_to(incoming)
+            blob = await shared.copy_to(incoming, at_once=len(self._memory.clients))
         except PeerError:
             self._memory.say_once(f"port {self._port}: a shared gradient was not the signed one; asking over HTTP")
             self._gradients.clear()

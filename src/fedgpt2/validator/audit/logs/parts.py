@@ -1,4 +1,8 @@
-"""Divide an order into the parts of its work log. Small parts make checks cheap, and large ones the miner's passes."""
+"""Divide an order into the parts of its work log.
+
+A check recomputes two parts, so small parts save the validator's time. But a miner must end a micro-batch and sketch
+its gradient after each part, so large parts save the miner's.
+"""
 
 import math
 from typing import Any
@@ -13,7 +17,7 @@ from fedgpt2.training.algorithms import algorithm_of_order
 __all__ = ["asking_for_log", "part_windows"]
 
 _PARTS = 8  # of an order whose parts would then have between `_TOKENS`
-_TOKENS = (128, 4096)  # below the first, a pass is mostly overhead; the second fills a GPU
+_TOKENS = (128, 8192)  # Below the first, a pass is mostly overhead. The second is the usual micro-batch of a GPU.
 _FRIEND_TOKENS = 1024  # Shorter passes cost a CPU a tenth to a fifth more for each token.
 _UPLOAD = 0.05  # most bytes of a log with more than `_PARTS`, as a share of the answer's
 
