@@ -3,6 +3,8 @@
 kind      cuda or mps
 real      use this machine's GPU, not the emulator
 memory    bytes that the program may use on it
+card      a folder; the programs with the same one share that memory
+shapes    the emulated GPU computes only shapes, so that a large model takes little time
 broken    the round in which a miner's GPU fails for good; 0: before the first order
 wrong     the emulated GPU computes wrong numbers
 drawing   a validator draws a step of every streaming answer for an exact check
@@ -18,6 +20,8 @@ from pathlib import Path
 
 import torch
 
+from benchmarks.gpus import busy_device
+from benchmarks.gpus.paced import pass_audits
 from fedgpt2.cli.main import main as fedgpt2
 from fedgpt2.miner.job import Job
 from fedgpt2.model import gpt2
@@ -34,7 +38,11 @@ def main(argv):
     if not gpu["real"]:
         if argv[0] in ("train", "evaluate", "sample"):  # peft would import it later, and it would then look for CUDA
             importlib.import_module("bitsandbytes")
-        second_device.install(kind=gpu["kind"], memory=gpu.get("memory"))
+        if gpu.get("shapes"):
+            busy_device.install()
+            pass_audits()
+        second_device.install(kind=gpu["kind"], memory=gpu.get("memory"), numbers=not gpu.get("shapes"))
+        second_device.state.card = gpu.get("card") and Path(gpu["card"])
         _label_rounds()
         evaluation._SAMPLE_TOKENS = 2
         background._Running = _TrialWithoutTriton

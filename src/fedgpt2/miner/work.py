@@ -155,6 +155,9 @@ class Trainer:
                 yield
         except (MemoryError, RuntimeError) as error:  # torch raises RuntimeError if a device is out of memory
             check_alive(self.device)
+            if isinstance(error, torch.OutOfMemoryError):
+                remedy = "give this miner another --device, or move what shares the GPU, such as a validator"
+                raise Refused(Reason.COMPUTE_FAILED, f"{self.device} is out of memory: {remedy}") from error
             raise Refused(Reason.COMPUTE_FAILED, f"{type(error).__name__}: {first_line(error)}") from error
 
     def model_with(self, shape: ModelShape, weights: FlatState) -> Network:

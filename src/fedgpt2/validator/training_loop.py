@@ -23,12 +23,15 @@ from fedgpt2.validator.exact_checks import await_uploads, pull_states
 from fedgpt2.validator.judging import is_evaluated
 from fedgpt2.validator.leading import Judged
 from fedgpt2.validator.miners.outage import FIRST_PAUSE, NoGradientError, NoQuorumError, Outage, attempt_after_refusal
+from fedgpt2.validator.miners.ports import addresses_of
 from fedgpt2.validator.plan.schedule import Position, is_over, stops_early
+from fedgpt2.validator.ranking.verified.account import PROBATION
 from fedgpt2.validator.round import judge_round, lead_round, take_step
 from fedgpt2.validator.round_state import PendingRound, RoundState
 from fedgpt2.validator.run.notices import Watch, rate_notice, stalled_notice
 from fedgpt2.validator.step.best import has_stalled
 from fedgpt2.validator.step.checkpoint_state import Best
+from fedgpt2.validator.step.sharing import has_room_for_miner, reserve_memory
 from fedgpt2.validator.step.update import SkipReason
 
 __all__ = ["run_rounds"]
@@ -57,6 +60,8 @@ async def run_rounds(
     rounds.has_stalled = has_stalled(_best(ctx), ctx.config.run.patience)
     _recall_names(await off_loop(ctx.directory.ledger.names), observer)
     _announce(ctx, done, observer)
+    if _may_share_gpu(ctx):
+        await off_loop(reserve_memory, ctx.training, len(addresses_of(ctx.config)))
     pull_states(ctx)
     saying = asyncio.create_task(_say_stopping(ctx, observer))
     try:
@@ -156,7 +161,7 @@ class _Rounds:
         self.attempt = await _raised(ctx, attempt_after_refusal(record.attempt)) if is_stale else record.attempt
         self.is_over = is_over(ctx.config, pending.position)
         self.number += 1
-        self.judged = asyncio.create_task(_judge(ctx, pending, self.watch))
+        self.judged = asyncio.create_task(_judge(ctx, pending, self.watch, self.observer))
         return self.judged
 
     async def _checked_round(self, outage: Outage) -> PendingRound:
@@ -271,13 +276,31 @@ async def _raised(ctx: RunContext, attempt: int) -> int:
     return attempt
 
 
-async def _judge(ctx: RunContext, pending: PendingRound, watch: Watch) -> RoundRecord:
+async def _judge(ctx: RunContext, pending: PendingRound, watch: Watch, observer: Observer) -> RoundRecord:
     """Do the rest of a round (ranking, evaluation, commit), and report it."""
     pending.now.begin_judgement(overlap=ctx.config.round.overlap)
     record = await pending.commit()
     watch.round_done(record)
     await off_loop(trim_heap_if_due, record.round)
+    if record.round == PROBATION:  # by now, the miners that began with the run have taken their memory
+        await _suggest_sharing(ctx, observer)
     return record
+
+
+def _may_share_gpu(ctx: RunContext) -> bool:
+    """Whether the validator has a GPU, and lists only miners on its machine. `train` places its miners itself."""
+    if ctx.training.weights.device.type != "cuda" or ctx.directory.direct or ctx.config.axons.own or not ctx.timed:
+        return False
+    return bool(ctx.config.axons.addresses) and all(address.loopback for address in addresses_of(ctx.config))
+
+
+async def _suggest_sharing(ctx: RunContext, observer: Observer) -> None:
+    device = ctx.training.weights.device
+    if _may_share_gpu(ctx) and await off_loop(has_room_for_miner, ctx.config, device):
+        observer.notice(
+            f"{device} has room for a miner too: start a further one with --device {device}, on a port of --axons; "
+            "sharing a GPU is untested on a real card"
+        )
 
 
 def _announce(ctx: RunContext, done: int, observer: Observer) -> None:

@@ -15,7 +15,7 @@ from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.config.conditions import may_share_memory
 from fedgpt2.errors import DeviceError, SetupError
 from fedgpt2.model.families.spec import is_of_library, require_library
-from fedgpt2.model.hardware import physical_memory
+from fedgpt2.model.hardware import physical_memory, total_memory
 from fedgpt2.model.lora.frozen import base_dtype
 from fedgpt2.model.lora.memory import base_bytes, pass_bytes
 from fedgpt2.model.lora.network import fit_on_cpu, logit_tokens
@@ -256,8 +256,10 @@ def check_device(config: ValidatorConfig, device: torch.device, miners: int) -> 
     needed = fitting_bytes(config, free)
     if needed > free:
         unranked = fitting_bytes(replace(config, ranking=replace(config.ranking, rule="off")), free) <= free
+        crowded = "stop what shares it, such as a miner, or " if needed <= total_memory(device) else ""
         raise DeviceError(
-            f"this run needs {volume(needed)} of memory on {device}, {volume(free)} are free: use a GPU with more, "
+            f"this run needs {volume(needed)} of memory on {device}, {volume(free)} are free: "
+            f"{crowded}use a GPU with more, "
             f"{'--ranking.rule off, ' if unranked else ''}--device cpu, or for a new run a smaller --model.preset"
             + memory_advice(config, lambda other: fitting_bytes(other, free))
         )
