@@ -1,29 +1,35 @@
 """Run a program on the GPU of `busy_device.py`, and write events to a file; `busy.py` starts this.
 
-    python -m benchmarks.gpus.busy_program EVENTS ROUNDS validator FLAGS    ROUNDS at each stage of the batch schedule
-    python -m benchmarks.gpus.busy_program EVENTS SPEED miner FLAGS         SPEED in tokens a second
-    python -m benchmarks.gpus.busy_program EVENTS 0 bare MODEL              a step of a plain loop, for its memory
+    python -m benchmarks.gpus.busy_program SETUP validator FLAGS
+    python -m benchmarks.gpus.busy_program SETUP miner FLAGS
+    python -m benchmarks.gpus.busy_program SETUP bare MODEL      a step of a plain loop, for its memory and its passes
 
-Validator and miner are the real programs. A miner's gradient is replaced by a pause of its tokens divided by SPEED,
-and a thread that has given the device other work sleeps for as long as an A100 would take.
+SETUP is a `Setup` as JSON.
+
+Validator and miner are the real programs. A miner's gradient is replaced by a pause of its tokens divided by its
+speed, and a thread that has given the device other work sleeps for as long as an A100 would take.
 """
 
 import json
+import math
 import os
 import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
 import torch
+from blake3 import blake3
 from tests.gpu import second_device
 
 from benchmarks.gpus import busy_device
-from benchmarks.gpus.busy_report import STAGES, proportional_bytes, stage_of
+from benchmarks.gpus.busy_meter import Meter
+from benchmarks.gpus.busy_report import STAGES, Setup, proportional_bytes, stage_of
 from benchmarks.gpus.paced import pass_audits
 from fedgpt2.batch import Batch
 from fedgpt2.cli.main import main as fedgpt2
@@ -34,15 +40,18 @@ from fedgpt2.miner import core
 from fedgpt2.miner.work import HonestEncoder
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.model.state import FlatState
+from fedgpt2.network.link import blobs
 from fedgpt2.network.link.shared.answers import SharedAnswers
+from fedgpt2.protocol import tensors
 from fedgpt2.system.launch.process import exit_process
 from fedgpt2.system.storage import checkpoints
 from fedgpt2.training.gradient import strategy
 from fedgpt2.training.gradient.sketch import Sketcher
 from fedgpt2.training.gradient.strategy import Exact, Result, check_stop
 from fedgpt2.training.optim.flat import FlatOptimizer
-from fedgpt2.training.state import versions
 from fedgpt2.validator import judging, leading, ordering, speculation
+from fedgpt2.validator.aggregation import gram, history, rules
+from fedgpt2.validator.audit import meters
 from fedgpt2.validator.plan import gradient_orders
 from fedgpt2.validator.plan.round_plan import Request
 from fedgpt2.validator.plan.supply import Supply
@@ -52,104 +61,16 @@ from fedgpt2.validator.run.directory import RunDirectory
 from fedgpt2.validator.step.evaluation import Evaluation
 
 _EVALUATED = 2  # the only round with an evaluation; the report adds as many as the whole run has
-
-
-class Meter:
-    """Writes the events of a process, each with the readings of these clocks in seconds.
-
-    time      the monotonic clock, which all processes share
-    thread    the CPU time of the calling thread and of the event loop, plus the device's time for that thread
-    process   the CPU time of all threads but those that read text ahead, plus the device's time
-    device    the device's time alone
-    reading   the CPU time of the threads that read and tokenise text for later rounds
-
-    CPU times leave out the emulator's own time.
-    """
-
-    def __init__(self, events: Path) -> None:
-        self._events = events
-        self._loop_clock = time.pthread_getcpuclockid(threading.get_ident())
-        self._corrections: dict[int, float] = {}  # by thread: the device's time less the emulator's
-        self._device_seconds = 0.0
-        self._readers: set[int] = set()  # the CPU clocks of the threads that read text ahead
-        self._read_seconds = 0.0  # of those that have ended
-        self._lock = threading.Lock()
-
-    def reading(self, function: Callable[..., None]) -> Callable[..., None]:
-        """Return `function`, the whole life of a thread, whose CPU time now counts as reading."""
-
-        def call(*args: object) -> None:
-            clock = time.pthread_getcpuclockid(threading.get_ident())
-            with self._lock:
-                self._readers.add(clock)
-            try:
-                function(*args)
-            finally:
-                with self._lock:
-                    self._readers.remove(clock)
-                    self._read_seconds += time.thread_time()
-
-        return call
-
-    def paced(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        """Return `function`, which now counts its work on the device, and waits for it."""
-
-        def call(*args: object, **kwargs: object) -> object:
-            with busy_device.label(str(threading.get_ident())):
-                result = function(*args, **kwargs)
-                self.wait_for_device()
-                return result
-
-        return call
-
-    def wait_for_device(self) -> None:
-        """Sleep until an A100 would have done the work that this thread has counted since the last call."""
-        thread = threading.get_ident()
-        counts = busy_device.take_counts(str(thread))
-        seconds = busy_device.seconds_on_a100(counts) - counts["overhead"]
-        self._corrections[thread] = self._corrections.get(thread, 0.0) + seconds
-        with self._lock:
-            self._device_seconds += seconds + counts["overhead"]
-        if seconds > 0:
-            time.sleep(seconds)
-
-    def clocks(self) -> dict[str, float]:
-        """Read the clocks, once the device has done this thread's work."""
-        self.wait_for_device()
-        corrections = self._corrections.copy()
-        with self._lock:
-            reading = self._read_seconds + sum(map(time.clock_gettime, self._readers))
-        return {
-            "time": time.monotonic(),
-            "thread": time.thread_time() + time.clock_gettime(self._loop_clock) + corrections[threading.get_ident()],
-            "process": time.process_time() + sum(corrections.values()) - reading,
-            "device": self._device_seconds,
-            "reading": reading,
-        }
-
-    def write(self, event: str, **values: object) -> None:
-        """Write an event."""
-        line = {"event": event, **self.clocks(), "device_bytes": second_device.state.peak, **values}
-        with self._events.open("a") as file:
-            file.write(json.dumps(line) + "\n")
-
-    def timed(self, function: Callable[..., Any], event: str) -> Callable[..., Any]:
-        """Return `function`, which now writes the events "EVENT begins" and "EVENT ends"."""
-
-        def call(*args: object, **kwargs: object) -> object:
-            self.write(f"{event} begins")
-            result = function(*args, **kwargs)
-            self.write(f"{event} ends")
-            return result
-
-        return call
+_BUSY = Path("busy")  # has the seconds for which the validator has used its GPU beside the miner's last gradient
+_PARALLEL_BYTES = 1 << 20  # Fewer are hashed no sooner in several threads.
 
 
 def main() -> int:
     """Run the program until it is told to stop."""
-    events, number, *words = sys.argv[1:]
+    encoded, *words = sys.argv[1:]
+    setup = Setup(**json.loads(encoded))
     busy_device.install(time.thread_time)
-    meter = Meter(Path(events))
+    meter = Meter(Path(f"{setup.name}.events"))
     if words[0] == "bare":
         bare_loop(words[1], meter)
         return 0
@@ -157,20 +78,69 @@ def main() -> int:
     Threads.run = lambda self, function, *args, **kwargs: run(self, meter.paced(function), *args, **kwargs)
     Prefetcher._work = meter.reading(Prefetcher._work)
     spare_the_emulator()
+    hash_in_parallel(setup, meter)
     if words[0] == "miner":
-        watch_miner(float(number), meter)
+        watch_miner(setup, meter)
     else:
         pass_audits()
-        versions._DIGEST_THREADS = (1, 1)  # as on one core
-        skip_through_schedule(int(number))
+        meters.covered_chance = lambda *_: 0.0  # it raises the chance of an audit only in the first 20 rounds of a run
+        skip_through_schedule(setup.rounds)
         watch_validator(meter)
-        # the planner chooses the batch by the times that the validator would have with a core of its own
+        if setup.is_sharing:
+            share_gpu(meter)
+        # the planner chooses the batch by the times that the validator would have on that server
         speculation.time = SimpleNamespace(monotonic=lambda: meter.clocks()["process"])
     return fedgpt2(words)
 
 
+def hash_in_parallel(setup: Setup, meter: Meter) -> None:
+    """Divide the time of digests and of shared gradients' copies among the threads that the program would use."""
+
+    class Hasher:
+        def __init__(self, cores: float, first: bytes = b"", *, max_threads: int = 1) -> None:
+            self._blake = blake3(first)
+            self._parallel = meter.in_parallel(self._blake.update, min(max_threads, cores))
+            self.hexdigest = self._blake.hexdigest
+            self.reset = self._blake.reset
+
+        def update(self, data: bytes | memoryview) -> object:
+            return self._blake.update(data) if len(data) < _PARALLEL_BYTES else self._parallel(data)
+
+    at_once = min(setup.copies, setup.cores)
+    torch.get_num_threads = lambda: math.ceil(setup.cores)
+    tensors.blake3 = partial(Hasher, setup.cores)
+    blobs.blake3 = partial(Hasher, setup.cores / at_once)
+    blobs.Incoming._copy_slices = meter.in_parallel(blobs.Incoming._copy_slices, at_once)
+
+
+def share_gpu(meter: Meter) -> None:
+    """Let the validator take turns with a miner on its GPU, except for the candidate, for which the miner waits."""
+    candidate = leading.candidate_weights
+    ended = math.inf
+
+    def alone(*args: object, **kwargs: object) -> object:
+        nonlocal ended
+        written = _BUSY.with_suffix(".new")
+        written.write_text(str(max(0.0, meter.clocks()["device"] - ended)))
+        written.replace(_BUSY)
+        meter.is_sharing = False
+        weights = candidate(*args, **kwargs)
+        ended = meter.clocks()["device"]
+        meter.is_sharing = True
+        return weights
+
+    leading.candidate_weights = alone
+
+
 def spare_the_emulator() -> None:
-    """Count the work of passes, sketches and optimizer steps once for each size."""
+    """Count the work of functions that only launch kernels once for each size.
+
+    The emulator cannot time all of its own work, so each operation would otherwise charge the host some 30 µs.
+    """
+    for module, name in ((history, "_project_dense"), (gram, "_centred_products"), (rules, "_dense_sum")):
+        setattr(module, name, busy_device.counted_once(getattr(module, name), lambda rows, *_: len(rows)))
+    products = busy_device.counted_once(gram.inner_products, lambda rows, count, *_, **__: (len(rows), count))
+    gram.inner_products = lambda *args, **kwargs: products(*args, **kwargs).copy()
     Evaluation.loss_of = busy_device.counted_once(
         Evaluation.loss_of, lambda _self, _weights, windows: Batch.of(windows).tokens.shape
     )
@@ -183,12 +153,12 @@ def spare_the_emulator() -> None:
     Sketcher.__call__ = lambda self, gradient: (first if self._signs is None else further)(self, gradient)
 
 
-def watch_miner(speed: float, meter: Meter) -> None:
-    """Make a gradient take the time of `speed` tokens a second, and that of its work log on top."""
+def watch_miner(setup: Setup, meter: Meter) -> None:
+    """Make a gradient take the time of its tokens, of short passes, of its work log, and of a validator on its GPU."""
     paused = 0.0
 
     def sketched(
-        _self: Exact,
+        self: Exact,
         _model: object,
         pieces: Sequence[Batch],
         sketcher: Sketcher,
@@ -198,13 +168,18 @@ def watch_miner(speed: float, meter: Meter) -> None:
     ) -> tuple[Result, torch.Tensor]:
         nonlocal paused
         tokens = sum(piece.n_tokens for piece in pieces)
+        shares = [len(piece) / self.micro_batch for piece in pieces]
+        further_passes = sum(map(math.ceil, shares)) - sum(shares)
+        seconds = tokens / setup.speed + further_passes * setup.pass_seconds
+        if setup.is_sharing and _BUSY.exists():
+            seconds += float(_BUSY.read_text())
         meter.write("gradient begins")
-        stop.wait(tokens / speed)
-        paused += tokens / speed
+        stop.wait(seconds)
+        paused += seconds
         check_stop(stop)
         sketches = torch.stack([sketcher(out.flat) for _ in pieces])
         busy_device.set_first_value(out.flat, distinct(os.getpid() * 256 + int(time.monotonic() * 10) % 256))
-        meter.write("gradient ends", seconds=tokens / speed)
+        meter.write("gradient ends", seconds=seconds)
         return Result(1.0, tokens), sketches
 
     def encoded(self: HonestEncoder, order: Any, *args: object) -> object:  # noqa: ANN401
@@ -215,7 +190,7 @@ def watch_miner(speed: float, meter: Meter) -> None:
     encode = HonestEncoder.encode
     HonestEncoder.encode = encoded
     Exact.sketched = sketched
-    # the miner reports the seconds that it would need with a core of its own
+    # the miner reports the seconds that it would need on that server
     core.time = SimpleNamespace(monotonic=lambda: meter.clocks()["thread"] + paused)
     SharedAnswers.announce = meter.timed(SharedAnswers.announce, "announcement")
 
@@ -274,7 +249,7 @@ def watch_validator(meter: Meter) -> None:
 
 
 def bare_loop(preset: str, meter: Meter) -> None:
-    """Take a step with a miner's micro-batch and Muon, and write the memory that it took."""
+    """Take a step with a miner's micro-batch and Muon, and write its memory and the cost of one more pass."""
     shape = Model(preset).shape
     weights = random_weights(shape, 0).to(torch.device("cuda:0"))
     gradient = weights.empty_like()
@@ -286,7 +261,16 @@ def bare_loop(preset: str, meter: Meter) -> None:
     exact(model, windows, out=gradient, stop=threading.Event())
     activations = second_device.state.peak - lasting
     optimizer.update(gradient, 0.001)
-    meter.write("bare", activation_bytes=activations, host_bytes=proportional_bytes(os.getpid()))
+
+    def seconds(micro_batch: int) -> float:
+        with busy_device.label("pass"):
+            Exact(micro_batch, "bf16")(model, windows, out=gradient, stop=threading.Event())
+        return busy_device.seconds_on_a100(busy_device.take_counts("pass"))
+
+    pass_seconds = seconds(len(windows) // 2) - seconds(len(windows))
+    meter.write(
+        "bare", pass_seconds=pass_seconds, activation_bytes=activations, host_bytes=proportional_bytes(os.getpid())
+    )
 
 
 if __name__ == "__main__":

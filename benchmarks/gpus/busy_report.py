@@ -21,6 +21,7 @@ __all__ = [
     "STAGES",
     "WARM_UP",
     "Round",
+    "Setup",
     "lines",
     "project",
     "proportional_bytes",
@@ -35,6 +36,19 @@ BARE_STEP = 0.03  # seconds of the bare loop's optimizer step
 GOAL = 2_500_000_000  # tokens of the bare loop
 _GRAIN = 5_000_000  # tokens within which the scheduled batch is taken as constant
 WARM_UP = 14  # rounds in which orders grow, buffers are allocated, and new miners are audited every time
+
+
+@dataclass(frozen=True)
+class Setup:
+    """What one program assumes of its machine."""
+
+    name: str  # of its file of events
+    cores: float = 1.0  # that tokenising leaves to it
+    is_sharing: bool = False  # whether its GPU has the validator and a miner
+    copies: int = 1  # that it receives at once
+    rounds: int = 0  # of the validator at each stage
+    speed: float = 0.0  # of a miner, in tokens a second
+    pass_seconds: float = 0.0  # that a miner's pass takes beside the time for its tokens
 
 
 @dataclass(frozen=True)
@@ -80,14 +94,12 @@ class Round:
     computing: tuple[float, ...]  # each miner's gradient
     log: float  # the work log on top of it
     pause: float  # between two gradients of a miner, if the validator keeps up
-    cycle: float  # the work of the busiest process, one thing after the other, without `reading`
+    cycle: float  # the work of the busiest process, in which only hashing is parallel
     speculated: bool
-    host: float = 0.0  # the validator's CPU time alone, without `reading`
-    reading: float = 0.0  # its CPU time for reading text ahead, which may run while it waits
 
     @property
     def seconds(self) -> float:
-        """The round's time with a core for each process."""
+        """The round's time on the server."""
         return max(max(self.computing) + self.log + self.pause, self.cycle)
 
 
@@ -126,10 +138,12 @@ def _round(record: Event, validator: Mapping[str, Event], miners: Sequence[Mappi
     sending = longest(miners, "gradient ends", "announcement ends")
     # a miner whose speculation has failed fetches the order's weights
     speculated = "candidate ends" in validator and all(it["bytes_down"] < it["bytes_up"] / 2 for it in record["miners"])
+    cycle = of_validator + sending
     if speculated:
         candidate = longest([validator], "candidate begins", "candidate ends")
         hashing = longest(miners, "announcement ends", "round")
         pause = sending + max(candidate, hashing) + longest(miners, "start", "gradient begins")
+        cycle += max(0.0, hashing - candidate)
     else:
         pause = of_validator + of_miner - log
     return Round(
@@ -139,19 +153,15 @@ def _round(record: Event, validator: Mapping[str, Event], miners: Sequence[Mappi
         computing=tuple(events["gradient ends"]["seconds"] for events in miners),
         log=log,
         pause=pause,
-        cycle=max(of_validator + sending, of_miner),
+        cycle=max(cycle, of_miner),
         speculated=speculated,
-        host=of_validator - longest([validator], "start", "round", "device"),
-        reading=longest([validator], "start", "round", "reading"),
     )
 
 
 def project(config: ValidatorConfig, stages: Sequence[Sequence[Round]], validator: Sequence[Event]) -> dict[str, Any]:
     """Project the time to the bare loop's loss from the rounds of each stage; `config`: the run's resolved settings."""
     last = {event["event"]: event for event in validator}
-    measured = [each for rounds in stages for each in rounds]
-    reading = sum(each.reading for each in measured) / sum(each.tokens for each in measured)
-    rows = [_stage(config, stage, rounds, reading) for stage, rounds in zip(STAGES, stages, strict=True)]
+    rows = [_stage(config, stage, rounds) for stage, rounds in zip(STAGES, stages, strict=True)]
     bare = sum(row["bare_seconds"] for row in rows)
     evaluation = sum(last[f"{part} ends"]["thread"] - last[f"{part} begins"]["thread"] for part in ("loss", "sample"))
     saving = last["checkpoint"]["time"] - last["checkpoint"]["began"]
@@ -169,12 +179,10 @@ def project(config: ValidatorConfig, stages: Sequence[Sequence[Round]], validato
     return found | {"evaluation_seconds": round(evaluation, 2), "checkpoint_seconds": round(saving, 2), "stages": rows}
 
 
-def _stage(config: ValidatorConfig, stage: Stage, rounds: Sequence[Round], reading: float) -> dict[str, Any]:
-    """Project one stage; `reading`: the validator's CPU seconds for reading a token."""
+def _stage(config: ValidatorConfig, stage: Stage, rounds: Sequence[Round]) -> dict[str, Any]:
     scheduled = stage.batch(config)
     batch = round(fmean(each.tokens for each in rounds))
     tokens = stage.end - stage.start
-    one_core = fmean(each.host for each in rounds) + reading * batch
     # the tokens of the bare loop that a round is worth; a smaller batch than the scheduled one earns no credit
     progress = fmean(each.tokens / token_factor(max(1.0, each.tokens / scheduled)) for each in rounds)
     return {
@@ -185,7 +193,7 @@ def _stage(config: ValidatorConfig, stage: Stage, rounds: Sequence[Round], readi
         "rounds": round(tokens / progress),
         "pause": round(fmean(each.pause for each in rounds), 3),
         "cycle": round(fmean(each.cycle for each in rounds), 3),
-        "cpu": round(max(one_core, fmean(each.seconds for each in rounds)), 3),
+        "cpu": round(fmean(each.seconds for each in rounds), 3),
         "wall": round(fmean(each.wall for each in rounds), 3),
     }
 
@@ -213,7 +221,10 @@ def lines(document: Mapping[str, Any]) -> Iterator[str]:
         seconds = "".join(f"{row[name]:9.3f}" for name in ("pause", "cycle", "cpu", "wall"))
         yield f"{row['until']:13,}{row['scheduled']:11,}{row['batch']:11,}{seconds}"
     yield f"\nOne bare A100 takes {document['bare_hours']} hours. {len(document['speeds'])} miners reach its loss"
-    for clock, name in (("cpu", "with a core for each process"), ("wall", "by this machine's wall time")):
+    for clock, name in (
+        ("cpu", f"with {document['cores']} cores for each program"),
+        ("wall", "by this machine's wall time"),
+    ):
         found = document[clock]
         yield f"  {found['speedup']:.2f} times as soon {name}, with {found['token_factor']:.2f} times the tokens"
     for place, memory in document["memory"].items():

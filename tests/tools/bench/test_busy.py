@@ -3,12 +3,14 @@
 import json
 import subprocess
 import sys
+import time
 from dataclasses import replace
 
 import pytest
 
 from benchmarks import ROOT
 from benchmarks.gpus import busy
+from benchmarks.gpus.busy_meter import Meter
 from benchmarks.gpus.busy_report import A100, STAGES, WARM_UP, Round, project, rounds_of
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.defaults import resolve
@@ -18,7 +20,7 @@ CONFIG = resolve(ValidatorConfig())
 
 def events(*readings):
     """The events of round 2, each a name and the reading of all clocks."""
-    common = {"number": 2, "seconds": 1.0, "device": 0.0, "reading": 0.0}
+    common = {"number": 2, "seconds": 1.0}
     found = [{"event": name, "time": at, "thread": at, "process": at, **common} for name, at in readings]
     return [common | {"event": "round", "number": 1, "time": 0.0, "thread": 0.0, "process": 0.0}, *found]
 
@@ -44,6 +46,22 @@ def test_nothing_overlaps_in_a_round_whose_weights_had_to_be_sent():
 def test_a_round_without_all_gradients_ends_the_benchmark():
     with pytest.raises(SystemExit, match="round 2 lacks a gradient"):
         one_round(status="failed")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="it reads the clock of a thread")
+def test_parallel_work_is_divided_among_its_cores_once(tmp_path, monkeypatch):
+    spent = []
+    for clock in ("thread_time", "process_time"):
+        monkeypatch.setattr(time, clock, lambda: sum(spent))
+    meter = Meter(tmp_path / "events")
+
+    def copy_and_hash():
+        spent.append(1.0)
+        meter.in_parallel(spent.append, 2)(4.0)
+
+    for _ in range(3):
+        meter.in_parallel(copy_and_hash, 3)()
+    assert meter.clocks()["process"] == pytest.approx(1.0 + 4.0 / 2)
 
 
 def projected(multiple, pause, evaluation=0.0, saving=0.0):
@@ -75,8 +93,9 @@ def test_larger_batches_evaluations_and_checkpoints_are_charged():
 
 
 def test_the_claim_is_a_speedup_for_a100s_and_a_share_for_unequal_miners():
-    assert busy.holds({"speeds": [A100] * 2, "cpu": {"speedup": 2.0}})
-    assert not busy.holds({"speeds": [A100] * 4, "cpu": {"speedup": 2.0}})
+    assert busy.holds({"speeds": [A100] * 2, "gpus": 3, "cpu": {"speedup": 2.0}})
+    assert not busy.holds({"speeds": [A100] * 4, "gpus": 5, "cpu": {"speedup": 2.0}})
+    assert not busy.holds({"speeds": [A100] * 3, "gpus": 3, "cpu": {"speedup": 2.0}})
     assert busy.holds({"speeds": [1, 2], "shares": [0.8, 0.9]})
     assert not busy.holds({"speeds": [1, 2], "shares": [0.9, 0.79]})
 
