@@ -11,8 +11,10 @@ from typing import Any
 from fedgpt2.api.run_export import exported_init
 from fedgpt2.api.settings import from_python, warn
 from fedgpt2.api.shared_gpu import host_bytes
+from fedgpt2.api.validator_time import audited_tokens, local_estimate
 from fedgpt2.config import Codec, Data, Emulation, Model, Ranking, ReversePort, ValidatorConfig
 from fedgpt2.config import Run as RunSettings
+from fedgpt2.config.conditions import may_share_memory
 from fedgpt2.config.defaults import CHECK_BUDGET, resolve
 from fedgpt2.config.forecast import ForecastSettings, ValidatorLink
 from fedgpt2.config.training import EXACT, positive_numbers
@@ -67,6 +69,8 @@ class Forecast:
     left_out: dict[int, str]  # place in `speeds`, from 1 -> why that machine would get no orders
     round_seconds: float = 0.0
     hours_of_checks: float = 0.0  # the part of `hours` that exact checks take
+    audit_share: float = 0.0  # of the validator's time, for the work logs of remote strangers
+    hours_unshared: float = 0.0  # if local miners speculate, and none of them is on the validator's GPU
 
 
 def forecast(
@@ -75,12 +79,7 @@ def forecast(
 ) -> Forecast:
     """Estimate the hours and the memory of a run, as `fedgpt2 plan` does."""
     given = from_python(ForecastSettings(), config, settings)
-    speeds = positive_numbers("--speeds", given.speeds)
-    if not speeds:
-        raise UsageError("--speeds is missing: give each machine's tokens per second, such as --speeds 110000 55000")
-    check_ranking(Ranking(proof=given.ranking.proof))
-    if given.round.streaming not in ("planned", "on", "off"):
-        raise UsageError(f"--round.streaming {given.round.streaming}: not one of planned, on, off")
+    speeds = _checked_speeds(given)
     validator = ValidatorConfig(model=planned_model(given), codec=Codec(profile="lan"))
     validator = with_data(replace(validator, tokens=given.tokens, data=given.data, optimizer=given.optimizer), given)
     resolved = resolve(validator)
@@ -115,7 +114,7 @@ def forecast(
         training = _group_seconds(chosen, weights, step_tokens) + distrust
         return (_fixed_seconds(on_host, speeds[0]) + training) / 3600 + of_checks(chosen)
 
-    return Forecast(
+    found = Forecast(
         hours=hours_of(choice),
         hours_of_checks=of_checks(choice),
         hours_alone=hours_alone(max(speeds)),
@@ -127,6 +126,42 @@ def forecast(
         way=str(choice.estimate.exchange or GRADIENTS),
         left_out={int(place): why for place, why in choice.left_out.items()},
         round_seconds=choice.estimate.period,
+        audit_share=min(1.0, _audit_load(run, choice)) if given.ranking.proof == EXACT else 0.0,
+    )
+    are_local = 1 < min(len(speeds), given.data.max_slots) <= given.local
+    if are_local and given.round.streaming != "on" and may_share_memory(resolved) and not is_cpu:
+        return _with_speculation(found, resolved, run, speeds[: given.data.max_slots])
+    return found
+
+
+def _checked_speeds(given: ForecastSettings) -> list[float]:
+    """Return the tokens a second of each machine. Raises UsageError for wrong settings."""
+    speeds = positive_numbers("--speeds", given.speeds)
+    if not speeds:
+        raise UsageError("--speeds is missing: give each machine's tokens per second, such as --speeds 110000 55000")
+    if given.local > len(speeds):
+        raise UsageError(f"--local {given.local}: --speeds has only {len(speeds)}; give one speed for each miner")
+    check_ranking(Ranking(proof=given.ranking.proof))
+    if given.round.streaming not in ("planned", "on", "off"):
+        raise UsageError(f"--round.streaming {given.round.streaming}: not one of planned, on, off")
+    return speeds
+
+
+def _with_speculation(found: Forecast, config: ValidatorConfig, run: Run, speeds: list[float]) -> Forecast:
+    """Give a forecast the times of miners on the GPUs of the validator's machine."""
+    fixed = _fixed_seconds(config, speeds[0])
+    shared = local_estimate(config, run, speeds, is_sharing=True)
+    unshared = local_estimate(config, run, speeds, is_sharing=False)
+    hours = (fixed + shared.cost) / 3600
+    return replace(
+        found,
+        hours=hours,
+        hours_with_mirror=hours,
+        hours_with_fast_validator=hours,
+        hours_unshared=(fixed + unshared.cost) / 3600,
+        group_tokens=round(run.tokens * shared.token_factor),
+        round_seconds=shared.period,
+        audit_share=0.0,
     )
 
 
@@ -156,17 +191,31 @@ def _group_seconds(choice: Lineup, weights: int, step_tokens: float) -> float:
 def _strangers_seconds(run: Run, choice: Lineup) -> float:
     """Return how much longer a run takes if the host checks the others as strangers, and not as friends.
 
-    It then uses its whole budget, and beyond that checks every round of their probation.
+    It then uses its whole budget, or more if the audits need that, and checks every round of their probation. Once the
+    audits fill its device, the rounds wait for them.
     """
     estimate = choice.estimate
     host_speed = choice.machines[_HOST].speed
     speed = sum(each.speed for each in choice.machines.values())
     checked = gate_tokens(RunSettings().score_windows, run.seq_len) + _CHECKED * estimate.period * (speed - host_speed)
     probation = min(PROBATION, estimate.seconds / estimate.period) * checked / host_speed
-    return probation + estimate.seconds * (CHECK_BUDGET - _FRIEND_CHECKS) * host_speed / speed
+    load = max(CHECK_BUDGET, _audit_load(run, choice))
+    lost = (min(1.0, load) - _FRIEND_CHECKS) * host_speed / speed
+    return probation + estimate.seconds * max(lost, load - 1)
 
 
-def _choice(run: Run, given: ForecastSettings, speeds: list[float], validator: ValidatorLink) -> Lineup:
+def _audit_load(run: Run, choice: Lineup) -> float:
+    """Return the validator's time for the usual audits of all other machines, as a multiple of the rounds' time."""
+    estimate = choice.estimate
+    speeds = {hotkey: each.speed for hotkey, each in choice.machines.items()}
+    computing = estimate.period if estimate.exchange else run.batch / sum(speeds.values())
+    host_speed = speeds.pop(_HOST)
+    tokens = sum(audited_tokens(run, computing * speed, estimate) for speed in speeds.values())
+    return tokens / host_speed / estimate.period
+
+
+def _candidates(given: ForecastSettings, speeds: list[float], validator: ValidatorLink) -> dict[Hotkey, Candidate]:
+    """Return the machines that have a slot, each by its place in `speeds`."""
     downs = _each("--down", given.down, len(speeds))
     ups = _each("--up", given.up, len(speeds))
     shared = Emulation(
@@ -175,18 +224,31 @@ def _choice(run: Run, given: ForecastSettings, speeds: list[float], validator: V
         mirror=validator.mirror,
     )
     candidates = {_HOST: Candidate(Machine(speeds[0] * (1 - _FRIEND_CHECKS)), is_local=True, is_host=True)}
-    for place, (speed, down, up) in enumerate(zip(speeds[1:], downs[1:], ups[1:], strict=True), 2):
-        seconds_down, seconds_up = shared_link(replace(shared, down=down, up=up), len(speeds) - 1)
-        machine = Machine(speed, seconds_down, seconds_up, ROUND_TRIPS * given.delay / 1000)
-        candidates[Hotkey(str(place))] = Candidate(machine, sharers=len(speeds) - 1)
-    safe = partial(is_safe, own=[_HOST], n_miners=len(speeds))
+    seated = min(len(speeds), given.data.max_slots)
+    remote = seated - given.local
+    for index in range(1, seated):
+        candidate = Candidate(Machine(speeds[index]), is_local=True)
+        if index >= given.local:
+            seconds_down, seconds_up = shared_link(replace(shared, down=downs[index], up=ups[index]), remote)
+            machine = Machine(speeds[index], seconds_down, seconds_up, ROUND_TRIPS * given.delay / 1000)
+            candidate = Candidate(machine, sharers=remote)
+        candidates[Hotkey(str(index + 1))] = candidate
+    return candidates
+
+
+def _choice(run: Run, given: ForecastSettings, speeds: list[float], validator: ValidatorLink) -> Lineup:
+    candidates = _candidates(given, speeds, validator)
+    remote = [*candidates][given.local :]
+    safe = partial(is_safe, own=[_HOST], n_miners=len(candidates))
     forecaster = Forecaster(run, candidates, run.tokens, given.round.streaming)
     for _ in range(_PASSES):  # the group needs more tokens, and a longer run needs fewer more
-        group = best_group(forecaster, [*candidates][1:], safe)
+        group = best_group(forecaster, remote, safe)
         tokens = round(run.tokens * forecaster.estimate(group).token_factor)
         forecaster = replace(forecaster, run=replace(run, tokens=tokens), left=tokens)
-    group = without_stragglers(forecaster, best_group(forecaster, [*candidates][1:], safe), [*candidates][1:], safe)
+    group = without_stragglers(forecaster, best_group(forecaster, remote, safe), remote, safe)
     left_out = {hotkey: why_not(forecaster, hotkey, group) for hotkey in candidates if hotkey not in group}
+    for place in range(len(candidates) + 1, len(speeds) + 1):
+        left_out[Hotkey(str(place))] = f"all {len(candidates)} slots are taken; --data.max_slots sets their number"
     if len(group) == 1:  # `train` then never streams
         forecaster = replace(forecaster, streaming="off")
     return Lineup(forecaster.estimate(group), forecaster.machines(group), left_out=left_out)

@@ -56,8 +56,14 @@ def _lines(found: Forecast, adapted: Forecast | None) -> Iterator[str]:
     )
     if found.hours_of_checks:
         yield f"exact checks take {found.hours_of_checks / found.hours:.1%} of that time"
-    for place, why in found.left_out.items():
-        yield f"machine {place} gets no orders: {why}"
+    if found.audit_share:
+        yield f"audits keep the validator's device busy for {found.audit_share:.0%} of the time"
+    if found.hours_unshared:
+        yield f"without the miner on the validator's GPU: about {_time(found.hours_unshared)}"
+    for why in dict.fromkeys(found.left_out.values()):
+        places = [str(place) for place, reason in found.left_out.items() if reason == why]
+        subject = f"machine {places[0]} gets" if len(places) == 1 else f"machines {', '.join(places)} get"
+        yield f"{subject} no orders: {why}"
     if found.hours_with_fast_validator <= _WORTH * found.hours:
         helps = found.hours_with_mirror <= _WORTH * found.hours
         mirror = f", and {_time(found.hours_with_mirror)} with a mirror (--mirror.store)" if helps else ""

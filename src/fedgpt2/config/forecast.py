@@ -88,6 +88,7 @@ class ForecastSettings(Settings):
     optimizer: Optimizer = Optimizer()  # noqa: RUF009
     ranking: PlannedRanking = PlannedRanking()
     round: PlannedRound = PlannedRound()
+    local: int = setting(1, "how many of the first --speeds are miners on the validator's machine", least=1)
 
     def __post_init__(self) -> None:
         model: object = self.model

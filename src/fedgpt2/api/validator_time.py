@@ -1,0 +1,63 @@
+"""Estimate what the validator's own work costs a run, for `fedgpt2 plan`.
+
+A running validator measures its times. Those here are from the projection for A100s (benchmarks/gpus/busy.py).
+"""
+
+import math
+from collections.abc import Sequence
+
+from fedgpt2.config import ValidatorConfig
+from fedgpt2.validator.audit.logs.checks import check_tokens, usual_chance
+from fedgpt2.validator.audit.logs.parts import part_windows
+from fedgpt2.validator.plan.forecast import Estimate, Run
+from fedgpt2.validator.plan.schedule import Overheads, fastest_batch, round_tokens, token_factor
+
+__all__ = ["audited_tokens", "local_estimate"]
+
+# Seconds of a round with speculation, for a billion parameters: a fixed part, and one for each miner.
+_PAUSE = (0.6, 0.2)
+_CYCLE = (3.4, 0.5)  # without audits
+_BESIDE = (0.6, 0.13)  # the validator's work on its GPU while the miners compute, without audits
+_COMPUTING = 0.93  # the share of a miner's speed that its work log and the evaluations leave
+_STAGES = 50  # of the run, each with one batch size
+
+
+def audited_tokens(run: Run, tokens: float, estimate: Estimate | None = None) -> float:
+    """Return how many `tokens` of a stranger's order the validator recomputes on average.
+
+    `estimate`: has the algorithm; None means gradients.
+    """
+    windows = math.ceil(tokens / run.seq_len)
+    step = windows
+    answer_bytes = run.gradient_bytes
+    if estimate and estimate.exchange:
+        step = math.ceil(windows / estimate.steps)
+        _, answer_bytes = estimate.exchange.bytes(run.parameters)
+    parts = math.ceil(windows / part_windows(windows, run.seq_len, step=step, answer_bytes=answer_bytes))
+    return min(1.0, usual_chance(parts)) * check_tokens(round(tokens), parts)
+
+
+def local_estimate(config: ValidatorConfig, run: Run, speeds: Sequence[float], *, is_sharing: bool) -> Estimate:
+    """Return the estimate of a resolved run that speculates on GPUs with these `speeds`, in tokens a second.
+
+    The first GPU has the validator. `is_sharing`: whether it also has a miner, as each of the others does.
+    """
+    miners = speeds if is_sharing else speeds[1:]
+    speed = _COMPUTING * sum(miners)
+    pause, cycle, beside = (
+        (fixed + each * len(miners)) * run.parameters / 1e9 for fixed, each in (_PAUSE, _CYCLE, _BESIDE)
+    )
+    seconds = 0.0
+    rounds = 0.0
+    tokens = 0.0
+    for stage in range(_STAGES):
+        scheduled = round_tokens(config, int((stage + 0.5) / _STAGES * run.tokens))
+        batch = fastest_batch(scheduled, speed, Overheads(pause, cycle), config.optimizer.batch_stretch)
+        audits = sum(audited_tokens(run, batch * each / sum(miners)) for each in miners) / speeds[0]
+        lost = (beside + audits) * speeds[0] if is_sharing else 0.0  # tokens
+        count = run.tokens / _STAGES * token_factor(batch / scheduled) / batch
+        seconds += count * max((batch + lost) / speed + pause, cycle + audits)
+        rounds += count
+        tokens += count * batch
+    factor = tokens / run.tokens
+    return Estimate(seconds / factor, seconds / rounds, token_factor=factor)
