@@ -68,7 +68,6 @@ def figures(results: Path) -> Figures:
         "strategies": pay_figures.best(searched, played),
         "subnet": pay_figures.on_subnet(played),
         "groups": group_figures.figures(group_figures.read(results / "groups.jsonl")),
-        "speedup": speedup_figures.pretraining(speedup_figures.read(results / "speedup.jsonl")),
     }
     for each in found.values():  # a program that is pinned to one core counts only that
         each["machines"] = {re.sub(r" \d+ cores,", "", machine) for machine in each["machines"]}

@@ -9,7 +9,7 @@ batch: it is scaled down with the run, to four sequences on both sides.
 
 Times are calculated as if the loop's tokens were 20M at 8,000 a second, and the adapters those of Llama-3.2-1B. All
 machines have 100/20 Mbit/s and 40 ms, the host too, and there is no mirror. Prints a line of JSON for
-results/lora-speedup.jsonl.
+`speedup_figures.py`.
 """
 
 import argparse

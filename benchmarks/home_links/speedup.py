@@ -9,7 +9,7 @@ defaults, rule, gate and audits. Both begin with `plain_loop.structured_model`, 
 
 Times are those that `--emulate` calculates for GPT-2 small: miners of 110,000 tokens/s on 100/20 Mbit/s and 40 ms, and
 a validator with a pause of 0.5 s. `speedup_groups.py` has the groups, and the cost of an optimizer step. Prints a line
-of JSON for results/speedup.jsonl.
+of JSON for `speedup_figures.py`.
 """
 
 import argparse

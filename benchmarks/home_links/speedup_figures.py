@@ -1,5 +1,11 @@
-"""The speed-ups that follow from the runs of `speedup.py` and `lora_speedup.py`."""
+"""The speed-ups that follow from the runs of `speedup.py` and `lora_speedup.py`.
 
+    python -m benchmarks.home_links.speedup_figures pretraining|lora FILE
+
+The file has the lines that these have printed, among them those of the loop with two lengths.
+"""
+
+import argparse
 import json
 import math
 from collections import Counter
@@ -11,11 +17,9 @@ from typing import Any
 from unittest import mock
 
 import fedgpt2
-from benchmarks import RESULTS
 from benchmarks.home_links.speedup_groups import GROUPS, LORA_MODEL, LORA_SPEED, LORA_TOKENS, SPEED, Group
 from fedgpt2.config import Model
 
-TABLE = RESULTS / "speedup.jsonl"
 MAX_CORRECTION = 0.04  # nats by which a group may miss the baseline's loss
 
 Row = dict[str, Any]
@@ -92,7 +96,7 @@ def spread(values: Sequence[float], form: str) -> str:
 def pretraining(rows: Sequence[Row]) -> Row:
     """Return the figures of `speedup.py`."""
     loop = Baseline.of(matching(rows, group="loop"))
-    lines = []
+    lines = [["miners", "validator's link", "seeds", "tokens", "loss", "speed-up", "planned", "loss on repeated pairs"]]
     errors = []
     for name, group in GROUPS.items():
         if runs := matching(rows, group=name, usual_weights=False):
@@ -105,14 +109,13 @@ def pretraining(rows: Sequence[Row]) -> Row:
         "copying": spread([row["copy_loss"] for row in loop.runs], ".2f"),
         "table": _table(lines),
         "plan_error": max(errors),
-        "usual": matching(rows, group="churn", usual_weights=True)[0],
     }
 
 
 def lora(rows: Sequence[Row]) -> Row:
     """Return the figures of `lora_speedup.py`; those of one model are under its name."""
     found = origin(rows)
-    lines = []
+    lines = [["model", "machines", "seeds", "tokens", "loss", "speed-up", "planned"]]
     for model in ("small", "distilgpt2"):
         loop = Baseline.of(matching(rows, model=model, group="loop"))
         found[model] = {"loop": loop, "four": matching(rows, model=model, group="4")[0]}
@@ -148,3 +151,12 @@ def origin(rows: Sequence[Row]) -> Row:
 
 def _table(lines: Iterable[Sequence[str]]) -> str:
     return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
+
+
+if __name__ == "__main__":
+    kinds = {"pretraining": pretraining, "lora": lora}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("kind", choices=kinds)
+    parser.add_argument("file", type=Path)
+    given = parser.parse_args()
+    print(kinds[given.kind](read(given.file))["table"])

@@ -1,10 +1,11 @@
 """The planner: who works in the next round, by which algorithm, and on how much text. No sockets and no clocks.
 
-Its rules:
+The *host* is the operator's own miner on the validator's machine. Only miners on other machines are left out.
+The rules are those of docs/planning.md:
 
-1. The *host* is the operator's own miner on the validator's machine. Only miners on other machines are left out.
-2. Rounds are sized for the group that is forecast to reach a loss soonest, at the speeds and links of the present.
-3. That group sends gradients, unless streaming is faster or a newcomer's download needs more than a round.
+1. Rounds are sized for the group that is forecast to reach a loss soonest, at the speeds and links of the present.
+2. That group sends gradients, unless streaming is faster or a newcomer's download needs more than a round.
+3. Newcomers download the weights two at a time, unless the run ends too soon for that.
 4. A miner goes if it stays outside that group for 20 seconds, keeps missing its orders, or fails its audits.
 5. All of them go if the run is measured to be slower than the host alone, at the speed that the host has now.
 6. Whoever holds unsent steps hands them in first.
@@ -12,7 +13,7 @@ Its rules:
 Each module answers one question:
 
     round_plan         What is the plan of this round? It asks the others.
-    lineup             Who gets an order, and by which algorithm? Rules 2 to 5.
+    lineup             Who gets an order, and by which algorithm? Rules 1 to 5.
     best_group         Which miners help, and why do the others not?
     algorithm          Gradients or streaming, for a given group?
     closing            When do miners hand in all of their steps? Rule 6.
