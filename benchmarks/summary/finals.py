@@ -1,7 +1,7 @@
 """The finals of the race as a headline and a table. Both must be true whichever heats have run."""
 
+from collections.abc import Iterator
 from dataclasses import replace
-from itertools import groupby
 
 from benchmarks.race.heats import CONTESTANTS, JOBS, SEED, Heat, stages
 from benchmarks.race.rules import arrival, goal_loss, speedup
@@ -21,7 +21,8 @@ def figures(rows: Rows) -> dict[str, str]:
         lines.append([f"**{JOB_NAMES[job]}**", *[""] * 7])
         lines += [[label(heat), outcome(heat, rows), *_cells(heat, rows)] for heat in heats if heat.job == job]
     return {
-        "headline": "\n".join([*_claims(rows), *_rivals(rows), *_gaps(rows)]),
+        "headline": "\n".join(_headline(rows)),
+        "gaps": _gaps(rows),
         "table": "\n".join(f"| {' | '.join(cells)} |" for cells in lines),
         "processors": " and ".join(sorted({row.hardware.split(",")[0] for row in rows.values()})) or "unknown",
     }
@@ -87,46 +88,28 @@ def _cells(heat: Heat, rows: Rows) -> list[str]:
     ]
 
 
-def _claims(rows: Rows) -> list[str]:
-    """Return a list item with our best and our worst run for each size of group."""
-    ours = [heat for heat in finals(rows) if heat in rows and heat.is_ours and heat.machines > 1]
-    scored = [rows[heat] for heat in ours if _is_scored(rows[heat], rows)]
-    items = []
-    for machines, runs in groupby(scored, key=lambda row: _machines(row.heat)):
-        best, *others = sorted(runs, key=lambda row: speedup(row, rows) or 0, reverse=True)
-        claim = f"**{machines}** {_claim(best, rows)}"
-        items.append(f"- At best, {claim}\n  At worst, they {_claim(others[-1], rows)}" if others else f"- {claim}")
-    return items
+def _headline(rows: Rows) -> Iterator[str]:
+    """Yield a table's line for each of our groups that has run, beside its rivals. The winner is bold."""
+    for ours in finals(rows):
+        if ours in rows and ours.is_ours and ours.machines > 1:
+            field = [replace(ours, contestant=name) for name in ("ours", "ddp", "torchft")]
+            gains = {heat: gain for heat in field if heat in rows and (gain := speedup(rows[heat], rows))}
+            winner = max(gains, key=gains.__getitem__) if len(gains) > 1 else None
+            cells = [_headline_cell(heat, rows, is_winner=heat == winner) for heat in field]
+            group = ", ".join([_machines(ours), *_variations(ours)])
+            yield f"| {JOB_NAMES[ours.job]} | {group} | {' | '.join(cells)} |"
 
 
-def _claim(row: Row, rows: Rows) -> str:
-    gain = speedup(row, rows)
-    job = ", ".join([JOB_NAMES[row.heat.job], *_variations(row.heat)])
-    if gain is None:
-        return f"were stopped short of the test loss of one alone, in {job}."
-    if arrival(row, rows):
-        return f"reached the test loss of one alone **{gain:.2f} times as soon**, in {job}."
-    return f"were stopped short of one machine's loss, and reached their own **{gain:.2f} times as soon**, in {job}."
+def _headline_cell(heat: Heat, rows: Rows, *, is_winner: bool) -> str:
+    if heat not in rows or (gain := speedup(rows[heat], rows)) is None:
+        return outcome(heat, rows)
+    number = f"**{gain:.2f}**" if is_winner else f"{gain:.2f}"
+    mark = "" if arrival(rows[heat], rows) else " †"
+    return f"{number}{mark} ({sum(rows[heat].result.sent_bytes) / 1e6:,.0f} MB)"
 
 
-def _rivals(rows: Rows) -> list[str]:
-    """Return a list item for each of our groups that a rival has raced, whoever has won."""
-    scored = [heat for heat in finals(rows) if heat in rows and _is_scored(rows[heat], rows)]
-    items = []
-    for ours in (heat for heat in scored if heat.is_ours and heat.machines > 1):
-        field = [heat for heat in scored if replace(heat, contestant="ours") == ours]
-        if len(field) > 1:
-            field.sort(key=lambda heat: speedup(rows[heat], rows) or 0, reverse=True)
-            places = "; ".join(f"{_NAMES[heat.contestant]} {outcome(heat, rows)}" for heat in field)
-            items.append(f"- With {_machines(ours)} in {JOB_NAMES[ours.job]}, the speed-ups were: {places}.")
-    return items
-
-
-def _gaps(rows: Rows) -> list[str]:
-    """Return a list item on the finals that have not run, if there are any."""
+def _gaps(rows: Rows) -> str:
+    """Return a space and a sentence on the finals that have not run, if there are any."""
     heats = finals(rows)
     missing = sum(heat not in rows for heat in heats)
-    started = {heat.contestant for heat in heats if heat in rows}
-    absent = " or ".join(name for contestant, name in _NAMES.items() if contestant not in started)
-    among = f", among them all with {absent}" if absent else ""
-    return [f"- We have not measured {missing} of the race's {len(heats)} runs{among}."] if missing else []
+    return f" We have not measured {missing} of the race's {len(heats)} runs." if missing else ""

@@ -29,7 +29,7 @@ def headline(rows):
 
 
 def claimed(rows):
-    return re.findall(r"(\d+\.\d+) times", headline(rows))
+    return [gain for line in headline(rows).splitlines() for gain in re.findall(r"\d+\.\d+", line.split("|")[3])]
 
 
 @pytest.mark.parametrize("size", range(6))
@@ -40,9 +40,7 @@ def test_any_subset_shows_what_was_measured_and_names_the_rest(size):
         compared = [heat for heat in subset if heat.goal in rows]
         assert set(bars(rows)) == {heat.name for heat in compared}
         assert claimed(rows) == [f"{heat.machines}.00" for heat in compared if heat in (PAIR, FOUR)]
-        has_raced = {PAIR, DDP} <= set(compared)
-        assert ("DDP 2.00" in headline(rows)) == has_raced
-        assert ("DDP" in headline(rows)) == (has_raced or DDP not in rows)
+        assert ("**" in headline(rows)) == ({PAIR, DDP} <= set(compared))
         for heat in heats:
             assert ("not measured" in line(heat, rows)) == (heat not in rows)
             assert "did not arrive" not in line(heat, rows)
@@ -54,23 +52,23 @@ def test_a_whole_race_lacks_nothing():
     assert len(bars(rows)) == len(rows)
 
 
-def test_the_headline_has_our_best_and_worst_run_and_a_faster_rival_the_longer_bar():
+def test_the_headline_has_all_our_runs_and_a_faster_rival_the_longer_bar():
     pairs = [row(replace(PAIR, seed=seed), {seconds: 4.0}) for seed, seconds in enumerate([1000, 3000, 750])]
     rows = with_goal(*pairs, row(DDP, {500: 4.0}))
-    assert claimed(rows) == ["2.00", "0.50"]
+    assert sorted(claimed(rows)) == ["0.50", "1.50", "2.00"]
     assert bars(rows)[DDP.name][0] == pytest.approx(3 * bars(rows)[ALONE.name][0], abs=2)
 
 
-def test_the_headline_names_a_rival_that_has_won_before_us():
+def test_the_headline_stresses_a_rival_that_has_won():
     shown = headline(with_goal(row(PAIR, {750: 4.0}), row(DDP, {500: 4.0})))
-    assert shown.index("DDP 3.00") < shown.index("fedgpt2 2.00")
+    assert re.findall(r"\*\*(.*?)\*\*", shown) == ["3.00"]
 
 
 @pytest.mark.parametrize(("loss", "gains"), [(4.5, ["1.25"]), (6.0, [])])
 def test_a_run_that_did_not_arrive_is_marked_everywhere(loss, gains):
     rows = with_goal(row(PAIR, {800: loss}))
     assert claimed(rows) == gains
-    assert "stopped short" in headline(rows)
+    assert ("†" if gains else "did not arrive") in headline(rows)
     assert all(cell in line(PAIR, rows) for cell in ("did not arrive", f"{loss:.3f}", "80,000"))
     assert "did not arrive" in picture.figures(rows)["shapes"]
     assert [name for name, (_, fill) in bars(rows).items() if fill != "none"] == [ALONE.name]
@@ -79,7 +77,7 @@ def test_a_run_that_did_not_arrive_is_marked_everywhere(loss, gains):
 def test_an_unscored_run_has_not_failed():
     rows = with_goal(row(PAIR, {800: None}))
     assert "not compared" in line(PAIR, rows)
-    assert "stopped short" not in headline(rows)
+    assert "not compared" in headline(rows)
 
 
 def test_trials_are_left_out():
