@@ -178,22 +178,29 @@ def gpu_memory(folder: Path) -> Row:
     return Row(None, found["gb"] / least, found["gb"] <= 12, remark, found)
 
 
-def founding(miners: int, _folder: Path) -> Row:
-    """Project the validator and `miners` miners against one bare A100."""
-    command = [sys.executable, "-m", "benchmarks.gpus.busy", "--miners", str(miners), "--json"]
+def founding(miners: int, _folder: Path, flags: Sequence[str] = ()) -> Row:
+    """Project the validator and `miners` miners against one bare A100; `flags` are those of `busy.py`."""
+    command = [sys.executable, "-m", "benchmarks.gpus.busy", "--miners", str(miners), "--json", *flags]
     found = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=False).stdout)  # 1 is a missed target
     remark = f"projected; time {1 / found['wall']['speedup']:.2f} by the wall time of these cores"
     return Row(1 / found["cpu"]["speedup"], found["memory"]["fullest_gpu"]["ratio"], found["holds"], remark, found)
 
 
+FOUNDING = {
+    "two-miners": partial(founding, 2),
+    "three-gpus": partial(founding, 3, flags=["--sharing"]),
+    "four-miners": partial(founding, 4),
+    "five-gpus": partial(founding, 5, flags=["--sharing"]),
+    "seven-miners": partial(founding, 7),
+    "eight-gpus": partial(founding, 8, flags=["--sharing"]),
+}
 RECIPES: dict[str, Callable[[Path], Row]] = {
     "distilgpt2": partial(fine_tune, "distilbert/distilgpt2"),
     "smollm2": partial(fine_tune, "HuggingFaceTB/SmolLM2-135M"),
     "gpu-speed": partial(gpu_speed, long_text=True),
     "gpu-short": partial(gpu_speed, long_text=False),
     "gpu-memory": gpu_memory,
-    "two-miners": partial(founding, 2),
-    "four-miners": partial(founding, 4),
+    **FOUNDING,
 }
 
 

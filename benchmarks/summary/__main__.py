@@ -1,6 +1,6 @@
 """Measure the tables of docs/results.md, except the race, on this commit, and write the page: `make results`.
 
-It needs Linux, two idle cores, 16 GB of memory and the hub. Finished measurements are kept
+It needs Linux, two idle cores, 20 GB of memory and the hub. Finished measurements are kept
 in runs/results/COMMIT, so you can stop it at any time, and the same command goes on.
 """
 

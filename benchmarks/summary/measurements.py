@@ -69,7 +69,7 @@ def attack(_folder: Path) -> Row:
 
 Measurements = dict[str, Callable[[Path], Row]]
 
-TIMED: Measurements = {name: partial(recipe, name) for name in ("two-miners", "four-miners", "distilgpt2", "smollm2")}
+TIMED: Measurements = {name: partial(recipe, name) for name in (*recipes.FOUNDING, "distilgpt2", "smollm2")}
 """Those that read the real clock, and so need the machine to themselves."""
 
 VIRTUAL: Measurements = {
