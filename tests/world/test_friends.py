@@ -160,7 +160,9 @@ def test_a_harmful_friend_loses_its_weight_and_the_run_keeps_its_progress(
     assert kept >= 0.95 * without_it
 
 
-LONG_WARM_UP = pytest.mark.xfail(reason="keeps 94.4 %: the group's warm-up of nine exchanges costs 3 %", strict=True)
+LONG_WARM_UP = pytest.mark.xfail(
+    reason="keeps 94.4 %: the group's warm-up of nine exchanges costs 3 %", strict=True, raises=pytest.fail.Exception
+)
 
 
 @pytest.mark.parametrize(
@@ -188,6 +190,8 @@ def test_a_short_run_keeps_its_progress_if_its_only_friend_turns_harmful(
         return await progress(host, SHORT), host.records[first:], friend
 
     kept, rounds, harmful = run(scene)
-    assert kept >= 0.95 * alone
     assert sum(miner.weight > 0 for miner in answers_of(harmful.hotkey, rounds)) <= most_with_weight
     assert sum(len(record.evidence.checks or ()) for record in rounds) <= 6  # up to two of them are of the host
+    assert kept >= 0.9 * alone
+    if kept < 0.95 * alone:  # the only failure that `LONG_WARM_UP` expects
+        pytest.fail(f"the run has kept {kept / alone:.1%} of its progress")

@@ -63,6 +63,13 @@ def test_friends_cannot_raise_the_norm_to_which_they_are_clipped_beyond_twice_th
     assert out.norm() < 2
 
 
+@pytest.mark.parametrize("n_friends", [1, 3])
+def test_short_contributions_of_friends_do_not_shorten_the_hosts(n_friends):
+    own, *others = gradients(1 + n_friends)
+    weights, _ = mean([own, *(row / 100 for row in others)], [HOST] + [FRIEND] * n_friends)
+    assert weights[0] == pytest.approx(1 / (1 + n_friends))
+
+
 def test_a_slow_host_does_not_shorten_the_larger_orders_of_its_friends():
     own, *others = gradients(3)
     weights, _ = mean([own / 4, *others], [HOST, FRIEND, FRIEND], tokens=[100, 950, 950])

@@ -7,7 +7,7 @@ to the median norm and averaged. So in any round, hostile miners with a share s 
 Byzantine Robust Optimization", 2021, arXiv 2012.10333).
 
 A host's invited friends are never on probation here. They may be half of the miners or more, so the host's contribution
-bounds the median norm, and one that lacks its `Trust.required_agreement` with it is left out.
+bounds the median norm on both sides, and one that lacks its `Trust.required_agreement` with it is left out.
 
 Letters: n contributions, of which f may be hostile; d parameters.
 """
@@ -97,12 +97,12 @@ def _host_of_friends(tokens: Sequence[int], trust: Sequence[Trust]) -> int | Non
 
 
 def _plausible(lengths: Float64, tokens: Sequence[int], host: int | None) -> Float64:
-    """Return the `lengths`, each at most what honest work on its `tokens` reaches beside that of the `host`."""
+    """Return the `lengths`, each from that of the `host` up to what honest work on its `tokens` reaches beside it."""
     if host is None or not lengths[host]:
         return lengths
     # A larger order may have more local steps, which add up like a random walk.
     growth = np.sqrt(np.maximum(1.0, np.array(tokens) / tokens[host]))
-    bounded: Float64 = np.minimum(lengths, _LONGEST * growth * lengths[host])
+    bounded: Float64 = np.clip(lengths, lengths[host], _LONGEST * growth * lengths[host])
     return bounded
 
 
