@@ -101,6 +101,8 @@ def _headline(rows: Rows) -> Iterator[str]:
 
 
 def _headline_cell(heat: Heat, rows: Rows, *, is_winner: bool) -> str:
+    if heat not in finals(rows):
+        return ""
     if heat not in rows or (gain := speedup(rows[heat], rows)) is None:
         return outcome(heat, rows)
     number = f"**{gain:.2f}**" if is_winner else f"{gain:.2f}"
