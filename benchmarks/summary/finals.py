@@ -114,4 +114,4 @@ def _gaps(rows: Rows) -> str:
     """Return a space and a sentence on the finals that have not run, if there are any."""
     heats = finals(rows)
     missing = sum(heat not in rows for heat in heats)
-    return f" We have not measured {missing} of the race's {len(heats)} runs." if missing else ""
+    return f" The picture marks the {missing} of {len(heats)} runs that we have not measured." if missing else ""
