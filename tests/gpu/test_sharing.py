@@ -3,9 +3,9 @@
 import pytest
 
 from tests.federation.federation import free_port
-from tests.gpu.federation import EMULATED, kinds
+from tests.gpu.federation import EMULATED
 
-pytestmark = [EMULATED, kinds("cuda")]
+pytestmark = [EMULATED, pytest.mark.parametrize("kind", ["cuda"])]
 
 SUGGESTION = "has room for a miner"
 
@@ -28,11 +28,14 @@ def test_a_validator_with_room_suggests_a_miner_once(gpus, gigabytes, times):
 
 @pytest.mark.slow
 def test_a_miner_without_room_says_what_to_do_and_the_run_goes_on(gpus):
-    crowded = gpus.miner("M0", "--device", gpus.first, **card(gpus, 1.6))
-    validator = gpus.validator([crowded, gpus.miner()], rounds=2, **card(gpus, 1.6))
+    port = free_port()
+    validator = gpus.validator([gpus.miner(), port], "--axons.wait_seconds", 1, rounds=0, **card(gpus, 1.5))
+    validator.wait_for("admitted")
+    crowded = gpus.miner("M0", "--device", gpus.first, port=port, **card(gpus, 1.5))
     assert "another --device" in crowded.wait_for("compute_failed")
-    validator.ended(0)
-    assert statuses(gpus).count("admitted") == 2
+    validator.wait_for("1/2 admitted")
+    validator.interrupt()
+    assert all(row["applied"] for row in gpus.rows())
 
 
 @pytest.mark.slow(ci=False)
@@ -40,17 +43,17 @@ def test_a_miner_without_room_says_what_to_do_and_the_run_goes_on(gpus):
 def test_both_train_gpt2_on_24_gb_whichever_starts_first(gpus, first):
     shared = card(gpus, 24) | {"shapes": True}
     port = free_port()
-    line = ["validator", *gpus.common(), "--device", gpus.first, "--axons", port, "--run.dir", gpus.folder / "run"]
+    line = ["validator", *gpus.common(), "--device", gpus.first, "--axons", port]
 
-    def start_validator(rounds):
-        return gpus.start("validator", [*line, "--rounds", rounds], **shared)
+    def start_validator(rounds, run="run"):
+        return gpus.start("validator", [*line, "--rounds", rounds, "--run.dir", gpus.folder / run], **shared)
 
     if first == "validator":
         validator = start_validator(5)
         validator.wait_for(f":{port}")
     miner = gpus.miner("M0", "--device", gpus.first, port=port, **shared)
     if first == "miner":
-        start_validator(4).ended(0, 600)
+        start_validator(3, "earlier").ended(0, 600)
         validator = start_validator(5)  # it meets a miner that holds all its memory
     validator.ended(0, 600)
     assert statuses(gpus) == ["admitted"] * 5

@@ -12,6 +12,7 @@ from fedgpt2.errors import DeviceError
 from fedgpt2.model.factors import token_factors
 from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.model.hardware import device_errors
+from fedgpt2.model.precision import Finding
 from fedgpt2.model.state import FlatState
 from fedgpt2.system.storage.files import MemoryPool
 from fedgpt2.validator.aggregation import history
@@ -24,6 +25,7 @@ from fedgpt2.validator.aggregation.sparse import matrix
 from fedgpt2.validator.audit.traces.estimate import EXACT, plan_audit
 from fedgpt2.validator.audit.traces.matching import Query, token_matches, whiten
 from fedgpt2.validator.run import requirements
+from fedgpt2.validator.step import evaluation
 from fedgpt2.validator.step.device_memory import PINNED_BODIES, Contributions, working_bytes
 from fedgpt2.validator.step.training import Training
 from tests.gpu import second_device
@@ -130,9 +132,10 @@ def test_pinned_memory_for_receiving_does_not_grow_with_the_miners():
 @pytest.mark.parametrize("codecs", [{}, {"state": "bf16"}, {"update": "int4"}])
 @isolated
 def test_the_estimate_covers_what_gpt2_small_takes_on_the_device(codecs):
-    second_device.install(numbers=False)
     FlatState.norm = lambda _self: 1.0  # the tensors have no values
+    evaluation.measure_precision = lambda _model, _batch, precision: Finding(precision, precision)
     config = ValidatorConfig(codec=Codec(**codecs), ranking=Ranking(rule="contribution"))
+    second_device.install(numbers=False, memory=requirements.device_bytes(config))  # audits would use any more
     windows = np.zeros((16, 1025), np.uint16)
     schema = config.model.shape.schema()
     start = FlatState(schema, torch.empty(sum(map(math.prod, schema.values())), device="cuda:0"))
@@ -143,7 +146,8 @@ def test_the_estimate_covers_what_gpt2_small_takes_on_the_device(codecs):
     training.optimizer.prepare(training.aggregate)
     training.trial(0.1, windows)
     training.evaluation.gradient(training.before, windows[:2])
-    assert 0.85 < second_device.state.peak / requirements.device_bytes(config) <= 0.95  # leaves room for fragmentation
+    share = second_device.state.peak / requirements.device_bytes(config)
+    assert 0.85 < share <= 0.95, share  # leaves room for fragmentation
 
 
 def audit_gpt2_small(times):
