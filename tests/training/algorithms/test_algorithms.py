@@ -17,7 +17,7 @@ MAY_KNOW = ("training/algorithms", "config", "protocol", "compat", "tools/confor
 # work between orders, a field that is copied into an order, and the amounts in the planner's records.
 TELLING = {
     "local_steps": (),
-    "local": ("self", "trainer", "_trainer", "instructions"),
+    "local": ("self", "trainer", "_trainer", "instructions", "given"),  # `given.local` is a flag of `plan`
     "ahead": ("self", "context", "_context", "chosen", "shared", "workload", "offer", "offers"),
 }
 
