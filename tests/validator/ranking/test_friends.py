@@ -1,5 +1,7 @@
 """What a friend's agreement with its host means for its credit, trust and audits. The tests choose all results."""
 
+import pytest
+
 from fedgpt2.types import Trust
 from fedgpt2.validator.ranking.table import Table, doubts_in
 
@@ -62,6 +64,21 @@ def test_a_friend_that_usually_agrees_little_needs_six_failures_for_a_verdict():
     table = hosted(hosted(Table(), 0.015, rounds=10), 0.015, check=PASSING)
     assert trust(hosted(table, 0.0, rounds=5, check=WORTHLESS)).share == 1
     assert trust(hosted(table, 0.0, rounds=6, check=WORTHLESS)).share == 0
+
+
+def test_a_friend_whose_agreement_falls_but_stays_clear_needs_six_failures_for_a_verdict():
+    table = hosted(Table(), 0.8, rounds=30)
+    assert trust(hosted(table, 0.1, rounds=5, check=WORTHLESS)).share == 1
+    assert trust(hosted(table, 0.1, rounds=6, check=WORTHLESS)).share == 0
+
+
+@pytest.mark.parametrize(("agreement", "alignment", "share"), [(0.1, -0.01, 1), (0.0, -0.01, 0), (0.1, -0.1, 0)])
+def test_a_host_that_stalls_excuses_only_a_friend_that_agrees_and_does_little_harm(agreement, alignment, share):
+    run = FRIENDS | {"hosts": ("d",), "agreements": {"a": agreement}}
+    table = hosted(Table(), 0.8, rounds=30)
+    for of_host in (0.025, 0.003) * 4:
+        table = streamed(run, table, 1, a={"alignment": alignment}, b=None, c=None, d={"alignment": of_host})
+    assert trust(table).share == share
 
 
 def test_noise_that_passes_beside_an_unlucky_host_is_still_audited_at_once():

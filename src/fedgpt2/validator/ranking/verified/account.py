@@ -19,12 +19,13 @@ from fedgpt2.validator.ranking.verified.credit import Credit
 from fedgpt2.validator.ranking.verified.log_checks import CheckHistory, after_penalty
 from fedgpt2.validator.ranking.verified.traces import Estimate, TraceHistory
 
-__all__ = ["LEAST_AGREEMENT", "PROBATION", "Account", "Entry", "Loss"]
+__all__ = ["CLEAR_AGREEMENT", "LEAST_AGREEMENT", "PROBATION", "Account", "Entry", "Loss"]
 
 PROBATION = 5  # `Account.streak` that ends a miner's probation
 _ESTABLISHED = 10  # and that lifts its bound on tokens
 LEAST_AGREEMENT = 0.005  # a smaller cosine with the host's contribution could be that of noise
 _SCATTER = 0.02  # of honest agreements from round to round, under LoRA with small orders
+CLEAR_AGREEMENT = 3 * _SCATTER  # Neither noise nor flipped signs reach it.
 _FALL = 1 / 3  # an agreement below this share of a friend's usual one is conspicuous
 _HARM_ROUNDS, _HARM = 5, -3.0  # fewest rounds, and the z-score of the effects below which a miner harms the model
 
@@ -154,14 +155,17 @@ class Account:
         if not (self.stream and suspicion.is_strong) or suspicion.convicted:
             return None
         last = self.stream.judged[-1]
-        required = max(self._low_agreement, 3 * _SCATTER)
+        required = max(self._low_agreement, CLEAR_AGREEMENT)
         has_disagreed = last.agreement is not None and last.agreement < required
         return required if has_disagreed and not last.passed else None
 
     def is_unlike_its_work(self, agreement: float) -> bool:
-        """Whether a friend's `agreement` is low, and by more than chance if it has ever been found honest."""
+        """Whether a friend's `agreement` is low, and by more than chance if it has ever been found honest.
+
+        A mere fall is not enough: when the model stops learning, honest work agrees less and fails checks too.
+        """
         is_usual = bool(self._honest_agreements) and agreement > median(self._agreements or [0.0]) - 2 * _SCATTER
-        return agreement < self.agreement_limit and not is_usual
+        return agreement < min(self.agreement_limit, CLEAR_AGREEMENT) and not is_usual
 
     @property
     def is_suspected(self) -> bool:

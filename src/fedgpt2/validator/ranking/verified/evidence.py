@@ -1,7 +1,7 @@
 """Add the orders and audits of a round to each miner's `account`, comparing its checks with those of the others."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from statistics import median_high
 from typing import Protocol
@@ -13,7 +13,7 @@ from fedgpt2.config.training import CHEAP
 from fedgpt2.protocol.round_record import Check, MinerRecord, RoundRecord, Trace
 from fedgpt2.registry import Registry, announce_import
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.ranking.verified.account import LEAST_AGREEMENT, PROBATION, Account, Entry
+from fedgpt2.validator.ranking.verified.account import CLEAR_AGREEMENT, LEAST_AGREEMENT, PROBATION, Account, Entry
 from fedgpt2.validator.ranking.verified.cheap_checks import is_barely_useful, is_plainly_blank, judge
 from fedgpt2.validator.ranking.verified.log_checks import ALIGNMENT, CheckHistory, Judged, exact_share
 from fedgpt2.validator.ranking.verified.sequential import CONVICTED, Finding
@@ -160,6 +160,8 @@ def _with_cheap_check(account: Account, check: Check, before: Accounts, record: 
     judged = replace(judge(check, standard), agreement=agreement)
     if account.is_weak and not trusts_streaming(record.evidence.rule):
         judged = replace(judged, share=AMOUNTS["drift"].share(check, before, record))
+    if hosts and judged.share == 1 and _has_stalled_like_host(judged, standard):
+        failure = Finding.UNCLEAR
     has_fallen = failure is Finding.CONFIRMED and before[check.hotkey].agreement_limit > LEAST_AGREEMENT
     if has_fallen and judged.passed and is_barely_useful(check, standard):
         return account  # It proves nothing either way, and a pass would excuse such an agreement from now on.
@@ -169,6 +171,16 @@ def _with_cheap_check(account: Account, check: Check, before: Accounts, record: 
         stream = replace(stream, judged=account.checks.judged[-1:], blank=CONVICTED)
     stream = stream.after(record.round, judged, failure)
     return replace(account, checks=CheckHistory(), stream=stream)
+
+
+def _has_stalled_like_host(judged: Judged, of_hosts: Sequence[Sequence[Check]]) -> bool:
+    """Whether a friend clearly agrees with a host whose own answer was lately useless, and does little harm.
+
+    The harm is little if it is less than the good that the host's answers have done at best.
+    """
+    alignments = [check.alignment for checks in of_hosts for check in checks]
+    agrees = judged.agreement is not None and judged.agreement >= CLEAR_AGREEMENT
+    return agrees and min(alignments) < LEAST_AGREEMENT and judged.check.alignment > -max(alignments)
 
 
 def _with_size(account: Account, record: RoundRecord) -> Account:
