@@ -129,7 +129,7 @@ def table_of(judged: Sequence[Verdict]) -> str:
         later = [each.later for each in groups]
         sooner = sorted(each.sooner for each in groups if each.has_good_friend)
         cells = [line, len(groups), f"{min(worse):+.2f} to {max(worse):+.2f}", f"{min(later):.2f} to {max(later):.2f}"]
-        cells.append(", ".join(f"{each:.1f}" if each else "never" for each in sooner))
+        cells.append(", ".join(f"{each:.1f}" if each else "not reached" for each in sooner))
         lines.append(f"| {' | '.join(map(str, cells))} |")
     return "\n".join(lines)
 
@@ -151,6 +151,7 @@ def figures(rows: Sequence[Row]) -> Row:
         "table": table_of(judged),
         "groups": len(groups),
         "broken": sum(bool(row["problems"]) for row in groups),
+        "problems": "".join(f"\nIn {row['group']}, {problem}." for row in groups for problem in row["problems"]),
         "lost": max((row.get("lost", 0.0) for row in groups if not row["has_faults"]), default=0.0),
         "steady": len(judged),
         "missing": sum(any(each.misses()) for each in judged),

@@ -112,7 +112,7 @@ class Bench:
 def main() -> int:
     """Play the missing runs, and print the figures of all."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seeds", type=int, nargs="+", default=[1, 60], help="the first, the last, and a step")
+    parser.add_argument("--seeds", type=int, nargs="+", default=[1001, 1020], help="the first, the last, and a step")
     parser.add_argument("--table", type=Path, default=TABLE)
     parser.add_argument("--library", type=Path, default="runs/world", help="keeps the texts and the base model")
     parser.add_argument("--log", type=Path, help="write what the programs of each run print to this folder")
