@@ -6,7 +6,7 @@ from typing import Any
 
 from benchmarks.attacks.robustness_streaming import compared
 from benchmarks.attacks.shortcuts import HONEST
-from benchmarks.gpus.ddp import ddp_hours
+from benchmarks.gpus.ddp import ddp_hours, train_hours
 
 __all__ = ["figures"]
 
@@ -28,7 +28,7 @@ def figures(record: Row) -> Row:
     return origin | {
         "alone": _alone(record),
         "friends": _friends(record["groups"]["rows"]),
-        "gpus": _gpus(record["two-miners"], record["four-miners"]),
+        "gpus": _gpus(record),
         "cheats_commit": " and ".join(sorted({record[scene]["commit"] for scene in ("gradients", "streaming")})),
         "cheats": _cheats([*record["gradients"]["cheats"], *record["streaming"]["cheats"]], record["attack"]),
     }
@@ -69,19 +69,33 @@ def _friends(world: Sequence[Row]) -> Row:
     return {"table": _table(lines)}
 
 
-def _gpus(two: Row, four: Row) -> Row:
-    bare = two["bare_hours"]
-    lines = [["1", "a plain loop", f"{bare:.1f}", "1", f"{two['memory']['fullest_gpu']['bare_gb']:.1f} GB"]]
+def _gpus(record: Row) -> Row:
+    first = record["two-miners"]
+    bare = first["bare_hours"]
+    lines = [["1", "a plain loop", f"{bare:.1f}", "1", "1", f"{first['memory']['fullest_gpu']['bare_gb']:.1f} GB"]]
     found = {}
-    for name, run in (("two", two), ("four", four)):
-        miners = len(run["speeds"])
-        ddp = ddp_hours(run["stages"], miners + 1)
-        found[name] = {"ours": run["cpu"]["speedup"], "ddp": bare / ddp}
-        lines.append([str(miners + 1), "PyTorch's DDP", f"{ddp:.1f}", f"{bare / ddp:.2f}", ""])
-        speedup = f"**{run['cpu']['speedup']:.2f}** ({run['wall']['speedup']:.2f})"
-        memory = f"{run['memory']['fullest_gpu']['gb']:.1f} GB"
-        lines.append(["", f"a validator and {name} miners", f"{run['cpu']['hours']:.1f}", speedup, memory])
-    return found | {"table": _table(lines)}
+    commits = set()
+    for gpus, miners in (("three", "two"), ("five", "four"), ("eight", "seven")):
+        if f"{gpus}-gpus" not in record:
+            continue
+        shared = record[f"{gpus}-gpus"]
+        unshared = record[f"{miners}-miners"]
+        ddp = ddp_hours(shared["stages"], shared["gpus"])
+        train = train_hours(unshared)
+        lines.append([str(shared["gpus"]), "PyTorch's DDP", f"{ddp:.1f}", f"{bare / ddp:.2f}", "1", ""])
+        lines.append(["", "`fedgpt2 train`", f"{train:.1f}", f"{bare / train:.2f}", "1", ""])
+        lines.append(["", "a validator, and a miner on each GPU", *_projected(shared)])
+        lines.append(["", f"a validator, and miners on the other {miners}", *_projected(unshared)])
+        found[gpus] = {"ours": shared["cpu"]["speedup"], "ddp": bare / ddp, "train": bare / train}
+        commits |= {shared["commit"], unshared["commit"]}
+    return found | {"table": _table(lines), "commit": " and ".join(sorted(commits))}
+
+
+def _projected(run: Row) -> list[str]:
+    found = run["cpu"]
+    speedup = f"**{found['speedup']:.2f}** ({run['wall']['speedup']:.2f})"
+    memory = f"{run['memory']['fullest_gpu']['gb']:.1f} GB"
+    return [f"{found['hours']:.1f}", speedup, f"{found['token_factor']:.2f}", memory]
 
 
 def _cheats(miners: Sequence[Row], attack: Row) -> Row:

@@ -1,8 +1,12 @@
 """`fedgpt2 plan` knows miners on the validator's machine, the slots, and the time of the audits."""
 
+import json
+import sys
+
 import pytest
 
 import fedgpt2
+from benchmarks.summary import RECORD
 from fedgpt2.errors import UsageError
 
 pytestmark = pytest.mark.slow
@@ -14,6 +18,14 @@ def test_local_miners_need_no_link():
     slow = {"speeds": ["135000"] * 3, "down": ["0.01"], "up": ["0.01"]}
     assert fedgpt2.forecast(**slow, local=2).left_out.keys() == {3}
     assert fedgpt2.forecast(**slow, local=3).hours == fedgpt2.forecast(speeds=slow["speeds"], local=3).hours
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="miners speculate only there")
+def test_local_miners_take_as_long_as_in_the_projection():
+    projected = json.loads(RECORD.read_text())
+    found = fedgpt2.forecast(speeds=["135000"] * 3, local=3, tokens=2_500_000_000)
+    assert found.hours == pytest.approx(projected["three-gpus"]["cpu"]["hours"], rel=0.1)
+    assert found.hours_unshared == pytest.approx(projected["two-miners"]["cpu"]["hours"], rel=0.1)
 
 
 def test_more_local_miners_than_speeds_are_refused():
