@@ -18,7 +18,7 @@ class Meter:
     """Writes the events of a process, each with the readings of these clocks in seconds.
 
     time      the monotonic clock, which all processes share
-    thread    the CPU time of the calling thread and of the event loop, plus the device's time for that thread
+    thread    the CPU time of the calling thread, plus the device's time for that thread
     process   the CPU time of all threads but those that read text ahead, plus the device's time
     device    the device's time alone
 
@@ -27,8 +27,8 @@ class Meter:
 
     def __init__(self, events: Path) -> None:
         self.is_sharing = False  # whether a miner computes on this process's GPU at present
+        self.latest: dict[str, dict[str, Any]] = {}  # the last event of each name
         self._events = events
-        self._loop_clock = time.pthread_getcpuclockid(threading.get_ident())
         self._corrections: dict[int, float] = {}  # by thread: the device's time less the emulator's and the saved
         self._device_seconds = 0.0
         self._readers: set[int] = set()  # the CPU clocks of the threads that read text ahead
@@ -101,7 +101,7 @@ class Meter:
             reading = self._read_seconds + sum(map(time.clock_gettime, self._readers))
         return {
             "time": time.monotonic(),
-            "thread": time.thread_time() + time.clock_gettime(self._loop_clock) + corrections[threading.get_ident()],
+            "thread": time.thread_time() + corrections[threading.get_ident()],
             "process": time.process_time() + sum(corrections.values()) - reading,
             "device": self._device_seconds,
         }
@@ -109,6 +109,7 @@ class Meter:
     def write(self, event: str, **values: object) -> None:
         """Write an event."""
         line = {"event": event, **self.clocks(), "device_bytes": second_device.state.peak, **values}
+        self.latest[event] = line
         with self._events.open("a") as file:
             file.write(json.dumps(line) + "\n")
 

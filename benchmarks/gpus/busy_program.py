@@ -16,6 +16,7 @@ import os
 import sys
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -54,13 +55,14 @@ from fedgpt2.validator.aggregation import gram, history, rules
 from fedgpt2.validator.audit import meters
 from fedgpt2.validator.plan import gradient_orders
 from fedgpt2.validator.plan.round_plan import Request
+from fedgpt2.validator.plan.schedule import Overheads
 from fedgpt2.validator.plan.supply import Supply
 from fedgpt2.validator.plan.workload import Workload
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.run.directory import RunDirectory
 from fedgpt2.validator.step.evaluation import Evaluation
 
-_EVALUATED = 2  # the only round with an evaluation; the report adds as many as the whole run has
+_EVALUATED = (2, 3)  # the only rounds with an evaluation; the report charges the last for each of the whole run
 _BUSY = Path("busy")  # has the seconds for which the validator has used its GPU beside the miner's last gradient
 _PARALLEL_BYTES = 1 << 20  # Fewer are hashed no sooner in several threads.
 
@@ -88,9 +90,25 @@ def main() -> int:
         watch_validator(meter)
         if setup.is_sharing:
             share_gpu(meter)
-        # the planner chooses the batch by the times that the validator would have on that server
-        speculation.time = SimpleNamespace(monotonic=lambda: meter.clocks()["process"])
+        plan_by_server_times(meter)
     return fedgpt2(words)
+
+
+def plan_by_server_times(meter: Meter) -> None:
+    """Let the planner choose the batch by the validator's pause and cycle as the report counts them."""
+    judge = RoundState.begin_judgement
+    measured: deque[Overheads] = deque(maxlen=speculation._REMEMBERED)
+
+    def stepped(self: RoundState, *, overlap: bool) -> None:
+        last = meter.latest.copy()
+        judge(self, overlap=overlap)
+        if {"round", "candidate ends"} <= last.keys():
+            pause = last["candidate ends"]["thread"] - last["candidate begins"]["thread"]
+            cycle = meter.latest["round"]["process"] - last["round"]["process"]
+            measured.append(Overheads(pause, cycle))
+
+    RoundState.begin_judgement = stepped
+    speculation.Speculator.overheads = property(lambda _: Overheads.usual(measured.copy()) if measured else None)
 
 
 def hash_in_parallel(setup: Setup, meter: Meter) -> None:
@@ -137,10 +155,18 @@ def spare_the_emulator() -> None:
 
     The emulator cannot time all of its own work, so each operation would otherwise charge the host some 30 µs.
     """
-    for module, name in ((history, "_project_dense"), (gram, "_centred_products"), (rules, "_dense_sum")):
+    for module, name in ((history, "_project_dense"), (rules, "_dense_sum")):
         setattr(module, name, busy_device.counted_once(getattr(module, name), lambda rows, *_: len(rows)))
-    products = busy_device.counted_once(gram.inner_products, lambda rows, count, *_, **__: (len(rows), count))
-    gram.inner_products = lambda *args, **kwargs: products(*args, **kwargs).copy()
+    on_host = gram.inner_products
+    on_device = busy_device.counted_once(on_host, lambda rows, count, *_, **__: (len(rows), count))
+
+    def products(rows: Sequence[torch.Tensor], count: int, *args: object, **kwargs: object) -> np.ndarray:
+        if rows[0].device.type == "cpu":
+            return on_host(rows, count, *args, **kwargs)
+        on_device(rows, count, *args, **kwargs)
+        return np.eye(count, len(rows)) * len(rows[0])  # Nearly equal gradients would need a second pass.
+
+    gram.inner_products = products
     Evaluation.loss_of = busy_device.counted_once(
         Evaluation.loss_of, lambda _self, _weights, windows: Batch.of(windows).tokens.shape
     )
@@ -212,7 +238,7 @@ def skip_through_schedule(rounds: int) -> None:
         return plan_for(config, workload, supply, request)
 
     ordering.plan_for = at_stage
-    judging.evaluation_due = lambda _config, at, *_: at.round == _EVALUATED
+    judging.evaluation_due = lambda _config, at, *_: at.round in _EVALUATED
     RunDirectory.checkpoint_due = lambda *_: False  # the one at the end is timed, and the report adds the others
 
 

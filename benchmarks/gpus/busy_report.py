@@ -96,6 +96,7 @@ class Round:
     pause: float  # between two gradients of a miner, if the validator keeps up
     cycle: float  # the work of the busiest process, in which only hashing is parallel
     speculated: bool
+    audits: int = 0
 
     @property
     def seconds(self) -> float:
@@ -155,6 +156,7 @@ def _round(record: Event, validator: Mapping[str, Event], miners: Sequence[Mappi
         pause=pause,
         cycle=max(cycle, of_miner),
         speculated=speculated,
+        audits=len(record.get("evidence", {}).get("checks", ())),
     )
 
 
