@@ -198,9 +198,7 @@ class Corpus:
         self.released = manifest.released()  # that of the orders for miners that lack data scheme 4
         self.cache = TokenCache(source, tokenizer=self.tokenizer, spare_store=store, begin=manifest.begin)
         self._without_begin = TokenCache(source, tokenizer=self.tokenizer, spare_store=store)
-        if manifest.shuffled and has_row_groups(manifest.source):  # each batch reads all pages of a buffer
-            buffer_tokens = manifest.pools[Pool.ASSIGN] // manifest.buffers * usual_page_tokens(source)
-            self.cache.capacity = max(self.cache.capacity, min(2 * buffer_tokens * manifest.dtype.itemsize, 1 << 30))
+        self.make_room(1)
         self._epoch_sequences: int | None = None
         self.prefetcher = Prefetcher()
         self._closed = Event()
@@ -210,6 +208,17 @@ class Corpus:
         return self.cache.get(pool, page, stop)
 
     # --- shuffled epochs ---
+
+    def make_room(self, miners: int) -> None:
+        """Let the cache in memory hold the present and the next shuffle buffer of so many `miners`, up to 1 GiB.
+
+        Each batch reads all pages of its buffer, so a smaller cache would read them from the disk in every round.
+        """
+        manifest = self.manifest
+        if manifest.shuffled and has_row_groups(manifest.source):
+            buffer_tokens = manifest.pools[Pool.ASSIGN] // manifest.buffers * usual_page_tokens(self.source)
+            wanted = 2 * miners * buffer_tokens * manifest.dtype.itemsize
+            self.cache.capacity = max(self.cache.capacity, min(wanted, 1 << 30))
 
     @cached_property
     def epochs(self) -> Epochs:

@@ -43,12 +43,15 @@ def excesses(heads: Sequence[Head], texts: Sequence[Text]) -> NDArray[np.float64
     """Return the excess of each contribution, float64 [n]; `texts`: the windows that were assigned for it."""
     device, size = device_of(heads), len(heads[0])
     batches = [Batch.of(text) for text in texts]
-    pairs = [*zip(heads, batches, strict=True)]
-    frequency = reduce(np.add, (_counts(text, size) for text in batches)) / sum(text.tokens.size for text in batches)
-    means = torch.stack([_mean_of_absent(rows, text).to(device) for rows, text in pairs])
+    counts = [np.bincount(text.tokens.ravel(), minlength=size) for text in batches]
+    frequency = reduce(np.add, counts) / sum(text.tokens.size for text in batches)
+    means = torch.stack([_mean_of_absent(rows, count).to(device) for rows, count in zip(heads, counts, strict=True)])
     hidden = normalize(means.median(0).values, dim=0)
-    found = torch.stack([_excess(rows, text, frequency, hidden.to(rows.device)).to(device) for rows, text in pairs])
-    excess: NDArray[np.float64] = found.cpu().double().numpy()
+    found = []
+    for rows, text, count in zip(heads, batches, counts, strict=True):
+        allowed = count + frequency * text.tokens.size + _ABSENT
+        found.append(_excess(rows, text, allowed, hidden.to(rows.device)).to(device))
+    excess: NDArray[np.float64] = torch.stack(found).cpu().double().numpy()
     return excess
 
 
@@ -58,18 +61,14 @@ def foreign(excess: NDArray[np.float64], f: int) -> tuple[int, ...]:
     return tuple(int(i) for i in np.argsort(-excess, kind="stable")[:f] if excess[i] > limit)
 
 
-def _counts(text: Batch, size: int) -> NDArray[np.int64]:
-    return np.bincount(text.tokens.ravel(), minlength=size)
-
-
-def _mean_of_absent(rows: Head, text: Batch) -> Float32[Tensor, " c"]:
-    absent = torch.from_numpy(_counts(text, len(rows))[::_EVERY] == 0).to(rows.device)
+def _mean_of_absent(rows: Head, counts: NDArray[np.int64]) -> Float32[Tensor, " c"]:
+    absent = torch.from_numpy(counts[::_EVERY] == 0).to(rows.device)
     return normalize((absent[:, None] * normalize(rows[::_EVERY], eps=_TINY)).sum(0), dim=0)
 
 
-def _excess(rows: Head, text: Batch, frequency: NDArray[np.float64], hidden: Tensor) -> Float32[Tensor, ""]:
-    allowed = torch.from_numpy((_counts(text, len(rows)) + frequency * text.tokens.size + _ABSENT).astype(np.float32))
+def _excess(rows: Head, text: Batch, allowed: NDArray[np.float64], hidden: Tensor) -> Float32[Tensor, ""]:
+    divisors = torch.from_numpy(allowed.astype(np.float32)).to(rows.device)
     lengths = row_norms(rows)
     unit = torch.linalg.vector_norm(lengths).clamp(min=_TINY) / (text.n_targets + len(text)) ** 0.5
-    excess: Tensor = ((_ALONG * lengths - rows @ hidden) / allowed.to(rows.device)).amax() / unit
+    excess: Tensor = ((_ALONG * lengths - rows @ hidden) / divisors).amax() / unit
     return excess

@@ -151,6 +151,7 @@ def _heads(gradients: Sequence[AdmittedGradient], corpus: Corpus) -> dict[int, t
     spec = gradients[0].issued.order.model.spec()
     if spec.head in spec.frozen:
         return {}
+    corpus.make_room(len(gradients))
     texts = assigned_batches(corpus, [each.issued.order for each in gradients])
     read = {i: each for i, each in enumerate(gradients) if each.hotkey in texts}
     return {i: (each.tensors.matrix(spec.head), texts[each.hotkey]) for i, each in read.items()}
