@@ -109,10 +109,21 @@ class LogAudit:
         self._sketcher = cache(Sketcher)  # the orders of a round have the same signs
         self._usual_norm = median_low(each.norm for each in audited.submissions)
         self._samples: list[Sample] = []
+        self._chances = 0.0  # the sum of those of the gradients so far
 
     @cached_property
     def _common_draw(self) -> float:
         return self._rng.random()
+
+    def _spread_draw(self, chance: float) -> float:
+        """Return a uniform number from [0, 1); the next gradient is checked if that is below its `chance`.
+
+        A round then has its expected number of checks, rounded up or down, so that no burst makes the miners wait
+        (Madow, "On the Theory of Systematic Sampling, II", 1949).
+        """
+        draw = (self._common_draw - self._chances) % 1
+        self._chances += chance
+        return draw
 
     def accepts(self, submission: Submission) -> bool:
         """Whether the contribution has a work log."""
@@ -136,7 +147,7 @@ class LogAudit:
             chance = max(submission.chance, wanted)
         chance = min(1.0, chance)
         algorithm = algorithm_of_order(order)
-        draw = self._rng.random() if algorithm.is_gradient else self._common_draw
+        draw = self._spread_draw(chance) if algorithm.is_gradient else self._common_draw
         is_drawn = draw < chance if submission.is_drawn is None else submission.is_drawn
         text = self._audited.assigned(order) if is_drawn else None
         if text is None:
