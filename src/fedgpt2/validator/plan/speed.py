@@ -109,9 +109,12 @@ class Speed:
     def after_speculation(self, tokens: int, seconds: float) -> "Speed":
         """Return the estimate after an order of `tokens` that a speculating miner has computed in `seconds`.
 
-        Its transfers cost it no time, and its next order may have twice the tokens.
+        Its transfers cost it no time, and its next order may have twice the tokens. A slower pace counts at once:
+        all wait for a miner that audits on its GPU have delayed, while too small an order idles only that one.
         """
-        return replace(self, most=GROWTH * tokens, paces=remembered(self.paces, seconds / tokens), transfers=())
+        pace = seconds / tokens
+        earlier = tuple(max(each, pace) for each in self.paces)
+        return replace(self, most=GROWTH * tokens, paces=remembered(earlier, pace), transfers=())
 
     def after_streaming(self, miner: MinerRecord, lead: Lead | None, chores: float = 0.0) -> "Speed":
         """Return the estimate with the pace and order limit that the record `miner` of a streaming round shows.
