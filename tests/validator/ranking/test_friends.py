@@ -73,10 +73,11 @@ def test_a_friend_whose_agreement_falls_but_stays_clear_needs_six_failures_for_a
 
 
 @pytest.mark.parametrize(("agreement", "alignment", "share"), [(0.1, -0.01, 1), (0.0, -0.01, 0), (0.1, -0.1, 0)])
-def test_a_host_that_stalls_excuses_only_a_friend_that_agrees_and_does_little_harm(agreement, alignment, share):
+@pytest.mark.parametrize("stall", [(0.025, 0.003), (0.2, 0.003), (-0.002, -0.004)])
+def test_a_host_that_stalls_excuses_only_a_friend_that_agrees_and_does_little_harm(stall, agreement, alignment, share):
     run = FRIENDS | {"hosts": ("d",), "agreements": {"a": agreement}}
     table = hosted(Table(), 0.8, rounds=30)
-    for of_host in (0.025, 0.003) * 4:
+    for of_host in stall * 4:
         table = streamed(run, table, 1, a={"alignment": alignment}, b=None, c=None, d={"alignment": of_host})
     assert trust(table).share == share
 
@@ -89,8 +90,9 @@ def test_noise_that_passes_beside_an_unlucky_host_is_still_audited_at_once():
     assert doubts_in(table).agreement_limits["a"] > 0.05
 
 
-def test_a_contribution_that_disagrees_and_barely_passes_is_neither_excused_nor_blamed():
-    run = FRIENDS | {"hosts": ("d",), "agreements": {"a": 0.0}}
+@pytest.mark.parametrize("agreement", [0.0, 0.07])
+def test_a_contribution_that_disagrees_and_barely_passes_is_neither_excused_nor_blamed(agreement):
+    run = FRIENDS | {"hosts": ("d",), "agreements": {"a": agreement}}
     table = hosted(Table(), 0.3, rounds=10)
     table = streamed(run, table, 1, a={"alignment": 0.02}, b=None, c=None, d={"alignment": 0.1})
     assert trust(table).share == 1

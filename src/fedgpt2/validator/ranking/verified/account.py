@@ -160,12 +160,9 @@ class Account:
         return required if has_disagreed and not last.passed else None
 
     def is_unlike_its_work(self, agreement: float) -> bool:
-        """Whether a friend's `agreement` is low, and by more than chance if it has ever been found honest.
-
-        A mere fall is not enough: when the model stops learning, honest work agrees less and fails checks too.
-        """
+        """Whether a friend's `agreement` is low, and by more than chance if it has ever been found honest."""
         is_usual = bool(self._honest_agreements) and agreement > median(self._agreements or [0.0]) - 2 * _SCATTER
-        return agreement < min(self.agreement_limit, CLEAR_AGREEMENT) and not is_usual
+        return agreement < self.agreement_limit and not is_usual
 
     @property
     def is_suspected(self) -> bool:

@@ -23,6 +23,8 @@ __all__ = ["AMOUNTS", "Amounts", "add_evidence", "trusts_streaming", "usual_sign
 
 Accounts = Mapping[Hotkey, Account]
 
+_SLIGHT_HARM = 0.04  # two standard deviations of honest alignments, on the test world's model once it has stalled
+
 
 class Amounts(Protocol):
     """Estimates work from checks at other weights: for strangers that stream without states, and older algorithms."""
@@ -150,19 +152,22 @@ def _with_cheap_check(account: Account, check: Check, before: Accounts, record: 
         fresh = known
     standard = [peers[hotkey] for hotkey in fresh or known]
 
+    is_unlike = agreement is not None and before[check.hotkey].is_unlike_its_work(agreement)
+    # When the model stops learning, honest work agrees less and fails checks too.
+    agrees = agreement is not None and agreement >= CLEAR_AGREEMENT
     failure = Finding.SUSPICIOUS
     if 2 * len(fresh) < len(known):
         failure = Finding.UNCLEAR
     elif account.is_weak and is_plainly_blank(check, standard):  # other miners get the time for an exact check
         failure = Finding.BLANK
-    elif agreement is not None and before[check.hotkey].is_unlike_its_work(agreement):
+    elif is_unlike and not agrees:
         failure = Finding.CONFIRMED
     judged = replace(judge(check, standard), agreement=agreement)
     if account.is_weak and not trusts_streaming(record.evidence.rule):
         judged = replace(judged, share=AMOUNTS["drift"].share(check, before, record))
-    if hosts and judged.share == 1 and _has_stalled_like_host(judged, standard):
+    if hosts and agrees and judged.share == 1 and _has_stalled_like_host(check, standard):
         failure = Finding.UNCLEAR
-    has_fallen = failure is Finding.CONFIRMED and before[check.hotkey].agreement_limit > LEAST_AGREEMENT
+    has_fallen = is_unlike and before[check.hotkey].agreement_limit > LEAST_AGREEMENT
     if has_fallen and judged.passed and is_barely_useful(check, standard):
         return account  # It proves nothing either way, and a pass would excuse such an agreement from now on.
     stream = account.stream
@@ -173,14 +178,10 @@ def _with_cheap_check(account: Account, check: Check, before: Accounts, record: 
     return replace(account, checks=CheckHistory(), stream=stream)
 
 
-def _has_stalled_like_host(judged: Judged, of_hosts: Sequence[Sequence[Check]]) -> bool:
-    """Whether a friend clearly agrees with a host whose own answer was lately useless, and does little harm.
-
-    The harm is little if it is less than the good that the host's answers have done at best.
-    """
-    alignments = [check.alignment for checks in of_hosts for check in checks]
-    agrees = judged.agreement is not None and judged.agreement >= CLEAR_AGREEMENT
-    return agrees and min(alignments) < LEAST_AGREEMENT and judged.check.alignment > -max(alignments)
+def _has_stalled_like_host(check: Check, of_hosts: Sequence[Sequence[Check]]) -> bool:
+    """Whether a friend's answer does little harm, and one of the host's own was lately useless."""
+    worst_of_host = min(each.alignment for checks in of_hosts for each in checks)
+    return worst_of_host < LEAST_AGREEMENT and check.alignment > -_SLIGHT_HARM
 
 
 def _with_size(account: Account, record: RoundRecord) -> Account:
