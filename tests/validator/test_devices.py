@@ -25,7 +25,7 @@ from fedgpt2.validator.aggregation.sparse import matrix
 from fedgpt2.validator.audit.traces.estimate import EXACT, plan_audit
 from fedgpt2.validator.audit.traces.matching import Query, token_matches, whiten
 from fedgpt2.validator.run import requirements
-from fedgpt2.validator.step import evaluation
+from fedgpt2.validator.step import device_memory, evaluation
 from fedgpt2.validator.step.device_memory import PINNED_BODIES, Contributions, working_bytes
 from fedgpt2.validator.step.training import Training
 from tests.gpu import second_device
@@ -117,14 +117,16 @@ def test_memory_that_another_program_took_leaves_contributions_on_the_host():
     assert [contributions.row(i) is not None for i in range(3)] == [True, False, False]
 
 
+@pytest.mark.parametrize(("bodies", "pinned"), [(10, PINNED_BODIES), (42, 8)])
 @isolated
-def test_pinned_memory_for_receiving_does_not_grow_with_the_miners():
+def test_pinned_memory_for_receiving_grows_with_the_machine_and_not_with_the_miners(bodies, pinned):
     second_device.install()
+    device_memory.physical_memory = lambda: bodies * BODY
     lease = Contributions(TINY.shape, torch.device("cuda:0")).receiving(MemoryPool().lease)
     for _ in range(2):
         buffers = [torch.frombuffer(lease(str(slot), BODY), dtype=torch.uint8) for slot in range(12)]
-    assert [each.is_pinned() for each in buffers] == [slot < PINNED_BODIES for slot in range(12)]
-    assert second_device.counts["other"]["pinned_bytes"] == PINNED_BODIES * BODY
+    assert [each.is_pinned() for each in buffers] == [slot < pinned for slot in range(12)]
+    assert second_device.counts["other"]["pinned_bytes"] == pinned * BODY
     assert lease("0", BODY + 1).nbytes == BODY + 1
 
 

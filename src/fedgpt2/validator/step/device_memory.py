@@ -12,7 +12,7 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor
 
-from fedgpt2.model.hardware import held_memory, usable_memory
+from fedgpt2.model.hardware import held_memory, physical_memory, usable_memory
 from fedgpt2.model.lora import memory as lora
 from fedgpt2.model.lora.frozen import is_loaded
 from fedgpt2.protocol.streaming import Fragment
@@ -36,6 +36,7 @@ __all__ = [
 Lease = Callable[[str, int], memoryview]  # the buffer's name and size in bytes -> the buffer
 
 PINNED_BODIES = 4  # host memory for receiving: two rounds of two miners in fp32, of four in bf16, of 15 in int4
+_PINNED_SHARE = 0.2  # of the host's memory, if that is more. Files cost eight miners of `small` seconds in a round.
 
 _WITH_HEADERS = 1.01
 _GROWTH = 10  # bytes of a sparse gradient in memory for each byte received; 5.6 to 9.1 for the codecs topN
@@ -113,7 +114,8 @@ class Contributions:
         if self._device.type == "cpu":
             return files
         # each buffer also has room for a header; without the margin, the last one would be a file
-        return PinnedPool(self._device, int(_WITH_HEADERS * PINNED_BODIES * self._body), files).lease
+        limit = max(_WITH_HEADERS * PINNED_BODIES * self._body, _PINNED_SHARE * physical_memory())
+        return PinnedPool(self._device, int(limit), files).lease
 
 
 class RoundMemory:
