@@ -3,11 +3,15 @@
 import contextlib
 import threading
 import zlib
+from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 from fedgpt2.data.corpus import Corpus, Prefetcher
-from fedgpt2.data.sources import open_corpus
+from fedgpt2.data.sources import divide, open_corpus, open_source
+from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError
+from fedgpt2.protocol.deal import Range
 from tests.support.waiting import FOREVER, TIMEOUT
 
 from .refinedweb import repository
@@ -131,3 +135,17 @@ def test_a_page_on_its_way_is_not_fetched_again(serve, tmp_path: Path):
     assert corpus.prefetcher.wait(TIMEOUT)
     pages = {*share.pages, *corpus.assign(5, 1, 4).pages}
     assert len(hub.requests) - before == 2 * len(pages)
+
+
+def test_the_buffers_of_all_miners_stay_in_memory_once_they_have_room(serve, tmp_path: Path, monkeypatch):
+    serve(repository(UNEVEN))
+    config = config_of(tmp_path)
+    opened = divide(open_source(config), config, seq_len=16, seed=2, shuffled=True)
+    corpus = Corpus(opened.source, replace(opened.manifest, buffers=4))
+    corpus.cache.capacity = 0
+    corpus.make_room(4)
+    orders = [Range(buffer, 0, corpus.epochs.size(buffer)) for buffer in range(4)]
+    first = corpus.sequences(orders)
+    assert corpus.prefetcher.wait(TIMEOUT)
+    monkeypatch.setattr(Store, "get", Mock(side_effect=AssertionError("a page was read from the disk")))
+    assert corpus.sequences(orders).tobytes() == first.tobytes()

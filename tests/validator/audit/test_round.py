@@ -9,6 +9,7 @@ import torch
 from fedgpt2.batch import Batch
 from fedgpt2.protocol.round_record import Trace
 from fedgpt2.validator.audit.base import AuditedRound, Findings, Submission
+from fedgpt2.validator.audit.logs.parts import asking_for_log
 from fedgpt2.validator.audit.round import audit_round
 from tests.network.link.orders import issue
 
@@ -75,3 +76,15 @@ def test_miners_in_doubt_are_drawn_more_often_and_idle_ones_rarely():
     rounds = (audit_round(audited, miners=1, tokens=0, seed=seed, kinds=(kind("abc", 0),)) for seed in range(400))
     drawn = [found.traces[0].hotkey for found in rounds]
     assert [drawn.count(hotkey) / len(drawn) for hotkey in "abc"] == pytest.approx([10 / 16, 5 / 16, 1 / 16], abs=0.05)
+
+
+def test_checks_of_work_logs_have_their_chances_and_come_in_no_bursts():
+    chances = dict(zip("abcde", (0.1, 0.1, 1.0, 0.6, 0.7), strict=True))
+    logged = {"order": asking_for_log(issue().order, SEQ_LEN), "log": np.ones((2, 1024))}
+    submissions = [replace(submission(key, [1.0] * 1024), chance=each, **logged) for key, each in chances.items()]
+    _, text = held_out(2)
+    audited = replace(ROUND, submissions=submissions, assigned=lambda _: text, gradient=lambda _: torch.ones(1024))
+    rounds = [audit_round(audited, miners=5, tokens=0, seed=seed).checks for seed in range(200)]
+    assert {len(checks) for checks in rounds} == {2, 3}
+    checked = [check.hotkey for checks in rounds for check in checks]
+    assert {key: checked.count(key) / len(rounds) for key in chances} == pytest.approx(chances, abs=0.08)

@@ -37,6 +37,15 @@ def first_batch(config, overheads):
     return 1024 * sum(plan.windows.values())
 
 
+def test_a_speculating_miner_is_slower_after_one_answer_and_faster_after_two():
+    speed = Speed()
+    paces = []
+    for seconds in (1, 1, 1, 2, 1, 1):
+        speed = speed.after_speculation(1, seconds)
+        paces.append(speed.pace)
+    assert paces == [1, 1, 1, 2, 2, 1]
+
+
 def test_the_planner_fills_the_validators_cycle():
     config = resolve(ValidatorConfig())
     assert first_batch(config, None) == pytest.approx(48_000, abs=2048)
