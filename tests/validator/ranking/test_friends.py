@@ -100,6 +100,14 @@ def test_a_contribution_that_disagrees_and_barely_passes_is_neither_excused_nor_
     assert doubts_in(table).agreement_limits["a"] > 0.05
 
 
+def test_a_friend_that_clearly_agrees_ends_a_follow_up_by_a_bare_pass():
+    run = FRIENDS | {"hosts": ("d",), "agreements": {"a": 0.15}}
+    table = hosted(hosted(Table(), 0.8, rounds=30), 0.15, check=WORTHLESS)
+    assert "a" in doubts_in(table).suspected
+    table = streamed(run, table, 1, a={"alignment": 0.02}, b=None, c=None, d={"alignment": 0.1})
+    assert "a" not in doubts_in(table).suspected
+
+
 def test_a_friend_must_agree_from_a_second_failure_that_disagrees_until_it_passes():
     table = hosted(Table(), 0.3, rounds=10)
     assert trust(hosted(table, 0.3, rounds=3, check=WORTHLESS)).required_agreement is None

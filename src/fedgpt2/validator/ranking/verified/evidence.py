@@ -169,7 +169,9 @@ def _with_cheap_check(account: Account, check: Check, before: Accounts, record: 
         failure = Finding.UNCLEAR
     has_fallen = is_unlike and before[check.hotkey].agreement_limit > LEAST_AGREEMENT
     if has_fallen and judged.passed and is_barely_useful(check, standard):
-        return account  # It proves nothing either way, and a pass would excuse such an agreement from now on.
+        if not agrees:
+            return account  # It proves nothing either way.
+        judged = replace(judged, agreement=None)  # The pass must not excuse such an agreement from now on.
     stream = account.stream
     if account.checks and not account.confirmed and not account.checks.judged[-1].check.steps:
         # A check at the miner's own weights is exact, so its verdict holds when the run begins to stream.
