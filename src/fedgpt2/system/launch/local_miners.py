@@ -3,6 +3,7 @@
 import random
 import socket
 import time
+from collections import deque
 from itertools import islice
 from pathlib import Path
 
@@ -19,11 +20,16 @@ ADMISSIBLE = frozenset({"sign_flip", "scale_bound"})
 """The attacks of `CYCLE` that pass a validator's checks, so that only the aggregation rule limits their effect."""
 LOCAL = ("--device", "cpu", "--data.source", "sample")
 _PORTS = range(10_000, 32_768)  # the system gives higher ones to any program, also while a miner is still starting
+_GIVEN: deque[int] = deque(maxlen=64)  # They may still look free: a host's miner listens only once a friend has come.
 
 
 def free_ports(count: int) -> tuple[int, ...]:
-    """Return `count` different ports that are free on loopback."""
-    return tuple(islice(filter(is_free, random.SystemRandom().sample(_PORTS, 100 + count)), count))
+    """Return `count` different ports that are free on loopback, and not among the last 64 that were returned."""
+    drawn = random.SystemRandom().sample(_PORTS, 100 + count)
+    usable = (port for port in drawn if port not in _GIVEN and is_free(port))
+    ports = tuple(islice(usable, count))
+    _GIVEN.extend(ports)
+    return ports
 
 
 def is_free(port: int) -> bool:
