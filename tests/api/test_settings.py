@@ -106,8 +106,12 @@ def test_any_settings_give_the_same_run_by_every_way(defaults, tmp_path, data):
     chosen = data.draw(st.lists(st.sampled_from(deciding) | st.sampled_from(flags_of(defaults)), max_size=8))
     values = {flag.key: data.draw(values_of(flag), label=flag.key) for flag in chosen}
     values = {key: value for key, value in values.items() if value != 0 or key not in AMBIGUOUS}
-    if isinstance(defaults, TrainConfig) and any(values.get(flag.key) == flag.default for flag in chosen):
-        values["direct"] = "off"  # a dataclass cannot tell that a default of the checks was typed
+    if any(values.get(flag.key) == flag.default for flag in chosen):
+        # a dataclass cannot tell that a default of the checks was typed, which asks for checks in every round
+        if isinstance(defaults, TrainConfig):
+            values["direct"] = "off"
+        elif isinstance(defaults, ValidatorConfig):
+            values.setdefault("run.check_budget", 1.0)
     found = by_every_way(defaults, values, tmp_path / "settings.toml")
     assert found == dict.fromkeys(found, found["flags"])
 
