@@ -76,8 +76,6 @@ def _gpus(record: Row) -> Row:
     found = {}
     commits = set()
     for gpus, miners in (("three", "two"), ("five", "four"), ("eight", "seven")):
-        if f"{gpus}-gpus" not in record:
-            continue
         shared = record[f"{gpus}-gpus"]
         unshared = record[f"{miners}-miners"]
         ddp = ddp_hours(shared["stages"], shared["gpus"])
@@ -87,6 +85,7 @@ def _gpus(record: Row) -> Row:
         lines.append(["", "a validator, and a miner on each GPU", *_projected(shared)])
         lines.append(["", f"a validator, and miners on the other {miners}", *_projected(unshared)])
         found[gpus] = {"ours": shared["cpu"]["speedup"], "ddp": bare / ddp, "train": bare / train}
+        found[gpus]["unshared"] = unshared["cpu"]["speedup"]
         commits |= {shared["commit"], unshared["commit"]}
     return found | {"table": _table(lines), "commit": " and ".join(sorted(commits))}
 

@@ -19,9 +19,10 @@ def statuses(gpus):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("gigabytes", "times"), [(24, 1), (1.5, 0)])
-def test_a_validator_with_room_suggests_a_miner_once(gpus, gigabytes, times):
-    validator = gpus.validator([gpus.miner()], rounds=6, **card(gpus, gigabytes))
+@pytest.mark.parametrize(("gigabytes", "miners", "times"), [(24, 1, 1), (1.5, 1, 0), (24, 5, 0)])
+def test_a_validator_with_room_and_few_miners_suggests_another_once(gpus, gigabytes, miners, times):
+    ports = [gpus.miner(f"M{number + 1}") for number in range(miners)]
+    validator = gpus.validator(ports, "--data.max_slots", 8, rounds=6, **card(gpus, gigabytes))
     validator.ended(0)
     assert len(validator.lines(SUGGESTION)) == times
 

@@ -15,9 +15,10 @@ from fedgpt2.validator.plan.schedule import Overheads, fastest_batch, round_toke
 __all__ = ["audited_tokens", "local_estimate"]
 
 # Seconds of a round with speculation, for a billion parameters: a fixed part, and one for each miner.
-_PAUSE = (0.6, 0.2)
-_CYCLE = (3.4, 0.5)  # without audits
-_BESIDE = (0.6, 0.13)  # the validator's work on its GPU while the miners compute, without audits
+_PAUSE = (0.4, 0.2)
+_CYCLE = (1.6, 0.6)  # without audits
+_BESIDE = (0.5, 0.13)  # the validator's work on its GPU while the miners compute, without audits
+_AUDIT = 2.5  # the time of an audited token, in tokens of training
 _COMPUTING = 0.93  # the share of a miner's speed that its work log and the evaluations leave
 _STAGES = 50  # of the run, each with one batch size
 
@@ -52,11 +53,14 @@ def local_estimate(config: ValidatorConfig, run: Run, speeds: Sequence[float], *
     tokens = 0.0
     for stage in range(_STAGES):
         scheduled = round_tokens(config, int((stage + 0.5) / _STAGES * run.tokens))
-        batch = fastest_batch(scheduled, speed, Overheads(pause, cycle), config.optimizer.batch_stretch)
-        audits = sum(audited_tokens(run, batch * each / sum(miners)) for each in miners) / speeds[0]
-        lost = (beside + audits) * speeds[0] if is_sharing else 0.0  # tokens
+        audited = sum(audited_tokens(run, scheduled * each / sum(miners)) for each in miners)
+        audits = _AUDIT * audited / speeds[0]
+        shared = beside + audits if is_sharing else 0.0  # seconds for which miner and validator delay each other
+        overheads = Overheads(pause, cycle + audits + shared)
+        batch = fastest_batch(scheduled, speed, overheads, config.optimizer.batch_stretch)
+        lost = shared * speeds[0]  # tokens
         count = run.tokens / _STAGES * token_factor(batch / scheduled) / batch
-        seconds += count * max((batch + lost) / speed + pause, cycle + audits)
+        seconds += count * max((batch + lost) / speed + pause, overheads.cycle)
         rounds += count
         tokens += count * batch
     factor = tokens / run.tokens

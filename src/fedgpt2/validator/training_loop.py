@@ -39,6 +39,7 @@ __all__ = ["run_rounds"]
 T = TypeVar("T")
 
 _UNSENT = "the model lacks the miners' steps of up to six rounds"
+_MAX_SHARING = 4  # miners; beside more, a shared GPU delays the validator by more than it adds (docs/results.md)
 
 
 async def run_rounds(
@@ -283,7 +284,7 @@ async def _judge(ctx: RunContext, pending: PendingRound, watch: Watch, observer:
     watch.round_done(record)
     await off_loop(trim_heap_if_due, record.round)
     if record.round == PROBATION:  # by now, the miners that began with the run have taken their memory
-        await _suggest_sharing(ctx, observer)
+        await _suggest_sharing(ctx, len(record.miners), observer)
     return record
 
 
@@ -294,9 +295,10 @@ def _may_share_gpu(ctx: RunContext) -> bool:
     return bool(ctx.config.axons.addresses) and all(address.loopback for address in addresses_of(ctx.config))
 
 
-async def _suggest_sharing(ctx: RunContext, observer: Observer) -> None:
+async def _suggest_sharing(ctx: RunContext, miners: int, observer: Observer) -> None:
     device = ctx.training.weights.device
-    if _may_share_gpu(ctx) and await off_loop(has_room_for_miner, ctx.config, device):
+    would_gain = miners <= _MAX_SHARING
+    if would_gain and _may_share_gpu(ctx) and await off_loop(has_room_for_miner, ctx.config, device):
         observer.notice(
             f"{device} has room for a miner too: start a further one with --device {device}, on a port of --axons; "
             "sharing a GPU is untested on a real card"

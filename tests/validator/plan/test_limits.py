@@ -21,11 +21,16 @@ def test_local_miners_need_no_link():
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="miners speculate only there")
-def test_local_miners_take_as_long_as_in_the_projection():
+@pytest.mark.parametrize(("gpus", "miners"), [("three", "two"), ("five", "four"), ("eight", "seven")])
+def test_local_miners_take_as_long_as_in_the_projection(gpus, miners):
     projected = json.loads(RECORD.read_text())
-    found = fedgpt2.forecast(speeds=["135000"] * 3, local=3, tokens=2_500_000_000)
-    assert found.hours == pytest.approx(projected["three-gpus"]["cpu"]["hours"], rel=0.1)
-    assert found.hours_unshared == pytest.approx(projected["two-miners"]["cpu"]["hours"], rel=0.1)
+    count = projected[f"{gpus}-gpus"]["gpus"]
+    shared = projected[f"{gpus}-gpus"]["cpu"]["hours"]
+    unshared = projected[f"{miners}-miners"]["cpu"]["hours"]
+    found = fedgpt2.forecast(speeds=["135000"] * count, local=count, tokens=2_500_000_000)
+    assert found.hours == pytest.approx(shared, rel=0.05)
+    assert found.hours_unshared == pytest.approx(unshared, rel=0.05)
+    assert (found.hours < found.hours_unshared) == (shared < unshared)
 
 
 def test_more_local_miners_than_speeds_are_refused():
