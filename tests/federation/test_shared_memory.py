@@ -181,7 +181,9 @@ def test_thirty_kills_lose_no_committed_round_and_leave_no_shared_memory(federat
     assert all(miner.lines("speculation kept") for miner in miners)
     wait_until(lambda: all(len(segments(miner)) == 1 for miner in miners), "release of segments", miners, 20)
 
-    lead(*HTTP, rounds=len(federation.rows()), run="calm").ended()
+    calm = lead(*HTTP, rounds=len(federation.rows()), run="calm")
+    assert calm.exit_code(TIMEOUT) == 0, calm.told()
+    assert all("bf16 is too coarse" in line for line in calm.err.splitlines())  # true of this model, once trained
     assert trajectory(federation) == trajectory(federation, "calm")
     federation.close()
     assert set(Path("/dev/shm").iterdir()) <= files  # noqa: S108
