@@ -23,6 +23,7 @@ from benchmarks import recipes
 from benchmarks.attacks import robustness_streaming, strategies, subnet
 from benchmarks.data.speeches import speeches
 from fedgpt2.system.storage.files import write_durably
+from fedgpt2.tools.bench.report import commit
 
 __all__ = ["TIMED", "VIRTUAL"]
 
@@ -52,7 +53,7 @@ def groups(_folder: Path) -> Row:
                 group = Group(line, (Friend(),) * size, stop=stop)
                 outcome = run_group(group, library, tempfile.mkdtemp(dir=temporary))
                 rows.append({"line": name, "friends": size, **asdict(outcome)})
-    return {"rows": rows}
+    return {"commit": commit(), "rows": rows}
 
 
 def cheats(scene: str, _folder: Path) -> Row:

@@ -28,6 +28,7 @@ def figures(record: Row) -> Row:
     return origin | {
         "alone": _alone(record),
         "friends": _friends(record["groups"]["rows"]),
+        "groups_commit": record["groups"]["commit"],
         "gpus": _gpus(record),
         "cheats_commit": " and ".join(sorted({record[scene]["commit"] for scene in ("gradients", "streaming")})),
         "cheats": _cheats([*record["gradients"]["cheats"], *record["streaming"]["cheats"]], record["attack"]),
