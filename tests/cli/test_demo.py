@@ -304,6 +304,14 @@ HOSTILE = "127.0.0.1:2"
 LOW = "a validation loss below 6.40"
 
 
+def test_a_demo_that_ends_before_an_evaluation_shows_its_training_loss(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("fedgpt2.cli.demo_samples.learned", lambda _: [])
+    records = [round_record(number, train_loss=loss, val_loss=None) for number, loss in enumerate((10.8, 9.0, 7.9), 1)]
+    out = io.StringIO()
+    assert report(Path("run"), board_of(records), None, [], out) == 0
+    assert "training loss 10.80 -> 7.90" in out.getvalue()
+
+
 def board_of(records: list[RoundRecord]) -> Board:
     board = Board(RunStart(unigram_loss=6.7), initial=10.8)
     for record in records:

@@ -86,10 +86,13 @@ def _mean_weight(miners: Iterable[MinerStats]) -> float:
 
 
 def _losses(board: Board) -> str:
-    last = board.held_out[-1][1] if board.held_out else None
     rounds = board.last.round if board.last else 0
+    length = f"after {rounds} rounds and {board.tokens:,} tokens"
+    if board.train and not board.held_out:  # on a slow machine, the time can be up before the first evaluation
+        return f"training loss {board.train[0][1]:.2f} -> {board.train[-1][1]:.2f} {length}"
+    last = board.held_out[-1][1] if board.held_out else None
     ends = " -> ".join("-" if loss is None else f"{loss:.2f}" for loss in (board.initial, last))
-    return f"validation loss {ends} after {rounds} rounds and {board.tokens:,} tokens"
+    return f"validation loss {ends} {length}"
 
 
 def _baselines(board: Board) -> list[str]:
