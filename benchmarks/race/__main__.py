@@ -3,7 +3,7 @@
     python -m benchmarks.race run                           all heats that the table lacks
     python -m benchmarks.race run lora                      those of one job
     python -m benchmarks.race run nano ours --machines 2    one heat, even if it has run before
-    python -m benchmarks.race score                         the missing losses, as after a new goal
+    python -m benchmarks.race score                         the missing losses
     python -m benchmarks.race report
 
 benchmarks/README.md has the rules.

@@ -19,7 +19,7 @@ from benchmarks.race.inputs import Text, download_base
 from benchmarks.race.machines import DOWN, UP, environment, machines_for, usable_cores
 from benchmarks.race.ours import MODEL_FLAGS, run_ours
 from benchmarks.race.report import report
-from benchmarks.race.rules import arrival, goal_loss, recipe_for, time_limit
+from benchmarks.race.rules import arrival, goal_run, recipe_for, time_limit
 from benchmarks.race.table import Row, Rows, read_rows, store_row, weights_file
 from benchmarks.race.theirs import run_rival
 from fedgpt2.tools.bench.report import hardware
@@ -101,20 +101,20 @@ def _run_side_by_side(heats: Sequence[Heat], options: Sequence[str]) -> None:
 def score(race: Race, heats: Sequence[Heat]) -> None:
     """Score the points that the report needs of these heats, unless they have a loss."""
     for heat in heats:
-        _score_around(race, heat, -math.inf)  # only the last point
+        _score_around(race, race.rows()[heat], -math.inf)  # only the last point
     for heat in heats:
-        goal = goal_loss(heat, race.rows())
-        if goal is None or heat.trial or heat == heat.goal:
-            continue
-        _score_around(race, heat, goal)
         rows = race.rows()
-        reached = rows[heat].last.loss
-        if reached is not None and arrival(rows[heat], rows) is None:
-            _score_around(race, heat.goal, reached)
+        row = rows[heat]
+        alone = goal_run(row, rows)
+        if alone is None or alone.last.loss is None or heat.trial or heat == heat.goal:
+            continue
+        _score_around(race, row, alone.last.loss)
+        if row.last.loss is not None and arrival(row, rows) is None:
+            _score_around(race, alone, row.last.loss)
 
 
-def _score_around(race: Race, heat: Heat, goal: float) -> None:
-    row = race.rows()[heat]
+def _score_around(race: Race, row: Row, goal: float) -> None:
+    """Add losses to the row's curve, and to the table, until two neighbours enclose `goal`."""
     curve = row.result.curve
     while (index := next_to_score(curve, goal)) is not None:
         if not weights_file(Path(row.folder), index).exists():
@@ -124,7 +124,7 @@ def _score_around(race: Race, heat: Heat, goal: float) -> None:
 
         curve[index] = curve[index]._replace(loss=score_point(row, index, race.text.test))
         store_row(race.table, row)
-        print(f"{heat.name}: test loss {curve[index].loss} after {curve[index].seconds:.0f} s", flush=True)
+        print(f"{row.heat.name}: test loss {curve[index].loss} after {curve[index].seconds:.0f} s", flush=True)
 
 
 def print_report(race: Race, heats: Sequence[Heat]) -> None:
@@ -132,8 +132,8 @@ def print_report(race: Race, heats: Sequence[Heat]) -> None:
     shown = {*heats, *(heat.goal for heat in heats)}
     rows = {heat: row for heat, row in race.rows().items() if heat in shown}
     planned = {}
-    for heat in rows:
-        alone = rows.get(heat.goal)
+    for heat, row in rows.items():
+        alone = goal_run(row, rows)
         if heat.is_ours and heat.machines > 1 and alone and alone.result.profile:
             planned[heat] = _planned_speedup(race, heat, alone.result.profile.speed, alone.last.tokens)
     print(report(rows, planned))

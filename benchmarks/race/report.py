@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from benchmarks.race.heats import Heat
-from benchmarks.race.rules import TARGETS, arrival, goal_loss, speedup
+from benchmarks.race.rules import TARGETS, arrival, goal_loss, goal_run, speedup
 from benchmarks.race.table import Row, Rows
 
 _MAX_CHECKS = 0.03  # of the rounds' time
@@ -36,7 +36,7 @@ def _place(row: Row) -> tuple[str, bool, int, bool, str]:
 
 
 def _final(row: Row, rows: Rows) -> _Cells:
-    goal = goal_loss(row.heat, rows)
+    goal = goal_loss(row, rows)
     seconds = arrival(row, rows)
     has_missed = seconds is None and goal is not None and row.last.loss is not None
     overrides = [f"{name}={value}" for name, value in row.result.overrides.items()]
@@ -114,7 +114,8 @@ def _rounds(row: Row) -> _Cells:
 
 def _minutes(row: Row, rows: Rows) -> _Cells:
     group = row.result.profile
-    alone = rows[row.heat.goal].result.profile if row.heat.goal in rows else None
+    goal = goal_run(row, rows)
+    alone = goal.result.profile if goal else None
     if group is None or alone is None:
         return {}
     minutes = zip(group.minutes, alone.minutes, strict=False)

@@ -17,14 +17,20 @@ _OUR_MARGIN = 1.15  # times the time at which we would just meet the target
 _RIVALS_MARGIN = 1.25  # times our time
 
 
-def goal_loss(heat: Heat, rows: Rows) -> float | None:
-    """Return the loss that a heat must reach; None if it is not known yet."""
-    return rows[heat.goal].last.loss if heat.goal in rows else None
+def goal_run(row: Row, rows: Rows) -> Row | None:
+    """Return the run of `train` alone with which a run is compared; None if there is none yet."""
+    return row.former_goal or rows.get(row.heat.goal)
+
+
+def goal_loss(row: Row, rows: Rows) -> float | None:
+    """Return the loss that a run must reach; None if it is not known yet."""
+    alone = goal_run(row, rows)
+    return alone.last.loss if alone else None
 
 
 def arrival(row: Row, rows: Rows) -> float | None:
     """Return the seconds until a run reached its goal; None if it did not, or has none yet."""
-    goal = goal_loss(row.heat, rows)
+    goal = goal_loss(row, rows)
     return None if goal is None else time_to(row.result.curve, goal)
 
 
@@ -33,12 +39,12 @@ def speedup(row: Row, rows: Rows) -> float | None:
 
     None if the scored points of `train` alone do not enclose that loss.
     """
-    alone = rows.get(row.heat.goal)
+    alone = goal_run(row, rows)
     if alone is None or row.last.loss is None:
         return None
     seconds = arrival(row, rows)
     if seconds is not None:
-        seconds_alone = arrival(alone, rows)
+        seconds_alone = arrival(alone, {alone.heat: alone})  # its own goal, even if it has been repeated
     elif any(point.loss is not None and point.loss >= row.last.loss for point in alone.result.curve):
         seconds = row.last.seconds
         seconds_alone = time_to(alone.result.curve, row.last.loss)

@@ -2,10 +2,11 @@
 
 import fcntl
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from benchmarks.race.curves import Point
 from benchmarks.race.heats import Heat
@@ -36,6 +37,7 @@ class Row:
     hardware: str
     folder: str  # with the logs and weights; no two rows have the same
     result: Result
+    former_goal: "Row | UnsetType" = UNSET  # its run of `train` alone, if that has been repeated since; not stored
 
     @property
     def last(self) -> Point:
@@ -52,13 +54,24 @@ def weights_file(folder: Path, index: int) -> Path:
 
 
 def read_rows(table: Path, text: str) -> Rows:
-    """Return the newest row of each heat that has run on this text."""
+    """Return the newest row of each heat that has run on this text.
+
+    If `train` alone runs again, earlier rows keep their goal, since the computer's speed differs from day to day.
+    """
     if not table.exists():
         return {}
     with table.open("rb") as file:
         fcntl.flock(file, fcntl.LOCK_SH)
         rows = msgspec.json.Decoder(Row).decode_lines(file.read())
-    return {row.heat: row for row in rows if row.text == text}
+    newest: dict[Heat, Row] = {}
+    for row in rows:
+        if row.text != text:
+            continue
+        if former := newest.get(row.heat):
+            compared = [each for each in newest.values() if each.heat.goal == row.heat and not each.former_goal]
+            newest |= {each.heat: replace(each, former_goal=former) for each in compared}
+        newest[row.heat] = row
+    return newest
 
 
 def store_row(table: Path, row: Row) -> None:
@@ -67,7 +80,7 @@ def store_row(table: Path, row: Row) -> None:
         fcntl.flock(file, fcntl.LOCK_EX)
         file.seek(0)
         rows = {each.folder: each for each in msgspec.json.Decoder(Row).decode_lines(file.read())}
-        rows[row.folder] = row
+        rows[row.folder] = replace(row, former_goal=UNSET)
         lines = msgspec.json.Encoder().encode_lines(rows.values())
         file.truncate(0)
         file.write(lines)

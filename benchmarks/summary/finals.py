@@ -18,7 +18,7 @@ def figures(rows: Rows) -> dict[str, str]:
     heats = finals(rows)
     lines = []
     for job in JOBS:
-        lines.append([f"**{JOB_NAMES[job]}**", *[""] * 7])
+        lines.append([f"**{JOB_NAMES[job]}**", *[""] * 8])
         lines += [[label(heat), outcome(heat, rows), *_cells(heat, rows)] for heat in heats if heat.job == job]
     return {
         "headline": "\n".join(_headline(rows)),
@@ -59,7 +59,7 @@ def outcome(heat: Heat, rows: Rows) -> str:
 
 
 def _is_scored(row: Row, rows: Rows) -> bool:
-    return row.last.loss is not None and goal_loss(row.heat, rows) is not None
+    return row.last.loss is not None and goal_loss(row, rows) is not None
 
 
 def _machines(heat: Heat) -> str:
@@ -74,11 +74,13 @@ def _variations(heat: Heat) -> list[str]:
 
 def _cells(heat: Heat, rows: Rows) -> list[str]:
     if heat not in rows:
-        return [""] * 6
+        return [""] * 7
     row = rows[heat]
+    goal = goal_loss(row, rows)
     seconds = arrival(row, rows)
     overrides = [f"`{name}={value}`" for name, value in row.result.overrides.items()]
     return [
+        "" if goal is None else f"{goal:.3f}",
         "" if seconds is None else f"{seconds:,.0f} s",
         f"{row.last.seconds:,.0f} s",
         "" if row.last.loss is None else f"{row.last.loss:.3f}",

@@ -108,6 +108,21 @@ def test_the_table_keeps_all_runs_and_gives_the_newest_on_a_text(tmp_path):
     assert len(table.read_text().splitlines()) == 3
 
 
+def test_a_run_keeps_its_goal_when_train_alone_is_repeated_on_a_slower_day(tmp_path):
+    table = tmp_path / "race.jsonl"
+    first_day = [row(ALONE, {500: 5.0, 1500: 4.0}), row(DDP, {1000: 4.0}), row(PAIR, {1000: 4.0})]
+    second_day = [row(ALONE, {750: 5.0, 1500: 4.5}), row(PAIR, {750: 4.5})]
+    third_day = [row(ALONE, {1500: 4.8})]
+    for number, each in enumerate(first_day + second_day + third_day):
+        store_row(table, replace(each, folder=str(number)))
+    rows = read_rows(table, "dictionary")
+    assert {heat: speedup(each, rows) for heat, each in rows.items()} == {ALONE: 1, DDP: 1.5, PAIR: 2}
+
+    stored = list(map(json.loads, table.read_text().splitlines()))
+    store_row(table, rows[DDP])
+    assert list(map(json.loads, table.read_text().splitlines())) == stored
+
+
 def test_kept_weights_outlive_their_checkpoint(tmp_path):
     watcher = Watcher(tmp_path / "run", tmp_path / "kept", interval=60)
     names = ("model.safetensors", "broadcast.safetensors", "average.safetensors")
