@@ -46,7 +46,7 @@ def test_each_version_gives_the_values_that_it_was_released_with(version):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", ["38efb05", "8fc1136", "4d680da", "ed2887e"])
+@pytest.mark.parametrize("commit", ["38efb05", "8fc1136", "4d680da", "ed2887e", "7f18a07"])
 def test_later_releases_keep_the_values_of_all_their_automatic_settings(commit):
     released = json.loads((HERE / f"defaults-{commit}.json").read_text())
     for line, values in released["cases"].items():

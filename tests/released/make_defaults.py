@@ -28,6 +28,8 @@ SETTINGS = (
     "optimizer.batch=8192",
     "optimizer.critical_batch=9000",
     "optimizer.lr=0.001",
+    "optimizer.beta2=0.9",
+    "optimizer.eps=1e-6",
     "chain.netuid=3 chain.network=test ranking.memory=30",
     "chain.netuid=3 chain.network=test ranking.discount=0.25 ranking.proof=cheap",
 )

@@ -11,6 +11,7 @@ from fedgpt2.config.conditions import (
     LARGE,
     LOCAL_STEPS,
     LORA,
+    MOSTLY_EMBEDDING,
     NO_STREAMING,
     ON_CPU,
     ON_SUBNET,
@@ -28,9 +29,9 @@ from fedgpt2.config.conditions import (
     equals,
     not_given,
 )
-from fedgpt2.config.table import Condition, Default, Formula, RunConfig, Value
+from fedgpt2.config.table import Condition, Default, Formula, RunConfig, Value, is_open
 
-__all__ = ["FIFTH", "FIRST", "FOURTH", "SECOND", "SEVENTH", "SIXTH", "THIRD"]
+__all__ = ["EIGHTH", "FIFTH", "FIRST", "FOURTH", "SECOND", "SEVENTH", "SIXTH", "THIRD"]
 
 
 def _row(values: dict[str, Value | Formula], condition: Condition = ALWAYS) -> Default:
@@ -227,4 +228,32 @@ SEVENTH = (
     _row({"ranking.proof": "exact"}, _BY_PERIODS),
     _row({"ranking.discount": 0.5}, _BY_PERIODS & ON_SUBNET),
     _row({"ranking.proof": "cheap", "ranking.discount": 0.0}),
+)
+
+
+def _lora_muon_rate(config: RunConfig) -> float:
+    by_depth = min(1.0, 6 / config.model.shape.n_layer) ** 0.25
+    return float(f"{5 * by_depth * _narrow_lora_rate(config):.2g}")
+
+
+_OWN_OPTIMIZER = Condition(
+    "no other optimizer is set",
+    lambda config: is_open(config, "optimizer.name") or config.optimizer.name == "muon_whitened",
+)
+_USUAL_EPS = Condition("the usual epsilon", lambda config: config.optimizer.eps == 1e-8)
+_ANY_MUON = equals("optimizer.name", "muon", "muon_whitened")
+
+# Version 0.6.0 adds these rows. The first four precede those for the rates, and the last one those for the discount.
+_RATES = SEVENTH.index(_NARROW_LORA_RATE)
+_DISCOUNT = next(index for index, row in enumerate(SEVENTH) if "ranking.discount" in row.values)
+
+EIGHTH = (
+    *SEVENTH[:_RATES],
+    _row({"optimizer.warmup_exchanges": 2}, FROM_SCRATCH & _NO_WARMUP & MOSTLY_EMBEDDING & _OWN_OPTIMIZER),
+    _row({"optimizer.name": "muon"}, LORA & not_given("optimizer.lr", "optimizer.beta2") & _USUAL_EPS),
+    _row({"optimizer.name": "adamw"}, LORA & GRADIENTS),
+    _row({"optimizer.lr": Formula("by width and depth", _lora_muon_rate)}, LORA & GRADIENTS & _ANY_MUON),
+    *SEVENTH[_RATES:_DISCOUNT],
+    _row({"ranking.no_log_discount": 0.98}, _BY_PERIODS & ON_SUBNET & not_given("ranking.discount")),
+    *SEVENTH[_DISCOUNT:],
 )

@@ -29,6 +29,7 @@ def register() -> None:
     TABLES.register_lazily("5", "fedgpt2.compat.defaults:FIFTH")
     TABLES.register_lazily("6", "fedgpt2.compat.defaults:SIXTH")
     TABLES.register_lazily("7", "fedgpt2.compat.defaults:SEVENTH")
+    TABLES.register_lazily("8", "fedgpt2.compat.defaults:EIGHTH")
     LAWS.register_lazily("constant", "fedgpt2.compat.streaming_laws:CONSTANT")
     for name in _FAMILIES:
         ARCHITECTURES.register_lazily(name, "fedgpt2.compat.families.spec:RELEASED")

@@ -66,7 +66,7 @@ __all__ = [
 
 C = TypeVar("C", bound=RunConfig)
 
-DEFAULTS = 8  # version of the table; config.json states the one with which a run began
+DEFAULTS = 9  # version of the table; config.json states the one with which a run began
 CHECK_BUDGET = 0.1  # share of the host's time for the loss gate and audits
 MUONS = ("muon", "muon_whitened")  # the optimizers that a run may choose
 PUBLISHED_BATCH = 1 << 19  # tokens per step in the published recipes for GPT-2 small
