@@ -12,6 +12,7 @@ from fedgpt2.config.flags import suggestion
 from fedgpt2.errors import FedGPT2Error, UsageError
 from fedgpt2.system.launch.process import exit_process, importing, limit_spinning, prepare_streams
 from fedgpt2.system.launch.system import check_system
+from fedgpt2.terminal import one_line
 from fedgpt2.version import __version__
 
 __all__ = ["console", "main", "reported"]
@@ -111,5 +112,5 @@ def _sections() -> Iterator[str]:
 
 def _report(prog: str, text: str, code: int) -> int:
     with contextlib.suppress(OSError):  # stderr may be closed
-        print(f"{prog}: {' '.join(text.split())}", file=sys.stderr, flush=True)
+        print(f"{prog}: {one_line(text)}", file=sys.stderr, flush=True)
     return code
