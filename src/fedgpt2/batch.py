@@ -64,6 +64,11 @@ class Batch:
         return self.n_tokens if self.learnt is None else int(self.learnt[:, 1:].sum())
 
     @property
+    def n_answers(self) -> int:
+        """The number of unbroken stretches of targets: the assistant's turns, or the sequences of plain text."""
+        return int(np.count_nonzero(np.diff(self.loss_mask.astype(np.int8), prepend=0) > 0))
+
+    @property
     def weight(self) -> float:
         """The targets, counted in sequences of plain text. Mean gradients are added up in this proportion."""
         return self.n_targets / self.seq_len

@@ -270,7 +270,7 @@ def planned_model(given: ForecastSettings) -> Model:
 
 
 def with_data(typed: ValidatorConfig, given: ForecastSettings) -> ValidatorConfig:
-    """Give unresolved settings the length and the first batch that `train` has on the data set, if one is named.
+    """Give unresolved settings the length and the batches that `train` has on the data set, if one is named.
 
     Blocking. Raises UsageError or CorpusError.
     """
@@ -278,10 +278,12 @@ def with_data(typed: ValidatorConfig, given: ForecastSettings) -> ValidatorConfi
         return typed
     with tempfile.TemporaryDirectory() as empty:  # the machines need not be this one, so no device is asked
         epochs = given.epochs or (0.0 if given.tokens else 1.0)
-        config = resolve(replace(typed, epochs=epochs, device="cpu", run=RunSettings(dir=empty)))
-        with closing(open_text(config)) as corpus:
-            config = fit_to_data(config, typed, corpus)
+        usual = resolve(replace(typed, epochs=epochs, device="cpu", run=RunSettings(dir=empty)))
+        with closing(open_text(usual)) as corpus:
+            config = fit_to_data(usual, typed, corpus)
     optimizer = replace(typed.optimizer, first_batch=config.optimizer.first_batch)
+    if config.optimizer.critical_batch != usual.optimizer.critical_batch:
+        optimizer = replace(optimizer, critical_batch=config.optimizer.critical_batch)
     data = replace(typed.data, seq_len=corpus.manifest.seq_len) if corpus.manifest.packed else typed.data
     return replace(typed, tokens=config.tokens, optimizer=optimizer, data=data)
 

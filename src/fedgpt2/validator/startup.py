@@ -32,7 +32,7 @@ from fedgpt2.validator.parts import check_names
 from fedgpt2.validator.run.chat_template import run_template
 from fedgpt2.validator.run.directory import RunDirectory
 from fedgpt2.validator.run.initial_weights import fetch_base, fetch_initial_weights
-from fedgpt2.validator.run.length import with_epochs, with_length, with_steps
+from fedgpt2.validator.run.length import steps_notice, with_epochs, with_length, with_steps
 from fedgpt2.validator.run.masks import NamedPeer, decide_masks, requires_masks, with_loss_on_all
 from fedgpt2.validator.run.settings import resolve_for_run
 from fedgpt2.validator.run.validation import needs_former_split, report_batch, with_validation
@@ -92,10 +92,10 @@ def resolved(given: ValidatorConfig) -> ValidatorConfig:
 def fit_to_data(
     config: ValidatorConfig, typed: ValidatorConfig, corpus: Corpus, progress: Progress | None = None
 ) -> ValidatorConfig:
-    """Return `config` with the sequence length, the tokens of its epochs, and the first batch that suit `corpus`.
+    """Return `config` with the sequence length, the tokens of its epochs, and the batches that suit `corpus`.
 
     `config`: the resolved settings.
-    `typed`: the same before they were resolved; a first batch that the user has typed stays.
+    `typed`: the same before they were resolved; a batch size that the user has typed stays.
     `corpus`: the open data set.
     `progress`: is told how much of it has been tokenised.
 
@@ -167,10 +167,13 @@ async def prepare_run(
         if not reading.masks:
             config = with_loss_on_all(config)
 
+        usual = config.optimizer
         async with announced("tokenising the data set", observer.waiting) as progress:
             config = await until_stopped(stop, off_loop(fit_to_data, config, typed, corpus, progress))
             await until_stopped(stop, off_loop(corpus.training_tokens))
             config = await until_stopped(stop, off_loop(with_validation, config, typed, corpus))
+        if line := steps_notice(usual, config.optimizer):
+            observer.explain(line)
         template = await off_loop(run_template, config, masks=reading.masks)
         for line in notices(corpus.source):
             observer.notice(line)

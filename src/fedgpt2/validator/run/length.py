@@ -6,10 +6,13 @@ A sequence is at most as long as the device allows. With shuffled epochs, the en
 import math
 from dataclasses import replace
 
-from fedgpt2.config import ValidatorConfig, path_of
+from fedgpt2.batch import Batch
+from fedgpt2.config import Optimizer, ValidatorConfig, path_of
+from fedgpt2.config.defaults import DEFAULTS
 from fedgpt2.config.table import is_open
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.manifest import Manifest
+from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import Progress
 from fedgpt2.model.lora.memory import base_bytes, pass_bytes
 from fedgpt2.reporting.ledger.run_info import read_info
@@ -17,12 +20,17 @@ from fedgpt2.system.storage.files import disk_errors
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.run.settings import has_checkpoint
 
-__all__ = ["longest_sequence", "longest_within", "shuffles", "with_epochs", "with_length", "with_steps"]
+__all__ = ["longest_sequence", "longest_within", "shuffles", "steps_notice", "with_epochs", "with_length", "with_steps"]
 
 _TILE = 32  # tokens
 _PARAMETER_BYTES = 20  # in fp32: the weight, its average, its gradient, and AdamW's two moments
 _FIRST_DEFAULTS = 5  # version of the defaults since which new runs have data scheme 4
 _LEAST_STEPS = 8  # of an epoch; transformers' Trainer takes about as many for fifty examples
+_SHORT_ANSWER_DEFAULTS = 9  # version of the defaults since which short answers limit the batch
+_SHORT_ANSWER = 16  # short answers have fewer tokens on average, with their end token
+_SHORT_ANSWER_STEPS = 32  # of an epoch
+_MIN_ANSWERS = 8  # of a step; the default batch of transformers' Trainer
+_SAMPLED_PAGES = 8  # that stand for the data set, whose conversations are packed in a random order
 
 
 def longest_sequence(config: ValidatorConfig) -> int:
@@ -71,21 +79,65 @@ def with_length(config: ValidatorConfig, manifest: Manifest) -> ValidatorConfig:
 
 def shuffles(config: ValidatorConfig) -> bool:
     """Whether the run in `--run.dir` has data scheme 4, if it is new or has lost its manifest."""
+    return _defaults_of(config) >= _FIRST_DEFAULTS
+
+
+def _defaults_of(config: ValidatorConfig) -> int:
+    """Return the version of the defaults with which the run in `--run.dir` began; today's for a new run."""
     path = path_of("--run.dir", config.run.dir)
     with disk_errors(path):
         found = read_info(path) if has_checkpoint(path) else None
-    return found is None or found.defaults >= _FIRST_DEFAULTS
+    return found.defaults if found else DEFAULTS
 
 
 def with_steps(config: ValidatorConfig, typed: ValidatorConfig, corpus: Corpus) -> ValidatorConfig:
-    """Lower the default first batch of fine-tuning, if an epoch would have only a few steps. Raises CorpusError.
+    """Lower the default batches of fine-tuning, if an epoch would have only a few steps. Raises CorpusError.
 
+    The first batch is at most an eighth of an epoch. With short answers, no batch exceeds `_short_answer_batch`.
     `typed`: the same settings before they were resolved.
     """
-    if not (config.model.init and corpus.manifest.shuffled and is_open(typed, "optimizer.first_batch")):
+    optimizer = config.optimizer
+    follows_data = config.model.init and optimizer.first_batch and is_open(typed, "optimizer.first_batch")
+    if not (follows_data and corpus.manifest.shuffled):
         return config
-    most = max(corpus.manifest.seq_len, corpus.training_tokens() // _LEAST_STEPS)
-    return replace(config, optimizer=replace(config.optimizer, first_batch=min(config.optimizer.first_batch, most)))
+    eighth = max(corpus.manifest.seq_len, corpus.training_tokens() // _LEAST_STEPS)
+    optimizer = replace(optimizer, first_batch=min(optimizer.first_batch, eighth))
+
+    if is_open(typed, "optimizer.critical_batch") and _defaults_of(config) >= _SHORT_ANSWER_DEFAULTS:
+        usual = optimizer.critical_batch or optimizer.batch
+        limit = _short_answer_batch(corpus, usual)
+        if limit < usual:
+            optimizer = replace(optimizer, first_batch=min(optimizer.first_batch, limit), critical_batch=limit)
+    return replace(config, optimizer=optimizer)
+
+
+def _short_answer_batch(corpus: Corpus, usual: int) -> int:
+    """Return the tokens of a step with which an epoch of short answers has about 32 steps of at least 8 answers.
+
+    Labels, names and numbers are new to the model and must come out exactly, which takes about a hundred steps however
+    few rows there are. Long answers and plain text only shift a style, and smaller batches add noise there
+    (studies/optimizers.md). They get the `usual` limit, as does a data set that has 32 steps with it.
+    """
+    manifest = corpus.manifest
+    epoch = corpus.training_tokens()
+    if not manifest.packed or epoch >= _SHORT_ANSWER_STEPS * usual:
+        return usual
+    pages = range(min(_SAMPLED_PAGES, manifest.pools[Pool.ASSIGN]))
+    sample = Batch.join([Batch.from_marked(corpus.page_rows(Pool.ASSIGN, page)) for page in pages])
+    if sample.n_targets >= _SHORT_ANSWER * sample.n_answers:
+        return usual
+    tokens_per_answer = sample.n_tokens / sample.n_answers  # with its question and its share of the padding
+    tokens = max(epoch / _SHORT_ANSWER_STEPS, _MIN_ANSWERS * tokens_per_answer)
+    return math.ceil(tokens / manifest.seq_len) * manifest.seq_len
+
+
+def steps_notice(usual: Optimizer, fitted: Optimizer) -> str | None:
+    """Say how `with_steps` has lowered the `usual` batches; None if it has not."""
+    names = [name for name in ("first_batch", "critical_batch") if getattr(fitted, name) != getattr(usual, name)]
+    if not names:
+        return None
+    flags = " ".join(f"--optimizer.{name} {getattr(fitted, name)}" for name in names)
+    return f"the size of the data set sets {flags} (an epoch would otherwise have too few steps)"
 
 
 def with_epochs(config: ValidatorConfig, corpus: Corpus, progress: Progress | None = None) -> ValidatorConfig:
