@@ -75,5 +75,5 @@ def test_only_a_public_relay_that_has_responded_is_stored(folder, opened):
 
 async def test_a_run_starts_without_a_relay_if_no_public_one_responds(folder):
     said = []
-    assert await relay_for("public", read_invitations(folder), said.append) is None
+    assert await relay_for("public", read_invitations(folder), said.append, "fedgpt2 invite") is None
     assert "invite --relay public" in said[-1]

@@ -4,7 +4,7 @@ import os
 import subprocess
 
 # Names that a shell, the parser of flags or a terminal would change, if they were printed as they are.
-AWKWARD = ("two  spaces", "no\u00a0break", "-dash", 'it\'s "$HOME" `id` *;!#\\', "\x1b[2J\ta\nb'\\", "zero\u200bwidth")
+AWKWARD = ("two  spaces", "no\u00a0break", "-dash", 'it\'s "$HOME" `id` *;!#\\', "\x1b[2J\tx\ny'\\", "zero\u200bwidth")
 
 
 def pasted(advice: str) -> list[str]:

@@ -10,6 +10,7 @@ from typing import TypeVar
 
 from fedgpt2.config import Model, SimulationConfig, ValidatorConfig
 from fedgpt2.errors import CheckpointError, RunDirectoryError, UsageError
+from fedgpt2.terminal import shell_command
 
 __all__ = ["current_export", "exported_init", "last_export", "with_exported_init"]
 
@@ -64,7 +65,8 @@ def exported_init(model: Model, notice: Callable[[str], None]) -> Model:
     except CheckpointError as error:
         raise UsageError(f"--model.init: {error}") from error
     except RunDirectoryError as error:
-        advice = f"if it is read-only, name the result of `fedgpt2 export --run.dir {model.init} --out FOLDER`"
+        command = shell_command("fedgpt2 export", {"--run.dir": model.init, "--out": "FOLDER"})
+        advice = f"if it is read-only, name the result of `{command}`"
         raise UsageError(f"--model.init {model.init}: the run cannot be exported: {error}; {advice}") from error
     notice(f"--model.init {model.init} is a run: using its weights in {out}")
     return replace(model, init=str(out))

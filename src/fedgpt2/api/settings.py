@@ -20,6 +20,7 @@ from fedgpt2.config.flags import Flag, flags_of, replace_values, values_of
 from fedgpt2.config.sources import FILE_VARIABLE, from_environment, from_file, from_table
 from fedgpt2.errors import UsageError
 from fedgpt2.settings import Auto, Settings
+from fedgpt2.terminal import escaped
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
@@ -33,7 +34,7 @@ _SHARING = (MinerConfig(), TrainConfig(), SimulationConfig())  # programs that m
 
 def warn(line: str) -> None:
     """Print a notice on stderr, where it does not mix with results."""
-    print(line, file=sys.stderr)
+    print(escaped(line), file=sys.stderr)
 
 
 def accepted(defaults: "DataclassInstance") -> tuple[Flag, ...]:

@@ -18,6 +18,7 @@ from fedgpt2.reporting.dashboard.program import show_run
 from fedgpt2.reporting.dashboard.static import write_page
 from fedgpt2.reporting.observe.audience import was_among_friends
 from fedgpt2.reporting.observe.observer import RunStart
+from fedgpt2.terminal import escaped, shell_command
 
 __all__ = ["publish", "run"]
 
@@ -42,7 +43,8 @@ def publish(found: StoredRun, out: str) -> int:
     """Write the page as files to the folder `out`; return the exit code. Raises UsageError if it holds other files."""
     folder = path_of("--out", out)
     write_page(found.folder, _with_simple_models(_start(found), found), folder)
-    print(f"the page is in {folder}, for any web host; to look at it: python3 -m http.server -b 127.0.0.1 -d {folder}")
+    command = shell_command("python3 -m http.server -b 127.0.0.1", {"-d": folder})
+    print(escaped(f"the page is in {folder}, for any web host; to look at it: {command}"))
     return 0
 
 

@@ -31,6 +31,7 @@ from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import UsageError
 from fedgpt2.protocol.deal import Deck
 from fedgpt2.reporting.observe.text import many, volume
+from fedgpt2.terminal import escaped
 from fedgpt2.validator.plan.schedule import max_order_windows
 from fedgpt2.validator.run.chat_template import new_template
 from fedgpt2.validator.run.length import longest_sequence, with_length
@@ -230,7 +231,7 @@ def _range(values: Sequence[int]) -> str:
 
 
 def _print_line(name: str, text: str) -> None:
-    print(f"{name:11}{text}", flush=True)
+    print(f"{name:11}{escaped(text)}", flush=True)
 
 
 def _progress(done: ProgressColumn | None = None) -> Progress:

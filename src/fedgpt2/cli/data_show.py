@@ -22,6 +22,7 @@ from fedgpt2.data.prepared import PreparedSource
 from fedgpt2.errors import UsageError
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.protocol.deal import Deck, Range, Ranges
+from fedgpt2.terminal import escaped
 from fedgpt2.validator.plan.gradient_orders import FIRST_WINDOWS
 
 __all__ = ["show"]
@@ -105,11 +106,11 @@ def _place(corpus: Corpus, page: int) -> tuple[Text, str]:
     """Return file name and row group of a page, as far as it has them."""
     source = corpus.source
     if isinstance(source, PreparedSource):
-        return Text(source.file_of(page)), ""
+        return Text(escaped(source.file_of(page))), ""
     if not isinstance(source, ParquetSource):
         return Text(), ""
     place = source.place(Pool.ASSIGN, page)
-    return Text(Path(source.shards.entries[place.file].path).name), str(place.group)
+    return Text(escaped(Path(source.shards.entries[place.file].path).name)), str(place.group)
 
 
 def _lines(batch: Batch, tokenizer: Tokenizer) -> Iterator[Text]:
@@ -134,7 +135,7 @@ def _lines(batch: Batch, tokenizer: Tokenizer) -> Iterator[Text]:
 def _words(tokens: list[int], tokenizer: Tokenizer) -> str:
     """Decode tokens for one line of a terminal: white space and control characters become single spaces."""
     text = tokenizer.decode(tokens).decode(errors="replace")
-    return re.sub(r"[\s\x00-\x1f\x7f-\x9f]+", " ", text)
+    return escaped(re.sub(r"[\s\x00-\x1f\x7f-\x9f]+", " ", text))
 
 
 def _shortened(text: str) -> str:

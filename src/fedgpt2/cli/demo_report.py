@@ -15,6 +15,7 @@ from fedgpt2.reporting.observe.console import miners_table, rank_key
 from fedgpt2.reporting.observe.reasons import meaning_of
 from fedgpt2.reporting.observe.text import many
 from fedgpt2.system.launch.local_miners import ADMISSIBLE, CYCLE
+from fedgpt2.terminal import shell_command, shell_word
 
 __all__ = ["EXPECTED_REFUSALS", "faults", "report", "unseen"]
 
@@ -131,6 +132,11 @@ def _hostile(board: Board, axon: str | None) -> list[str]:
 
 
 def _next_commands(folder: Path) -> list[str]:
-    program = sys.argv[0] if Path(sys.argv[0]).name == "fedgpt2" else "python -m fedgpt2"
-    commands = ('sample --prompt "The state of the"', "ranking", f"export --out {folder}/gpt2")
-    return ["next:", *(f"    {program} {command} --run.dir {folder}" for command in commands)]
+    program = shell_word(sys.argv[0]) if Path(sys.argv[0]).name == "fedgpt2" else "python -m fedgpt2"
+    run = {"--run.dir": folder}
+    commands = (
+        shell_command(f'{program} sample --prompt "The state of the"', run),
+        shell_command(f"{program} ranking", run),
+        shell_command(f"{program} export", {"--out": folder / "gpt2"}, run),
+    )
+    return ["next:", *(f"    {command}" for command in commands)]

@@ -1,7 +1,6 @@
 """`fedgpt2 invite`: make, list and withdraw the links to a run, also while it goes on."""
 
 import asyncio
-import shlex
 import sys
 from contextlib import closing
 from pathlib import Path
@@ -13,7 +12,8 @@ from fedgpt2.network.link.calling import checked_place
 from fedgpt2.reporting.ledger.invitations import FILE, Invitation, Invitations, changing, read_invitations
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.observe.text import many
-from fedgpt2.validator.miners.link_notices import dead_links_line, reach_line
+from fedgpt2.terminal import escaped
+from fedgpt2.validator.miners.link_notices import dead_links_line, invite_command, reach_line
 from fedgpt2.validator.miners.relay import checked_relay, relay_for
 
 __all__ = ["run"]
@@ -29,7 +29,7 @@ def run(settings: InviteSettings) -> int:
     if makes_link:
         _check_link(invitations, settings)
     if not set(settings.withdraw) <= {str(each.number) for each in invitations.links}:
-        raise UsageError("--withdraw takes the numbers of links, which fedgpt2 invite --list shows")
+        raise UsageError(f"--withdraw takes the numbers of links, which {invite_command(folder)} --list shows")
 
     if relay:
         _set_relay(folder, relay)
@@ -59,17 +59,13 @@ def _run_with_invitations(run_dir: str) -> Path:
 
 def _set_relay(folder: Path, setting: str) -> None:
     before = read_invitations(folder)
-    relay = asyncio.run(relay_for(setting, before, _say))
+    relay = asyncio.run(relay_for(setting, before, _say, invite_command(folder)))
     if setting != (relay.setting if relay else "off"):
         raise SetupError(f"--relay {setting} has failed, so the run's links are unchanged")
     with changing(folder) as invitations:
         invitations.use_relay(relay)
-    if line := dead_links_line(before, invitations, _command(folder)):
+    if line := dead_links_line(before, invitations, invite_command(folder)):
         _say(line)
-
-
-def _command(folder: Path) -> str:
-    return shlex.join(["fedgpt2", "invite", "--run.dir", str(folder)])
 
 
 def _check_link(invitations: Invitations, settings: InviteSettings) -> None:
@@ -90,9 +86,9 @@ def _make(folder: Path, settings: InviteSettings) -> None:
     print(invitations.command(made))
     if invitations.private_text and not invitations.gives_text(made):
         _say("on that machine, --data.source must name a copy of the data set")
-    if not invitations.relay and (line := reach_line(made.place or invitations.place, (), _command(folder))):
+    if not invitations.relay and (line := reach_line(made.place or invitations.place, (), invite_command(folder))):
         _say(line)
-    _say(f"{_described(invitations, made)}; fedgpt2 invite --withdraw {made.number} ends it")
+    _say(f"{_described(invitations, made)}; {invite_command(folder)} --withdraw {made.number} ends it")
 
 
 def _withdraw(folder: Path, numbers: tuple[str, ...]) -> None:
@@ -110,7 +106,7 @@ def _list(folder: Path) -> None:
         names = ledger.names()
     for each in invitations.links:
         if each.miners or not each.plain:
-            print(_described(invitations, each))
+            print(escaped(_described(invitations, each)))
         if not (each.withdrawn or each.plain):  # its miners may need it again, with a new address
             print(f"  {invitations.command(each)}")
         for miner in each.miners:
@@ -125,4 +121,4 @@ def _described(invitations: Invitations, link: Invitation) -> str:
 
 
 def _say(line: str) -> None:
-    print(line, file=sys.stderr)
+    print(escaped(line), file=sys.stderr)

@@ -16,6 +16,7 @@ from fedgpt2.config.flags import ENV_PREFIX, Flag, flags_of, suggestion, variabl
 from fedgpt2.config.sources import FILE_VARIABLE
 from fedgpt2.errors import UsageError
 from fedgpt2.protocol.identity.links import without_secret
+from fedgpt2.terminal import escaped
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
@@ -63,7 +64,7 @@ def parse(
         values = words[flag.key]
         given[flag.key] = flag.read_list(values) if flag.many else flag.read(values[-1], flag.name)
         if line := _dropped_notice(flag, values):
-            print(line, file=sys.stderr)
+            print(escaped(line), file=sys.stderr)
     file = words["config"][-1] if "config" in words else None
     return configure(defaults, given, file, [cast("Settings", COMMANDS["simulate"].settings)])
 

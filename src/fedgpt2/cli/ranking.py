@@ -10,6 +10,7 @@ from fedgpt2.compat.settings import translate
 from fedgpt2.config import Ranking
 from fedgpt2.config.flags import flags_of, suggestion, values_of
 from fedgpt2.errors import UsageError
+from fedgpt2.terminal import escaped
 
 __all__ = ["changes_of", "run"]
 
@@ -25,7 +26,7 @@ def run(settings: RankingSettings) -> int:
     if settings.set and not settings.replay:
         raise UsageError("--set changes what --replay ranks by; add --replay")
     text, equal = report(settings, changes)
-    print(text)
+    print(escaped(text, keep="\n"))
     return 0 if equal else 1
 
 

@@ -22,6 +22,7 @@ from fedgpt2.errors import UsageError
 from fedgpt2.model.chat.variables import typed_variables
 from fedgpt2.model.hardware import device_errors, prepare, resolve
 from fedgpt2.settings import Auto
+from fedgpt2.terminal import escaped
 
 __all__ = ["run_backup", "run_evaluate", "run_export", "run_sample"]
 
@@ -149,7 +150,8 @@ def _ask(reply: Callable[[str], Iterable[str]], wanted: str) -> None:
 
 
 def _print(pieces: Iterable[str]) -> None:
-    """Print a text as it is generated."""
+    """Print a text as it is generated. A terminal shows its control characters; a pipe gets it unchanged."""
+    is_terminal = sys.stdout.isatty()
     for piece in pieces:
-        print(piece, end="", flush=True)
+        print(escaped(piece, keep="\n\t") if is_terminal else piece, end="", flush=True)
     print()

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from fedgpt2.errors import UsageError, printable
+from fedgpt2.errors import LINE_LENGTH, UsageError, printable
 
 __all__ = ["read_toml"]
 
@@ -52,7 +52,7 @@ def _explain(lines: Sequence[str], error: Exception) -> str:
     else:
         for mistake, correct in _MISTAKES:
             if _passes([*lines[:at], corrected := correct(lines[at]), *lines[at + 1 :]], at):
-                return f"{where}: {mistake}; write: {printable(corrected.strip())}"
+                return f"{where}: {mistake}; write: {corrected.strip()[:LINE_LENGTH]}"
     return f"{where}, {printable(lines[at].strip()[:_SHOWN])}: {cause}"
 
 

@@ -1,6 +1,5 @@
 """Try the settings that may help with a refused file, on it and on the others, and advise only those that do."""
 
-import shlex
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import IO, Any
@@ -9,6 +8,7 @@ from fedgpt2.data.formats import format_of
 from fedgpt2.data.formats.base import Document, LongDocument, OpenFile
 from fedgpt2.errors import Remedy, UnreadableTextError
 from fedgpt2.model.chat.template import Chat
+from fedgpt2.terminal import escaped, shell_flags
 
 __all__ = ["with_advice"]
 
@@ -57,7 +57,7 @@ class _Trial:
                 continue
             settings = changed | {remedy.setting: remedy.value}
             failure = self._failure(self.file.name, self.reopen, self.limit, settings)
-            cause = str(failure).removeprefix(f"{self.file.name}: ")
+            cause = str(failure).removeprefix(f"{escaped(self.file.name)}: ")
             advice = remedy.wording.format(_flag(remedy)) + f', which gives "{remedy.example}"' * bool(remedy.example)
             if failure is None and (other := self._harmed(settings)):
                 alike = f"give all files the same {remedy.setting}, or move this one away"
@@ -112,4 +112,4 @@ def _check_sound(file: OpenFile, documents: Sequence[Document]) -> None:
 
 
 def _flag(remedy: Remedy) -> str:
-    return f"--data.{remedy.setting} {shlex.quote(remedy.value)}"
+    return shell_flags({f"--data.{remedy.setting}": remedy.value})

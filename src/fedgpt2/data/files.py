@@ -42,6 +42,7 @@ from fedgpt2.data.spool import Progress, Spool, check_files, splits_in
 from fedgpt2.data.store import Store
 from fedgpt2.errors import ConversationsError, CorpusError, UnreadableTextError
 from fedgpt2.model.chat.template import ChatTemplate
+from fedgpt2.terminal import shell_flags
 
 if TYPE_CHECKING:
     from fedgpt2.data.parquet import ParquetSource
@@ -147,9 +148,10 @@ class Files:
         subsets = self.listing.subsets
         if len(subsets) > 1 and not self.rules.former:
             names = ", ".join(subset.rpartition("/")[2] for subset in subsets[:_NAMED_SUBSETS])
+            first = shell_flags({"--data.source": subsets[0]})
             raise UnreadableTextError(
                 f"{self.config.source}: has {len(subsets):,} subsets, which may repeat each other ({names}"
-                f"{', …' * (len(subsets) > _NAMED_SUBSETS)}); choose one, such as --data.source {subsets[0]}"
+                f"{', …' * (len(subsets) > _NAMED_SUBSETS)}); choose one, such as {first}"
             )
 
     @cached_property

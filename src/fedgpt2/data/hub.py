@@ -32,7 +32,7 @@ from fedgpt2.version import __version__
 
 __all__ = ["ADVICE", "Hub", "hub_shards"]
 
-ADVICE = "use --data.source sample, or fill the cache with fedgpt2 data prefetch while there is a network"
+ADVICE = "use --data.source sample, or run fedgpt2 data prefetch with your --data flags while there is a network"
 
 T = TypeVar("T")
 

@@ -159,7 +159,9 @@ def _local(source: str, path: Path, store: Store) -> Listing:
         raise CorpusError(f"{source}: names no file" + (f"; on the hub it is hf://datasets/{source}" if hub else ""))
     files = [_local_file(name, root / name) for name in names]
     shards = partial(local_shards, source, root, names, store)
-    return Listing(source, str(root / pattern), "*.parquet" if folder else path.name, files, beside, shards)
+    return Listing(
+        source, str(Path(glob.escape(str(root)), pattern)), "*.parquet" if folder else path.name, files, beside, shards
+    )
 
 
 def _described(names: Sequence[str]) -> set[str]:

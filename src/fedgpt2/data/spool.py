@@ -3,8 +3,8 @@
 Nothing is tokenised, and only a batch of documents is in memory at a time.
 """
 
+import glob
 import os
-import shlex
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -36,6 +36,7 @@ from fedgpt2.data.text import DOCUMENT_BYTES
 from fedgpt2.errors import UnreadableTextError
 from fedgpt2.model.chat.template import PLAIN
 from fedgpt2.model.chat.variables import VariableCount
+from fedgpt2.terminal import shell_flags
 
 __all__ = ["ENTRY", "SPANS", "START", "Entries", "Progress", "Spool", "check_files", "decoded", "splits_in"]
 
@@ -298,7 +299,7 @@ def _without(listing: Listing, refused: ListedFile, config: DataSource, rules: R
         if sizes[suffix] >= _LEAST_ADVISED and all(
             _is_text(listing, file, config, rules) for file in by_suffix[suffix]
         ):
-            return f"; --data.source {shlex.quote(listing.pattern + suffix)} leaves it out"
+            return f"; {shell_flags({'--data.source': listing.pattern + glob.escape(suffix)})} leaves it out"
     return ""
 
 

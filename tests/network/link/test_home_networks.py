@@ -92,7 +92,7 @@ def test_a_host_behind_the_nat_of_wsl_gets_the_commands(tmp_path, monkeypatch, m
     if mode:
         (tmp_path / "wslinfo").write_text(f"#!/bin/sh\necho {mode}\n")
         (tmp_path / "wslinfo").chmod(0o755)
-    assert ("connectport=8089 connectaddress=192.0.2.7" in wsl_advice("192.0.2.7", 8089)) == advised
+    assert ("connectport=8089 connectaddress=192.0.2.7" in wsl_advice("192.0.2.7", 8089, "invite")) == advised
 
 
 def test_macos_probes_an_idle_connection_too(monkeypatch):

@@ -4,12 +4,12 @@ import ast
 import json
 import math
 import warnings
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
 
-__all__ = ["Columns", "Record", "as_json", "as_text", "first_named", "is_missing", "parsed", "truth"]
+__all__ = ["Columns", "Record", "as_json", "as_text", "first_named", "is_missing", "named_columns", "parsed", "truth"]
 
 Columns = Mapping[str, Sequence[object]]  # name -> its first values
 Record = Mapping[str, Any]
@@ -26,6 +26,26 @@ def first_named(names: Iterable[str], usual: Sequence[str]) -> str:
     """Return the name that comes first in `usual`, in any case; "" if there is none."""
     found = (name for name in names if name.lower() in usual)
     return min(found, key=lambda name: usual.index(name.lower()), default="")
+
+
+def named_columns(wanted: str, names: Container[str]) -> list[str]:
+    """Return the `names` that `wanted` lists between commas; none if it lists another.
+
+    A name may itself contain commas, or have spaces at its ends.
+
+    >>> named_columns("Well, then?, answer", ["id", "Well, then?", "answer"])
+    ['Well, then?', 'answer']
+    """
+    found = []
+    parts: list[str] = []
+    for part in wanted.split(","):
+        parts.append(part)
+        typed = ",".join(parts)
+        name = typed.strip() if typed.strip() in names else typed
+        if name in names:
+            found.append(name)
+            parts = []
+    return [] if parts else found
 
 
 def is_missing(value: object) -> bool:

@@ -7,7 +7,17 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from fedgpt2.data.formats.cells import Columns, Record, as_json, as_text, first_named, is_missing, parsed, truth
+from fedgpt2.data.formats.cells import (
+    Columns,
+    Record,
+    as_json,
+    as_text,
+    first_named,
+    is_missing,
+    named_columns,
+    parsed,
+    truth,
+)
 from fedgpt2.data.formats.messages import (
     CONTENTS,
     MARKS,
@@ -234,8 +244,8 @@ def named_layout(wanted: str, columns: Columns) -> Layout | None:
     """Return the layout that `--data.column` names: a column of messages, or several, the last with the answer."""
     if wanted in columns:
         return _layout(columns, [(wanted, "")], "") if _holds_turns(columns[wanted]) else None
-    names = [name.strip() for name in wanted.split(",")]
-    if len(names) < 2 or not {*names} <= columns.keys():
+    names = named_columns(wanted, columns)
+    if len(names) < 2:
         return None
     if first_named(names, CHOSEN):  # else prompt,chosen,rejected would teach the rejected answer
         names = [name for name in names if name.lower() not in REJECTED]

@@ -11,7 +11,7 @@ from fedgpt2.network.link.relay.endpoint import LIMITS
 __all__ = ["NotAValidatorError", "why_not_connected", "why_not_relayed"]
 
 _NEW_LINK = "ask the host for a new link"
-_ANY_NETWORK = "ask the host for a link that works from any network (fedgpt2 invite --relay public)"
+_ANY_NETWORK = "ask the host for a link that works from any network (made with --relay public)"
 _GATEWAY_FAILS = ("502", "503", "504")
 _REFUSALS = {
     Reason.WRONG_RECEIVER: (

@@ -12,15 +12,18 @@ __all__ = ["wsl_advice"]
 _SECONDS = 5.0
 
 
-def wsl_advice(address: str, port: int) -> str:
-    """Return what to do if the server at this machine's `address` is behind WSL2's NAT, and else "". Blocking."""
+def wsl_advice(address: str, port: int, invite: str) -> str:
+    """Return what to do if the server at this machine's `address` is behind WSL2's NAT, and else "". Blocking.
+
+    `invite`: the command that makes a link to the run.
+    """
     if not _is_behind_nat():
         return ""
     return (
         "other machines cannot reach WSL2 yet; enter this in a PowerShell of an administrator:\n"
         f"  netsh interface portproxy add v4tov4 listenport={port} connectport={port} connectaddress={address}\n"
         f"  netsh advfirewall firewall add rule name=fedgpt2 dir=in action=allow protocol=TCP localport={port}\n"
-        f"then, with the address that ipconfig shows there, enter here: fedgpt2 invite --address ADDRESS:{port}"
+        f"then, with the address that ipconfig shows there, enter here: {invite} --address ADDRESS:{port}"
     )
 
 

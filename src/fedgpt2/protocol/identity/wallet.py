@@ -2,7 +2,6 @@
 
 import fcntl
 import os
-import shlex
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -11,8 +10,9 @@ import bittensor_core as core
 
 from fedgpt2 import config
 from fedgpt2.errors import UsageError
+from fedgpt2.terminal import shell_command
 
-__all__ = ["open_hotkey"]
+__all__ = ["open_hotkey", "wallet_flags"]
 
 _OURS = ("--wallet.name", "--wallet.hotkey", "--wallet.path")
 _BTCLI = ("--wallet", "--wallet-hotkey", "--wallet-path")
@@ -28,13 +28,20 @@ def open_hotkey(wallet: config.Wallet, *, create: bool, notice: Callable[[str], 
     file = _keyfile(wallet)
     if not file.exists():
         if not create:
-            raise UsageError(f"no hotkey at {file}; create it with: {_command('fedgpt2 key', _OURS, wallet)}")
+            command = shell_command("fedgpt2 key", wallet_flags(wallet))
+            raise UsageError(f"no hotkey at {file}; create it with: {command}")
         if _create(wallet, file):
             notice(f"created hotkey {wallet.hotkey} of wallet {wallet.name} in {file}")
     keypair = _read(file)
     if file.stat().st_mode & 0o077:
-        notice(f"other users of this machine can read the hotkey; enter: chmod 600 {shlex.quote(str(file))}")
+        notice(f"other users of this machine can read the hotkey; enter: {shell_command('chmod 600', file)}")
     return keypair
+
+
+def wallet_flags(wallet: config.Wallet, names: Sequence[str] = _OURS) -> dict[str, str]:
+    """Return the flags that choose `wallet` in an advised command. `names`: those of its name, hotkey and path."""
+    path = os.path.expanduser(wallet.path)  # a shell does not expand a quoted ~
+    return dict(zip(names, (wallet.name, wallet.hotkey, path), strict=True))
 
 
 def _keyfile(wallet: config.Wallet) -> Path:
@@ -42,12 +49,6 @@ def _keyfile(wallet: config.Wallet) -> Path:
         if not word or "/" in word or word in {".", ".."}:
             raise UsageError(f"{flag} {word!r}: not the name of a wallet or hotkey")
     return config.path_of("--wallet.path", wallet.path) / wallet.name / "hotkeys" / wallet.hotkey
-
-
-def _command(program: str, flags: Sequence[str], wallet: config.Wallet) -> str:
-    values = (wallet.name, wallet.hotkey, wallet.path)
-    words = (value if value.startswith("~") else shlex.quote(value) for value in values)
-    return " ".join([program, *(f"{flag} {word}" for flag, word in zip(flags, words, strict=True))])
 
 
 def _create(wallet: config.Wallet, file: Path) -> bool:
@@ -60,9 +61,10 @@ def _create(wallet: config.Wallet, file: Path) -> bool:
             if file.exists():
                 return False
             if public.exists():
+                command = shell_command("btcli wallet regen-hotkey", wallet_flags(wallet, _BTCLI))
                 raise UsageError(
                     f"{public} exists but its secret file {file} does not; "
-                    f"restore it with: {_command('btcli wallet regen-hotkey', _BTCLI, wallet)} --overwrite; "
+                    f"restore it with: {command} --overwrite; "
                     f"or remove {public} to get a new key"
                 )
             try:

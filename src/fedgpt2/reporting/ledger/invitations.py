@@ -4,7 +4,6 @@ The running validator and `fedgpt2 invite` both change the file, so `changing` l
 """
 
 import fcntl
-import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -16,6 +15,7 @@ from msgspec import Meta, Struct
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.protocol.identity.links import Via, link_of, new_secret
 from fedgpt2.system.storage.files import disk_errors, write_durably
+from fedgpt2.terminal import shell_command, shell_word
 from fedgpt2.types import Hotkey
 
 __all__ = ["FILE", "Invitation", "Invitations", "Relay", "changing", "join_command", "read_invitations"]
@@ -93,7 +93,8 @@ class Invitations(Struct, kw_only=True):
         """Return the line with which a machine joins by this link."""
         via = Via(self.relay.endpoint, self.relay.url) if self.relay else None
         link = link_of(self.hotkey, invitation.place or self.place, invitation.secret, via)
-        return shlex.join(["fedgpt2", "join", link, *([] if self.gives_text(invitation) else self.text_flags)])
+        flags = [] if self.gives_text(invitation) else self.text_flags  # each is stored as one word, --name=value
+        return " ".join([shell_command("fedgpt2 join", link), *map(shell_word, flags)])
 
     def usable(self) -> Invitation | None:
         """Return the oldest open link that needs no copy of the text."""

@@ -1,9 +1,11 @@
 """The live console, which shows progress, losses, miners and traffic, and is redrawn in place."""
 
 import math
+import re
 import sys
 import threading
 import time
+from collections import deque
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
@@ -34,6 +36,7 @@ from fedgpt2.reporting.observe.text import (
     step_line,
     volume,
 )
+from fedgpt2.terminal import escaped
 from fedgpt2.types import Hotkey
 
 __all__ = ["Live", "miners_table", "rank_key"]
@@ -56,6 +59,8 @@ _DROPPED_FIRST = (
     "rating",
     "verified",
 )
+_COMMAND = re.compile(r"(fedgpt2( [a-z]+)+ --|fedgpt2 evidence |chmod 600 )")
+_MOST_COMMANDS = 20
 _GAP = 2  # spaces between columns
 _COLOURS = {"admitted": "green", "refused": "red", "failed": "yellow", "awaited": "cyan", "suspended": "yellow"}
 _CALM_WORDS = {"admitted": "helping", "failed": "no answer", "no order": "idle", "on probation": "idle"}
@@ -69,6 +74,7 @@ class Live(Display, Observer):
         self.board = Board()
         self._message = "starting"
         self._announced: list[int] = []  # columns of each line above the display
+        self._commands: deque[str] = deque(maxlen=_MOST_COMMANDS)  # the last notices with a command
         self._began = time.monotonic()
         self._lock = threading.Lock()
         self._last_round = math.inf  # when it ended, by the monotonic clock; infinite while no round is expected
@@ -114,9 +120,13 @@ class Live(Display, Observer):
             self.board.miners_connected(hotkeys)
 
     def notice(self, line: str) -> None:
-        """Show the notice below the miners, until newer ones replace it."""
+        """Show the notice below the miners, until newer ones replace it; announce one with a command, once."""
         with self._lock:
-            self.board.notice(line)
+            if not _COMMAND.search(line):
+                self.board.notice(line)
+            elif line not in self._commands:  # the display would break the command into lines that cannot be pasted
+                self._commands.append(line)
+                self.announce(self.board.names.within(line))
 
     def explain(self, line: str) -> None:
         """Show the line as a notice, unless the run is among friends."""
@@ -159,10 +169,10 @@ class Live(Display, Observer):
             listed = list(board.concerns.items())[:_MOST_CONCERNS]
             top += [Text(f"{board.names.label(hotkey)}: {why}", style="yellow") for hotkey, why in listed]
         message, awaited = board.names.awaited(self._message)
-        top.append(Text(message, style="cyan"))
+        top.append(Text(escaped(message, keep="\n"), style="cyan"))
         top += [Text(bar, style="dim", no_wrap=True) for stream in self._streams if (bar := stream.bar)]
         miners = self._miners(self._room(*top), awaited)
-        notices = [Text(board.names.within(line), style="dim") for line in board.notices]
+        notices = [Text(escaped(board.names.within(line), keep="\n"), style="dim") for line in board.notices]
         while (room := self._room(*top, *miners, *notices)) < _LEAST_CHART and notices:
             notices.pop(0)
         chart = [_chart(board, width, min(room, _CHART_HEIGHT))] if board.train and room >= _LEAST_CHART else []
@@ -189,7 +199,7 @@ def _heading(board: Board) -> RenderableType:
     text = Text("Federated GPT2", style="bold")
     if start.model:
         size = f"  {model_words(start)}  data set: {start.source}"
-        text.append(size, style="dim")
+        text.append(escaped(size), style="dim")
     return text
 
 

@@ -12,6 +12,7 @@ from rich.live import Live as RichLive
 from rich.text import Text
 
 from fedgpt2.reporting.observe.captured import CapturedStream, captured
+from fedgpt2.terminal import escaped
 
 __all__ = ["BAR_WIDTH", "Display"]
 
@@ -67,5 +68,5 @@ class Display(ABC):
         # First the display, which may have shrunk to leave room for the lines.
         self._live.update(self.render(), refresh=True)
         if lines:
-            self._console.print(Text("\n".join(lines)), soft_wrap=True)
+            self._console.print(Text(escaped("\n".join(lines), keep="\n\t")), soft_wrap=True)
             self._live.refresh()  # `soft_wrap` has also applied to the display

@@ -13,6 +13,7 @@ from fedgpt2.protocol.news import NEWS_SECONDS, News
 from fedgpt2.reporting.observe.display import BAR_WIDTH, Display
 from fedgpt2.reporting.observe.miner_screen import MinerScreen, concern_line, credit_line, help_line, helps
 from fedgpt2.reporting.observe.text import count, duration, loss, speedup_line, volume
+from fedgpt2.terminal import escaped
 
 __all__ = ["MinerDisplay"]
 
@@ -32,7 +33,7 @@ class MinerDisplay(Display, MinerScreen):
 
     def waiting(self, message: str) -> None:
         """Show the message until the round goes on."""
-        self._activity = message
+        self._activity = escaped(message)
 
     def routine(self, line: str) -> None:
         """Note that the round goes on."""

@@ -19,6 +19,7 @@ from fedgpt2.reporting.observe.names import Names, short_key
 from fedgpt2.reporting.observe.observer import Observer, RunEnd, RunStart
 from fedgpt2.reporting.observe.progress import Progress, is_direct
 from fedgpt2.reporting.observe.reasons import meaning_of
+from fedgpt2.terminal import escaped
 from fedgpt2.types import Hotkey
 from fedgpt2.units import volume
 
@@ -191,7 +192,7 @@ class Lines(Observer):
     """Writes a line for each event."""
 
     def __init__(self, write: Callable[[str], None]) -> None:
-        self._write = write
+        self._write = lambda line: write(escaped(line, keep="\n"))
         self._progress = Progress()
         self._times = PhaseTimes()
         self._names = Names()

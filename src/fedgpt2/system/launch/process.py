@@ -2,6 +2,7 @@
 
 import gc
 import io
+import logging
 import os
 import signal
 import sys
@@ -10,6 +11,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NoReturn
+
+from fedgpt2.terminal import escaped
 
 __all__ = ["SPIN_COUNT", "exit_process", "importing", "limit_spinning", "prepare_streams", "remove_partial_downloads"]
 
@@ -22,8 +25,18 @@ _SPINS = "3000"
 _INTERRUPTED = 130
 
 
+class _EscapingFormatter(logging.Formatter):
+    def format(self, record: logging.LogRecord) -> str:
+        return escaped(super().format(record), keep="\n\t")
+
+
 def prepare_streams() -> None:
-    """Make writing to stdout and stderr safe: replace closed ones, and escape characters that they cannot encode."""
+    """Make writing to stdout and stderr safe: replace closed ones, and escape characters that they cannot encode.
+
+    Logged warnings, which may quote the names of files, also get their control characters escaped.
+    """
+    if logging.lastResort:
+        logging.lastResort.setFormatter(_EscapingFormatter())
     for name in ("stdout", "stderr"):
         stream = getattr(sys, name)
         if stream is None:  # it was closed when the program started

@@ -27,6 +27,7 @@ from fedgpt2.network.link.ports import host_and_port, reachable
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.reporting.observe.factory import lines_for
 from fedgpt2.settings import Auto
+from fedgpt2.terminal import shell_command
 from fedgpt2.tools.doctor.gradient import check_gradient
 from fedgpt2.tools.doctor.machine import check_device, check_folder, check_wallet
 from fedgpt2.tools.doctor.pretrained import check_pretrained
@@ -76,7 +77,8 @@ async def _check(config: DoctorMinerSettings, processes: Processes | None, repor
         await _check_speed(report, config, device, processes)
     if keypair and port and not is_loopback(config.axon.host) and not config.chain.netuid:
         axon = f"{keypair.ss58_address}@{host_and_port(reachable(config.axon.host), port)}"
-        report.add("connection", f"start the miner, then enter elsewhere: fedgpt2 doctor validator --axons {axon}")
+        command = shell_command("fedgpt2 doctor validator", {"--axons": axon})
+        report.add("connection", f"start the miner, then enter elsewhere: {command}")
 
 
 async def _check_speed(

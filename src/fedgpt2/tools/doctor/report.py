@@ -13,6 +13,7 @@ from fedgpt2.errors import FedGPT2Error, PeerError
 from fedgpt2.event_loop import Stop, Stopped, until_stopped
 from fedgpt2.reporting.observe.reasons import EXPLANATIONS
 from fedgpt2.reporting.observe.text import many
+from fedgpt2.terminal import escaped
 
 __all__ = ["Finding", "Report", "Severity", "run_checks"]
 
@@ -57,7 +58,7 @@ class Report:
         self.findings.append(Finding(name, severity, text))
         if not self._as_json:
             shown = severity.upper() if severity is Severity.ERROR else severity
-            print(f"{shown:6}{name}: {text}", flush=True)
+            print(escaped(f"{shown:6}{name}: {text}", keep="\n"), flush=True)
 
     async def check(
         self, name: str, work: Awaitable[T], describe: Callable[[T], str], *, handles_stop: bool = False

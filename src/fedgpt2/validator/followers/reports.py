@@ -14,6 +14,7 @@ from fedgpt2.protocol.following import Report, RunStatement
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import BlobRef, Envelope, encode
 from fedgpt2.system.storage.files import disk_errors, write_durably
+from fedgpt2.terminal import shell_command
 from fedgpt2.validator.followers.blob_folder import BlobFolder
 from fedgpt2.validator.followers.signed_round import Finding
 
@@ -68,7 +69,10 @@ class Reporter:
         )
         self.reports = [*self.reports[-999:], report]
         folder = await off_loop(self._write, report, [ref.digest for ref in blobs], document)
-        check = f"check it with: fedgpt2 evidence {folder}" if folder else f"{self._path} has earlier reports of this"
+        if folder:
+            check = f"check it with: {shell_command('fedgpt2 evidence', folder)}"
+        else:
+            check = f"{self._path} has earlier reports of this"
         kind = "PROOF: the leader" if report.proof else "suspicion: the leader"
         self._say(f"{kind} {CHARGES[report.charge]} in round {number}: {report.detail}; {check}")
 

@@ -44,7 +44,7 @@ async def switch_roles(config: ValidatorConfig, stop: Stop, observer: Observer, 
     device = prepare(config.device, config.run.threads)
     subnet = subnet or await off_loop(open_subnet, config.chain)
     signer = Signer(await off_loop(open_hotkey, config.wallet, create=False, notice=observer.notice))
-    group = group_of(config.takeover, signer.hotkey, config.followers.port)
+    group = group_of(config.takeover, signer.hotkey, config.followers.port, config.wallet)
     election = election_for(config.takeover, group, signer, subnet)
     hotkeys = (*config.followers.hotkeys, *group.validators)
     wait = max(config.followers.wait_seconds, 2 * group.lease)  # so a leader that is cut off sends no receipts

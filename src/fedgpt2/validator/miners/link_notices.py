@@ -1,12 +1,19 @@
 """What a host is told about its links: where they work, and which of them no longer do. No I/O."""
 
 from collections.abc import Sequence
+from pathlib import Path
 
 from fedgpt2.network.link.interfaces import Interface, is_private
 from fedgpt2.reporting.ledger.invitations import Invitation, Invitations
 from fedgpt2.reporting.observe.text import some_of
+from fedgpt2.terminal import shell_command
 
-__all__ = ["dead_links_line", "listening_of", "reach_line"]
+__all__ = ["dead_links_line", "invite_command", "listening_of", "reach_line"]
+
+
+def invite_command(run_dir: str | Path) -> str:
+    """Return the command that makes a link to the run in `run_dir`; further flags may follow it."""
+    return shell_command("fedgpt2 invite", {"--run.dir": run_dir})
 
 
 def reach_line(place: str, others: Sequence[Interface], invite: str) -> str | None:

@@ -1,7 +1,6 @@
 """Keep a run's links working from its start to its end, and tell the host when some cannot."""
 
 import asyncio
-import shlex
 from dataclasses import replace
 from pathlib import Path
 
@@ -21,7 +20,7 @@ from fedgpt2.settings import Auto, auto
 from fedgpt2.system.storage.files import disk_errors
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.invitation import Door, has_moved, invitation_line, move_invitations, open_invitations
-from fedgpt2.validator.miners.link_notices import dead_links_line, listening_of, reach_line
+from fedgpt2.validator.miners.link_notices import dead_links_line, invite_command, listening_of, reach_line
 from fedgpt2.validator.miners.relay import RelayKeeper, checked_relay, relay_for
 from fedgpt2.validator.run.directory import RunDirectory
 
@@ -56,9 +55,10 @@ def _had_address(run_dir: Path) -> bool:
 async def open_door(config: ValidatorConfig, signer: Signer, directory: RunDirectory, observer: Observer) -> Door:
     """Store what the links say of this start, and tell the host how others join. Raises SetupError."""
     before = await off_loop(read_invitations, directory.path)
-    relay = await relay_for(checked_relay(config.validator.relay, "--validator.relay"), before, observer.announce)
+    invite = invite_command(config.run.dir)
+    setting = checked_relay(config.validator.relay, "--validator.relay")
+    relay = await relay_for(setting, before, observer.announce, invite)
     invitations = await off_loop(open_invitations, directory.path, config, signer.hotkey, relay)
-    invite = _invite_command(config)
     lines = [dead_links_line(before, invitations, invite), invitation_line(invitations, invite)]
     if invitations.usable() and directory.base and not (directory.base.repository or config.base.share):
         lines.append(_LOCAL_BASE)
@@ -66,7 +66,7 @@ async def open_door(config: ValidatorConfig, signer: Signer, directory: RunDirec
     if own and not (own.loopback or relay):
         if invitations.usable():
             lines.append(reach_line(invitations.place, interfaces(), invite))
-        lines.append(await off_loop(wsl_advice, own.host, own.port))
+        lines.append(await off_loop(wsl_advice, own.host, own.port, invite))
     for line in filter(None, lines):
         observer.announce(line)
     return Door(directory.path, invitations, observer.notice)
@@ -81,7 +81,7 @@ def keep_links(
     observer: Observer,
 ) -> None:
     """Until the collector is closed, follow what `fedgpt2 invite` changes, and this machine's address."""
-    keeper = RelayKeeper(listener, collector, observer.notice)
+    keeper = RelayKeeper(listener, collector, observer.notice, invite_command(config.run.dir))
 
     def follow_relay(invitations: Invitations) -> None:
         if invitations.relay and invitations.relay != keeper.relay:
@@ -105,9 +105,5 @@ async def _follow_address(config: ValidatorConfig, directory: RunDirectory, door
         except SetupError as error:
             observer.notice(f"this machine has a new address, which the links cannot get: {error}")
             return
-        if line := dead_links_line(before, now, _invite_command(config)):
+        if line := dead_links_line(before, now, invite_command(config.run.dir)):
             observer.announce(line)
-
-
-def _invite_command(config: ValidatorConfig) -> str:
-    return shlex.join(["fedgpt2", "invite", "--run.dir", config.run.dir])

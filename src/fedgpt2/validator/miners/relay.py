@@ -17,10 +17,7 @@ __all__ = ["RelayKeeper", "checked_relay", "relay_for"]
 _PUBLIC = "public"
 _OFF = "off"
 _KEY_BYTES = 32
-_NO_PUBLIC = (
-    "no public relay responds, so the links do not get one; they need an internet connection without a proxy. "
-    "To try again, enter: fedgpt2 invite --relay public"
-)
+_NO_PUBLIC = "no public relay responds, so the links do not get one; they need an internet connection without a proxy"
 
 
 def checked_relay(text: str, flag: str) -> str:
@@ -31,11 +28,11 @@ def checked_relay(text: str, flag: str) -> str:
     return setting
 
 
-async def relay_for(setting: str, invitations: Invitations, say: Callable[[str], None]) -> Relay | None:
+async def relay_for(setting: str, invitations: Invitations, say: Callable[[str], None], invite: str) -> Relay | None:
     """Return the relay of a run with these `invitations`, and say first what using it means. Raises SetupError.
 
     `setting`: a `checked_relay`. The run keeps its relay if that is empty or unchanged, or if it asks for a public
-    relay and none responds. It always keeps its key.
+    relay and none responds. It always keeps its key. `invite`: the run's `invite_command`.
     """
     kept = invitations.relay
     if setting == _OFF or not (setting or kept):
@@ -49,8 +46,8 @@ async def relay_for(setting: str, invitations: Invitations, say: Callable[[str],
     if setting == _PUBLIC:
         nearest = await nearest_public_relay()
         if not nearest:  # The links would name a guess for the rest of the run, however far away that relay is.
-            say(_NO_PUBLIC)
-            return await relay_for("", invitations, say)
+            say(f"{_NO_PUBLIC}. To try again, enter: {invite} --relay public")
+            return await relay_for("", invitations, say, invite)
         url = relay_url(nearest, _PUBLIC)
     key = bytes.fromhex(invitations.relay_key or secrets.token_hex(_KEY_BYTES))
     after = max((each.number for each in invitations.handed_out()), default=0)
@@ -60,10 +57,14 @@ async def relay_for(setting: str, invitations: Invitations, say: Callable[[str],
 class RelayKeeper:
     """Serves the callers of one relay at a time, in a task of the collector."""
 
-    def __init__(self, listener: ReverseListener, collector: Collector, say: Callable[[str], None]) -> None:
+    def __init__(
+        self, listener: ReverseListener, collector: Collector, say: Callable[[str], None], invite: str
+    ) -> None:
+        """`invite`: the run's `invite_command`."""
         self._listener = listener
         self._collector = collector
         self._say = say
+        self._invite = invite
         self.relay: Relay | None = None
         self._serving: asyncio.Task[None] | None = None
 
@@ -78,7 +79,7 @@ class RelayKeeper:
 
     async def _serve(self, relay: Relay) -> None:
         try:
-            require_iroh("enter fedgpt2 invite --relay off")
+            require_iroh(f"enter {self._invite} --relay off")
             await serve_relayed(self._listener, relay.url, bytes.fromhex(relay.key), self._say)
         except SetupError as error:  # the training goes on, and the links' address still works
             self._say(str(error))

@@ -11,8 +11,9 @@ from typing import Any
 
 import msgspec
 
-from fedgpt2.errors import UsageError, printable
+from fedgpt2.errors import LINE_LENGTH, UsageError
 from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.terminal import shell_flags
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.ranking.rank import Rank
 from fedgpt2.validator.ranking.registry import FLAG
@@ -103,7 +104,8 @@ def without_plugins(records: Iterable[RoundRecord], allowed: Collection[str] = (
     for record in records:
         name = record.evidence.rule.rule
         if ":" in name and name not in allowed:
-            advice = printable(f"if you have it and trust it, give `fedgpt2 ranking` the flag {FLAG} {name}")
+            flag = shell_flags({FLAG: name[:LINE_LENGTH]})
+            advice = f"if you have it and trust it, give `fedgpt2 ranking` the flag {flag}"
             raise UsageError(f"round {record.round} was ranked by a plugin; {advice}")
         yield record
 

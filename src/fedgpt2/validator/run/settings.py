@@ -19,6 +19,7 @@ from fedgpt2.reporting.ledger.run_info import RunInfo, read_info
 from fedgpt2.settings import Auto, part_of, plain
 from fedgpt2.system.storage.files import disk_errors
 from fedgpt2.system.storage.moved import moved_to
+from fedgpt2.terminal import shell_command, shell_flags
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.ranking.registry import describe_rule
 
@@ -141,8 +142,8 @@ def change_notices(config: ValidatorConfig | SimulationConfig) -> list[str]:
 def new_run_advice(config: ValidatorConfig) -> str:
     """Say how to go on from the run in `--run.dir` with settings that it cannot take."""
     adapters = config.model.shape.lora
-    rank = f" --lora.rank {adapters.rank}" if adapters else ""
-    return f"choose another --run.dir, with --model.init {config.run.dir}{rank} to keep what was learnt"
+    flags = shell_flags({"--model.init": config.run.dir, "--lora.rank": adapters.rank if adapters else None})
+    return f"choose another --run.dir, with {flags} to keep what was learnt"
 
 
 def is_kept(key: str) -> bool:
@@ -202,9 +203,10 @@ def _check_adapters(config: ValidatorConfig, begun: ModelShape, embeddings: str 
         how = f"with --lora.rank {own.rank} --lora.bits {own.bits}" if own else "without adapters"
         raise UsageError(f"{config.run.dir} holds a run {how}: leave out the --lora flags, or name another --run.dir")
     if own and embeddings and not isinstance(asked.embeddings, Auto) and asked.embeddings != embeddings:
+        export = shell_command("fedgpt2 export", {"--run.dir": config.run.dir, "--out": "FOLDER"})
         raise UsageError(
             f"{config.run.dir} holds a run with --lora.embeddings {embeddings}, which cannot change: leave the flag "
-            "out, or name another --run.dir; `fedgpt2 export` gives a merged model for programs that refuse its adapter"
+            f"out, or name another --run.dir; `{export}` gives a merged model for programs that refuse its adapter"
         )
 
 

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 import pytest
 from bittensor_core import Keypair
 
-from fedgpt2.config import PeerLimits, Takeover
+from fedgpt2.config import PeerLimits, Takeover, Wallet
 from fedgpt2.event_loop import Stop
 from fedgpt2.network.link.client import Address, open_session
 from fedgpt2.protocol.following import Progress
@@ -33,7 +33,7 @@ class Node:
         self.said = []
 
     def start(self, config, progress=(0, 0), subnet=None, lease=None):
-        group = group_of(config, self.hotkey, 0)
+        group = group_of(config, self.hotkey, 0, Wallet())
         self.group = group._replace(lease=lease or group.lease)
         self.election = election_for(config, group, self.signer, subnet)
         self.stop, self.candidate = Stop(), None

@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from fedgpt2.config import Takeover
+from fedgpt2.config import Takeover, Wallet
 from fedgpt2.errors import Reason, Refused, RunDirectoryError, UsageError
 from fedgpt2.validator.followers.takeover.roles import election_for, group_of
 
@@ -116,4 +116,4 @@ def test_wrong_settings(tmp_path, validators, settings, cause):
     a, b = Node("A", 1, tmp_path), Node("B", 2, tmp_path)
     config = Takeover(tuple(validators.format(a=a.hotkey, b=b.hotkey).split()), **settings)
     with pytest.raises(UsageError, match=cause):
-        election_for(config, group_of(config, a.hotkey, 0), a.signer, None)
+        election_for(config, group_of(config, a.hotkey, 0, Wallet()), a.signer, None)

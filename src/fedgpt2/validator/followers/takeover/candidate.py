@@ -13,11 +13,14 @@ from typing import NamedTuple
 
 import msgspec
 
+from fedgpt2.config import Wallet
 from fedgpt2.errors import Reason, Refused, RunDirectoryError
 from fedgpt2.event_loop import off_loop
 from fedgpt2.network.link.client import Address
 from fedgpt2.protocol.following import Mandate, Progress, Standing
+from fedgpt2.protocol.identity.wallet import wallet_flags
 from fedgpt2.system.storage.files import disk_errors, write_durably
+from fedgpt2.terminal import shell_command
 from fedgpt2.validator.followers.takeover.election import Election, ElectionError, View, ahead, in_step, why_wait
 from fedgpt2.validator.followers.takeover.peers import Peers
 
@@ -36,6 +39,7 @@ class Group(NamedTuple):
     validators: Mapping[str, Address]
     lease: float  # seconds
     followers_port: int  # of this validator
+    wallet: Wallet  # of this validator
 
 
 class Role(NamedTuple):
@@ -207,8 +211,9 @@ class Candidate:
             why = f"{self._mandate.leader} is silent"
         if why is None or ahead(view.own, view.peers) or not (self._peers.failures or self.progress.round):
             return why
-        command = f"fedgpt2 promote --validator {self._group.validators[self._group.me].port}"
-        return "; ".join([why, *self._peers.failures.values(), f"to lead here, enter with this wallet: {command}"])
+        port = self._group.validators[self._group.me].port
+        command = shell_command("fedgpt2 promote", {"--validator": port}, wallet_flags(self._group.wallet))
+        return "; ".join([why, *self._peers.failures.values(), f"to lead here, enter: {command}"])
 
     def _left(self, vacant: float) -> Progress | None:
         """Return how far the last leader came; None if that is unknown."""

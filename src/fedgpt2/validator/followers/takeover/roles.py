@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 
-from fedgpt2.config import PeerLimits, Takeover
+from fedgpt2.config import PeerLimits, Takeover, Wallet
 from fedgpt2.errors import UsageError
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.network.chain.subnet import Subnet
@@ -30,7 +30,7 @@ _FLAG = "--takeover.validators"
 _TICK = 0.05  # seconds between two checks whether the role has changed
 
 
-def group_of(config: Takeover, me: str, followers_port: int) -> Group:
+def group_of(config: Takeover, me: str, followers_port: int, wallet: Wallet) -> Group:
     """Parse the settings; `followers_port` 0: the port after this validator's own. Raises UsageError."""
     addresses = [parse(text, _FLAG) for text in config.validators]
     if any(address.hotkey is None or address.connects_itself for address in addresses):
@@ -46,7 +46,7 @@ def group_of(config: Takeover, me: str, followers_port: int) -> Group:
         raise UsageError("--takeover.name: use 1 to 64 letters, digits, and the characters _ . -")
     if not followers_port and validators[me].port == 65535:
         raise UsageError(f"{_FLAG}: there is no port after 65535 for followers; choose one with --followers.port")
-    return Group(me, validators, config.lease, followers_port or validators[me].port + 1)
+    return Group(me, validators, config.lease, followers_port or validators[me].port + 1, wallet)
 
 
 def election_for(config: Takeover, group: Group, signer: Signer, subnet: Subnet | None) -> Election:
