@@ -26,8 +26,8 @@ from fedgpt2.protocol.work_log import log_bytes
 
 ROOT = Path(__file__).parents[1]
 ASSETS = ROOT / "src" / "fedgpt2" / "data" / "assets"
-RELEASES = ("0a6a106", "a612d1d", "f459135", "38efb05", "8fc1136", "4d680da", "ed2887e")
-FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH = RELEASES
+RELEASES = ("0a6a106", "a612d1d", "f459135", "38efb05", "8fc1136", "4d680da", "ed2887e", "7f18a07")
+FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH = RELEASES
 TODAY = "today"
 ROUNDS = 5
 FOLLOWED_ROUNDS = 12  # a follower joins some rounds late
@@ -202,10 +202,12 @@ def test_a_released_miner_is_left_out_of_a_run_with_another_tokeniser_and_told_w
     assert len(old.lines("does not support other tokenisers than GPT-2's")) == 1
 
 
-both_ways = pytest.mark.parametrize(
-    ("one", "other"),
-    [pair for release in (THIRD, FOURTH, SIXTH, SEVENTH) for pair in ((release, TODAY), (TODAY, release))],
-)
+def with_today(*releases):
+    """Each release paired with today's code, in both orders."""
+    return [pair for release in releases for pair in ((release, TODAY), (TODAY, release))]
+
+
+both_ways = pytest.mark.parametrize(("one", "other"), with_today(THIRD, FOURTH, SIXTH, SEVENTH, EIGHTH))
 
 
 @both_ways
@@ -222,7 +224,7 @@ def test_miners_and_validators_of_later_releases_work_with_todays(peers, one, ot
         assert [sizes(dialled, logged_by_one), sizes(nat, logged_by_one), sizes(same, logged)] == [expected] * 3
     else:  # the planner's choice depends on the speed of this machine
         update = json.loads((peers.folder / "run" / "config.json").read_text())["settings"]["codec"]["update"]
-        assert update == ("int4" if other in (SEVENTH, TODAY) and codecs == "default" else "planned")
+        assert update == ("int4" if other in (SEVENTH, EIGHTH, TODAY) and codecs == "default" else "planned")
         assert all(max(sizes(record)) < 0.3 for record in records)
 
 
@@ -271,9 +273,7 @@ def test_the_fourth_release_streams_with_a_typed_clip_and_returns_to_gradients_w
     assert not (peers.folder / "copy" / "evidence").exists()
 
 
-@pytest.mark.parametrize(
-    ("one", "other"), [(FIFTH, TODAY), (SIXTH, TODAY), (TODAY, SIXTH), (SEVENTH, TODAY), (TODAY, SEVENTH)]
-)
+@pytest.mark.parametrize(("one", "other"), [(FIFTH, TODAY), *with_today(SIXTH, SEVENTH, EIGHTH)])
 @pytest.mark.parametrize("streaming", ["off", "on"])
 def test_a_miner_and_a_follower_take_part_in_the_shuffled_epochs_of_another_release(peers, one, other, streaming):
     """The follower comes after a restart, so it gets the first rounds as history."""
@@ -297,7 +297,7 @@ def test_a_miner_and_a_follower_take_part_in_the_shuffled_epochs_of_another_rele
     assert not (peers.folder / "copy" / "evidence").exists()
 
 
-@pytest.mark.parametrize(("one", "other"), [(SEVENTH, TODAY), (TODAY, SEVENTH)])
+@pytest.mark.parametrize(("one", "other"), with_today(SEVENTH, EIGHTH))
 def test_a_miner_passes_the_exact_checks_of_another_release_and_a_follower_agrees(peers, one, other):
     peers.source = str(write_corpus(peers.folder / "book.txt"))
     miners = [peers.miner(one, "first"), peers.miner(other, "second")]
@@ -454,7 +454,7 @@ def test_a_released_miner_passes_the_required_checks(peers, release):
     assert all(check["passed"] for check in result["checks"]) == (release not in (FIRST, SECOND))
 
 
-@pytest.mark.parametrize(("host", "friend"), [(TODAY, SIXTH), (SIXTH, TODAY), (TODAY, SEVENTH), (SEVENTH, TODAY)])
+@pytest.mark.parametrize(("host", "friend"), with_today(SIXTH, SEVENTH, EIGHTH))
 def test_a_friend_joins_by_the_link_of_another_release(peers, host, friend):
     port = ("--validator.invite", "--validator.host", "127.0.0.1", "--validator.port", free_port())
     run = ("--model.preset", "tiny", "--data.source", "sample", "--data.share", "--validator.share_model")

@@ -21,7 +21,7 @@ REQUIREMENTS = ("requirements.txt", "requirements-test.txt", "benchmarks/require
 _IMPORT = re.compile(r"^ *(?:import|from(?= \S+ import )) (\w+)", re.MULTILINE)
 OURS = {"benchmarks", "fedgpt2", "tests"}
 LARGE = {"src/fedgpt2/data/assets/sotu.xz", *(f"tests/released/{name}.tar.xz" for name in ARCHIVES.values())}
-LARGE |= {"tests/released/4d680da-runs.tar.xz", "tests/released/ed2887e-runs.tar.xz"}
+LARGE |= {f"tests/released/{commit}-runs.tar.xz" for commit in ("4d680da", "ed2887e", "7f18a07")}
 
 
 def tracked() -> list[str]:

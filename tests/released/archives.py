@@ -15,6 +15,7 @@ FOURTH = "38efb05-runs"
 FIFTH = "8fc1136-runs"
 SIXTH = "4d680da-runs"
 SEVENTH = "ed2887e-runs"
+EIGHTH = "7f18a07-runs"
 ARCHIVES = {
     "first": "0a6a106-first",
     "default": "a612d1d-default",
@@ -85,12 +86,33 @@ SEVENTH_FLAGS = {
 }
 """The same for ed2887e. Its `train` wrote the last of these runs, and its `validator` the others."""
 
+EIGHTH_ROUNDS = {"complete": 10, "overfitted": 24, "interrupted": 2, "audited": 16, "stalled": 83}
+_SHORT = ("--data.source", "short.txt", "--optimizer.lr", 0.05)
+EIGHTH_FLAGS = {
+    "complete": (*_TEXT, "--model.init", "complete-base", "--lora.rank", 2, "--tokens", 8192),
+    "overfitted": (*FOURTH_FLAGS["trained"], *_SHORT),
+    "interrupted": (*FOURTH_FLAGS["trained"], "--run.eval_every", 50, "--tokens", 1_000_000),
+    "audited": (*SEVENTH_FLAGS["logged"], "--ranking.discount", 0.5, "--ranking.no_log_discount", 0.98, "--rounds", 16),
+    "stalled": (*FOURTH_FLAGS["streaming"], *_SHORT, "--run.patience", 2),
+}
+"""All flags of 7f18a07 but those for the machine. Its `train` wrote the first three runs, `validator` the others."""
+
 WRAPPED = "ed2887e-wrapped"
 WRAPPED_FLAGS = (
     *("--model.init", "wrapped-base", "--data.source", "wrapped.jsonl", "--run.dir", "wrapped"),
     *("--optimizer.lr", "0.003", "--optimizer.batch", "256", "--validator.port", "0", "--dashboard.port", "0"),
 )
 """The flags of `train` of ed2887e, without the rounds."""
+
+GEMMA = "ed2887e-gemma"
+_GEMMA = ("--data.source", "gemma.jsonl", "--optimizer.lr", "0.003", "--optimizer.batch", "256")
+_GEMMA += ("--checkpoint.keep", "1", "--validator.port", "0", "--dashboard.port", "0")
+GEMMA_FLAGS = {
+    "gemma3": (*_GEMMA, "--model.init", "gemma3-base"),
+    "gemma4": (*_GEMMA, "--model.init", "gemma4-base"),
+    "gemma4-lora": (*_GEMMA, "--model.init", "gemma4-base", "--lora.rank", "2"),
+}
+"""The flags of `train` of ed2887e, without the run directory and the rounds."""
 
 SHIRKER = "R2"  # the miner of `checked`, `staked` and `logged` that fails checks
 WITHOUT_LOG = "R3"  # the miner of `staked` and `logged` that sends no work log
@@ -100,7 +122,8 @@ WITHOUT_STATES = "R4"  # the miner of `staked` that runs 4d680da, and so gets no
 def unpack(name, folder):
     """Unpack an archive into `folder`; returns its run directory."""
     stems = ARCHIVES | {"project": PROJECT} | dict.fromkeys(FIFTH_FLAGS, FIFTH) | dict.fromkeys(SIXTH_FLAGS, SIXTH)
-    stems |= dict.fromkeys(SEVENTH_FLAGS, SEVENTH) | {"wrapped": WRAPPED}
+    stems |= dict.fromkeys(SEVENTH_FLAGS, SEVENTH) | dict.fromkeys(EIGHTH_FLAGS, EIGHTH)
+    stems |= dict.fromkeys(GEMMA_FLAGS, GEMMA) | {"wrapped": WRAPPED}
     with tarfile.open(fileobj=io.BytesIO(_decompressed(stems[name]))) as archive:
         archive.extractall(folder, **TAR_FILTER)  # noqa: S202  (our own archive)
     return folder / name

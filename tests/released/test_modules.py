@@ -81,7 +81,8 @@ SINCE_SEVENTH = {
     # the accounts, whose former fields `compat.verified` has
     "validator.ranking.verified.account": "Account DIRECT_CREDIT Entry",
 }
-REPLACED = {"8fc1136": SINCE_FIFTH, "4d680da": SINCE_SIXTH, "ed2887e": SINCE_SEVENTH}
+SINCE_EIGHTH = {}
+REPLACED = {"8fc1136": SINCE_FIFTH, "4d680da": SINCE_SIXTH, "ed2887e": SINCE_SEVENTH, "7f18a07": SINCE_EIGHTH}
 
 each_release = pytest.mark.parametrize("release", MODULES)
 

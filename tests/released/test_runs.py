@@ -16,11 +16,20 @@ from fedgpt2.validator.run.summary import read_rounds
 from tests.federation.federation import free_port
 from tests.federation.program import start_server
 from tests.federation.test_released_runs import federation, like, ranking, read  # noqa: F401
-from tests.released.archives import FIFTH_ROUNDS, HONEST, SEVENTH_ROUNDS, SHIRKER, SIXTH_ROUNDS, unpack, write_hotkey
+from tests.released.archives import (
+    EIGHTH_ROUNDS,
+    FIFTH_ROUNDS,
+    HONEST,
+    SEVENTH_ROUNDS,
+    SHIRKER,
+    SIXTH_ROUNDS,
+    unpack,
+    write_hotkey,
+)
 
 # ruff: noqa: F811  (the imported fixture)
 
-ROUNDS = FIFTH_ROUNDS | SIXTH_ROUNDS | SEVENTH_ROUNDS
+ROUNDS = FIFTH_ROUNDS | SIXTH_ROUNDS | SEVENTH_ROUNDS | EIGHTH_ROUNDS
 
 
 @pytest.fixture
@@ -66,7 +75,7 @@ def test_it_is_exported_as_before(federation, name):
     then = read(federation, f"{name}.export.json")
     del then["package"]
     assert like(read(federation, "model/run.json"), then) == then
-    tolerance = 1e-6 if name in ("lora", "joined") else 0  # merging multiplies matrices
+    tolerance = 1e-6 if name in ("lora", "joined", "complete") else 0  # merging multiplies matrices
     weights = load_file("model/model.safetensors")
     torch.testing.assert_close(weights, load_file(f"{name}.export.safetensors"), rtol=0, atol=tolerance)
 
@@ -136,7 +145,7 @@ def further_rounds(federation, name):
     return rows[done:], then[done:]
 
 
-@pytest.mark.parametrize("name", FIFTH_ROUNDS, indirect=True)
+@pytest.mark.parametrize("name", [*FIFTH_ROUNDS, "interrupted"], indirect=True)
 def test_it_goes_on_as_its_version_did(federation, name):
     for now, wanted in zip(*further_rounds(federation, name), strict=True):
         if name == "streamed":  # its orders follow the speed of the machine
@@ -187,7 +196,7 @@ def test_a_host_goes_on_alone_and_its_friend_keeps_its_verified_tokens(federatio
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", SEVENTH_ROUNDS, indirect=True)
+@pytest.mark.parametrize("name", [*SEVENTH_ROUNDS, "audited", "stalled"], indirect=True)
 def test_each_round_with_pay_by_periods_replays_bit_for_bit(name):
     records = list(fedgpt2.open_run(name).records())
     for record, (_, again) in zip(records, replay(records), strict=True):
