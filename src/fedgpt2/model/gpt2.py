@@ -17,7 +17,7 @@ import torch.nn.functional as F
 from jaxtyping import Bool, Float, Int
 from torch import Tensor, nn
 
-from fedgpt2.model.network import Network, Reader, RunBlock
+from fedgpt2.model.network import BatchReader, Network, RunBlock
 from fedgpt2.model.state import FlatState
 from fedgpt2.types import ModelShape
 
@@ -119,6 +119,8 @@ Attend = Callable[[Tensor], Tensor]  # a function like `causal_attention`, [b, t
 class GPT2(Network):
     """A GPT-2 whose parameters are views of one buffer, a `FlatState`."""
 
+    can_pad = True
+
     def __init__(self, shape: ModelShape, weights: FlatState | None = None) -> None:
         """Make a model that uses `weights`, by default zeros."""
         super().__init__(shape)
@@ -152,33 +154,51 @@ class GPT2(Network):
             x = run(block, x, attend=attend)
         return self.ln_f(x)  # type: ignore[no-any-return]
 
-    def reader(self) -> Reader:
+    def batch_reader(self, padding: Int[Tensor, " b"] | None = None) -> BatchReader:
         """See `Network`; it keeps keys and values."""
-        return _KeyValueCache(self).read
+        return _KeyValueCache(self, padding)
 
 
-class _KeyValueCache:
+class _KeyValueCache(BatchReader):
     """Keeps the keys and values of the tokens read, so that they are not computed again."""
 
-    def __init__(self, model: GPT2) -> None:
+    def __init__(self, model: GPT2, padding: Int[Tensor, " b"] | None) -> None:
         self._length = 0
         self._model = model
-        self._past: list[Float[Tensor, "2 1 h s e"] | None] = [None] * model.shape.n_layer
+        self._padding = padding
+        self._past: dict[int, Float[Tensor, "2 b h s e"]] = {}  # by block
 
-    def read(self, tokens: Int[Tensor, " t"]) -> Float[Tensor, "1 c"]:
+    def read(self, tokens: Int[Tensor, "b t"]) -> Float[Tensor, "b c"]:
         model = self._model
-        positions = torch.arange(self._length, self._length + len(tokens), device=tokens.device)
-        x = (model.wte(tokens) + model.wpe(positions))[None]
+        keys = torch.arange(self._length + tokens.shape[1], device=tokens.device)
+        queries = keys[self._length :]
+        self._length = len(keys)
+        positions = queries
+        visible = None
+        if self._padding is not None:
+            positions = (queries - self._padding[:, None]).clamp(min=0)
+            distances = queries[:, None] - keys
+            visible = (distances >= 0) & (distances <= positions[:, None, :, None])  # padding sees only itself
+        x = model.wte(tokens) + model.wpe(positions)
         for i, block in enumerate(model.h):
-            x = block(x, partial(self._attend, i))
-        self._length += len(tokens)
+            x = block(x, partial(self._attend, i, visible))
         return model.ln_f(x[:, -1])  # type: ignore[no-any-return]
 
-    def _attend(self, i: int, qkv: Float[Tensor, "1 t 3 h e"]) -> Float[Tensor, "1 t c"]:
+    def keep(self, rows: Int[Tensor, " n"]) -> None:
+        for i, known in self._past.items():
+            self._past[i] = known[:, rows]
+        if self._padding is not None:
+            self._padding = self._padding[rows]
+
+    def _attend(
+        self, i: int, visible: Bool[Tensor, "b 1 r s"] | None, qkv: Float[Tensor, "b r 3 h e"]
+    ) -> Float[Tensor, "b r c"]:
         q, *new = qkv.permute(2, 0, 3, 1, 4)
-        past = self._past[i]
-        self._past[i] = known = torch.stack(new) if past is None else torch.cat([past, torch.stack(new)], 3)
-        return F.scaled_dot_product_attention(q, known[0], known[1], is_causal=past is None).transpose(1, 2).flatten(2)
+        is_first = i not in self._past
+        self._past[i] = torch.stack(new) if is_first else torch.cat([self._past[i], torch.stack(new)], 3)
+        k, v = self._past[i]
+        attended = F.scaled_dot_product_attention(q, k, v, attn_mask=visible, is_causal=is_first and visible is None)
+        return attended.transpose(1, 2).flatten(2)
 
 
 class Conv1D(nn.Module):

@@ -32,7 +32,7 @@ from fedgpt2.model.head import (
 from fedgpt2.model.state import FlatState
 from fedgpt2.types import ModelShape, architecture_of
 
-__all__ = ["Kernels", "Network", "Reader", "RunBlock", "build_network", "random_weights"]
+__all__ = ["BatchReader", "Kernels", "Network", "Reader", "RunBlock", "build_network", "random_weights"]
 
 RunBlock = Callable[..., Tensor]  # (block, x, **its other arguments): applies it to hidden states x, [b, t, c]
 Reader = Callable[[Tensor], Tensor]  # the next tokens of a text, [t] -> the hidden state of the last one, [1, c]
@@ -77,6 +77,33 @@ def _run_block_twice(block: nn.Module, x: Tensor, **context: object) -> Tensor:
     return result
 
 
+class BatchReader(ABC):
+    """Reads several texts together: first any number of tokens of each, then one per call."""
+
+    @abstractmethod
+    def read(self, tokens: Int[Tensor, "b t"]) -> Float[Tensor, "b c"]:
+        """Read the next tokens of each text, and return the hidden state of its last one."""
+
+    @abstractmethod
+    def keep(self, rows: Int[Tensor, " n"]) -> None:
+        """Forget all texts but those in these rows."""
+
+
+class _Rereading(BatchReader):
+    """Computes the whole texts again in each call."""
+
+    def __init__(self, states_of: Callable[[Tensor], Tensor]) -> None:
+        self._states_of = states_of
+        self._parts: list[Tensor] = []
+
+    def read(self, tokens: Int[Tensor, "b t"]) -> Float[Tensor, "b c"]:
+        self._parts.append(tokens)
+        return self._states_of(torch.cat(self._parts, 1))[:, -1]
+
+    def keep(self, rows: Int[Tensor, " n"]) -> None:
+        self._parts = [part[rows] for part in self._parts]
+
+
 class Network(nn.Module, ABC):
     """A causal language model whose parameters are views of one buffer, a `FlatState`.
 
@@ -90,6 +117,7 @@ class Network(nn.Module, ABC):
     logit_cap: float | None = None  # see `head.head_loss`
     logit_tokens: Mapping[torch.dtype, int] = CHUNK  # whose logits are in memory at once
     can_compile = True
+    can_pad = False  # whether `batch_reader` takes texts of different lengths
 
     def __init__(self, shape: ModelShape) -> None:
         super().__init__()
@@ -133,18 +161,14 @@ class Network(nn.Module, ABC):
         compute: Callable[..., Tensor] = resolve_name("fedgpt2.compat.small_models:small_loss")
         return compute(self.shape, self.weights, tokens, divisor=divisor, dtype=dtype, grads=grads, check=check)
 
+    def batch_reader(self, padding: Int[Tensor, " b"] | None = None) -> BatchReader:
+        """Return a reader for new texts. `padding`: the tokens to ignore at the start of each, only if `can_pad`."""
+        return _Rereading(self.forward)
+
     def reader(self) -> Reader:
-        """Return a function that reads a text: first any number of tokens, then one per call.
-
-        This one computes the whole text again in each call.
-        """
-        text: list[Tensor] = []
-
-        def read(tokens: Tensor) -> Tensor:
-            text.append(tokens)
-            return self.forward(torch.cat(text)[None])[:, -1]
-
-        return read
+        """Return a function that reads one text, as `batch_reader` does."""
+        texts = self.batch_reader()
+        return lambda tokens: texts.read(tokens[None])
 
     @property
     def head(self) -> Float[Tensor, "v c"]:

@@ -1,8 +1,9 @@
-"""Generate text with a model, one token at a time."""
+"""Generate text with a model: for one prompt as it is written, or for many in batches."""
 
 import codecs
 import math
-from collections.abc import Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import takewhile
 
@@ -12,13 +13,14 @@ from torch import Tensor
 
 from fedgpt2.batch import Batch
 from fedgpt2.errors import UsageError
-from fedgpt2.model.hardware import gradient_precision
-from fedgpt2.model.loss import arithmetic
-from fedgpt2.model.network import Network, Reader
+from fedgpt2.model.chat.stops import until
+from fedgpt2.model.decoding import Decoding, batches_of
+from fedgpt2.model.hardware import gradient_precision, out_of_memory
+from fedgpt2.model.network import Network
 from fedgpt2.model.precision import measure_precision
 from fedgpt2.model.tokenizer.base import Tokenizer
 
-__all__ = ["Sampling", "generate", "write"]
+__all__ = ["Sampling", "Written", "generate", "write", "write_each"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -33,6 +35,14 @@ class Sampling:
     min_p: float = 0.0
     repetition_penalty: float = 1.0
     ends: Sequence[int] = ()  # tokens that end the text, beside the tokeniser's end of text
+
+
+@dataclass(frozen=True)
+class Written:
+    """What a model has written after a prompt."""
+
+    text: str
+    is_cut: bool  # whether the limit of tokens has ended it
 
 
 def write(model: Network, tokenizer: Tokenizer, prompt: Sequence[int], sampling: Sampling) -> Iterator[str]:
@@ -53,6 +63,77 @@ def write(model: Network, tokenizer: Tokenizer, prompt: Sequence[int], sampling:
     for token in takewhile(lambda token: token not in ends, drawn):
         yield decoder.decode(tokenizer.decode([token]))
     yield decoder.decode(b"", final=True)
+
+
+def write_each(
+    model: Network,
+    tokenizer: Tokenizer,
+    prompts: Sequence[Sequence[int]],
+    sampling: Sampling,
+    stops: Sequence[str] = (),
+    progress: Callable[[float], None] = lambda _: None,
+) -> list[Written]:
+    """Continue the prompts in batches, each up to a token that ends it or one of the `stops`.
+
+    Up to rounding, each gets the text that `write` gives it alone from the seed of `sampling.generator`. A prompt that
+    is repeated gets the following seeds. `progress` gets the share of the prompts that is done.
+    Raises as `generate` does.
+    """
+    _check(prompts, sampling)
+    seen: Counter[tuple[int, ...]] = Counter()
+    texts = []
+    for prompt in map(tuple, prompts):
+        texts.append(_Text(prompt, sampling.generator.initial_seed() + seen[prompt]))
+        seen[prompt] += 1
+
+    lengths = [len(prompt) for prompt in prompts]
+    batches = batches_of(lengths, sampling.tokens, can_pad=model.can_pad)
+    waiting = [[texts[number] for number in batch] for batch in batches]
+    while waiting:
+        batch = waiting.pop(0)
+        try:
+            _write_batch(model, tokenizer, batch, sampling, stops)
+        except RuntimeError as error:
+            if len(batch) == 1 or not out_of_memory(error):
+                raise
+            waiting[:0] = [batch[: len(batch) // 2], batch[len(batch) // 2 :]]
+        progress(1 - sum(map(len, waiting)) / len(texts))
+    return [text.written for text in texts]
+
+
+@dataclass
+class _Text:
+    prompt: Sequence[int]
+    seed: int
+    written: Written = Written("", is_cut=True)
+
+
+def _write_batch(
+    model: Network, tokenizer: Tokenizer, texts: Sequence[_Text], sampling: Sampling, stops: Sequence[str]
+) -> None:
+    """Set what is `written` of each text."""
+    # Rounding to 16 bits changes the answers where two tokens are almost equally likely. A GPU needs it for its speed.
+    precision = "fp32" if model.device.type == "cpu" else _precision(model, texts[0].prompt)
+    decoding = Decoding(model, [text.prompt for text in texts], precision)
+    generators = [torch.Generator().manual_seed(text.seed) for text in texts]
+    ends = {tokenizer.end_of_text, *sampling.ends}
+    encoded_stops = [stop.encode(errors="replace") for stop in stops if stop]
+    contents = [b""] * len(texts)
+    going = list(range(len(texts)))  # the number of the text in each row
+    for _ in range(sampling.tokens):
+        rows = []
+        for row, token in enumerate(_step(decoding, sampling, [generators[number] for number in going])):
+            if token not in ends:
+                contents[going[row]] += tokenizer.decode([token])
+                if not any(stop in contents[going[row]] for stop in encoded_stops):
+                    rows.append(row)
+        if 0 < len(rows) < len(going):
+            decoding.keep(rows)
+        going = [going[row] for row in rows]
+        if not going:
+            break
+    for number, (text, content) in enumerate(zip(texts, contents, strict=True)):
+        text.written = Written("".join(until([content.decode(errors="replace")], stops)), is_cut=number in going)
 
 
 def generate(
@@ -76,61 +157,66 @@ def generate(
     The model has a context of at most `block_size` tokens; when it is full, only the last `block_size` / 2 tokens are
     kept. `generator` must be on the CPU. Raises UsageError for an empty prompt, and for a setting out of its range.
     """
-    if len(prompt) == 0 or n < 0 or top_k < 0 or not 0 <= temperature < math.inf:
-        raise UsageError("sampling needs a prompt; length, temperature and top_k must be finite and not negative")
-    if not (0 <= top_p <= 1 and 0 <= min_p <= 1 and 0 < repetition_penalty < math.inf):
-        raise UsageError("top_p and min_p must be from 0 to 1, and repetition_penalty must be above 0")
+    sampling = Sampling(
+        tokens=n,
+        temperature=temperature,
+        top_k=top_k,
+        top_p=top_p,
+        min_p=min_p,
+        repetition_penalty=repetition_penalty,
+        generator=generator,
+    )
+    tokens = prompt.tolist()
+    _check([tokens], sampling)
 
     def draws() -> Iterator[int]:
-        most = model.shape.block_size
-        tokens, read, length = prompt.cpu().long(), model.reader(), 0
-        unread = tokens[-most:]
-        precision = _precision(model, unread)
+        decoding = Decoding(model, [tokens], _precision(model, tokens))
         for _ in range(n):
-            if length + len(unread) > most:
-                unread, read, length = tokens[-max(1, most // 2) :], model.reader(), 0
-            length += len(unread)
-            scores = _next_logits(model, read, unread, precision)
-            if precision == "fp16" and not scores.isfinite().all():
-                precision = "fp32"
-                read = model.reader()
-                scores = _next_logits(model, read, tokens[-length:], precision)
-            seen = scores[tokens]
-            scores[tokens] = torch.where(seen < 0, seen * repetition_penalty, seen / repetition_penalty)
-            unread = _draw(scores, temperature, top_k, top_p, min_p, generator)
-            tokens = torch.cat([tokens, unread])
-            yield int(unread)
+            yield from _step(decoding, sampling, [generator])
 
     return draws()
 
 
-def _precision(model: Network, prompt: Int[Tensor, " t"]) -> str:
+def _check(prompts: Sequence[Sequence[int]], sampling: Sampling) -> None:
+    if not all(prompts) or sampling.tokens < 0 or sampling.top_k < 0 or not 0 <= sampling.temperature < math.inf:
+        raise UsageError("sampling needs a prompt; length, temperature and top_k must be finite and not negative")
+    if not (0 <= sampling.top_p <= 1 and 0 <= sampling.min_p <= 1 and 0 < sampling.repetition_penalty < math.inf):
+        raise UsageError("top_p and min_p must be from 0 to 1, and repetition_penalty must be above 0")
+
+
+def _precision(model: Network, prompt: Sequence[int]) -> str:
     """Prefer the type in which the matrices are held: in any other, each token would convert them all."""
     precision = gradient_precision(model.device) if model.shape.lora else "fp32"
     if precision == "bf16" and model.device.type == "cuda" and model.head.dtype == torch.float16:
         precision = "fp16"
-    window = torch.cat([prompt, prompt[:1]])  # so that even a single token has a target
-    return measure_precision(model, Batch(window[None].numpy()), precision).precision
+    context = prompt[-model.shape.block_size :]
+    window = torch.tensor([[*context, context[0]]])  # so that even a single token has a target
+    return measure_precision(model, Batch(window.numpy()), precision).precision
 
 
-@torch.no_grad()
-def _next_logits(model: Network, read: Reader, tokens: Int[Tensor, " t"], precision: str) -> Float[Tensor, " v"]:
-    """Read `tokens`, and return the logits of the next token, fp32 on the CPU."""
-    with arithmetic(model.device, precision):
-        return model.logits(read(tokens.to(model.device)))[0].float().cpu()
+def _step(decoding: Decoding, sampling: Sampling, generators: Sequence[torch.Generator]) -> list[int]:
+    """Add a token to each text, drawn by its generator, and return these tokens."""
+    scores = decoding.next_logits()
+    if (penalty := sampling.repetition_penalty) != 1:
+        seen = scores.gather(1, decoding.tokens)
+        scores.scatter_(1, decoding.tokens, torch.where(seen < 0, seen * penalty, seen / penalty))
+    if sampling.temperature == 0:
+        tokens = scores.argmax(1)
+    else:
+        pairs = zip(scores.cpu(), generators, strict=True)
+        tokens = torch.cat([_draw(row, sampling, generator) for row, generator in pairs])
+    decoding.append(tokens)
+    drawn: list[int] = tokens.tolist()
+    return drawn
 
 
-def _draw(
-    scores: Tensor, temperature: float, top_k: int, top_p: float, min_p: float, generator: torch.Generator
-) -> Int[Tensor, "1"]:
-    if temperature == 0:
-        return scores.argmax()[None]
-    tokens = scores.topk(top_k).indices if 0 < top_k < len(scores) else torch.arange(len(scores))
+def _draw(scores: Float[Tensor, " v"], sampling: Sampling, generator: torch.Generator) -> Int[Tensor, "1"]:
+    tokens = scores.topk(sampling.top_k).indices if 0 < sampling.top_k < len(scores) else torch.arange(len(scores))
     # subtract the best score, in float64, so that no temperature leads to NaN
-    ratios = (scores[tokens] - scores.max()).double() / temperature
+    ratios = (scores[tokens] - scores.max()).double() / sampling.temperature
     chances = torch.softmax(ratios, -1).float()
-    if top_p < 1:
+    if sampling.top_p < 1:
         ordered, order = chances.sort(descending=True)
-        chances[order[1:][ordered.cumsum(0)[:-1] >= top_p]] = 0
-    chances[chances < min_p * chances.max()] = 0
+        chances[order[1:][ordered.cumsum(0)[:-1] >= sampling.top_p]] = 0
+    chances[chances < sampling.min_p * chances.max()] = 0
     return tokens[torch.multinomial(chances, 1, generator=generator)]

@@ -61,7 +61,9 @@ class _Released(families.Family):
 
         options = options_of(shape)
         attention = "eager" if options.attn_logit_softcapping else FUSED
-        return Traits(attention, logit_cap=options.final_logit_softcapping)
+        # LongRoPE chooses its frequencies by the longest text of a batch.
+        is_longrope = options.rope_scaling is not None and options.rope_scaling.rope_type == "longrope"
+        return Traits(attention, logit_cap=options.final_logit_softcapping, pads=not is_longrope)
 
     def network(self, shape: ModelShape, weights: "FlatState") -> "Network":
         from fedgpt2.compat.families.computing import rope_by_document

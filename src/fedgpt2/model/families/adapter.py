@@ -21,7 +21,7 @@ from fedgpt2.model.families.building import (
     without_weights,
 )
 from fedgpt2.model.families.tensors import stored_tensors
-from fedgpt2.model.network import Network, Reader, RunBlock
+from fedgpt2.model.network import BatchReader, Network, RunBlock
 from fedgpt2.model.state import FlatState
 from fedgpt2.types import ModelShape, architecture_of
 
@@ -39,6 +39,7 @@ class Adapter(Network):
         self.logit_scale = self._traits.logit_scale
         self.logit_cap = self._traits.logit_cap
         self.can_compile = family.can_compile
+        self.can_pad = self._traits.pads
 
         model = without_weights(family.config(shape), self._traits.attention)
         fill_constants(model)
@@ -82,9 +83,9 @@ class Adapter(Network):
             return super().packed_states(tokens, positions, run)
         return states_before_head(self._library(), tokens, run, position_ids=positions)
 
-    def reader(self) -> Reader:
+    def batch_reader(self, padding: Int[Tensor, " b"] | None = None) -> BatchReader:
         """See `Network`; it keeps keys and values if the model can."""
-        return caching_reader(self._library()) if self._traits.caches else super().reader()
+        return caching_reader(self._library(), padding) if self._traits.caches else super().batch_reader()
 
 
 def initialise(shape: ModelShape, seed: int) -> FlatState:

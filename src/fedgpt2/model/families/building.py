@@ -14,7 +14,7 @@ import torch
 from jaxtyping import Float, Int
 from torch import Tensor, nn
 
-from fedgpt2.model.network import Reader, RunBlock
+from fedgpt2.model.network import BatchReader, RunBlock
 
 __all__ = [
     "FUSED",
@@ -99,26 +99,53 @@ def states_before_head(
     raise ValueError("the model does not call its output head")
 
 
-def caching_reader(model: LibraryModel) -> Reader:
-    """Return a `Reader` for a routed model that keeps keys and values, as long as the library's `generate` would."""
-    from transformers import DynamicCache
+def caching_reader(model: LibraryModel, padding: Int[Tensor, " b"] | None = None) -> BatchReader:
+    """Return a reader for a routed model that keeps keys and values, as long as the library's `generate` would.
 
-    past = DynamicCache(config=model.config)
-    parts: list[Tensor] = []
+    `padding`: the number of tokens to ignore at the start of each text.
+    """
+    return _CachingReader(model, padding)
 
-    def read(tokens: Tensor) -> Tensor:
-        nonlocal past
-        parts.append(tokens)
-        text = torch.cat(parts)
-        inputs = model.prepare_inputs_for_generation(
-            text[None], next_sequence_length=len(tokens), cache=past, use_cache=True
+
+class _CachingReader(BatchReader):
+    def __init__(self, model: LibraryModel, padding: Int[Tensor, " b"] | None) -> None:
+        self._model = model
+        self._padding = padding
+        self._past = self._new_cache()
+        self._parts: list[Tensor] = []
+
+    def read(self, tokens: Int[Tensor, "b t"]) -> Float[Tensor, "b c"]:
+        self._parts.append(tokens)
+        texts = torch.cat(self._parts, 1)
+        masks = {}
+        if self._padding is not None:
+            positions = torch.arange(texts.shape[1], device=texts.device) - self._padding[:, None]
+            masks = {"attention_mask": (positions >= 0).long(), "position_ids": positions.clamp(min=0)}
+        inputs = self._model.prepare_inputs_for_generation(
+            texts,
+            next_sequence_length=tokens.shape[1],
+            cache=self._past,
+            use_cache=True,
+            is_first_iteration=len(self._parts) == 1,
+            **masks,
         )
         if inputs.get("cache") is None:  # it is out of date, as where LongRoPE changes its frequencies
-            past = DynamicCache(config=model.config)
-            tokens = text
-        return states_before_head(model, tokens[None], cache=past, use_cache=True)[:, -1]
+            self._past = self._new_cache()
+            tokens = texts
+        else:
+            masks = {name: inputs[name] for name in masks.keys() & inputs.keys()}
+        return states_before_head(self._model, tokens, cache=self._past, use_cache=True, **masks)[:, -1]
 
-    return read
+    def keep(self, rows: Int[Tensor, " n"]) -> None:
+        self._past.reorder_cache(rows)  # unlike `batch_select_indices`, it knows recurrent states too
+        self._parts = [part[rows] for part in self._parts]
+        if self._padding is not None:
+            self._padding = self._padding[rows]
+
+    def _new_cache(self) -> Any:  # noqa: ANN401  (a class of transformers)
+        from transformers import DynamicCache
+
+        return DynamicCache(config=self._model.config)
 
 
 class _AtHead(BaseException):  # so that no handler of the library takes it for an error

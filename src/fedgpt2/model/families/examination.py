@@ -37,6 +37,7 @@ class Traits(Struct, frozen=True):
     logit_cap: float | None = None
     packs: bool = True  # whether a position 0 keeps a document from seeing the one before
     caches: bool = True  # whether it can write with a `DynamicCache`
+    pads: bool = False  # whether it then ignores padding before a text, which a recurrent state may not
 
 
 class Findings(Struct, frozen=True):

@@ -66,7 +66,9 @@ def probe(config: Mapping[str, Any], context: int) -> tuple[Traits, Use]:
         attention, model = _fastest(brief, reference, tokens, logits, scale, cap)
         _check_causal(model, tokens)
         packs = not _depends_on_length(model.config) and _packs(model, tokens)
-        traits = Traits(attention, scale, cap, packs=packs, caches=_caches(model, tokens))
+        caches = _caches(model, tokens, padding=0)
+        pads = caches and not _depends_on_length(model.config) and _caches(model, tokens, tokens.shape[1] // 3)
+        traits = Traits(attention, scale, cap, packs=packs, caches=caches, pads=pads)
     if brief != config:  # the memory depends on the real chunks
         model = _stand_in(config, attention)
         route(model)
@@ -198,14 +200,20 @@ def _packs(model: LibraryModel, tokens: Tensor) -> bool:
     return _is_close(after_another[:, first:], packed[:, first:], 1e-6) and _is_close(packed, alone)
 
 
-def _caches(model: LibraryModel, tokens: Tensor) -> bool:
-    """Whether a text that is read token by token with a cache gives the states that it gives at once."""
+def _caches(model: LibraryModel, tokens: Tensor, padding: int) -> bool:
+    """Whether the second text gives the same states at once, and token by token with a cache that began with both.
+
+    `padding`: the number of its first tokens that are to be ignored.
+    """
+    prompts, following, last = tokens.tensor_split([-2, -1], 1)
     try:
-        read = caching_reader(model)
-        states = [read(part) for part in tokens[0].tensor_split([-2, -1])]
-    except _FAILURES:  # the model has a cache of its own kind
+        reader = caching_reader(model, torch.tensor([0, padding]) if padding else None)
+        states = [reader.read(prompts)[1:], reader.read(following)[1:]]
+        reader.keep(torch.tensor([1]))
+        states.append(reader.read(last[1:]))
+    except _FAILURES:  # the model has a cache of its own kind, or takes no mask
         return False
-    return _is_close(torch.cat(states), states_before_head(model, tokens[:1])[0, -3:])
+    return _is_close(torch.cat(states), states_before_head(model, tokens[1:, padding:])[0, -3:])
 
 
 def _use(model: LibraryModel, length: int) -> Use:

@@ -17,7 +17,7 @@ from fedgpt2.model.head import CHUNK, TrainedRows
 from fedgpt2.model.lora.adapters import NEW_TOKENS, adapters_of, factor_names, target_modules
 from fedgpt2.model.lora.frozen import FrozenBase, FrozenEmbedding, FrozenLinear, base_dtype, load_base
 from fedgpt2.model.lora.memory import LOGIT_TOKENS, base_bytes, fit_pass
-from fedgpt2.model.network import Network, Reader, RunBlock, build_network
+from fedgpt2.model.network import BatchReader, Network, RunBlock, build_network
 from fedgpt2.model.state import FlatState
 from fedgpt2.types import ModelShape
 
@@ -41,6 +41,7 @@ class LoraNetwork(Network):
         plain = build_network(shape.without_lora(), FlatState(spec.schema, torch.empty(spec.parameters, device="meta")))
         self.logit_scale = plain.logit_scale
         self.logit_cap = plain.logit_cap
+        self.can_pad = plain.can_pad
 
         self.new_tokens: nn.Module | None = None
         if tokens := adapters_of(shape).tokens:
@@ -67,7 +68,7 @@ class LoraNetwork(Network):
             self.add_module(name, child)
         self._hidden_states = plain.hidden_states
         self._packed_states = plain.packed_states
-        self._reader = plain.reader
+        self._batch_reader = plain.batch_reader
         self._use(load_base(shape, weights.device))
         self.bind(weights)
 
@@ -118,9 +119,9 @@ class LoraNetwork(Network):
         """See `Network`."""
         return self._packed_states(tokens, positions, run)
 
-    def reader(self) -> Reader:
+    def batch_reader(self, padding: Int[Tensor, " b"] | None = None) -> BatchReader:
         """See `Network`."""
-        return self._reader()
+        return self._batch_reader(padding)
 
 
 def fit_on_cpu(shape: ModelShape, length: int, most: int) -> tuple[int, bool]:
