@@ -70,7 +70,7 @@ TABLES = {  # messages of docs/protocol.md, as NAME:TYPE, or NAME?TYPE for a fie
 canonical = json.JSONEncoder(sort_keys=True, separators=(",", ":"), ensure_ascii=False).encode
 
 
-class Refusal(Exception): ...  # (reason from the table in docs/protocol.md, explanation for people)
+class Refusal(Exception): ...  # (reason from the table in docs/protocol.md, explanation that names no file or data)
 
 
 def require(condition: object, reason: str, detail: str = "") -> None:
@@ -327,7 +327,7 @@ class Work(threading.Thread):
             claims = {"claimed_loss": loss, "tokens": windows[:, 1:].size, "seconds": time.monotonic() - start}
             kind, said = "contribution", {"parent": parent, "blob": blob, **claims}
         except (Refusal, MemoryError, *MALFORMED) as error:
-            reason, detail = error.args if isinstance(error, Refusal) else ("compute_failed", repr(error)[:400])
+            reason, detail = error.args if isinstance(error, Refusal) else ("compute_failed", type(error).__name__)
             kind, said = "failure", {"reason": reason, "detail": detail}
             self.stopped = reason in ("cancelled", "late", "timed_out")  # the same order may then start again
             self.failure = reason, detail
@@ -399,7 +399,7 @@ class Axon(BaseHTTPRequestHandler):
         try:
             self._reply(*self._answer(int(self.headers.get("Content-Length", "-1"))))
         except (Refusal, *MALFORMED) as error:
-            reason, detail = error.args if isinstance(error, Refusal) else ("bad_message", repr(error)[:400])
+            reason, detail = error.args if isinstance(error, Refusal) else ("bad_message", type(error).__name__)
             self._reply(400, {"reason": reason, "detail": detail}, {"Connection": "close"})  # a body may be unread
 
     do_POST = do_PUT = do_DELETE = do_HEAD = do_PATCH = do_GET

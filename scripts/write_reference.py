@@ -79,6 +79,10 @@ _REASONS = """\
 
 If a gradient does not arrive or is refused, the receipt, the live page and `rounds.jsonl` name a **reason** and the
 side at fault. A miner is blamed only if [something that it signed proves it](protocol.md#whose-fault-a-failure-is).
+
+A miner adds only a fixed sentence to its reason, because the text of an error can name its files or quote its data. The
+details are on the miner's screen. To get them on the validator's too, start a miner of your own with `--axon.details`,
+as `train` does.
 """
 
 

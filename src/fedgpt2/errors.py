@@ -162,6 +162,7 @@ class FedGPT2Error(Exception):
     """Base of all exceptions; its text is one line for the user."""
 
     exit_code = 1
+    public: StrEnum | None = None  # what a miner tells a validator instead of the text; see `protocol.public_detail`
 
 
 class UsageError(FedGPT2Error):
@@ -175,7 +176,11 @@ class SetupError(FedGPT2Error):
 
 
 class BaseModelError(SetupError):
-    """This machine cannot use the frozen base of a LoRA run. The text is also meant for the other side."""
+    """This machine cannot use the frozen base of a LoRA run. A follower also sends the text to its leader."""
+
+    def __init__(self, *args: object, public: StrEnum | None = None) -> None:
+        super().__init__(*args)
+        self.public = public
 
 
 class BaseUnavailableError(BaseModelError):
@@ -267,8 +272,14 @@ class TooEarlyError(ChainError):
 class PeerError(FedGPT2Error):
     """An exchange between validator and miner failed, or one side sent something that the other refuses."""
 
-    def __init__(self, reason: Reason, detail: str = "", culprit: Culprit | None = None) -> None:
-        """`detail` may contain text of the other machine. `culprit`: the side at fault, by default `reason.culprit`."""
+    def __init__(
+        self, reason: Reason, detail: str = "", culprit: Culprit | None = None, *, public: StrEnum | None = None
+    ) -> None:
+        """`detail` may contain text of the other machine. `culprit`: the side at fault, by default `reason.culprit`.
+
+        `public`: the `PublicDetail` that a miner sends in place of `detail`; by default, that of the reason.
+        """
+        self.public = public
         self.reason = reason
         self.detail = printable(detail)
         super().__init__(f"{reason.value}: {self.detail}" if self.detail else reason.value)

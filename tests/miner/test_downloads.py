@@ -159,6 +159,22 @@ async def test_after_a_refusal_the_validator_sends_the_weights_and_says_why_once
     assert mirror.serves("another friend") == (method == "GET")
 
 
+async def test_only_the_miner_sees_the_text_of_a_failed_download(monkeypatch):
+    def get(*_arguments, **_options):
+        raise OSError("cannot read /home/marker-5e1f/authority.pem")
+
+    monkeypatch.setattr("aiohttp.ClientSession.get", get)
+    said = []
+    ref = blob_of(b"weights").ref
+    incoming = Incoming(ref, header_limit=0, open_data=lambda _header: memoryview(bytearray(ref.length)))
+    downloader = Downloader(MinerLimits(), said.append)
+    status = await downloader.fetch(incoming, f"http://127.0.0.1/{ref.digest}")
+    await downloader.close()
+    assert status.state == "failed"
+    assert "marker-5e1f" in said[0]
+    assert "marker-5e1f" not in status.detail
+
+
 async def test_an_update_overtakes_the_complete_weights_whose_upload_outlasts_its_round():
     weights = blob_of(b"weights")
     update = blob_of(b"update", base="0" * 64)
@@ -229,5 +245,5 @@ async def test_only_the_sender_of_an_order_may_name_a_url(rig):
         order = running.validator().order()
         await running.validator().post(order)
         digest = order.state[0].digest
-        with pytest.raises(Refused, match="no current order"):
+        with pytest.raises(Refused, match="unknown_blob"):
             await running.validator(2).client.download(digest, f"{bucket.address}/{digest}")

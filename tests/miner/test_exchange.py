@@ -8,6 +8,7 @@ import torch
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.protocol.messages import Failure
+from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.training.gradient.strategy import Result
 
 from .conftest import EXACT, SHAPE
@@ -138,7 +139,8 @@ async def test_failures_are_signed_and_typed(rig):
         validator = miner.validator()
         failure = await validator.answer(await validator.ask(validator.order()))
         assert isinstance(failure, Failure)
-        assert (failure.reason, failure.detail) == ("compute_failed", "RuntimeError: CUDA out of memory")
+        assert (failure.reason, failure.detail) == ("compute_failed", PublicDetail.OUT_OF_MEMORY)
+    assert "round 0: compute_failed: RuntimeError: CUDA out of memory" in miner.said
 
 
 async def test_a_loss_that_is_no_number_is_no_contribution(rig):

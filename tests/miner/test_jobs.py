@@ -561,7 +561,7 @@ async def test_text_that_cannot_be_read_is_a_typed_failure(rig, monkeypatch):
         with monkeypatch.context() as outage:
             outage.setattr("fedgpt2.data.sample.SampleSource.documents", unreadable)
             failure = await failure_of(validator, order)
-        assert (failure.reason, failure.detail) == ("data_unavailable", "sotu.txt: cannot be read")
+        assert failure.reason == "data_unavailable"
         await validator.answer(await validator.ask(order))  # the same order, when the text can be read again
 
 

@@ -54,6 +54,11 @@ class Axon(Settings):
         note="On a subnet, empty means those with a permit and enough stake.",
     )
     proxies: bool = setting(False, "accept requests that came through a proxy (Forwarded, X-Forwarded-* or Via header)")
+    details: bool = setting(
+        False,
+        "send validators the full text of errors, which may name your files and quote your data",
+        note="`train` sets it for its own miners.",
+    )
 
 
 @dataclass(frozen=True)

@@ -52,6 +52,7 @@ from fedgpt2.network.link.http_server import authenticated, connection_of, is_re
 from fedgpt2.protocol.base_model import BaseOffer
 from fedgpt2.protocol.identity.signing import Authenticator, Signer, announced_digest
 from fedgpt2.protocol.messages import PROTOCOL_VERSION, READS_EXT, Download, Envelope, Info, decode
+from fedgpt2.protocol.public_detail import PublicDetail, public_detail
 from fedgpt2.protocol.streaming import LEAVING
 from fedgpt2.system.machine import machine_proof
 from fedgpt2.training import codec
@@ -323,7 +324,10 @@ class Axon:
 
     @web.middleware
     async def _respond_to_failures(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Turn every error into a response; an error of this machine, such as a full disk, also ends the program."""
+        """Turn every error into a response; an error of this machine, such as a full disk, also ends the program.
+
+        aiohttp logs any other exception, and responds with the status 500 and a fixed text.
+        """
         try:
             if request.version.major != 1:
                 raise web.HTTPVersionNotSupported
@@ -337,14 +341,17 @@ class Axon:
             repeated = error.reason is Reason.STALE_REQUEST and request.headers.get("User-Agent") == USER_AGENT
             if error.reason is not Reason.WRONG_MANIFEST and not idle and not repeated:
                 self._log(request, error)
-            return refusal_response(error)
+            return self._refusal(error)
         except web.HTTPException as error:
-            response = refusal_response(ProtocolError(f"{request.method} {request.path[:100]}: {error.reason}"))
+            response = self._refusal(ProtocolError(f"{request.method} {request.path[:100]}: {error.reason}"))
             response.set_status(error.status)
             return response
         except SetupError as error:
-            self._miner.fail(error)  # the response omits the error's text, which may name folders
-            return refusal_response(Refused(Reason.COMPUTE_FAILED, "the miner cannot go on"))
+            self._miner.fail(error)
+            return self._refusal(Refused(Reason.COMPUTE_FAILED, str(error), public=PublicDetail.ENDING))
+
+    def _refusal(self, error: PeerError) -> web.Response:
+        return refusal_response(error, public_detail(error, in_full=self._miner.sends_details))
 
     def _log(self, request: web.Request, error: PeerError) -> None:
         now = time.monotonic()

@@ -22,6 +22,7 @@ from fedgpt2.model.pretrained.bases.fetching import BaseFetch, size_limit
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.base_model import BaseOffer, BaseStatus
 from fedgpt2.protocol.messages import Order
+from fedgpt2.protocol.public_detail import PublicDetail, public_detail
 from fedgpt2.reporting.observe.text import Phase
 from fedgpt2.types import Hotkey, ModelShape
 from fedgpt2.units import volume
@@ -46,6 +47,7 @@ class _Attempt:
         self.status = status
         self.asked = time.monotonic()  # when the validator last sent a request
         self.retry_at = 0.0
+        self.failure = ""  # why this attempt has failed, or else the one before it for the same offer
         self.abandoned = threading.Event()
         # set after the last piece, or to the error that ends the transfer
         self.arrived: asyncio.Future[Exception | None] = asyncio.get_running_loop().create_future()
@@ -137,11 +139,14 @@ class Bases:
 
     def _begin(self, offer: BaseOffer, caller: Hotkey) -> _Attempt:
         status = _PENDING
+        failure = ""
         if earlier := self._attempts.get(caller):
             earlier.task.result()  # raises if the device has failed
             if earlier.offer == offer and earlier.status.state == "failed":
                 status = earlier.status  # until something changes, so that neither side repeats its line
+                failure = earlier.failure
         attempt = _Attempt(offer, BaseFetch(offer, caller, self._config.base, self._say), status)
+        attempt.failure = failure
         attempt.task = asyncio.create_task(self._prepare(attempt, caller))
         self._attempts[caller] = attempt
         return attempt
@@ -156,11 +161,12 @@ class Bases:
         except Stopped:
             attempt.status = _PENDING
         except BaseModelError as error:
-            attempt.status = BaseStatus(state="failed", detail=printable(str(error)))
+            attempt.status = BaseStatus(state="failed", detail=public_detail(error, in_full=self._config.axon.details))
             is_final = isinstance(error, WrongBaseError)
             attempt.retry_at = float("inf") if is_final else time.monotonic() + _RETRY_SECONDS
-            if attempt.status != before:
-                self._say(f"cannot use the base model of validator {caller[:12]}: {error}")
+            if str(error) != attempt.failure:
+                self._say(printable(f"cannot use the base model of validator {caller[:12]}: {error}"))
+            attempt.failure = str(error)
         else:
             self._ready.append((caller, attempt.offer.model))
             attempt.status = BaseStatus(state="ready")
@@ -174,7 +180,8 @@ class Bases:
             smaller = "a smaller model" if is_quantised else "--lora.bits 4"
             raise BaseModelError(
                 f"it needs {volume(needed)} of memory, and {device} has {volume(self._memory)}: "
-                f"choose another --device, or let the host begin a run with {smaller}"
+                f"choose another --device, or let the host begin a run with {smaller}",
+                public=PublicDetail.BASE_TOO_LARGE if is_quantised else PublicDetail.BASE_NEEDS_FEWER_BITS,
             )
 
     async def _fetch(self, attempt: _Attempt, caller: Hotkey) -> None:
@@ -215,7 +222,7 @@ class Bases:
         except DeviceError:
             raise
         except Refused as error:
-            raise BaseModelError(f"{trainer.device} cannot load it: free its memory ({error.detail[:80]})") from error
+            why = f"{trainer.device} cannot load it: free its memory ({error.detail})"
+            raise BaseModelError(why, public=PublicDetail.BASE_TOO_LARGE) from error
         except FedGPT2Error as error:
-            self._say(printable(str(error)))
-            raise WrongBaseError("it cannot be loaded; the miner has printed why") from error
+            raise WrongBaseError(f"it cannot be loaded: {error}", public=PublicDetail.CANNOT_BUILD) from error

@@ -31,6 +31,7 @@ from fedgpt2.miner.work import AnswerEncoder, ComputeResult, Trainer
 from fedgpt2.model.state import FlatState
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.protocol.messages import Contribution, Order
+from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.protocol.work_log import log_request
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.training.algorithms.base import Early, Work
@@ -225,7 +226,7 @@ class TrainingCore:
                     trainer.local.release_optimizer()
             raise
         if not math.isfinite(loss):
-            raise Refused(Reason.COMPUTE_FAILED, f"the loss is {loss}")
+            raise Refused(Reason.COMPUTE_FAILED, f"the loss is {loss}", public=PublicDetail.NOT_FINITE)
         return ComputeResult(loss, batch.n_tokens, time.monotonic() - start, targets=batch.n_targets)
 
 

@@ -17,6 +17,7 @@ from fedgpt2.miner.retention import Kept, surplus
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.protocol.messages import Order
+from fedgpt2.protocol.public_detail import PublicDetail
 
 __all__ = ["MinerCorpus", "default_source"]
 
@@ -25,7 +26,7 @@ Opener = Callable[[Manifest, Tokenizer | None], Corpus]  # opens the miner's own
 
 _SHARE = "start the validator with --data.share"
 _OTHER_TEXTS = 7  # most that stay open beside that of the latest order
-_DIFFERENCE = 300  # characters, so that the advice after them still fits into a message
+_DIFFERENCE = 300  # characters, so that the advice after them still fits into an error's `detail`
 
 
 def default_source(config: DataSource, say: Callable[[str], None]) -> Opener:
@@ -89,7 +90,8 @@ class MinerCorpus:
         except CorpusError as error:
             raise Refused(Reason.DATA_UNAVAILABLE, str(error)) from error
         if (largest := int(batch.tokens.max())) >= model.vocab_size:
-            raise Refused(Reason.WRONG_ASSIGNMENT, f"token {largest} for a vocabulary of {model.vocab_size}")
+            detail = f"token {largest} for a vocabulary of {model.vocab_size}"
+            raise Refused(Reason.WRONG_ASSIGNMENT, detail, public=PublicDetail.BEYOND_VOCABULARY)
         return batch
 
     def close(self) -> None:
@@ -113,7 +115,7 @@ class MinerCorpus:
         if (ref is None) != (file is None):
             raise Refused(Reason.WRONG_MANIFEST, "order and manifest do not name the same tokeniser")
         if manifest.must_be_sent and not offered:
-            raise Refused(Reason.DATA_UNAVAILABLE, f"only the validator applies the model's chat template; {_SHARE}")
+            raise Refused(Reason.DATA_UNAVAILABLE, PublicDetail.CHAT_TEMPLATE, public=PublicDetail.CHAT_TEMPLATE)
         if manifest.must_be_sent:
             self._unused("only the validator applies the model's chat template")
             return MinerData(manifest, None)
@@ -136,7 +138,7 @@ def _parse(manifest: bytes) -> Manifest:
     try:
         return Manifest.from_bytes(manifest)
     except CorpusError as error:
-        raise Refused(Reason.WRONG_MANIFEST, str(error)) from error
+        raise Refused(Reason.WRONG_MANIFEST, str(error), public=PublicDetail.UPDATE) from error
 
 
 def _with_advice(error: CorpusError | Refused) -> Refused:

@@ -37,6 +37,7 @@ from fedgpt2.network.link.shared.answers import SharedAnswers
 from fedgpt2.network.link.shared.bodies import SharedBody
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import Accepted, Contribution, Envelope, Failure, Order
+from fedgpt2.protocol.public_detail import public_detail
 from fedgpt2.protocol.work_log import log_request
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.types import Digest
@@ -65,6 +66,7 @@ class MinerContext:
     ahead: WorkAhead = field(default_factory=WorkAhead)
     answers: SharedAnswers | None = None  # where `encoder` shares its results; None: it shares none
     speculations: Speculations = field(default_factory=Speculations)
+    sends_details: bool = False  # `--axon.details`
 
 
 @dataclass(frozen=True)
@@ -390,7 +392,7 @@ class Job:
             sender=order.receiver,
             receiver=order.sender,
             reason=error.reason.value,
-            detail=error.detail,
+            detail=public_detail(error, in_full=self._context.sends_details),
         )
         error.with_traceback(None)  # it refers to the tensors of the computation
         return JobResult(self._context.signer.seal("failure", failure), failure=error)

@@ -34,6 +34,7 @@ from fedgpt2.network.link.blobs import Incoming
 from fedgpt2.protocol.identity.signing import open_envelope
 from fedgpt2.protocol.messages import MANIFEST_CODEC, Accepted, BlobRef, Envelope, Lack
 from fedgpt2.protocol.news import FinalModel, News
+from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.reporting.observe.miner_screen import MinerScreen
 from fedgpt2.system.storage.files import write_durably
 from fedgpt2.types import Hotkey, ModelShape
@@ -80,6 +81,7 @@ class NewsReader:
             lacks = await self._take_model(news)
         except Refused as refusal:
             self._say(f"the model cannot be kept: {printable(refusal.detail)}")
+            refusal.public = PublicDetail.CANNOT_KEEP
             raise
         finally:
             if news.state == "ended" and not lacks:
@@ -144,7 +146,7 @@ class NewsReader:
         return shape
 
     async def _write(self, download: "_Download", folder: Path) -> None:
-        """Write a complete model, and say how to use it. Raises Refused, whose text names no path of this machine."""
+        """Write a complete model, and say how to use it. Raises Refused."""
         try:
             lines = await off_loop(download.write, folder)
         except (FedGPT2Error, msgspec.DecodeError, UnicodeError, RecursionError) as error:

@@ -15,6 +15,7 @@ from fedgpt2.errors import Reason, Refused, UsageError
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
 from fedgpt2.model.tokenizer.ref import MOST_BYTES
 from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef, Order
+from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.protocol.work_log import log_request
 from fedgpt2.training import codec
@@ -126,13 +127,13 @@ def check_shape(shape: ModelShape, limits: MinerLimits, only: ModelShape | None)
         if getattr(shape, name) > most:
             raise _unsupported(f"{name} {getattr(shape, name)} is more than {most}")
     if shape.architecture is not UNSET and shape.architecture not in architectures():
-        raise _unsupported(f"architecture {shape.architecture[:40]!r}; known: {', '.join(architectures())}")
+        raise _unknown(shape.architecture)
     if shape.lora and shape.lora.architecture not in architectures():
-        raise _unsupported(f"architecture {shape.lora.architecture!r}; known: {', '.join(architectures())}")
+        raise _unknown(shape.lora.architecture)
     try:
         parameters = shape.spec().parameters
     except UsageError as error:
-        raise _unsupported(str(error)) from error
+        raise _unsupported(str(error), PublicDetail.CANNOT_BUILD) from error
     if parameters > limits.model_parameters:
         raise _unsupported(f"{parameters} parameters, --limits.model_parameters is {limits.model_parameters}")
     if only is not None and shape != only:
@@ -146,7 +147,8 @@ def _check_memory(order: Order, schema: Schema, memory: int) -> None:
     encoded = sum(ref.length for ref in order.state if not codec.traits(ref.codec).raw)
     needed = on_device(buffers) + encoded
     if needed > memory:
-        raise _unsupported(f"{needed} bytes for weights and gradient, this machine has {memory}")
+        detail = f"{needed} bytes for weights and gradient, this machine has {memory}"
+        raise _unsupported(detail, PublicDetail.MODEL_TOO_LARGE)
 
 
 def _check_state(order: Order, schema: Schema, limits: MinerLimits) -> None:
@@ -176,5 +178,10 @@ def _check_assignment(order: Order) -> None:
         raise Refused(Reason.WRONG_ASSIGNMENT, "ext.pages needs one blob of whole tokens per page")
 
 
-def _unsupported(detail: str) -> Refused:
-    return Refused(Reason.UNSUPPORTED_MODEL, detail)
+def _unsupported(detail: str, public: PublicDetail | None = None) -> Refused:
+    return Refused(Reason.UNSUPPORTED_MODEL, detail, public=public)
+
+
+def _unknown(architecture: str) -> Refused:
+    detail = f"architecture {architecture[:40]!r}; known: {', '.join(architectures())}"
+    return _unsupported(detail, PublicDetail.CANNOT_BUILD)

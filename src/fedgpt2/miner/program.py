@@ -157,7 +157,9 @@ async def _mine(
     pages = PageCache(config.data, config.limits.page_bytes, say)
     answers = SharedAnswers(say) if SUPPORTED and encoder is None and not config.validator else None
     encoder = encoder or HonestEncoder(local, answers)
-    context = MinerContext(signer, corpus, trainer, encoder, downloader, pages, answers=answers)
+    context = MinerContext(
+        signer, corpus, trainer, encoder, downloader, pages, answers=answers, sends_details=config.axon.details
+    )
     with exclusive(folder, "is in use by another miner with this hotkey; choose another --wallet.hotkey"):
         journal = await off_loop(OrderJournal, folder)
         return await serve(config, context, journal, stop, say, subnet, ready, screen=screen)

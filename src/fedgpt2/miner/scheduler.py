@@ -23,6 +23,7 @@ from fedgpt2.miner.turns import Run, Turns
 from fedgpt2.miner.workspace import Workspace, Workspaces
 from fedgpt2.network.link.shared.bodies import SharedBody
 from fedgpt2.protocol.messages import Order
+from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.reporting.observe.text import many, volume
 from fedgpt2.types import Hotkey
 
@@ -168,7 +169,7 @@ class Scheduler:
             if own is not None and own.plan.work_id == plan.work_id and own.valid:
                 return own
             if self._is_declining:  # no validator holds this reason against a miner, or lets a round wait for it
-                raise Refused(Reason.CANCELLED, "the miner is leaving")
+                raise Refused(Reason.CANCELLED, "the miner is leaving", public=PublicDetail.LEAVING)
             await off_loop(self._journal.check_age, order, plan.work_id)
             if (job := self.current) is not None and _replaces(order, job.plan.order):
                 if order.succeeds(job.plan.order) and await self._hand_over(job, plan):
@@ -284,12 +285,12 @@ class Scheduler:
             return await off_loop(self._workspaces.take, plan)
         except DeviceError as error:
             self.fail(error)
-            raise Refused(Reason.CUT_OFF, "the miner is about to end") from error
+            raise Refused(Reason.CUT_OFF, "the miner is about to end", public=PublicDetail.ENDING) from error
 
     def check_open(self) -> None:
         """Raise Refused(cut_off) if the miner is closing; the validator does not blame the miner for that."""
         if self._closing:
-            raise Refused(Reason.CUT_OFF, "the miner is about to end")
+            raise Refused(Reason.CUT_OFF, "the miner is about to end", public=PublicDetail.LEAVING)
 
     def _release_previous(self) -> None:
         """Drop the previous job, because the gradient that it answered with will now be overwritten."""

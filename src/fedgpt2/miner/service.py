@@ -65,6 +65,7 @@ class Miner:
         self.is_friend = False  # whether a friend of the host reads the lines; see `observe.audience`
         self.bases = bases
         self.downloader = context.downloader
+        self.sends_details = context.sends_details
         self._context = context
         self._owed = OwedStates(context.trainer.states)
         self._journal = journal
@@ -204,8 +205,8 @@ class Miner:
             for incoming in job.inputs.blobs:
                 if job is self._scheduler.current and incoming.ref.digest == digest:
                     job.touched = time.monotonic()
-                    if job.result is not None and job.result.failure is not None:
-                        raise Refused(job.result.failure.reason, job.result.failure.detail)
+                    if job.result is not None and (failure := job.result.failure) is not None:
+                        raise Refused(failure.reason, failure.detail, public=failure.public)
                     return incoming
         raise Refused(Reason.UNKNOWN_BLOB, f"no current order names {digest}")
 

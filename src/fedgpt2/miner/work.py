@@ -11,12 +11,13 @@ from fedgpt2.errors import DeviceError, Reason, Refused, SetupError
 from fedgpt2.miner.feedback import FeedbackState
 from fedgpt2.miner.kept_states import KeptStates
 from fedgpt2.miner.orders import answer_codec
-from fedgpt2.model.hardware import check_alive, first_line, select
+from fedgpt2.model.hardware import check_alive, first_line, out_of_memory, select
 from fedgpt2.model.network import Network, build_network
 from fedgpt2.model.state import FlatState
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.network.link.shared.answers import SharedAnswers
 from fedgpt2.protocol.messages import BlobRef, Contribution, Order
+from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.protocol.step_log import StepLog
 from fedgpt2.protocol.work_log import Sketches, log_request, with_log
 from fedgpt2.system.storage.mps import one_at_a_time
@@ -155,10 +156,12 @@ class Trainer:
                 yield
         except (MemoryError, RuntimeError) as error:  # torch raises RuntimeError if a device is out of memory
             check_alive(self.device)
+            detail = f"{type(error).__name__}: {first_line(error)}"
             if isinstance(error, torch.OutOfMemoryError):
                 remedy = "give this miner another --device, or move what shares the GPU, such as a validator"
-                raise Refused(Reason.COMPUTE_FAILED, f"{self.device} is out of memory: {remedy}") from error
-            raise Refused(Reason.COMPUTE_FAILED, f"{type(error).__name__}: {first_line(error)}") from error
+                detail = f"{self.device} is out of memory: {remedy}"
+            public = PublicDetail.OUT_OF_MEMORY if out_of_memory(error) else None
+            raise Refused(Reason.COMPUTE_FAILED, detail, public=public) from error
 
     def model_with(self, shape: ModelShape, weights: FlatState) -> Network:
         """Return the model on the device, bound to these weights."""
@@ -169,8 +172,8 @@ class Trainer:
                 kept.network = build_network(shape, weights)
             except DeviceError:
                 raise
-            except SetupError as error:
-                raise Refused(Reason.UNSUPPORTED_MODEL, str(error)) from error  # the miner may have other validators
+            except SetupError as error:  # the miner goes on, since it may have other validators
+                raise Refused(Reason.UNSUPPORTED_MODEL, str(error), public=PublicDetail.CANNOT_BUILD) from error
         # binding takes milliseconds, in which a GPU is idle; a plugin may have changed the parameters
         bound = kept.network.weights is weights and (kept.untouched or isinstance(self.strategy, Exact))
         return kept.network if bound else kept.network.bind(weights)

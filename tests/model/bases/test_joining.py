@@ -13,6 +13,7 @@ from fedgpt2.api.settings import from_python
 from fedgpt2.api.validator import serve_validator
 from fedgpt2.config import Model, ValidatorConfig
 from fedgpt2.config.model import preset_of
+from fedgpt2.errors import BaseModelError
 from fedgpt2.network.link.base import SOFTWARE
 from fedgpt2.protocol.messages import Info
 from fedgpt2.validator.miners.agreement import why_left_out
@@ -85,6 +86,19 @@ def test_both_sides_say_once_why_a_base_cannot_be_used(group, base, monkeypatch)
     until(lambda: all(map(host.said, miners)))
     for advice, miner in miners.items():
         assert [sum(advice in line for line in side.lines) for side in (miner, host)] == [1, 1]
+
+
+@pytest.mark.slow
+def test_only_the_miner_sees_the_text_of_a_failure_with_the_base(group, base, monkeypatch):
+    def begin(*_arguments):
+        raise BaseModelError("/home/marker-5e1f is not readable")
+
+    monkeypatch.setattr("fedgpt2.miner.bases.BaseFetch.begin", begin)
+    miner = group.miner("friend")
+    host = group.host(base, miner)
+    until(lambda: host.said("cannot use the base model"))
+    assert miner.said("marker-5e1f")
+    assert not host.said("marker-5e1f")
 
 
 @pytest.mark.slow

@@ -21,11 +21,13 @@ from fedgpt2.network.link.blobs import Incoming, progress_timeout, pump
 from fedgpt2.network.link.client import open_session
 from fedgpt2.network.link.mirror import DIRECT_SECONDS
 from fedgpt2.protocol.messages import DownloadStatus, Order
+from fedgpt2.protocol.public_detail import PublicDetail, public_detail
 
 __all__ = ["Downloader"]
 
 _REPORT_SECONDS = 1.0  # the validator learns the progress of a download so often
 _PARTIAL = 206
+_BY_STATUS = {403: PublicDetail.MIRROR_DENIES, 404: PublicDetail.MIRROR_LACKS}
 _QUERY = re.compile(r"\?\S*")  # of a URL; its signature must stay out of logs
 
 
@@ -84,17 +86,17 @@ class Downloader:
             self._report(error)
 
     async def _attempt(self, url: str, blob: Incoming) -> str | None:
-        """Download a blob; return why that failed, if it did."""
+        """Download a blob; if that fails, return what the validator is told."""
         try:
             await self._download(url, blob)
         except PeerError as error:
-            return self._report(error)
+            self._report(error)
+            return f"{error.reason}: {public_detail(error)}"
         return None
 
-    def _report(self, error: Exception) -> str:
+    def _report(self, error: Exception) -> None:
         why = printable(_QUERY.sub("", str(error)))[:200] or "took too long"
         self._say(f"mirror of the weights: {why}; getting them from the validator for ten minutes")
-        return why
 
     async def _download(self, url: str, blob: Incoming) -> None:
         if blob.verified.is_set():
@@ -135,7 +137,8 @@ class Downloader:
                 ) as response,
             ):
                 if response.status not in (200, _PARTIAL):
-                    raise NetworkError(Reason.UNREACHABLE, f"status {response.status} from {url}")
+                    detail = f"status {response.status} from {url}"
+                    raise NetworkError(Reason.UNREACHABLE, detail, public=_BY_STATUS.get(response.status))
                 if response.status != _PARTIAL:
                     blob.restart()  # the server sends the whole blob
                 await pump(response.content, blob, progress)

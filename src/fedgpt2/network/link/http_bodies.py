@@ -96,9 +96,12 @@ async def _linger(request: web.BaseRequest) -> None:
             await request.content.wait_eof()
 
 
-def refusal_response(error: PeerError) -> web.Response:
-    """Return the response to a refused request: a RefusalBody, with the HTTP status of the reason."""
-    body = encode(RefusalBody(reason=error.reason.value, detail=error.detail))
+def refusal_response(error: PeerError, detail: str | None = None) -> web.Response:
+    """Return the response to a refused request: a RefusalBody, with the HTTP status of the reason.
+
+    `detail` replaces that of the error.
+    """
+    body = encode(RefusalBody(reason=error.reason.value, detail=error.detail if detail is None else detail))
     headers = {TICKET: error.ticket} if isinstance(error, StaleRequestError) else None
     return _Response(status=http_status(error.reason), headers=headers, body=body, content_type="application/json")
 

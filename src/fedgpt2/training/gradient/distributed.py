@@ -20,9 +20,10 @@ from torch import Tensor
 
 from fedgpt2.batch import MARKED, Batch, BatchLike, mean_over_targets
 from fedgpt2.errors import PeerError, Reason, Refused, SetupError
-from fedgpt2.model.hardware import check_alive, first_line, trim_heap_if_due
+from fedgpt2.model.hardware import check_alive, first_line, out_of_memory, trim_heap_if_due
 from fedgpt2.model.network import Network, build_network
 from fedgpt2.model.state import FlatState
+from fedgpt2.protocol.public_detail import PublicDetail, public_detail
 from fedgpt2.training.gradient.balance import Balance
 from fedgpt2.training.gradient.log_writer import sketched
 from fedgpt2.training.gradient.processes import Processes, transfer
@@ -69,6 +70,7 @@ class _PartResult(Struct, frozen=True):
     targets: int = 0
     reason: Reason | None = None
     detail: str = ""
+    public: PublicDetail | None = None
     seconds: float = 0.0
     sketches: dict[int, list[float]] = {}  # of its share of each piece
 
@@ -195,7 +197,7 @@ def _check_results(results: Iterable[_PartResult], stop: threading.Event) -> Non
     check_stop(stop)
     for result in results:
         if result.reason:
-            raise Refused(result.reason, result.detail)
+            raise Refused(result.reason, result.detail, public=result.public)
 
 
 def _together(results: Sequence[_PartResult]) -> Result:
@@ -290,10 +292,12 @@ def _compute(
         result, sketches = sketched(strategy, model, pieces, Sketcher(log.seed, log.round), out=gradient, stop=stop)
         by_piece = dict(zip(numbers.tolist(), sketches.tolist(), strict=True))
     except PeerError as error:
-        return _PartResult(reason=error.reason, detail=error.detail)
+        return _PartResult(reason=error.reason, detail=error.detail, public=PublicDetail(public_detail(error)))
     except (MemoryError, RuntimeError) as error:  # torch raises RuntimeError if a device is out of memory
         check_alive(model.device)
-        return _PartResult(reason=Reason.COMPUTE_FAILED, detail=f"{type(error).__name__}: {first_line(error)}")
+        detail = f"{type(error).__name__}: {first_line(error)}"
+        public = PublicDetail.OUT_OF_MEMORY if out_of_memory(error) else None
+        return _PartResult(reason=Reason.COMPUTE_FAILED, detail=detail, public=public)
     return _PartResult(
         result.loss, result.tokens, windows.n_targets, seconds=time.monotonic() - began, sketches=by_piece
     )

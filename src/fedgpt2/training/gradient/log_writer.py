@@ -24,6 +24,7 @@ from fedgpt2.errors import Reason, Refused, UsageError
 from fedgpt2.model.network import Network
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.messages import Order
+from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.protocol.step_log import NO_DISTANCE, LoggedStep, StepLog, folded, pieces_of
 from fedgpt2.protocol.tensors import blob_digest
 from fedgpt2.protocol.work_log import LogRequest, Sketches, log_request
@@ -143,7 +144,7 @@ class LogWriter:
         """Return the sketch of the mean gradient of each of the consecutive `parts`, which end where pieces do."""
         pieces = torch.cat(self._sketches).cpu().double().numpy()
         if not np.isfinite(pieces).all():
-            raise Refused(Reason.COMPUTE_FAILED, "the gradient holds NaN or Inf")
+            raise Refused(Reason.COMPUTE_FAILED, "the gradient holds NaN or Inf", public=PublicDetail.NOT_FINITE)
         firsts = [self._bounds.index(part.start) for part in parts]
         sums = np.add.reduceat(pieces, firsts)
         weights = np.add.reduceat(self._weights, firsts)[:, None]

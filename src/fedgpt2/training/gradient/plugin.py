@@ -31,6 +31,7 @@ from fedgpt2.config import Gradient
 from fedgpt2.errors import Reason, Refused, UsageError
 from fedgpt2.model.network import Network
 from fedgpt2.model.state import FlatState
+from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.system.launch.child import Child, python_command, with_same_imports
 from fedgpt2.training.gradient.plugin_process import HEAD
 from fedgpt2.training.gradient.strategy import Result, check_stop, masks_refused
@@ -111,7 +112,7 @@ class Plugin:
             self._transfer(self._socket.recv_into, head, stop)
             answer: dict[str, float | bool] = json.loads(bytes(head))
             if "failure" in answer:
-                raise Refused(Reason.COMPUTE_FAILED, str(answer["failure"]))
+                raise Refused(Reason.COMPUTE_FAILED, str(answer["failure"]), public=PublicDetail.PLUGIN_FAILED)
             self._transfer(self._socket.recv_into, array, stop)
         except Refused:
             self._kill()
@@ -129,7 +130,8 @@ class Plugin:
             except ConnectionError:
                 count = 0
             if not count:
-                raise Refused(Reason.COMPUTE_FAILED, f"{self._name}: its process has ended")
+                detail = f"{self._name}: its process has ended"
+                raise Refused(Reason.COMPUTE_FAILED, detail, public=PublicDetail.PLUGIN_FAILED)
             left = left[count:]
 
 

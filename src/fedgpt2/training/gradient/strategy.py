@@ -23,6 +23,7 @@ from fedgpt2.model.loss import add_gradient, arithmetic
 from fedgpt2.model.network import Kernels, Network
 from fedgpt2.model.precision import measure_precision
 from fedgpt2.model.state import FlatState
+from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.training.gradient.compiler import Compiler, Trial
 from fedgpt2.training.gradient.loss_scale import LossScale, ScaleOverflowError
 from fedgpt2.training.gradient.sketch import Sketcher
@@ -68,7 +69,8 @@ def obeys_masks(strategy: Strategy) -> bool:
 def masks_refused(name: str) -> Refused:
     """Return the refusal of a masked batch by the function with this `name`."""
     advice = "use --gradient.strategy exact, or take a Batch as examples/plugin_gradient.py does"
-    return Refused(Reason.UNSUPPORTED_STRATEGY, f"this run has loss masks, but {name} takes only tokens; {advice}")
+    detail = f"this run has loss masks, but {name} takes only tokens; {advice}"
+    return Refused(Reason.UNSUPPORTED_STRATEGY, detail, public=PublicDetail.NO_MASKS)
 
 
 def for_batches(strategy: Callable[..., Result]) -> Strategy:

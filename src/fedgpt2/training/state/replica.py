@@ -13,6 +13,7 @@ import torch
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.model.hardware import check_alive, first_line
 from fedgpt2.model.state import FlatState
+from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.protocol.tensors import PREFIX, Layout, model_digest
 from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.system.storage.pinned import host_buffer
@@ -157,4 +158,4 @@ def _memory(device: torch.device = _CPU) -> Iterator[None]:
     except (MemoryError, RuntimeError) as error:
         check_alive(device)
         detail = f"no memory for this model: {first_line(error)[:200] or 'out of memory'}"
-        raise Refused(Reason.UNSUPPORTED_MODEL, detail) from error
+        raise Refused(Reason.UNSUPPORTED_MODEL, detail, public=PublicDetail.MODEL_TOO_LARGE) from error

@@ -6,7 +6,7 @@ Gradients reveal much of a model, so it is not enough that the files are here. A
 - the owner has named it in `--base.allow`, or
 - this validator has sent it, or is a successor of the one that has.
 
-A refusal is the same whether or not a private base is here, and names no folder: the validator reads it too.
+A refusal is the same whether or not a private base is here, and names no folder: a follower sends it to its leader.
 """
 
 import logging
@@ -37,6 +37,7 @@ from fedgpt2.model.pretrained.json_files import to_json
 from fedgpt2.model.pretrained.weights import INDEX
 from fedgpt2.model.stored import StoredTensors
 from fedgpt2.protocol.base_model import BaseOffer
+from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.system.storage.bases import base_folder, find, hashed, remember
 from fedgpt2.system.storage.files import disk_errors, existing
 from fedgpt2.units import volume
@@ -83,7 +84,8 @@ class BaseFetch:
         """
         base = self._base
         if base.length > limit:
-            raise BaseModelError(f"it has {volume(base.length)}, and the limit is {volume(limit)}: raise --base.max_gb")
+            why = f"it has {volume(base.length)}, and the limit is {volume(limit)}: raise --base.max_gb"
+            raise BaseModelError(why, public=PublicDetail.BASE_ABOVE_LIMIT)
         with _without_folders():
             if self._is_permitted_here():
                 return None
@@ -182,7 +184,8 @@ def _check_space(folder: Path, needed: int) -> None:
     with disk_errors(folder):
         free = shutil.disk_usage(existing(folder)).free
     if needed + _SPARE_BYTES > free:
-        raise BaseModelError(f"the disk is too full for its {volume(needed)}: {_MORE_SPACE}")
+        why = f"the disk is too full for its {volume(needed)}: {_MORE_SPACE}"
+        raise BaseModelError(why, public=PublicDetail.DISK_FULL)
 
 
 @contextmanager
@@ -191,7 +194,7 @@ def _without_folders() -> Iterator[None]:
     try:
         yield
     except DiskFullError as error:
-        raise BaseModelError(f"the disk is full: {_MORE_SPACE}") from error
+        raise BaseModelError(f"the disk is full: {_MORE_SPACE}", public=PublicDetail.DISK_FULL) from error
     except (RunDirectoryError, UsageError, OSError) as error:
         _LOGGER.warning("%s", error)
         raise BaseModelError("a folder cannot be used: check HF_HOME and --base.allow") from error

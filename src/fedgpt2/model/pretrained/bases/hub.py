@@ -10,6 +10,7 @@ from fedgpt2.errors import BaseModelError, BaseUnavailableError, UsageError, Wro
 from fedgpt2.model.pretrained.config import read_config, stated_shape
 from fedgpt2.model.pretrained.download import reporting_to
 from fedgpt2.protocol.base_model import BaseRef
+from fedgpt2.protocol.public_detail import PublicDetail
 
 __all__ = ["cache_folder", "check", "download", "missing_bytes"]
 
@@ -104,7 +105,8 @@ def _hub_errors(base: BaseRef, *, with_token: bool) -> Iterator[None]:
         raise BaseUnavailableError(f"the hub no longer has revision {base.revision[:12]} of {name}") from error
     except (HTTPError, OSError, ValueError, RuntimeError) as error:  # the last one is of Xet transfers
         if getattr(error, "errno", None) in (errno.ENOSPC, errno.EDQUOT) or "No space left" in str(error):
-            raise BaseModelError("the disk is full: free some space, or set HF_HOME to a larger disk") from error
+            why = "the disk is full: free some space, or set HF_HOME to a larger disk"
+            raise BaseModelError(why, public=PublicDetail.DISK_FULL) from error
         cached = "" if with_token else f", or permit a cached copy with --base.allow {name}"
         raise BaseUnavailableError(
             f"the hub does not give {name} ({type(error).__name__}): check the connection{cached}"
