@@ -27,6 +27,6 @@ def test_it_goes_on_with_its_text_and_is_exported_in_both_forms(tmp_path, monkey
 
     assert main(["train", *WRAPPED_FLAGS, "--rounds", "4", "--wallet.path", "wallets"]) == 0
     assert read_manifest(run) == manifest
-    assert fedgpt2.export(run, "whole", bases=["wrapped-base"]).round == 4
+    assert fedgpt2.export(run, "whole", form="published", bases=["wrapped-base"]).round == 4
     assert load_file("whole/model.safetensors").keys() == load_file("wrapped-base/model.safetensors").keys()
     assert_same_logits(open_any(run).network, in_transformers("whole"))

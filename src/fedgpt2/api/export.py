@@ -27,14 +27,17 @@ from typing import Any
 from msgspec import structs
 
 from fedgpt2.api.card import REVISED_FACT, card
+from fedgpt2.api.export_form import form_of, usual_form
 from fedgpt2.api.models import text_parts
 from fedgpt2.api.runs import StoredRun, open_run, open_weights
 from fedgpt2.config import path_of
+from fedgpt2.config.model import check_form
 from fedgpt2.errors import ChatTemplateError, UsageError
 from fedgpt2.model.chat.modelfile import modelfile
 from fedgpt2.model.pretrained.bases.keeping import KEPT
+from fedgpt2.model.pretrained.extras import Extras
 from fedgpt2.model.pretrained.json_files import to_json
-from fedgpt2.model.pretrained.original import FORMS, find_original, is_wrapper, with_original_files
+from fedgpt2.model.pretrained.original import Original, find_original, is_wrapper, with_original_files
 from fedgpt2.model.pretrained.weights import DTYPES
 from fedgpt2.model.pretrained.writing import with_end_of_turn, write_model
 from fedgpt2.model.scores.score import add_scores, read_scores
@@ -87,13 +90,13 @@ def export(
     `adapter`: write the adapters of a LoRA run as peft reads them, instead of merging them into their base.
     `bases`: folders in which to look for that base or the initial model, if it has moved.
     `form`: of a model that also reads images or sound, "published" writes the whole, and "text" its text model. "auto"
-    is the first, unless `AutoModelForCausalLM` opens only the second.
+    keeps the form of the run's earlier export. Without one, it is the whole, unless `AutoModelForCausalLM` opens only
+    the text model, or the run began before version 0.6.
     `chat_template_kwargs` override the variables with which the model was trained, such as `enable_thinking`.
     """
     if dtype not in DTYPES:
         raise UsageError(f"--dtype {dtype}: one of {', '.join(DTYPES)}")
-    if form not in FORMS:
-        raise UsageError(f"--form {form}: one of {', '.join(FORMS)}")
+    check_form(form)
     out = path_of("--out", os.fspath(out))
     if out.exists() and (not out.is_dir() or any(out.iterdir())) and not overwrite:
         raise UsageError(f"--out {out}: exists and is not empty; --overwrite writes into it")
@@ -106,9 +109,8 @@ def export(
 
     settings, tokenizer, usage = text_parts(stored)
     init = stored.facts["identity"].get("init") or settings.init
-    names = [*bases, str(stored.path.absolute() / KEPT), init] if init else bases
-    usage = structs.replace(usage, extras=with_original_files(stored.shape, usage.extras, names))
-    original = None if adapter else find_original(stored.shape, usage.extras, form, names)
+    extras, form, original = _in_form(stored, out, usage.extras, form, init, bases, adapter=adapter)
+    usage = structs.replace(usage, extras=extras)
     digest = model_digest(weights.schema, weights.memory())
     facts = _facts(stored, number) | {"dtype": dtype}
     if usage.template and usage.template.is_revised:
@@ -142,6 +144,25 @@ def export(
     for name, text in texts.items():
         write_durably(out / name, text.encode())
     return Export(out, stored.path, number)
+
+
+def _in_form(
+    run: StoredRun, out: Path, extras: Extras, form: str, init: str, bases: Sequence[str], *, adapter: bool
+) -> tuple[Extras, str, Original | None]:
+    """Return the complete `extras`, the form of an export to `out`, and the model that gives it its other parts."""
+    shape = run.shape
+    names = [*bases, str(run.path.absolute() / KEPT), init] if init else bases
+    digest = "" if shape.lora else run.facts["identity"].get("init_digest", "")
+    earlier = [out, run.path / "export"]
+    whole = [] if shape.lora else [str(folder) for folder in earlier if form_of(folder, run) == "published"]
+    extras = with_original_files(shape, extras, names, digest=digest)
+    extras = with_original_files(shape, extras, whole)
+    if form == "auto" and is_wrapper(shape, extras.config):
+        # Whoever names a copy of the original may have got only the text model for lack of one.
+        form = usual_form(run, [out] if bases else earlier, adapter=adapter)
+    if adapter:
+        return extras, form, None
+    return extras, form, find_original(shape, extras, form, names, digest=digest, exports=whole)
 
 
 def _facts(run: StoredRun, number: int) -> dict[str, Any]:

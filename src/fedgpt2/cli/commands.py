@@ -234,7 +234,7 @@ class ExportSettings:
     form: str = setting(
         "auto",
         "for a model that also reads images: published (all of it), text (its text model) or auto",
-        note="With auto, it is the whole model unless AutoModelForCausalLM opens only the text model.",
+        note="With auto, it is the form of the run's earlier export, and usually the whole model. See models.md.",
     )
 
 

@@ -13,6 +13,7 @@ from fedgpt2.api.backup import backup
 from fedgpt2.api.dialogue import Dialogue
 from fedgpt2.api.evaluate import evaluate
 from fedgpt2.api.export import export
+from fedgpt2.api.export_form import misreading
 from fedgpt2.api.models import LanguageModel, open_any
 from fedgpt2.api.runs import find_run, run_folder
 from fedgpt2.api.sample import check_chat, continuation, sampling_of
@@ -48,7 +49,7 @@ def run_export(settings: ExportSettings) -> int:
         form=settings.form,
         chat_template_kwargs=typed_variables(settings.chat_template_kwargs),
     )
-    print(f"{found.path}: round {found.round} of {found.run}")
+    print(f"{found.path}: round {found.round} of {found.run}{misreading(found.path)}")
     return 0
 
 

@@ -11,7 +11,18 @@ from fedgpt2.errors import UsageError
 from fedgpt2.settings import Settings, auto, setting
 from fedgpt2.types import ARCHITECTURES, MOST_RANK, Adapters, AddedToken, ModelShape
 
-__all__ = ["PRESETS", "BaseConsent", "BaseSharing", "Lora", "MinerModel", "Model", "ModelSize", "preset_of"]
+__all__ = [
+    "FORMS",
+    "PRESETS",
+    "BaseConsent",
+    "BaseSharing",
+    "Lora",
+    "MinerModel",
+    "Model",
+    "ModelSize",
+    "check_form",
+    "preset_of",
+]
 
 PRESETS: Mapping[str, ModelShape] = {
     "tiny": ModelShape(n_layer=2, n_head=2, n_embd=16, block_size=64),
@@ -23,7 +34,7 @@ PRESETS: Mapping[str, ModelShape] = {
     # Like `small`, it is mostly matrices; the embedded text has 20 tokens for each of its parameters.
     "scale": ModelShape(n_layer=3, n_head=2, n_embd=64, block_size=64, vocab_size=512),
 }
-
+FORMS = ("auto", "published", "text")  # of the export of a model that also reads images or sound
 
 _GPT2_TOKENS = PRESETS["small"].vocab_size
 _LEAST_TOKENS = 257  # of a trained vocabulary: the bytes, and the end of a text
@@ -215,3 +226,9 @@ class BaseSharing(BaseConsent):
         "send the base model to miners and followers that cannot get it from the hub",
         note="They keep it, so its licence must allow that. See lora.md.",
     )
+
+
+def check_form(form: str) -> None:
+    """Raise UsageError unless `form` is one of `FORMS`."""
+    if form not in FORMS:
+        raise UsageError(f"--form {form}: one of {', '.join(FORMS)}")

@@ -1,8 +1,11 @@
 """An export is the model that the user brought, with new weights."""
 
 import json
+import re
+import shutil
 import textwrap
 from contextlib import chdir
+from pathlib import Path
 
 import pytest
 import torch
@@ -13,6 +16,7 @@ from transformers import AutoModelForCausalLM, AutoModelForImageTextToText, Auto
 
 import fedgpt2
 from fedgpt2.api.models import open_any
+from fedgpt2.cli.main import main
 from fedgpt2.errors import UsageError
 from fedgpt2.model.pretrained.original import find_original
 from fedgpt2.model.pretrained.writing import write_model
@@ -66,9 +70,9 @@ def train(model, **lora):
     return home / "run"
 
 
-def by_its_card(export):
-    """Run the code on the model card, and return its model."""
-    lines = (export.path / "README.md").read_text().splitlines()
+def by_its_card(export, card=None):
+    """Run the code on the model card, or on another `card`, and return its model."""
+    lines = Path(card or Path(export, "README.md")).read_text().splitlines()
     names = {}
     with chdir(export):
         exec(textwrap.dedent("\n".join(line for line in lines if line.startswith("    "))), names)  # noqa: S102
@@ -132,6 +136,54 @@ def test_without_the_original_the_text_model_is_exported_and_a_copy_helps(tmp_pa
     assert settings_in(whole.path) == settings_in(moved)
     assert config_in(whole.path)["text_config"]["global_head_dim"] == 512  # for Ollama
     assert_same_logits(open_any(run).network, by_its_card(whole))
+
+
+def overwrite(folder, part):
+    """Give other values to the tensors that have `part` in their names."""
+    tensors = load_file(folder / "model.safetensors")
+    save_file({name: each + (part in name) for name, each in tensors.items()}, folder / "draft", {"format": "pt"})
+    (folder / "draft").replace(folder / "model.safetensors")
+
+
+def test_untrained_parts_come_only_from_a_model_in_which_they_are_unchanged(tmp_path, caplog):
+    folder = save_published(tmp_path / "model", "gemma4")
+    images = {name: each.clone() for name, each in load_file(folder / "model.safetensors").items() if "vision" in name}
+    run = train(folder)
+    overwrite(folder, "language_model")  # as in the export of a run that goes on
+    whole = fedgpt2.export(run, tmp_path / "whole").path
+
+    overwrite(folder, "vision")
+    assert config_in(fedgpt2.export(run, tmp_path / "text").path)["model_type"] == "gemma4_text"
+    assert "has changed" in caplog.text
+    with pytest.raises(UsageError, match="has changed"):
+        fedgpt2.export(run, tmp_path / "other", form="published")
+    written = load_file(fedgpt2.export(run, whole, overwrite=True).path / "model.safetensors")
+    torch.testing.assert_close({name: written[name] for name in images}, images, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("form", ["text", "published"])
+@pytest.mark.parametrize("lora", [{}, {"rank": 4}], ids=["whole", "adapter"])
+def test_an_export_keeps_its_form_and_hands_it_on(lora, form, tmp_path):
+    run = train(save_published(tmp_path / "model", "qwen3_5"), **lora)
+
+    def names(out, **options):
+        (file,) = fedgpt2.export(run, out, adapter=bool(lora), overwrite=True, **options).path.glob("*.safetensors")
+        return load_file(file).keys()
+
+    first = names(tmp_path / "out", form=form)
+    assert names(tmp_path / "out") == first
+    shutil.move(tmp_path / "out", run / "export")
+    assert names(tmp_path / "new") == first
+
+
+@pytest.mark.parametrize(("kind", "text_class"), [("gemma4", "Gemma4ForCausalLM"), ("qwen3_5", None)])
+def test_the_line_of_an_export_names_a_text_class_that_would_misread_it(kind, text_class, tmp_path, capsys):
+    run = train(save_published(tmp_path / "model", kind))
+    for form in ("auto", "text"):
+        capsys.readouterr()
+        assert main(["export", "--run.dir", str(run), "--out", str(tmp_path / form), "--form", form]) == 0
+        named = re.findall(r"\w+ForCausalLM", capsys.readouterr().out)
+        assert named == ([text_class] if text_class and form == "auto" else [])
 
 
 @pytest.mark.parametrize("lora", [{}, {"rank": 4}], ids=["all weights", "adapters"])

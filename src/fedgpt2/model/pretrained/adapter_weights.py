@@ -32,6 +32,7 @@ from fedgpt2.types import ModelShape
 __all__ = [
     "TrainedOn",
     "adapter_files",
+    "adapter_form",
     "changes_base",
     "merged",
     "merged_tensors",
@@ -160,6 +161,15 @@ def _text_paths(shape: ModelShape, form: str) -> list[str]:
         return [_OWN]
     within = _OWN + (found[0] if found else "language_model.")
     return [within] if is_wrapped or form == "published" else [within, _OWN]
+
+
+def adapter_form(folder: Path) -> str:
+    """Return the `form` of `adapter_files` that gives the names in an adapter's file. Raises UsageError."""
+    with open_tensors(_file(folder)) as opened:
+        is_within = [bool(TEXT_MODEL.search(key)) for key in opened.offset_keys() if ".lora_" in key]
+    if all(is_within):
+        return "published"
+    return "auto" if any(is_within) else "text"
 
 
 def trained_on(folder: Path) -> TrainedOn:

@@ -54,6 +54,7 @@ class Extras(Struct, frozen=True):
     config: dict[str, Any] = {}  # config.json
     processor_files: dict[_ProcessorFile, bytes] = {}
     processor_settings: dict[str, Any] = {}  # the entries of tokenizer_config.json that a processor reads
+    untrained: str = ""  # digest of the tensors that a run does not train, such as those for images; "": not known
 
 
 class Usage(Struct, frozen=True):

@@ -4,20 +4,23 @@ Only the text model is trained. Other programs expect it within the published on
 """
 
 import logging
+import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
-from itertools import product
+from itertools import chain, product
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
+from blake3 import blake3
 from msgspec import structs
 from torch import Tensor
 
 from fedgpt2.config import Model
+from fedgpt2.config.model import FORMS
 from fedgpt2.errors import UsageError
 from fedgpt2.model.families.spec import family_of, import_library, is_of_library, require_library
 from fedgpt2.model.lora.frozen import stored_base
@@ -28,13 +31,22 @@ from fedgpt2.model.pretrained.extras import Extras, read_extras
 from fedgpt2.model.pretrained.folder import initial_extras
 from fedgpt2.model.pretrained.weights import LazyTensor, weight_files
 from fedgpt2.model.stored import StoredTensors, open_tensors
+from fedgpt2.system.storage.bases import folder_digest
 from fedgpt2.types import ModelShape
 
-__all__ = ["FORMS", "Original", "as_published", "auto_class", "find_original", "is_wrapper", "with_original_files"]
+__all__ = [
+    "FORMS",
+    "Original",
+    "as_published",
+    "auto_class",
+    "find_original",
+    "is_wrapper",
+    "untrained_digest",
+    "with_original_files",
+]
 
 _LOGGER = logging.getLogger(__name__)
 
-FORMS = ("auto", "published", "text")
 _DROPPED = ("auto_map", "transformers_weights", "_name_or_path")  # they name files that an export lacks
 
 
@@ -57,6 +69,14 @@ class Original:
             if isinstance(part, dict):
                 part.update({name: dtype for name in ("dtype", "torch_dtype") if part.get(name)})
         return config | {"dtype": dtype}
+
+
+class _Copy(NamedTuple):
+    """A model with the sizes of the original."""
+
+    extras: Extras
+    stored: StoredTensors
+    folder: Path  # the one that was named, which may hold an adapter
 
 
 def _former_names(text: Mapping[str, Any]) -> dict[str, Any]:
@@ -88,15 +108,17 @@ def auto_class(config: Mapping[str, Any]) -> str | None:
     return causal_class(config["model_type"])
 
 
-def with_original_files(shape: ModelShape, extras: Extras, names: Sequence[str]) -> Extras:
+def with_original_files(shape: ModelShape, extras: Extras, names: Sequence[str], *, digest: str = "") -> Extras:
     """Add the configuration and the processor, which followers and runs before version 0.6 have not kept. Blocking.
 
-    `names`: folders or repositories that may have the original.
+    `names`: folders or repositories that may have the original. `digest`: the `folder_digest` that it had, if known.
     """
     if extras.config or not is_of_library(shape):
         return extras
     for name in names:
-        for found, _ in _copies(shape, [name], may_fetch=False):
+        for found, _, folder in _copies(shape, [name], may_fetch=False):
+            if digest and folder_digest(folder) != digest:
+                continue
             current = found
             if is_wrapper(shape, found.config):  # earlier versions have not downloaded its processor
                 current = initial_extras(Model(init=name))
@@ -109,10 +131,13 @@ def with_original_files(shape: ModelShape, extras: Extras, names: Sequence[str])
     return extras
 
 
-def find_original(shape: ModelShape, extras: Extras, form: str, names: Sequence[str]) -> Original | None:
+def find_original(
+    shape: ModelShape, extras: Extras, form: str, names: Sequence[str], *, digest: str = "", exports: Sequence[str] = ()
+) -> Original | None:
     """Return the model whose form an export takes; None for the text model as it was trained. Blocking.
 
     `form`: one of `FORMS`. `names`: folders or repositories that may have its weights; adapters know their base.
+    `digest`: as for `with_original_files`. `exports`: whole exports of the run, which have its untrained parts too.
     Raises UsageError if `form` demands what cannot be had.
     """
     config = extras.config
@@ -124,13 +149,14 @@ def find_original(shape: ModelShape, extras: Extras, form: str, names: Sequence[
         return None
     if config and not wraps and not _is_language_model(config):
         return None
-    copies = (tensors for found, tensors in _copies(shape, names, may_fetch=wraps) if found.config == config)
+    unchanged = (each for each in _copies(shape, names, may_fetch=wraps) if _is_unchanged(shape, each, extras, digest))
+    copies = (each.stored for each in chain(unchanged, _copies(shape, exports, may_fetch=False)))
     stored = stored_base(shape) if shape.lora else next(copies, None)
     if config and (stored or not wraps):
         return Original(config, stored)
 
     cause = "the model from which the run began is not on this machine, or has changed"
-    advice = "give `fedgpt2 export` a copy of it with --base.allow FOLDER"
+    advice = "give `fedgpt2 export --form published` a copy of it with --base.allow FOLDER"
     if form == "published":
         raise UsageError(f"--form published: {cause}; {advice}")
     if names and (wraps or text["model_type"].endswith("_text")):
@@ -138,31 +164,64 @@ def find_original(shape: ModelShape, extras: Extras, form: str, names: Sequence[
     return None
 
 
+def _is_unchanged(shape: ModelShape, copy: _Copy, extras: Extras, digest: str) -> bool:
+    """Whether a copy has the configuration and the untrained parts with which the run of these `extras` began."""
+    if copy.extras.config != extras.config:
+        return False
+    if extras.untrained:
+        return _untrained_digest(shape, copy.stored) == extras.untrained
+    return not digest or folder_digest(copy.folder) == digest  # runs before version 0.7 know no more
+
+
+def untrained_digest(model: Model) -> str:
+    """Return `Extras.untrained` for `model.init`, if that is on this machine. Blocking.
+
+    It stays the same if a model is saved in other files, or if it is the export of a run that goes on.
+    """
+    shape = model.shape
+    if shape.lora or not (model.init and is_of_library(shape)):  # adapters know their base by a digest of its own
+        return ""
+    copy = next(_copies(shape, [os.path.expanduser(model.init)], may_fetch=False), None)
+    return _untrained_digest(shape, copy.stored) if copy else ""
+
+
+def _untrained_digest(shape: ModelShape, stored: StoredTensors) -> str:
+    digest = blake3()
+    for key, content in sorted(_contents(shape, stored).items()):
+        if isinstance(content, LazyTensor):
+            digest.update(f"{key} {content.shape}".encode())
+            digest.update(content.read().float().numpy().tobytes())
+    return digest.hexdigest()
+
+
 def _is_language_model(config: Mapping[str, Any]) -> bool:
     """Whether a model was saved with the head that a run trains, and not without one or with a classifier's."""
     return any(ending in str(config.get("architectures")) for ending in ("CausalLM", "LMHead"))
 
 
-def _copies(shape: ModelShape, names: Sequence[str], *, may_fetch: bool) -> Iterator[tuple[Extras, StoredTensors]]:
-    """Yield extras and tensors of each named model that has the sizes of `shape`; first those on this machine."""
+def _copies(shape: ModelShape, names: Sequence[str], *, may_fetch: bool) -> Iterator[_Copy]:
+    """Yield each named model that has the sizes of `shape`; first those on this machine."""
     finders: list[Callable[[str], Path | None]] = [local_model, find_model] if may_fetch else [local_model]
     for find, name in product(finders, names):
         with suppress(UsageError):  # the caller says what is lost if none is left
-            folder = find(name)
-            if folder and is_adapter(folder):
-                folder = base_of(folder, with_weights=True)
-            if folder:
+            if named := find(name):
+                folder = base_of(named, with_weights=True) if is_adapter(named) else named
                 extras = read_extras(folder)
                 files = [folder / file for file in weight_files(folder, extras.config)]
-                yield extras, StoredTensors(files, shape.without_lora(), any_vocabulary=True)
+                yield _Copy(extras, StoredTensors(files, shape.without_lora(), any_vocabulary=True), named)
 
 
 def as_published(shape: ModelShape, stored: StoredTensors, trained: Mapping[str, LazyTensor]) -> dict[str, LazyTensor]:
     """Return all tensors of the original under their stored names, with the `trained` values where there are any."""
+    return {key: trained[each] if isinstance(each, str) else each for key, each in _contents(shape, stored).items()}
+
+
+def _contents(shape: ModelShape, stored: StoredTensors) -> dict[str, str | LazyTensor]:
+    """Return for each stored name the name of the trained tensor that it holds, or else its untrained tensor."""
     spec = shape.spec()
-    own = {stored.stored_name(name): name for name in trained}
+    own = {stored.stored_name(name): name for name in spec.tensors}
     shared = [name for name in (*spec.names("embedding", "head"), spec.head_bias) if name]
-    tensors = {}
+    tensors: dict[str, str | LazyTensor] = {}
     for file in stored.files:
         with open_tensors(file) as opened:
             for key in opened.offset_keys():
@@ -171,7 +230,7 @@ def as_published(shape: ModelShape, stored: StoredTensors, trained: Mapping[str,
                 name = own.get(key) or next((each for each in shared if _is_copy(values, stored.mapped(each))), None)
                 fixed_type = None if values.is_floating_point() else opened.get_slice(key).get_dtype()
                 untrained = LazyTensor(tuple(values.shape), partial(_read, file, key), fixed_type)
-                tensors[key.removeprefix("module.").removeprefix("_orig_mod.")] = trained[name] if name else untrained
+                tensors[key.removeprefix("module.").removeprefix("_orig_mod.")] = name or untrained
     return tensors
 
 

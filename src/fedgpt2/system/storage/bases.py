@@ -23,7 +23,7 @@ from fedgpt2.protocol.base_model import base_digest
 from fedgpt2.system.storage.files import disk_errors
 from fedgpt2.types import Digest
 
-__all__ = ["StoredFile", "base_folder", "copies", "find", "hashed", "locate", "register", "remember"]
+__all__ = ["StoredFile", "base_folder", "copies", "find", "folder_digest", "hashed", "locate", "register", "remember"]
 
 _READ_BYTES = 1 << 22
 
@@ -52,6 +52,12 @@ def hashed(file: Path) -> StoredFile:
         for part in iter(partial(opened.read, _READ_BYTES), b""):
             digest.update(part)
     return StoredFile(str(file.absolute()), status.st_size, status.st_mtime_ns, digest.hexdigest())
+
+
+def folder_digest(folder: Path) -> str:
+    """Return the digest of all safetensors files in a folder; "" if it has none. Blocking. Raises RunDirectoryError."""
+    files = sorted(folder.glob("*.safetensors"))
+    return base_digest(hashed(file).digest for file in files) if files else ""
 
 
 def remember(files: Sequence[StoredFile]) -> Digest:

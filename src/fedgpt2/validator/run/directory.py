@@ -28,7 +28,7 @@ from fedgpt2.model.pretrained.bases.keeping import keep_in_run
 from fedgpt2.model.pretrained.bases.origin import describe, read_origin, write_origin
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
-from fedgpt2.protocol.base_model import BaseRef, base_digest
+from fedgpt2.protocol.base_model import BaseRef
 from fedgpt2.protocol.messages import ROUNDED_CODEC, Receipt
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.ledger.hash_chain import next_head
@@ -38,7 +38,7 @@ from fedgpt2.reporting.ledger.run_info import Identity, RunInfo, package_version
 from fedgpt2.reporting.ledger.statements import Signed
 from fedgpt2.settings import plain
 from fedgpt2.system.storage import checkpoints
-from fedgpt2.system.storage.bases import hashed
+from fedgpt2.system.storage.bases import folder_digest
 from fedgpt2.system.storage.budget import WriteBudget
 from fedgpt2.system.storage.checkpoints import Checkpoint
 from fedgpt2.system.storage.files import BufferPool, disk_errors, exclusive, file_system, write_durably
@@ -52,7 +52,7 @@ from fedgpt2.validator.run.check_files import CheckFiles
 from fedgpt2.validator.run.round_lines import append_round, mend_lines
 from fedgpt2.validator.run.settings import earlier_schedule, has_checkpoint, new_run_advice, settings_json
 from fedgpt2.validator.run.tokenizer import store_tokenizer
-from fedgpt2.validator.run.usage import store_extras
+from fedgpt2.validator.run.usage import note_untrained, store_extras
 from fedgpt2.validator.step.checkpoint_state import read_state
 from fedgpt2.validator.step.training import Training
 
@@ -107,6 +107,8 @@ class RunDirectory:
         if not self.locked:
             notice(f"{self.path} is on {file_system(self.path)} without file locks: start no other validator on it")
         number = self.restore(training, notice)
+        if not number:
+            note_untrained(self.path, config.model)
         if unreadable := self.ledger.unreadable_receipts():
             notice(f"{unreadable} undelivered receipts were written by another version; this one cannot send them")
         orders = _order_settings(config, self.manifest)
@@ -421,8 +423,8 @@ def _identity(config: ValidatorConfig, manifest: Manifest) -> Identity:
 
 def _folder_digest(model: str) -> str | msgspec.UnsetType:
     """Return a digest of the weights in the folder `model`; UNSET if it is no folder."""
-    files = sorted(Path(model).expanduser().glob("*.safetensors")) if model else []
-    return base_digest(hashed(file).digest for file in files) if files else msgspec.UNSET
+    digest = folder_digest(Path(model).expanduser()) if model else ""
+    return digest or msgspec.UNSET
 
 
 def _full_path(model: str) -> str:

@@ -10,10 +10,11 @@ from fedgpt2.data.reading import Reading
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.model.pretrained.extras import Extras, Usage
 from fedgpt2.model.pretrained.folder import initial_extras
+from fedgpt2.model.pretrained.original import untrained_digest
 from fedgpt2.system.storage.files import disk_errors, write_durably
 from fedgpt2.validator.run.chat_template import stored_template
 
-__all__ = ["EXTRAS_FILE", "store_extras", "stored_usage"]
+__all__ = ["EXTRAS_FILE", "note_untrained", "store_extras", "stored_usage"]
 
 EXTRAS_FILE = "model_extras.json"
 
@@ -32,6 +33,16 @@ def store_extras(path: Path, model: Model, reading: Reading | None = None) -> No
     else:
         with disk_errors(path):
             (path / EXTRAS_FILE).unlink(missing_ok=True)  # of an earlier start that reached no checkpoint
+
+
+def note_untrained(path: Path, model: Model) -> None:
+    """Note in a new run's directory by what its exports recognise the untrained parts of `model.init`.
+
+    Call it once that model's weights are on this machine. Blocking. Raises DiskFullError or RunDirectoryError.
+    """
+    if (path / EXTRAS_FILE).exists() and (digest := untrained_digest(model)):
+        extras = msgspec.structs.replace(stored_usage(path).extras, untrained=digest)
+        write_durably(path / EXTRAS_FILE, msgspec.json.encode(extras))
 
 
 def stored_usage(path: Path) -> Usage:

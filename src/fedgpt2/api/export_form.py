@@ -1,0 +1,54 @@
+"""The form of an export whose model also reads images or sound: the whole model, or only its text model.
+
+A class of transformers that is given the other form raises no error, but leaves its weights random. So a run's exports
+never change their form unless the user asks for it, and code that has opened one export opens the next.
+"""
+
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from fedgpt2.api.runs import StoredRun
+from fedgpt2.errors import UsageError
+from fedgpt2.model.pretrained.adapter_config import is_adapter
+from fedgpt2.model.pretrained.adapter_weights import adapter_form
+from fedgpt2.model.pretrained.json_files import read_json
+from fedgpt2.model.pretrained.original import auto_class, is_wrapper
+
+__all__ = ["form_of", "misreading", "usual_form"]
+
+_WHOLE_SINCE = 8  # the first version of the defaults whose release exported more than the text model
+
+
+def usual_form(run: StoredRun, earlier: Iterable[Path], *, adapter: bool) -> str:
+    """Return what the form "auto" means for a run. `earlier`: folders that may hold its exports; the first counts."""
+    for folder in earlier:
+        if is_adapter(folder) == adapter and (form := form_of(folder, run)):
+            return form
+    began_with_text = run.facts.get("defaults", 1) < _WHOLE_SINCE
+    return "text" if began_with_text and not adapter else "auto"
+
+
+def form_of(folder: Path, run: StoredRun) -> str | None:
+    """Return the form of the export in `folder`; None unless that is an intact export of `run`."""
+    with suppress(UsageError):  # a damaged export is written anew
+        facts = read_json(folder / "run.json", dict[str, Any]) or {}
+        if facts.get("run_id") != run.facts.get("run_id"):
+            return None
+        if is_adapter(folder):
+            return adapter_form(folder)
+        if config := read_json(folder / "config.json", dict[str, Any]):
+            return "published" if is_wrapper(run.shape, config) else "text"
+    return None
+
+
+def misreading(folder: Path) -> str:
+    """Return a remark to append to the line about an export if its text model's class would misread it; else ""."""
+    config = read_json(folder / "config.json", dict[str, Any]) or {}
+    text = config.get("text_config") or {}
+    text_class = auto_class(text) if "model_type" in text else None
+    if text_class is None or text_class == auto_class(config):
+        return ""
+    whole_class = (config.get("architectures") or ["AutoModelForMultimodalLM"])[0]
+    return f"; open it with {whole_class}, or add --form text for {text_class}, which would misread it"
