@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from concurrent.futures import Future
-from functools import partial
+from functools import cached_property, partial
 from queue import Empty, PriorityQueue, SimpleQueue
 from typing import Any, ClassVar, ParamSpec, TypeVar
 
@@ -32,6 +32,7 @@ __all__ = [
 ]
 
 _INTERRUPTED = 130
+_PREEMPTED = 138  # as a shell reports a process that SIGUSR1 has ended on Linux
 _REPEATED = 2.0  # seconds in which a further SIGINT is the same Ctrl-C: wrappers such as `uv run` pass it on once more
 _CANCEL_SECONDS = 1.0
 _OPEN_FILES = 1 << 16
@@ -46,6 +47,11 @@ class Stopped(Exception):
 
 class Stop(asyncio.Event):
     """Event for a shutdown request. Call `set` only on the event loop's thread; any thread may call `is_set`."""
+
+    @cached_property
+    def repeated(self) -> "Stop":
+        """Is set if a Python caller interrupts the shutdown too. The program then skips all that can wait."""
+        return Stop()
 
 
 async def until_stopped(stop: Stop, work: Awaitable[T]) -> T:
@@ -188,14 +194,18 @@ def run(main: Callable[[Stop], Awaitable[T]]) -> T:
 
     SIGINT, SIGTERM and SIGHUP (a closed terminal) set the `Stop` that `main` gets. A SIGINT more than two seconds after
     that ends the program at once, with exit code 130; an earlier one is ignored, even if `main` has returned by then.
-    Under `nohup`, SIGHUP is ignored.
+    Under `nohup`, SIGHUP is ignored. SIGUSR1, a scheduler's warning before its time limit, sets the `Stop` too, unless
+    the caller handles it. This function then raises SystemExit(138) in place of returning, as the job is not done.
 
     Objects created so far are exempt from garbage collection, because a pass over torch's objects stops all threads for
     150 ms.
     """
     gc.freeze()
     with asyncio.Runner(loop_factory=new_loop) as runner:
-        return runner.run(_with_signals(main))
+        result, is_preempted = runner.run(_with_signals(main))
+    if is_preempted:
+        raise SystemExit(_PREEMPTED)
+    return result
 
 
 def _allow_files() -> None:
@@ -218,14 +228,21 @@ def new_loop() -> asyncio.AbstractEventLoop:
     return loop
 
 
-async def _with_signals(main: Callable[[Stop], Awaitable[T]]) -> T:
+async def _with_signals(main: Callable[[Stop], Awaitable[T]]) -> tuple[T, bool]:
+    """Return the result of `main`, and whether SIGUSR1 has stopped it."""
     stop = Stop()
     patient_until = math.inf  # by the monotonic clock; infinite before the first signal
+    is_preempted = False
 
     def request() -> None:
         nonlocal patient_until
         patient_until = min(patient_until, time.monotonic() + _REPEATED)
         stop.set()
+
+    def preempt() -> None:
+        nonlocal is_preempted
+        is_preempted = True
+        request()
 
     def interrupt() -> None:
         if time.monotonic() > patient_until:
@@ -235,11 +252,13 @@ async def _with_signals(main: Callable[[Stop], Awaitable[T]]) -> T:
     handlers: dict[signal.Signals, Callable[[], None]] = {signal.SIGINT: interrupt, signal.SIGTERM: request}
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # ignored under nohup
         handlers[signal.SIGHUP] = request
+    if signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL:
+        handlers[signal.SIGUSR1] = preempt
     loop = asyncio.get_running_loop()
     for number, handler in handlers.items():
         loop.add_signal_handler(number, handler)
     try:
-        return await main(stop)
+        return await main(stop), is_preempted
     finally:
         for number in handlers:
             loop.remove_signal_handler(number)

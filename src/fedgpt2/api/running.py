@@ -41,10 +41,21 @@ class Background(Generic[T]):
             self.ended.set_exception(error)
 
     def stop(self) -> T:
-        """Ask the program to end, and wait for it; return its result or raise its error."""
+        """Ask the program to end, and wait for it; return its result or raise its error.
+
+        Ctrl-C meanwhile lets it skip all that can wait, and is raised once it has ended and freed its run directory.
+        """
+        try:
+            self._request(self._stop)
+            return self.ended.result()
+        except KeyboardInterrupt:
+            self._request(self._stop.repeated)
+            wait([self.ended])
+            raise
+
+    def _request(self, stop: Stop) -> None:
         with suppress(RuntimeError):  # the loop is closed: it has ended already
-            self._loop.call_soon_threadsafe(self._stop.set)
-        return self.ended.result()
+            self._loop.call_soon_threadsafe(stop.set)
 
     def wait(self, *or_for: Future[object]) -> None:
         """Wait until the program has ended, or one of `or_for` is done. Ctrl-C stops the program, and is raised."""
@@ -59,7 +70,7 @@ def run(main: Callable[[Stop], Awaitable[T]], *, handle_signals: bool) -> T:
     """Run a program to its end; return its result or raise its error.
 
     Ctrl-C stops it cleanly, and then raises KeyboardInterrupt. With `handle_signals`, which needs the main thread,
-    SIGINT, SIGTERM and SIGHUP stop it, and its result is returned (`event_loop.run`).
+    SIGINT, SIGTERM and SIGHUP stop it, and its result is returned; SIGUSR1 then raises SystemExit (`event_loop.run`).
     """
     if handle_signals:
         return event_loop.run(main)

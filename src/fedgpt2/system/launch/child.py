@@ -105,7 +105,8 @@ def _kill(process: "subprocess.Popen[bytes]") -> None:
 
 
 def _end_signals() -> tuple[int, ...]:
-    return signal.SIGINT, signal.SIGTERM, signal.SIGHUP  # Windows lacks the last, and must get as far as its refusal
+    # Windows lacks the last two, and must get as far as its refusal
+    return signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1
 
 
 @contextmanager
