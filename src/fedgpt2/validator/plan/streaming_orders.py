@@ -29,6 +29,7 @@ __all__ = ["StreamTerms", "plan_streaming"]
 
 _ROUNDING = 0.1  # windows; measured speeds differ a little, so a number that is missed by less counts as reached
 _CLOSING_PERIODS = 3.0  # that the upload of all fragments should take at most
+_MAX_STRETCH = LEAVING_SECONDS / 2  # of an order beside the host's chores; a signal must find time to collect it
 _IN_STEP = 0.25  # periods by which a miner may answer later than most
 _CATCHING_UP = 1 / 3  # of the rest, in each round; a smaller order shows two rounds later, so more would overshoot
 
@@ -80,7 +81,8 @@ def plan_streaming(terms: StreamTerms, lineup: Lineup, room: Mapping[Hotkey, int
     sizes = {key: _next_windows(workload.speed(key), grown[key], full[key], seq_len) for key in asked}
     following = _in_step(workload, _following(terms.behind, sizes, terms.histories), period)
     slack = slack_of(workload, lineup.inside, {hotkey: count * seq_len for hotkey, count in asked.items()}, gaps)
-    lengths = {hotkey: min(period + seconds, max_period) for hotkey, seconds in slack.items()}
+    max_length = min(max_period, max(period, _MAX_STRETCH))
+    lengths = {hotkey: min(period + seconds, max_length) for hotkey, seconds in slack.items()}
     for hotkey, seconds in lengths.items():
         fitting = max(full[hotkey], round(seconds * machines[hotkey].speed / seq_len))
         if hotkey not in workload.doubted:  # A larger order would give it more weight.
