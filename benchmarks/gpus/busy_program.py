@@ -168,7 +168,7 @@ def spare_the_emulator() -> None:
 
     gram.inner_products = products
     Evaluation.loss_of = busy_device.counted_once(
-        Evaluation.loss_of, lambda _self, _weights, windows: Batch.of(windows).tokens.shape
+        Evaluation.loss_of, lambda _self, _weights, windows, *_: Batch.of(windows).tokens.shape
     )
     strategy.add_gradient = busy_device.counted_once(
         strategy.add_gradient, lambda _model, batch, *_, **__: batch.tokens.shape

@@ -66,7 +66,7 @@ def main() -> int:
 def spare_the_emulator() -> None:
     """Count the work of passes, sketches and optimizer steps once for each size."""
 
-    def by_windows(_self: Evaluation, _weights: FlatState, windows: BatchLike) -> Hashable:
+    def by_windows(_self: Evaluation, _weights: FlatState, windows: BatchLike, *_stop: object) -> Hashable:
         return Batch.of(windows).tokens.shape
 
     for name in ("loss_of", "gradient_of"):

@@ -20,7 +20,7 @@ from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.step.evaluation import Evaluation
 from fedgpt2.validator.step.training import Training
 from tests.support.records import miner_record, round_record
-from tests.support.waiting import FOREVER, TIMEOUT
+from tests.support.waiting import TIMEOUT
 
 from .conftest import MINERS, FailingCorpus, answer, gone, nan, run_row, with_settings
 
@@ -204,24 +204,25 @@ async def test_a_miner_without_a_slot_gets_no_order(running, config):
 
 
 class Blocked:
-    """A loss that takes until it is let go, the `nth` time it is measured."""
+    """A loss that takes until it is let go or its `stop` is set, the `nth` time it is measured."""
 
     def __init__(self, monkeypatch, nth):
         self.entered, self.go = threading.Event(), threading.Event()
         calls, real = [], Evaluation.loss
 
-        def loss(evaluation, windows):
+        def loss(evaluation, windows, stop=None):
             calls.append(1)
             if len(calls) == nth:
                 self.entered.set()
-                self.go.wait(FOREVER)
-            return real(evaluation, windows)
+                while not (self.go.wait(0.01) or (stop and stop.is_set())):
+                    pass
+            return real(evaluation, windows, stop)
 
         monkeypatch.setattr(Evaluation, "loss", loss)
 
 
 async def stopped_while(blocked, run):
-    """The round, told to stop once the loss is being measured; the thread ends only afterwards."""
+    """The round, told to stop once the loss is being measured."""
     round_ = asyncio.create_task(run_row(run, 1))
     assert await asyncio.to_thread(blocked.entered.wait, TIMEOUT)
     run.stop.set()

@@ -17,7 +17,9 @@ import bittensor_core
 import torch
 from aiohttp import connector, web
 
+from fedgpt2 import event_loop
 from fedgpt2.api.own_machine import LocalMachine
+from fedgpt2.api.run_export import export_at_end
 from fedgpt2.api.settings import from_python
 from fedgpt2.api.train import programs_of
 from fedgpt2.api.validator import serve_validator
@@ -134,7 +136,8 @@ def _timed_gradient(strategy, compute, model, pieces, note, out, stop):
 
 def _timed_loss(evaluation, compute, weights, windows, *more):
     forward = FORWARD_WITH_BASE if evaluation._model.shape.lora else FORWARD
-    spend(partial(_machine.get().device.use, forward * Batch.of(windows).n_tokens))
+    stop = next((each for each in more if isinstance(each, Stop)), None)
+    spend(partial(_machine.get().device.use, forward * Batch.of(windows).n_tokens, stop))
     return compute(evaluation, weights, windows, *more)
 
 
@@ -264,6 +267,7 @@ class Machine(Observer):
         self.link = asyncio.get_running_loop().create_future()  # that it has printed for friends
         self.sends_junk = False  # at once, in place of each gradient
         self.noise = torch.Generator().manual_seed(len(world.machines))
+        self.takes_signals = False  # those of this process, as a command does; one machine of a world at most
         self._stop = Stop()
 
     # --- what its program reports ---
@@ -292,19 +296,21 @@ class Machine(Observer):
 
     # --- programs ---
 
-    def train(self, flags):
-        """Start `fedgpt2 train`, without the export at its end."""
+    def train(self, flags, *, exports=False):
+        """Start `fedgpt2 train`; to save time, without the export at its end unless it `exports`."""
         config = from_python(TrainConfig(), None, _nested(self._serving(flags) | flags))
         validator, (miner,) = programs_of(config, ["cpu"])
         self.miner_hotkey = _write_hotkey(self.folder / "wallets" / "miners", "M1", f"{self.name}-miner")
         (self.folder / "logs").mkdir(exist_ok=True)
         own = _OwnMachine(miner, self.folder / "logs", self.notice)
 
+        export = partial(export_at_end, self.folder) if exports else None
+
         async def checked(stop):
             async with own.mining(validator):
-                await serve_validator(validator, stop, self)
+                await serve_validator(validator, stop, self, export=export)
 
-        direct = partial(serve_validator, validator, shown=self, machine=own)
+        direct = partial(serve_validator, validator, shown=self, machine=own, export=export)
         return self.start(direct if config.direct == "on" else checked)
 
     def validate(self, flags):
@@ -363,9 +369,18 @@ class Machine(Observer):
         self.is_cold = True
         context = contextvars.copy_context()
         context.run(_machine.set, self)
-        self.task = asyncio.create_task(main(self._stop), context=context)
+        self.task = asyncio.create_task(
+            self._with_signals(main) if self.takes_signals else main(self._stop), context=context
+        )
         self.task.add_done_callback(self._note_end)
         return self
+
+    def _with_signals(self, main):
+        def signalled(stop):
+            self._stop = stop
+            return main(stop)
+
+        return event_loop._with_signals(signalled)
 
     def _note_end(self, task):
         if not task.cancelled() and task.exception():

@@ -9,10 +9,17 @@ from pathlib import Path
 from typing import TypeVar
 
 from fedgpt2.config import Model, SimulationConfig, ValidatorConfig
-from fedgpt2.errors import CheckpointError, RunDirectoryError, UsageError
+from fedgpt2.errors import CheckpointError, FedGPT2Error, RunDirectoryError, UsageError
 from fedgpt2.terminal import shell_command
 
-__all__ = ["current_export", "exported_init", "last_export", "with_exported_init"]
+__all__ = [
+    "current_export",
+    "export_at_end",
+    "exported_init",
+    "has_current_export",
+    "last_export",
+    "with_exported_init",
+]
 
 C = TypeVar("C", bound=ValidatorConfig | SimulationConfig)
 
@@ -36,6 +43,26 @@ def last_export(folder: Path, last: int) -> Path | None:
     if has_earlier or out.exists():
         _exported(folder, out, last)
     return out if has_earlier else None
+
+
+def export_at_end(folder: Path) -> None:
+    """Write the exports of a run that is ending, if it has weights. Blocking.
+
+    A failure must not keep the model from the miners, so it is left to the next `current_export` to raise.
+    """
+    from fedgpt2.api.runs import open_run
+
+    with suppress(FedGPT2Error, OSError):
+        if saved := open_run(folder).checkpoints:
+            current_export(folder)
+            last_export(folder, max(saved))
+
+
+def has_current_export(folder: Path) -> bool:
+    """Whether `folder` holds a run whose export is of its last round. Blocking."""
+    from fedgpt2.api.runs import holds_run, open_run
+
+    return holds_run(folder) and _fact(folder / "export", "ledger_head") == open_run(folder).head
 
 
 def _exported(folder: Path, out: Path, round_: int | None) -> Path:

@@ -22,6 +22,7 @@ from fedgpt2.protocol.messages import REQUIRED_CODEC, ROUNDED_CODEC
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.protocol.tensors import model_digest
 from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.reporting.ledger.stored_end import read_end
 from fedgpt2.system.storage import checkpoints
 from fedgpt2.training import codec
 from fedgpt2.types import ModelShape
@@ -57,6 +58,8 @@ class StoredRun:
     head: str = field(repr=False)  # last hash of the ledger's hash chain
     codec: str = field(repr=False)  # encoding of the weights sent to miners
     folder: Path = field(repr=False)  # where its files are read: `path`, or a converted copy of an older format
+    finished: bool = False
+    """Whether it has reached its length or stopped early, so that the same call trains no further."""
 
     def __fspath__(self) -> str:
         return str(self.path)
@@ -179,7 +182,10 @@ def _read(path: Path, folder: Path) -> StoredRun:
         raise RunDirectoryError(f"{file} is damaged: {error}") from error
     with closing(Ledger(folder / "ledger.sqlite", reading=True)) as ledger:
         named = {number: name for number, name in ledger.checkpoints() if (folder / "checkpoints" / name).is_dir()}
-        return StoredRun(path, facts, shape, named, ledger.head, state_codec, folder)
+        end = read_end(ledger)
+        # followers, and versions up to 0.6, store no end; they publish the key when the run is finished
+        finished = end.is_complete if end and end.cause.finishes else "evaluation_key" in facts
+        return StoredRun(path, facts, shape, named, ledger.head, state_codec, folder, finished)
 
 
 def open_model(run: StoredRun, round_: int | None = None) -> tuple[StoredRun, Network, int]:

@@ -1,21 +1,19 @@
 """Train on this machine: a validator in this process, the machine's devices as its miners, and an export."""
 
 import asyncio
-import gc
 import os
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
-
-import torch
 
 from fedgpt2.api.devices import Devices, choose_devices
 from fedgpt2.api.miner_thread import MinerThread
 from fedgpt2.api.own_machine import LocalMachine
-from fedgpt2.api.run_export import current_export, last_export, with_exported_init
+from fedgpt2.api.run_export import current_export, export_at_end, has_current_export, last_export, with_exported_init
 from fedgpt2.api.running import observing, run
 from fedgpt2.api.runs import StoredRun, holds_run, open_run
 from fedgpt2.api.settings import from_python
@@ -39,7 +37,7 @@ from fedgpt2.config.flags import changed_flags
 from fedgpt2.config.training import CHEAP
 from fedgpt2.errors import SetupError
 from fedgpt2.event_loop import Stop
-from fedgpt2.model.hardware import release_memory, resolve, usable_cores
+from fedgpt2.model.hardware import resolve, usable_cores
 from fedgpt2.reporting.observe.factory import lines_for
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.text import many
@@ -54,6 +52,7 @@ from fedgpt2.validator.step.device_memory import leaving
 __all__ = ["devices_of", "programs_of", "train"]
 
 _START_SECONDS = 300.0  # time limit for the start of the miners on a busy machine
+_IN_USE = "is in use by another run; wait until that has ended, or choose another --run.dir"
 _POLL_SECONDS = 0.2  # between two looks at the miners' processes
 
 
@@ -79,10 +78,10 @@ def train(
     devices, notices = devices_of(chosen)
     chosen = replace(chosen, device=devices[0])
     validator, miners = programs_of(chosen, devices)
-    with exclusive(folder / "logs", "is in use by another run; choose another --run.dir"), ExitStack() as shares:
+    with exclusive(folder / "logs", _IN_USE), ExitStack() as shares:
         if chosen.direct == "off":
             validator, miners = _sharing(validator, miners, shares, last)
-        try:  # the export comes after the live display has ended, so that its line is the last one
+        try:  # the export's line comes after the live display has ended, so that it is the last one
             with observing(observer, sys.stdout, chosen.log.format, chosen.run.scalars) as shown:
                 for line in notices:
                     shown.notice(line)
@@ -95,8 +94,9 @@ def train(
                 else:
                     shown.notice(f"every round is checked, which is slower than direct training: {why_checked(chosen)}")
                     _train_checked(validator, miners, folder, shown, handle_signals=handle_signals)
-        except KeyboardInterrupt:
-            _export(folder, last)
+        except (KeyboardInterrupt, SystemExit):
+            if has_current_export(folder):  # a repeated Ctrl-C skips it
+                _export(folder, last)
             raise
         _export(folder, last)
     return trained_run(chosen)
@@ -149,11 +149,9 @@ def _train_checked(
 
 
 def _export(folder: Path, shown: Observer) -> None:
-    """Export the run if it has weights."""
+    """If the run has weights, say where they are exported; write them if its end has not."""
     if not (holds_run(folder) and (stored := open_run(folder)).checkpoints):
         return
-    gc.collect()  # the run's buffers, beside which the export would set the peak of memory
-    release_memory(torch.device("cpu"))
     out = current_export(folder)
     if last := last_export(folder, max(stored.checkpoints)):
         shown.announce(
@@ -252,7 +250,8 @@ async def _supervised(
     machine: LocalMachine | None = None,
 ) -> None:
     """Run the validator. If a miner ends, stop it, and raise SetupError with the miner's last words."""
-    validator = asyncio.ensure_future(serve_validator(config, stop, shown, machine))
+    export = partial(export_at_end, path_of("--run.dir", config.run.dir))
+    validator = asyncio.ensure_future(serve_validator(config, stop, shown, machine, export))
     while not (validator.done() or stop.is_set() or ended()):
         await asyncio.wait([validator], timeout=_POLL_SECONDS)
     failed = [] if stop.is_set() else ended()

@@ -2,6 +2,7 @@
 
 import os
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -39,11 +40,16 @@ def run_validator(
 
 
 async def serve_validator(
-    config: ValidatorConfig, stop: Stop, shown: Observer, machine: OwnMachine | None = None
+    config: ValidatorConfig,
+    stop: Stop,
+    shown: Observer,
+    machine: OwnMachine | None = None,
+    export: Callable[[], None] | None = None,
 ) -> None:
     """Train until the run is over or `stop` is set, and serve its live page meanwhile.
 
     `machine`: the devices on which it takes direct rounds while no other miner is there.
+    `export`: is called in a thread when the run ends, before the miners get the model.
     Raises NothingLearntError if the run is over and has not improved the model.
     """
     folder = path_of("--run.dir", config.run.dir)
@@ -53,9 +59,9 @@ async def serve_validator(
         shown.notice(line)
     async with watched(config.dashboard, shown) as observer:
         if machine is None:
-            await roles.run_validator(config, stop, observer)
+            await roles.run_validator(config, stop, observer, export=export)
         else:
-            await lead(config, stop, observer, leadership=Leadership(machine=machine))
+            await lead(config, stop, observer, leadership=Leadership(machine=machine, export=export))
     if not (stop.is_set() or config.follow):
         await off_loop(_check_learnt, folder)
 

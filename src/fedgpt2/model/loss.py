@@ -99,10 +99,12 @@ def add_gradient(
 
 
 @torch.no_grad()
-def mean_loss(model: Network, windows: BatchLike, *, micro_batch: int, precision: str) -> float:
+def mean_loss(
+    model: Network, windows: BatchLike, *, micro_batch: int, precision: str, check: Check | None = None
+) -> float:
     """Compute the mean next-token loss (nats per token) over the targets of `windows`, in micro-batches.
 
-    Raises UsageError if there is no window.
+    `check`: see `Network.forward`. Raises UsageError if there is no window.
     """
     if len(windows) == 0:
         raise UsageError("no sequences to measure the loss on")
@@ -112,12 +114,14 @@ def mean_loss(model: Network, windows: BatchLike, *, micro_batch: int, precision
     for batch in whole.split(micro_batch):
         if batch.n_targets:
             with model.turn():
-                loss += window_loss(model, batch, divisor=total, precision=precision)
+                loss += window_loss(model, batch, divisor=total, precision=precision, check=check)
     return float(loss)
 
 
 @torch.no_grad()
-def part_losses(model: Network, batch: Batch, sizes: Sequence[int], *, micro_batch: int, precision: str) -> list[float]:
+def part_losses(
+    model: Network, batch: Batch, sizes: Sequence[int], *, micro_batch: int, precision: str, check: Check | None = None
+) -> list[float]:
     """Compute the terms of `mean_loss` that successive parts of the targets give; `sizes`: their numbers of targets."""
     dtype = dtype_of(precision)
     owners = np.repeat(np.arange(len(sizes)), sizes)  # the part of each target that is left
@@ -129,11 +133,12 @@ def part_losses(model: Network, batch: Batch, sizes: Sequence[int], *, micro_bat
             continue
         with model.turn():
             with arithmetic(model.device, precision):
-                hidden = model(rows.tokens[:, :-1], positions=rows.positions)
+                hidden = model(rows.tokens[:, :-1], check, positions=rows.positions)
             states = torch.split(rows.at_targets(hidden).flatten(0, 1), counts.tolist())
             targets = torch.split(rows.at_targets(rows.tokens[:, 1:]).flatten(), counts.tolist())
             for part, state, wanted in zip(parts.tolist(), states, targets, strict=True):
-                losses[part] += model.loss(state[None], wanted[None], divisor=sum(sizes), scores=model.scores(dtype))
+                scores = model.scores(dtype)
+                losses[part] += model.loss(state[None], wanted[None], divisor=sum(sizes), scores=scores, check=check)
     return losses.cpu().tolist()
 
 

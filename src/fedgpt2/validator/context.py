@@ -8,6 +8,7 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.event_loop import Stop
 from fedgpt2.network.link.mirror import Mirror
+from fedgpt2.reporting.ledger.stored_end import EndCause
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.audit.exact.open_checks import OpenChecks
 from fedgpt2.validator.miners.collector import Collector
@@ -51,4 +52,4 @@ class RunContext:
     outside: dict[Hotkey, float] = field(default_factory=dict)  # seconds; see `time_outside`
     parting: dict[Hotkey, str] = field(default_factory=dict)  # see `Plan.parting`, of the last round
     named_length: float = 1.0  # the factor on the run's length that the operator was last advised to give
-    is_ending: bool = False  # whether the next round only collects unsent steps
+    ending: EndCause | None = None  # once the run ends; a further round is then its closing one

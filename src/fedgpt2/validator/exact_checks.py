@@ -4,13 +4,14 @@
     settle_checks   after the step, leader and followers recompute the uploaded states, and keep what new draws need
     pull_states     the leader then fetches these states in the background, whether or not rounds go on
     finish_checks   in the run's last round, the leader waits for the states that are left
+    fetch_states    after a signal, it only stores them for its next start
 
 `audit.exact` has the parts. A cancelled check costs nothing, so nothing that a miner does may cancel one.
 """
 
 import asyncio
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 
@@ -19,7 +20,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fedgpt2.errors import CorpusError, PeerError, ProtocolError, Refused
-from fedgpt2.event_loop import Stopped, off_loop, until_stopped
+from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.model.precision import forgetting
 from fedgpt2.protocol.pay import Opening
 from fedgpt2.protocol.round_record import RoundRecord
@@ -41,6 +42,7 @@ __all__ = [
     "cancel_checks",
     "choose_checks",
     "end_uploads",
+    "fetch_states",
     "finish_checks",
     "pull_states",
     "settle_checks",
@@ -178,6 +180,14 @@ async def await_uploads(ctx: RunContext, seconds: float) -> None:
             for check in ctx.checks.held.values():
                 while check.upload.is_running and check.upload.failures < _ATTEMPTS:  # noqa: ASYNC110
                     await asyncio.sleep(_TICK)
+
+
+async def fetch_states(ctx: RunContext, time_up: Stop, say: Callable[[str], None]) -> None:
+    """Let the uploads of open checks end before the validator does, because their miners may be gone by its restart."""
+    if ctx.collector.may_order and any(check.upload.is_running for check in ctx.checks.held.values()):
+        say("fetching the weights for exact checks, within a minute; Ctrl-C again leaves at once")
+        with suppress(Stopped):
+            await until_stopped(time_up, await_uploads(ctx, LEAVING_SECONDS))
 
 
 async def end_uploads(ctx: RunContext) -> None:

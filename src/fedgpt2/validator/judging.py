@@ -10,12 +10,13 @@ from functools import partial
 from msgspec import UNSET, structs
 from msgspec.structs import replace
 
-from fedgpt2.event_loop import Stopped, off_loop, until_stopped
+from fedgpt2.event_loop import Stopped, off_loop
 from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.protocol.messages import Receipt
 from fedgpt2.protocol.round_record import Evidence, RoundRecord
 from fedgpt2.reporting.ledger.statements import Signed
 from fedgpt2.reporting.ledger.stop_losses import read_stop_losses, store_stop_loss
+from fedgpt2.reporting.ledger.stored_end import EndCause
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.text import loss as loss_text
 from fedgpt2.system.storage.mps import one_at_a_time
@@ -110,19 +111,21 @@ def is_evaluated(ctx: RunContext, at: Position) -> bool:
 async def evaluate_round(ctx: RunContext, now: RoundState, at: Position) -> tuple[float | None, str | None]:
     """If it is due, compute the validation loss, keep the weights if they are the best, and let the model write a text.
 
-    Returns None for both otherwise, or if stopped. Where the same device also trains, both are done more rarely.
+    Returns None for both otherwise, after a signal, and after an early stop (see `evaluate_latest`). Where the same
+    device also trains, both are done more rarely.
     """
-    if ctx.stop.is_set() or not is_evaluated(ctx, at):
+    if ctx.stop.is_set() or ctx.ending is EndCause.EARLY_STOP or not is_evaluated(ctx, at):
         return None, None
     evaluation = ctx.training.evaluation
     best = ctx.training.best
     try:
         if best:
-            comparing = now.work("evaluate", best.compare, at, ctx.report, ctx.training.optimizer.steps)
-            loss, state = await until_stopped(ctx.stop, comparing)
+            loss, state = await now.work(
+                "evaluate", best.compare, at, ctx.report, ctx.training.optimizer.steps, ctx.stop
+            )
             await now.work("evaluate", best.keep, state)
         else:
-            loss = await until_stopped(ctx.stop, now.work("evaluate", evaluation.loss, ctx.report))
+            loss = await now.work("evaluate", evaluation.loss, ctx.report, ctx.stop)
     except Stopped:
         return None, None
     if ctx.directory.direct and time.monotonic() < ctx.sampled_at + _SAMPLE_SECONDS:
@@ -133,24 +136,33 @@ async def evaluate_round(ctx: RunContext, now: RoundState, at: Position) -> tupl
 
 
 async def evaluate_latest(ctx: RunContext, observer: Observer) -> None:
-    """After a stop, let the weights of the last round compete for the best, unless they already have.
+    """At the end of a run, evaluate the last round's weights and let them compete for the best, unless they have.
 
     Call it after they are saved, so that a second Ctrl-C loses nothing. It does not count towards `--run.patience`.
+    Raises Stopped if the signal is repeated.
     """
     training = ctx.training
     best = training.best
-    at = Position(await off_loop(ctx.directory.ledger.last_round), ctx.workload.tokens)
-    if best is None or best.evaluated_tokens == at.after:
+    ledger = ctx.directory.ledger
+    last = await off_loop(lambda: next(ledger.newest(), None))
+    if last is None or last.val_loss is not None or last.round in await off_loop(read_stop_losses, ledger):
         return
-    if at.round in await off_loop(read_stop_losses, ctx.directory.ledger):
+    if best and best.evaluated_tokens == ctx.workload.tokens:  # the rounds since were void
         return
-    observer.announce(f"round {at.round} is saved; evaluating its weights (Ctrl-C skips that and the export)")
-    loss, state = await off_loop(best.compare, at, ctx.report, training.optimizer.steps)
-    observer.announce(f"the weights after round {at.round} have a validation loss of {loss_text(loss)}")
-    observer.evaluated_at_stop(at.round, loss)
-    await off_loop(best.keep, structs.replace(state, later=max(0, state.later - 1)))
-    await off_loop(ctx.directory.save_last, training, ctx.config.checkpoint.keep, again=True)
-    await off_loop(store_stop_loss, ctx.directory.ledger, at.round, loss)
+    if best is None and ctx.stop.is_set():  # the loss would decide nothing, so nobody should wait for it
+        return
+    hint = " (Ctrl-C skips that and the export)" if ctx.stop.is_set() else ""
+    observer.announce(f"round {last.round} is saved; evaluating its weights{hint}")
+    if best:
+        at = Position(last.round, ctx.workload.tokens)
+        loss, state = await off_loop(best.compare, at, ctx.report, training.optimizer.steps, ctx.stop.repeated)
+        await off_loop(best.keep, structs.replace(state, later=max(0, state.later - 1)))
+        await off_loop(ctx.directory.save_last, training, ctx.config.checkpoint.keep, again=True)
+    else:
+        loss = await off_loop(training.evaluation.loss, ctx.report, ctx.stop.repeated)
+    await off_loop(store_stop_loss, ledger, last.round, loss)
+    observer.announce(f"the weights after round {last.round} have a validation loss of {loss_text(loss)}")
+    observer.evaluated_at_stop(last.round, loss)
 
 
 def note_round(ctx: RunContext, record: RoundRecord) -> None:

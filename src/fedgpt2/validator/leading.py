@@ -20,6 +20,7 @@ from fedgpt2.protocol.messages import Receipt
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import Bytes, RoundRecord
 from fedgpt2.reporting.ledger.ledger import Admission
+from fedgpt2.reporting.ledger.stored_end import EndCause
 from fedgpt2.types import Digest
 from fedgpt2.validator.aggregation.base import Terms
 from fedgpt2.validator.audit.budget import Checks, draw_checks
@@ -127,9 +128,12 @@ class Leading:
         if step.applied and scoring is not None:
             trial = partial(training.trial, windows=scoring.windows)
             step = await now.work("gate", try_step, config.aggregation, trial, lr=step.lr, before=scoring.train_loss)
-        if is_over(config, aggregated.position) and not combined.reason:
+        is_last = self._is_last(aggregated.position) and not combined.reason
+        if is_last:
             await end_uploads(ctx)  # followers cancel what this record leaves open, so a cheat would stall until now
         exact = choose_checks(ctx, aggregated, doubts_in(table_before(ctx, aggregated)))
+        if is_last and exact.draws:  # after the step, nothing can be saved until their uploads have ended
+            await now.work("checkpoint", ctx.directory.save_last, training, config.checkpoint.keep)
         aggregated = dataclasses.replace(aggregated, combined=combined)
         return Decided(aggregated, step, checks, scoring, initial_val_loss, exact)
 
@@ -141,7 +145,7 @@ class Leading:
     async def conclude(self, decided: Decided, record: RoundRecord) -> RoundRecord:
         """Add the roster, the group's gain, and the windows of the loss gate; at the run's end, the last checks."""
         pull_states(self._ctx)
-        if self._ctx.checks.held and is_over(self._ctx.config, Stepped(decided, record).position):
+        if self._ctx.checks.held and self._is_last(Stepped(decided, record).position):
             record = with_openings(record, await finish_checks(self._ctx, self.now, decided.aggregated.seed))
         gate_picks = decided.scoring.picks if decided.scoring else ()
         picks = max(record.evidence.picks, gate_picks, key=len)  # the shorter is the beginning of the longer
@@ -161,6 +165,10 @@ class Leading:
         """Send the receipts of the committed round to the miners, in the background."""
         self._ctx.directory.outbox.add(receipts)
         self._ctx.collector.deliver()
+
+    def _is_last(self, position: Position) -> bool:
+        """Whether this round finishes the run, so that no later one can settle its checks."""
+        return self._ctx.ending is EndCause.EARLY_STOP or is_over(self._ctx.config, position)
 
     async def _draw_checks(self, aggregated: Aggregated) -> Checks:
         ctx = self._ctx
@@ -230,6 +238,9 @@ class Leading:
         miners = decided.miner_records(speculates=self._speculator is not None)
         if self._prepared.deal is None:  # released followers can read such a record, but would refuse this field
             miners = tuple(replace(miner, bytes_mirrored=UNSET) for miner in miners)
+        plan = self._prepared.plan.record
+        if ctx.ending is EndCause.EARLY_STOP:  # followers must know that the round is the last
+            plan = replace(plan, limit="end")
         return RoundRecord(
             round=now.number,
             attempt=now.attempt,
@@ -246,7 +257,7 @@ class Leading:
             f=combined.by.f,
             gate=step.gate,
             tokens=sum(miner.tokens for miner in miners if miner.admitted),
-            plan=self._prepared.plan.record,
+            plan=plan,
             deal=self._prepared.deal or UNSET,
             seconds=now.clock.seconds(),
             bytes=Bytes(down=sum(miner.bytes_down for miner in miners), up=sum(miner.bytes_up for miner in miners)),

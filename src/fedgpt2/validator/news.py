@@ -60,6 +60,7 @@ class Newsroom(Observer):
         self._recent: deque[RoundRecord] = deque(maxlen=RECENT)
         self._round_ended = time.monotonic()
         self._returned_by = time.monotonic() + (_RETURN_SECONDS if done else 0.0)
+        self._model: tuple[FinalModel, dict[str, Blob]] | None = None
         self._sending = ctx.collector.spawn(self._keep_telling())
 
     def round_done(self, record: RoundRecord) -> None:
@@ -77,6 +78,11 @@ class Newsroom(Observer):
         del number
         self._val_loss = loss
 
+    async def keep_model(self) -> None:
+        """Take the weights that `close` will send, if any, so that the run's other buffers can be freed before."""
+        if self._ctx.config.validator.share_model and self._round:
+            self._model = await off_loop(final_model, self._ctx)
+
     async def close(self, state: RunState, say: Callable[[str], None]) -> None:
         """Tell the miners that the run has stopped or ended, and with `--validator.share_model` send them the model.
 
@@ -87,10 +93,9 @@ class Newsroom(Observer):
         guests = await self._guests(say)
         if ctx.config.validator.share_model and self._round:
             try:
-                if ctx.stop.is_set():
-                    await asyncio.wait_for(self._share(state, guests, say), _STOP_SECONDS)
-                else:
-                    await until_stopped(ctx.stop, self._share(state, guests, say))
+                is_stopped = ctx.stop.is_set()
+                async with asyncio.timeout(_STOP_SECONDS if is_stopped else None):
+                    await until_stopped(ctx.stop.repeated if is_stopped else ctx.stop, self._share(state, guests, say))
             except (Stopped, TimeoutError):
                 say(f"some miners may lack the model, because sending it was cut short; to send it, {_RESEND}")
             else:
@@ -135,12 +140,14 @@ class Newsroom(Observer):
     async def _share(self, state: RunState, guests: set[Hotkey], say: Callable[[str], None]) -> None:
         """Send the last news and the model to all connected miners, with or without orders, and `say` the results."""
         ctx = self._ctx
-        skipped = "that and the export" if ctx.stop.is_set() else "that"
-        say(f"sending the model to the miners that want it (Ctrl-C skips {skipped})")
+        say("sending the model to the miners that want it (Ctrl-C skips that)")
         await self._await_miners(guests)
         readers = self._everyone()
         own = {miner.hotkey for miner in ctx.collector.miners if miner.own}
-        model, blobs = await off_loop(final_model, ctx)
+        kept = self._model
+        if kept is None:
+            kept = await off_loop(final_model, ctx)
+        model, blobs = kept
         news = await self._sealed([*readers], state, model)
         turns = asyncio.Semaphore(DOWNLOADS)
 

@@ -157,7 +157,7 @@ class Selection:
             downloading=self.downloading,
             audited=audited,
             may_close=not self.everyone,
-            stops=ctx.is_ending,
+            stops=ctx.ending is not None,
             features=self.features,
         )
         return plan_for(ctx.config, dataclasses.replace(ctx.workload, tokens=position.before), self._supply(), request)
@@ -208,6 +208,8 @@ class Selection:
             return False
         # nobody has answered the last attempt, perhaps for lack of the memory or the time for all fragments
         if stream and stream.is_closing and self.everyone:
+            return False
+        if stream and not stream.is_closing and self.ctx.ending:
             return False
         if is_duplex and not all(each.duplex for each in asked):
             return False

@@ -5,7 +5,7 @@
 
 import os
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -17,7 +17,7 @@ from fedgpt2.config.defaults import with_profile
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.reading import reading_of
 from fedgpt2.data.sources import Progress, divide, open_source
-from fedgpt2.errors import CorpusError, NoMinersError, UsageError
+from fedgpt2.errors import UsageError
 from fedgpt2.event_loop import Stop, Stopped, entered_off_loop, off_loop, until_stopped
 from fedgpt2.model.hardware import device_errors, prepare
 from fedgpt2.model.pretrained.folder import with_size
@@ -30,18 +30,17 @@ from fedgpt2.network.link.reverse import ReverseListener
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.wallet import open_hotkey
 from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.reporting.ledger.run_info import read_info
 from fedgpt2.reporting.ledger.stop_losses import read_stop_losses
+from fedgpt2.reporting.ledger.stored_end import infer_end
 from fedgpt2.reporting.observe.observer import Both, Observer
 from fedgpt2.reporting.observe.text import announced, report_progress
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.direct.switch import OwnMachine, Switch
-from fedgpt2.validator.judging import evaluate_latest
 from fedgpt2.validator.miners.connections import connected_miners
-from fedgpt2.validator.miners.discovery import Discovery
 from fedgpt2.validator.miners.epoch_pay import open_epoch_pay
 from fedgpt2.validator.miners.invitation import public_place
 from fedgpt2.validator.miners.links import with_port_of_links
-from fedgpt2.validator.miners.outage import NoGradientError, NoQuorumError
 from fedgpt2.validator.miners.payment import Payment
 from fedgpt2.validator.miners.ports import addresses_of, forwarding_line, open_listener
 from fedgpt2.validator.miners.survey import ask_miners, grace_seconds
@@ -50,12 +49,12 @@ from fedgpt2.validator.news import Newsroom
 from fedgpt2.validator.ordering import await_own_miners
 from fedgpt2.validator.parts import build_context, check_names, check_sequence, most_miners, run_end, run_start
 from fedgpt2.validator.plan.schedule import max_order_windows
+from fedgpt2.validator.recipients import LeaderRecipients
 from fedgpt2.validator.roles import RoundListener
 from fedgpt2.validator.run.chat_template import run_template
 from fedgpt2.validator.run.directory import RunDirectory, begun_manifest, open_run_directory
 from fedgpt2.validator.run.length import longest_sequence, shuffles
 from fedgpt2.validator.run.masks import NamedPeer
-from fedgpt2.validator.run.notices import best_notice
 from fedgpt2.validator.run.requirements import check_direct, check_machine, check_model
 from fedgpt2.validator.run.settings import change_notices, resolve_for_run
 from fedgpt2.validator.run.tokenizer import run_tokenizer
@@ -134,6 +133,7 @@ class Leadership:
     listener: Callable[[RunContext, Subnet | None], AbstractAsyncContextManager[RoundListener]] = _unheard
     machine: OwnMachine | None = None  # for direct rounds, which no follower could check
     ask_followers: Callable[[Signer, float], Awaitable[list[NamedPeer]]] | None = None  # within so many seconds
+    export: Callable[[], None] | None = None  # writes the model from the run's directory when the run ends; blocking
 
 
 _ALONE = Leadership()
@@ -243,38 +243,36 @@ async def _train_on(
         lease = training.contributions.receiving(directory.buffers.lease)
         port, tenure = leadership.miners_port, leadership.tenure
         opening = nullcontext(port) if port else open_listener(config, addresses, signer.hotkey, observer.notice)
-        async with (
-            opening as port,
-            connected_miners(config, port, signer, directory, lease, observer, tenure) as (collector, discovery),
-        ):
+        async with AsyncExitStack() as connections:
+            port = await connections.enter_async_context(opening)
+            connecting = connected_miners(config, port, signer, directory, lease, observer, tenure)
+            collector, discovery = await connections.enter_async_context(connecting)
             if port and (forwarding := forwarding_line(config, port.port)):
                 observer.announce(forwarding)
             parts = config, directory, training, corpus, signer, collector, report, stop, tenure.term
             ctx = await until_stopped(stop, off_loop(build_context, *parts))
-            del training, parts  # `Switch` must be able to free the buffers
+            del training, parts  # `Switch` and the export must be able to free the buffers
             by_epochs = await open_epoch_pay(ctx.config, subnet, signer, ctx.ranking, directory.ledger, observer)
-            async with leadership.listener(ctx, subnet) as listener:
-                ctx.listener = listener
-                ctx.mirror = _mirror(ctx, observer)
-                ctx.speculator = Speculator(discovery.shared) if discovery.shared else None
-                await _report_start(ctx, addresses, done, observer, leadership.machine)
-                if subnet:
-                    payment = Payment(subnet, signer, addresses, discovery, ctx.ranking, observer.notice, by_epochs)
-                    collector.spawn(repeat(subnet, payment.poll, observer.notice))
-                unfinished = await _run(ctx, done, discovery, observer, leadership)
-        await off_loop(directory.save_last, ctx.training, config.checkpoint.keep)
-        if unfinished is not None and not tenure.valid():
-            return False  # this validator goes on as a follower
-        if unfinished is not None:
-            observer.notice(f"stopped before the end of round {unfinished}; start again to go on from there")
-        if ctx.stop.is_set() or ctx.is_ending:
-            await evaluate_latest(ctx, observer)
-        if ctx.training.best and ctx.training.best.state:
-            observer.announce(best_notice(ctx.training.best.state))
-        observer.finished(await off_loop(run_end, ctx))
-        if by_epochs:
-            await by_epochs.finish(stop, is_over=unfinished is None)
-    return unfinished is None
+            ctx.listener = await connections.enter_async_context(leadership.listener(ctx, subnet))
+            ctx.mirror = _mirror(ctx, observer)
+            ctx.speculator = Speculator(discovery.shared) if discovery.shared else None
+            await _report_start(ctx, addresses, done, observer, leadership.machine)
+            if subnet:
+                payment = Payment(subnet, signer, addresses, discovery, ctx.ranking, observer.notice, by_epochs)
+                collector.spawn(repeat(subnet, payment.poll, observer.notice))
+
+            newsroom = Newsroom(ctx, done, discovery.readers, discovery.bystanders)
+            switch = None
+            if leadership.machine:
+                switch = Switch(ctx, leadership.machine, discovery, observer)
+                connections.push_async_callback(switch.aclose)
+            else:
+                with suppress(Stopped):
+                    await until_stopped(stop, await_own_miners(ctx.config, collector))
+            told = Both(_Attendance(ctx, observer), Both(observer, newsroom))
+            disconnect = connections.aclose
+            recipients = LeaderRecipients(ctx, observer, newsroom, switch, leadership.export, disconnect, by_epochs)
+            return await run_rounds(ctx, done, told, switch=switch, recipients=recipients) is None
 
 
 async def _load(
@@ -290,6 +288,7 @@ async def _load(
     def build(config: ValidatorConfig, weights: FlatState | None) -> Training:
         return Training(config, device, weights, direct=directory.direct)
 
+    await off_loop(lambda: infer_end(directory.ledger, read_info(directory.path)))
     return await load_run(config, run.corpus, directory, build=build, stop=stop, observer=observer)
 
 
@@ -303,32 +302,6 @@ class _Attendance(Observer):
     def round_done(self, record: RoundRecord) -> None:
         del record
         self._observer.miners_connected({miner.hotkey for miner in self._collector.miners})
-
-
-async def _run(
-    ctx: RunContext, done: int, discovery: Discovery, observer: Observer, leadership: Leadership
-) -> int | None:
-    """Run the rounds, save the last one, and tell the miners of the end; returns as `run_rounds` does."""
-    newsroom = Newsroom(ctx, done, discovery.readers, discovery.bystanders)
-    switch = Switch(ctx, leadership.machine, discovery, observer) if leadership.machine else None
-    told = Both(_Attendance(ctx, observer), Both(observer, newsroom))
-    keep = ctx.config.checkpoint.keep
-    if not switch:
-        with suppress(Stopped):
-            await until_stopped(ctx.stop, await_own_miners(ctx.config, ctx.collector))
-    async with aclosing(switch) if switch else nullcontext():
-        try:
-            unfinished = await run_rounds(ctx, done, told, switch=switch)
-        except (CorpusError, NoGradientError, NoMinersError, NoQuorumError):  # the weights are committed
-            await off_loop(ctx.directory.save_last, ctx.training, keep)
-            raise
-        if leadership.tenure.valid():
-            await off_loop(ctx.directory.save_last, ctx.training, keep)  # news can take long
-            is_unevaluated = ctx.stop.is_set() or ctx.is_ending
-            if is_unevaluated and ctx.config.validator.share_model:  # miners must get the weights of the export
-                await evaluate_latest(ctx, Both(observer, newsroom))
-            await newsroom.close("ended" if unfinished is None else "stopped", observer.announce)
-    return unfinished
 
 
 def _mirror(ctx: RunContext, observer: Observer) -> Mirror | None:

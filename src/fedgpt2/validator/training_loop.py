@@ -1,98 +1,96 @@
-"""Run rounds until the run is over or the program is told to stop; report each round."""
+"""Run rounds until the run has a cause to end, and report each round. `ending` has what follows."""
 
 import asyncio
-import math
 import time
-from collections.abc import Awaitable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
-from typing import TypeVar
 
 from fedgpt2.errors import CorpusError, NoMinersError, Reason
-from fedgpt2.event_loop import Stopped, off_loop, until_stopped
+from fedgpt2.event_loop import Stop, Stopped, cancel_all, off_loop, until_stopped
 from fedgpt2.model.hardware import trim_heap_if_due
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.protocol.streaming import LEAVING_SECONDS
+from fedgpt2.reporting.ledger.stored_end import EndCause, StoredEnd
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.audit.logs.short_answers import has_short_answers
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.direct.switch import Switch
-from fedgpt2.validator.exact_checks import await_uploads, pull_states
+from fedgpt2.validator.ending import Recipients, cause_at_start, end_run
+from fedgpt2.validator.exact_checks import pull_states
 from fedgpt2.validator.judging import is_evaluated
-from fedgpt2.validator.leading import Judged
+from fedgpt2.validator.leading import Judged, Leading
 from fedgpt2.validator.miners.outage import FIRST_PAUSE, NoGradientError, NoQuorumError, Outage, attempt_after_refusal
-from fedgpt2.validator.miners.ports import addresses_of
 from fedgpt2.validator.plan.schedule import Position, is_over, stops_early
+from fedgpt2.validator.ranking.table import doubts_in
 from fedgpt2.validator.ranking.verified.account import PROBATION
 from fedgpt2.validator.round import judge_round, lead_round, take_step
-from fedgpt2.validator.round_state import PendingRound, RoundState
+from fedgpt2.validator.round_state import Decided, PendingRound, RoundState
 from fedgpt2.validator.run.notices import Watch, rate_notice, stalled_notice
+from fedgpt2.validator.shared_gpu import reserve_for_rounds, suggest_sharing
 from fedgpt2.validator.step.best import has_stalled
 from fedgpt2.validator.step.checkpoint_state import Best
-from fedgpt2.validator.step.sharing import has_room_for_miner, reserve_memory
 from fedgpt2.validator.step.update import SkipReason
 
 __all__ = ["run_rounds"]
 
-T = TypeVar("T")
+_MISSING = (CorpusError, NoGradientError, NoMinersError)  # a round lacks data, miners or gradients, and may be retried
+_RETURN_SECONDS = 10.0  # after a restart, for the miners with unsent steps to connect; they try every 4 seconds
+_POLL_SECONDS = 0.5
 
-_UNSENT = "the model lacks the miners' steps of up to six rounds"
-_MAX_SHARING = 4  # miners; beside more, a shared GPU delays the validator by more than it adds (docs/results.md)
+_Leading = asyncio.Task[tuple[Leading, Decided]]  # a round up to its step
 
 
 async def run_rounds(
-    ctx: RunContext, done: int, observer: Observer, *, first_pause: float = FIRST_PAUSE, switch: Switch | None = None
+    ctx: RunContext,
+    done: int,
+    observer: Observer,
+    *,
+    first_pause: float = FIRST_PAUSE,
+    switch: Switch | None = None,
+    recipients: Recipients | None = None,
 ) -> int | None:
-    """Run the rounds after round `done`; returns None once `--rounds`, `--tokens` or `--run.patience` end the run.
+    """Run the rounds after round `done`, and end the run; return None if it is finished, else its next round.
 
-    If told to stop, it returns the number of the next round. A round in progress is then abandoned, unless its
-    optimizer step was already taken. But if streaming miners hold unsent steps, a stop or an early end first collects
-    these, within a minute.
+    After a signal, a round in progress is abandoned, unless it has taken its step or miners hold unsent steps.
+    An outage that outlasts `--run.give_up_seconds` raises its error, once the run is saved.
+
     `first_pause`: seconds before a round that failed is first tried again.
-    With a `switch`, the rounds are direct ones while no other machine takes part.
+    `switch`: with it, the rounds are direct ones while no other machine takes part.
+    `recipients`: of the run's export, model and pay.
     """
+    recipients = recipients or Recipients()
     attempt = await off_loop(ctx.directory.ledger.attempt)
     await off_loop(ctx.checks.lead_after, done, ctx.directory.ledger.records)
     watch = Watch(ctx.config, observer, short_answers=await off_loop(has_short_answers, ctx.corpus))
     rounds = _Rounds(ctx, observer, watch, done + 1, attempt, first_pause, switch)
-    rounds.is_over = is_over(ctx.config, Position(done, ctx.workload.tokens))
-    rounds.has_stalled = has_stalled(_best(ctx), ctx.config.run.patience)
+    cause = await off_loop(cause_at_start, ctx, done)
+    rounds.is_over = cause is EndCause.LENGTH
     _recall_names(await off_loop(ctx.directory.ledger.names), observer)
-    _announce(ctx, done, observer)
-    if _may_share_gpu(ctx):
-        await off_loop(reserve_memory, ctx.training, len(addresses_of(ctx.config)))
+    _announce(ctx, done, cause, observer)
+    await reserve_for_rounds(ctx)
     pull_states(ctx)
-    saying = asyncio.create_task(_say_stopping(ctx, observer))
+    counting = asyncio.create_task(rounds.count_down())
     try:
-        while not (rounds.is_over or rounds.has_stalled):
-            await rounds.play()
-            if ctx.stop.is_set():
-                break
-        if rounds.number > done + 1 and not rounds.is_over:
-            await rounds.collect_unsent()
-    except Stopped:
-        pass  # `rounds` knows where
-    finally:
         try:
-            if rounds.judged is not None:
-                await rounds.judged
-        finally:
-            saying.cancel()
-    if not rounds.is_over:
-        await rounds.collect_states()
-    if not (rounds.is_over or rounds.has_stalled):
-        return rounds.number
-    with suppress(Stopped):
-        await until_stopped(ctx.stop, ctx.listener.finish())
-    await off_loop(ctx.directory.reveal_key)
-    return None
+            while cause is None:
+                cause = await rounds.play()
+        except (*_MISSING, NoQuorumError):
+            await end_run(ctx, EndCause.OUTAGE, rounds, recipients, observer)
+            raise
+        is_finished = await end_run(ctx, cause, rounds, recipients, observer)
+    finally:
+        await cancel_all([counting])
+        await rounds.abandon()
+        await rounds.await_commit()
+    return None if is_finished else rounds.number
 
 
 @dataclass
 class _Rounds:
-    """What one round of `run_rounds` leaves for the next."""
+    """What one round of `run_rounds` leaves for the next. It implements `ending.LastRounds`."""
 
     ctx: RunContext
     observer: Observer
@@ -101,14 +99,29 @@ class _Rounds:
     attempt: int
     first_pause: float
     switch: Switch | None
+    leading: _Leading | None = None  # the round in progress
     judged: Judged | None = None  # the second half of the last round
-    outage: Outage | None = None  # while rounds fail
-    is_over: bool = False  # by its length
-    has_stalled: bool = False
-    deadline: float = math.inf  # for the unsent steps, by the event loop's clock
+    outage: Outage | None = None  # while rounds lack their quorum
+    is_failing: bool = False  # whether the last attempt at a round has failed
+    is_over: bool = False
+    time_up: Stop = field(default_factory=Stop)
 
-    async def play(self) -> None:
-        """Run a round up to its step, and begin its second half. Raises Stopped, and what an outage ends with."""
+    async def play(self) -> EndCause | None:
+        """Run a round up to its step, and begin its second half; return the cause if the run must end now.
+
+        Raises what an outage ends with.
+        """
+        ctx = self.ctx
+        with suppress(Stopped):
+            if cause := await self._play():
+                return cause
+            if not ctx.stop.is_set():
+                return None
+        if not _has_unsent(ctx):
+            await self.abandon()
+        return EndCause.SIGNAL if ctx.collector.may_order else EndCause.TAKEOVER
+
+    async def _play(self) -> EndCause | None:
         ctx = self.ctx
         stepped = ctx.training.optimizer.steps > 0
         outage = self.outage or Outage(
@@ -120,39 +133,54 @@ class _Rounds:
         may_stall = _may_stall(ctx, pending.position)
         judged = await self._begin_judging(pending)
         del direct, pending  # they refer to buffers that the `switch` may have to free
-        if not ctx.config.round.overlap or self.is_over or may_stall:
-            await judged
-            self.has_stalled = not self.is_over and _report_stall(ctx, self.observer)
+        if self.is_over:
+            return EndCause.LENGTH
+        if may_stall or not ctx.config.round.overlap:
+            is_measured = (await judged).val_loss is not None
+            if is_measured and (best := _best(ctx)) and has_stalled(best, ctx.config.run.patience):
+                self.observer.announce(stalled_notice(best))
+                return EndCause.EARLY_STOP
         self.outage = outage if no_quorum and ctx.timed else None
-        if no_quorum and ctx.timed and not (self.is_over or self.has_stalled):
-            pause = outage.pause_after(no_quorum, now=time.monotonic(), miners=ctx.collector.expected)
-            await until_stopped(ctx.stop, asyncio.sleep(pause))
+        if no_quorum and ctx.timed:
+            await self._pause_after(no_quorum, outage)
+        return None
 
-    async def collect_unsent(self) -> None:
-        """Run a closing round if miners hold unsent steps; say so if it fails. Raises Stopped when the minute is up."""
+    async def _checked_round(self, outage: Outage) -> PendingRound:
+        """Run a round with its step. If text, miners or gradients are missing, try again while `outage` allows it."""
         ctx = self.ctx
-        if not _has_unsent(ctx):
-            return
-        ctx.is_ending = True
+        has_failed = False
+        while True:
+            try:
+                return await self._take_step(self._lead(everyone=has_failed), unless=ctx.stop)
+            except _MISSING as error:
+                if self.judged is not None and self.judged.done():
+                    self.judged.result()  # raises if it was the round before that failed, which cannot be repeated
+                has_failed = True
+                await self._pause_after(error, outage)
+                if isinstance(error, NoGradientError):
+                    self.attempt = await _raised(ctx, await _next_attempt(ctx, self.number, self.attempt, error))
+
+    async def _pause_after(
+        self, error: CorpusError | NoGradientError | NoMinersError | NoQuorumError, outage: Outage
+    ) -> None:
+        """Wait before the next attempt. Raises Stopped, and `error` if the `outage` has lasted too long."""
+        self.is_failing = True
+        pause = outage.pause_after(error, now=time.monotonic(), miners=self.ctx.collector.expected)
+        await until_stopped(self.ctx.stop, asyncio.sleep(pause))
+        self.is_failing = False
+
+    def _lead(self, *, everyone: bool = False) -> _Leading:
         now = RoundState(self.number, self.attempt)
-        try:
-            role, decided = await self._within_a_minute(lead_round(ctx, now, self.judged))
-        except (CorpusError, NoGradientError, NoMinersError) as error:
-            self.observer.notice(f"{_UNSENT}: {error}")
-            return
-        stepped = await take_step(ctx, role, decided)
-        pending = PendingRound(now, stepped.record, stepped.position, partial(judge_round, ctx, role, stepped))
-        await (await self._begin_judging(pending))
+        self.leading = asyncio.create_task(lead_round(self.ctx, now, self.judged, everyone=everyone))
+        return self.leading
 
-    async def collect_states(self) -> None:
-        """Give the uploads of open checks the rest of the minute, because their miners may be gone after a restart."""
-        ctx = self.ctx
-        if ctx.collector.may_order and any(check.upload.is_running for check in ctx.checks.held.values()):
-            await off_loop(ctx.directory.save_last, ctx.training, ctx.config.checkpoint.keep)
-            self.observer.announce(
-                "fetching the weights for exact checks, within a minute; Ctrl-C again leaves at once"
-            )
-            await await_uploads(ctx, min(LEAVING_SECONDS, self.deadline - asyncio.get_running_loop().time()))
+    async def _take_step(self, leading: _Leading, unless: Stop) -> PendingRound:
+        """Wait for the round in progress, and take its step. `unless` raises Stopped, and lets the round go on."""
+        await until_stopped(unless, asyncio.wait([leading]))
+        self.leading = None
+        role, decided = leading.result()
+        stepped = await take_step(self.ctx, role, decided)
+        return PendingRound(role.now, stepped.record, stepped.position, partial(judge_round, self.ctx, role, stepped))
 
     async def _begin_judging(self, pending: PendingRound) -> Judged:
         """Note that the step of a round is taken, and start its second half."""
@@ -165,58 +193,63 @@ class _Rounds:
         self.judged = asyncio.create_task(_judge(ctx, pending, self.watch, self.observer))
         return self.judged
 
-    async def _checked_round(self, outage: Outage) -> PendingRound:
-        """Run a round with its step. If text, miners or gradients are missing, try again while `outage` allows it."""
+    async def abandon(self) -> None:
+        """Cancel the round in progress, if there is one."""
+        leading = self.leading
+        self.leading = None
+        await cancel_all([leading] if leading else [])
+
+    async def await_commit(self) -> None:
+        """See `LastRounds`."""
+        if self.judged is not None:
+            await self.judged
+
+    async def close(self, end: StoredEnd) -> bool:
+        """See `LastRounds`. The round that a signal has found in progress comes first."""
         ctx = self.ctx
-        failed = False
-        while True:
-            now = RoundState(self.number, self.attempt)
-            try:
-                role, decided = await self._unless_stopped(lead_round(ctx, now, self.judged, everyone=failed))
-            except (CorpusError, NoGradientError, NoMinersError) as error:
-                if self.judged is not None and self.judged.done():
-                    self.judged.result()  # raises if it was the round before that failed, which cannot be repeated
-                failed = True
-                pause = outage.pause_after(error, now=time.monotonic(), miners=ctx.collector.expected)
-                await until_stopped(ctx.stop, asyncio.sleep(pause))
-                if isinstance(error, NoGradientError):
-                    self.attempt = await _raised(ctx, await _next_attempt(ctx, self.number, self.attempt, error))
-            else:
-                stepped = await take_step(ctx, role, decided)
-                return PendingRound(now, stepped.record, stepped.position, partial(judge_round, ctx, role, stepped))
-
-    async def _unless_stopped(self, leading: Awaitable[T]) -> T:
-        """Return the result of `leading`. A stop raises Stopped, unless the round must end for a closing one."""
-        task = asyncio.ensure_future(leading)
+        loss = "the model lacks the miners' steps of up to six rounds" if ctx.workload.unsent else "checks stay open"
         try:
-            with suppress(Stopped):
-                return await until_stopped(self.ctx.stop, asyncio.shield(task))
-            if not _has_unsent(self.ctx):
-                raise Stopped
-            return await self._within_a_minute(task)
-        finally:
-            task.cancel()
-            await asyncio.gather(task, return_exceptions=True)
+            if self.leading:
+                await self._begin_judging(await self._take_step(self.leading, unless=self.time_up))
+            if await self._needs_closing_round(end):
+                await self._begin_judging(await self._take_step(self._lead(), unless=self.time_up))
+        except _MISSING as error:
+            self.observer.notice(f"{loss}: {error}")
+        except Stopped:
+            await self.abandon()
+            self.observer.notice(f"{loss}: the miners have not answered in the time after the signal")
+            await self.await_commit()
+            return False
+        await self.await_commit()
+        return True
 
-    async def _within_a_minute(self, leading: Awaitable[T]) -> T:
-        """Return the result of `leading`. Raises Stopped a minute after the first call.
-
-        That call first saves the last round, because a second Ctrl-C ends the program at once.
-        """
+    async def _needs_closing_round(self, end: StoredEnd) -> bool:
+        """Return whether a further round would collect unsent steps or settle checks, and prepare for it if so."""
         ctx = self.ctx
-        if self.deadline == math.inf:
-            self.deadline = asyncio.get_running_loop().time() + LEAVING_SECONDS
-            if self.judged is not None:
-                await self.judged
-            await off_loop(ctx.directory.save_last, ctx.training, ctx.config.checkpoint.keep)
-        try:
-            async with asyncio.timeout_at(self.deadline) as limit:
-                return await leading
-        except TimeoutError:
-            if not limit.expired():
-                raise
-            self.observer.notice(f"{_UNSENT}: they have not arrived within {LEAVING_SECONDS:g} s")
-            raise Stopped from None
+        if self.is_over or self.is_failing or not ctx.collector.may_order:
+            return False
+        if end.cause is not EndCause.EARLY_STOP:
+            return _has_unsent(ctx) and not ctx.training.is_direct
+        if self.judged is None and not end.is_complete:  # an earlier start was killed during this end
+            await until_stopped(self.time_up, _await_unsent(ctx))
+        is_needed = bool(doubts_in(ctx.ranking.table).open_checks) or (_has_unsent(ctx) and not end.is_complete)
+        if is_needed and self.switch:
+            return await self.switch.to_checked(self.judged)
+        return is_needed
+
+    async def count_down(self) -> None:
+        """Wait for a signal, and set `time_up` a minute later, or when the signal is repeated."""
+        ctx = self.ctx
+        await ctx.stop.wait()
+        if ctx.ending:
+            self.observer.announce("stopping: please wait; Ctrl-C again leaves at once")
+        else:
+            self.observer.announce("stopping: saving the last finished round, please wait")
+        if _has_unsent(ctx):
+            self.observer.announce("collecting the miners' last steps, within a minute; Ctrl-C again leaves at once")
+        with suppress(TimeoutError):
+            await asyncio.wait_for(ctx.stop.repeated.wait(), LEAVING_SECONDS)
+        self.time_up.set()
 
 
 def _has_unsent(ctx: RunContext) -> bool:
@@ -224,18 +257,20 @@ def _has_unsent(ctx: RunContext) -> bool:
     return ctx.collector.may_order and any(miner.hotkey in ctx.workload.unsent for miner in ctx.collector.miners)
 
 
+async def _await_unsent(ctx: RunContext) -> None:
+    """Give the miners that hold unsent steps some seconds to connect."""
+    returned_by = time.monotonic() + _RETURN_SECONDS
+    while time.monotonic() < returned_by:
+        if {miner.hotkey for miner in ctx.collector.miners}.issuperset(ctx.workload.unsent):
+            return
+        await asyncio.sleep(_POLL_SECONDS)
+
+
 def _recall_names(names: Mapping[Hotkey, str], observer: Observer) -> None:
     """Report the stored names in their order, whichever miners were the first to connect after a restart."""
     for hotkey, name in names.items():
         observer.named(hotkey, "")
         observer.named(hotkey, name)
-
-
-async def _say_stopping(ctx: RunContext, observer: Observer) -> None:
-    await ctx.stop.wait()
-    observer.announce("stopping: saving the last finished round, please wait")
-    if _has_unsent(ctx):
-        observer.announce("collecting the miners' last steps, within a minute; Ctrl-C again leaves at once")
 
 
 def _best(ctx: RunContext) -> Best | None:
@@ -247,15 +282,6 @@ def _may_stall(ctx: RunContext, at: Position) -> bool:
     """Whether the evaluation of a round could end the run, so that no further orders should leave before it."""
     best = _best(ctx)
     return best is not None and best.later + 1 >= ctx.config.run.patience and is_evaluated(ctx, at)
-
-
-def _report_stall(ctx: RunContext, observer: Observer) -> bool:
-    """If the held-out loss has stopped falling, say so and return True."""
-    best = _best(ctx)
-    if best is None or not has_stalled(best, ctx.config.run.patience):
-        return False
-    observer.announce(stalled_notice(best))
-    return True
 
 
 async def _next_attempt(ctx: RunContext, number: int, attempt: int, error: NoGradientError) -> int:
@@ -284,38 +310,24 @@ async def _judge(ctx: RunContext, pending: PendingRound, watch: Watch, observer:
     watch.round_done(record)
     await off_loop(trim_heap_if_due, record.round)
     if record.round == PROBATION:  # by now, the miners that began with the run have taken their memory
-        await _suggest_sharing(ctx, len(record.miners), observer)
+        await suggest_sharing(ctx, len(record.miners), observer)
     return record
 
 
-def _may_share_gpu(ctx: RunContext) -> bool:
-    """Whether the validator has a GPU, and lists only miners on its machine. `train` places its miners itself."""
-    if ctx.training.weights.device.type != "cuda" or ctx.directory.direct or ctx.config.axons.own or not ctx.timed:
-        return False
-    return bool(ctx.config.axons.addresses) and all(address.loopback for address in addresses_of(ctx.config))
-
-
-async def _suggest_sharing(ctx: RunContext, miners: int, observer: Observer) -> None:
-    device = ctx.training.weights.device
-    would_gain = miners <= _MAX_SHARING
-    if would_gain and _may_share_gpu(ctx) and await off_loop(has_room_for_miner, ctx.config, device):
-        observer.notice(
-            f"{device} has room for a miner too: start a further one with --device {device}, on a port of --axons; "
-            "sharing a GPU is untested on a real card"
-        )
-
-
-def _announce(ctx: RunContext, done: int, observer: Observer) -> None:
-    """Report a learning rate that jumps, and whether the run is done or goes on."""
+def _announce(ctx: RunContext, done: int, cause: EndCause | None, observer: Observer) -> None:
+    """Report the `cause` for which the run trains no further, or else a learning rate that jumps."""
     config, tokens = ctx.config, ctx.workload.tokens
-    if is_over(config, Position(done, tokens)):
+    if cause is EndCause.LENGTH:
         ended = f"{tokens:,} tokens are trained, --tokens is {config.tokens:,}"
         if config.epochs and tokens >= config.epochs * ctx.corpus.training_tokens():
             ended = f"{tokens:,} tokens are trained, --epochs is {config.epochs:g}"
         ended = f"round {done} is done, --rounds is {config.rounds}" if 0 < config.rounds <= done else ended
         observer.notice(f"nothing to do: {ended}; a higher one continues, another --run.dir starts a new run")
         return
-    if _report_stall(ctx, observer):
+    if cause is EndCause.EARLY_STOP:
+        best = _best(ctx)
+        patience = 2 * max(config.run.patience, best.later if best else 0)
+        observer.notice(f"nothing to do: early stopping has ended the run; --run.patience {patience} continues it")
         return
     earlier = ctx.directory.earlier_settings(config) if done else None
     if earlier and (line := rate_notice(config, earlier, Position(done + 1, tokens, tokens // done))):

@@ -42,6 +42,7 @@ from fedgpt2.tools.simulate.ray_engine import check_way
 from fedgpt2.tools.simulate.result import Result, summarise
 from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.training.gradient.registry import takes_masks
+from fedgpt2.validator.ending import Recipients
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.plan.schedule import max_order_windows
 from fedgpt2.validator.program import (
@@ -207,11 +208,9 @@ async def _train(run: PreparedRun, miners: SimulatedMiners, stop: Stop, observer
             start = await off_loop(run_start, ctx, [miner.axon for miner in collector.miners], done)
             start = msgspec.structs.replace(start, run_dir=shown)
             observer.started(start)
-            unfinished = await run_rounds(ctx, done, observer)
+            unfinished = await run_rounds(ctx, done, observer, recipients=Recipients(keeps_run=bool(config.run.dir)))
         finally:
             await collector.close()
-        if config.run.dir:
-            await off_loop(directory.save_last, training, config.checkpoint.keep)
         observer.finished(msgspec.structs.replace(run_end(ctx), run_dir=shown))
         records, ranking, finished = directory.ledger.records(), ranks(ctx.ranking.table), unfinished is None
         return summarise(config, participants, start, records, miners.cosines, ranking, finished=finished)

@@ -22,7 +22,7 @@ from fedgpt2.batch import Batch, mean_over_targets
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.sampler import sampler_of
 from fedgpt2.errors import CorpusError, Reason, Refused, SetupError
-from fedgpt2.event_loop import Stopped, off_loop, until_stopped
+from fedgpt2.event_loop import Stopped, off_loop
 from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.protocol.deal import Deal, joined
 from fedgpt2.protocol.messages import Envelope
@@ -77,7 +77,7 @@ class DirectRound:
         training = ctx.training
         initial_loss = None
         if now.number == 1:
-            initial_loss = await until_stopped(ctx.stop, now.work("evaluate", training.evaluation.loss, ctx.report))
+            initial_loss = await now.work("evaluate", training.evaluation.loss, ctx.report, ctx.stop)
         if judged is None or judged.done():  # otherwise it is hashing these weights
             await now.work("snapshot", training.versions.digest)
 

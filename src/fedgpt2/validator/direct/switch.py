@@ -71,6 +71,17 @@ class Switch:
         self._own = None
         await self._working.aclose()
 
+    async def dismiss(self) -> None:
+        """Disconnect the own miner without a notice, and end its processes."""
+        self._discovery.release(self._machine.axon, "not needed", quiet=True)
+        await self.aclose()
+
+    async def to_checked(self, judged: Judged | None) -> bool:
+        """Prepare for a checked round, whoever is there; return False if this machine cannot run one."""
+        if self._ctx.training.is_direct:
+            await self._change(judged, direct=False)
+        return not self._ctx.training.is_direct
+
     async def direct_round(
         self, number: int, attempt: int, judged: Judged | None, outage: Outage
     ) -> PendingRound | None:
@@ -122,8 +133,7 @@ class Switch:
             await judged
         await off_loop(ctx.directory.save_last, ctx.training, ctx.config.checkpoint.keep)
         await ctx.collector.downloads.cancel()
-        self._discovery.release(self._machine.axon, "not needed", quiet=True)
-        await self.aclose()
+        await self.dismiss()
         del ctx.training
         await off_loop(gc.collect)
         await off_loop(release_memory, self._device)

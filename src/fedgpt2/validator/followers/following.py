@@ -4,6 +4,7 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 
+from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.dealing import deal
 from fedgpt2.errors import CorpusError
@@ -24,7 +25,7 @@ from fedgpt2.validator.followers.fairness import Fairness
 from fedgpt2.validator.followers.joining import take_slots
 from fedgpt2.validator.followers.replay import Replay, terms_of
 from fedgpt2.validator.followers.signed_round import Finding, SignedRound
-from fedgpt2.validator.plan.schedule import is_over
+from fedgpt2.validator.plan.schedule import Position, is_over
 from fedgpt2.validator.ranking.table import trust_in
 from fedgpt2.validator.roles import Stated
 from fedgpt2.validator.round_state import Aggregated, Decided, ExactChecks, RoundState, Stepped
@@ -114,12 +115,19 @@ class Following:
         """See `Role`."""
         await self._before_saving()
         await off_loop(take_slots, self._ctx.directory.ledger, record)
-        if is_over(self._ctx.config, Stepped(decided, record).position):
+        if _is_last(self._ctx.config, record, Stepped(decided, record).position):
             return with_openings(record, cancel_checks(self._ctx))
         return record
 
     def deliver(self, receipts: Sequence[Receipt]) -> None:
         """Leave the receipts in the ledger: the leader delivers its own."""
+
+
+def _is_last(config: ValidatorConfig, record: RoundRecord, position: Position) -> bool:
+    """Whether a round finishes its run: by the run's length, or as the closing round of an early stop."""
+    planned = Position(position.round, position.before, sum(miner.tokens for miner in record.miners))
+    is_called_last = record.plan is not None and record.plan.limit == "end"
+    return is_over(config, position) or (is_called_last and not is_over(config, planned))
 
 
 class _SkippedBufferError(Exception):

@@ -1,6 +1,6 @@
 """Run `fedgpt2 validator` in the role that its settings name: as the leader, as a follower, or as both in turn."""
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
@@ -25,23 +25,30 @@ _CALL_SECONDS = 1.0  # in which a follower that waits for its leader calls again
 
 
 async def run_validator(
-    config: ValidatorConfig, stop: Stop, observer: Observer, *, subnet: Subnet | None = None
+    config: ValidatorConfig,
+    stop: Stop,
+    observer: Observer,
+    *,
+    subnet: Subnet | None = None,
+    export: Callable[[], None] | None = None,
 ) -> int:
     """Train until the run is over or `stop` is set; returns the exit code.
 
-    `subnet` replaces the one that `config.chain` names. Raises a FedGPT2Error with a one-line message if the run cannot
-    start or go on.
+    `subnet` replaces the one that `config.chain` names. `export`: see `Leadership`.
+    Raises a FedGPT2Error with a one-line message if the run cannot start or go on.
     """
     if config.takeover.validators or config.takeover.etcd:
         await switch_roles(config, stop, observer, subnet)
     elif config.follow:
         await _follow(config, stop, observer, subnet)
     else:
-        await _lead(config, stop, observer, subnet)
+        await _lead(config, stop, observer, subnet, export)
     return 0
 
 
-async def _lead(config: ValidatorConfig, stop: Stop, observer: Observer, subnet: Subnet | None) -> None:
+async def _lead(
+    config: ValidatorConfig, stop: Stop, observer: Observer, subnet: Subnet | None, export: Callable[[], None] | None
+) -> None:
     @asynccontextmanager
     async def listener(ctx: RunContext, opened: Subnet | None) -> AsyncIterator[RoundListener]:
         async with (
@@ -56,7 +63,7 @@ async def _lead(config: ValidatorConfig, stop: Stop, observer: Observer, subnet:
         async with open_port(config, signer, None, observer.notice) as port:
             return await ask_followers(port, seconds)
 
-    await lead(config, stop, observer, subnet, Leadership(listener=listener, ask_followers=followers))
+    await lead(config, stop, observer, subnet, Leadership(listener=listener, ask_followers=followers, export=export))
 
 
 async def _follow(config: ValidatorConfig, stop: Stop, observer: Observer, subnet: Subnet | None) -> None:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from torch import Tensor
 
 from fedgpt2.batch import Batch
+from fedgpt2.event_loop import Stop
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.tensors import blob_digest
 from fedgpt2.system.storage.mps import one_at_a_time
@@ -62,27 +63,27 @@ class BestWeights:
         return self.weights
 
     @one_at_a_time()
-    def compare(self, at: Position, batch: Batch, steps: int = 0) -> tuple[float, Best]:
+    def compare(self, at: Position, batch: Batch, steps: int = 0, stop: Stop | None = None) -> tuple[float, Best]:
         """Measure the miners' weights on the validation `batch`; return their loss, and the state for `keep`.
 
         `steps`: those of the optimizer so far, if they are more than the rounds.
-        Raises SetupError if the loss is not finite, because training has then diverged.
+        Raises Stopped soon after `stop` is set, and SetupError if the loss is not finite: training has then diverged.
         """
         evaluation = self._evaluation
         precision = evaluation.precision_of_losses(batch)  # losses in two precisions cannot be compared either
         digest = blob_digest(batch.tobytes(), b"" if precision == "fp32" else precision.encode())
-        parts = evaluation.parts_of(self._versions.on_device(), batch)
+        parts = evaluation.parts_of(self._versions.on_device(), batch, stop)
         loss = sum(parts)
         if not math.isfinite(loss):
             raise diverged(f"the loss is {loss}")
         now = Best(round=at.round, tokens=at.after, loss=loss, windows=digest, parts=parts)
         if self._average and max(at.round, steps) >= _AVERAGED_FROM:
-            parts = evaluation.parts_of(self._average, batch)
+            parts = evaluation.parts_of(self._average, batch, stop)
             now = replace(now, loss=sum(parts), parts=parts, averaged=True) if sum(parts) < loss else now
 
         best = self.state
         if best and (best.windows != digest or not best.parts):  # the run goes on with other settings or a new version
-            parts = evaluation.parts_of(evaluation.scratch.copy_(self.weights), batch)
+            parts = evaluation.parts_of(evaluation.scratch.copy_(self.weights), batch, stop)
             best = replace(best, loss=sum(parts), parts=parts, windows=digest)
         if best is None or now.loss < best.loss:
             return loss, now

@@ -18,8 +18,10 @@ from torch import Tensor
 from fedgpt2.batch import Batch, BatchLike
 from fedgpt2.config import Gradient
 from fedgpt2.errors import SetupError, printable
+from fedgpt2.event_loop import Stop, Stopped
 from fedgpt2.model.factors import Factors, token_factors
 from fedgpt2.model.hardware import native_precision
+from fedgpt2.model.head import Check
 from fedgpt2.model.loss import mean_loss, part_losses, without_overflow
 from fedgpt2.model.network import Network, build_network
 from fedgpt2.model.precision import measure_precision
@@ -50,7 +52,7 @@ class Evaluation:
 
     def __init__(self, versions: WeightVersions, shape: ModelShape, loss_precision: str = "fp32") -> None:
         self.loss_precision = loss_precision
-        self._measuring = threading.Lock()  # a loss that was given up at a stop goes on in its thread
+        self._measuring = threading.Lock()  # the loss gate of an abandoned round goes on in its thread
         self.precision: str | None = None  # of `gradient`, bf16 or fp32; None until its first call chooses the faster
         self._has_warned = False
         self._versions = versions
@@ -63,32 +65,33 @@ class Evaluation:
         self._model.scores(torch.float32)
 
     @one_at_a_time()
-    def loss(self, windows: BatchLike) -> float:
+    def loss(self, windows: BatchLike, stop: Stop | None = None) -> float:
         """Compute the loss of the broadcast weights on `windows`, in nats per token.
 
-        Raises SetupError if the loss is not finite, because training has then diverged.
+        Raises Stopped soon after `stop` is set, and SetupError if the loss is not finite: training has then diverged.
         """
-        loss = self.loss_of(self._versions.on_device(), windows)
+        loss = self.loss_of(self._versions.on_device(), windows, stop)
         if not math.isfinite(loss):
             raise diverged(f"the loss is {loss}")
         return loss
 
     @one_at_a_time()
-    def loss_of(self, weights: FlatState, windows: BatchLike) -> float:
+    def loss_of(self, weights: FlatState, windows: BatchLike, stop: Stop | None = None) -> float:
         """Compute the loss of `weights`, which must be on the optimizer's device. It may be NaN or infinite."""
         batch = Batch.of(windows)
         with self._measuring:
             model = self.network(weights)
-            measure = partial(mean_loss, model, batch, micro_batch=_micro_batch(batch))
+            measure = partial(mean_loss, model, batch, micro_batch=_micro_batch(batch), check=_check_of(stop))
             precision = "fp32" if model is self._on_host else self.loss_precision
             return without_overflow(measure, measure_precision(model, batch, precision).precision)
 
     @one_at_a_time()
-    def parts_of(self, weights: FlatState, batch: Batch) -> tuple[float, ...]:
+    def parts_of(self, weights: FlatState, batch: Batch, stop: Stop | None = None) -> tuple[float, ...]:
         """Compute the terms of `loss_of` for the parts of `part_sizes`."""
         with self._measuring:
             model = self.network(weights)
-            measure = partial(part_losses, model, batch, part_sizes(batch), micro_batch=_micro_batch(batch))
+            sizes = part_sizes(batch)
+            measure = partial(part_losses, model, batch, sizes, micro_batch=_micro_batch(batch), check=_check_of(stop))
             return tuple(without_overflow(measure, measure_precision(model, batch, self.loss_precision).precision))
 
     def precision_of_losses(self, batch: Batch) -> str:
@@ -129,14 +132,15 @@ class Evaluation:
     def gradient_of(self, weights: FlatState, windows: BatchLike) -> Tensor:
         """Like `gradient`, but the result may hold NaN or Inf."""
         self.precision = self.precision or native_precision(weights.device)
-        model = self.network(weights)
         batch = Batch.of(windows)
-        finding = measure_precision(model, batch, self.precision)
-        if finding.notice() and not self._has_warned:
-            self._has_warned = True
-            _LOGGER.warning("in checks, %s", finding.notice())
-        exact = Exact(_gradient_windows(model, batch.seq_len), finding.precision)
-        exact(model, windows, out=self.scratch, stop=threading.Event())
+        with self._measuring:
+            model = self.network(weights)
+            finding = measure_precision(model, batch, self.precision)
+            if finding.notice() and not self._has_warned:
+                self._has_warned = True
+                _LOGGER.warning("in checks, %s", finding.notice())
+            exact = Exact(_gradient_windows(model, batch.seq_len), finding.precision)
+            exact(model, windows, out=self.scratch, stop=threading.Event())
         return self.scratch.flat
 
     def factors(
@@ -152,6 +156,16 @@ class Evaluation:
             return self._model if self._model.weights is weights else self._model.bind(weights)
         self._on_host = self._on_host or build_network(self._model.shape, weights)
         return self._on_host.bind(weights)
+
+
+def _check_of(stop: Stop | None) -> Check | None:
+    """Return a function that raises Stopped once `stop` is set; the network calls it after each layer."""
+
+    def check() -> None:
+        if stop and stop.is_set():
+            raise Stopped
+
+    return check if stop else None
 
 
 def _micro_batch(batch: Batch) -> int:
