@@ -1,24 +1,35 @@
 """A gradient on a device: its values, its padded head, its synchronisations, and its micro-batch if memory is short."""
 
 import gc
+import tempfile
 import threading
+from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
+import torch.nn.functional as F
+from transformers.utils.logging import disable_progress_bar
 
+from fedgpt2.batch import Batch
+from fedgpt2.config import Model
+from fedgpt2.errors import Refused
+from fedgpt2.miner.work import Trainer
 from fedgpt2.model.gpt2 import GPT2, causal_attention, initialise
 from fedgpt2.model.hardware import native_precision, prepare
 from fedgpt2.model.head import softmax_gradient
-from fedgpt2.model.network import Kernels
+from fedgpt2.model.network import Kernels, build_network, random_weights
+from fedgpt2.model.pretrained.folder import sized
 from fedgpt2.training.gradient.background import Request
-from fedgpt2.training.gradient.compiler import Trial
+from fedgpt2.training.gradient.compiler import Compiler, Trial
 from fedgpt2.training.gradient.plugin import Plugin
+from fedgpt2.training.gradient.sketch import Sketcher
 from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.training.gradient.trial_process import judge
 from fedgpt2.types import ModelShape
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated
+from tests.model.families.models import save_model
 
 SHAPE = ModelShape(n_layer=1, n_head=2, n_embd=16, block_size=16)
 WINDOWS = np.random.default_rng(0).integers(0, SHAPE.vocab_size, (8, 17))
@@ -91,6 +102,68 @@ def test_a_micro_batch_that_does_not_fit_is_halved_for_good(device):
     second_device.state.memory = 50_000_000
     with pytest.raises(RuntimeError, match="out of memory"):
         gradient(exact, device)
+
+
+@pytest.mark.slow
+@isolated
+def test_a_miner_out_of_memory_gives_back_what_it_does_not_use():
+    second_device.install(numbers=False)
+    state = second_device.state
+    gradient(Exact(8, "fp32"), "cuda:1")
+    state.memory = state.peak - 1
+    gc.collect()
+    torch.cuda.empty_cache()
+    gradient(Exact(4, "fp32"), "cuda:1")
+    needed = state.reserved
+
+    gradient(Exact(8, "fp32"), "cuda:1")
+    assert state.reserved == needed
+
+    def fill_the_card():
+        tensors = []
+        while True:
+            tensors.append(torch.empty(state.memory // 40, device="cuda:1"))
+
+    with pytest.raises(Refused), Trainer(torch.device("cuda:1"), Exact(8, "fp32")).using_device():
+        fill_the_card()
+    assert state.reserved < state.memory / 10
+
+
+@pytest.mark.slow
+@isolated
+def test_growing_orders_leave_a_trial_for_the_full_micro_batch():
+    second_device.install(numbers=False)
+    compiled = []
+    kernels = Kernels(lambda block, x: (compiled.append(len(x)), block(x))[1], softmax_gradient)
+    Compiler.compare = lambda *_arguments: (kernels, "it passes")
+    exact = Exact(8, "bf16", Compiler(always=False))
+    model = GPT2(SHAPE, initialise(SHAPE, 0).to("cuda:1"))
+    for size in (1, 2, 4, 8):  # the parts of a work log
+        parts = Batch(WINDOWS).split(list(range(size, 8, size)))
+        exact.sketched(model, parts, Sketcher("0" * 64, 1), out=model.weights.empty_like(), stop=threading.Event())
+    assert set(compiled) == {1, 2, 4, 8}
+
+
+@pytest.mark.slow
+@isolated
+def test_only_flash_attention_gets_grouped_heads():
+    disable_progress_bar()
+    with tempfile.TemporaryDirectory() as folder:
+        shape = sized(Model(init=str(save_model(Path(folder), "llama")))).shape
+    second_device.install(capabilities=((8, 6), (7, 5)))
+    attend = F.scaled_dot_product_attention
+    grouped = set()
+
+    def noting(query, key, *more, **options):
+        grouped.add(key.shape[1] < query.shape[1])
+        return attend(query, key, *more, **options)
+
+    F.scaled_dot_product_attention = noting
+    for device, precision in (("cuda:0", "bf16"), ("cuda:0", "fp32"), ("cuda:1", "fp16")):
+        grouped.clear()
+        model = build_network(shape, random_weights(shape, 0).to(device))
+        Exact(2, precision)(model, WINDOWS[:2] % 200, out=model.weights.empty_like(), stop=threading.Event())
+        assert grouped == {precision == "bf16"}
 
 
 @isolated

@@ -11,7 +11,7 @@ from fedgpt2.errors import DeviceError, Reason, Refused, SetupError
 from fedgpt2.miner.feedback import FeedbackState
 from fedgpt2.miner.kept_states import KeptStates
 from fedgpt2.miner.orders import answer_codec
-from fedgpt2.model.hardware import check_alive, first_line, out_of_memory, select
+from fedgpt2.model.hardware import check_alive, first_line, out_of_memory, release_after, select
 from fedgpt2.model.network import Network, build_network
 from fedgpt2.model.state import FlatState
 from fedgpt2.network.link.blobs import Blob
@@ -160,8 +160,10 @@ class Trainer:
             if isinstance(error, torch.OutOfMemoryError):
                 remedy = "give this miner another --device, or move what shares the GPU, such as a validator"
                 detail = f"{self.device} is out of memory: {remedy}"
-            public = PublicDetail.OUT_OF_MEMORY if out_of_memory(error) else None
-            raise Refused(Reason.COMPUTE_FAILED, detail, public=public) from error
+            if not out_of_memory(error):
+                raise Refused(Reason.COMPUTE_FAILED, detail) from error
+            release_after(error, self.device)
+            raise Refused(Reason.COMPUTE_FAILED, detail, public=PublicDetail.OUT_OF_MEMORY) from error
 
     def model_with(self, shape: ModelShape, weights: FlatState) -> Network:
         """Return the model on the device, bound to these weights."""

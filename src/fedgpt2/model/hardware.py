@@ -6,6 +6,7 @@ fast with `route_fp32` as without.
 """
 
 import ctypes
+import gc
 import math
 import os
 import platform
@@ -13,6 +14,7 @@ import re
 import resource
 import sys
 import time
+import traceback
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -359,6 +361,17 @@ def release_memory(device: torch.device) -> None:
         torch.cuda.empty_cache()
     elif device.type == "mps":
         torch.mps.empty_cache()
+
+
+def release_after(error: BaseException, device: torch.device) -> None:
+    """Give back what a computation had allocated before it ran out of memory with `error`. Blocking.
+
+    torch's cache would otherwise keep a shared GPU full. CUDA's libraries allocate outside that cache, without a retry,
+    so another process could fail at its next new thread or kernel.
+    """
+    traceback.clear_frames(error.__traceback__)  # their variables hold the activations
+    gc.collect()
+    release_memory(device)
 
 
 @cache

@@ -60,10 +60,9 @@ class Kernels:
     @classmethod
     def compiled(cls) -> "Kernels":
         """Return kernels that are compiled at their first call with each shape; that call raises if compiling fails."""
-        return cls(
-            torch.compile(_run_block, fullgraph=True, dynamic=False),
-            torch.compile(softmax_gradient, fullgraph=True, dynamic=False),
-        )
+        # The trials limit the shapes. Each may need several graphs, and torch raises at the ninth by default.
+        compile_ = partial(torch.compile, fullgraph=True, dynamic=False, recompile_limit=64)
+        return cls(compile_(_run_block), compile_(softmax_gradient))
 
 
 def _run_block(block: nn.Module, x: Tensor, **context: object) -> Tensor:

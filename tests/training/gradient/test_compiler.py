@@ -108,6 +108,7 @@ def test_changing_shapes_end_the_trials(trial):
     for length in range(2, 9):
         gradient(exact, WINDOWS[:, :length])
     assert sum(line.startswith("trying") for line in said) == 3
+    assert sum("uncompiled" in line for line in said) == 1
 
 
 def test_auto_tries_only_on_cuda():

@@ -175,12 +175,18 @@ def _routed(block: type[nn.Module]) -> type[nn.Module]:
     return Routed
 
 
+def _has_flash_attention(query: Tensor) -> bool:
+    """Whether FlashAttention can take a query on CUDA: it needs 16 bits, and a GPU since Ampere."""
+    has_16_bits = query.dtype != torch.float32 or torch.is_autocast_enabled("cuda")
+    return has_16_bits and torch.cuda.get_device_capability(query.device)[0] >= 8
+
+
 @cache
 def _register_attention() -> None:
-    """Register transformers' `sdpa` as `FUSED`, with a change for GPUs before Ampere.
+    """Register transformers' `sdpa` as `FUSED`, with keys and values repeated where that saves memory.
 
-    Their fused kernel lacks grouped heads, and the plain one keeps whole attention matrices. So keys and values are
-    repeated for each head there.
+    On CUDA, only FlashAttention and the plain kernel take grouped heads, and the plain one keeps whole attention
+    matrices. With keys and values for each head, the memory-efficient kernel can stand in for FlashAttention.
     """
     from transformers import AttentionInterface, AttentionMaskInterface
     from transformers.integrations.sdpa_attention import repeat_kv, sdpa_attention_forward
@@ -189,7 +195,7 @@ def _register_attention() -> None:
     ungrouped = SimpleNamespace(is_causal=True, num_key_value_groups=1)
 
     def attend(module: Any, query: Tensor, key: Tensor, value: Tensor, *more: Any, **options: Any) -> Any:  # noqa: ANN401
-        if query.device.type == "cuda" and torch.cuda.get_device_capability(query.device)[0] < 8:
+        if query.device.type == "cuda" and not _has_flash_attention(query):
             groups = getattr(module, "num_key_value_groups", 1)
             key = repeat_kv(key, groups)
             value = repeat_kv(value, groups)

@@ -17,7 +17,7 @@ import torch
 from fedgpt2.model.network import Kernels
 from fedgpt2.model.state import FlatState
 from fedgpt2.system.launch.child import PIPE, Child, python_command, with_same_imports
-from fedgpt2.training.gradient.compiler import FAILURES, MOST_TRIALS, Compiler, Compute, Trial, failure_in_words
+from fedgpt2.training.gradient.compiler import FAILURES, Compiler, Compute, Trial, failure_in_words
 
 __all__ = ["BackgroundCompiler", "Request", "Verdict"]
 
@@ -82,7 +82,7 @@ class BackgroundCompiler(Compiler):
         if self._running and (verdict := self._running.verdict()):
             ended, self._running = self._running.trial, None
             self.decide(ended, *_loaded(verdict), say)
-        if self._running is None and trial not in self.chosen and len(self.chosen) < MOST_TRIALS:
+        if self._running is None and self.admits(trial, say):
             say("trying torch.compile in the background (--gradient.compile off skips it)")
             try:
                 self._running = _Running(Request(trial, str(gradient.device), torch.get_num_threads(), self.always))

@@ -8,7 +8,7 @@ import math
 import subprocess
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 
@@ -25,6 +25,8 @@ _TOLERANCE = {"bf16": 1e-1, "fp16": 1e-1, "fp32": 1e-3}  # for `difference`, and
 _GAIN = 1.05  # least ratio of speeds; a smaller one may be noise
 _TIMINGS = 3  # of each kind, so that one pause of the machine does not decide
 MOST_TRIALS = 3  # per process, so that a validator cannot keep a miner compiling by changing the shapes
+# A run's orders grow, and with them its passes, from 128 to 8,192 tokens. It spends most of its time at the last size.
+_MOST_WITH_GROWTH = 7
 # torch's compiler raises RuntimeError; the next ones come from a missing or broken Triton or C compiler
 FAILURES = (RuntimeError, MemoryError, ImportError, OSError, subprocess.SubprocessError, ScaleOverflowError)
 
@@ -50,6 +52,7 @@ class Compiler:
         """`always`: use compiled kernels even if they are not faster."""
         self.always = always
         self.chosen: dict[Trial, Kernels | None] = {}
+        self._has_declined = False
 
     @classmethod
     def build(cls, setting: str, device: torch.device) -> "Compiler | None":
@@ -66,7 +69,7 @@ class Compiler:
 
         `compute` writes to `gradient`. Raises what it raises without compiled kernels, and Refused if it is cancelled.
         """
-        if trial not in self.chosen and len(self.chosen) < MOST_TRIALS:
+        if self.admits(trial, say):
             loss = compute(None)
             say("trying torch.compile; this may take a minute (--gradient.compile off skips it)")
             try:
@@ -75,6 +78,23 @@ class Compiler:
                 kernels, finding = None, failure_in_words(error)
             self.decide(trial, kernels, finding, say)
         return self.chosen.get(trial)
+
+    def admits(self, trial: Trial, say: Callable[[str], None]) -> bool:
+        """Whether a trial is new and may begin. The first one that the limit rules out is said.
+
+        Beyond `MOST_TRIALS`, it must have a larger micro-batch than the earlier ones, and be like them otherwise.
+        """
+        if trial in self.chosen:
+            return False
+        sizes = [each.windows for each in self.chosen if replace(each, windows=trial.windows) == trial]
+        has_grown = bool(sizes) and trial.windows > max(sizes)
+        if len(self.chosen) < (_MOST_WITH_GROWTH if has_grown else MOST_TRIALS):
+            return True
+        if not self._has_declined:
+            self._has_declined = True
+            size = f"{trial.windows} sequences of {trial.length} tokens"
+            say(f"torch.compile has had {len(self.chosen)} trials; other shapes, such as {size}, stay uncompiled")
+        return False
 
     def decide(self, trial: Trial, kernels: Kernels | None, finding: str, say: Callable[[str], None]) -> None:
         """Remember the result of a trial, and say it."""

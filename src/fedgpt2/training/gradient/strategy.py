@@ -17,7 +17,7 @@ from fedgpt2.batch import Batch, BatchLike
 from fedgpt2.config import Gradient
 from fedgpt2.errors import Reason, Refused, UsageError
 from fedgpt2.model.device_batch import DeviceBatch
-from fedgpt2.model.hardware import first_line, gradient_precision, out_of_memory
+from fedgpt2.model.hardware import first_line, gradient_precision, out_of_memory, release_after
 from fedgpt2.model.head import Check, new_sum
 from fedgpt2.model.loss import add_gradient, arithmetic
 from fedgpt2.model.network import Kernels, Network
@@ -211,7 +211,7 @@ class Exact:
             except ScaleOverflowError:
                 self._lower_scale(model.shape)
             except (MemoryError, RuntimeError) as error:
-                if out_of_memory(error) and self._use_less_memory(model, length, size):
+                if out_of_memory(error) and self._use_less_memory(error, model, length, size):
                     continue
                 if self.compiler is None or kernels is None or recomputing:
                     raise
@@ -246,8 +246,9 @@ class Exact:
             self._said.add(line)
             self.say(line)
 
-    def _use_less_memory(self, model: Network, length: int, size: int) -> bool:
+    def _use_less_memory(self, error: Exception, model: Network, length: int, size: int) -> bool:
         """Adapt after `size` windows of `length` tokens did not fit; returns False if nothing is left to try."""
+        release_after(error, model.device)
         key = model.shape, length
         if key in self._recomputed:
             return False
