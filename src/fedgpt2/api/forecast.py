@@ -108,6 +108,9 @@ def forecast(
         return (_fixed_seconds(on_host, speed) + training) / 3600
 
     def hours_of(chosen: Lineup) -> float:
+        if local := _speculating(chosen, given, resolved, speeds):
+            shared = local_estimate(resolved, run, local, is_sharing=True)
+            return (_fixed_seconds(resolved, speeds[0]) + shared.cost) / 3600
         if len(chosen.machines) == 1:  # `train` then works as a plain loop, without the validator's pause
             return hours_alone(speeds[0])
         distrust = _strangers_seconds(run, chosen) if given.ranking.proof == EXACT else 0.0
@@ -128,9 +131,8 @@ def forecast(
         round_seconds=choice.estimate.period,
         audit_share=min(1.0, _audit_load(run, choice)) if given.ranking.proof == EXACT else 0.0,
     )
-    are_local = 1 < min(len(speeds), given.data.max_slots) <= given.local
-    if are_local and given.round.streaming != "on" and may_share_memory(resolved) and not is_cpu:
-        return _with_speculation(found, resolved, run, speeds[: given.data.max_slots])
+    if local := _speculating(choice, given, resolved, speeds):
+        return _with_speculation(found, resolved, run, local)
     return found
 
 
@@ -147,17 +149,21 @@ def _checked_speeds(given: ForecastSettings) -> list[float]:
     return speeds
 
 
+def _speculating(chosen: Lineup, given: ForecastSettings, config: ValidatorConfig, speeds: list[float]) -> list[float]:
+    """Return the speeds of the machines that get orders, if these are all local and speculate; otherwise none."""
+    places = sorted(int(hotkey) for hotkey in chosen.machines)
+    are_local = len(places) > 1 and places[-1] <= given.local
+    is_possible = given.round.streaming != "on" and may_share_memory(config) and not _is_cpu(speeds[0], config)
+    return [speeds[place - 1] for place in places] if are_local and is_possible else []
+
+
 def _with_speculation(found: Forecast, config: ValidatorConfig, run: Run, speeds: list[float]) -> Forecast:
-    """Give a forecast the times of miners on the GPUs of the validator's machine."""
+    """Give a forecast the other figures of miners on the GPUs of the validator's machine."""
     fixed = _fixed_seconds(config, speeds[0])
     shared = local_estimate(config, run, speeds, is_sharing=True)
     unshared = local_estimate(config, run, speeds, is_sharing=False)
-    hours = (fixed + shared.cost) / 3600
     return replace(
         found,
-        hours=hours,
-        hours_with_mirror=hours,
-        hours_with_fast_validator=hours,
         hours_unshared=(fixed + unshared.cost) / 3600,
         group_tokens=round(run.tokens * shared.token_factor),
         round_seconds=shared.period,

@@ -33,6 +33,17 @@ def test_local_miners_take_as_long_as_in_the_projection(gpus, miners):
     assert (found.hours < found.hours_unshared) == (shared < unshared)
 
 
+@pytest.mark.parametrize("streaming", ["planned", "off"])
+@pytest.mark.parametrize("local", [1, 3])
+def test_a_machine_that_gets_no_orders_changes_nothing(local, streaming):
+    usual = {"local": local, "down": ["0.1"], "up": ["0.1"], "round": {"streaming": streaming}}
+    alone = fedgpt2.forecast(speeds=["135000"] * local, **usual)
+    beside = fedgpt2.forecast(speeds=["135000"] * (local + 1), **usual)
+    assert beside.left_out.keys() == {local + 1}
+    for name in ("hours", "hours_unshared", "group_tokens", "way", "round_seconds"):
+        assert getattr(beside, name) == getattr(alone, name)
+
+
 def test_more_local_miners_than_speeds_are_refused():
     with pytest.raises(UsageError, match="--local 3"):
         fedgpt2.forecast(speeds=["1", "1"], local=3)
