@@ -201,6 +201,8 @@ async def test_under_null_consensus_idle_hotkeys_earn_neither_in_a_run_nor_after
     await validator.run(3, 1080)
     await validator.finish()
     assert validator.paid() == validator.deserved()
+    await validator.pay.finish(Stop(), is_over=True)
+    assert "no new TAO" in validator.said[-1]
 
 
 @pytest.mark.slow
@@ -393,12 +395,24 @@ async def test_polls_that_are_too_rare_for_the_epochs_are_named(validator, subne
     assert validator.says("set --chain.poll_seconds 1080") == 1
 
 
-async def test_ctrl_c_leaves_at_once_and_says_what_is_left(validator):
+@pytest.mark.parametrize(("max_weight", "fewest", "times"), [(0.5, 4, 1), (0.5, 1, 0), (1.0, 4, 0)])
+async def test_rules_that_would_pay_idle_hotkeys_are_named(validator, chain, max_weight, fewest, times):
+    chain.max_weight = max_weight
+    chain.fewest_weights = fewest
+    await validator.poll()
+    await validator.poll()
+    assert validator.says("have earned nothing") == times
+
+
+@pytest.mark.parametrize("consensus", ["Yuma", "Null"])
+async def test_ctrl_c_leaves_at_once_and_says_what_is_left(validator, chain, consensus):
+    chain.consensus = consensus
     await validator.run(1, POLL)
     stop = Stop()
     stop.set()
     await validator.pay.finish(stop, is_over=True)
     assert "the same command pays the unpaid credit" in validator.said[-1]
+    assert ("never expire" in validator.said[-1]) == (consensus == "Null")
 
 
 async def test_a_payout_that_release_ed2887e_has_committed_is_paid_once(validator, chain):

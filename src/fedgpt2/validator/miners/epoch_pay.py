@@ -31,7 +31,7 @@ from fedgpt2.validator.run.summary import RankingState, read_rounds
 __all__ = ["EpochPay", "open_epoch_pay", "pay_stored_run", "stored_payout"]
 
 _KEY = "payout"  # in the ledger's values of the run
-_ALL_PAID = "all credit is paid, and the weights are cleared"
+_BURNED = "under Null consensus they never expire, so the subnet gets no new TAO until somebody sets new weights"
 _NEVER = 1 << 53  # a period after all others
 _BLOCK_SECONDS = 12.0
 _LEAST_POLLS = 4  # in an epoch, so that its second half has a poll and a retry
@@ -60,6 +60,7 @@ class EpochPay:
         self._observer = observer
         self._payout = stored
         self._is_over = False
+        self._is_null = False  # whether the subnet had Null consensus at the last poll
         self._forfeiting: set[Hotkey] = set()  # unregistered miners whose loss has been reported
         self._advise = cache(self._say)
         ranking.period = stored.period
@@ -115,9 +116,9 @@ class EpochPay:
             with suppress(Stopped):
                 await until_stopped(stop, self._settle())
                 return
-        self._observer.announce(
-            f"{self._subnet}: the same command pays the unpaid credit; until then, the chain repeats the last payout"
-        )
+        endless = " without end, since weights never expire under Null consensus" if self._is_null else ""
+        repeating = f"until then, the chain repeats the last payout{endless}"
+        self._observer.announce(f"{self._subnet}: the same command pays the unpaid credit; {repeating}")
 
     async def _settle(self) -> None:
         """Poll the chain until `is_settled`, which takes some epochs."""
@@ -126,6 +127,7 @@ class EpochPay:
         async def step() -> bool:
             standing = await self._subnet.standing(self._signer.hotkey)
             if standing.held and self.is_settled(standing.held):
+                announce(f"{self._subnet}: {self.settled_words(standing.held)}")
                 return True
             announce(
                 f"{self._subnet}: the run has ended; staying for some epochs, until its last two periods are paid and "
@@ -135,15 +137,19 @@ class EpochPay:
             return False
 
         await repeat(self._subnet, step, self._observer.notice)
-        announce(f"{self._subnet}: {self._settled_words()}")
 
-    def _settled_words(self) -> str:
+    def settled_words(self, held: ChainWeights) -> str:
+        """Say what the run leaves on the chain, once it `is_settled`."""
+        cleared = "the weights are cleared"
+        if held.is_null and held.owner in held.weights:
+            cleared += f"; {_BURNED}"
         if tokens := self._at_stake():
-            return f"the weights are cleared; open checks hold back {tokens:,} tokens, which one more round would free"
-        return _ALL_PAID
+            return f"{cleared}; open checks hold back {tokens:,} tokens, which one more round would free"
+        return f"all credit is paid, and {cleared}"
 
     async def _observe(self, held: ChainWeights) -> None:
         """Take note of the epoch, and report weights that have arrived or are lost."""
+        self._is_null = held.is_null
         before, seen = self._payout, self._payout.seen(held)
         is_dropped = seen.is_dropped(held)
         await self._store(Payout(seen.period, arrears=seen.arrears) if is_dropped else seen)
@@ -207,6 +213,9 @@ class EpochPay:
             self._advise(f"no owner's hotkey is registered, so an epoch in which nothing is due {empty_epoch}")
         if held.limit < 1:
             self._advise(f"it has a max_weights_limit, so an epoch in which nothing is due {empty_epoch}")
+        if held.limit < 1 and held.fewest > 1:
+            rules = f"it demands {held.fewest} weights and limits each to {held.limit:.0%}"
+            self._advise(f"{rules}, so hotkeys that have earned nothing get large shares while few miners are due")
 
     def _report_forfeits(self, held: ChainWeights) -> None:
         """Say once of each miner that is not registered how much credit the chain cannot pay it."""
@@ -265,7 +274,7 @@ async def pay_stored_run(config: ValidatorConfig, subnet: Subnet, signer: Signer
         async def step() -> None:
             standing = await subnet.standing(signer.hotkey)
             if standing.held and pay.is_settled(standing.held):
-                say_once(f"{subnet}: {_ALL_PAID}")
+                say_once(f"{subnet}: {pay.settled_words(standing.held)}")
             else:
                 await pay.update(standing, has_rounds=False)
 
