@@ -68,7 +68,7 @@ def test_pools_do_not_share_a_window(corpus: Corpus):
 
 def test_held_out_windows_are_those_of_the_picks(corpus: Corpus):
     picks = corpus.score_picks(KEY, 5, ADMITTED, 4)
-    windows = corpus.score_tokens(picks)
+    windows = corpus.score_batch(picks).tokens
     for pick, window in zip(picks, windows, strict=True):
         page = corpus.tokens(Pool.SCORE, pick.page)
         assert np.array_equal(page_windows(page, 128)[pick.window], window)

@@ -114,7 +114,7 @@ def test_held_out_pages_wait_for_nobody(serve, tmp_path: Path):
     corpus.prefetch_held_out()
     assert corpus.prefetcher.wait(TIMEOUT)
     requests = len(hub.requests)
-    assert corpus.score_tokens(corpus.score_picks(KEY, 3, [], 4)).shape == (4, 17)
+    assert corpus.score_batch(corpus.score_picks(KEY, 3, [], 4)).tokens.shape == (4, 17)
     assert len(hub.requests) == requests
 
 

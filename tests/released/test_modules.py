@@ -83,6 +83,7 @@ SINCE_SEVENTH = {
 }
 SINCE_EIGHTH = {}
 REPLACED = {"8fc1136": SINCE_FIFTH, "4d680da": SINCE_SIXTH, "ed2887e": SINCE_SEVENTH, "7f18a07": SINCE_EIGHTH}
+UNUSED = {"ADAPTIVE", "SYBILS", "has_address", "write_template", "write_weights"}  # internals that nothing called
 
 each_release = pytest.mark.parametrize("release", MODULES)
 
@@ -109,6 +110,8 @@ def differences(release):
 @each_release
 def test_only_the_internals_of_replaced_mechanisms_differ(release):
     replaced = {f"fedgpt2.{path}:{name}" for path, names in REPLACED[release].items() for name in names.split()}
+    for path, calls in MODULES[release].items():
+        replaced |= {f"{path}:{name}" for name in UNUSED & {call.partition("(")[0] for call in calls}}
     assert set(differences(release)) == replaced
 
 

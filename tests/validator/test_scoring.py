@@ -65,7 +65,7 @@ async def test_windows_come_from_the_score_pool_those_of_the_gate_first(running,
             ctx.corpus, RoundSeed(ctx.directory.key, 1, digests), 2, ctx.training.evaluation.loss
         ).windows
         assert [Pick(*pair) for pair in record.evidence.picks] == list(picks)
-        assert np.array_equal(gate.tokens, ctx.corpus.score_tokens(picks[:2]))
+        assert np.array_equal(gate.tokens, ctx.corpus.score_batch(picks[:2]).tokens)
 
 
 async def test_changes_by_local_steps_are_measured_but_not_audited(running, config):

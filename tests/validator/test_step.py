@@ -148,7 +148,7 @@ async def test_what_the_gate_measures_is_what_the_step_leads_to(running, config)
         row = await run_row(run, 1, 0)
         digests = [miner["digest"] for miner in row["miners"]]
         picks = run.corpus.score_picks(run.directory.key, 1, digests, config.run.score_windows)
-        windows = run.corpus.score_tokens(picks)
+        windows = run.corpus.score_batch(picks).tokens
         assert (
             run.training.evaluation.loss(windows) == row["gate"]["after"] != row["gate"]["before"] == row["train_loss"]
         )

@@ -344,10 +344,6 @@ class Corpus:
         """Read the held-out windows that `score_picks` drew."""
         return self._picked(Pool.SCORE, picks)
 
-    def score_tokens(self, picks: Iterable[Pick]) -> Tokens:
-        """Return the tokens of `score_batch`, [n, seq_len + 1]."""
-        return self._ids(self.score_batch(picks))
-
     def report(self, key: bytes, n: int) -> Tokens:
         """Return the tokens of `report_batch`, [at most n, seq_len + 1]."""
         return self._ids(self.report_batch(key, n))

@@ -149,11 +149,6 @@ class FlatState:
         moved = self.flat.to(device)
         return self if moved is self.flat else FlatState(self.schema, moved)
 
-    def lies_in(self, flat: Tensor) -> bool:
-        """Whether `flat` is the very memory of this state, in the host's memory; False on every other device."""
-        on_host = self.flat.device.type == flat.device.type == "cpu"
-        return on_host and self.flat.data_ptr() == flat.data_ptr()
-
     def clone(self) -> "FlatState":
         """Return a copy on the same device."""
         return FlatState(self.schema, self.flat.clone())

@@ -5,7 +5,7 @@ import torch
 
 from fedgpt2.errors import PeerError, Reason, SetupError, UsageError
 from fedgpt2.tools.simulate.attacks.base import Submission, submissions
-from fedgpt2.tools.simulate.attacks.registry import ADAPTIVE, ALONE, ATTACKS, NAMES, SYBILS, build_attack
+from fedgpt2.tools.simulate.attacks.registry import ALONE, ATTACKS, NAMES, build_attack
 from fedgpt2.validator.aggregation.registry import RULES
 from tests.tools.simulate.stage import D, Stage, cosine, judged, moved, play, rows
 
@@ -26,9 +26,11 @@ REFUSED = {
 
 
 def test_every_attack_has_a_line_and_a_source():
-    assert set(ADAPTIVE) == {"opt_ipm", "opt_alie", "min_max", "time_coupled", "score_aware"}
-    assert {name for name in NAMES if name.startswith("sybils")} == SYBILS
-    assert not SYBILS & set(ALONE)
+    adaptive = {name for name in NAMES if ATTACKS[name].adaptive}
+    sybils = {name for name in NAMES if ATTACKS[name].sybil}
+    assert adaptive == {"opt_ipm", "opt_alie", "min_max", "time_coupled", "score_aware"}
+    assert {name for name in NAMES if name.startswith("sybils")} == sybils
+    assert not sybils & set(ALONE)
     assert all("\n" not in ATTACKS[name].about and ATTACKS[name].source for name in NAMES)
 
 

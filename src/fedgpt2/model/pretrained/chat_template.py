@@ -22,7 +22,6 @@ __all__ = [
     "read_sources",
     "read_template",
     "write_sources",
-    "write_template",
 ]
 
 TEMPLATE_FILE = "chat_template.jinja"
@@ -90,11 +89,6 @@ def joined(sources: Mapping[str, str]) -> str:
 def _is_text(source: str) -> bool:
     """Whether it can be written as UTF-8; JSON may state lone surrogates."""
     return source.encode(errors="replace").decode() == source
-
-
-def write_template(folder: Path, template: ChatTemplate | None) -> None:
-    """Write a model's template, or remove that of an earlier export. Raises DiskFullError or RunDirectoryError."""
-    write_sources(folder, {"default": template.source} if template else {})
 
 
 def write_sources(folder: Path, sources: Mapping[str, str]) -> None:

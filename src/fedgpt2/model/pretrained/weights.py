@@ -18,7 +18,7 @@ from fedgpt2.model.state import FlatState
 from fedgpt2.model.stored import StoredTensors
 from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.system.storage.files import replace_durably
-from fedgpt2.types import ModelShape, Schema
+from fedgpt2.types import ModelShape
 
 __all__ = [
     "DTYPES",
@@ -29,7 +29,6 @@ __all__ = [
     "read_weights",
     "weight_files",
     "write_tensors",
-    "write_weights",
 ]
 
 DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16}  # of an export
@@ -100,24 +99,8 @@ def read_weights(folder: Path, config: Mapping[str, Any], stored: ModelShape, sh
     return state
 
 
-def write_weights(
-    folder: Path,
-    schema: Schema,
-    tensors: Iterable[torch.Tensor],
-    dtype: str,
-    published: Mapping[str, str] | None = None,
-) -> None:
-    """Write model.safetensors in one of `DTYPES`. Raises DiskFullError or RunDirectoryError.
-
-    `tensors`: the values of `schema` in its order. A tied output head is left out, as in the published checkpoints.
-    `published`: the names in the file, where they differ.
-    """
-    entries = {(published or {}).get(name, name): (_CODES[dtype], size) for name, size in schema.items()}
-    _write(folder, entries, tensors, DTYPES[dtype])
-
-
 def write_tensors(folder: Path, tensors: Mapping[str, LazyTensor], dtype: str) -> None:
-    """Write model.safetensors with these names, as `write_weights` does."""
+    """Write model.safetensors in one of `DTYPES`. Raises DiskFullError or RunDirectoryError."""
     codes = {name: tensor.fixed_type or _CODES[dtype] for name, tensor in tensors.items()}
     names = sorted(tensors, key=lambda name: (-_item_bytes(codes[name]), name))  # so that each is aligned
     entries = {name: (codes[name], tensors[name].shape) for name in names}

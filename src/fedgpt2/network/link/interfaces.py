@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import psutil
 
-__all__ = ["Interface", "has_address", "interfaces", "is_nearby", "is_private"]
+__all__ = ["Interface", "interfaces", "is_nearby", "is_private"]
 
 # Only the default route leads there: nobody has this address (RFC 7526), while labs do use those for documentation.
 _FAR_AWAY = ("192.88.99.1", 1)
@@ -45,11 +45,6 @@ def interfaces() -> list[Interface]:
         return not is_inner or str(each.address.ip) == default
 
     return sorted(filter(leads_out, found), key=rank)
-
-
-def has_address(host: str) -> bool:
-    """Whether `host` is the IPv4 address of one of the `interfaces`."""
-    return any(str(each.address.ip) == host for each in interfaces())
 
 
 def is_private(host: str) -> bool:

@@ -64,7 +64,7 @@ class ReverseListener:
     def __init__(self, receiver: Hotkey, miners: Iterable[Hotkey], *, proxies: bool) -> None:
         """`receiver`: the validator's hotkey; `miners`: hotkeys that may connect; `proxies`: as in `Authenticator`."""
         self.welcome: Callable[[Guest], Awaitable[None]] | None = None  # raises Refused unless the guest is invited
-        self.refused: Callable[[str, Refused], None] = lambda _address, _error: None  # gets the callers that were
+        self.refused: Callable[[str, Refused], None] = lambda _address, _error: None  # gets each refused caller
         self.port = 0  # until it has started
         self._left: Callable[[Hotkey], None] | None = None
         self._named = allowed = frozenset(miners)

@@ -30,7 +30,7 @@ from fedgpt2.tools.simulate.attacks.multi_round import ScoreAware, TimeCoupled
 from fedgpt2.tools.simulate.attacks.noise import near_copies
 from fedgpt2.tools.simulate.attacks.replays import replays
 
-__all__ = ["ADAPTIVE", "ALONE", "ATTACKS", "FLAG", "NAMES", "SYBILS", "Entry", "build_attack"]
+__all__ = ["ALONE", "ATTACKS", "FLAG", "NAMES", "Entry", "build_attack"]
 
 FLAG = "--attack"
 
@@ -166,9 +166,7 @@ for _name in ("opt_ipm", "alie", "sign_flip", "flip_blocks", "backdoor", "bias",
     _add_stateful(f"{_name}_logged", _logged, f"{_name} with an honest work log", logged=True)
 
 NAMES = ATTACKS.names
-ADAPTIVE = tuple(name for name in NAMES if ATTACKS[name].adaptive)
 ALONE = tuple(name for name in NAMES if ATTACKS[name].alone)
-SYBILS = frozenset(name for name in NAMES if ATTACKS[name].sybil)
 
 
 def build_attack(name: str) -> Attack:
