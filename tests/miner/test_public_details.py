@@ -7,6 +7,7 @@ from functools import partial
 
 import pytest
 
+import fedgpt2
 from fedgpt2.config import DataSource
 from fedgpt2.data.sources import corpus_for
 from fedgpt2.errors import (
@@ -22,6 +23,7 @@ from fedgpt2.network.link import client
 from fedgpt2.protocol.messages import RefusalBody, decode, encode
 from fedgpt2.protocol.public_detail import PublicDetail, public_detail
 from fedgpt2.training.gradient.plugin import Plugin
+from tests.api.test_join import Seen
 
 MARKER = "marker-5e1f"
 PLUGIN = f"""
@@ -156,3 +158,19 @@ async def test_a_plugins_process(rig, received, plugin):
     async with rig(await asyncio.to_thread(Plugin, plugin)) as miner:
         assert "--gradient.plugin" in (await failure_of(miner)).detail
     assert_stays_here(miner, received)
+
+
+@pytest.mark.slow
+def test_the_operator_of_train_sees_why_its_own_miner_fails(tmp_path, own_text, plugin):
+    seen = Seen()
+    fedgpt2.train(
+        data={"source": own_text},
+        model={"preset": "1x1x4x16"},
+        gradient={"strategy": "plugin", "plugin": plugin},
+        run={"dir": tmp_path / "run", "threads": 1},
+        validator={"invite": False},
+        direct="off",
+        rounds=1,
+        observer=seen,
+    )
+    assert seen.said(MARKER)

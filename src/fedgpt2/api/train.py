@@ -195,7 +195,7 @@ def _miners(config: TrainConfig, folder: Path, devices: Sequence[str]) -> list[M
         MinerConfig(
             wallet=Wallet("miners", f"M{i + 1}", str(folder / "wallets")),
             name="host" if count == 1 else f"host {i + 1}",
-            axon=Axon(port),
+            axon=Axon(port, details=True),
             data=part_of(config.data, DataSource),
             gradient=config.gradient,
             run=MinerRun(str(folder / "miners"), threads),
