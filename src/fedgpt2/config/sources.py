@@ -93,7 +93,7 @@ def _flatten(table: Mapping[str, object], prefix: str = "") -> Iterator[tuple[st
     for name, value in table.items():
         if isinstance(value, Mapping):
             yield from _flatten(value, f"{prefix}{name}.")
-        elif dataclasses.is_dataclass(value) and not isinstance(value, type):
+        elif dataclasses.is_dataclass(value) and not isinstance(value, type | os.PathLike):  # a run is a path
             yield from values_of(value, f"{prefix}{name}.").items()
         else:
             yield prefix + name, value
@@ -107,12 +107,15 @@ def _read(flag: Flag, value: object, source: str) -> object:
     for each in values:
         if not _fits(flag, each):
             raise UsageError(f"{source} {each}: not {KINDS[flag.kind]}")
-    return flag.read_list([str(each) for each in values]) if flag.many else flag.read(str(value), source)
+    texts = [os.fsdecode(each) if isinstance(each, os.PathLike) else str(each) for each in values]
+    return flag.read_list(texts) if flag.many else flag.read(texts[0], source)
 
 
 def _fits(flag: Flag, value: object) -> bool:
     if isinstance(value, bool) or flag.kind is bool:
         return type(value) is flag.kind
+    if flag.paths and isinstance(value, os.PathLike):
+        return True
     if flag.many or flag.suffixes:  # the ports in `axons`; "2.5B"
         return isinstance(value, str | Integral)
     kinds = {str: (str, os.PathLike), int: (Integral,), float: (Real,)}[flag.kind]
