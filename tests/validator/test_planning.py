@@ -106,7 +106,9 @@ async def test_tokens_end_a_run_and_a_longer_one_announces_its_learning_rate(run
     low = with_settings(config, tokens=5000, optimizer={"horizon": len(longer)})
     last, lines = await train(running, low, two(0.01, 0.01))
     assert max(record.lr for record in last[len(longer) :]) <= longer[-1].lr
-    assert not any("learning rate" in line for line in lines)
+    (about_rate,) = (line for line in lines if "learning rate" in line)
+    assert about_rate.startswith("--optimizer.horizon")
+    assert f"{last[len(longer)].lr:.2e}" in about_rate
 
 
 async def test_an_order_that_the_text_cannot_fill_gets_a_notice(running, config):

@@ -275,7 +275,9 @@ async def test_settings_with_which_it_does_not_go_on_are_not_written(train, open
     assert (config_path(config) / "config.json").read_bytes() == before
     shutil.move(whole.with_name("aside"), whole / "state.json")
     with opened(changed):
-        assert facts(config)["settings"]["optimizer"]["lr"] == 0.5
+        assert facts(config)["settings"] == json.loads(before)["settings"]
+    await train(changed, 3)
+    assert facts(config)["settings"]["optimizer"]["lr"] == 0.5
 
 
 async def test_an_earlier_key_ends_where_the_run_goes_on(train, opened, config):

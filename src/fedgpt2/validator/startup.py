@@ -35,7 +35,7 @@ from fedgpt2.validator.run.initial_weights import fetch_base, fetch_initial_weig
 from fedgpt2.validator.run.length import steps_notice, with_epochs, with_length, with_steps
 from fedgpt2.validator.run.masks import NamedPeer, decide_masks, requires_masks, with_loss_on_all
 from fedgpt2.validator.run.settings import resolve_for_run
-from fedgpt2.validator.run.validation import needs_former_split, report_batch, with_validation
+from fedgpt2.validator.run.validation import needs_former_split, overlap_notice, report_batch, with_validation
 from fedgpt2.validator.step.training import Training
 
 __all__ = [
@@ -179,6 +179,8 @@ async def prepare_run(
             observer.notice(line)
         if split := split_notice(config.data, corpus.source):
             observer.notice(split)
+        if overlap := await off_loop(overlap_notice, config, corpus):
+            observer.notice(overlap)
         config = replace(config, model=await fetch_base(config, corpus, stop, observer))
         yield PreparedRun(config, corpus, template)
 

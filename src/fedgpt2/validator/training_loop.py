@@ -28,7 +28,8 @@ from fedgpt2.validator.ranking.table import doubts_in
 from fedgpt2.validator.ranking.verified.account import PROBATION
 from fedgpt2.validator.round import judge_round, lead_round, take_step
 from fedgpt2.validator.round_state import Decided, PendingRound, RoundState
-from fedgpt2.validator.run.notices import Watch, rate_notice, stalled_notice
+from fedgpt2.validator.run.changed_settings import effect_notices, unused_notice
+from fedgpt2.validator.run.notices import Watch, stalled_notice
 from fedgpt2.validator.shared_gpu import reserve_for_rounds, suggest_sharing
 from fedgpt2.validator.step.best import has_stalled
 from fedgpt2.validator.step.checkpoint_state import Best
@@ -315,8 +316,11 @@ async def _judge(ctx: RunContext, pending: PendingRound, watch: Watch, observer:
 
 
 def _announce(ctx: RunContext, done: int, cause: EndCause | None, observer: Observer) -> None:
-    """Report the `cause` for which the run trains no further, or else a learning rate that jumps."""
+    """Report the `cause` for which the run trains no further, and what its changed settings do."""
     config, tokens = ctx.config, ctx.workload.tokens
+    former = ctx.directory.former_values(config) if done else {}
+    if cause and (unused := unused_notice(config, former)):
+        observer.notice(unused)
     if cause is EndCause.LENGTH:
         ended = f"{tokens:,} tokens are trained, --tokens is {config.tokens:,}"
         if config.epochs and tokens >= config.epochs * ctx.corpus.training_tokens():
@@ -330,6 +334,8 @@ def _announce(ctx: RunContext, done: int, cause: EndCause | None, observer: Obse
         observer.notice(f"nothing to do: early stopping has ended the run; --run.patience {patience} continues it")
         return
     earlier = ctx.directory.earlier_settings(config) if done else None
-    if earlier and (line := rate_notice(config, earlier, Position(done + 1, tokens, tokens // done))):
-        observer.notice(line)
+    if earlier:
+        at = Position(done + 1, tokens, tokens // done)
+        for line in effect_notices(config, earlier, former, at, is_direct=ctx.directory.direct):
+            observer.notice(line)
     observer.waiting("training" if ctx.training.is_direct else "looking for miners")

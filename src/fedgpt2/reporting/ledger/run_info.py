@@ -96,6 +96,7 @@ class RunInfo(Struct, frozen=True, kw_only=True):
     tokenizer: TokenizerRef | UnsetType = UNSET  # of tokenizer.json; UNSET: the tokeniser is GPT-2's
     evaluation_key: str | UnsetType = UNSET  # hex; published when the run is over
     direct: bool | UnsetType = UNSET  # true if `train` takes direct rounds while it works alone
+    called_from: str | UnsetType = UNSET  # the folder at which relative paths of data start, relative to the run's
 
     @property
     def finished(self) -> bool:

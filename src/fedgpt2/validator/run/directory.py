@@ -13,6 +13,7 @@ import secrets
 import time
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -49,8 +50,16 @@ from fedgpt2.types import Hotkey, WorkId
 from fedgpt2.validator.audit.exact.open_checks import OpenChecks
 from fedgpt2.validator.run.chat_template import store_template
 from fedgpt2.validator.run.check_files import CheckFiles
+from fedgpt2.validator.run.inputs import calling_folder
 from fedgpt2.validator.run.round_lines import append_round, mend_lines
-from fedgpt2.validator.run.settings import earlier_schedule, has_checkpoint, new_run_advice, settings_json
+from fedgpt2.validator.run.settings import (
+    earlier_schedule,
+    former_values,
+    has_checkpoint,
+    new_run_advice,
+    settings_json,
+    with_former_training,
+)
 from fedgpt2.validator.run.tokenizer import store_tokenizer
 from fedgpt2.validator.run.usage import note_untrained, store_extras
 from fedgpt2.validator.step.checkpoint_state import read_state
@@ -87,6 +96,7 @@ class RunDirectory:
         self.locked = True  # whether a file lock keeps other validators out
         self.direct = False  # see `RunInfo.direct`
         self._found = found
+        self._unused: ValidatorConfig | None = None  # the settings of this start, until a round has used them
         self.defaults = found.defaults if found and has_checkpoint(path) else DEFAULTS  # see `RunInfo.defaults`
         self._budget = WriteBudget(time.monotonic())
 
@@ -122,6 +132,7 @@ class RunDirectory:
         if changed:
             self.ledger.drop_plans()
         self.ledger.set_meta({"orders": orders})
+        self._unused = config if number else None
         self.write_info(config)
         mend_lines(self.path / "rounds.jsonl", self.ledger)
         return number
@@ -135,6 +146,7 @@ class RunDirectory:
         self.ledger.set_meta({"attempt": str(self.ledger.attempt())})
         self.ledger.drop_plans()
         self.ledger.settle([WorkId(receipt.work_id) for receipt in self.ledger.waiting_receipts()])
+        self._unused = None
         self.write_info(config)
         mend_lines(self.path / "rounds.jsonl", self.ledger)
 
@@ -142,14 +154,19 @@ class RunDirectory:
         """Return `config` with the optimizer and the end that the run had before this start; None for a new run."""
         return None if self._found is None else earlier_schedule(config, self._found)
 
+    def former_values(self, config: ValidatorConfig) -> dict[str, Any]:
+        """Return the stored value of each training setting that `config` changes, by `Flag.key`."""
+        return {} if self._found is None else former_values(config, self._found, self.path)
+
     def write_info(self, config: ValidatorConfig) -> None:
-        """Write config.json: settings, and digests of evaluation key and manifest, as used from the next round on."""
-        last, found, sha256, digest = (
-            self.ledger.last_round(),
-            self._found,
-            key_digest(self.key),
-            self.manifest.digest(),
-        )
+        """Write config.json: settings, and digests of evaluation key and manifest, as used from the next round on.
+
+        After `resume`, the file keeps the former training settings until `commit`, so they describe the weights.
+        """
+        last = self.ledger.last_round()
+        found = self._found
+        sha256 = key_digest(self.key)
+        digest = self.manifest.digest()
         info = RunInfo(
             run_id=self.run_id,
             identity=msgspec.structs.replace(
@@ -164,12 +181,17 @@ class RunDirectory:
             settings=settings_json(config),
             defaults=self.defaults,
             direct=self.direct or msgspec.UNSET,
+            called_from=calling_folder(config.data, self.path) or msgspec.UNSET,
             model=config.model.shape,
             tokenizer=self.manifest.own_tokenizer or msgspec.UNSET,
             versions=package_versions(),
             earlier_keys=found.keys_before(sha256, last) if found else (),
             earlier_manifests=found.manifests_before(digest, last) if found else (),
         )
+        if found and self._unused:
+            identity = msgspec.structs.replace(info.identity, state_codec=found.identity.state_codec)
+            settings = with_former_training(info.settings, found.settings)
+            info = msgspec.structs.replace(info, identity=identity, settings=settings, direct=found.direct)
         write_info(self.path, info)
 
     def reveal_key(self) -> None:
@@ -253,6 +275,9 @@ class RunDirectory:
         signed: Signed | None = None,
     ) -> list[Receipt]:
         """Commit a round and its receipts to the ledger, and append it to rounds.jsonl. Returns the receipts."""
+        if config := self._unused:
+            self._unused = None
+            self.write_info(config)
         receipts = self.ledger.commit_round(
             record,
             sender=sender,
@@ -377,6 +402,8 @@ def check_same_run(config: ValidatorConfig, manifest: Manifest, *, started: bool
     if difference := begun.difference(asked):
         has_other_data = not begun.difference(msgspec.structs.replace(asked, text=begun.text))
         advice = new_run_advice(config) if has_other_data and has_checkpoint(path) else "choose another --run.dir"
+        if not begun.difference(msgspec.structs.replace(asked, init="")):
+            advice = f"leave out --model.init to go on with it, or {advice}"
         raise RunDirectoryError(f"{path} holds a run {difference}; {advice}")
 
 

@@ -1,6 +1,5 @@
 """The settings in config.json: how they are written, and which of them a resumed run keeps."""
 
-import os
 from collections.abc import Mapping
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -11,21 +10,22 @@ import msgspec
 from fedgpt2.config import Model, Optimizer, Ranking, Run, SimulationConfig, ValidatorConfig, path_of
 from fedgpt2.config.changes import changed_defaults, describe_changes
 from fedgpt2.config.defaults import MUONS, PROFILES, peak_rate, resolve, with_profile
-from fedgpt2.config.flags import flags_of
+from fedgpt2.config.flags import flags_of, values_of
 from fedgpt2.config.model import preset_of
 from fedgpt2.config.training import NO_UPDATES
 from fedgpt2.errors import RunDirectoryError, UsageError
 from fedgpt2.reporting.ledger.run_info import RunInfo, read_info
 from fedgpt2.settings import Auto, part_of, plain
 from fedgpt2.system.storage.files import disk_errors
-from fedgpt2.system.storage.moved import moved_to
 from fedgpt2.terminal import shell_command, shell_flags
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.ranking.registry import describe_rule
+from fedgpt2.validator.run.inputs import DATA_PATHS, located_data, without_origin
 
 __all__ = [
     "change_notices",
     "earlier_schedule",
+    "former_values",
     "has_checkpoint",
     "is_kept",
     "kept_notice",
@@ -34,6 +34,7 @@ __all__ = [
     "resolve_for_run",
     "settings_json",
     "stored_model",
+    "with_former_training",
 ]
 
 # The settings of the training. The others are those of the machine, such as device, wallet, miners and folders.
@@ -48,6 +49,8 @@ _NOT_KEPT = ("data.cache", "data.cache_gb")
 _FEW_MINERS = 3  # config.json describes the ranking of a round with at least so many
 _ANEW_DEFAULTS = 5  # version of the defaults since which a run without a checkpoint keeps no settings
 _END = ("rounds", "tokens", "epochs")
+# Other lines speak of these, or they cannot change.
+_UNREPORTED = (*_END, *DATA_PATHS, "run.full_length", "model.", "lora.", "data.seq_len", "data.loss")
 # if the user gives one of a pair, the kept value of the other might take its effect away
 _PAIRS = (_END, ("optimizer.warmup", "optimizer.warmup_tokens"), ("ranking.rule", "ranking.tokens"))
 _OF_PERIODS = ("ranking.period", "ranking.proof", "ranking.discount", "ranking.no_log_discount")
@@ -84,8 +87,8 @@ def settings_json(config: ValidatorConfig) -> dict[str, Any]:
 def kept_settings(path: Path, found: RunInfo, given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the training settings (`Flag.key` -> value) that the run in `path` keeps, as `given` does not name them.
 
-    `found`: its config.json. The end of a run is kept until it is reached. Raises RunDirectoryError if config.json is
-    damaged.
+    `found`: its config.json. The end of a run is kept until it is reached. The result also undoes a given initial model
+    that the run no longer needs. Raises RunDirectoryError if config.json is damaged.
     """
     if not has_checkpoint(path) and found.defaults >= _ANEW_DEFAULTS:  # it may have failed because of a setting
         return {}
@@ -102,11 +105,38 @@ def kept_settings(path: Path, found: RunInfo, given: Mapping[str, Any]) -> dict[
         changed.add("optimizer.warmup_exchanges")
     if given.get("codec.update", NO_UPDATES) != NO_UPDATES:
         changed.add("codec.state")  # updates need fp32
-    for key in ("data.source", "data.held_out"):
-        former = stored.get(key, "")
-        if os.path.isabs(former) and not os.path.exists(former):  # the manifest will tell whether it is the same
-            stored[key] = str(next(iter(moved_to(former, path)), former))
-    return {key: value for key, value in stored.items() if key not in changed}
+    stored |= located_data(stored, found, path)
+    kept = {key: value for key, value in stored.items() if key not in changed}
+    return kept | without_origin(found, given) if has_checkpoint(path) else kept
+
+
+def former_values(config: ValidatorConfig, found: RunInfo, path: Path) -> dict[str, Any]:
+    """Return the stored value of each training setting that the resolved `config` changes, by `Flag.key`.
+
+    The end of the run and the place of its data are left out. Raises RunDirectoryError if config.json is damaged.
+    `found`: the config.json of the run in `path`.
+    """
+    values = values_of(config)
+    # config.json has some automatic values as the numbers that they stand for
+    as_written = _stored(msgspec.structs.replace(found, settings=settings_json(config)), path)
+    stored = {key: value for key, value in _stored(found, path).items() if not key.startswith(_UNREPORTED)}
+    return {key: value for key, value in stored.items() if value not in (values[key], as_written.get(key))}
+
+
+def with_former_training(settings: Mapping[str, Any], former: Mapping[str, Any], group: str = "") -> dict[str, Any]:
+    """Return `settings` with the training settings of `former`; both are as `settings_json` gives them.
+
+    The settings of the machine and the place of the data stay, because they hold from the start.
+    """
+    merged = {}
+    for name in settings.keys() | former.keys():
+        key = group + name
+        source = former if is_kept(key) and key not in DATA_PATHS else settings
+        if not group and isinstance(settings.get(name), dict):
+            merged[name] = with_former_training(settings[name], former.get(name, {}), f"{name}.")
+        elif name in source:
+            merged[name] = source[name]
+    return merged
 
 
 def kept_notice(config: ValidatorConfig) -> str | None:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from pathlib import Path
 
 from fedgpt2.batch import Batch
 from fedgpt2.config import Data, ValidatorConfig
@@ -9,7 +10,8 @@ from fedgpt2.config.conditions import REMOTE
 from fedgpt2.config.data import NO_FILES, OFF
 from fedgpt2.config.table import is_open
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.manifest import Manifest
+from fedgpt2.data.manifest import Manifest, read_manifest
+from fedgpt2.data.prepared import PreparedSource
 from fedgpt2.data.reading import NO_SPLIT, REVISED
 from fedgpt2.data.validation import validation_batch, validation_size
 from fedgpt2.errors import UsageError
@@ -17,7 +19,7 @@ from fedgpt2.validator.plan.schedule import affordable_sequences
 from fedgpt2.validator.run.masks import NamedPeer, begun_run
 from fedgpt2.validator.run.settings import new_run_advice
 
-__all__ = ["data_of", "needs_former_split", "report_batch", "with_validation"]
+__all__ = ["data_of", "needs_former_split", "overlap_notice", "report_batch", "with_validation"]
 
 _SEEDED_DEFAULTS = 6  # version of the defaults since which the seed, and no secret key, chooses the sequences
 
@@ -61,6 +63,28 @@ def needs_former_split(
             "repeat trained answers, and a column of reasoning is not learnt; to avoid that, update it first"
         )
     return bool(names)
+
+
+def overlap_notice(config: ValidatorConfig, corpus: Corpus) -> str | None:
+    """Return a warning for a new run that goes on from one of ours, and draws its validation set from other data.
+
+    The held-out share is a rank among all documents, so adding some moves the border over trained ones. An export does
+    not list its documents, so the overlap itself is unknown.
+    """
+    source = corpus.source
+    is_drawn = isinstance(source, PreparedSource) and not source.header.account.held_out_files
+    if not (config.model.init and is_drawn) or corpus.manifest.split == NO_SPLIT or begun_run(config):
+        return None
+    export = Path(config.model.init).expanduser()
+    if not (export / "run.json").is_file():
+        return None
+    trained = read_manifest(export.parent)  # of the run, if the export is still in its directory
+    if trained and trained.files == corpus.manifest.files:
+        return None
+    return (
+        "the validation set is drawn anew: if this data set has rows on which the initial model was trained, some may "
+        "now be held out, and make the validation loss too low; --data.held_out FILE gives both runs the same one"
+    )
 
 
 def with_validation(config: ValidatorConfig, typed: ValidatorConfig, corpus: Corpus) -> ValidatorConfig:
