@@ -35,6 +35,8 @@ from collections.abc import Sequence
 from enum import StrEnum
 from typing import NamedTuple
 
+from fedgpt2.terminal import escaped
+
 __all__ = [
     "LINE_LENGTH",
     "BaseModelError",
@@ -163,6 +165,10 @@ class FedGPT2Error(Exception):
 
     exit_code = 1
     public: StrEnum | None = None  # what a miner tells a validator instead of the text; see `protocol.public_detail`
+
+    def __str__(self) -> str:
+        # Messages quote the names of files and columns, and reach a terminal in many ways, also in a traceback.
+        return escaped(super().__str__(), keep="\n\t")
 
 
 class UsageError(FedGPT2Error):

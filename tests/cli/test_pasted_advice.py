@@ -100,6 +100,12 @@ def test_the_live_display_prints_a_command_once_and_in_one_piece():
     assert screen.getvalue().count(command) == 1
 
 
+def test_an_error_in_python_shows_control_characters_as_text(tmp_path):
+    (tmp_path / "a.jsonl").write_text(json.dumps({CLEAR: 1, "size": 2}) + "\n")
+    with pytest.raises(UnreadableTextError, match=r"it has \\x1b\[2J"):
+        open_source(DataSource(source="a.jsonl", cache="cache"))
+
+
 def test_no_screen_of_a_run_obeys_control_characters():
     def show(observer):
         observer.started(RunStart(run_dir=CLEAR, model="tiny", source=CLEAR))

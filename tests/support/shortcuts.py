@@ -23,7 +23,7 @@ def take_shortcuts():
     gpt2.vocabulary = lambda: vocabulary().copy()
     train_bpe = functools.lru_cache(maxsize=8)(trained.train_bpe)
     trained.train_bpe = lambda texts, size: train_bpe(tuple(texts), size)
-    render._run_worker = functools.lru_cache(maxsize=64)(render._run_worker)
+    _remember_renderings()
     _skip_flushes()
 
 
@@ -42,6 +42,21 @@ def _remember_tokens(kind, identity):
         return [known[text].copy() for text in texts]
 
     kind.encode_each = remembering
+
+
+def _remember_renderings():
+    """Let the workers of chat templates share their replies to the last requests."""
+    ask = render.Worker.ask
+    slots = functools.lru_cache(maxsize=64)(lambda _request: [])
+
+    @functools.wraps(ask)
+    def remembering(worker, request):
+        slot = slots(request)
+        if not slot:
+            slot.append(ask(worker, request))
+        return slot[0]
+
+    render.Worker.ask = remembering
 
 
 def _skip_flushes():

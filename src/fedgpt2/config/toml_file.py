@@ -13,6 +13,9 @@ __all__ = ["read_toml"]
 
 _MOST_BYTES = 1 << 20
 _SHOWN = 100  # characters of a line
+_MAX_DEPTH = 50  # of tables and lists; settings need 3
+_KEY_PART = r"""(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')"""
+_LONG_KEY = re.compile(rf"(?:\.[ \t]*+{_KEY_PART}[ \t]*+){{{_MAX_DEPTH},}}+(?P<end>[=\]])?")
 _KEY = r"\s*[\w.-]+\s*"
 _QUOTES = str.maketrans("\u201c\u201d\u201e\u00ab\u00bb\u2018\u2019\u201a", '"""""\'\'\'')
 _SWITCHES = {"true": "true", "yes": "true", "false": "false", "no": "false"}  # "off" names a rule
@@ -32,10 +35,25 @@ def read_toml(path: Path, name: str) -> dict[str, Any]:
     except UnicodeDecodeError as error:
         number = raw.count(b"\n", 0, error.start) + 1
         raise UsageError(f"{name}: not TOML: line {number} has another encoding; save it in UTF-8") from error
+    text = "\n".join(lines)
+    too_deep = f"{name}: not a file of settings: it is nested more than {_MAX_DEPTH} levels deep"
+    if any(found["end"] for found in _LONG_KEY.finditer(text)):  # tomllib's time and memory grow with its square
+        raise UsageError(too_deep)
     try:
-        return tomllib.loads("\n".join(lines))
+        table = tomllib.loads(text)
     except (ValueError, RecursionError) as error:
         raise UsageError(f"{name}: not TOML: {_explain(lines, error)}") from error
+    if _is_deeper(table, _MAX_DEPTH):
+        raise UsageError(too_deep)
+    return table
+
+
+def _is_deeper(value: object, levels: int) -> bool:
+    """Whether a value has more than so many levels of tables and lists."""
+    if not isinstance(value, dict | list):
+        return False
+    items = value.values() if isinstance(value, dict) else value
+    return not levels or any(_is_deeper(item, levels - 1) for item in items)
 
 
 def _explain(lines: Sequence[str], error: Exception) -> str:

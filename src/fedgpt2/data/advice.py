@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 from typing import IO, Any
 
 from fedgpt2.data.formats import format_of
-from fedgpt2.data.formats.base import Document, LongDocument, OpenFile
+from fedgpt2.data.formats.base import Document, LongDocument, OpenFile, within_limits
 from fedgpt2.errors import Remedy, UnreadableTextError
 from fedgpt2.model.chat.template import Chat
 from fedgpt2.terminal import escaped, shell_flags
@@ -86,8 +86,8 @@ class _Trial:
 
     def _failure(self, name: str, reopen: Reopen, limit: int, settings: dict[str, Any]) -> UnreadableTextError | None:
         """Read up to `limit` bytes of a file with other settings; return why that fails."""
-        with reopen() as raw:
-            try:
+        try:
+            with reopen() as raw, within_limits(name):
                 file = self._opened(name, raw, settings)
                 for batch in format_of(file).read(file):
                     if "column" in settings and not isinstance(batch, LongDocument):
@@ -95,8 +95,8 @@ class _Trial:
                     for _ in batch.parts if isinstance(batch, LongDocument) else [batch]:
                         if not raw.closed and raw.tell() > limit:
                             return None
-            except UnreadableTextError as error:
-                return error
+        except UnreadableTextError as error:
+            return error
         return None
 
 

@@ -7,14 +7,14 @@ from collections.abc import Iterable, Iterator, Sequence
 from fedgpt2.data.formats.base import Batch, Document, LongDocument, OpenFile
 from fedgpt2.data.relatives import Exchange, exchanges_of
 from fedgpt2.errors import ChatTemplateError, ConversationsError, UnreadableTextError, printable
-from fedgpt2.model.chat.render import OTHER_TEMPLATE, Failure, Rejection, Span, render_each
+from fedgpt2.model.chat.render import OTHER_TEMPLATE, Failure, Rejection, Span, Worker, render_each
 from fedgpt2.model.chat.template import Chat, ChatTemplate, Conversation, Use
 from fedgpt2.model.chat.transcript import Omission, Transcript, transcribe
 from fedgpt2.model.chat.variables import VariableCount
 
 __all__ = ["Rendered", "Renderer"]
 
-_BATCH_CHARACTERS = 8 << 20  # each batch starts a process
+_BATCH_CHARACTERS = 8 << 20
 _MESSAGE_CHARACTERS = 200  # memory of a message beside its content
 _REASONING = ("reasoning_content", "thinking", "reasoning")  # `chat.render` offers each under the others' names
 _CHECKED = (
@@ -39,13 +39,15 @@ class Rendered(str):
 class Renderer:
     """Renders the conversations of one file, and tells it what the template leaves out."""
 
-    def __init__(self, file: OpenFile, variables: VariableCount | None = None) -> None:
+    def __init__(self, file: OpenFile, variables: VariableCount | None = None, worker: Worker | None = None) -> None:
+        """`variables` and `worker` are shared by the files of a data set."""
         self.conversations = 0
         self.rejected = 0
         self.reason = ""  # of the first rejection
         self.left_out: Counter[str] = Counter()  # conversations beside the rejected ones, by reason
         self._file = file
         self._variables = variables or VariableCount()
+        self._worker = worker
 
     def texts(self, batches: Iterable[Batch]) -> Iterator[Sequence[str] | LongDocument]:
         """Yield the batches with text for each conversation, without those that the template rejects.
@@ -105,7 +107,7 @@ class Renderer:
 
     def _whole(self, template: ChatTemplate, chats: Sequence[Chat]) -> Iterator[Rendered | Rejection]:
         self._count_unread(template, (chat.messages for chat in chats), _CHECKED)
-        for chat, result in zip(chats, transcribe(template, chats), strict=True):
+        for chat, result in zip(chats, transcribe(template, chats, self._worker), strict=True):
             where = f"{self._file.name}: {chat.place}"
             if isinstance(result, Failure):
                 raise ChatTemplateError(f"{where}: the chat template fails: {result.reason}; {OTHER_TEMPLATE}")
@@ -124,7 +126,7 @@ class Renderer:
     def _as_text(self, template: ChatTemplate, conversations: Sequence[Conversation]) -> Iterator[Rendered | Rejection]:
         """Render as scheme 3 does: without tools, spans or a check."""
         self._count_unread(template, conversations, ())
-        for reply in render_each(template, conversations):
+        for reply in render_each(template, conversations, worker=self._worker):
             yield reply if isinstance(reply, Rejection) else Rendered(reply)
 
     def _count_unread(self, template: ChatTemplate, conversations: Iterable[Conversation], but: Sequence[str]) -> None:

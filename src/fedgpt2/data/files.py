@@ -32,9 +32,10 @@ from fedgpt2.config.data import OFF
 from fedgpt2.data.division import Division, in_conversations, in_groups, in_streams, trains_on_held_out
 from fedgpt2.data.formats.base import SEPARATOR
 from fedgpt2.data.formats.columns import USUAL_NAMES
+from fedgpt2.data.formats.delimited import is_named_table
 from fedgpt2.data.formats.parquet import SUFFIXES
 from fedgpt2.data.listing import Listing, list_files
-from fedgpt2.data.page_source import DOCUMENTS, PageSource, Pool, split_of
+from fedgpt2.data.page_source import DOCUMENTS, PageSource, Pool, free_header_of, split_of
 from fedgpt2.data.prepared import RENDERED, PreparedSource, finish
 from fedgpt2.data.reading import Rules
 from fedgpt2.data.splits import Split
@@ -90,6 +91,15 @@ class Files:
     def by(self, rules: Rules) -> "Files":
         """Return the same files, to be read by other rules."""
         return replace(self, rules=rules)
+
+    def without_free_headers(self) -> "Files":
+        """Return the same files, to be read as a manifest without `FREE_HEADER` describes them."""
+        if self._may_have_free_headers:
+            for files in (self, self._rendered, self.by(replace(self._rendered.rules, revised=True))):
+                prepared = self._cached(files._key)
+                if prepared and not free_header_of(prepared.files()):
+                    return self  # the rule makes no difference, so they need not be read again
+        return self.by(replace(self.rules, free_headers=False))
 
     def open(self) -> PageSource:
         """Open them for a new run. Raises ConversationsError if they have conversations, and there is no template."""
@@ -166,7 +176,13 @@ class Files:
         facts += [rules.former, rules.cuts, rules.template and rules.template.digest()]
         facts += ["whole"] * rules.whole
         facts += ["revised"] * bool(rules.whole and rules.template and rules.revised)
+        facts += ["free headers"] * self._may_have_free_headers
         return blake3.blake3(json.dumps(facts).encode()).hexdigest()[:32]
+
+    @property
+    def _may_have_free_headers(self) -> bool:
+        has_tables = any(is_named_table(file.path, self.config) for file in self.listing.files)
+        return has_tables and self.rules.free_headers and not self.rules.former
 
     @cached_property
     def _held_out(self) -> set[str]:

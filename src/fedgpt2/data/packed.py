@@ -26,7 +26,7 @@ from fedgpt2.batch import MARKED, Batch
 from fedgpt2.data.account import COPIES, CUT_AT_TURN, CUT_IN_TURN, NO_ANSWER, NO_ROOM, Account, Packing
 from fedgpt2.data.examples import Example, examples_of, in_pieces, shortened
 from fedgpt2.data.packing import packed_length, shuffled_rows
-from fedgpt2.data.page_source import CONVERSATIONS, Pool, split_of
+from fedgpt2.data.page_source import CONVERSATIONS, Pool, free_header_of, split_of
 from fedgpt2.data.prepared import Header, PreparedSource, append_header, append_table
 from fedgpt2.data.reading import NO_SPLIT
 from fedgpt2.data.spool import Progress
@@ -173,7 +173,8 @@ class _Packer:
             left_out=self._left_out,
             packing=packing,
         )
-        table, streams = append_table(file, pages, split_of(self.source.files()))
+        listed = self.source.files()
+        table, streams = append_table(file, pages, split_of(listed), free_header_of(listed))
         counts = {pool: len(spans) for pool, spans in pages.items()}
         append_header(file, Header(CONVERSATIONS, streams, counts, table, {}, account, self.source.reading))
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from enum import StrEnum
 from typing import NamedTuple, Protocol
 
-from fedgpt2.data.reading import NO_SPLIT, REVISED
+from fedgpt2.data.reading import FREE_HEADER, NO_SPLIT, REVISED
 from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError
 
@@ -18,6 +18,7 @@ __all__ = [
     "Pool",
     "SourceFile",
     "check_page",
+    "free_header_of",
     "has_row_groups",
     "page_number",
     "pool_of",
@@ -101,6 +102,11 @@ def check_page(source: PageSource, pool: Pool, page: int) -> None:
 def split_of(files: Iterable[SourceFile]) -> str:
     """Return `Manifest.split` for the files of a source."""
     return next((file.path for file in files if file.path in (REVISED, NO_SPLIT) and not file.size), "")
+
+
+def free_header_of(files: Iterable[SourceFile]) -> str:
+    """Return `FREE_HEADER` if the files of a source list it; else empty."""
+    return next((file.path for file in files if file.path == FREE_HEADER and not file.size), "")
 
 
 def pool_of(number: int) -> Pool:

@@ -51,7 +51,7 @@ class Header(msgspec.Struct, frozen=True):
 
 def finish(spool: Spool, division: Division, name: str, template: ChatTemplate | None) -> None:
     """Append the table of pages and the header to the text of a spool. `name`: "text", `DOCUMENTS` or `RENDERED`."""
-    table, streams = append_table(spool.text, division.pages, spool.split)
+    table, streams = append_table(spool.text, division.pages, spool.split, spool.free_header)
     pools = {pool: len(division.pages[pool]) for pool in Pool}
     forms = spool.clean_forms if name == "text" else streams
     used = template if spool.rendered and template != PLAIN else None
@@ -60,11 +60,11 @@ def finish(spool: Spool, division: Division, name: str, template: ChatTemplate |
 
 
 def append_table(
-    file: IO[bytes], pages: Mapping[Pool, Sequence[tuple[int, int]]], split: str = ""
+    file: IO[bytes], pages: Mapping[Pool, Sequence[tuple[int, int]]], *marks: str
 ) -> tuple[int, list[tuple[SourceFile, ...]]]:
     """Append the table of the `pages`, bytes [start, stop) of `file`; return its offset, and the pools as `forms`.
 
-    `split`: see `Manifest.split`.
+    `marks`: the empty files that the manifest is to list, such as `Manifest.split`; "" for none.
     """
     file.flush()
     table = file.seek(0, os.SEEK_END)
@@ -78,8 +78,8 @@ def append_table(
             whole.update(page)
             size += len(page)
         streams.append((SourceFile(pool.value, size, whole.hexdigest()),))
-    if split:
-        streams.append((SourceFile(split, 0, hashlib.sha256().hexdigest()),))
+    for mark in filter(None, marks):
+        streams.append((SourceFile(mark, 0, hashlib.sha256().hexdigest()),))
     return table, sorted(streams)
 
 

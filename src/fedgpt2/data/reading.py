@@ -5,11 +5,12 @@ from typing import Any, Protocol, runtime_checkable
 
 from fedgpt2.model.chat.template import ChatTemplate
 
-__all__ = ["NO_SPLIT", "REVISED", "Reading", "Rules", "reading_of"]
+__all__ = ["FREE_HEADER", "NO_SPLIT", "REVISED", "Reading", "Rules", "reading_of"]
 
-# A manifest lists one of these as an empty file, because released peers refuse further fields.
+# A manifest lists these as empty files, because released peers refuse further fields.
 REVISED = "split of version 0.4"  # `Rules.revised` has made a difference
 NO_SPLIT = "split off"  # all is trained on, and the held-out pools are copies
+FREE_HEADER = "header of version 0.7"  # `Rules.free_headers` has made a difference
 
 
 @dataclass(frozen=True)
@@ -21,6 +22,7 @@ class Rules:
     template: ChatTemplate | None = None  # of conversations; None: to meet one raises ConversationsError
     whole: bool = False  # whether conversations keep their tools and their answers' spans; False: as in scheme 3
     revised: bool = True  # whether whole ones are split by kind and keep a column of reasoning; False: as in 0.3
+    free_headers: bool = True  # whether the names in a CSV file's header may be any text; False: as before 0.7
 
 
 @dataclass(frozen=True)

@@ -16,7 +16,7 @@ from fedgpt2.data.fitting import check_length, fitted_length, occurring, suits_s
 from fedgpt2.data.manifest import ANY_READER, Manifest, difference
 from fedgpt2.data.new_manifest import build_manifest
 from fedgpt2.data.packed import pack
-from fedgpt2.data.page_source import DOCUMENTS, PageSource, Pool, split_of
+from fedgpt2.data.page_source import DOCUMENTS, PageSource, Pool, free_header_of, split_of
 from fedgpt2.data.prepared import RENDERED, PreparedSource
 from fedgpt2.data.reading import NO_SPLIT, Rules
 from fedgpt2.data.sample import DealtSample, SampleSource
@@ -52,12 +52,14 @@ def open_source(
     *,
     whole: bool = True,
     revised: bool = True,
+    free_headers: bool = True,
 ) -> PageSource:
     """Open the source that `--data.source` names; `progress` is called while files are read into the cache.
 
     The files are read as `manifest` describes them, if they can be: a run keeps the reading with which it began.
     Without one, `template` renders conversations; if it is None, they raise ConversationsError. They stay `whole`, for
-    `divide` to pack; otherwise the files are read as in scheme 3, which released peers know. `revised`: see `Rules`.
+    `divide` to pack; otherwise the files are read as in scheme 3, which released peers know.
+    `revised` and `free_headers`: see `Rules`.
     Raises UsageError for an unknown source, CorpusError if its text or the cache cannot be read.
     """
     if config.source == "sample":
@@ -70,6 +72,7 @@ def open_source(
         template = manifest.template or PLAIN
         whole = manifest.packed
         revised = bool(manifest.split)
+        free_headers = bool(free_header_of(manifest.files))
         if manifest.split == NO_SPLIT and not config.held_out:  # a peer need not repeat the flag
             config = replace(config, held_out=OFF)
         elif manifest.split != NO_SPLIT and config.held_out == OFF:  # the run keeps a share for the loss gate
@@ -77,6 +80,8 @@ def open_source(
     elif template and template.built_in and not whole:
         template = PLAIN
     files = Files.of(config, progress or (lambda _: None), template, whole=whole, revised=revised)
+    if not free_headers:
+        files = files.without_free_headers()
     return files.open() if manifest is None or manifest.packed else _nearest(files, manifest)
 
 
@@ -114,11 +119,12 @@ def _readings(files: Files, manifest: Manifest) -> Iterator[Callable[[], PageSou
         yield partial(files.row_groups, column, only_training=True)
         yield partial(former.row_groups, column, only_training=True)
     variants = [files] if manifest.reader_scheme == ANY_READER else [files, former]
-    variants.append(files.by(Rules(cuts=not files.rules.cuts)))  # the validator's source has `text:`, or only this one
+    rules = partial(Rules, free_headers=files.rules.free_headers)
+    variants.append(files.by(rules(cuts=not files.rules.cuts)))  # the validator's source has `text:`, or only this one
     if manifest.shuffled:  # as a new run reads plain text; conversations that are not packed were read as in scheme 3
         today = replace(files, template=None)
-        variants.insert(0, today.by(Rules(cuts=files.rules.cuts, whole=True)))
-        variants.append(today.by(Rules(cuts=not files.rules.cuts, whole=True)))
+        variants.insert(0, today.by(rules(cuts=files.rules.cuts, whole=True)))
+        variants.append(today.by(rules(cuts=not files.rules.cuts, whole=True)))
     for variant in variants:
         yield variant.open
         if kind == DOCUMENTS and variant.could_be_prepared_otherwise():

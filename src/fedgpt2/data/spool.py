@@ -7,7 +7,7 @@ import glob
 import os
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import PurePosixPath
@@ -24,16 +24,17 @@ from fedgpt2.data.account import REJECTED
 from fedgpt2.data.advice import with_advice
 from fedgpt2.data.conversations import Rendered, Renderer
 from fedgpt2.data.formats import format_of
-from fedgpt2.data.formats.base import LONGEST, SEPARATOR, Format, LongDocument, OpenFile, too_long
+from fedgpt2.data.formats.base import LONGEST, SEPARATOR, Format, LongDocument, OpenFile, too_long, within_limits
 from fedgpt2.data.formats.decoding import with_line_feeds
 from fedgpt2.data.formats.plain import separated
 from fedgpt2.data.listing import ListedFile, Listing
 from fedgpt2.data.page_source import SourceFile
-from fedgpt2.data.reading import NO_SPLIT, REVISED, Rules
+from fedgpt2.data.reading import FREE_HEADER, NO_SPLIT, REVISED, Rules
 from fedgpt2.data.relatives import Relatives
 from fedgpt2.data.splits import Split, splits_by_words, splits_of
 from fedgpt2.data.text import DOCUMENT_BYTES
 from fedgpt2.errors import UnreadableTextError
+from fedgpt2.model.chat.render import Worker
 from fedgpt2.model.chat.template import PLAIN
 from fedgpt2.model.chat.variables import VariableCount
 from fedgpt2.terminal import shell_flags
@@ -72,6 +73,7 @@ class Spool:
     new_rules: bool = False  # see `Reading`
     released: bool = True  # see `Reading`
     split: str = ""  # see `Manifest.split`
+    free_header: str = ""  # `FREE_HEADER` if a file has one
     revised: bool = False  # see `Rules`
     has_own_validation: bool = False  # see `Listing.validation`
     relatives: Relatives = field(default_factory=Relatives)
@@ -109,10 +111,11 @@ class Spool:
         self.split = NO_SPLIT if config.held_out == OFF else ""
         self.has_own_validation = bool(listing.validation)
         self.new_rules = splits != by_words or bool(self.split)
-        for listed, split, mentioned in zip(listing.files, splits, by_words, strict=True):
-            with _opened(listing, listed, config, rules, on_read) as file:
-                self._add_file(file, listed.size, split)
-            self.titles += [listed.path] * (split is not mentioned and not config.held_out)
+        with closing(Worker()) as worker:
+            for listed, split, mentioned in zip(listing.files, splits, by_words, strict=True):
+                with _opened(listing, listed, config, rules, on_read) as file:
+                    self._add_file(file, listed.size, split, worker)
+                self.titles += [listed.path] * (split is not mentioned and not config.held_out)
         self.text.flush()
 
     def entries(self) -> Iterator[tuple[int, Entries]]:
@@ -125,9 +128,9 @@ class Spool:
         """Read bytes of the text."""
         return os.pread(self.text.fileno(), size, offset)
 
-    def _add_file(self, file: OpenFile, size: int, split: Split) -> None:
+    def _add_file(self, file: OpenFile, size: int, split: Split, worker: Worker) -> None:
         before, kind, whole = (self.size, self.documents), format_of(file), blake3.blake3()
-        renderer = Renderer(file, self.variables)
+        renderer = Renderer(file, self.variables, worker)
         for batch in renderer.texts(kind.read(file)):
             if isinstance(batch, LongDocument):
                 whole.update(self._add_long(batch.parts, split))
@@ -136,6 +139,8 @@ class Spool:
         self.new_rules |= file.new_rules
         if file.has_reasoning:
             self.split = self.split or REVISED
+        if file.has_free_header:
+            self.free_header = FREE_HEADER
         added = self.documents - before[1]
         # a file of one short document counts as that document, like a record
         counts = added > 1 or (file.new_rules and self.size - before[0] > DOCUMENT_BYTES)
@@ -269,7 +274,8 @@ def _opened(
     with listing.open(listed, count) as raw:
         file = OpenFile(listed.path, raw, config, rules)
         try:
-            yield file
+            with within_limits(file.name):
+                yield file
         except UnreadableTextError as error:
             others = {each.path: partial(listing.open, each) for each in listing.files if each is not listed}
             raise with_advice(error, file, partial(listing.open, listed), place, others) from error

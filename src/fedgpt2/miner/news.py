@@ -5,7 +5,6 @@ name code comes from the validator. The miner stores the chat template, but does
 """
 
 import asyncio
-import shlex
 from collections.abc import Callable
 from pathlib import Path
 
@@ -37,6 +36,7 @@ from fedgpt2.protocol.news import FinalModel, News
 from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.reporting.observe.miner_screen import MinerScreen
 from fedgpt2.system.storage.files import write_durably
+from fedgpt2.terminal import shell_command
 from fedgpt2.types import Hotkey, ModelShape
 from fedgpt2.units import volume
 
@@ -222,8 +222,7 @@ class _Download:
             folder, self._settings, self._tokenizer(), self._weights, usage, adapter=bool(lora), base=folder / KEPT
         )
         saved = "the adapter for peft" if lora else "the model for transformers"
-        chat = ["--chat"] if usage.learnt_template else []
-        command = shlex.join(["fedgpt2", "sample", "--model", str(folder), *chat])
+        command = shell_command("fedgpt2 sample", {"--model": folder, "--chat": bool(usage.learnt_template)})
         return [f"saved {saved} in {folder}", f"try it with: {command}"]
 
     def _usage(self) -> Usage:

@@ -57,6 +57,7 @@ from fedgpt2.reporting.observe.text import announced, report_progress
 from fedgpt2.settings import Auto
 from fedgpt2.system.storage.budget import WriteBudget
 from fedgpt2.system.storage.files import exclusive
+from fedgpt2.terminal import shell_flags
 from fedgpt2.training.gradient.distributed import compute_parts
 from fedgpt2.training.gradient.log_writer import writes_log
 from fedgpt2.training.gradient.processes import Processes
@@ -340,7 +341,7 @@ async def _open(config: MinerConfig, server: Server, hotkey: Hotkey, say: Callab
     if is_loopback(config.axon.host) or config.chain.netuid:
         say(f"{where} as {hotkey}")
     else:
-        say(f"{where}; a validator uses this miner with --axons {address}")
+        say(f"{where}; a validator uses this miner with {shell_flags({'--axons': address})}")
     return address
 
 

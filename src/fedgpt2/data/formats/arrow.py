@@ -5,8 +5,8 @@ from collections.abc import Iterator, Sequence
 from itertools import chain
 from typing import Any
 
+from fedgpt2.data.formats.arrow_messages import MARKER, checked_messages
 from fedgpt2.data.formats.base import Document, Format, OpenFile
-from fedgpt2.data.formats.cells import Columns
 from fedgpt2.data.formats.columns import SAMPLE_ROWS
 from fedgpt2.data.formats.typed_tables import first_line, table_documents
 from fedgpt2.errors import UnreadableTextError
@@ -15,7 +15,6 @@ __all__ = ["FORMAT"]
 
 _SUFFIXES = (".arrow", ".arrows", ".feather")
 _FILE = b"ARROW1\0\0"  # a file has a stream after these bytes, and an index after that
-_MESSAGE = b"\xff\xff\xff\xff"  # begins each message of a stream
 _BATCH_ROWS = 1000
 
 
@@ -28,22 +27,23 @@ def _read(file: OpenFile) -> Iterator[Sequence[Document]]:
 
     stream = io.BufferedReader(_Joined(file.blocks()))
     if file.head.startswith(_FILE):
-        stream.read(max(len(_FILE), file.head.find(_MESSAGE, 0, 128)))  # some writers pad to 64 bytes
+        stream.read(max(len(_FILE), file.head.find(MARKER, 0, 128)))  # some writers pad to 64 bytes
     try:
-        reader = pyarrow.ipc.open_stream(stream)
+        reader = pyarrow.ipc.open_stream(io.BufferedReader(_Joined(checked_messages(file.name, stream))))
         batches = _small_batches(reader)
         if (first := next(batches, None)) is None:
             return
 
-        def sample(names: Sequence[str]) -> Columns:
-            columns: Columns = first.slice(0, SAMPLE_ROWS).select([*dict.fromkeys(names)]).to_pydict()
-            return columns
+        def beginning(names: Sequence[str]) -> list[Any]:
+            return [first.slice(0, SAMPLE_ROWS).select([*dict.fromkeys(names)])]
 
         def selected(names: Sequence[str]) -> Iterator[Any]:
             return (batch.select(names) for batch in chain([first], batches))
 
-        yield from table_documents(file, reader.schema, sample, selected)
-    except (pyarrow.ArrowException, OSError, ValueError, LookupError, MemoryError) as error:  # a length may be damaged
+        yield from table_documents(file, reader.schema, beginning, selected)
+    except MemoryError:  # pyarrow's own is also an ArrowException
+        raise
+    except (pyarrow.ArrowException, OSError, ValueError, LookupError) as error:
         raise UnreadableTextError(f"{file.name}: not an Arrow file, or damaged ({first_line(error)})") from error
 
 

@@ -3,6 +3,7 @@
 import io
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import chain
@@ -15,7 +16,7 @@ from fedgpt2.data.formats.decoding import decode, encoding_of, known_encoding
 from fedgpt2.data.formats.stray_bytes import MixedDecoder, is_single_byte
 from fedgpt2.data.page_source import SourceFile
 from fedgpt2.data.reading import Rules
-from fedgpt2.errors import Remedy, UnreadableTextError
+from fedgpt2.errors import CorpusError, Remedy, UnreadableTextError
 from fedgpt2.model.chat.template import Chat, Conversation
 
 __all__ = [
@@ -29,6 +30,7 @@ __all__ = [
     "Numbered",
     "OpenFile",
     "too_long",
+    "within_limits",
 ]
 
 LONGEST = 16_000_000  # characters of a record, and of a document that is kept in memory
@@ -81,6 +83,7 @@ class OpenFile:
         self.clean_forms: tuple[SourceFile, ...] = ()  # see `formats.plain`
         self.new_rules = False
         self.has_reasoning = False  # whether a column of it is read, which version 0.3 did not
+        self.has_free_header = False  # whether `Rules.free_headers` has made a difference
 
     def new_rule(self) -> bool:
         """Ask before a rule is applied that schemes 1 and 2 lack; if it may be, the text needs scheme 3."""
@@ -165,6 +168,18 @@ class Format:
     recognises: Callable[[OpenFile], bool]  # by name and first bytes
     read: Callable[[OpenFile], Iterator[Batch]]
     binary: bool = False  # whether it has no encoding
+
+
+@contextmanager
+def within_limits(name: str) -> Iterator[None]:
+    """Raise UnreadableTextError if the file `name` exhausts the stack, and CorpusError if it exhausts the memory."""
+    try:
+        yield
+    except RecursionError as error:  # the parser has just managed a value, but not the code that goes through it
+        raise UnreadableTextError(f"{name}: a record is nested hundreds of levels deep; remove it") from error
+    except MemoryError as error:  # which is no fault of the file: another machine may read it
+        advice = "write it again with smaller records, or with fewer in a row group or batch"
+        raise CorpusError(f"{name}: reading it exceeds this machine's limit of memory; {advice}") from error
 
 
 def too_long(name: str, what: str) -> UnreadableTextError:

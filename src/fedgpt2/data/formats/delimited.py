@@ -7,22 +7,26 @@ from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain, islice
+from pathlib import PurePosixPath
 from statistics import fmean
 from typing import NamedTuple
 
+from fedgpt2.config import DataSource
 from fedgpt2.data.formats.base import AS_TEXT, LONGEST, Document, Format, Numbered, OpenFile, too_long
+from fedgpt2.data.formats.cells import named_columns
 from fedgpt2.data.formats.columns import SAMPLE_ROWS, USUAL_NAMES, choose_column, find_layout
+from fedgpt2.data.formats.compression import without_compression
+from fedgpt2.data.formats.headers import is_header, looks_like_name
 from fedgpt2.data.formats.records import conversations_of
 from fedgpt2.errors import UnreadableTextError
 
-__all__ = ["CSV", "TSV"]
+__all__ = ["CSV", "TSV", "is_named_table"]
 
 _DELIMITERS = ",\t;|"
 _ONE_COLUMN = "\x1f"  # a delimiter that does not occur
 _TITLE_ROWS = 10  # most rows above the header
 _REGULAR = 0.9  # least share of the first rows that have the same number of cells in a table
 _LEAST_ROWS = 3  # of a table that is recognised without a suffix
-_NAME = re.compile(r"(?![\d\s.,+-]+$|.*\x22)(\S{1,40}( \S{1,20}){0,3}(?<![.!?]))?")  # of a column; may be empty
 _SENTENCE_MARKS = re.compile("[\u3001\u3002\uff01\uff0c\uff1f\u060c\u061f\u0964]")  # Chinese, Arabic and Indian
 _ABOVE = "rows above the table are left out; --data.format text reads all"
 _GUESSED = "lines are taken for rows of a table, and only a part of each is read; --data.format text reads them whole"
@@ -40,7 +44,7 @@ class _Table(NamedTuple):
     first: int  # number of the first row of the table, from 0 and without blank rows; titles may stand above it
     header: Row  # empty if there is none
     regular: bool  # whether nearly all rows have `width` cells
-    rows: int
+    rows: list[Row]  # the first ones, with the titles and the header
     longest: float  # mean characters of the longest cell of a row
 
     def names_text(self, column: str) -> bool:
@@ -55,6 +59,13 @@ class _Table(NamedTuple):
         return any(map(_SENTENCE_MARKS.search, self.header)) or 2 * max(map(len, self.header)) > self.longest
 
 
+def is_named_table(path: str, config: DataSource) -> bool:
+    """Whether `--data.format`, or else its name, says that a file is CSV or TSV."""
+    if config.format:
+        return config.format in ("csv", "tsv")
+    return PurePosixPath(without_compression(path)).suffix.lower() in _SUFFIXES
+
+
 def _recognises(delimiters: str, suffixes: Sequence[str], file: OpenFile) -> bool:
     """Without a suffix (Excel saves TSV as .txt), a table needs a header: with a text column, or of single words."""
     if file.suffix in suffixes:
@@ -62,7 +73,7 @@ def _recognises(delimiters: str, suffixes: Sequence[str], file: OpenFile) -> boo
     line = file.start.lstrip().partition("\n")[0]
     tables = [_table(file, delimiter) for delimiter in delimiters if delimiter in line]
     tables = [each for each in tables if len(each.header) > 1 and not each.first]
-    tables = [each for each in tables if each.rows >= _LEAST_ROWS or not file.is_short]
+    tables = [each for each in tables if len(each.rows) >= _LEAST_ROWS or not file.is_short]
     if any(
         each.names_text(file.config.column) and (each.regular or f"{each.delimiter} " not in line) for each in tables
     ):
@@ -83,13 +94,11 @@ def _table(file: OpenFile, delimiter: str) -> _Table:
     first = next((i for i, row in enumerate(top) if len(row) == width and (width == 1 or _has_text(row[1:]))), 0)
     named = (i for i, row in enumerate(top[: first + 1] if width > 1 else top) if _names_text(file, row))
     first = next(named, first)
-    is_header = _names_text(file, rows[first]) or all(_NAME.fullmatch(name.strip()) for name in rows[first])
-    header = rows[first] if is_header else []
+    has_header = _names_text(file, rows[first]) or all(map(looks_like_name, rows[first]))
+    header = rows[first] if has_header else []
     width = len(header) or width
     regular = widths[width] >= _REGULAR * (len(rows) - first)
-    return _Table(
-        delimiter, width, first, header, regular, len(rows), fmean(max(map(len, row), default=0) for row in rows)
-    )
+    return _Table(delimiter, width, first, header, regular, rows, fmean(max(map(len, row), default=0) for row in rows))
 
 
 def _names_text(file: OpenFile, row: Row) -> bool:
@@ -115,11 +124,30 @@ def _best_table(file: OpenFile, delimiters: str) -> _Table:
         (table for table in tables if table.header and not table.first),
         [] if tables else [single],
     )
-    if (best := next(ranked, None)) is None:
+    best = next(ranked, None)
+    best = _with_free_header(file, tables, best) or best
+    if best is None:
         raise UnreadableTextError(
             f"{file.name}: no table, its rows differ in their number of cells", remedies=[AS_TEXT]
         )
     return best
+
+
+def _with_free_header(file: OpenFile, tables: Sequence[_Table], best: _Table | None) -> _Table | None:
+    """Return the table whose first row is a header although it has more than names; None if `best` is as good."""
+    if not (file.rules.free_headers and is_named_table(file.name, file.config)):
+        return None
+    wanted = file.config.column
+    if best and best.header:
+        names = [name.strip() for name in best.header]
+        if not wanted or wanted in names or named_columns(wanted, names):
+            return None
+    for table in sorted(tables, key=lambda each: (each.first, -each.width)):
+        first, *others = table.rows[table.first :]
+        if table.regular and not table.header and is_header(first, others, wanted) and file.new_rule():
+            file.has_free_header = True
+            return table._replace(header=first)
+    return None
 
 
 def _rows(file: OpenFile, table: _Table) -> Iterator[tuple[int, Row]]:

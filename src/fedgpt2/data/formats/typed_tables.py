@@ -6,6 +6,7 @@ from typing import Any
 from fedgpt2.data.formats.base import Document, OpenFile
 from fedgpt2.data.formats.cells import Columns
 from fedgpt2.data.formats.columns import USUAL_NAMES, choose_column, find_layout
+from fedgpt2.data.formats.decoded_sizes import sample_of, small_parts
 from fedgpt2.data.formats.records import conversations_of
 
 __all__ = ["first_line", "table_documents"]
@@ -14,14 +15,17 @@ __all__ = ["first_line", "table_documents"]
 def table_documents(
     file: OpenFile,
     schema: Any,  # noqa: ANN401  (pyarrow has no types)
-    sample: Callable[[Sequence[str]], Columns],
+    beginning: Callable[[Sequence[str]], Iterable[Any]],
     batches: Callable[[Sequence[str]], Iterable[Any]],
 ) -> Iterator[Sequence[Document]]:
-    """Yield the documents of a table. `sample` and `batches` read the first rows, and all, of the named columns.
+    """Yield the documents of a table. `beginning` and `batches` read the first rows, and all, of the named columns.
 
     Raises UnreadableTextError, and pyarrow's errors.
     """
     import pyarrow  # imported here, since that takes 0.5 s
+
+    def sample(names: Sequence[str]) -> Columns:
+        return sample_of(file, beginning(names))
 
     kinds = {field.name: str(field.type) for field in schema}
     strings = [name for name, kind in kinds.items() if "string" in kind and not _is_nested(kind)]
@@ -63,6 +67,6 @@ def _counted(
 ) -> Iterator[Any]:
     """Yield the batches of the columns `read`, and count the rows of the others as left out."""
     others = [name for name in names if name not in read]
-    for batch in batches(read):
+    for batch in small_parts(file, batches(read)):
         file.unread.update(dict.fromkeys(others, batch.num_rows))
         yield batch

@@ -107,13 +107,20 @@ def locate(pieces: Sequence[Piece], text: str, tagged_text: str) -> Located:
 
 def has_value(text: str, value: object) -> bool:
     """Whether a text has every key and string of a JSON value, apart from white space and escaping."""
-    if isinstance(value, dict):
-        return all(has_value(text, [key, each]) for key, each in value.items() if each is not None)
-    if isinstance(value, list):
-        return all(has_value(text, each) for each in value)
-    if not isinstance(value, str) or any(spelling in text for spelling in _spellings(value)):
-        return True
-    return "".join(value.split()) in "".join(text.split())
+    waiting = [value]  # no recursion, because a value may be nested as deeply as its parser allows
+    while waiting:
+        part = waiting.pop()
+        if isinstance(part, dict):
+            waiting += ([key, each] for key, each in part.items() if each is not None)
+        elif isinstance(part, list):
+            waiting += part
+        elif isinstance(part, str) and not _has_string(text, part):
+            return False
+    return True
+
+
+def _has_string(text: str, string: str) -> bool:
+    return any(spelling in text for spelling in _spellings(string)) or "".join(string.split()) in "".join(text.split())
 
 
 def _spellings(text: str) -> Iterator[str]:

@@ -7,6 +7,7 @@ filling the memory, so it runs in a process of its own (`chat.worker`) that the 
 import json
 import signal
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -15,10 +16,20 @@ from fedgpt2.errors import ChatTemplateError, printable
 from fedgpt2.model.chat.template import Chat, ChatTemplate, Conversation, Message
 from fedgpt2.system.launch.child import PIPE, Child, python_command
 
-__all__ = ["OTHER_TEMPLATE", "Failure", "Output", "Rejection", "Span", "render", "render_chats", "render_each"]
+__all__ = [
+    "OTHER_TEMPLATE",
+    "Failure",
+    "Output",
+    "Rejection",
+    "Span",
+    "Worker",
+    "render",
+    "render_chats",
+    "render_each",
+]
 
 _WORKER = Path(__file__).with_name("worker.py")
-_BATCH_BYTES = 8 << 20  # of conversations for one process, which takes 0.1 s to start
+_BATCH_BYTES = 8 << 20  # of conversations in one request
 _REASONING = ("reasoning_content", "thinking", "reasoning")  # names of one field; templates read the first two
 OTHER_TEMPLATE = (
     "put another chat_template.jinja into the model's folder or export; an empty one selects the plain template"
@@ -49,6 +60,42 @@ class Rejection:
     reason: str  # the template's words, printable
 
 
+class Worker:
+    """The process that runs templates. It starts with the first request, in 0.1 s, and serves until `close`."""
+
+    def __init__(self) -> None:
+        self._child: Child | None = None
+
+    def ask(self, request: bytes) -> list[bytes]:
+        """Return the lines of the reply to a request of `chat.worker`. Blocking. Raises ChatTemplateError."""
+        try:
+            child = self._child = self._child or Child(python_command(_WORKER), stdin=PIPE, stdout=PIPE, stderr=PIPE)
+        except OSError as error:
+            raise ChatTemplateError(f"the chat template's process cannot be started: {error.strerror}") from error
+        requests, replies = child.pipes
+        with suppress(BrokenPipeError):  # it has ended, and says why below
+            requests.write(request + b"\n")
+            requests.flush()
+        lines: list[bytes] = []
+        for line in replies:
+            if line == b"\n":
+                return lines
+            lines.append(line)
+
+        _, errors = child.process.communicate()
+        self.close()
+        if child.process.returncode == -signal.SIGPROF:
+            raise ChatTemplateError(f"the chat template takes too much time; {OTHER_TEMPLATE}")
+        said = errors.decode(errors="replace").splitlines() or ["its process crashed"]
+        raise ChatTemplateError(f"the chat template fails: {printable(said[-1])}; {OTHER_TEMPLATE}")
+
+    def close(self) -> None:
+        """End the process, if it has been started."""
+        if self._child:
+            self._child.close()
+        self._child = None
+
+
 def render(
     template: ChatTemplate,
     conversation: Conversation,
@@ -69,38 +116,44 @@ def render_each(
     *,
     prompt: bool = False,
     variables: Mapping[str, Any] | None = None,
+    worker: Worker | None = None,
 ) -> Iterator[str | Rejection]:
     """Yield the text of each conversation, in order; reads 8 MB of them ahead. Blocking.
 
     `prompt`: end each text with the start of the assistant's turn (`add_generation_prompt`).
     `variables`: further ones of the template, such as `enable_thinking`.
+    `worker`: a process that several calls share; by default, each starts its own.
     Raises ChatTemplateError if the template is invalid, fails, or exceeds a limit of `chat.worker`.
     """
     chats = (
         Chat(messages, variables={**(variables or {}), "add_generation_prompt": prompt}) for messages in conversations
     )
-    for reply in render_chats(template, chats):
+    for reply in render_chats(template, chats, worker):
         if isinstance(reply, Failure):
             raise ChatTemplateError(f"the chat template fails: {reply.reason}; {OTHER_TEMPLATE}")
         yield reply.text if isinstance(reply, Output) else reply
 
 
-def render_chats(template: ChatTemplate, chats: Iterable[Chat]) -> Iterator[Output | Rejection | Failure]:
+def render_chats(
+    template: ChatTemplate, chats: Iterable[Chat], worker: Worker | None = None
+) -> Iterator[Output | Rejection | Failure]:
     """Yield what the template makes of each conversation with its tools, in order; reads 8 MB ahead. Blocking.
 
     Raises ChatTemplateError if the template is invalid, or exceeds a limit of `chat.worker`.
     """
     batch: list[bytes] = []
     size = 0
-    for chat in chats:
-        messages = [_fields(message) for message in chat.messages]
-        batch.append(_line({"tools": chat.tools or None, **chat.variables, "messages": messages}))
-        size += len(batch[-1])
-        if size >= _BATCH_BYTES:
-            yield from _render_batch(template, batch)
-            batch, size = [], 0
-    if batch:
-        yield from _render_batch(template, batch)
+    with ExitStack() as stack:
+        worker = worker or stack.enter_context(closing(Worker()))
+        for chat in chats:
+            messages = [_fields(message) for message in chat.messages]
+            batch.append(_line({"tools": chat.tools or None, **chat.variables, "messages": messages}))
+            size += len(batch[-1])
+            if size >= _BATCH_BYTES:
+                yield from _render_batch(template, batch, worker)
+                batch, size = [], 0
+        if batch:
+            yield from _render_batch(template, batch, worker)
 
 
 def _fields(message: Message) -> dict[str, Any]:
@@ -117,10 +170,12 @@ def _line(value: object) -> bytes:
     return json.dumps(value).encode() + b"\n"
 
 
-def _render_batch(template: ChatTemplate, batch: Sequence[bytes]) -> Iterator[Output | Rejection | Failure]:
+def _render_batch(
+    template: ChatTemplate, batch: Sequence[bytes], worker: Worker
+) -> Iterator[Output | Rejection | Failure]:
     variables = {**dict(template.tokens), "add_generation_prompt": False, "documents": None}
     head = _line({"source": template.source, "day": template.day, "variables": variables})
-    for line in _run_worker(b"".join([head, *batch])).splitlines():
+    for line in worker.ask(b"".join([head, *batch])):
         reply = json.loads(line)
         if "rejected" in reply:
             yield Rejection(printable(reply["rejected"]))
@@ -128,18 +183,3 @@ def _render_batch(template: ChatTemplate, batch: Sequence[bytes]) -> Iterator[Ou
             yield Failure(printable(reply["failed"]))
         else:
             yield Output(reply["text"], [(start, stop) for start, stop in reply["marked"]])
-
-
-def _run_worker(request: bytes) -> bytes:
-    """Return the output of `chat.worker`. Raises ChatTemplateError."""
-    try:
-        with Child(python_command(_WORKER), stdin=PIPE, stdout=PIPE, stderr=PIPE) as worker:
-            output, errors = worker.process.communicate(request)
-    except OSError as error:
-        raise ChatTemplateError(f"the chat template's process cannot be started: {error.strerror}") from error
-    if worker.process.returncode == -signal.SIGPROF:
-        raise ChatTemplateError(f"the chat template takes too much time; {OTHER_TEMPLATE}")
-    if worker.process.returncode:
-        said = errors.decode(errors="replace").splitlines() or ["its process crashed"]
-        raise ChatTemplateError(f"the chat template fails: {printable(said[-1])}; {OTHER_TEMPLATE}")
-    return output

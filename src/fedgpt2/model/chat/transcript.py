@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from fedgpt2.model.chat.frame import Frame, probes
 from fedgpt2.model.chat.locate import Located, Piece, Tagged, has_value, locate
-from fedgpt2.model.chat.render import Failure, Output, Rejection, Span, render_chats
+from fedgpt2.model.chat.render import Failure, Output, Rejection, Span, Worker, render_chats
 from fedgpt2.model.chat.template import Chat, ChatTemplate, Message, Use
 
 __all__ = ["Omission", "Transcript", "transcribe"]
@@ -43,9 +43,9 @@ class Omission:
 Result = Transcript | Omission | Rejection | Failure
 
 
-def transcribe(template: ChatTemplate, chats: Sequence[Chat]) -> list[Result]:
+def transcribe(template: ChatTemplate, chats: Sequence[Chat], worker: Worker | None = None) -> list[Result]:
     """Return the result for each conversation. Blocking. Raises as `render_chats` does."""
-    results = list(_transcribe(template, chats, {}))
+    results = list(_transcribe(template, chats, {}, worker))
     # Mistral's templates refuse calls without ids of their kind, and DeepSeek's fail unless arguments are strings.
     for as_strings in (False, True):
         refused = [
@@ -54,19 +54,21 @@ def transcribe(template: ChatTemplate, chats: Sequence[Chat]) -> list[Result]:
             if isinstance(result, Rejection | Failure) and any(message.calls for message in chats[i].messages)
         ]
         adapted = [_with_other_calls(chats[i], as_strings) for i in refused]
-        for i, result in zip(refused, _transcribe(template, adapted, "{}" if as_strings else {}), strict=True):
+        for i, result in zip(refused, _transcribe(template, adapted, "{}" if as_strings else {}, worker), strict=True):
             if isinstance(result, Transcript | Omission):
                 results[i] = result
     return results
 
 
-def _transcribe(template: ChatTemplate, chats: Sequence[Chat], no_arguments: object) -> Iterator[Result]:
+def _transcribe(
+    template: ChatTemplate, chats: Sequence[Chat], no_arguments: object, worker: Worker | None
+) -> Iterator[Result]:
     # A variable such as `enable_thinking` changes the generation prompt, so each set of them has its own frame.
     settings = {repr(chat.variables): chat.variables for chat in chats}
     trials = {key: probes(variables, no_arguments) for key, variables in settings.items()}
     tagged = [Tagged(chat) for chat in chats]
     pairs = ((chat, twin.chat) for chat, twin in zip(chats, tagged, strict=True))
-    replies = render_chats(template, chain(*trials.values(), *pairs))
+    replies = render_chats(template, chain(*trials.values(), *pairs), worker)
 
     end_token = dict(template.tokens).get("eos_token", "")
     frames = {key: Frame([*map(_text, islice(replies, len(each)))], end_token) for key, each in trials.items()}

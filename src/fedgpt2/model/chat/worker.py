@@ -1,9 +1,9 @@
 """The program that runs a chat template for `chat.render`. It imports nothing of this package.
 
-Input and output are lines of JSON. The first line has the template; each further one has the variables of a
-conversation, and its reply is {"text": TEXT, "marked": SPANS}, {"rejected": REASON} or {"failed": REASON}. After any
-other failure, the cause is on stderr and the exit code is 1. The kernel ends the process with SIGPROF if it takes too
-much CPU time.
+Requests and their replies are lines of JSON, and end with an empty line. The first line of a request has the template;
+each further one has the variables of a conversation, and its reply is {"text": TEXT, "marked": SPANS},
+{"rejected": REASON} or {"failed": REASON}. After any other failure, the cause is on stderr and the exit code is 1. The
+kernel ends the process with SIGPROF if it takes too much CPU time.
 
 The template finds the filters, tags and functions that transformers 5 offers (utils/chat_template_utils.py).
 """
@@ -15,6 +15,8 @@ import signal
 import sys
 from collections.abc import Callable
 from datetime import datetime
+from functools import lru_cache
+from itertools import takewhile
 from typing import IO, Any, NoReturn, cast
 
 from jinja2 import Environment, Template, UndefinedError, nodes
@@ -30,7 +32,8 @@ _MEMORY = 512 << 20  # bytes of address space
 _MEMORY_PER_BYTE = 50
 _SPARE_CHARACTERS = 1 << 16  # of a text, beside:
 _CHARACTERS_PER_BYTE = 8
-_MOST_OUTPUT = 1 << 29  # bytes of all replies, which the parent holds in memory
+_DEEP = 100  # levels of a conversation that may exhaust the stack
+_MOST_OUTPUT = 1 << 29  # bytes of the replies to a request, which the parent holds in memory
 
 
 class _RejectedError(Exception):
@@ -88,6 +91,7 @@ def _to_json(
     return json.dumps(value, ensure_ascii=ensure_ascii, indent=indent, separators=separators, sort_keys=sort_keys)
 
 
+@lru_cache(maxsize=1)
 def _compile(source: str, day: str) -> Template:
     now = datetime.fromisoformat(day) if day else datetime.now()
     sandbox = ImmutableSandboxedEnvironment(
@@ -117,18 +121,29 @@ def _reply(template: Template, variables: dict[str, Any], line: bytes) -> object
         return {"rejected": str(error)[:200]}
     except (UndefinedError, TypeError, ValueError, LookupError, AttributeError) as error:
         return {"failed": " ".join(str(error)[:200].split())}
+    except RecursionError:
+        if line.count(b"{") + line.count(b"[") < _DEEP:  # the template calls itself, and will for each conversation
+            raise
+        return {"failed": "the conversation is nested too deeply"}
     if len(text) > _SPARE_CHARACTERS + _CHARACTERS_PER_BYTE * len(line):
         raise OverflowError(f"it makes {len(text):,} characters of a conversation of {len(line):,} bytes")
     return {"text": text, "marked": marked}
 
 
 def _serve(requests: IO[bytes], replies: IO[bytes]) -> None:
-    head = json.loads(requests.readline())
+    # A request is read whole before any reply, or both processes might wait for room in their pipes.
+    while lines := list(takewhile(bytes.strip, requests)):
+        _answer(json.loads(lines[0]), lines[1:], replies)
+        replies.write(b"\n")
+        replies.flush()
+
+
+def _answer(head: dict[str, Any], lines: list[bytes], replies: IO[bytes]) -> None:
     signal.setitimer(signal.ITIMER_PROF, _SPARE_SECONDS)
     _limit(0)
     template = _compile(head["source"], head["day"])
     written = 0
-    for line in requests:
+    for line in lines:
         _limit(len(line))
         written += replies.write(json.dumps(_reply(template, head["variables"], line)).encode() + b"\n")
         if written > _MOST_OUTPUT:

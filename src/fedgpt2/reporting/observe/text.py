@@ -192,7 +192,7 @@ class Lines(Observer):
     """Writes a line for each event."""
 
     def __init__(self, write: Callable[[str], None]) -> None:
-        self._write = lambda line: write(escaped(line, keep="\n"))
+        self._write: Callable[[str], None] = lambda line: write(escaped(line, keep="\n"))
         self._progress = Progress()
         self._times = PhaseTimes()
         self._names = Names()

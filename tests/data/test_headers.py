@@ -1,0 +1,98 @@
+"""A header is found whatever its names are, a first row of data stays data, and earlier runs keep their reading."""
+
+import csv
+import io
+
+import pytest
+
+from fedgpt2.config import Data
+from fedgpt2.data.files import Files
+from fedgpt2.data.reading import Rules
+from fedgpt2.data.sources import corpus_for, divide, open_source
+from fedgpt2.data.spool import Spool
+
+from .test_records import documents, file_of
+
+COUNT = 60
+
+
+def question(row):
+    return f"Could you tell me why parcel number {row} has not arrived at the old mill yet?"
+
+
+def answer(row):
+    return f"Parcel number {row} is waiting at the baker's, who will bring it tomorrow."
+
+
+def label(row):
+    return ("yes", "no")[row % 2]
+
+
+def table(header, *columns, delimiter=","):
+    text = io.StringIO()
+    rows = [[column(row) for column in columns] for row in range(COUNT)]
+    csv.writer(text, delimiter=delimiter).writerows([header, *rows] if header else rows)
+    return text.getvalue()
+
+
+@pytest.mark.parametrize("delimiter", [",", ";", "\t"])
+@pytest.mark.parametrize(
+    ("header", "wanted"),
+    [
+        (["question", "answer", "Was it helpful?"], ""),
+        (["Prompt", "Response", 'Rate it from "bad" to "good", if you have the time'], ""),
+        (["question", "answer", "2024"], ""),
+        (["question", "answer", "Line one\nline two"], ""),
+        (["Frage", "Antwort", "Hat es geholfen?"], "Frage,Antwort"),
+        (["Well, what did you ask?", "And the reply?", "Good?"], "Well, what did you ask?,And the reply?"),
+    ],
+)
+def test_conversations_are_found_below_any_names(header, wanted, delimiter):
+    file = file_of(table(header, question, answer, label, delimiter=delimiter), "a.csv", column=wanted)
+    read = [[message.content for message in chat.messages] for chat in documents(file)]
+    assert read == [[question(row), answer(row)] for row in range(COUNT)]
+
+
+@pytest.mark.parametrize("other", [label, str, lambda row: f"2024/01/{row % 28 + 1} 10:00"])
+def test_the_header_of_a_survey_is_no_document(other):
+    file = file_of(table(["Your comment", "When, if at all?"], question, other), "a.csv")
+    assert documents(file) == [question(row) for row in range(COUNT)]
+
+
+@pytest.mark.parametrize("first", [[question(99), "maybe"], ["Thanks", "yes"], [question(99), "answer"]])
+def test_an_unusual_first_row_stays_data(first):
+    text = table([*first, "It rained."], question, lambda row: label(row) if row else first[1], lambda _: "It rained.")
+    assert documents(file_of(text, "a.csv"))[0] == first[0]
+
+
+def test_numbers_still_name_the_columns_of_a_table_that_had_no_header():
+    file = file_of(table(["question", "answer", "Was it helpful?"], question, answer, label), "a.csv", column="1,2")
+    assert len(documents(file)) == COUNT + 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cache", ["same", "other"])
+def test_a_run_from_before_the_rule_and_a_new_one_each_find_their_data(tmp_path, cache):
+    (tmp_path / "a.csv").write_text(table(["question", "answer", "Was it helpful?"], question, label, label))
+    config = Data(source=str(tmp_path / "a.csv"), cache=str(tmp_path / "same"))
+    earlier = Files.of(config, lambda _: None).by(Rules(whole=True, free_headers=False)).open()
+    before = divide(earlier, config, 32, seed=0, shuffled=True).manifest
+    now = divide(open_source(config), config, 32, seed=0, shuffled=True).manifest
+    assert now.packed
+    assert not before.packed
+
+    later = Data(source=config.source, cache=str(tmp_path / cache))
+    for manifest in (before, now):
+        assert corpus_for(later, manifest).manifest == manifest
+
+
+@pytest.mark.slow
+def test_a_plain_header_leaves_no_mark_and_is_read_once(tmp_path, monkeypatch):
+    (tmp_path / "a.csv").write_text(table(["question", "answer", "helpful"], question, answer, label))
+    config = Data(source=str(tmp_path / "a.csv"), cache=str(tmp_path / "cache"))
+    manifest = divide(open_source(config), config, 64, seed=0, shuffled=True).manifest
+
+    monkeypatch.delattr(Spool, "fill")
+
+    assert not any("header" in file.path for file in manifest.files)
+    assert corpus_for(config, manifest).manifest == manifest
