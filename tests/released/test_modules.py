@@ -80,8 +80,13 @@ SINCE_SIXTH = {
 SINCE_SEVENTH = {
     # the accounts, whose former fields `compat.verified` has
     "validator.ranking.verified.account": "Account DIRECT_CREDIT Entry",
+    # the end of a run
+    "validator.context": "RunContext",
 }
-SINCE_EIGHTH = {}
+SINCE_EIGHTH = {
+    # the end of a run
+    "validator.context": "RunContext",
+}
 REPLACED = {"8fc1136": SINCE_FIFTH, "4d680da": SINCE_SIXTH, "ed2887e": SINCE_SEVENTH, "7f18a07": SINCE_EIGHTH}
 UNUSED = {"ADAPTIVE", "SYBILS", "has_address", "write_template", "write_weights"}  # internals that nothing called
 
