@@ -4,7 +4,7 @@ import pytest
 
 import fedgpt2
 from fedgpt2.errors import NothingLearntError
-from fedgpt2.validator.run.outcome import why_nothing_learnt
+from fedgpt2.validator.run.outcome import fallen_training_loss, why_nothing_learnt
 from tests.support.records import round_record
 
 
@@ -46,6 +46,19 @@ def test_a_short_trial_may_end_a_little_above_its_first_loss():
 
 def test_a_short_trial_with_a_usual_rate_may_end_where_it_began():
     assert why_nothing_learnt(rounds(4.0, lr=1e-3)) is None
+
+
+def test_a_training_loss_has_fallen_only_by_steps_that_could_change_it():
+    def trained(*losses, **changes):
+        return [
+            round_record(number, train_loss=loss, **{"lr": 1e-3} | changes) for number, loss in enumerate(losses, 1)
+        ]
+
+    assert fallen_training_loss(trained(0.9, 1.4, 0.3, 0.2, 0.4, 0.1, 0.2, 0.4)) == pytest.approx((0.9, 0.3))
+    assert fallen_training_loss(trained(4.0, 30.0, 12.0, 8.0)) is None
+    assert fallen_training_loss(trained(4.0)) is None
+    assert fallen_training_loss(trained(4.0, 3.9, lr=1e-9)) is None
+    assert fallen_training_loss(trained(4.0, 3.9, applied=False)) is None
 
 
 @pytest.mark.slow

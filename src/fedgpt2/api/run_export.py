@@ -5,6 +5,7 @@ import os
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
+from itertools import count
 from pathlib import Path
 from typing import TypeVar
 
@@ -17,6 +18,7 @@ __all__ = [
     "export_at_end",
     "exported_init",
     "has_current_export",
+    "keep_best_export",
     "last_export",
     "with_exported_init",
 ]
@@ -43,6 +45,28 @@ def last_export(folder: Path, last: int) -> Path | None:
     if has_earlier or out.exists():
         _exported(folder, out, last)
     return out if has_earlier else None
+
+
+def keep_best_export(folder: Path) -> Path | None:
+    """Export the best weights of a run that will no longer keep them; None if its last checkpoint has none.
+
+    They go to `export-best`, or beside it if that has the best weights of an earlier stage. Blocking. Raises as
+    `export` does.
+    """
+    if not any(folder.glob("checkpoints/round-*/best.safetensors")):
+        return None
+    from fedgpt2.api.runs import holds_run, open_run, open_weights
+
+    stored = open_run(folder) if holds_run(folder) else None
+    newest = next(iter(stored.checkpoints.values()), None) if stored else None
+    if stored is None or newest is None or not (folder / "checkpoints" / newest / "best.safetensors").exists():
+        return None
+    _, _, best_round = open_weights(stored)
+    stages = count(2)
+    out = folder / "export-best"
+    while out.exists() and _fact(out, "rounds") != best_round:
+        out = folder / f"export-best-{next(stages)}"
+    return out if out.exists() else _exported(folder, out, None)
 
 
 def export_at_end(folder: Path) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from fedgpt2.api.run_export import with_exported_init
+from fedgpt2.api.run_export import keep_best_export, with_exported_init
 from fedgpt2.api.running import observing, run
 from fedgpt2.api.runs import StoredRun, holds_run, open_run
 from fedgpt2.api.settings import from_python
@@ -16,10 +16,11 @@ from fedgpt2.errors import NothingLearntError
 from fedgpt2.event_loop import Stop, Stopped, off_loop
 from fedgpt2.reporting.dashboard.program import watched
 from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.reporting.observe.text import loss
 from fedgpt2.validator.direct.switch import OwnMachine
 from fedgpt2.validator.followers import roles
 from fedgpt2.validator.program import Leadership, lead
-from fedgpt2.validator.run.outcome import why_nothing_learnt
+from fedgpt2.validator.run.outcome import fallen_training_loss, why_nothing_learnt
 from fedgpt2.validator.run.settings import kept_notice
 
 __all__ = ["run_validator", "serve_validator", "trained_run"]
@@ -50,25 +51,39 @@ async def serve_validator(
 
     `machine`: the devices on which it takes direct rounds while no other miner is there.
     `export`: is called in a thread when the run ends, before the miners get the model.
-    Raises NothingLearntError if the run is over and has not improved the model.
+    Raises NothingLearntError if the run is over, and neither its validation loss nor its training loss has fallen.
     """
     folder = path_of("--run.dir", config.run.dir)
     await off_loop(upgrade, folder, shown.notice)
     config = await off_loop(with_exported_init, config, shown.notice)
     if line := await off_loop(kept_notice, config):
         shown.notice(line)
+    if not config.run.patience and (kept := await off_loop(keep_best_export, folder)):
+        shown.notice(f"with --run.patience 0, the run exports its last weights; the best ones so far stay in {kept}")
     async with watched(config.dashboard, shown) as observer:
         if machine is None:
             await roles.run_validator(config, stop, observer, export=export)
         else:
             await lead(config, stop, observer, leadership=Leadership(machine=machine, export=export))
     if not (stop.is_set() or config.follow):
-        await off_loop(_check_learnt, folder)
+        await off_loop(_check_learnt, folder, shown)
 
 
-def _check_learnt(folder: Path) -> None:
-    if holds_run(folder) and (why := why_nothing_learnt(open_run(folder).records())):
+def _check_learnt(folder: Path, shown: Observer) -> None:
+    if not holds_run(folder):
+        return
+    stored = open_run(folder)
+    why = why_nothing_learnt(stored.records())
+    if why is None:
+        return
+    fall = fallen_training_loss(stored.records())
+    if fall is None:
         raise NothingLearntError(why)
+    first, last = map(loss, fall)
+    shown.notice(
+        f"the training loss fell from {first} to {last}, but the validation loss never fell below its first value; "
+        "a small validation set may not show what was learnt, so try the model"
+    )
 
 
 def trained_run(config: ValidatorConfig) -> StoredRun:

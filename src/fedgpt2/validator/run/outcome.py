@@ -2,12 +2,13 @@
 
 from collections import Counter
 from collections.abc import Iterable
+from statistics import fmean
 
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.observe.text import loss, many
 from fedgpt2.validator.step.update import SkipReason
 
-__all__ = ["why_nothing_learnt"]
+__all__ = ["fallen_training_loss", "why_nothing_learnt"]
 
 _ROUNDING = 1e-5  # nats; a held-out loss that moves less has not moved
 _TRIAL_STEPS, _TRIAL_RISE = 10, 1.1  # in so few steps, the loss may rise by this factor with the right settings
@@ -17,6 +18,18 @@ _TOO_LOW = "The learning rate is likely too low: use a higher --optimizer.lr or 
 _TOO_FEW = (
     "Too few miners gave usable work: use more, or --aggregation.rule mean if you trust all, in another --run.dir"
 )
+
+
+def fallen_training_loss(records: Iterable[RoundRecord]) -> tuple[float, float] | None:
+    """Return the training loss of the first step's round and of the last quarter of them, if it fell; else None.
+
+    A few held-out rows may not show what such a run has learnt, as when rows were added to data that it knew.
+    """
+    losses = [record.train_loss for record in records if record.applied and record.learning_rate > _IDLE_RATE]
+    if len(losses) < 2:
+        return None
+    last = fmean(losses[-max(1, len(losses) // 4) :])
+    return (losses[0], last) if last < losses[0] else None
 
 
 def why_nothing_learnt(records: Iterable[RoundRecord]) -> str | None:
