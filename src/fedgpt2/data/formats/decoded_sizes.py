@@ -75,7 +75,7 @@ def _sizes(array: Any) -> Sizes:  # noqa: ANN401
     if isinstance(array, pyarrow.ExtensionArray):
         return _sizes(array.storage)
     if isinstance(array, pyarrow.DictionaryArray):
-        return _sizes(array.dictionary)[_numbers(array.indices)]
+        return np.take(_sizes(array.dictionary), _numbers(array.indices))
     if isinstance(array, pyarrow.RunEndEncodedArray):
         runs = np.searchsorted(_numbers(array.run_ends), array.offset + np.arange(rows), "right")
         return np.take(_sizes(array.values), runs)
