@@ -53,6 +53,12 @@ def test_conversations_are_found_below_any_names(header, wanted, delimiter):
     assert read == [[question(row), answer(row)] for row in range(COUNT)]
 
 
+def test_such_a_header_is_found_below_a_title():
+    text = "# Exported: 2024-01-02\n" + table(["question", "answer", "Was it helpful?"], question, answer, label)
+    chats = [each for each in documents(file_of(text, "a.csv")) if each]
+    assert [chat.messages[1].content for chat in chats] == [answer(row) for row in range(COUNT)]
+
+
 @pytest.mark.parametrize("other", [label, str, lambda row: f"2024/01/{row % 28 + 1} 10:00"])
 def test_the_header_of_a_survey_is_no_document(other):
     file = file_of(table(["Your comment", "When, if at all?"], question, other), "a.csv")

@@ -14,6 +14,7 @@ from fedgpt2.data.formats import decoded_sizes, format_of
 from fedgpt2.data.sources import open_source
 from fedgpt2.errors import CorpusError, UnreadableTextError, UsageError
 from fedgpt2.model.chat import render
+from fedgpt2.model.chat.variables import typed_variables
 from fedgpt2.system.launch.child import Child
 
 from .test_records import GOOD, Q, chat, file_of, say
@@ -147,6 +148,11 @@ def test_deep_settings_are_refused(tmp_path, text):
     (tmp_path / "a.toml").write_text(text)
     with pytest.raises(UsageError, match=r"a\.toml: .*levels deep"):
         read_toml(tmp_path / "a.toml", "a.toml")
+
+
+def test_deep_variables_of_a_template_are_refused():
+    with pytest.raises(UsageError, match="--chat_template_kwargs"):
+        typed_variables('{"a":' * 50_000 + "1" + "}" * 50_000)
 
 
 def test_many_full_stops_in_a_value_are_no_key(tmp_path):

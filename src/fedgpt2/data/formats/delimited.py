@@ -138,7 +138,7 @@ def _with_free_header(file: OpenFile, tables: Sequence[_Table], best: _Table | N
     if not (file.rules.free_headers and is_named_table(file.name, file.config)):
         return None
     wanted = file.config.column
-    if best and best.header:
+    if best and best.header and (best.width > 1 or best.names_text(wanted)):  # else that may be a title
         names = [name.strip() for name in best.header]
         if not wanted or wanted in names or named_columns(wanted, names):
             return None

@@ -40,6 +40,6 @@ def typed_variables(flag: str) -> dict[str, Any]:
     """Read the value of `--chat_template_kwargs`. Raises UsageError."""
     try:
         return msgspec.json.decode(flag or "{}", type=dict[str, Any])
-    except (msgspec.DecodeError, UnicodeError) as error:
+    except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
         example = """'{"enable_thinking": true}'"""
         raise UsageError(f"--chat_template_kwargs: {error}; give a JSON object, such as {example}") from error
