@@ -13,10 +13,11 @@ from fedgpt2.api.runs import StoredRun
 from fedgpt2.errors import UsageError
 from fedgpt2.model.pretrained.adapter_config import is_adapter
 from fedgpt2.model.pretrained.adapter_weights import adapter_form
+from fedgpt2.model.pretrained.config import model_config
 from fedgpt2.model.pretrained.json_files import read_json
 from fedgpt2.model.pretrained.original import auto_class, is_wrapper
 
-__all__ = ["form_of", "misreading", "usual_form"]
+__all__ = ["form_of", "misreading", "serving_advice", "usual_form"]
 
 _WHOLE_SINCE = 8  # the first version of the defaults whose release exported more than the text model
 
@@ -41,6 +42,20 @@ def form_of(folder: Path, run: StoredRun) -> str | None:
         if config := read_json(folder / "config.json", dict[str, Any]):
             return "published" if is_wrapper(run.shape, config) else "text"
     return None
+
+
+def serving_advice(folder: Path, run: StoredRun) -> str:
+    """Return a remark to append to the line about an adapter of `run` that servers cannot use; else ""."""
+    if not is_adapter(folder):
+        return ""
+    kind = model_config(run.shape.without_lora())["model_type"]
+    if kind == "gpt2":
+        return "; vLLM and llama.cpp cannot use an adapter for GPT-2, so leave out --adapter for them"
+    if kind == "ministral3":
+        return "; llama.cpp cannot convert an adapter for Ministral 3, so leave out --adapter for it"
+    if kind == "qwen3_5_text" and adapter_form(folder) == "text":
+        return "; vLLM ignores the text form of an adapter on the published model, which needs --form published"
+    return ""
 
 
 def misreading(folder: Path) -> str:

@@ -13,9 +13,9 @@ from fedgpt2.api.backup import backup
 from fedgpt2.api.dialogue import Dialogue
 from fedgpt2.api.evaluate import evaluate
 from fedgpt2.api.export import export
-from fedgpt2.api.export_form import misreading
+from fedgpt2.api.export_form import misreading, serving_advice
 from fedgpt2.api.models import LanguageModel, open_any
-from fedgpt2.api.runs import find_run, run_folder
+from fedgpt2.api.runs import find_run, open_run, run_folder
 from fedgpt2.api.sample import check_chat, continuation, sampling_of
 from fedgpt2.cli.commands import BackupSettings, EvaluateSettings, ExportSettings, SampleSettings
 from fedgpt2.config import DataSource, path_of
@@ -49,7 +49,8 @@ def run_export(settings: ExportSettings) -> int:
         form=settings.form,
         chat_template_kwargs=typed_variables(settings.chat_template_kwargs),
     )
-    print(f"{found.path}: round {found.round} of {found.run}{misreading(found.path)}")
+    remark = misreading(found.path) or serving_advice(found.path, open_run(found.run))
+    print(f"{found.path}: round {found.round} of {found.run}{remark}")
     return 0
 
 
