@@ -1,18 +1,37 @@
 """Weights & Biases gets the losses of a run, here without a connection."""
 
 import pytest
-from tests.support.records import round_record
+import wandb
+from tests.reporting.observe.test_scalars import write_rounds
 
-from fedgpt2.reporting.observe.observer import RunStart
-from fedgpt2.reporting.observe.scalars import scalars_to
+pytestmark = pytest.mark.filterwarnings("default")  # those of wandb
 
 
-@pytest.mark.filterwarnings("default")  # those of wandb
-def test_an_offline_run_is_written(tmp_path, monkeypatch):
+@pytest.fixture(autouse=True)
+def offline(monkeypatch):
     monkeypatch.setenv("WANDB_MODE", "offline")
     monkeypatch.setenv("WANDB_SILENT", "true")
-    with scalars_to("wandb", print) as scalars:
-        scalars.started(RunStart(run_dir=str(tmp_path)))
-        scalars.round_done(round_record(1, val_loss=9.5))
-    (written,) = tmp_path.glob("wandb/offline-run-*/run-*.wandb")
-    assert b"loss/held-out" in written.read_bytes()
+    monkeypatch.setenv("WANDB_ERROR_REPORTING", "false")
+    monkeypatch.setenv("WANDB_PROJECT", "my-project")
+    yield
+    wandb.teardown()
+
+
+def test_a_restart_continues_the_run_in_the_users_project(tmp_path):
+    write_rounds("wandb", tmp_path)
+    write_rounds("wandb", tmp_path)
+    files = list(tmp_path.glob("wandb/offline-run-*/run-*.wandb"))
+    assert len({file.name for file in files}) == 1
+    written = b"".join(file.read_bytes() for file in files)
+    assert all(word in written for word in (b"loss/held-out", b"tokens", b"my-project", b"optimizer"))
+
+
+def test_the_callers_run_gets_the_losses_and_goes_on(tmp_path):
+    with wandb.init(dir=tmp_path, config={"optimizer": "theirs"}, settings={"reinit": "finish_previous"}) as run:
+        run.log({"before": 1})
+        write_rounds("wandb", tmp_path / "run")
+        run.log({"after": 1})
+        assert run.step == 4
+        assert run.summary["tokens"] == 700
+        assert run.config["optimizer"] == "theirs"
+        assert run.config["fedgpt2"] == {"optimizer": {"lr": 0.25}}

@@ -1,24 +1,71 @@
-"""Write the losses of a run for TensorBoard or Weights & Biases (`--run.scalars`)."""
+"""Write the losses of a run for TensorBoard or Weights & Biases (`--run.scalars`).
 
+They are plotted against tokens, because the length of a round depends on the machines and on the settings.
+"""
+
+import os
+import secrets
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, Protocol
 
-from fedgpt2.errors import UsageError
+from fedgpt2.errors import RunDirectoryError, UsageError
 from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.reporting.ledger.run_info import read_info
 from fedgpt2.reporting.observe.observer import Observer, RunStart
 
 __all__ = ["check_library", "scalars_to"]
+
+_CLOSING = 30.0  # maximum seconds to wait for the library at the end
+_TOKENS_SINCE = 9  # version of the defaults; a run that began with earlier ones goes on with its curves over rounds
+# The settings that W&B gets. The others describe the machine, its wallet and its addresses.
+_COMPARED = ("model", "lora", "data", "optimizer", "round", "codec", "aggregation", "run", "rounds", "tokens", "epochs")
+_SCALARS: Mapping[str, Callable[[RoundRecord], float | None]] = {
+    "loss/train": lambda record: record.train_loss,
+    "loss/held-out": lambda record: record.val_loss,
+    "bits per byte": lambda record: record.val_bits_per_byte or None,
+    "learning rate": lambda record: record.learning_rate,
+    "tokens per second": lambda record: record.tokens / max(record.seconds.total, 1e-9),
+    "miners admitted": lambda record: sum(miner.admitted for miner in record.miners),
+}
+
+
+@dataclass(frozen=True)
+class _Run:
+    """The run whose numbers are written."""
+
+    folder: Path
+    axis: str  # "tokens" or "round"
+    settings: dict[str, object]
+
+    @classmethod
+    def read(cls, folder: Path) -> "_Run":
+        """Read its config.json. Blocking. Raises RunDirectoryError or OSError."""
+        info = read_info(folder)
+        if info is None:
+            return cls(folder, "tokens", {})
+        settings = {name: value for name, value in info.settings.items() if name in _COMPARED}
+        return cls(folder, "tokens" if info.defaults >= _TOKENS_SINCE else "round", settings)
+
+
+@dataclass(frozen=True)
+class _Point:
+    """The numbers of one round."""
+
+    folder: Path  # of the run
+    positions: Mapping[str, int]  # on each axis
+    values: Mapping[str, float]
 
 
 class Writer(Protocol):
     """Writes the numbers of one run. Its methods may block."""
 
-    def write(self, values: Mapping[str, float], number: int) -> None:
-        """Write the numbers of round `number`."""
+    def write(self, values: Mapping[str, float], position: int) -> None:
+        """Write the numbers of a round, which ends at this `position` of the run's axis."""
 
     def close(self) -> None:
         """End the output."""
@@ -53,52 +100,50 @@ def scalars_to(library: str, notice: Callable[[str], None]) -> Iterator[Observer
             notice(f"--run.scalars: {library} did not finish in {_CLOSING:g} s; the last numbers may be missing")
 
 
-_CLOSING = 30.0  # maximum seconds to wait for the library at the end
-_Item = str | tuple[int, Mapping[str, float]] | None  # run directory, numbers of a round, or the end
-
-
 class _Scalars(Observer):
-    """Passes the run directory and the numbers of each round to the thread that writes them."""
+    """Passes the numbers of each round to the thread that writes them."""
 
     def __init__(self) -> None:
-        self.queue: SimpleQueue[_Item] = SimpleQueue()
+        self.queue: SimpleQueue[_Point | None] = SimpleQueue()  # None ends the thread
+        self._folder = Path()
+        self._tokens = 0
 
     def started(self, start: RunStart) -> None:
-        self.queue.put(start.run_dir)
+        self._folder = Path(start.run_dir)
+        self._tokens = start.trained
 
     def round_done(self, record: RoundRecord) -> None:
-        values = {
-            "loss/train": record.train_loss,
-            "loss/held-out": record.val_loss,
-            "bits per byte": record.val_bits_per_byte or None,
-            "learning rate": record.learning_rate,
-            "tokens per second": record.tokens / max(record.seconds.total, 1e-9),
-            "miners admitted": sum(miner.admitted for miner in record.miners),
-        }
-        self.queue.put((record.round, {name: value for name, value in values.items() if value is not None}))
+        self._tokens += record.progress
+        values = {name: value for name, read in _SCALARS.items() if (value := read(record)) is not None}
+        self.queue.put(_Point(self._folder, {"tokens": self._tokens, "round": record.round}, values))
 
 
-def _write(kind: "type[_TensorBoard | _Wandb]", queue: "SimpleQueue[_Item]", notice: Callable[[str], None]) -> None:
-    writer: Writer | None = None
+def _write(
+    kind: "type[_TensorBoard | _Wandb]", queue: "SimpleQueue[_Point | None]", notice: Callable[[str], None]
+) -> None:
+    # The output begins with a round, so a command that finds its run finished changes nothing.
+    point = queue.get()
+    if point is None:
+        return
+    errors: tuple[type[Exception], ...] = (RunDirectoryError, *kind.errors())
     try:
-        while (item := queue.get()) is not None:
-            if isinstance(item, str):
-                writer = writer or kind(item)
-            elif writer:
-                writer.write(item[1], item[0])
-        if writer:
-            writer.close()
-    except kind.errors() as error:
+        run = _Run.read(point.folder)
+        writer: Writer = kind(run)
+        while point is not None:
+            writer.write(point.values, point.positions[run.axis])
+            point = queue.get()
+        writer.close()
+    except errors as error:
         notice(f"--run.scalars: nothing more is written: {' '.join(str(error).split())[:200]}")
 
 
 class _TensorBoard:
     """Event files in the run directory."""
 
-    def __init__(self, run_dir: str) -> None:
+    def __init__(self, run: _Run) -> None:
         import tensorboard.summary
 
-        self._writer = tensorboard.summary.Writer(str(Path(run_dir) / "tensorboard"))
+        self._writer = tensorboard.summary.Writer(str(run.folder / "tensorboard"))
 
     @staticmethod
     def check() -> None:
@@ -108,9 +153,9 @@ class _TensorBoard:
     def errors() -> tuple[type[Exception], ...]:
         return (OSError,)
 
-    def write(self, values: Mapping[str, float], number: int) -> None:
+    def write(self, values: Mapping[str, float], position: int) -> None:
         for name, value in values.items():
-            self._writer.add_scalar(name, value, number)
+            self._writer.add_scalar(name, value, position)
         self._writer.flush()
 
     def close(self) -> None:
@@ -118,12 +163,26 @@ class _TensorBoard:
 
 
 class _Wandb:
-    """A run on the server of Weights & Biases."""
+    """A run of Weights & Biases: the one that the calling program has opened, or else the run directory's own."""
 
-    def __init__(self, run_dir: str) -> None:
+    def __init__(self, run: _Run) -> None:
         import wandb
 
-        self._run: Any = wandb.init(project="fedgpt2", name=Path(run_dir).name, dir=run_dir)
+        callers = wandb.run
+        self._run: Any = wandb.init(
+            project=os.environ.get("WANDB_PROJECT") or wandb.setup().settings.project or "fedgpt2",
+            id=os.environ.get("WANDB_RUN_ID") or _wandb_id(run.folder),
+            name=os.environ.get("WANDB_NAME") or run.folder.resolve().name,
+            dir=str(run.folder),
+            resume="allow",
+            settings=wandb.Settings(reinit="return_previous"),  # in a notebook, it would end the caller's run
+        )
+        self._is_ours = self._run is not callers
+        self._axis = run.axis
+        # The caller's run keeps its own settings and steps.
+        self._run.config.update(run.settings if self._is_ours else {"fedgpt2": run.settings}, allow_val_change=True)
+        for name in _SCALARS:
+            self._run.define_metric(name, step_metric=run.axis)
 
     @staticmethod
     def check() -> None:
@@ -141,11 +200,26 @@ class _Wandb:
 
         return OSError, wandb.Error
 
-    def write(self, values: Mapping[str, float], number: int) -> None:
-        self._run.log(dict(values), step=number)
+    def write(self, values: Mapping[str, float], position: int) -> None:
+        self._run.log({**values, self._axis: position}, step=position if self._is_ours else None)
 
     def close(self) -> None:
-        self._run.finish()
+        if self._is_ours:
+            self._run.finish()
+
+
+def _wandb_id(folder: Path) -> str:
+    """Return the id of a run directory's W&B run, and store it there. Raises OSError.
+
+    A moved directory keeps its id. A copy gets another one, as does a follower, although both have the same `run_id`.
+    """
+    file = folder.resolve() / "wandb" / "id"
+    stored, _, former = os.fsdecode(file.read_bytes() if file.exists() else b"").partition("\n")
+    is_copy = bool(former) and Path(former) != file and Path(former).exists()
+    name = stored if stored and not is_copy else secrets.token_hex(8)
+    file.parent.mkdir(exist_ok=True)
+    file.write_bytes(os.fsencode(f"{name}\n{file}"))
+    return name
 
 
 _WRITERS: "Mapping[str, type[_TensorBoard | _Wandb]]" = {"tensorboard": _TensorBoard, "wandb": _Wandb}
