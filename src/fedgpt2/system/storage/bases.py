@@ -5,6 +5,8 @@ process finds it by the digest in a model's shape. It lies in the hub's cache fo
 
     ~/.cache/huggingface/assets/fedgpt2/DIGEST/copy-*.json      paths, digests and modification times of one copy
 
+If that cache is read-only, as on many clusters, ~/.fedgpt2/bases takes its place.
+
 Finding a base is no permission to compute on it for another machine; `pretrained.bases.fetching` decides that.
 """
 
@@ -18,7 +20,7 @@ from pathlib import Path
 import msgspec
 from blake3 import blake3
 
-from fedgpt2.errors import SetupError
+from fedgpt2.errors import RunDirectoryError, SetupError
 from fedgpt2.protocol.base_model import base_digest
 from fedgpt2.system.storage.files import disk_errors
 from fedgpt2.types import Digest
@@ -26,6 +28,7 @@ from fedgpt2.types import Digest
 __all__ = ["StoredFile", "base_folder", "copies", "find", "folder_digest", "hashed", "locate", "register", "remember"]
 
 _READ_BYTES = 1 << 22
+_OWN_CACHE = "~/.fedgpt2/bases"  # not in the cache of data sets, which deletes the files that were used least recently
 
 
 class StoredFile(msgspec.Struct, frozen=True):
@@ -38,10 +41,21 @@ class StoredFile(msgspec.Struct, frozen=True):
 
 
 def base_folder(digest: str) -> Path:
-    """Return the folder for all that this machine keeps about a base; it need not exist."""
+    """Return the folder for all that this user keeps about a base; it need not exist."""
+    usual, own = _folders(digest)
+    return usual if _is_writable(usual) else own
+
+
+def _folders(digest: str) -> tuple[Path, Path]:
     from huggingface_hub import constants
 
-    return Path(constants.HF_ASSETS_CACHE, "fedgpt2", digest)
+    return Path(constants.HF_ASSETS_CACHE, "fedgpt2", digest), Path(os.path.expanduser(_OWN_CACHE), digest)
+
+
+def _is_writable(folder: Path) -> bool:
+    """Whether files can be written to `folder`, once it has been made."""
+    nearest = next(each for each in (folder, *folder.absolute().parents) if os.path.lexists(each))
+    return os.path.isdir(nearest) and os.access(nearest, os.W_OK | os.X_OK)
 
 
 def hashed(file: Path) -> StoredFile:
@@ -64,6 +78,8 @@ def remember(files: Sequence[StoredFile]) -> Digest:
     """Add a copy of a base to the index, and return its digest. Raises DiskFullError or RunDirectoryError."""
     digest = base_digest(file.digest for file in files)
     folder = base_folder(digest)
+    if not _is_writable(folder):
+        raise RunDirectoryError(f"cannot write to {folder}; set HF_ASSETS_CACHE to a folder of your own")
     place = blake3(os.fsencode(files[0].path)).hexdigest(8)
     temporary = folder / f".{secrets.token_hex(8)}"  # several miners of one machine may do this at once
     with disk_errors(folder):
@@ -80,7 +96,7 @@ def register(files: Sequence[Path]) -> Digest:
 
 def copies(digest: str) -> Iterator[list[StoredFile]]:
     """Yield the intact copies of a base. Blocking: files that were written since are hashed again."""
-    for entry in sorted(base_folder(digest).glob("copy-*.json")):
+    for entry in sorted(entry for folder in _folders(digest) for entry in folder.glob("copy-*.json")):
         with suppress(OSError, msgspec.DecodeError):  # this copy is gone
             stored = msgspec.json.decode(entry.read_bytes(), type=list[StoredFile])
             current = [_refreshed(file) for file in stored]
