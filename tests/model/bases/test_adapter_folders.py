@@ -3,10 +3,11 @@
 import json
 import shutil
 from dataclasses import replace
+from functools import partial
 
 import pytest
 import torch
-from peft import AutoPeftModelForCausalLM, LoraConfig, get_peft_model
+from peft import AutoPeftModelForCausalLM, IA3Config, LoHaConfig, LoraConfig, PromptTuningConfig, get_peft_model
 from transformers import AutoConfig, AutoTokenizer, Gemma3Config, Gemma3ForConditionalGeneration
 
 import fedgpt2
@@ -26,6 +27,7 @@ from tests.model.pretrained.folders import change_json
 
 TOKENS = torch.arange(12)[None]
 QUICK = ("gpt2", "untied")
+PLAIN = partial(LoraConfig, r=2)
 
 
 @torch.no_grad()
@@ -56,12 +58,12 @@ def exported(base, **changes):
     return ours(build_network(shape, weights))
 
 
-def saved_by_peft(base, rows=None, **options):
+def saved_by_peft(base, rows=None, kind=PLAIN, **options):
     with torch.random.fork_rng():
         torch.manual_seed(0)
         model = in_transformers(base)
         model.resize_token_embeddings(rows, mean_resizing=False)
-        model = get_peft_model(model, LoraConfig(r=2, task_type="CAUSAL_LM", **options))
+        model = get_peft_model(model, kind(task_type="CAUSAL_LM", **options))
         for parameter in model.parameters():
             if parameter.requires_grad:
                 parameter.data += 0.05 * torch.randn_like(parameter)
@@ -121,6 +123,26 @@ def test_an_adapter_of_peft_is_used_continued_or_merged(base, options):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"use_dora": True, "rows": 275, "modules_to_save": ["lm_head"]},
+        {"init_lora_weights": "pissa"},
+        {"kind": IA3Config},
+        {"kind": LoHaConfig, "target_modules": ["q_proj"]},
+    ],
+    ids=["DoRA", "PiSSA", "IA3", "LoHa"],
+)
+@pytest.mark.filterwarnings("ignore::UserWarning:peft")
+def test_an_adapter_of_another_kind_is_merged_and_a_run_goes_on_from_that(base, options):
+    folder, expected = saved_by_peft(base, **options)
+    assert_same(ours(open_any(folder).network), expected)
+    for lora in (Lora(rank=1, embeddings="missing"), Lora()):
+        model = with_base(sized(Model(init=str(folder)), lora))
+        assert_same(ours(build_network(model.shape, initial_weights(model))), expected)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("with_config", [False, True])
 def test_an_adapter_comes_from_the_hub(base, hub, with_config):
     hub.folder, expected = saved_by_peft(base)
@@ -133,15 +155,15 @@ def test_an_adapter_comes_from_the_hub(base, hub, with_config):
 @pytest.mark.parametrize(
     ("options", "changes", "words"),
     [
-        ({"use_dora": True}, {}, "use_dora"),
-        ({"lora_bias": True}, {}, "merge_and_unload"),
-        ({}, {"init_lora_weights": "pissa"}, "pissa"),
+        ({}, {"alora_invocation_tokens": [3]}, "alora_invocation_tokens"),
+        ({}, {"megatron_config": {"a": 1}, "megatron_core": "any.module"}, "megatron_config"),
+        ({"use_dora": True}, {"target_modules": ["q_proj"]}, "fits no layer"),
+        ({"kind": PromptTuningConfig, "num_virtual_tokens": 2}, {}, "prompt"),
         ({}, {"lora_alpha": float("nan")}, "lora_alpha"),
         ({}, {"r": 3}, "check the rank"),
         ({}, {"base_model_name_or_path": "gone"}, "base_model_name_or_path"),
     ],
 )
-@pytest.mark.filterwarnings("ignore:`lora_bias=True`")
 def test_an_adapter_that_would_be_misread_is_refused(base, options, changes, words):
     folder, _ = saved_by_peft(base, **options)
     change_json(folder / "adapter_config.json", **changes)

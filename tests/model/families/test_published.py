@@ -115,11 +115,20 @@ def test_adapter_and_merged_model_give_our_logits_on_the_class_of_the_base(kind,
             assert_same_logits(ours, auto.from_pretrained(tmp_path / "adapter"))
 
 
-@pytest.mark.parametrize("auto", [AutoModelForCausalLM, AutoModelForImageTextToText])
-def test_an_adapter_of_peft_is_read_whichever_class_it_was_trained_on(auto, tmp_path):
-    base = auto.from_pretrained(save_published(tmp_path / "model", "qwen3_5"))
-    layer = next(name for name, _ in base.named_modules() if name.endswith("up_proj"))
-    settings = LoraConfig(target_modules="all-linear", alpha_pattern={layer: 3}, init_lora_weights=False)
+@pytest.mark.parametrize(
+    ("kind", "auto", "options"),
+    [
+        ("qwen3_5", AutoModelForCausalLM, {}),
+        ("qwen3_5", AutoModelForImageTextToText, {}),
+        ("gemma4", AutoModelForCausalLM, {}),  # it has a linear layer outside its blocks
+        ("gemma4", AutoModelForCausalLM, {"use_dora": True}),
+    ],
+)
+def test_an_adapter_of_peft_is_read_whichever_class_it_was_trained_on(kind, auto, options, tmp_path):
+    base = auto.from_pretrained(save_published(tmp_path / "model", kind))
+    layers = [name for name, _ in base.named_modules() if name.endswith(("up_proj", "per_layer_model_projection"))]
+    alphas = {name: 3 for name in layers if "vision" not in name}
+    settings = LoraConfig(target_modules="all-linear", alpha_pattern=alphas, init_lora_weights=False, **options)
     theirs = get_peft_model(base, settings).eval()
     theirs.save_pretrained(tmp_path / "adapter")
     assert_same_logits(open_any(tmp_path / "adapter").network, theirs)

@@ -24,16 +24,25 @@ _MOST_BYTES = 1 << 20
 _Rank = Annotated[int, Meta(ge=1, le=MOST_RANK)]
 _Alpha = Annotated[float, Meta(ge=0, le=1e6)]
 _Ids = list[Annotated[int, Meta(ge=0)]]
-# These change what the same tensors compute. Other variants show in tensors of their own, which the reader refuses.
+# These change what the same tensors compute, or add tensors. peft merges such an adapter into its base.
 _VARIANTS = (
     "use_dora",
     "use_qalora",
     "use_bdlora",
-    "alora_invocation_tokens",
-    "arrow_config",
     "kasa_config",
     "layer_replication",
+    "lora_bias",
     "target_parameters",
+)
+# With these, the effect depends on the input, or peft would import a module or read files that the adapter names.
+_REFUSED = (
+    "alora_invocation_tokens",
+    "arrow_config",
+    "astra_config",
+    "corda_config",
+    "lora_ga_config",
+    "megatron_config",
+    "adapters",  # of X-LoRA
 )
 _PLAIN_STARTS = (None, True, False, "gaussian", "eva", "orthogonal")  # the others, such as PiSSA, change the base
 
@@ -49,6 +58,7 @@ class AdapterConfig(Struct, frozen=True):
     rank_pattern: dict[str, _Rank] | None = None
     alpha_pattern: dict[str, _Alpha] | None = None
     trainable_token_indices: _Ids | dict[str, _Ids] | None = None
+    is_plain: bool = True  # if not, the adapter becomes part of its base, and the sizes are the smallest ones
 
     @property
     def largest_rank(self) -> int:
@@ -77,6 +87,14 @@ class AdapterConfig(Struct, frozen=True):
         return alpha / (math.sqrt(rank) if self.use_rslora else rank)
 
 
+class _Base(Struct):
+    """The entries that adapters of every kind have."""
+
+    peft_type: str
+    base_model_name_or_path: str | None = None
+    revision: str | None = None
+
+
 def _matching(patterns: Mapping[str, T], layer: str, default: T) -> T:
     """Return the value of the first pattern that matches the end of `layer`, as peft does."""
     try:
@@ -95,21 +113,14 @@ def is_adapter(folder: Path) -> bool:
 
 
 def read_adapter_config(folder: Path) -> AdapterConfig:
-    """Read the file. Raises UsageError unless it describes plain LoRA on a named base."""
+    """Read the file. Raises UsageError unless it describes an adapter that can be merged into a named base."""
     file = folder / ADAPTER_CONFIG
     stated = read_json(file, dict[str, Any], _MOST_BYTES) or {}
-    if stated.get("peft_type") != "LORA":
-        raise UsageError(
-            f"{folder} holds an adapter whose peft_type is {stated.get('peft_type')!r:.40}, not 'LORA'; "
-            f"correct {ADAPTER_CONFIG}, or {MERGE}"
-        )
-    unsupported = [name for name in _VARIANTS if stated.get(name)]
-    if stated.get("init_lora_weights") not in _PLAIN_STARTS:
-        unsupported.append("init_lora_weights")
-    if unsupported:
-        name = unsupported[0]
-        raise UsageError(f"{file}: {name} is {stated[name]!r:.40}, and only plain LoRA is read; {MERGE}")
-    config = read_json(file, AdapterConfig, _MOST_BYTES)
-    if config is None or not config.base_model_name_or_path:
+    if name := next((name for name in _REFUSED if stated.get(name)), None):
+        raise UsageError(f"{file}: an adapter with {name} is not read; if peft can, {MERGE}")
+    base = read_json(file, _Base, _MOST_BYTES)
+    if base is None or not base.base_model_name_or_path:
         raise UsageError(f"{file} names no base: set base_model_name_or_path to its folder, or to OWNER/NAME")
-    return config
+    is_variant = any(stated.get(name) for name in _VARIANTS) or stated.get("init_lora_weights") not in _PLAIN_STARTS
+    config = read_json(file, AdapterConfig, _MOST_BYTES) if base.peft_type == "LORA" and not is_variant else None
+    return config or AdapterConfig(base.base_model_name_or_path, base.revision, r=1, is_plain=False)

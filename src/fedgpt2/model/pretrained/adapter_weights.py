@@ -4,7 +4,7 @@ peft stores the rows of trained tokens themselves, whereas a run trains what is 
 """
 
 import re
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from functools import partial
 from itertools import product
 from pathlib import Path
@@ -30,10 +30,14 @@ from fedgpt2.system.storage.bases import copies
 from fedgpt2.types import ModelShape
 
 __all__ = [
+    "PEFT_PREFIX",
     "TrainedOn",
     "adapter_files",
     "adapter_form",
+    "block_layers",
     "changes_base",
+    "is_plain",
+    "is_unused",
     "merged",
     "merged_tensors",
     "read_adapter",
@@ -41,7 +45,7 @@ __all__ = [
     "trained_on",
 ]
 
-_PEFT = "base_model.model."  # before the path of a layer in transformers' model
+PEFT_PREFIX = "base_model.model."  # before the path of a layer in transformers' model
 _OWN = "model."  # the path of a text model in its own class
 _UNUSED = (
     "vision_model.",
@@ -144,7 +148,7 @@ def adapter_files(
     if token_layers:
         config["trainable_token_indices"] = token_layers if len(token_layers) > 1 else tokens
     notes = {"format": "pt", "base_digest": adapters.base, "base_bits": str(adapters.bits)}
-    converted = {_PEFT + name: values.detach().to(dtype, copy=True) for name, values in tensors.items()}
+    converted = {PEFT_PREFIX + name: values.detach().to(dtype, copy=True) for name, values in tensors.items()}
     return {ADAPTER_WEIGHTS: save(converted, notes), ADAPTER_CONFIG: to_json(config).encode()}
 
 
@@ -185,13 +189,14 @@ def read_adapter(folder: Path, config: AdapterConfig, shape: ModelShape) -> Flat
     `shape` may have a higher rank and more tokens. What the folder lacks begins as in a new run, without an effect.
     """
     adapters = adapters_of(shape)
+    if not is_plain(folder, config, shape):  # it is part of the base
+        return random_weights(shape, 0)
     file = _file(folder)
+    layers = block_layers(shape)
     with open_tensors(file) as opened:
         keys = {tensor_name(key): key for key in opened.offset_keys()}
-        wanted = [name for name in keys if not (changes_base(name) or _is_unused(name))]
+        wanted = [name for name in keys if not (changes_base(name, layers) or is_unused(name))]
         unread = {name: opened.get_tensor(keys[name]) for name in wanted}
-    if not keys:
-        raise UsageError(f"{file} has no tensors; save the adapter again")
 
     def take(name: str, *size: int) -> Tensor:
         values: Tensor | None = unread.pop(name, None)
@@ -229,16 +234,37 @@ def read_adapter(folder: Path, config: AdapterConfig, shape: ModelShape) -> Flat
 
 def tensor_name(key: str) -> str:
     """Return the name of a tensor in an adapter's file, with its layer named as in the published checkpoints."""
-    return published_name(key.removeprefix(_PEFT))
+    return published_name(key.removeprefix(PEFT_PREFIX))
 
 
-def changes_base(name: str) -> bool:
-    """Whether the tensor with this `tensor_name` is one that `adapter_base` applies to the base."""
-    is_factor = ".lora_" in name and not (name.startswith("lm_head.") or ".lora_embedding_" in name)
-    return not (is_factor or name.endswith(_ROWS) or _is_unused(name))
+def block_layers(shape: ModelShape) -> set[str]:
+    """Return the layers that have adapters in a run, named as by `tensor_name`."""
+    return {published_name(name).removesuffix(".weight") for name in shape.without_lora().spec().names("matrix")}
 
 
-def _is_unused(name: str) -> bool:
+def is_plain(folder: Path, config: AdapterConfig, shape: ModelShape) -> bool:
+    """Whether the adapter in `folder` is plain LoRA on matrices of `shape`, and not on a convolution or the like.
+
+    Raises UsageError if its file is missing, damaged or empty.
+    """
+    tensors = shape.without_lora().spec().tensors
+    matrices = {HEAD} | {published_name(name) for name, each in tensors.items() if len(each.shape) == 2}
+    file = _file(folder)
+    with open_tensors(file) as opened:
+        keys = opened.offset_keys()
+    if not keys:
+        raise UsageError(f"{file} has no tensors; save the adapter again")
+    factors = [tensor_name(key) for key in keys if ".lora_" in key and not is_unused(key)]
+    return config.is_plain and all(f"{name.partition('.lora_')[0]}.weight" in matrices for name in factors)
+
+
+def changes_base(name: str, layers: Collection[str] = ()) -> bool:
+    """Whether `adapter_base` applies the tensor with this `tensor_name` to the base. `layers`: the `block_layers`."""
+    is_factor = ".lora_" in name and name.partition(".lora_")[0] in layers
+    return not (is_factor or name.endswith(_ROWS) or is_unused(name))
+
+
+def is_unused(name: str) -> bool:
     """Whether a tensor has no effect on text: it belongs to a layer for images, or to one that peft has replaced."""
     return any(part in name for part in _UNUSED)
 

@@ -265,13 +265,11 @@ def initial_weights(model: Model, progress: Callable[[float], None] | None = Non
 
 def _merged(model: Model, adapter: Path, progress: Callable[[float], None] | None) -> FlatState:
     lora = stated_lora(model.init)
-    _LOGGER.warning(
-        "%s is merged into its base, and all weights are trained; --lora.rank %d trains only the adapter",
-        model.init,
-        lora.rank,
-    )
+    config = read_adapter_config(adapter)
+    advice = f"--lora.rank {lora.rank} trains only the adapter" if config.is_plain else "--lora.rank trains a new one"
+    _LOGGER.warning("%s is merged into its base, and all weights are trained; %s", model.init, advice)
     shape = with_base(sized(model, lora), progress).shape
-    tensors = merged_tensors(shape, read_adapter(adapter, read_adapter_config(adapter), shape))
+    tensors = merged_tensors(shape, read_adapter(adapter, config, shape))
     state = FlatState(model.shape.schema())
     for view, values in zip(state.views.values(), tensors, strict=True):
         view.copy_(values)
