@@ -14,9 +14,10 @@ from fedgpt2.model.pretrained.extras import VARIABLES_FILE
 from fedgpt2.model.pretrained.original import auto_class
 from fedgpt2.model.scores.score import Score
 from fedgpt2.system.storage.files import write_durably
+from fedgpt2.terminal import escaped
 from fedgpt2.types import ModelShape
 
-__all__ = ["REVISED_FACT", "card", "is_export", "show_scores"]
+__all__ = ["REVISED_FACT", "card", "is_export", "show_scores", "with_scores"]
 
 REVISED_FACT = "revised_template"  # in run.json: see `ChatTemplate.is_revised`
 
@@ -56,7 +57,7 @@ and a validator combined them.{start}{lora}
 
 ## Training data
 
-`{source}`: {text}.
+{source}: {text}.
 Manifest (BLAKE3): `{manifest_digest}`.
 
 ## Miners
@@ -129,14 +130,14 @@ def card(
         use=use,
         lora=_lora(facts["model"].get("lora"), adapter=adapter),
         origin=(f"base_model: {init}" if "/" in init else "license: other") if init else "license: mit",
-        start=f" It is fine-tuned from `{init}`, whose licence applies." if init else "",
+        start=f" It is fine-tuned from {_code(init)}, whose licence applies." if init else "",
         preset=preset,
         model_type=config["model_type"],
         family=family,
         losses=" → ".join(losses[:1] + losses[1:][-1:]) or "not measured",
         scores=_scores(scores),
         stopping=_STOPPING if template == PLAIN else "",
-        source=source,
+        source=_code(source),
         text=_TEXTS.get(source, "a data set supplied by whoever ran the training; ask them for its licence"),
         table="\n".join(map(_miner_row, facts["miners"])),
         tokenizer_origin=_tokenizer_origin(facts.get("tokenizer"), model),
@@ -166,6 +167,14 @@ def _use(text: Mapping[str, Any], whole: Mapping[str, Any] | None, form: str, *,
     return f"{code}\n\nIt has no effect on `{text_class}`; for that class, export it with `--form text`."
 
 
+def _code(name: str) -> str:
+    """Return a name as Markdown that shows it as it is, whatever it contains."""
+    text = escaped(name)
+    fence = "`" * (1 + max(map(len, re.findall("`+", text)), default=0))
+    padding = " " if "`" in text else ""
+    return f"{fence}{padding}{text}{padding}{fence}"
+
+
 def _lora(adapters: Mapping[str, Any] | None, *, adapter: bool) -> str:
     if not adapters:
         return ""
@@ -185,7 +194,7 @@ def _miner_row(miner: Mapping[str, Any]) -> str:
 def _tokenizer_origin(own: Mapping[str, Any] | None, model: Mapping[str, Any]) -> str:
     if own:
         named = model.get("init") or model.get("config")
-        origin = f"that of `{named}`" if named else "a byte-level BPE trained on this data set"
+        origin = f"that of {_code(named)}" if named else "a byte-level BPE trained on this data set"
         return f"{origin}, with {own['size']:,} tokens"
     added = len(model.get("added_tokens", ()))
     return "GPT-2's (modified MIT licence, OpenAI)" + (f", with added tokens ({added})" if added else "")
@@ -200,9 +209,16 @@ def is_export(folder: Path) -> bool:
 
 def show_scores(folder: Path, scores: Sequence[Score]) -> None:
     """Put the scores into an export's model card; all else in it stays. Raises OSError or RunDirectoryError."""
-    file, section = folder / "README.md", _scores(scores)
-    text, found = re.subn(f"{_BEGIN}.*?{_END}", lambda _: section, file.read_text(encoding="utf-8"), flags=re.DOTALL)
-    write_durably(file, (text if found else f"{text}\n{section}\n").encode())
+    file = folder / "README.md"
+    text = file.read_text(encoding="utf-8", errors="surrogateescape")  # an editor may have used another encoding
+    write_durably(file, with_scores(text, scores).encode(errors="surrogateescape"))
+
+
+def with_scores(text: str, scores: Sequence[Score]) -> str:
+    """Return the model card `text` with these scores in place of its own."""
+    section = _scores(scores)
+    text, found = re.subn(f"{_BEGIN}.*?{_END}", lambda _: section, text, flags=re.DOTALL)
+    return text if found or not scores else f"{text}\n{section}\n"
 
 
 def _scores(scores: Sequence[Score]) -> str:

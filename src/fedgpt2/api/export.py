@@ -9,24 +9,26 @@ vocab.json merges.txt added_tokens.json tokenizer.model     for GPT-2's tokenise
 chat_template.jinja     the template of the initial model, or the plain one
 chat_template_kwargs.json       the variables that it had in training, if any
 Modelfile               the same template for Ollama, if the model knows it
-README.md run.json      model card, and data of the run
+README.md run.json      model card, and data of the run; what the user has written into the card stays there
 scores.json             the scores of these weights, if `fedgpt2 evaluate --tasks` has measured any
 
 The adapters of a LoRA run are merged into their base. Exported alone, they are adapter_model.safetensors and
 adapter_config.json, in place of model.safetensors and config.json.
 """
 
+import logging
 import os
 from collections.abc import Mapping, Sequence
-from contextlib import closing, suppress
+from contextlib import suppress
 from dataclasses import dataclass
-from itertools import islice
-from pathlib import Path, PurePath
+from pathlib import Path
 from typing import Any
 
 from msgspec import structs
 
-from fedgpt2.api.card import REVISED_FACT, card
+from fedgpt2.api.card import REVISED_FACT, card, with_scores
+from fedgpt2.api.export_edits import CARD, Written, keeping_edited_files, line_digests, read_written, with_edits
+from fedgpt2.api.export_facts import facts_of
 from fedgpt2.api.export_form import form_of, usual_form
 from fedgpt2.api.models import text_parts
 from fedgpt2.api.runs import StoredRun, open_run, open_weights
@@ -35,23 +37,20 @@ from fedgpt2.config.model import check_form
 from fedgpt2.errors import ChatTemplateError, UsageError
 from fedgpt2.model.chat.modelfile import modelfile
 from fedgpt2.model.pretrained.bases.keeping import KEPT
-from fedgpt2.model.pretrained.extras import Extras
+from fedgpt2.model.pretrained.extras import Extras, Usage
 from fedgpt2.model.pretrained.json_files import to_json
 from fedgpt2.model.pretrained.original import Original, find_original, is_wrapper, with_original_files
 from fedgpt2.model.pretrained.weights import DTYPES
 from fedgpt2.model.pretrained.writing import with_end_of_turn, write_model
-from fedgpt2.model.scores.score import add_scores, read_scores
+from fedgpt2.model.scores.score import Score, add_scores, read_scores
+from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.protocol.tensors import model_digest
-from fedgpt2.reporting.ledger.ledger import Ledger
-from fedgpt2.reporting.observe.board import Board, MinerStats
-from fedgpt2.reporting.observe.names import Names
 from fedgpt2.system.storage.bases import copies
-from fedgpt2.system.storage.files import write_durably
-from fedgpt2.version import __version__
+from fedgpt2.system.storage.files import disk_errors, write_durably
 
 __all__ = ["Export", "export"]
 
-_SHAPING = ("model", "data", "round", "codec", "optimizer", "aggregation")  # groups of settings that affect the model
+_LOGGER = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -112,37 +111,27 @@ def export(
     extras, form, original = _in_form(stored, out, usage.extras, form, init, bases, adapter=adapter)
     usage = structs.replace(usage, extras=extras)
     digest = model_digest(weights.schema, weights.memory())
-    facts = _facts(stored, number) | {"dtype": dtype}
+    facts = facts_of(stored, number) | {"dtype": dtype}
     if usage.template and usage.template.is_revised:
         facts[REVISED_FACT] = True
     scores = read_scores(stored.path, digest) if DTYPES[dtype] == weights.flat.dtype else []
     usage = with_end_of_turn(usage.with_variables(chat_template_kwargs), tokenizer)
-    write_model(
-        out,
-        settings,
-        tokenizer,
-        weights,
-        usage,
-        dtype,
-        adapter=adapter,
-        base=stored.path / KEPT,
-        original=original,
-        form=form,
-    )
-    if scores:
-        add_scores(out, digest, scores)
-    whole = usage.extras.config if (adapter or original) and is_wrapper(stored.shape, usage.extras.config) else None
-    readme = card(
-        facts, scores, usage.template, adapter=adapter, whole=whole, form=form, variables=usage.extras.variables
-    )
-    texts = {"run.json": to_json(facts), "README.md": readme}
-    if usage.template and not adapter and (usage.learnt_template or not usage.template.built_in):
-        begin = "" if tokenizer.begin is None else tokenizer.decode([tokenizer.begin]).decode(errors="replace")
-        stops = [usage.end_of_turn] if usage.end_of_turn else []
-        with suppress(ChatTemplateError):  # `with_end_of_turn` has reported it
-            texts["Modelfile"] = modelfile(usage.template, begin, stops, usage.extras.variables)
-    for name, text in texts.items():
-        write_durably(out / name, text.encode())
+    whole = extras.config if (adapter or original) and is_wrapper(stored.shape, extras.config) else None
+    readme = card(facts, [], usage.template, adapter=adapter, whole=whole, form=form, variables=usage.extras.variables)
+
+    earlier = read_written(out)
+    with keeping_edited_files(out, earlier) as files:
+        base = stored.path / KEPT
+        write_model(
+            out, settings, tokenizer, weights, usage, dtype, adapter=adapter, base=base, original=original, form=form
+        )
+        if scores:
+            add_scores(out, digest, scores)
+        if not adapter:
+            _write_modelfile(out, usage, tokenizer)
+        _write_card(out / CARD, readme, scores, earlier)
+    facts["written"] = structs.asdict(Written(files, line_digests(readme)))
+    write_durably(out / "run.json", to_json(facts).encode())  # last, since it marks the export as complete
     return Export(out, stored.path, number)
 
 
@@ -165,48 +154,21 @@ def _in_form(
     return extras, form, find_original(shape, extras, form, names, digest=digest, exports=whole)
 
 
-def _facts(run: StoredRun, number: int) -> dict[str, Any]:
-    """Collect data of the run up to round `number`, as JSON values, without wallets and folders of this machine."""
-    with closing(Ledger(run.folder / "ledger.sqlite", reading=True)) as ledger:
-        board = Board(names=Names(ledger.names()))
-        trained_tokens = 0  # without void rounds, whose sequences were given out again
-        for record in islice(ledger.records(), number):
-            board.round_done(record)
-            trained_tokens += record.progress
-    settings = {name: dict(run.facts.get("settings", {}).get(name, {})) for name in _SHAPING}
-    settings["data"].pop("cache", None)
-    for name in ("source", "held_out"):
-        if source := settings["data"].get(name):
-            settings["data"][name] = source if "hf://" in source else _without_folder(source)
-    if init := run.facts["identity"].get("init") or settings["model"].get("init"):  # there, a folder has its full path
-        settings["model"]["init"] = _without_folder(init) if os.path.isabs(init) else init
-    return {
-        "package": f"fedgpt2 {__version__}",
-        **{name: run.facts.get(name) for name in ("run_id", "seed", "manifest_digest", "model", "versions")},
-        "tokenizer": run.facts.get("tokenizer"),  # None: GPT-2's
-        "ledger_head": run.head,
-        "parameters": run.shape.without_lora().spec().parameters,
-        "settings": settings,
-        "rounds": number,
-        "rounds_that_kept_the_weights": board.kept,
-        "tokens": trained_tokens,
-        "bytes_down": board.bytes_down,
-        "bytes_up": board.bytes_up,
-        "train_loss": [loss for _, loss in board.train[:1] + board.train[-1:]],
-        "initial_loss": board.initial,
-        "val_loss": [{"round": round_, "loss": loss} for round_, loss in board.held_out],
-        "miners": [_miner(stats, board.names) for stats in board.miners.values()],
-    }
+def _write_modelfile(out: Path, usage: Usage, tokenizer: Tokenizer) -> None:
+    """Write the chat template for Ollama, if the model knows it."""
+    if usage.template and (usage.learnt_template or not usage.template.built_in):
+        begin = "" if tokenizer.begin is None else tokenizer.decode([tokenizer.begin]).decode(errors="replace")
+        stops = [usage.end_of_turn] if usage.end_of_turn else []
+        with suppress(ChatTemplateError):  # `with_end_of_turn` has reported it
+            write_durably(out / "Modelfile", modelfile(usage.template, begin, stops, usage.extras.variables).encode())
 
 
-def _without_folder(name: str) -> str:
-    """Shorten `text:/a/b/*.txt` to `text:*.txt`, and `a/gpt2` to `gpt2`."""
-    kind, colon, place = name.rpartition(":")
-    return f"{kind}{colon}{PurePath(place).name}"
-
-
-def _miner(stats: MinerStats, names: Names) -> dict[str, object]:
-    rounds = {name: stats.statuses[name] for name in ("admitted", "refused", "failed")}
-    credit = {"verified_tokens": stats.last and stats.last.verified_tokens, "pay": stats.last and stats.last.pay}
-    who = {"hotkey": stats.hotkey, "name": names.shown.get(stats.hotkey, "")}
-    return {**who, **rounds, "reasons": dict(stats.reasons), "tokens": stats.tokens, **credit}
+def _write_card(file: Path, text: str, scores: Sequence[Score], earlier: Written) -> None:
+    """Write the model card `text` with the `scores`, and with the user's edits of the `earlier` one."""
+    if earlier.card and file.is_file():
+        with disk_errors(file):
+            edited = file.read_text(encoding="utf-8", errors="surrogateescape")
+        text, lacking = with_edits(text, with_scores(edited, []), earlier.card)
+        if lacking:
+            _LOGGER.warning("%s keeps lines that you have changed, so it lacks this new one: %s", file, lacking[0])
+    write_durably(file, with_scores(text, scores).encode(errors="surrogateescape"))

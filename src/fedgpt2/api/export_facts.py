@@ -1,0 +1,89 @@
+"""run.json of an export: the facts of its run. It is meant to be published, so it names no folder or wallet."""
+
+import os
+import re
+from contextlib import closing
+from itertools import islice
+from pathlib import PurePath
+from typing import Any
+
+from fedgpt2.api.runs import StoredRun
+from fedgpt2.model.pretrained.download import REPOSITORY, local_model
+from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.reporting.observe.board import Board, MinerStats
+from fedgpt2.reporting.observe.names import Names
+from fedgpt2.version import __version__
+
+__all__ = ["facts_of"]
+
+_SHAPING = ("model", "data", "round", "codec", "optimizer", "aggregation")  # groups of settings that affect the model
+_BUILT_IN = ("sample", "refinedweb")  # values of `--data.source`
+
+
+def facts_of(run: StoredRun, number: int) -> dict[str, Any]:
+    """Collect data of the run up to round `number`, as JSON values."""
+    with closing(Ledger(run.folder / "ledger.sqlite", reading=True)) as ledger:
+        board = Board(names=Names(ledger.names()))
+        trained_tokens = 0  # without void rounds, whose sequences were given out again
+        for record in islice(ledger.records(), number):
+            board.round_done(record)
+            trained_tokens += record.progress
+    return {
+        "package": f"fedgpt2 {__version__}",
+        **{name: run.facts.get(name) for name in ("run_id", "seed", "manifest_digest", "model", "versions")},
+        "tokenizer": run.facts.get("tokenizer"),  # None: GPT-2's
+        "ledger_head": run.head,
+        "parameters": run.shape.without_lora().spec().parameters,
+        "settings": _public_settings(run),
+        "rounds": number,
+        "rounds_that_kept_the_weights": board.kept,
+        "tokens": trained_tokens,
+        "bytes_down": board.bytes_down,
+        "bytes_up": board.bytes_up,
+        "train_loss": [loss for _, loss in board.train[:1] + board.train[-1:]],
+        "initial_loss": board.initial,
+        "val_loss": [{"round": round_, "loss": loss} for round_, loss in board.held_out],
+        "miners": [_miner(stats, board.names) for stats in board.miners.values()],
+    }
+
+
+def _public_settings(run: StoredRun) -> dict[str, dict[str, Any]]:
+    """Return the settings that affect the model, with each path shortened to its last name."""
+    settings = {name: dict(run.facts.get("settings", {}).get(name, {})) for name in _SHAPING}
+    data = settings["data"]
+    data.pop("cache", None)
+    for name in ("source", "held_out"):
+        if data.get(name):
+            data[name] = _public_source(data[name])
+    model = settings["model"]
+    if init := run.facts["identity"].get("init"):  # there, a folder has its full path
+        model["init"] = init if REPOSITORY.fullmatch(init) else PurePath(init).name
+    elif model.get("init"):
+        model["init"] = _public_model(model["init"])
+    if model.get("config"):
+        model["config"] = _public_model(model["config"])
+    return settings
+
+
+def _public_source(source: str) -> str:
+    """Shorten `text:/a/b/*.txt` to `text:*.txt`, and leave a data set of the hub as it is."""
+    place = re.sub(r"^(text|parquet):", "", source)
+    if source in _BUILT_IN or place.startswith("hf://"):
+        return source
+    name = PurePath(place).name or "."
+    if name in _BUILT_IN:  # the card would state the licence of that data set
+        name = f"./{name}"
+    return source.removesuffix(place) + name
+
+
+def _public_model(name: str) -> str:
+    """Shorten a model's name as it was typed, unless the hub's cache shows that `a/b` is a repository and no folder."""
+    is_on_hub = not os.path.exists(name) and local_model(name) is not None
+    return name if is_on_hub else PurePath(name).name
+
+
+def _miner(stats: MinerStats, names: Names) -> dict[str, object]:
+    rounds = {name: stats.statuses[name] for name in ("admitted", "refused", "failed")}
+    credit = {"verified_tokens": stats.last and stats.last.verified_tokens, "pay": stats.last and stats.last.pay}
+    who = {"hotkey": stats.hotkey, "name": names.shown.get(stats.hotkey, "")}
+    return {**who, **rounds, "reasons": dict(stats.reasons), "tokens": stats.tokens, **credit}
