@@ -7,8 +7,9 @@ import pytest
 from fedgpt2.api.settings import from_python
 from fedgpt2.config import Optimizer, Run, ValidatorConfig
 from fedgpt2.errors import RunDirectoryError
+from fedgpt2.reporting.ledger.run_info import read_info
 from fedgpt2.validator.plan.schedule import Position, learning_rate
-from fedgpt2.validator.run.settings import resolve_for_run
+from fedgpt2.validator.run.settings import former_values, resolve_for_run
 from tests.released.archives import unpack
 
 REMOTE = ["5CSWmaSqJzBDipJYL3ir6rWKA5iS1TsAUmTrdyjJ3uK1h7BK@miner.example:8091"]
@@ -57,6 +58,14 @@ def test_a_run_that_began_with_the_rule_by_places_keeps_it_until_another_is_name
     assert resumed(run, ranking=given).ranking.rule == "contribution"
     assert resolve_for_run(ValidatorConfig(run=Run(dir=str(run)))).ranking.rule == "contribution"
     assert resumed(run, ranking={**given, "rule": "verified"}).ranking.rule == "verified"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["default", "complete"])
+def test_only_what_is_typed_counts_as_changed_in_a_released_run(tmp_path, name):
+    run = unpack(name, tmp_path)
+    assert former_values(resumed(run), read_info(run), run) == {}
+    assert [*former_values(resumed(run, optimizer={"lr": 0.123}), read_info(run), run)] == ["optimizer.lr"]
 
 
 def test_its_end_is_kept_only_until_it_is_reached_or_another_is_given(run):

@@ -120,7 +120,12 @@ def former_values(config: ValidatorConfig, found: RunInfo, path: Path) -> dict[s
     # config.json has some automatic values as the numbers that they stand for
     as_written = _stored(msgspec.structs.replace(found, settings=settings_json(config)), path)
     stored = {key: value for key, value in _stored(found, path).items() if not key.startswith(_UNREPORTED)}
-    return {key: value for key, value in stored.items() if value not in (values[key], as_written.get(key))}
+    former = {key: value for key, value in stored.items() if value not in (values[key], as_written.get(key))}
+    if former.get("optimizer.lr") == 0:  # early versions stored an automatic rate as 0, and now resolve it to a number
+        automatic = replace(config, optimizer=replace(config.optimizer, lr=0.0))
+        if peak_rate(automatic, config.optimizer.batch) == config.optimizer.lr:
+            del former["optimizer.lr"]
+    return former
 
 
 def with_former_training(settings: Mapping[str, Any], former: Mapping[str, Any], group: str = "") -> dict[str, Any]:
