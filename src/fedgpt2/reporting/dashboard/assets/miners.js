@@ -121,7 +121,8 @@ export class Invitation {
       h("h2", { id: "invite-title" }, "Invite a miner"),
       this.secret,
       this.error = h("p", { class: "status bad", hidden: true }),
-      h("p", { class: "note" }, h("code", {}, "fedgpt2 invite"), " makes and withdraws links, without a restart."));
+      h("p", { class: "note" }, h("code", {}, "fedgpt2 invite --run.dir"),
+        " with this run's folder makes and withdraws links, without a restart."));
     this.element.hidden = true;
   }
 
