@@ -1,5 +1,6 @@
 """What `fedgpt2 invite --relay` stores. iroh is a stand-in here, so nothing opens a socket."""
 
+import re
 import sys
 from contextlib import nullcontext
 from unittest.mock import AsyncMock, Mock
@@ -11,6 +12,7 @@ from fedgpt2.errors import SetupError, UsageError
 from fedgpt2.network.link.relay import endpoint
 from fedgpt2.reporting.ledger.invitations import changing, read_invitations
 from fedgpt2.validator.miners.relay import relay_for
+from tests.support.pasting import pasted
 
 FAR = "https://far.invalid"
 NEAR = "https://near.invalid"
@@ -42,6 +44,20 @@ def folder(tmp_path):
 
 def invite(folder, *flags):
     return main(["invite", "--run.dir", str(folder), *flags])
+
+
+@pytest.mark.parametrize("choice", ["--text", "--own_copy"])
+def test_the_advised_relay_is_added_with_the_same_choice_about_the_data(folder, opened, capsys, choice):
+    opened.online.side_effect = None
+    opened.addr().relay_url.return_value = NEAR
+    assert invite(folder, choice) == 0
+
+    advice = re.search("enter now: fedgpt2 (.*)", capsys.readouterr().err)[1]
+    assert main(pasted(advice)) == 0
+
+    invitations = read_invitations(folder)
+    assert invitations.relay.url == NEAR
+    assert [link.text for link in invitations.links] == [choice == "--text"] * 2
 
 
 @pytest.mark.parametrize("flags", ["", "--text --own_copy", "--text --address no:port", "--withdraw 7"])

@@ -32,7 +32,7 @@ def run(settings: InviteSettings) -> int:
         raise UsageError(f"--withdraw takes the numbers of links, which {invite_command(folder)} --list shows")
 
     if relay:
-        _set_relay(folder, relay)
+        _set_relay(folder, relay, _repeated(folder, settings))
     if settings.withdraw:
         _withdraw(folder, settings.withdraw)
     if settings.list:
@@ -57,9 +57,14 @@ def _run_with_invitations(run_dir: str) -> Path:
     return latest
 
 
-def _set_relay(folder: Path, setting: str) -> None:
+def _repeated(folder: Path, settings: InviteSettings) -> str:
+    """Return the command that makes another link with the same choice about the data set."""
+    return invite_command(folder, text=settings.text, own_copy=settings.own_copy)
+
+
+def _set_relay(folder: Path, setting: str, again: str) -> None:
     before = read_invitations(folder)
-    relay = asyncio.run(relay_for(setting, before, _say, invite_command(folder)))
+    relay = asyncio.run(relay_for(setting, before, _say, again))
     if setting != (relay.setting if relay else "off"):
         raise SetupError(f"--relay {setting} has failed, so the run's links are unchanged")
     with changing(folder) as invitations:
@@ -86,7 +91,8 @@ def _make(folder: Path, settings: InviteSettings) -> None:
     print(invitations.command(made))
     if invitations.private_text and not invitations.gives_text(made):
         _say("on that machine, --data.source must name a copy of the data set")
-    if not invitations.relay and (line := reach_line(made.place or invitations.place, (), invite_command(folder))):
+    again = _repeated(folder, settings)
+    if not invitations.relay and (line := reach_line(made.place or invitations.place, (), again)):
         _say(line)
     _say(f"{_described(invitations, made)}; {invite_command(folder)} --withdraw {made.number} ends it")
 

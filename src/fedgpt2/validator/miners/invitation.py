@@ -26,7 +26,15 @@ from fedgpt2.system.storage.files import disk_errors, write_durably
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.miners.link_notices import listening_of
 
-__all__ = ["Door", "has_moved", "invitation_line", "move_invitations", "open_invitations", "public_place"]
+__all__ = [
+    "Door",
+    "has_moved",
+    "invitation_line",
+    "is_private_text",
+    "move_invitations",
+    "open_invitations",
+    "public_place",
+]
 
 _PLAIN_FILE = "invitation.key"  # has the secret with which miners of version 0.2 join
 _OF_MACHINE = ("--data.cache", "--data.cache_gb")
@@ -41,6 +49,11 @@ def public_place(config: ValidatorConfig) -> str:
     return checked_place(port.address, "--validator.address") if port.address else str(own)
 
 
+def is_private_text(data: DataSource) -> bool:
+    """Whether other machines cannot fetch the data set themselves."""
+    return data.source not in ("sample", "refinedweb") and "hf://" not in data.source
+
+
 def open_invitations(run_dir: Path, config: ValidatorConfig, hotkey: Hotkey, relay: Relay | None = None) -> Invitations:
     """Store what links must say of this start of the run; at the first one, make a link for many. Blocking."""
     data = config.data
@@ -50,7 +63,7 @@ def open_invitations(run_dir: Path, config: ValidatorConfig, hotkey: Hotkey, rel
         invitations.hotkey = hotkey
         invitations.use_relay(relay)
         invitations.shares_text = data.share
-        invitations.private_text = data.source not in ("sample", "refinedweb") and "hf://" not in data.source
+        invitations.private_text = is_private_text(data)
         invitations.text_flags = [flag for flag in source if flag.partition("=")[0] not in _OF_MACHINE]
         if not invitations.links:
             invitations.add(data.max_slots)

@@ -11,9 +11,12 @@ from fedgpt2.terminal import shell_command
 __all__ = ["dead_links_line", "invite_command", "listening_of", "reach_line"]
 
 
-def invite_command(run_dir: str | Path) -> str:
-    """Return the command that makes a link to the run in `run_dir`; further flags may follow it."""
-    return shell_command("fedgpt2 invite", {"--run.dir": run_dir})
+def invite_command(run_dir: str | Path, *, text: bool = False, own_copy: bool = False) -> str:
+    """Return the command for the links to the run in `run_dir`; further flags may follow it.
+
+    To make a link to a run that does not share its data set, it needs the flag `text` or `own_copy`.
+    """
+    return shell_command("fedgpt2 invite", {"--run.dir": run_dir, "--text": text, "--own_copy": own_copy})
 
 
 def reach_line(place: str, others: Sequence[Interface], invite: str) -> str | None:

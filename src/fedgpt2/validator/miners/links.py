@@ -19,7 +19,14 @@ from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.settings import Auto, auto
 from fedgpt2.system.storage.files import disk_errors
 from fedgpt2.validator.miners.collector import Collector
-from fedgpt2.validator.miners.invitation import Door, has_moved, invitation_line, move_invitations, open_invitations
+from fedgpt2.validator.miners.invitation import (
+    Door,
+    has_moved,
+    invitation_line,
+    is_private_text,
+    move_invitations,
+    open_invitations,
+)
 from fedgpt2.validator.miners.link_notices import dead_links_line, invite_command, listening_of, reach_line
 from fedgpt2.validator.miners.relay import RelayKeeper, checked_relay, relay_for
 from fedgpt2.validator.run.directory import RunDirectory
@@ -56,8 +63,9 @@ async def open_door(config: ValidatorConfig, signer: Signer, directory: RunDirec
     """Store what the links say of this start, and tell the host how others join. Raises SetupError."""
     before = await off_loop(read_invitations, directory.path)
     invite = invite_command(config.run.dir)
+    new_link = invite_command(config.run.dir, text=is_private_text(config.data) and not config.data.share)
     setting = checked_relay(config.validator.relay, "--validator.relay")
-    relay = await relay_for(setting, before, observer.announce, invite)
+    relay = await relay_for(setting, before, observer.announce, new_link)
     invitations = await off_loop(open_invitations, directory.path, config, signer.hotkey, relay)
     lines = [dead_links_line(before, invitations, invite), invitation_line(invitations, invite)]
     if invitations.usable() and directory.base and not (directory.base.repository or config.base.share):
@@ -65,8 +73,8 @@ async def open_door(config: ValidatorConfig, signer: Signer, directory: RunDirec
     own = None if config.validator.address else parse(invitations.place)
     if own and not (own.loopback or relay):
         if invitations.usable():
-            lines.append(reach_line(invitations.place, interfaces(), invite))
-        lines.append(await off_loop(wsl_advice, own.host, own.port, invite))
+            lines.append(reach_line(invitations.place, interfaces(), new_link))
+        lines.append(await off_loop(wsl_advice, own.host, own.port, new_link))
     for line in filter(None, lines):
         observer.announce(line)
     return Door(directory.path, invitations, observer.notice)
