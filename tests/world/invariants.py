@@ -129,7 +129,8 @@ def steady_steps(host, outages=()):
     stepped = [each for each in zip(host.times, host.records, strict=True) if each[1].applied]
     steps = [committed - _judging_seconds(record) for committed, record in stepped]
     gaps = [later - earlier for earlier, later in pairwise(steps)]
-    if steps[0] > _START_SECONDS + MAX_IDLE_ROUNDS * median(gaps[:_NEARBY] or [0.0]):
+    is_late = steps[0] > _START_SECONDS + MAX_IDLE_ROUNDS * median(gaps[:_NEARBY] or [0.0])
+    if is_late and not _has_outage(outages, 0.0, steps[0]):
         yield f"the first step comes after {steps[0]:.1f} s"
     for index, gap in enumerate(gaps):
         before = gaps[max(0, index - _NEARBY) : index] or [0.0]
@@ -137,10 +138,14 @@ def steady_steps(host, outages=()):
         allowed = MAX_IDLE_ROUNDS * max(median(before), median(after))
         if any(record.is_direct for _, record in stepped[index : index + 2]):
             allowed = max(allowed, _CHANGE_SECONDS)
-        is_excused = any(began <= steps[index + 1] and steps[index] <= ended for began, ended in outages)
+        is_excused = _has_outage(outages, steps[index], steps[index + 1])
         evaluating = stepped[index][1].seconds.evaluate
         if gap - evaluating > allowed and not is_excused:
             yield f"no step for {gap:.1f} s from {steps[index]:.1f} s on, where {allowed:.1f} s are allowed"
+
+
+def _has_outage(outages, since, until):
+    return any(began <= until and since <= ended for began, ended in outages)
 
 
 def keeps_pace(host, rates, outages=()):
