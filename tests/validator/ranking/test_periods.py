@@ -27,6 +27,7 @@ from fedgpt2.validator.ranking.verified.credit import Credit, covered_chance, pe
 from tests.support.records import miner_record, round_record
 
 RULE = resolve(ValidatorConfig()).ranking
+TODAY = no_evidence(RULE).revision
 CHAIN = Chain(netuid=1, network="test")
 ON_SUBNET = resolve(ValidatorConfig(chain=CHAIN)).ranking
 STREAMING = PlanRecord(
@@ -289,13 +290,13 @@ def test_a_memory_that_is_typed_later_keeps_the_recent_work():
 @pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(1, 1000), st.floats(0, 1), st.floats(0.1, 1), st.booleans()), max_size=30))
 def test_gradients_earn_what_they_earned_under_the_last_revision(orders):
-    tables = {revision: worked(1, revision=revision) for revision in (11, 12)}
+    tables = {revision: worked(1, revision=revision) for revision in (11, TODAY)}
     for tokens, cosine, chance, is_checked in orders:
         checks = check(cosine, chance) if is_checked else ()
         tables = {key: after(table, tokens, checks=checks, revision=key) for key, table in tables.items()}
-    assert line(tables[12]).credit == line(tables[11]).credit
-    assert trust_in(tables[12], "a") == trust_in(tables[11], "a")
-    assert doubts_in(tables[12]) == doubts_in(tables[11])
+    assert line(tables[TODAY]).credit == line(tables[11]).credit
+    assert trust_in(tables[TODAY], "a") == trust_in(tables[11], "a")
+    assert doubts_in(tables[TODAY]) == doubts_in(tables[11])
 
 
 def test_the_history_that_a_follower_takes_unchecked_is_not_paid_again():
