@@ -84,6 +84,10 @@ SINCE_SEVENTH = {
     "validator.context": "RunContext",
 }
 SINCE_EIGHTH = {
+    # the judgement of friends
+    "validator.ranking.verified.account": "Account LEAST_AGREEMENT",
+    "validator.ranking.verified.cheap_checks": "is_barely_useful",
+    "validator.ranking.verified.log_checks": "Judged",
     # the end of a run
     "validator.context": "RunContext",
 }

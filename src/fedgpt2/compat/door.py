@@ -34,7 +34,7 @@ def register() -> None:
     for name in _FAMILIES:
         ARCHITECTURES.register_lazily(name, "fedgpt2.compat.families.spec:RELEASED")
     ranking.RULES.register_lazily("contribution", "fedgpt2.compat.places.rule:PLACES")
-    ranking.FROZEN.register_lazily("verified", "fedgpt2.compat.verified.rule:VERIFIED")
+    ranking.FROZEN.register_lazily("verified", "fedgpt2.compat.verified.forms:former_form")
     ranking.PREDECESSORS["off"] = (8, "contribution")  # it was that rule without measurements
     ranking.FURTHER_KEYS.register_lazily("contribution", "fedgpt2.compat.places.description:former_keys")
     # these modules are slow to import, so they are extended only if a program needs them

@@ -2,11 +2,12 @@
 
 import subprocess
 import sys
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import pytest
 
-from fedgpt2.config import Ranking
+from fedgpt2.config import Ranking, ValidatorConfig
+from fedgpt2.config.defaults import resolve
 from fedgpt2.errors import SetupError, UsageError
 from fedgpt2.protocol.round_record import Evidence, encode_record
 from fedgpt2.settings import plain
@@ -22,8 +23,9 @@ from fedgpt2.validator.ranking.table import (
     ranks,
     trust_in,
 )
+from fedgpt2.validator.ranking.verified.rule import Verified
 from tests.support.records import miner_record, round_record
-from tests.validator.ranking.test_accounts import RULE, after
+from tests.validator.ranking.test_accounts import RULE, after, audited, lines
 from tests.validator.ranking.worlds import noisy_rounds
 
 OFF = plain(Ranking(rule="off"))
@@ -50,11 +52,11 @@ def test_released_rounds_under_off_are_recomputed_by_the_rule_that_ranked_them()
 
 
 def test_a_run_that_goes_back_to_a_rule_continues_its_accounts():
-    audited = after(7, {"a": 0.0, "b": 1.0})
-    paused, _ = advance(audited, unmeasured(8, no_evidence(OFF)))
-    assert [distrusted(table, "ab") for table in (audited, paused)] == [{"a"}, set()]
-    assert [confirmed(table, "b") for table in (audited, paused)] == [True, False]
-    assert trust_in(paused.under(RULE), "ab") == trust_in(audited, "ab")
+    ranked = after(7, {"a": 0.0, "b": 1.0})
+    paused, _ = advance(ranked, unmeasured(8, no_evidence(OFF)))
+    assert [distrusted(table, "ab") for table in (ranked, paused)] == [{"a"}, set()]
+    assert [confirmed(table, "b") for table in (ranked, paused)] == [True, False]
+    assert trust_in(paused.under(RULE), "ab") == trust_in(ranked, "ab")
 
 
 @dataclass(frozen=True)
@@ -88,6 +90,26 @@ def test_a_plugin_that_fails_is_named():
     evidence = no_evidence(plain(Ranking(rule=f"{__name__}:Failing")))
     with pytest.raises(SetupError, match=r"^--ranking.rule .*:Failing: ZeroDivisionError: nothing to divide$"):
         advance(Table(), unmeasured(1, evidence))
+
+
+class Doubling(Verified):
+    def lines(self, accounts, settings, number):
+        return [replace(line, score=2 * line.score) for line in super().lines(accounts, settings, number)]
+
+
+@pytest.mark.parametrize(("periods", "paid_rounds"), [({}, RULE.memory), ({"period": 1000}, 30)])
+def test_a_plugin_derived_from_verified_pays_by_the_last_rounds_unless_it_gets_periods(periods, paid_rounds):
+    settings = resolve(ValidatorConfig(ranking=Ranking(rule=f"{__name__}:Doubling", audits=64, **periods))).ranking
+    table = Table()
+    records = []
+    for number in range(1, 31):
+        revision = no_evidence(settings).revision
+        table, record = advance(table, audited(number, {"a": 1.0, "b": 0.0}, rule=settings, revision=revision))
+        records.append(record)
+    assert lines(table)["a"].score == 2 * paid_rounds * 1024
+    assert distrusted(table, "ab") == {"b"}
+    assert all(map(is_current, records))
+    assert differences(records, [ranked for _, ranked in replay(records)]) == []
 
 
 @pytest.mark.slow

@@ -49,7 +49,7 @@ class Dropped(StrEnum):
     OTHER_TEXT = "it or a recent contribution seems to come from other text than the assigned one"
     BIASED = "its recent contributions all deviate from the others in the same direction"
     OPPOSING = "it points against most other contributions"
-    DISAGREEING = "it disagrees with the host's contribution, like earlier ones that have failed their audits"
+    DISAGREEING = "it disagrees with the host's contribution, and a recent one has failed its audit"
     OUTLIER = "it lies farthest from the others among the miners on probation; no fault"
     BY_RULE = "the aggregation rule has preferred other contributions; no fault"
 

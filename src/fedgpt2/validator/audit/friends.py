@@ -1,19 +1,23 @@
 """Decide which checks a host runs on its invited friends. No I/O.
 
-The host's own contribution is a reference that is honest and costs nothing. A friend's *agreement* is the cosine of its
-contribution with that one, as in FLTrust (Cao, Fang, Liu, Gong, 2021, arXiv 2012.13995). There the cosine becomes a
-weight. Here it mainly decides how soon a friend is audited, because honest gradients can disagree too:
+1. A friend is credited on trust, and in every round the host computes its *agreement*: the cosine similarity of the
+   friend's contribution with the host's own.
+2. The host audits its friends rarely and at random, but at once if an agreement is below 0.06 and the friend is new or
+   usually agrees much more.
+3. An audit recomputes two samples of the friend's data, and fails if the work log does not match them or the
+   contribution does not lower their loss.
+4. After a failure, the friend is audited in every round until it has passed twice in a row, and meanwhile its
+   contributions have no weight if their agreement is below 0.06.
+5. A friend that keeps failing, at the latest six times in a row, loses all its weight and earns nothing, and gets no
+   orders until its next trial.
+6. This finds accidents, such as a GPU that sends noise; a host who fears cunning gives `--ranking.proof exact`.
 
-    at once    its agreement is below its `Account.agreement_limit`, or it has just failed a check
-    soon       it answers for the first time, a suspicion is left, or most of its last five agreements are low
-    rarely     otherwise
+The host's contribution is an honest reference that costs nothing, as in FLTrust (Cao, Fang, Liu, Gong, 2021, arXiv
+2012.13995). There the cosine always becomes a weight. Here it mainly calls for audits, because honest contributions can
+disagree too. `ranking.verified.account` has the limit of sentence 2 and the weights of sentences 4 and 5.
 
-Only the first case can exceed `--run.check_budget`. The other audits take one friend at a time, so that each is short.
-The loss gate is drawn rarely too, but tests every step after a reduced one, and most after a failed check.
-
-Convicting a friend must not cost more than its harm. So while it has an `Account.required_agreement`, only those of its
-contributions that lack it are audited at once. The host's last check is their reference, and only flipped ones call for
-the gate. The answer that follows a verdict was ordered before it, and calls for no check.
+Random audits take one friend at a time, so that each is short; only the others can exceed `--run.check_budget`. The
+loss gate is drawn at random too, and tests every step after a reduced one.
 
 As in `budget`, all costs are in tokens of the host's training.
 """
@@ -31,15 +35,14 @@ from fedgpt2.validator.audit.logs.checks import check_tokens, needs_amounts, usu
 from fedgpt2.validator.audit.seed import RoundSeed
 from fedgpt2.validator.ranking.rule import Doubts
 from fedgpt2.validator.ranking.table import pays_by_period
-from fedgpt2.validator.ranking.verified.account import LEAST_AGREEMENT
+from fedgpt2.validator.ranking.verified.account import CLEAR_AGREEMENT
 from fedgpt2.validator.ranking.verified.evidence import trusts_streaming
 
 __all__ = ["are_friends", "draw_friend_checks", "mean_check_share", "trusts_friends"]
 
 # Shares of the budget. They add up to much less than all of it, so that an unlucky series of draws stays within it.
 _GATE = 0.05
-_RARELY = 0.15
-_SOON = 0.5
+_AUDITS = 0.15
 _LONGEST_GATE = 0.5  # as a share of the host's order; the miners wait for the gate, and hold only one order ahead
 
 
@@ -51,7 +54,7 @@ def mean_check_share(budget: float) -> float:
     >>> round(mean_check_share(0.1), 3)
     0.02
     """
-    return budget * (_GATE + _RARELY)
+    return budget * (_GATE + _AUDITS)
 
 
 def trusts_friends(config: ValidatorConfig) -> bool:
@@ -83,35 +86,26 @@ def draw_friend_checks(
     host = max(hosts, key=lambda each: each.issued.tokens)
     budget = config.run.check_budget * host.issued.tokens
     agreements = _agreements(host, friends)
-    is_gradient = algorithm_of_order(host.issued.order).is_gradient
-    required = {} if is_gradient else doubts.required_agreements
-    lacking = {key for key in agreements.keys() & required.keys() if agreements[key] < required[key]}
-    others = agreements.keys() - required.keys() - doubts.just_convicted
-    unlike = {key for key in others if agreements[key] < doubts.agreement_limits.get(key, LEAST_AGREEMENT)}
-    suspected = others & doubts.suspected
+    unusual = {key for key, each in agreements.items() if each < doubts.agreement_limits.get(key, CLEAR_AGREEMENT)}
+    at_once = unusual | (agreements.keys() & doubts.suspected)
 
     parts = {each.hotkey: len(each.log) for each in gradients if each.log is not None}
     costs = {each.hotkey: check_tokens(each.issued.tokens, parts[each.hotkey]) for each in gradients}
     # A check at other weights than the friend's means something only beside one of the host's own log.
-    reference = 0.0 if is_gradient else costs[host.hotkey]
+    reference = 0.0 if algorithm_of_order(host.issued.order).is_gradient else costs[host.hotkey]
     chances = {}
-    for share, group in ((_RARELY, agreements.keys() & doubts.cleared), (_SOON, agreements.keys() - doubts.cleared)):
-        for hotkey in sorted(group):
-            affordable = share * budget / (costs[hotkey] + reference)
-            chances[hotkey] = min(affordable, usual_chance(parts[hotkey])) / len(group)
-    drawn = unlike | suspected | _one_of(chances, seed.for_log(""))
-    chances |= dict.fromkeys(unlike | suspected, 1.0)
+    for hotkey in agreements:
+        affordable = _AUDITS * budget / (costs[hotkey] + reference)
+        chances[hotkey] = min(affordable, usual_chance(parts[hotkey])) / len(friends)
+    drawn = at_once | _one_of(chances, seed.for_log(""))
+    chances |= dict.fromkeys(at_once, 1.0)
     chances |= {each.hotkey: 0.0 for each in hosts}
-    if unlike or suspected or (drawn and reference):
+    if at_once or (drawn and reference):
         chances[host.hotkey] = min(1.0, sum(chances.values()))
         drawn.add(host.hotkey)
-    drawn |= lacking
-    chances |= dict.fromkeys(lacking, 1.0)
 
     gate_windows, gate_cost = _gate_size(config, host)
-    is_opposed = any(agreements[hotkey] < 0 for hotkey in unlike)
-    is_opposed |= any(agreements[hotkey] < -required[hotkey] for hotkey in lacking)
-    gate = is_alert or is_opposed or bool(suspected) or seed.for_gate() < _GATE * budget / gate_cost
+    gate = is_alert or seed.for_gate() < _GATE * budget / gate_cost
     return Checks(
         gate=gate,
         hosts=tuple(each.hotkey for each in hosts),

@@ -19,6 +19,7 @@ __all__ = [
     "PREDECESSORS",
     "RULES",
     "describe_rule",
+    "frozen_base",
     "ranking_name",
     "rule_for",
     "rule_named",
@@ -48,8 +49,8 @@ RULES.register_lazily("off", "fedgpt2.validator.ranking.off:OFF")
 PREDECESSORS: dict[str, tuple[int, str]] = {}
 """Name of a rule -> up to which revision another rule ranked its rounds, and the name of that rule."""
 
-FROZEN: Registry["RankingRule[Any]"] = Registry("frozen rule")
-"""Name of a rule -> its released form, which ranks the rounds of earlier revisions, and runs without periods."""
+FROZEN: Registry[Callable[[str, Ranking, int | None], "RankingRule[Any]"]] = Registry("frozen rule")
+"""Name of a rule -> a function like `rule_for`, for its earlier revisions and for runs without periods."""
 
 FURTHER_KEYS: Registry[Callable[[Ranking, Sequence[int]], Mapping[str, object]]] = Registry("description")
 """Functions that add keys to `describe_rule`, and have its arguments."""
@@ -67,7 +68,14 @@ def rule_for(name: str, settings: Ranking, revision: int | None = None) -> "Rank
     """
     rule = rule_named(name)
     is_current = settings.period > 0 and (revision is None or revision >= rule.revision)
-    return rule if is_current or name not in FROZEN.names else FROZEN[name]
+    base = None if is_current else frozen_base(name)
+    return FROZEN[base](name, settings, revision) if base else rule
+
+
+def frozen_base(name: str) -> str | None:
+    """Return the name in `FROZEN` of the rule `name`, or of the rule that this plugin is derived from; else None."""
+    rule = rule_named(name)
+    return next((each for each in FROZEN.names if isinstance(rule, type(RULES[each]))), None)
 
 
 def ranking_name(settings: Ranking, revision: int) -> str:

@@ -2,7 +2,7 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence, Set
-from dataclasses import dataclass, field
+from dataclasses import InitVar, dataclass, field
 from typing import Generic, TypeVar
 
 import msgspec
@@ -33,12 +33,11 @@ class Doubts:
     open_checks: Mapping[Hotkey, int] = field(default_factory=dict)  # the round in which each was drawn
     blank: Set[Hotkey] = frozenset()  # their last cheap check has found no work
     passing: Set[Hotkey] = frozenset()  # one of the last two checks of their work log has passed
-    # These decide the audits of invited friends; see the properties of `Account`.
-    agreement_limits: Mapping[Hotkey, float] = field(default_factory=dict)
-    required_agreements: Mapping[Hotkey, float] = field(default_factory=dict)
-    just_convicted: Set[Hotkey] = frozenset()
-    suspected: Set[Hotkey] = frozenset()
-    cleared: Set[Hotkey] = frozenset()
+    agreement_limits: Mapping[Hotkey, float] = field(default_factory=dict)  # see `Account.agreement_limit`
+    required_agreements: InitVar[object] = ()  # each InitVar is ignored; plugins of version 0.6 may pass it
+    just_convicted: InitVar[object] = ()
+    suspected: Set[Hotkey] = frozenset()  # invited friends that have lately failed a check, or have no weight
+    cleared: InitVar[object] = ()
 
     @property
     def collateral_of_draws(self) -> Mapping[Hotkey, float]:

@@ -22,7 +22,7 @@ from fedgpt2.registry import plugin_errors
 from fedgpt2.settings import Auto
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.ranking.rank import Rank
-from fedgpt2.validator.ranking.registry import FLAG, FROZEN, ranking_name, rule_for, rule_named
+from fedgpt2.validator.ranking.registry import FLAG, frozen_base, ranking_name, rule_for, rule_named
 from fedgpt2.validator.ranking.rule import Doubts, RankingRule
 
 __all__ = [
@@ -128,7 +128,7 @@ def no_evidence(settings: Ranking) -> Evidence:
 def _under(table: Table, evidence: Evidence) -> Table:
     """Return `table` under the rule of `evidence`. A rule and its frozen form take over the fields that they share."""
     table = replace(table, rule=evidence.rule, revision=evidence.revision)
-    if table.name not in FROZEN.names:
+    if not frozen_base(table.name):
         return table
     kind = table.ranking_rule.account
     accounts = {hotkey: msgspec.convert(each, kind, from_attributes=True) for hotkey, each in table.accounts.items()}

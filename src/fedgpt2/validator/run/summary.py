@@ -26,7 +26,7 @@ from fedgpt2.validator.ranking.table import Table, with_account_types
 __all__ = ["Knowledge", "RankingState", "read_rounds", "summary_after"]
 
 _EVERY = 100  # rounds between summaries
-_VERSION = (18, REVISION)  # raise the first number if the same rounds give another summary
+_VERSION = (19, REVISION)  # raise the first number if the same rounds give another summary
 
 
 @dataclasses.dataclass

@@ -2,7 +2,7 @@
 
 A miner's latest audit decides by what it is judged: the `log_checks` of its gradients, the `cheap_checks` of streaming
 rounds, or the `traces` of its text. What the validator's own machine computes counts in full, without an audit, and
-so does the work of an invited friend until its first one.
+so does the work of an invited friend until its first one (`audit.friends` has the rule for friends).
 """
 
 import math
@@ -19,14 +19,11 @@ from fedgpt2.validator.ranking.verified.credit import Credit
 from fedgpt2.validator.ranking.verified.log_checks import CheckHistory, after_penalty
 from fedgpt2.validator.ranking.verified.traces import Estimate, TraceHistory
 
-__all__ = ["CLEAR_AGREEMENT", "LEAST_AGREEMENT", "PROBATION", "Account", "Entry", "Loss"]
+__all__ = ["CLEAR_AGREEMENT", "PROBATION", "Account", "Entry", "Loss"]
 
 PROBATION = 5  # `Account.streak` that ends a miner's probation
 _ESTABLISHED = 10  # and that lifts its bound on tokens
-LEAST_AGREEMENT = 0.005  # a smaller cosine with the host's contribution could be that of noise
-_SCATTER = 0.02  # of honest agreements from round to round, under LoRA with small orders
-CLEAR_AGREEMENT = 3 * _SCATTER  # Neither noise nor flipped signs reach it.
-_FALL = 1 / 3  # an agreement below this share of a friend's usual one is conspicuous
+CLEAR_AGREEMENT = 0.06  # three standard deviations of honest agreements from round to round; noise stays below it
 _HARM_ROUNDS, _HARM = 5, -3.0  # fewest rounds, and the z-score of the effects below which a miner harms the model
 
 
@@ -73,7 +70,6 @@ class Account:
     is_weak: bool = False  # whether its last order could not be checked exactly
     loss: Loss | None = None
     on_trust: float = 0.0  # credit of its orders without a work log since the last audit that clearly found work
-    is_just_convicted: bool = False  # whether the check of its last order has taken an invited friend's weight
 
     @property
     def log(self) -> CheckHistory | CheapChecks:
@@ -110,76 +106,28 @@ class Account:
     @property
     def is_friend(self) -> bool:
         """Whether a host has compared one of the miner's recent contributions with its own."""
-        return bool(self._agreements)
+        return any(entry.agreement is not None for entry in self.entries)
 
     @property
     def is_new_friend(self) -> bool:
         """Whether the miner is an invited friend that has had no audit yet, and is thus taken on trust."""
         return not self.audited and self.is_friend
 
-    @cached_property
-    def _agreements(self) -> list[float]:
-        return [entry.agreement for entry in self.entries if entry.agreement is not None]
-
     @property
-    def _honest_agreements(self) -> list[float]:
-        # Noise can pass a check beside an unlucky host, but it does not lower the loss by more than chance.
-        sound = [each for each in self.log.judged if each.passed and each.check.alignment > LEAST_AGREEMENT]
-        return [each.agreement for each in sound if each.agreement is not None]
-
-    @property
-    def _low_agreement(self) -> float:
-        # A first answer counts half: it is often a gradient, and agrees three times as well as later local steps.
-        return max(LEAST_AGREEMENT, _FALL * median([0.0, *self._agreements]))
-
-    @cached_property
     def agreement_limit(self) -> float:
-        """The cosine with the host's contribution below which an invited friend's next one is audited at once.
+        """The agreement below which a friend's next contribution is audited at once.
 
-        It is a third of the friend's recent median, and at least 0.005. A contribution that has passed a check shows
-        how low honest work can be, so the limit lies well below its cosine too, unless a suspicion is left.
+        It is 0.06, or as much below the friend's recent median if that is lower. Honest contributions hardly agree
+        once the model has stopped learning.
         """
-        if self.stream and self.stream.suspicion.odds > 1:
-            return self._low_agreement
-        honest = self._honest_agreements
-        return min([self._low_agreement, *(each - max(abs(each) / 2, _SCATTER) for each in honest)])
-
-    @property
-    def required_agreement(self) -> float | None:
-        """The agreement that a streaming friend's next contribution needs to avoid an audit; None for most friends.
-
-        It applies from a contribution that has both disagreed and failed its check until a passed check or the verdict.
-        Honest work has one such failure now and then, so it decides the weight only after a second, or a blank log.
-        """
-        suspicion = self.stream.suspicion
-        if not (self.stream and suspicion.is_strong) or suspicion.convicted:
-            return None
-        last = self.stream.judged[-1]
-        required = max(self._low_agreement, CLEAR_AGREEMENT)
-        has_disagreed = last.agreement is not None and last.agreement < required
-        return required if has_disagreed and not last.passed else None
-
-    def is_unlike_its_work(self, agreement: float) -> bool:
-        """Whether a friend's `agreement` is low, and by more than chance if it has ever been found honest."""
-        is_usual = bool(self._honest_agreements) and agreement > median(self._agreements or [0.0]) - 2 * _SCATTER
-        return agreement < self.agreement_limit and not is_usual
+        agreements = [entry.agreement for entry in self.entries if entry.agreement is not None]
+        usual = median([1.0, *agreements])  # with the 1, a newcomer's first two contributions must agree
+        return min(CLEAR_AGREEMENT, usual - CLEAR_AGREEMENT)
 
     @property
     def is_suspected(self) -> bool:
-        """Whether the miner has just failed a check of its work log, or has no weight because of earlier ones."""
-        if not self.trust.share:
-            return self.chance > 0
-        if self.stream:
-            return self.stream.suspicion.following_up or self.stream.is_blank
-        return self.streak < PROBATION and not all(each.passed for each in self.checks.judged)
-
-    @property
-    def is_cleared(self) -> bool:
-        """Whether a friend has passed its last check if any, is not in doubt, and mostly agrees in five answers."""
-        if self.stream and self.stream.suspicion.odds > 1:
-            return False
-        has_failed = bool(self.log) and not self.log.judged[-1].passed
-        return not has_failed and median(self._agreements[-5:] or [0.0]) >= self._low_agreement
+        """Whether the miner is an invited friend that has failed one of its last two checks."""
+        return self.is_friend and not all(each.passed for each in self.log.judged[-2:])
 
     @property
     def estimate(self) -> Estimate:
@@ -279,8 +227,8 @@ class Account:
         """
         if self.checks.hopeless and self.entries:
             return 0.0
-        is_suspected = self.stream and (self.stream.suspicion.following_up or self.stream.is_blank)
-        if not self.log or self.streak < PROBATION or is_suspected:
+        is_followed_up = self.stream and (self.stream.suspicion.following_up or self.stream.is_blank)
+        if not self.log or self.streak < PROBATION or is_followed_up:
             return 1.0
         return 1 / (1 + self.streak)
 
@@ -299,10 +247,11 @@ class Account:
         share = 0.0 if self.barred else self.confirmed
         if self.exact is not None and not self.is_weak:
             share = min(share, after_penalty(self.exact))
-        is_blank_too = self.stream.is_blank and self.required_agreement is not None
-        if is_blank_too or (self.stream and self.stream.suspicion.on_probation):
-            return Trust(share, required_agreement=self.required_agreement)
-        return Trust(share, proven=self.streak >= PROBATION, history=share * min(1.0, self.streak / _ESTABLISHED))
+        required = CLEAR_AGREEMENT if self.is_suspected else None
+        if self.stream and self.stream.suspicion.on_probation:
+            return Trust(share, required_agreement=required)
+        history = share * min(1.0, self.streak / _ESTABLISHED)
+        return Trust(share, proven=self.streak >= PROBATION, history=history, required_agreement=required)
 
 
 def _is_below(values: Sequence[float], limit: float) -> bool:

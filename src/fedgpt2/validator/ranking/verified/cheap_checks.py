@@ -14,11 +14,10 @@ from fedgpt2.protocol.round_record import Check
 from fedgpt2.validator.ranking.verified.log_checks import ALIGNMENT, KEPT, Judged, after_penalty
 from fedgpt2.validator.ranking.verified.sequential import Finding, Suspicion
 
-__all__ = ["CheapChecks", "is_barely_useful", "is_plainly_blank", "judge"]
+__all__ = ["CheapChecks", "is_plainly_blank", "judge"]
 
 _NOISE = 0.08  # of a cosine: 2.5 standard deviations for two unrelated sketches
 _CLEAR = 0.5  # if the other miners have less than this cosine, drift can make honest work look blank
-_BARELY = 1 / 3  # of the others' alignment; in real runs, honest friends had 0.65 to 1.6 of their host's
 _FRESH = 0.25  # drift changes ever more slowly, so a check stays comparable for this share of the rounds before it
 
 
@@ -100,12 +99,6 @@ def judge(check: Check, peers: Sequence[Sequence[Check]]) -> Judged:
     lowest = median_low(min(each.alignment for each in checks) for checks in peers)
     enough = min(ALIGNMENT * usual_alignment, lowest - abs(lowest) / 2)
     return Judged(check, float(not is_blank), useful=check.alignment > enough)
-
-
-def is_barely_useful(check: Check, peers: Sequence[Sequence[Check]]) -> bool:
-    """Whether an answer lowers the loss so much less than those of the `peers` that it could be lucky noise."""
-    usual = [checks[-1].alignment for checks in peers]
-    return check.alignment < _BARELY * median_low(usual or [0.0])
 
 
 def is_plainly_blank(check: Check, peers: Sequence[Sequence[Check]]) -> bool:

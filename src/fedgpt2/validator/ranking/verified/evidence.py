@@ -1,7 +1,7 @@
 """Add the orders and audits of a round to each miner's `account`, comparing its checks with those of the others."""
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace
 from statistics import median_high
 from typing import Protocol
@@ -13,8 +13,8 @@ from fedgpt2.config.training import CHEAP
 from fedgpt2.protocol.round_record import Check, MinerRecord, RoundRecord, Trace
 from fedgpt2.registry import Registry, announce_import
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.ranking.verified.account import CLEAR_AGREEMENT, LEAST_AGREEMENT, PROBATION, Account, Entry
-from fedgpt2.validator.ranking.verified.cheap_checks import is_barely_useful, is_plainly_blank, judge
+from fedgpt2.validator.ranking.verified.account import PROBATION, Account, Entry
+from fedgpt2.validator.ranking.verified.cheap_checks import is_plainly_blank, judge
 from fedgpt2.validator.ranking.verified.log_checks import ALIGNMENT, CheckHistory, Judged, exact_share
 from fedgpt2.validator.ranking.verified.sequential import CONVICTED, Finding
 from fedgpt2.validator.ranking.verified.traces import is_clear
@@ -22,8 +22,6 @@ from fedgpt2.validator.ranking.verified.traces import is_clear
 __all__ = ["AMOUNTS", "Amounts", "add_evidence", "trusts_streaming", "usual_signal"]
 
 Accounts = Mapping[Hotkey, Account]
-
-_SLIGHT_HARM = 0.04  # two standard deviations of honest alignments, on the test world's model once it has stalled
 
 
 class Amounts(Protocol):
@@ -76,14 +74,11 @@ def add_evidence(accounts: Accounts, record: RoundRecord) -> dict[Hotkey, Accoun
         elif miner.hotkey in traces:
             account = _with_history(account, CheckHistory())
         agreement = account.entries[-1].agreement
-        agrees = agreement is not None and agreement >= max(LEAST_AGREEMENT, before[miner.hotkey].agreement_limit)
+        agrees = agreement is not None and agreement >= before[miner.hotkey].agreement_limit
         is_judged = bool(account.log) and account.log.judged[-1].check is check
         is_sound = account.log.judged[-1].passed if is_judged else agrees
         if is_sound:
             account = _with_size(account, record)
-        if agreement is not None:
-            had_weight = before[miner.hotkey].trust.share > 0
-            account = replace(account, is_just_convicted=had_weight and not account.trust.share)
         updated[miner.hotkey] = _with_streak(account) if miner.admitted else account
     return updated
 
@@ -130,7 +125,7 @@ def _with_check(account: Account, check: Check, before: Accounts, record: RoundR
     else:
         share = exact_share(check.cosine, short_answers=bool(check.short_answers))
         account = replace(account, exact=share)
-    return _with_history(account, account.checks.after(Judged(check, share, useful, account.entries[-1].agreement)))
+    return _with_history(account, account.checks.after(Judged(check, share, useful)))
 
 
 def _with_history(account: Account, checks: CheckHistory) -> Account:
@@ -144,46 +139,27 @@ def _with_cheap_check(account: Account, check: Check, before: Accounts, record: 
     new = {each.hotkey: [each] for each in record.evidence.checks or ()}
     peers = {key: [each.check for each in stream.judged] + new.get(key, []) for key, stream in others.items()}
     known = [hotkey for hotkey in peers if peers[hotkey]]
-    agreement = account.entries[-1].agreement
     fresh = [hotkey for hotkey in known if hotkey in new or record.round <= others[hotkey].fresh_until]
     hosts = [hotkey for hotkey in record.evidence.hosts or () if hotkey in known]
-    if agreement is not None and hosts:  # The host was checked in this round, or beside the friend's first failure.
+    if account.entries[-1].agreement is not None and hosts:  # a friend is compared with the host alone
         known = [hotkey for hotkey in hosts if hotkey in new] or hosts
         fresh = known
     standard = [peers[hotkey] for hotkey in fresh or known]
 
-    is_unlike = agreement is not None and before[check.hotkey].is_unlike_its_work(agreement)
-    # When the model stops learning, honest work agrees less and fails checks too.
-    agrees = agreement is not None and agreement >= CLEAR_AGREEMENT
     failure = Finding.SUSPICIOUS
     if 2 * len(fresh) < len(known):
         failure = Finding.UNCLEAR
     elif account.is_weak and is_plainly_blank(check, standard):  # other miners get the time for an exact check
         failure = Finding.BLANK
-    elif is_unlike and not agrees:
-        failure = Finding.CONFIRMED
-    judged = replace(judge(check, standard), agreement=agreement)
+    judged = judge(check, standard)
     if account.is_weak and not trusts_streaming(record.evidence.rule):
         judged = replace(judged, share=AMOUNTS["drift"].share(check, before, record))
-    if hosts and agrees and judged.share == 1 and _has_stalled_like_host(check, standard):
-        failure = Finding.UNCLEAR
-    has_fallen = is_unlike and before[check.hotkey].agreement_limit > LEAST_AGREEMENT
-    if has_fallen and judged.passed and is_barely_useful(check, standard):
-        if not agrees:
-            return account  # It proves nothing either way.
-        judged = replace(judged, agreement=None)  # The pass must not excuse such an agreement from now on.
     stream = account.stream
     if account.checks and not account.confirmed and not account.checks.judged[-1].check.steps:
         # A check at the miner's own weights is exact, so its verdict holds when the run begins to stream.
         stream = replace(stream, judged=account.checks.judged[-1:], blank=CONVICTED)
     stream = stream.after(record.round, judged, failure)
     return replace(account, checks=CheckHistory(), stream=stream)
-
-
-def _has_stalled_like_host(check: Check, of_hosts: Sequence[Sequence[Check]]) -> bool:
-    """Whether a friend's answer does little harm, and one of the host's own was lately useless."""
-    worst_of_host = min(each.alignment for checks in of_hosts for each in checks)
-    return worst_of_host < LEAST_AGREEMENT and check.alignment > -_SLIGHT_HARM
 
 
 def _with_size(account: Account, record: RoundRecord) -> Account:

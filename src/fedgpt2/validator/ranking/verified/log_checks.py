@@ -26,7 +26,6 @@ class Judged:
     check: Check
     share: float  # of the work that it confirms, 0 to 1
     useful: bool  # whether the answer lowers the loss of the checked text
-    agreement: float | None = None  # of that answer; see `Evidence.agreements`
 
     @property
     def passed(self) -> bool:

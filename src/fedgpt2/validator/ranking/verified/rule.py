@@ -24,13 +24,13 @@ class Verified(RankingRule[Account]):
 
     account = Account
     meter = "audits"
-    revision = 12
+    revision = 13
 
     def advance(
         self, accounts: Mapping[Hotkey, Account], record: RoundRecord
     ) -> tuple[Mapping[Hotkey, Account], RoundRecord]:
         """Return the accounts with the round's tokens and audits added, and its record with ranks and pay filled in."""
-        after = add_earnings(accounts, add_evidence(accounts, record), record)
+        after = self._accounts_after(accounts, record)
         effects = record.evidence.effects
         lines = {line.hotkey: line for line in self.lines(after, record.evidence.rule, record.round)}
         miners = tuple(
@@ -38,6 +38,9 @@ class Verified(RankingRule[Account]):
             for miner in record.miners
         )
         return after, msgspec.structs.replace(record, miners=miners)
+
+    def _accounts_after(self, accounts: Mapping[Hotkey, Account], record: RoundRecord) -> dict[Hotkey, Account]:
+        return add_earnings(accounts, add_evidence(accounts, record), record)
 
     def lines(self, accounts: Mapping[Hotkey, Account], settings: Ranking, number: int) -> list[Rank]:
         """Return a line of the table for each miner, ordered by paid tokens and then by fewest refusals."""
@@ -75,10 +78,7 @@ class Verified(RankingRule[Account]):
             blank={hotkey for hotkey, account in accounts.items() if account.stream.is_blank},
             passing={hotkey for hotkey, each in accounts.items() if any(one.passed for one in each.log.judged[-2:])},
             agreement_limits={hotkey: account.agreement_limit for hotkey, account in friends.items()},
-            required_agreements={key: least for key, each in friends.items() if (least := each.required_agreement)},
-            just_convicted={hotkey for hotkey, account in friends.items() if account.is_just_convicted},
-            suspected={hotkey for hotkey, account in friends.items() if account.is_suspected},
-            cleared={hotkey for hotkey, account in friends.items() if account.is_cleared},
+            suspected={hotkey for hotkey, each in friends.items() if each.is_suspected or not each.trust.share},
         )
 
     def sentence(self, line: Rank) -> str:

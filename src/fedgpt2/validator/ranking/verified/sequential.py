@@ -7,7 +7,7 @@ A suspicious check is followed by another in the next round. The miner can fores
 lower the odds. Otherwise a cheat could work only when it is watched.
 
 False alarms: suppose that, whatever came before, an honest miner's check is suspicious with a probability of at most
-1/15, and blank or confirmed with at most 1/1000. With a = 5/15 + 80/1000, a random check and its follow-ups then have
+1/15, and blank with at most 1/1000. With a = 5/15 + 80/1000, a random check and its follow-ups then have
 a mean factor of at most (14/15) (1/3 + a / (1 - a)) < 1. By Ville's inequality, the odds that start at any one check
 reach x with a probability of at most 1/x. So there is at most one false verdict in 10,000 checks.
 studies/work-logs.md has the measured probabilities of suspicious and blank checks.
@@ -26,10 +26,9 @@ class Finding(StrEnum):
     UNCLEAR = "unclear"  # the checks of the other miners are too old for a comparison
     SUSPICIOUS = "suspicious"  # clearly worse than those of the other miners
     BLANK = "blank"  # no sign of the assigned text, although the other miners show theirs clearly
-    CONFIRMED = "confirmed"  # suspicious, and the contribution of this invited friend also disagrees with the host's
 
 
-_FACTORS = {Finding.PASSED: 1 / 3, Finding.SUSPICIOUS: 5.0, Finding.BLANK: 80.0, Finding.CONFIRMED: 80.0}
+_FACTORS = {Finding.PASSED: 1 / 3, Finding.SUSPICIOUS: 5.0, Finding.BLANK: 80.0}
 _PROBATION = 100.0  # odds; more than any single check gives
 _VERDICT = 10_000.0
 
