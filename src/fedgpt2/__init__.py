@@ -11,6 +11,7 @@ from fedgpt2.system.launch.system import check_system
 from fedgpt2.version import __version__
 
 if TYPE_CHECKING:
+    from fedgpt2.api.answers import Answer, Answers
     from fedgpt2.api.backup import backup
     from fedgpt2.api.evaluate import Evaluation, evaluate
     from fedgpt2.api.evidence import check_evidence
@@ -28,6 +29,8 @@ if TYPE_CHECKING:
     from fedgpt2.validator.followers.evidence import CheckedEvidence
 
 __all__ = [
+    "Answer",
+    "Answers",
     "CheckedEvidence",
     "Evaluation",
     "Export",
@@ -65,6 +68,8 @@ _MODULES = {
     "StoredRun": "api.runs",
     "evaluate": "api.evaluate",
     "Evaluation": "api.evaluate",
+    "Answers": "api.answers",
+    "Answer": "api.answers",
     "Score": "model.scores.score",
     "sample": "api.sample",
     "export": "api.export",

@@ -10,7 +10,7 @@ import msgspec
 from fedgpt2.config.model import ModelSize
 from fedgpt2.model.chat.template import PLAIN, ChatTemplate
 from fedgpt2.model.pretrained.config import model_config
-from fedgpt2.model.pretrained.extras import VARIABLES_FILE
+from fedgpt2.model.pretrained.extras import SYSTEM_FILE, VARIABLES_FILE
 from fedgpt2.model.pretrained.original import auto_class
 from fedgpt2.model.scores.score import Score
 from fedgpt2.system.storage.files import write_durably
@@ -108,11 +108,12 @@ def card(
     whole: Mapping[str, Any] | None = None,
     form: str = "auto",
     variables: Mapping[str, Any] | None = None,
+    has_system: bool = False,
 ) -> str:
     """Return the model card in Markdown. `facts`: the content of run.json; `adapter`: if it is not merged.
 
     `whole`: the config.json of the model around the text model, in the export or its base. `form`: as for `export`.
-    `variables`: those of the template.
+    `variables`: those of the template. `has_system`: whether the export has a system message.
     """
     losses = [f"{point['loss']:.3f} (round {point['round']})" for point in facts["val_loss"]]
     losses = [f"{facts['initial_loss']:.3f} (before training)", *losses] if facts["initial_loss"] else losses
@@ -124,6 +125,8 @@ def card(
     use = _use(config, whole, form, adapter=adapter)
     if variables:
         use += f"\n\nTo prompt it as in training, give `apply_chat_template` the variables in `{VARIABLES_FILE}`."
+    if has_system:
+        use += f"\n\nTo prompt it as in training, begin with the system message in `{SYSTEM_FILE}`."
     return _CARD.format(
         **facts,
         library="peft" if adapter else "transformers",
@@ -223,9 +226,12 @@ def with_scores(text: str, scores: Sequence[Score]) -> str:
 
 def _scores(scores: Sequence[Score]) -> str:
     versions = ", ".join(sorted({score.harness for score in scores}))
+    has_plain = not all(score.chat for score in scores)
+    exceptions = ", unless a row says otherwise" if any(score.chat for score in scores) else ""
     lines = [
         "## Scores\n",
-        f"Measured with lm-evaluation-harness {versions}; ± is the standard error.\n",
+        f"Measured with lm-evaluation-harness {versions}; ± is the standard error.",
+        f"The examples were asked without the chat template{exceptions}.\n" if has_plain else "",
         "| task | metric | value | on |",
         "|---|---|---|---|",
         *(f"| {score.task} | {score.metric} | {score.shown()} | {score.scope()} |" for score in scores),

@@ -1,24 +1,24 @@
-"""Measure a model: its loss on a text, beside those of a unigram and a bigram model, or its scores on tasks."""
+"""Measure a model: its loss on a text beside those of simple models, its right answers, or its scores on tasks."""
 
 import math
 import os
-import sys
 import tempfile
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import groupby, islice
 from pathlib import Path
-from typing import overload
+from typing import Literal, overload
 
-from rich.console import Console
-from rich.progress import track
-
+from fedgpt2.api.answering import BASE, count_answers
+from fedgpt2.api.answers import COLUMNS, Answers
 from fedgpt2.api.evaluated_text import EvaluatedText, evaluated_text
 from fedgpt2.api.models import LanguageModel, open_any
+from fedgpt2.api.progress import progress_bar
 from fedgpt2.api.records import store_records
 from fedgpt2.api.runs import StoredRun
 from fedgpt2.api.settings import warn
+from fedgpt2.api.tables import table_path
 from fedgpt2.api.tasks import score_tasks
 from fedgpt2.batch import Batch
 from fedgpt2.config import Data, DataSource
@@ -30,7 +30,7 @@ from fedgpt2.model.hardware import device_errors, gradient_precision, resolve
 from fedgpt2.model.loss import mean_loss, without_overflow
 from fedgpt2.model.precision import measure_precision
 from fedgpt2.model.scores.score import Score
-from fedgpt2.settings import part_of
+from fedgpt2.settings import auto, part_of
 from fedgpt2.validator.run.settings import stored_model
 from fedgpt2.validator.run.tokenizer import stored_tokenizer
 from fedgpt2.validator.run.validation import report_batch
@@ -65,14 +65,30 @@ class Evaluation:
 @overload
 def evaluate(
     model: str | os.PathLike[str],
-    data: str | os.PathLike[str] | DataSource | Iterable[object] = "refinedweb",
+    data: str | os.PathLike[str] | DataSource | Iterable[object] | None = None,
     *,
     windows: int | None = None,
     seq_len: int | None = None,
     only_held_out: bool = False,
     round: int | None = None,
     device: str = "auto",
+    system: str | None = None,
 ) -> Evaluation: ...
+@overload
+def evaluate(
+    model: str | os.PathLike[str],
+    data: str | os.PathLike[str] | DataSource | Iterable[object] | None = None,
+    *,
+    answers: Literal[True],
+    only_held_out: bool = False,
+    round: int | None = None,
+    device: str = "auto",
+    limit: int | None = None,
+    system: str | None = None,
+    tokens: int | None = None,
+    baseline: str | os.PathLike[str] | None = "base",
+    out: str | os.PathLike[str] | None = None,
+) -> Answers: ...
 @overload
 def evaluate(
     model: str | os.PathLike[str],
@@ -81,10 +97,12 @@ def evaluate(
     limit: int | None = None,
     round: int | None = None,
     device: str = "auto",
+    chat: bool = False,
+    system: str | None = None,
 ) -> list[Score]: ...
 def evaluate(
     model: str | os.PathLike[str],
-    data: str | os.PathLike[str] | DataSource | Iterable[object] = "refinedweb",
+    data: str | os.PathLike[str] | DataSource | Iterable[object] | None = None,
     *,
     windows: int | None = None,
     seq_len: int | None = None,
@@ -93,52 +111,105 @@ def evaluate(
     device: str = "auto",
     tasks: str | Sequence[str] | None = None,
     limit: int | None = None,
-) -> Evaluation | list[Score]:
-    """Measure a model on `data` or, if they are given, on `tasks`, as `fedgpt2 evaluate` does.
+    answers: bool = False,
+    chat: bool = False,
+    system: str | None = None,
+    tokens: int | None = None,
+    baseline: str | os.PathLike[str] | None = "base",
+    out: str | os.PathLike[str] | None = None,
+) -> Evaluation | Answers | list[Score]:
+    """Measure a model's loss on `data`, its right `answers`, or its scores on `tasks`, as `fedgpt2 evaluate` does.
 
-    `model`: a run, a folder that transformers wrote, or OWNER/NAME on the Hugging Face hub.
-    `data`: a value for `data.source`, which may be records in memory.
+    `model`: a run, a folder that transformers wrote, or OWNER/NAME on the Hugging Face hub; `round` selects a run's
+    checkpoint. `data`: a value for `data.source`, which may be records in memory. By default, it is RefinedWeb; with
+    `answers` or `only_held_out`, it is what the run held out. `system` replaces the system message of all
+    conversations, and "" removes it; by default, those without one get the one that all training conversations had.
 
-    `windows` is the maximum number of sequences to measure. By default, your own files are measured whole; for a
-    corpus, or with `only_held_out`, 16 validation sequences are, or all of few. `seq_len` is the sequence length, and
-    `round` selects a run's checkpoint. `tasks` names tasks of lm-evaluation-harness, each as NAME or NAME=FILE, and
-    `limit` is the number of examples per task.
+    For the loss, `windows` is the maximum number of sequences, and `seq_len` their length. By default, your own files
+    are measured whole; for a corpus, or with `only_held_out`, 16 validation sequences are, or all of few.
+
+    With `answers`, the model answers `limit` evenly spaced questions, by default all, in at most `tokens` tokens each.
+    So does the `baseline`: another model, "base" for the one that the run began from, or None. `out` names a file for
+    all answers, `.csv` or `.jsonl`.
+
+    `tasks` names tasks of lm-evaluation-harness, each as NAME or NAME=FILE, and `limit` is the number of examples per
+    task. With `chat`, they are asked in the model's chat template.
     """
+    if answers and tasks is not None:
+        raise UsageError("--answers and --tasks are two measurements; give one of them")
+    if answers:
+        idle: dict[str, object] = {"--windows": windows, "--seq_len": seq_len}
+    else:
+        idle = {"--tokens": tokens, "--out": out, "--baseline": baseline != BASE, "--chat": chat and tasks is None}
+    _tell_idle(idle, "with --answers" if answers else "without --answers")
     if tasks is not None:
-        return score_tasks(model, tasks, limit, round or None, device)
-    if limit is not None:
-        raise UsageError("--limit counts the examples of --tasks; for a data set, use --windows")
+        return score_tasks(model, tasks, limit, round or None, device, chat=chat, system=system)
+    if limit is not None and not answers:
+        raise UsageError("--limit counts the examples of --tasks or --answers; for the loss, use --windows")
     if windows is not None and windows < 1:
         raise UsageError(f"--windows {windows}: at least 1")
+
     place = resolve(device)
-    found = open_any(model, round or None, place)
     with tempfile.TemporaryDirectory() as folder, device_errors(place):
-        if isinstance(data, DataSource):
-            source = part_of(data, DataSource)
-        else:
-            named = data if isinstance(data, str | os.PathLike) else store_records(data, Path(folder))
-            source = DataSource(os.fspath(named))
-        return _measure(found, evaluated_text(found, source, windows, seq_len, only_held_out=only_held_out))
+        source = _source(data, Path(folder))
+        if not answers:
+            found = open_any(model, round or None, place)
+            text = evaluated_text(found, source, windows, seq_len, only_held_out=only_held_out, system=system)
+            return _measure(found, text)
+        if out:
+            table_path(out, COLUMNS)  # so that it is refused before the work
+        counted = count_answers(
+            os.fspath(model),
+            source,
+            place,
+            round_=round or None,
+            only_held_out=only_held_out,
+            limit=limit,
+            tokens=tokens,
+            system=system,
+            baseline=os.fspath(baseline or ""),
+        )
+    if folder in counted.place:
+        counted = replace(counted, place=counted.place.replace(source.source, "the records"))
+    if out:
+        counted.write(out)
+    return counted
+
+
+def _tell_idle(flags: Mapping[str, object], when: str) -> None:
+    """Name the `flags` that are set, and have no effect. They are no error, since programs may share a TOML file."""
+    if given := [flag for flag, value in flags.items() if value]:
+        warn(f"no effect {when}: {', '.join(given)}")
+
+
+def _source(data: str | os.PathLike[str] | DataSource | Iterable[object] | None, folder: Path) -> DataSource:
+    """Return the settings that name `data`. Records in memory are stored in `folder`."""
+    if data is None:
+        return DataSource(auto(DataSource().source))
+    if isinstance(data, DataSource):
+        return part_of(data, DataSource)
+    return DataSource(os.fspath(data if isinstance(data, str | os.PathLike) else store_records(data, folder)))
 
 
 def _measure(model: LanguageModel, text: EvaluatedText) -> Evaluation:
     """Compute the mean loss, with a progress bar on a terminal. Raises CorpusError."""
     per_batch = max(1, _BATCH_TOKENS // text.seq_len)
     steps = math.ceil(text.tokens / (per_batch * text.seq_len))
-    bar = partial(track, console=Console(stderr=True), transient=True, disable=not sys.stderr.isatty())
     device = model.network.device
     fastest = gradient_precision(device) if device.type == "cuda" else "fp32"  # as for the validation loss of `train`
     nats, tokens, size = 0.0, 0, 0
-    for batch in bar(_batches(text.windows, per_batch), "evaluating", total=steps):
-        predicted = batch.targets
-        finding = measure_precision(model.network, batch, fastest)
-        if finding.notice() and not tokens:
-            warn(finding.notice())
-        nats += predicted.size * without_overflow(
-            partial(mean_loss, model.network, batch, micro_batch=per_batch), finding.precision
-        )
-        tokens += predicted.size
-        size += model.tokenizer.text_bytes(predicted)
+    with progress_bar("evaluating") as progress:
+        for step, batch in enumerate(_batches(text.windows, per_batch), 1):
+            predicted = batch.targets
+            finding = measure_precision(model.network, batch, fastest)
+            if finding.notice() and not tokens:
+                warn(finding.notice())
+            nats += predicted.size * without_overflow(
+                partial(mean_loss, model.network, batch, micro_batch=per_batch), finding.precision
+            )
+            tokens += predicted.size
+            size += model.tokenizer.text_bytes(predicted)
+            progress(step / max(step, steps))
     if not size:
         raise CorpusError("the model's tokeniser finds nothing to predict in the data set; use another one")
     loss, bits = nats / tokens, nats / math.log(2) / size

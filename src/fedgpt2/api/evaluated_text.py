@@ -2,13 +2,14 @@
 
 from collections.abc import Iterable
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import accumulate
 
 import numpy as np
 
 from fedgpt2.api.card import REVISED_FACT, is_export
 from fedgpt2.api.models import LanguageModel
+from fedgpt2.api.origin import Origin, origin_of
 from fedgpt2.api.settings import warn
 from fedgpt2.batch import Batch
 from fedgpt2.config import Data, DataSource
@@ -27,10 +28,11 @@ from fedgpt2.model.chat.template import PLAIN, ChatTemplate
 from fedgpt2.model.hardware import total_memory
 from fedgpt2.model.pretrained.download import local_model
 from fedgpt2.model.pretrained.json_files import read_json
+from fedgpt2.settings import plain
 from fedgpt2.validator.run.chat_template import with_end_token
 from fedgpt2.validator.run.length import longest_within
 
-__all__ = ["EvaluatedText", "evaluated_text"]
+__all__ = ["EvaluatedText", "evaluated_text", "split_as_trained", "template_of"]
 
 _KEY = bytes(32)  # determines the held-out windows, so that every model gets the same ones
 _HELD_OUT_WINDOWS = 16
@@ -49,20 +51,56 @@ class EvaluatedText:
 
 
 def evaluated_text(
-    model: LanguageModel, source: DataSource, windows: int | None, seq_len: int | None, *, only_held_out: bool
+    model: LanguageModel,
+    source: DataSource,
+    windows: int | None,
+    seq_len: int | None,
+    *,
+    only_held_out: bool,
+    system: str | None = None,
 ) -> EvaluatedText:
-    """Open the text, and say on stderr which part is measured. Blocking. Raises UsageError or CorpusError."""
+    """Open the text, and say on stderr which part is measured. Blocking. Raises UsageError or CorpusError.
+
+    `system`: see `LanguageModel.system_message`.
+    """
     shape = model.network.shape
     if seq_len and seq_len > shape.block_size:
         raise UsageError(f"--seq_len {seq_len}: the model's context length is {shape.block_size} tokens")
+    origin = origin_of(model.name)
     files = None if only_held_out else _whole_files(source)
-    config = Data(**vars(source), seq_len=seq_len or 0, max_slots=1, max_pages=1)
+    if not files and system is not None:
+        raise UsageError("--system would change which conversations are held out; name a file that is measured whole")
     try:
         if files:
-            return _whole(model, files, windows, seq_len)
-        return _held_out(model, config, windows)
+            if origin.was_trained_on(source) and origin.trained_on_all:
+                advice = "the model was trained on all of it"
+            else:
+                advice = "if the model was trained on it, add --only_held_out"
+            return _whole(model, files, windows, seq_len, system, advice)
+        chosen = split_as_trained(origin, source) if only_held_out else source
+        if only_held_out and not source.held_out and origin.was_trained_on(source):
+            _check_unchanged(model, origin, chosen)
+        config = Data(**vars(plain(chosen)), seq_len=seq_len or 0, max_slots=1, max_pages=1)
+        return _held_out(model, origin, config, windows)
     except CorpusError as error:  # its advice must name only flags that this command has
         raise type(error)(_own_flags(str(error))) from error
+
+
+def split_as_trained(origin: Origin, source: DataSource) -> DataSource:
+    """Return the settings that hold out what the model's run did. Say so if `source` is other data than the run's."""
+    if origin.data and not source.held_out and not origin.was_trained_on(source):
+        warn(
+            f"{origin.name} was trained on {origin.data.source}, so {source.source} is split anew; "
+            "--data.held_out names validation files"
+        )
+    return origin.split_as_trained(source)
+
+
+def _check_unchanged(model: LanguageModel, origin: Origin, config: DataSource) -> None:
+    if origin.manifest is None or config.source in ("sample", "refinedweb"):
+        return
+    if not origin.holds_out_the_same(open_source(config, origin.manifest), model.tokenizer):
+        warn(f"{config.source} has changed since the run, so the model may have been trained on what is now held out")
 
 
 def _whole_files(source: DataSource) -> Files | None:
@@ -78,11 +116,15 @@ def _whole_files(source: DataSource) -> Files | None:
     return files
 
 
-def _whole(model: LanguageModel, files: Files, windows: int | None, seq_len: int | None) -> EvaluatedText:
-    source = read_whole(files, _template(model))
+def _whole(
+    model: LanguageModel, files: Files, windows: int | None, seq_len: int | None, system: str | None, advice: str
+) -> EvaluatedText:
+    source = read_whole(files.by(replace(files.rules, system=model.system_message(system))), template_of(model))
     tokenizer = model.tokenizer
     length = seq_len or model.network.shape.window
     if source.name == RENDERED:
+        if notice := model.system_notice(system):
+            warn(notice)
         longest = 0 if seq_len else _longest(model)
         source = pack(source, tokenizer, seq_len=length, longest=longest, begin=tokenizer.begin)
         rows = PackedRows(TokenCache(source, tokenizer=tokenizer), source.seq_len)
@@ -97,12 +139,12 @@ def _whole(model: LanguageModel, files: Files, windows: int | None, seq_len: int
         batches = (Batch(window[None]) for window in stream.windows(length, windows))
         text = EvaluatedText(batches, length, expected, *stream.simple_losses())
     _tell_reading(source)
-    advice = "" if windows else "; --windows N takes a sample"
-    warn(f"measuring {part} of {files.config.source}{advice}; if the model was trained on it, add --only_held_out")
+    fewer = "" if windows else "; --windows N takes a sample"
+    warn(f"measuring {part} of {files.config.source}{fewer}; {advice}")
     return text
 
 
-def _template(model: LanguageModel) -> ChatTemplate:
+def template_of(model: LanguageModel) -> ChatTemplate:
     """Return the template in which the model was trained on conversations, or would be."""
     if model.template == PLAIN:
         return PLAIN
@@ -136,10 +178,11 @@ def _tell_reading(source: PreparedSource) -> None:
             warn(f"left out: {count:,} documents {reason}")
 
 
-def _held_out(model: LanguageModel, config: Data, windows: int | None) -> EvaluatedText:
-    template = _template(model)
+def _held_out(model: LanguageModel, origin: Origin, config: Data, windows: int | None) -> EvaluatedText:
+    template = template_of(model)
     # Earlier versions have held out other conversations.
-    revised = not (model.manifest and model.manifest.packed and not model.manifest.split)
+    manifest = origin.manifest
+    revised = not (manifest and manifest.packed and not manifest.split)
     source = open_source(config, template=template, whole=template != PLAIN, revised=revised)
     has_begin = model.tokenizer.begin is not None  # only data scheme 4 knows that token
     usual = model.network.shape.window
@@ -150,7 +193,9 @@ def _held_out(model: LanguageModel, config: Data, windows: int | None) -> Evalua
         count = windows or validation_size(corpus, _HELD_OUT_WINDOWS)
         is_prepared = corpus.manifest.source in (DOCUMENTS, CONVERSATIONS)
         text = validation_batch(corpus, count) if is_prepared else _report_windows(corpus, count)
-        warn(f"measuring {len(text):,} validation sequences of {config.source}")
+        has_own_files = config.held_out not in ("", NO_FILES, OFF)
+        split = f" (--data.held_out {config.held_out})" if has_own_files else ""
+        warn(f"measuring {len(text):,} validation sequences of {config.source}{split}")
         return EvaluatedText(
             text.split(len(text)), text.seq_len, text.n_tokens, corpus.unigram(text), corpus.bigram(text)
         )

@@ -8,6 +8,7 @@ tokenizer.json tokenizer_config.json special_tokens_map.json
 vocab.json merges.txt added_tokens.json tokenizer.model     for GPT-2's tokeniser, or if the initial model has them
 chat_template.jinja     the template of the initial model, or the plain one
 chat_template_kwargs.json       the variables that it had in training, if any
+system_message.txt      the system message that all training conversations had, if any
 Modelfile               the same template for Ollama, if the model knows it
 README.md run.json      model card, and data of the run; what the user has written into the card stays there
 scores.json             the scores of these weights, if `fedgpt2 evaluate --tasks` has measured any
@@ -31,6 +32,7 @@ from fedgpt2.api.export_edits import CARD, Written, keeping_edited_files, line_d
 from fedgpt2.api.export_facts import facts_of
 from fedgpt2.api.export_form import form_of, usual_form
 from fedgpt2.api.models import text_parts
+from fedgpt2.api.origin import CHAT_FACT
 from fedgpt2.api.runs import StoredRun, open_run, open_weights
 from fedgpt2.config import path_of
 from fedgpt2.config.model import check_form
@@ -114,10 +116,21 @@ def export(
     facts = facts_of(stored, number) | {"dtype": dtype}
     if usage.template and usage.template.is_revised:
         facts[REVISED_FACT] = True
+    if usage.learnt_template:
+        facts[CHAT_FACT] = True
     scores = read_scores(stored.path, digest) if DTYPES[dtype] == weights.flat.dtype else []
     usage = with_end_of_turn(usage.with_variables(chat_template_kwargs), tokenizer)
     whole = extras.config if (adapter or original) and is_wrapper(stored.shape, extras.config) else None
-    readme = card(facts, [], usage.template, adapter=adapter, whole=whole, form=form, variables=usage.extras.variables)
+    readme = card(
+        facts,
+        [],
+        usage.template,
+        adapter=adapter,
+        whole=whole,
+        form=form,
+        variables=usage.extras.variables,
+        has_system=bool(extras.system),
+    )
 
     earlier = read_written(out)
     with keeping_edited_files(out, earlier) as files:
@@ -160,7 +173,8 @@ def _write_modelfile(out: Path, usage: Usage, tokenizer: Tokenizer) -> None:
         begin = "" if tokenizer.begin is None else tokenizer.decode([tokenizer.begin]).decode(errors="replace")
         stops = [usage.end_of_turn] if usage.end_of_turn else []
         with suppress(ChatTemplateError):  # `with_end_of_turn` has reported it
-            write_durably(out / "Modelfile", modelfile(usage.template, begin, stops, usage.extras.variables).encode())
+            text = modelfile(usage.template, begin, stops, usage.extras.variables, usage.extras.system)
+            write_durably(out / "Modelfile", text.encode())
 
 
 def _write_card(file: Path, text: str, scores: Sequence[Score], earlier: Written) -> None:

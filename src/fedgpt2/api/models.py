@@ -1,7 +1,7 @@
 """Open a model wherever it is: in a run, in a folder that transformers reads, or on the Hugging Face hub."""
 
 import os
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import msgspec
@@ -12,6 +12,7 @@ from fedgpt2.api.settings import warn
 from fedgpt2.config import Lora, Model
 from fedgpt2.data.manifest import Manifest, read_manifest
 from fedgpt2.errors import DeviceError, UsageError
+from fedgpt2.model.chat.system import SystemMessage
 from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.hardware import device_errors, physical_memory, usable_memory
 from fedgpt2.model.lora.frozen import base_dtype
@@ -43,6 +44,7 @@ from fedgpt2.validator.run.usage import EXTRAS_FILE, stored_usage
 __all__ = ["LanguageModel", "model_of", "open_any", "text_parts"]
 
 _WEIGHTS_SHARE = 0.75  # of a device's memory; activations need the rest
+_SHOWN_CHARACTERS = 60
 _CPU = torch.device("cpu")
 
 
@@ -55,6 +57,7 @@ class LanguageModel:
     tokenizer: Tokenizer
     usage: Usage = field(default_factory=Usage)
     manifest: Manifest | None = None  # of its training data, if it is read from a run
+    name: str = ""  # as `--model` takes it
 
     @property
     def template(self) -> ChatTemplate | None:
@@ -78,6 +81,18 @@ class LanguageModel:
         """The tokens at which generation stops."""
         return end_tokens(self.network.shape, self.tokenizer, self.settings.token_roles, self.generation)
 
+    def system_message(self, typed: str | None) -> SystemMessage:
+        """Return the `typed` message for all conversations; if it is None, that of the training data as a default."""
+        return SystemMessage(self.usage.extras.system) if typed is None else SystemMessage(typed, replaces=True)
+
+    def system_notice(self, typed: str | None) -> str | None:
+        """Return a line that names the system message of the training data, if that is used."""
+        trained = self.usage.extras.system
+        if typed is not None or not trained:
+            return None
+        shown = trained if len(trained) <= _SHOWN_CHARACTERS else f"{trained[:_SHOWN_CHARACTERS]}…"
+        return f"""using the system message of the training data, "{shown}"; --system '' leaves it out"""
+
     def digest(self) -> Digest:
         """Compute the digest of the trained weights."""
         return model_digest(self.network.weights.schema, self.network.weights.to("cpu").memory())
@@ -95,7 +110,7 @@ def open_any(model: str | os.PathLike[str], round_: int | None = None, device: t
         run = open_run(name)
         _check_memory(name, run.shape, device)
         run, weights, _ = open_weights(run, round_)
-        return model_of(run, _network(run.shape, weights, device))
+        return replace(model_of(run, _network(run.shape, weights, device)), name=name)
     if round_:
         raise UsageError(f"--round {round_}: {name} is no run, so it has no rounds; leave --round out")
     settings = sized(Model(init=name), stated_lora(name))
@@ -107,7 +122,7 @@ def open_any(model: str | os.PathLike[str], round_: int | None = None, device: t
     settings = with_base(settings)
     network = _network(settings.shape, initial_weights(settings), device)
     usage = Usage(initial_extras(settings), initial_template(settings))
-    return LanguageModel(network, settings, initial_tokenizer(settings), usage)
+    return LanguageModel(network, settings, initial_tokenizer(settings), usage, name=name)
 
 
 def _bytes(shape: ModelShape, device: torch.device) -> int:

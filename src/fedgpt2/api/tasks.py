@@ -1,19 +1,19 @@
 """Score a model on tasks of lm-evaluation-harness, and keep the scores for its model card."""
 
 import os
-import sys
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
+from contextlib import closing
 from pathlib import Path
 
-from rich.console import Console
-from rich.progress import Progress
-
 from fedgpt2.api.card import is_export, show_scores
-from fedgpt2.api.models import open_any
+from fedgpt2.api.dialogue import Prompter
+from fedgpt2.api.models import LanguageModel, open_any
+from fedgpt2.api.origin import origin_of
+from fedgpt2.api.progress import progress_bar
 from fedgpt2.api.runs import find_run, holds_run
 from fedgpt2.api.settings import warn
 from fedgpt2.errors import FedGPT2Error, UsageError
+from fedgpt2.model.chat.render import Worker
 from fedgpt2.model.hardware import resolve
 from fedgpt2.model.scores.score import Score, add_scores
 from fedgpt2.model.scores.task import check_harness, parse_tasks
@@ -23,34 +23,55 @@ __all__ = ["score_tasks"]
 
 
 def score_tasks(
-    model: str | os.PathLike[str], tasks: str | Sequence[str], limit: int | None, round_: int | None, device: str
+    model: str | os.PathLike[str],
+    tasks: str | Sequence[str],
+    limit: int | None,
+    round_: int | None,
+    device: str,
+    *,
+    chat: bool = False,
+    system: str | None = None,
 ) -> list[Score]:
     """Do what `evaluate` does with `tasks`. Raises UsageError, or CorpusError if a task's examples cannot be read."""
     if limit is not None and limit < 1:
         raise UsageError(f"--limit {limit}: at least 1")
+    if system and not chat:
+        raise UsageError("--system is the first message of a conversation; add --chat")
     place, named, name = resolve(device), parse_tasks(tasks), find_run(model)
     check_harness()
     found = open_any(name, round_, place)
-    from fedgpt2.model.scores.adapter import HarnessModel
+    from fedgpt2.model.scores.adapter import ChatPrompts, HarnessModel
     from fedgpt2.model.scores.harness import load_tasks, run_task
 
     loaded, weights, scores = load_tasks(named), found.digest(), []
     tokenizer = found.tokenizer.for_prompts()
+    prompter = Prompter(found, system) if chat else None
+    if chat and (notice := found.system_notice(system)):
+        warn(notice)
+    if not chat and _knows_conversations(found):
+        warn(f"{name} was trained on conversations; add --chat to ask the tasks in its chat template")
     for task in named:
-        with _progress(task.name) as progress:
-            adapter = HarnessModel(found.network, tokenizer, progress, found.first_token, found.end_tokens)
+        with progress_bar(task.name) as progress, closing(Worker()) as worker:
+            prompts = (
+                None
+                if prompter is None
+                else ChatPrompts(
+                    text=lambda asked: "".join(prompter.accepted_texts([asked], worker)),
+                    encode=prompter.encode,
+                    stops=prompter.stops,
+                    gap=" " if prompter.template.built_in else "",
+                )
+            )
+            adapter = HarnessModel(found.network, tokenizer, progress, found.first_token, found.end_tokens, prompts)
             new = run_task(task, loaded[task], adapter, limit)
         _keep(Path(os.path.expanduser(name)), weights, new)  # the next task may fail
         scores += new
     return scores
 
 
-@contextmanager
-def _progress(task: str) -> Iterator[Callable[[float], None]]:
-    """Yield a function that shows the share of the work done, as a bar on a terminal."""
-    with Progress(console=Console(file=sys.stderr), transient=True, disable=not sys.stderr.isatty()) as bar:
-        line = bar.add_task(task, total=1.0)
-        yield lambda share: bar.update(line, completed=share)
+def _knows_conversations(model: LanguageModel) -> bool:
+    """Whether a model was trained in its chat template. Every export has one, but a published model only then."""
+    return origin_of(model.name).had_conversations or not (model.template is None or model.template.built_in)
 
 
 def _keep(folder: Path, weights: Digest, scores: Sequence[Score]) -> None:

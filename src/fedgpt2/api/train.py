@@ -12,6 +12,7 @@ from typing import Any
 
 from fedgpt2.api.devices import Devices, choose_devices
 from fedgpt2.api.miner_thread import MinerThread
+from fedgpt2.api.origin import answers_advice
 from fedgpt2.api.own_machine import LocalMachine
 from fedgpt2.api.run_export import current_export, export_at_end, has_current_export, last_export, with_exported_init
 from fedgpt2.api.running import observing, run
@@ -158,6 +159,8 @@ def _export(folder: Path, shown: Observer) -> None:
             f"the last weights, whose validation loss is higher, are in {last}; "
             "a run with --run.patience 0 or --data.held_out off exports only those"
         )
+    if advice := answers_advice(folder):
+        shown.announce(advice)
     if stored.shape.lora:
         shown.announce(f"saved the adapter for peft in {out}; `fedgpt2 export` merges it into its base")
     else:

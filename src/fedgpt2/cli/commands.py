@@ -60,6 +60,7 @@ __all__ = [
 
 _DEVICE_HELP = "PyTorch device for computing: cpu, cuda, cuda:N, mps, or auto: cuda if there is one"
 _VARIABLES_HELP = "variables of the chat template, as a JSON object; they override those of the training data"
+_SYSTEM_HELP = "system message of conversations; auto: that of the training data; empty: none"
 _RUN_HELP = "run directory; in a folder of runs, the one that trained last is used"
 
 
@@ -142,7 +143,7 @@ class SampleSettings:
         note="Without a terminal, an empty prompt makes the model start a new document.",
     )
     chat: bool = setting(False, "answer the prompt, or hold a conversation, in the model's chat template")
-    system: str = setting("", "system message of --chat; empty: that of the template, if it has one")
+    system: str = setting(auto(""), _SYSTEM_HELP)
     tokens: int = setting(auto(100), "maximum number of new tokens to print; auto: the model's, or 100", least=1)
     temperature: float = setting(
         auto(0.8), "softmax temperature; 0: always the most likely token; auto: the model's, or 0.8", least=0
@@ -160,6 +161,13 @@ class SampleSettings:
     round: int = setting(0, "round of the checkpoint to use; 0: the best or newest", least=0)
     device: str = setting("auto", _DEVICE_HELP)
     chat_template_kwargs: str = setting("", _VARIABLES_HELP)
+    prompts: str = setting("", "file with a prompt in each line or record; -: standard input")
+    out: str = setting("", "write the --prompts and their texts to this file (.csv or .jsonl)")
+    column: str = setting("", "column or key with the --prompts; empty: detect it", flag="data.column")
+    format: str = setting(
+        "", "format of the --prompts, such as text, csv or jsonl; empty: detect it", flag="data.format"
+    )
+    encoding: str = setting("", "encoding of the --prompts, if it is neither UTF-8 nor UTF-16", flag="data.encoding")
 
 
 @dataclass(frozen=True)
@@ -173,7 +181,7 @@ class EvaluateSettings:
         flag="model",
         common=True,
     )
-    data: DataSource = DataSource()  # noqa: RUF009  (an immutable default)
+    data: DataSource = DataSource(auto(DataSource().source))  # noqa: RUF009  (an immutable default)
     windows: int = setting(
         0,
         "maximum number of sequences; 0: all of your files, or 16 validation sequences of a corpus",
@@ -183,17 +191,25 @@ class EvaluateSettings:
     seq_len: int = setting(
         0, "sequence length; 0: the model's context length (at most 1,024, except for GPT-2)", common=True, least=0
     )
-    only_held_out: bool = setting(False, "measure only the validation split of your files", common=True)
+    only_held_out: bool = setting(False, "measure only what the model's run held out of your files", common=True)
     tasks: str = setting(
         "",
         "tasks of lm-evaluation-harness to score instead, such as lambada_openai,hellaswag",
         note="`NAME=FILE` reads a task's examples from a local file. See models.md.",
         common=True,
     )
-    limit: int = setting(0, "number of examples to score in each of the --tasks; 0: all", common=True, least=0)
+    limit: int = setting(0, "number of --answers, or of examples in each of the --tasks; 0: all", common=True, least=0)
     round: int = setting(0, "round of the run's checkpoint to use; 0: the best or newest", least=0)
     json: bool = setting(False, "print one JSON object", common=True)
     device: str = setting("auto", _DEVICE_HELP, common=True)
+    answers: bool = setting(False, "count the right answers to the questions in --data.source, or to the held-out ones")
+    baseline: str = setting(
+        "base", "model to compare the --answers with; base: the one that the run began from; or none"
+    )
+    out: str = setting("", "write all questions and --answers to this file (.csv or .jsonl)")
+    tokens: int = setting(0, "maximum number of tokens in each of the --answers; 0: enough for the longest", least=0)
+    chat: bool = setting(False, "ask the --tasks in the model's chat template")
+    system: str = setting(auto(""), _SYSTEM_HELP)
 
 
 @dataclass(frozen=True)
@@ -433,8 +449,10 @@ COMMANDS: Mapping[str, Command] = {
     "evaluate": Command(
         EvaluateSettings(),
         "cli.stored:run_evaluate",
-        "Measure a model's loss on a data set, or its scores on tasks such as LAMBADA and HellaSwag.",
-        "--model openai-community/gpt2 --data.source sample",
+        "Measure a model's loss on a data set, its right answers, or its scores on tasks such as HellaSwag.",
+        "--model runs/default --answers --data.source test.csv",
+        shown="model data.source answers baseline out tokens system only_held_out windows seq_len tasks chat limit "
+        "json device",
     ),
     "evidence": Command(
         EvidenceSettings(),

@@ -1,31 +1,45 @@
 """The commands that read a model or a run: `fedgpt2 sample`, `evaluate`, `export` and `backup`."""
 
 import json
+import os
+import re
+import stat
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from itertools import chain
+from pathlib import Path
+from typing import Any
 
 import torch
 
 from fedgpt2.api.backup import backup
-from fedgpt2.api.dialogue import Dialogue
-from fedgpt2.api.evaluate import evaluate
+from fedgpt2.api.dialogue import Dialogue, Prompter
+from fedgpt2.api.evaluate import Evaluation, evaluate
 from fedgpt2.api.export import export
 from fedgpt2.api.export_form import misreading, serving_advice
 from fedgpt2.api.models import LanguageModel, open_any
 from fedgpt2.api.runs import find_run, open_run, run_folder
-from fedgpt2.api.sample import check_chat, continuation, sampling_of
+from fedgpt2.api.sample import check_chat, continuation, prompts_in, sample_each, sampling_of
+from fedgpt2.api.settings import warn
+from fedgpt2.api.tables import table_path, write_table
 from fedgpt2.cli.commands import BackupSettings, EvaluateSettings, ExportSettings, SampleSettings
 from fedgpt2.config import DataSource, path_of
 from fedgpt2.errors import UsageError
+from fedgpt2.model.chat.template import Chat
 from fedgpt2.model.chat.variables import typed_variables
 from fedgpt2.model.hardware import device_errors, prepare, resolve
+from fedgpt2.model.sample import Sampling
+from fedgpt2.model.scores.score import Score
 from fedgpt2.settings import Auto
 from fedgpt2.terminal import escaped
 
 __all__ = ["run_backup", "run_evaluate", "run_export", "run_sample"]
+
+_OPTIONAL = ("windows", "seq_len", "round", "tasks", "limit", "tokens", "out")  # of `evaluate`; 0 or "" leaves one out
+_SAMPLED = ("prompt", "generated")  # the columns of `sample --out`
+_INTRODUCERS = re.compile("[\x1b\x80-\x9f]")  # of escape codes
 
 
 def run_backup(settings: BackupSettings) -> int:
@@ -61,57 +75,91 @@ def _named(out: str) -> str:
 
 
 def run_evaluate(settings: EvaluateSettings) -> int:
-    """Print loss, perplexity and bits per byte, or the scores on `--tasks`; return the exit code."""
-    if settings.tasks:
-        return _run_tasks(settings)
-    if settings.limit:
-        raise UsageError("--limit counts the examples of --tasks; for a data set, use --windows")
+    """Print a model's loss, its right `--answers`, or its scores on `--tasks`; return the exit code."""
+    if settings.tasks or settings.answers:  # these take minutes: use the fast kernels of training
+        prepare(settings.device, torch.get_num_threads())
+    if settings.tasks and not isinstance(settings.data.source, Auto):
+        warn("--tasks does not read --data.source; a task takes a local file as NAME=FILE")
     resolve(settings.device)  # so that a missing device is the only line
     model = find_run(settings.model)
-    print(f"reading {model} and the data set; this may take minutes", file=sys.stderr)
-    sizes = {"windows": settings.windows or None, "seq_len": settings.seq_len, "round": settings.round}
-    found = evaluate(model, settings.data, only_held_out=settings.only_held_out, device=settings.device, **sizes)
-    if settings.json:
+    if not (settings.tasks or settings.limit):
+        warn(f"reading {model} and the data set; this may take minutes")
+    choices: dict[str, Any] = {name: getattr(settings, name) or None for name in _OPTIONAL}
+    choices |= {name: getattr(settings, name) for name in ("only_held_out", "device", "answers", "chat", "baseline")}
+    found: Any = evaluate(model, settings.data, system=_typed(settings.system), **choices)
+    if settings.tasks:
+        _print_scores(found, as_json=settings.json)
+    elif settings.answers:
+        print(json.dumps(found.summary()) if settings.json else found)
+        if settings.out:
+            warn(f"all answers are in {settings.out}")
+    elif settings.json:
         print(json.dumps(asdict(found)))
-        return 0
-    amount = f"{found.tokens:,} tokens ({found.bytes:,} bytes) in sequences of {found.seq_len:,}"
-    print(f"{model} on {settings.data.source}, {amount}")
+    else:
+        is_of_run = settings.only_held_out and isinstance(settings.data.source, Auto)
+        _print_loss(found, f"{model} on {'held-out data' if is_of_run else settings.data.source}")
+    return 0
+
+
+def _typed(system: str) -> str | None:
+    return None if isinstance(system, Auto) else system
+
+
+def _print_loss(found: Evaluation, subject: str) -> None:
+    print(f"{escaped(subject)}, {found.tokens:,} tokens ({found.bytes:,} bytes) in sequences of {found.seq_len:,}")
     for name in ("loss", "perplexity", "bits_per_byte"):
         print(f"{name.replace('_', ' '):14} {getattr(found, name):.4f}")
     print(f"{'simple models':14} unigram {found.unigram_loss:.4f}, bigram {found.bigram_loss:.4f} (loss)")
-    return 0
 
 
-def _run_tasks(settings: EvaluateSettings) -> int:
-    prepare(settings.device, torch.get_num_threads())  # a task takes minutes: use the fast kernels of training
-    if settings.data.source != DataSource().source:
-        print("--tasks does not read --data.source; a task takes a local file as NAME=FILE", file=sys.stderr)
-    choices = {"limit": settings.limit or None, "round": settings.round}
-    scores = evaluate(settings.model, tasks=settings.tasks, device=settings.device, **choices)
-    if settings.json:
+def _print_scores(scores: Sequence[Score], *, as_json: bool) -> None:
+    if as_json:
         print(json.dumps({"scores": [asdict(score) for score in scores]}))
-        return 0
+        return
     rows = [(score.task, score.metric, score.shown(), score.scope()) for score in scores]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
-        print("  ".join(map(str.ljust, row, widths)).rstrip())
-    return 0
+        print(escaped("  ".join(map(str.ljust, row, widths)).rstrip()))
 
 
 def run_sample(settings: SampleSettings) -> int:
-    """Continue or answer `--prompt`, or each text that the user enters in the terminal; return the exit code."""
-    asks = not settings.prompt and sys.stdin.isatty() and sys.stdout.isatty()
+    """Continue or answer `--prompt`, `--prompts`, or each text that the user enters; return the exit code."""
+    if settings.prompt and settings.prompts:
+        raise UsageError("--prompt is one text, and --prompts a file of them; give only one of both")
+    has_prompt = bool(settings.prompt or settings.prompts)
+    asks = not has_prompt and sys.stdin.isatty() and sys.stdout.isatty()
+    system = _typed(settings.system)
     variables = typed_variables(settings.chat_template_kwargs)
-    check_chat(
-        settings.chat, settings.system, has_question=asks or bool(settings.prompt), has_variables=bool(variables)
-    )
+    check_chat(settings.chat, system, has_question=asks or has_prompt, has_variables=bool(variables))
+    if not has_prompt and _has_piped_input():
+        warn("standard input is not read; --prompts - takes a prompt from each of its lines")
+    if settings.out and not settings.prompts:
+        warn("no effect without --prompts: --out")
+    out = table_path(settings.out, _SAMPLED) if settings.out and settings.prompts else None
+    reading = DataSource(column=settings.column, format=settings.format, encoding=settings.encoding)
+    prompts = prompts_in(settings.prompts, reading) if settings.prompts else []
+
     device = resolve(settings.device)
     name = settings.model or _run_or_export(settings.run_dir)
     if sys.stderr.isatty():  # a large model takes minutes
-        print(f"loading {name}", file=sys.stderr)
+        warn(f"loading {name}")
     model = open_any(name, settings.round or None, device)
-    reply = _replier(model, settings, variables)
+    sampling = _sampling(model, settings)
+    if settings.chat and model.template is None:
+        warn('the model has no chat template; using the plain one, "User: ... Assistant: ..."')
+    if settings.chat and (notice := model.system_notice(system)):
+        warn(notice)
+
     with device_errors(device):
+        if prompts:
+            texts = sample_each(model, prompts, sampling, Prompter(model, system, variables) if settings.chat else None)
+            _show_each(prompts, texts, out, chat=settings.chat)
+            return 0
+        dialogue = Dialogue(model, sampling, system, variables) if settings.chat else None
+
+        def reply(prompt: str) -> Iterable[str]:
+            return dialogue.answer(prompt) if dialogue else chain([prompt], continuation(model, prompt, sampling))
+
         if asks:
             _ask(reply, "a message" if settings.chat else "a text to continue")
         else:
@@ -119,20 +167,32 @@ def run_sample(settings: SampleSettings) -> int:
     return 0
 
 
-def _replier(
-    model: LanguageModel, settings: SampleSettings, variables: dict[str, object]
-) -> Callable[[str], Iterable[str]]:
-    """Return the function that gives what is printed for a prompt."""
+def _has_piped_input() -> bool:
+    """Whether standard input is a pipe or a file, and not a terminal or /dev/null."""
+    try:
+        mode = os.fstat(sys.stdin.fileno()).st_mode
+    except OSError:  # a program has replaced it
+        return False
+    return stat.S_ISFIFO(mode) or stat.S_ISREG(mode)
+
+
+def _sampling(model: LanguageModel, settings: SampleSettings) -> Sampling:
     flags = {
         name: getattr(settings, name) for name in ("tokens", "temperature", "top_k", "top_p", "repetition_penalty")
     }
     given = {name: value for name, value in flags.items() if not isinstance(value, Auto)}
-    sampling = sampling_of(model, settings.seed, **given)
-    if not settings.chat:
-        return lambda prompt: chain([prompt], continuation(model, prompt, sampling))
-    if model.template is None:
-        print('the model has no chat template; using the plain one, "User: ... Assistant: ..."', file=sys.stderr)
-    return Dialogue(model, sampling, settings.system, variables).answer
+    return sampling_of(model, settings.seed, **given)
+
+
+def _show_each(prompts: Sequence[Chat], texts: Sequence[str], out: Path | None, *, chat: bool) -> None:
+    """Print the results of `sample_each` with an empty line between them, or write them to the table `out`."""
+    pairs = [(prompt.messages[-1].content, text) for prompt, text in zip(prompts, texts, strict=True)]
+    if out:
+        rows = [(prompt, text if chat else text.removeprefix(prompt)) for prompt, text in pairs]
+        write_table(out, [dict(zip(_SAMPLED, row, strict=True)) for row in rows])
+        warn(f"the texts are in {out}")
+    else:
+        _print(["\n\n".join(f"> {prompt}\n{text}" if chat else text for prompt, text in pairs)])
 
 
 def _run_or_export(folder: str) -> str:
@@ -152,8 +212,11 @@ def _ask(reply: Callable[[str], Iterable[str]], wanted: str) -> None:
 
 
 def _print(pieces: Iterable[str]) -> None:
-    """Print a text as it is generated. A terminal shows its control characters; a pipe gets it unchanged."""
+    """Print a text as it is generated. A pipe may end in a terminal, so even there no escape code stays."""
     is_terminal = sys.stdout.isatty()
     for piece in pieces:
-        print(escaped(piece, keep="\n\t") if is_terminal else piece, end="", flush=True)
+        if is_terminal:
+            print(escaped(piece, keep="\n\t"), end="", flush=True)
+        else:
+            print(_INTRODUCERS.sub(lambda found: escaped(found[0]), piece), end="", flush=True)
     print()

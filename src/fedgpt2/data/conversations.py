@@ -8,11 +8,12 @@ from fedgpt2.data.formats.base import Batch, Document, LongDocument, OpenFile
 from fedgpt2.data.relatives import Exchange, exchanges_of
 from fedgpt2.errors import ChatTemplateError, ConversationsError, UnreadableTextError, printable
 from fedgpt2.model.chat.render import OTHER_TEMPLATE, Failure, Rejection, Span, Worker, render_each
+from fedgpt2.model.chat.system import system_of
 from fedgpt2.model.chat.template import Chat, ChatTemplate, Conversation, Use
 from fedgpt2.model.chat.transcript import Omission, Transcript, transcribe
 from fedgpt2.model.chat.variables import VariableCount
 
-__all__ = ["Rendered", "Renderer"]
+__all__ = ["Rendered", "Renderer", "without_surrogates"]
 
 _BATCH_CHARACTERS = 8 << 20
 _MESSAGE_CHARACTERS = 200  # memory of a message beside its content
@@ -45,6 +46,7 @@ class Renderer:
         self.rejected = 0
         self.reason = ""  # of the first rejection
         self.left_out: Counter[str] = Counter()  # conversations beside the rejected ones, by reason
+        self.systems: set[str] = set()  # the first two different system messages, with "" for none
         self._file = file
         self._variables = variables or VariableCount()
         self._worker = worker
@@ -91,7 +93,8 @@ class Renderer:
         self.left_out += Counter({_BAD: len(documents) - len(wanted)})
         self.conversations += sum(not isinstance(each, str) for each in documents)
         if self._file.rules.whole:
-            replies = self._whole(template, [each for each in wanted if isinstance(each, Chat)])
+            system = self._file.rules.system
+            replies = self._whole(template, [system.added_to(each) for each in wanted if isinstance(each, Chat)])
         else:
             replies = self._as_text(template, [each for each in wanted if not isinstance(each, str | Chat)])
         texts: list[str] = []
@@ -121,6 +124,8 @@ class Renderer:
             else:
                 self._file.changes.update(_remarks(chat, result))
                 self._variables.add(chat.variables, template.source)
+                if len(self.systems) < 2:
+                    self.systems.add(without_surrogates(system_of(chat)))
                 yield _rendered(chat, result)
 
     def _as_text(self, template: ChatTemplate, conversations: Sequence[Conversation]) -> Iterator[Rendered | Rejection]:
@@ -137,6 +142,11 @@ class Renderer:
                     self._file.changes[f"conversations lose the key {key[:40]}, which the template does not read"] += 1
 
 
+def without_surrogates(text: str) -> str:
+    """Return a text that UTF-8 can encode, with the same length."""
+    return _SURROGATE.sub("\ufffd", text)
+
+
 def _is_bad(chat: Chat) -> bool:
     """Whether marks leave no answer to learn."""
     uses = {message.use for message in chat.messages if message.role == "assistant"}
@@ -147,7 +157,7 @@ def _rendered(chat: Chat, transcript: Transcript) -> Rendered:
     def spans(use: Use) -> tuple[Span, ...]:
         return tuple(span for i, each in transcript.answers.items() if chat.messages[i].use is use for span in each)
 
-    text = Rendered(_SURROGATE.sub("\ufffd", transcript.text))
+    text = Rendered(without_surrogates(transcript.text))
     text.learnt = spans(Use.LEARNT)
     text.unwanted = spans(Use.UNWANTED)
     text.exchanges = exchanges_of(chat.messages)

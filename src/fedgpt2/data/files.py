@@ -175,6 +175,7 @@ class Files:
         facts += [config.column, config.format, config.encoding, config.held_out]
         facts += [rules.former, rules.cuts, rules.template and rules.template.digest()]
         facts += ["whole"] * rules.whole
+        facts += ["system"] * bool(rules.whole and rules.template)  # before version 0.7, the header lacked it
         facts += ["revised"] * bool(rules.whole and rules.template and rules.revised)
         facts += ["free headers"] * self._may_have_free_headers
         return blake3.blake3(json.dumps(facts).encode()).hexdigest()[:32]

@@ -55,7 +55,7 @@ def finish(spool: Spool, division: Division, name: str, template: ChatTemplate |
     pools = {pool: len(division.pages[pool]) for pool in Pool}
     forms = spool.clean_forms if name == "text" else streams
     used = template if spool.rendered and template != PLAIN else None
-    reading = Reading(spool.new_rules, used, spool.released, spool.variables.usual())
+    reading = Reading(spool.new_rules, used, spool.released, spool.variables.usual(), spool.system)
     append_header(spool.text, Header(name, forms, pools, table, division.starts, division.account, reading))
 
 

@@ -3,6 +3,7 @@
 from dataclasses import dataclass, field
 from typing import Any, Protocol, runtime_checkable
 
+from fedgpt2.model.chat.system import SystemMessage
 from fedgpt2.model.chat.template import ChatTemplate
 
 __all__ = ["FREE_HEADER", "NO_SPLIT", "REVISED", "Reading", "Rules", "reading_of"]
@@ -23,6 +24,7 @@ class Rules:
     whole: bool = False  # whether conversations keep their tools and their answers' spans; False: as in scheme 3
     revised: bool = True  # whether whole ones are split by kind and keep a column of reasoning; False: as in 0.3
     free_headers: bool = True  # whether the names in a CSV file's header may be any text; False: as before 0.7
+    system: SystemMessage = field(default_factory=SystemMessage)  # only to measure a model; no cache's key has it
 
 
 @dataclass(frozen=True)
@@ -33,6 +35,7 @@ class Reading:
     template: ChatTemplate | None = None  # the model's own, if it has rendered any of them
     released: bool = True  # whether the schemes before 4 accept it
     variables: dict[str, Any] = field(default_factory=dict, hash=False)  # of the template, in most conversations
+    system: str = ""  # the system message that all conversations for training have
 
 
 @runtime_checkable

@@ -39,7 +39,18 @@ from fedgpt2.model.chat.template import PLAIN
 from fedgpt2.model.chat.variables import VariableCount
 from fedgpt2.terminal import shell_flags
 
-__all__ = ["ENTRY", "SPANS", "START", "Entries", "Progress", "Spool", "check_files", "decoded", "splits_in"]
+__all__ = [
+    "ENTRY",
+    "SPANS",
+    "START",
+    "Entries",
+    "Progress",
+    "Spool",
+    "check_files",
+    "decoded",
+    "opened_file",
+    "splits_in",
+]
 
 START = b"\xff"  # stands before each document; UTF-8 has no such byte
 SPANS = b"\xfe"  # nor this one; under `Rules.whole`, a conversation begins with its spans, as JSON between two
@@ -88,11 +99,17 @@ class Spool:
     clean_forms: list[tuple[SourceFile, ...]] = field(default_factory=list)  # of each file, the one to list first
     _files: dict[tuple[Split, bytes], str] = field(default_factory=dict)  # split and hash of the documents -> path
     variables: VariableCount = field(default_factory=VariableCount)
+    systems: set[str] = field(default_factory=set)  # see `Renderer.systems`; of the files for training
 
     @property
     def has_spans(self) -> bool:
         """Whether it has conversations that are to stay whole."""
         return self.whole and self.rendered
+
+    @property
+    def system(self) -> str:
+        """The system message that all conversations for training have; "" if they differ."""
+        return next(iter(self.systems)) if len(self.systems) == 1 else ""
 
     def fill(self, listing: Listing, config: DataSource, rules: Rules, progress: Progress) -> None:
         """Read the files. Raises UnreadableTextError for one that is damaged or not text, CorpusError."""
@@ -113,7 +130,7 @@ class Spool:
         self.new_rules = splits != by_words or bool(self.split)
         with closing(Worker()) as worker:
             for listed, split, mentioned in zip(listing.files, splits, by_words, strict=True):
-                with _opened(listing, listed, config, rules, on_read) as file:
+                with opened_file(listing, listed, config, rules, on_read) as file:
                     self._add_file(file, listed.size, split, worker)
                 self.titles += [listed.path] * (split is not mentioned and not config.held_out)
         self.text.flush()
@@ -155,6 +172,8 @@ class Spool:
         self.held_out_files += [f"{file.name} ({self.size - before[0]:,} bytes)"] * (split is not Split.TRAIN)
         self.rendered |= bool(renderer.conversations)
         self.left_out.update({REJECTED: renderer.rejected, **renderer.left_out})
+        if split is Split.TRAIN:
+            self.systems |= renderer.systems
         self.unread += file.unread
         self.changes += file.changes
         # scheme 1 reads UTF-8 with a byte order mark rightly, and lists it as it is
@@ -260,7 +279,7 @@ def splits_in(listing: Listing, config: DataSource, rules: Rules) -> list[Split]
 
 
 @contextmanager
-def _opened(
+def opened_file(
     listing: Listing, listed: ListedFile, config: DataSource, rules: Rules, on_read: Callable[[int], None]
 ) -> Iterator[OpenFile]:
     """Open a file. A refusal within the block gets the advice that works on it and on the other files."""
@@ -288,7 +307,7 @@ def check_files(listing: Listing, config: DataSource, rules: Rules) -> None:
     """
     for listed in () if listing.remote else listing.files:
         try:
-            with _opened(listing, listed, config, rules, lambda _: None) as file:
+            with opened_file(listing, listed, config, rules, lambda _: None) as file:
                 format_of(file)
         except UnreadableTextError as error:
             raise UnreadableTextError(f"{error}{_without(listing, listed, config, rules)}") from error

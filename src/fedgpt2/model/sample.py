@@ -91,13 +91,14 @@ def write_each(
     waiting = [[texts[number] for number in batch] for batch in batches]
     while waiting:
         batch = waiting.pop(0)
+        later = sum(map(len, waiting))
         try:
-            _write_batch(model, tokenizer, batch, sampling, stops)
+            for left in _write_batch(model, tokenizer, batch, sampling, stops):
+                progress(1 - (later + left) / len(texts))
         except RuntimeError as error:
             if len(batch) == 1 or not out_of_memory(error):
                 raise
             waiting[:0] = [batch[: len(batch) // 2], batch[len(batch) // 2 :]]
-        progress(1 - sum(map(len, waiting)) / len(texts))
     return [text.written for text in texts]
 
 
@@ -110,8 +111,8 @@ class _Text:
 
 def _write_batch(
     model: Network, tokenizer: Tokenizer, texts: Sequence[_Text], sampling: Sampling, stops: Sequence[str]
-) -> None:
-    """Set what is `written` of each text."""
+) -> Iterator[float]:
+    """Set what is `written` of each text. Yield the work that is left after each step, in whole texts."""
     # Rounding to 16 bits changes the answers where two tokens are almost equally likely. A GPU needs it for its speed.
     precision = "fp32" if model.device.type == "cpu" else _precision(model, texts[0].prompt)
     decoding = Decoding(model, [text.prompt for text in texts], precision)
@@ -120,7 +121,7 @@ def _write_batch(
     encoded_stops = [stop.encode(errors="replace") for stop in stops if stop]
     contents = [b""] * len(texts)
     going = list(range(len(texts)))  # the number of the text in each row
-    for _ in range(sampling.tokens):
+    for step in range(1, sampling.tokens + 1):
         rows = []
         for row, token in enumerate(_step(decoding, sampling, [generators[number] for number in going])):
             if token not in ends:
@@ -130,6 +131,7 @@ def _write_batch(
         if 0 < len(rows) < len(going):
             decoding.keep(rows)
         going = [going[row] for row in rows]
+        yield len(going) * (1 - step / sampling.tokens)
         if not going:
             break
     for number, (text, content) in enumerate(zip(texts, contents, strict=True)):

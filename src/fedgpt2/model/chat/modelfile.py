@@ -17,11 +17,16 @@ _CONTENT = "content7319"  # no template has this word
 
 
 def modelfile(
-    template: ChatTemplate, begin: str, stops: Sequence[str], variables: Mapping[str, Any] | None = None
+    template: ChatTemplate,
+    begin: str,
+    stops: Sequence[str],
+    variables: Mapping[str, Any] | None = None,
+    system: str = "",
 ) -> str:
     """Return the Modelfile of a model in the same folder. Blocking. Raises as `render_each` does.
 
     `begin`: the BOS token if the tokeniser adds one, as Ollama then does too. `stops`: texts that end an answer.
+    `system`: the system message for conversations that have none.
     """
     trials = [
         [Message(role, _CONTENT) for role in roles] for roles in (("user", "assistant", "user"), ("system", "user"))
@@ -30,9 +35,13 @@ def modelfile(
     texts = ["" if isinstance(reply, Rejection) else reply for reply in replies]
     dialogue, with_system = ([*map(_literal, text.removeprefix(begin).split(_CONTENT))] for text in texts)
     lines = ["FROM .", *(f'PARAMETER stop """{stop}"""' for stop in stops if '"' not in stop)]
+    if system and '""' not in f'{system}"':  # a Modelfile cannot escape quotes, but its template can
+        lines.append(f'SYSTEM """{system}"""')
     if len(dialogue) == 4:
         start, before_answer, after_answer, prompt = dialogue
         before_system, after_system = with_system[:2] if len(with_system) == 3 else (start, _literal("\n\n"))
+        if system:
+            start = before_system + _literal(system) + after_system
         parts = (
             *("{{ if .System }}", before_system, "{{ .System }}", after_system, "{{ else }}", start, "{{ end }}"),
             '{{ range .Messages }}{{ if eq .Role "user" }}{{ .Content }}{{ else if eq .Role "assistant" }}',

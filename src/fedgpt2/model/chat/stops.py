@@ -5,9 +5,14 @@ from collections.abc import Iterable, Iterator, Sequence
 from fedgpt2.model.chat.render import Rejection, render_each
 from fedgpt2.model.chat.template import ChatTemplate, Message
 
-__all__ = ["end_of_turn", "stops_of", "until"]
+__all__ = ["end_of_thought", "end_of_turn", "stops_of", "until"]
 
-_ANSWER, _QUESTION = "answer7319", "question7319"  # no template has these words
+# No template has these words.
+_ANSWER = "answer7319"
+_QUESTION = "question7319"
+_THOUGHT = "thought7319"
+
+_USUAL_END_OF_THOUGHT = "</think>"
 
 
 def stops_of(template: ChatTemplate, tokens: Iterable[str] = ()) -> list[str]:
@@ -28,6 +33,16 @@ def end_of_turn(template: ChatTemplate, tokens: Iterable[str]) -> str | None:
     """
     closing, _ = _after_answer(template)
     return _first_token(closing, tokens)
+
+
+def end_of_thought(template: ChatTemplate) -> str:
+    """Return the text between a model's reasoning and its answer. Blocking. Raises as `render_each` does."""
+    if template.built_in or not any(word in template.source for word in ("reasoning", "thinking")):
+        return _USUAL_END_OF_THOUGHT
+    reasoned = Message("assistant", _ANSWER, {"reasoning_content": _THOUGHT})
+    (text,) = render_each(template, [[Message("user", _QUESTION), reasoned]])
+    after_thought = "" if isinstance(text, Rejection) else text.partition(_THOUGHT)[2]
+    return after_thought.rpartition(_ANSWER)[0].strip() or _USUAL_END_OF_THOUGHT
 
 
 def _first_token(closing: str, tokens: Iterable[str]) -> str | None:

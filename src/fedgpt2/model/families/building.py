@@ -134,7 +134,7 @@ class _CachingReader(BatchReader):
             tokens = texts
         else:
             masks = {name: inputs[name] for name in masks.keys() & inputs.keys()}
-        return states_before_head(self._model, tokens, cache=self._past, use_cache=True, **masks)[:, -1]
+        return states_before_head(self._model, tokens, None, cache=self._past, use_cache=True, **masks)[:, -1]
 
     def keep(self, rows: Int[Tensor, " n"]) -> None:
         self._past.reorder_cache(rows)  # unlike `batch_select_indices`, it knows recurrent states too

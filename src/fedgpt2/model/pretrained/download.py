@@ -15,7 +15,7 @@ from fedgpt2.model.pretrained import weights
 from fedgpt2.model.pretrained.adapter_config import ADAPTER_CONFIG, ADAPTER_WEIGHTS, is_adapter
 from fedgpt2.model.pretrained.chat_template import TEMPLATE_FILES
 from fedgpt2.model.pretrained.config import read_config
-from fedgpt2.model.pretrained.extras import PROCESSOR_FILES, VARIABLES_FILE
+from fedgpt2.model.pretrained.extras import PROCESSOR_FILES, SYSTEM_FILE, VARIABLES_FILE
 from fedgpt2.model.pretrained.json_files import read_json
 from fedgpt2.model.pretrained.tokenizer_files import FILES, FOREIGN
 from fedgpt2.settings import path_of
@@ -24,7 +24,7 @@ from fedgpt2.units import volume
 __all__ = ["REPOSITORY", "find_model", "local_model", "reporting_to"]
 
 _LOGGER = logging.getLogger(__name__)
-_CONFIGS = ("config.json", "generation_config.json", ADAPTER_CONFIG, VARIABLES_FILE, *PROCESSOR_FILES)
+_CONFIGS = ("config.json", "generation_config.json", ADAPTER_CONFIG, SYSTEM_FILE, VARIABLES_FILE, *PROCESSOR_FILES)
 REPOSITORY = re.compile(r"\w[\w.-]{0,95}/[\w.-]{1,96}", re.ASCII)
 
 

@@ -11,11 +11,12 @@ from msgspec import Struct
 from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.pretrained.chat_template import read_sources
 from fedgpt2.model.pretrained.generation import known_settings
-from fedgpt2.model.pretrained.json_files import read_bytes, read_json, with_named_floats
+from fedgpt2.model.pretrained.json_files import read_bytes, read_json, read_text, with_named_floats
 from fedgpt2.model.tokenizer.ref import MOST_BYTES
 
-__all__ = ["PROCESSOR_FILES", "VARIABLES_FILE", "Extras", "Usage", "read_extras"]
+__all__ = ["PROCESSOR_FILES", "SYSTEM_FILE", "VARIABLES_FILE", "Extras", "Usage", "read_extras"]
 
+SYSTEM_FILE = "system_message.txt"
 VARIABLES_FILE = "chat_template_kwargs.json"
 
 # Other forms of the vocabulary. The converter of llama.cpp needs tokenizer.model for Gemma, and prefers it for Llama 2.
@@ -55,6 +56,7 @@ class Extras(Struct, frozen=True):
     processor_files: dict[_ProcessorFile, bytes] = {}
     processor_settings: dict[str, Any] = {}  # the entries of tokenizer_config.json that a processor reads
     untrained: str = ""  # digest of the tensors that a run does not train, such as those for images; "": not known
+    system: str = ""  # the system message of all conversations on which it was last trained
 
 
 class Usage(Struct, frozen=True):
@@ -92,4 +94,5 @@ def read_extras(folder: Path) -> Extras:
         config=config,
         processor_files={name: raw for name in PROCESSOR_FILES if (raw := read_bytes(folder / name, MOST_BYTES))},
         processor_settings={name: value for name, value in stated.items() if _OF_PROCESSOR.fullmatch(name)},
+        system=read_text(folder / SYSTEM_FILE, MOST_BYTES) or "",
     )

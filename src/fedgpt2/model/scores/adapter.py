@@ -1,6 +1,7 @@
 """A model of this package as a model of lm-evaluation-harness. It answers as the harness's own `hf` model does."""
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -10,17 +11,28 @@ from lm_eval.models.utils import normalize_gen_kwargs
 
 from fedgpt2.errors import UsageError
 from fedgpt2.model.chat.stops import until
+from fedgpt2.model.chat.template import Chat, Message
 from fedgpt2.model.hardware import device_errors
 from fedgpt2.model.likelihood import Likelihood, likelihoods
 from fedgpt2.model.network import Network
 from fedgpt2.model.sample import Sampling, write
 from fedgpt2.model.tokenizer.base import Tokenizer
 
-__all__ = ["HarnessModel"]
+__all__ = ["ChatPrompts", "HarnessModel"]
 
 _TOP_K = 50  # what transformers, and so the harness's own model, samples from unless a task says otherwise
 _KNOWN = {"until", "max_gen_toks", "max_length", "do_sample", "temperature", "top_k", "top_p"}  # options of a request
 _NEUTRAL = {"num_beams": 1, "num_return_sequences": 1, "repetition_penalty": 1, "min_p": 0}  # values without effect
+
+
+@dataclass(frozen=True)
+class ChatPrompts:
+    """How a model is asked in its chat template."""
+
+    text: Callable[[Chat], str]  # up to the beginning of the answer
+    encode: Callable[[str], list[int]]  # the tokens of such a text
+    stops: Sequence[str]  # texts that end an answer
+    gap: str  # what the template writes between its generation prompt and an answer
 
 
 class HarnessModel(TemplateLM):  # type: ignore[misc]  # the harness has no types
@@ -33,12 +45,15 @@ class HarnessModel(TemplateLM):  # type: ignore[misc]  # the harness has no type
         progress: Callable[[float], None],
         first_token: int | None = None,
         end_tokens: Sequence[int] = (),
+        chat: ChatPrompts | None = None,
     ) -> None:
         """`progress` gets the share of the current requests that is done.
 
         `first_token` stands before a text without context, and `end_tokens` end an answer; by default the end of text.
+        With `chat`, the tasks are asked in the chat template.
         """
         super().__init__()
+        self.chat = chat
         self._model = model
         self._tokenizer = tokenizer
         self._progress = progress
@@ -55,6 +70,26 @@ class HarnessModel(TemplateLM):  # type: ignore[misc]  # the harness has no type
     def prefix_token_id(self) -> int:
         """The token before a text without context."""
         return self._first_token
+
+    @property
+    def tokenizer_name(self) -> str:
+        """A part of the key under which the harness could cache prompts; it is not asked to."""
+        return "fedgpt2"
+
+    def apply_chat_template(self, chat_history: Sequence[Mapping[str, str]], add_generation_prompt: bool = True) -> str:
+        """Return the prompt of a conversation. Without `add_generation_prompt`, its last message begins the answer."""
+        if self.chat is None:
+            raise UsageError("a task needs the chat template; add --chat")
+        messages = [Message(message["role"], message["content"]) for message in chat_history]
+        begun = "" if add_generation_prompt else messages.pop().content
+        # The harness puts nothing before the answers that it scores, and moves a space from the prompt to them.
+        return self.chat.text(Chat(messages)) + self.chat.gap + begun
+
+    def _encode_pair(self, context: str, continuation: str) -> tuple[list[int], list[int]]:
+        if self.chat is None:
+            return super()._encode_pair(context, continuation)  # type: ignore[no-any-return]
+        start = self.chat.encode(context.rstrip())
+        return start, self.chat.encode(context + continuation)[len(start) :]
 
     def tok_encode(self, string: str, add_special_tokens: bool | None = None, **_options: object) -> list[int]:
         """Tokenise a text, by default with the BOS token that transformers adds."""
@@ -89,7 +124,8 @@ class HarnessModel(TemplateLM):  # type: ignore[misc]  # the harness has no type
         _check(options)
         most = options["max_gen_toks"]
         room = self._model.shape.block_size - most  # for the prompt, if the whole answer is to fit the context
-        start = (self.tok_encode(prompt) or [self._first_token])[-room if room > 0 else 0 :]
+        tokens = self.chat.encode(prompt.removesuffix(self.chat.gap)) if self.chat else self.tok_encode(prompt)
+        start = (tokens or [self._first_token])[-room if room > 0 else 0 :]
         sampling = Sampling(
             tokens=max(0, options["max_length"] - len(start)) if "max_length" in options else most,
             temperature=float(options.get("temperature", 0.0)),
@@ -98,7 +134,11 @@ class HarnessModel(TemplateLM):  # type: ignore[misc]  # the harness has no type
             ends=self._end_tokens,
             generator=self._generator,
         )
-        return "".join(until(write(self._model, self._tokenizer, start, sampling), options["until"]))
+        written = write(self._model, self._tokenizer, start, sampling)
+        if self.chat is None:
+            return "".join(until(written, options["until"]))
+        answer = "".join(until(written, [*options["until"], *self.chat.stops]))
+        return answer.removeprefix(self.chat.gap) if prompt.endswith(self.chat.gap) else answer
 
 
 def _check(options: Mapping[str, Any]) -> None:

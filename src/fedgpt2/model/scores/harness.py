@@ -13,6 +13,7 @@ import sys
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -79,9 +80,19 @@ def _with_file(name: str, file: Path) -> dict[str, object]:
 
 def run_task(task: Task, loaded: Loaded, model: HarnessModel, limit: int | None) -> list[Score]:
     """Score a model on the first `limit` examples of a task (None: all). Raises CorpusError if they do not fit it."""
+    chat = model.chat is not None
     with _contained(), _failures(task):
-        found = lm_eval.evaluate(model, loaded, limit=limit, bootstrap_iters=_RESAMPLES, log_samples=False)
-    return [score for name in found["results"] for score in _scores(name, found, task.file.name if task.file else "")]
+        found = lm_eval.evaluate(
+            model,
+            loaded,
+            limit=limit,
+            bootstrap_iters=_RESAMPLES,
+            log_samples=False,
+            apply_chat_template=chat,
+            fewshot_as_multiturn=chat,
+        )
+    file = task.file.name if task.file else ""
+    return [replace(score, chat=chat) for name in found["results"] for score in _scores(name, found, file)]
 
 
 def _scores(name: str, found: Mapping[str, Any], file: str) -> Iterator[Score]:

@@ -35,6 +35,8 @@ class Score:
     """The name of the local file with the examples; empty for the task's own data set."""
     harness: str
     """The version of the harness."""
+    chat: bool = False
+    """Whether the examples were asked in the model's chat template."""
 
     def shown(self) -> str:
         """Return the value with its standard error, as text; an accuracy is in per cent."""
@@ -43,10 +45,12 @@ class Score:
         return f"{scale * self.value:,.2f}{error}{unit}"
 
     def scope(self) -> str:
-        """Return which examples were scored, as text."""
+        """Return which examples were scored, and how they were asked, as text."""
         part = f"all {self.examples:,}" if self.examples == self.available else f"first {self.examples:,}"
         whole = "" if self.examples == self.available else f" of {self.available:,}"
-        return f"{part}{whole} examples" + (f" in {self.file}" if self.file else "")
+        file = f" in {self.file}" if self.file else ""
+        prompts = ", with the chat template" if self.chat else ""
+        return f"{part}{whole} examples{file}{prompts}"
 
 
 def read_scores(folder: Path, weights: Digest) -> list[Score]:
@@ -55,12 +59,13 @@ def read_scores(folder: Path, weights: Digest) -> list[Score]:
 
 
 def add_scores(folder: Path, weights: Digest, scores: Iterable[Score]) -> list[Score]:
-    """Store scores, in place of earlier ones on the same examples; returns all of these weights.
+    """Store scores, in place of earlier ones on the same prompts; returns all of these weights.
 
     Raises RunDirectoryError or DiskFullError.
     """
     stored = _read(folder / FILE)
-    latest = {(each.task, each.file, each.examples, each.metric): each for each in (*stored.get(weights, ()), *scores)}
+    both = (*stored.get(weights, ()), *scores)
+    latest = {(each.task, each.file, each.chat, each.examples, each.metric): each for each in both}
     stored[weights] = [latest[key] for key in sorted(latest)]
     write_durably(folder / FILE, msgspec.json.format(msgspec.json.encode(stored)) + b"\n")
     return stored[weights]

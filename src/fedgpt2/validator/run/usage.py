@@ -22,13 +22,13 @@ EXTRAS_FILE = "model_extras.json"
 def store_extras(path: Path, model: Model, reading: Reading | None = None) -> None:
     """Copy the extras of `model.origin` into the directory of a new run.
 
-    If the `reading` of its data has rendered conversations, their variables replace those of the model.
+    If the `reading` of its data has rendered conversations, their variables and system message replace the model's.
     Blocking. Raises UsageError for that model's files, DiskFullError or RunDirectoryError.
     """
-    if model.origin:
-        extras = initial_extras(model)
-        if reading and reading.template:
-            extras = msgspec.structs.replace(extras, variables=reading.variables)
+    extras = initial_extras(model) if model.origin else Extras()
+    if reading and reading.template:
+        extras = msgspec.structs.replace(extras, variables=reading.variables, system=reading.system)
+    if model.origin or extras.system:
         write_durably(path / EXTRAS_FILE, msgspec.json.encode(extras))
     else:
         with disk_errors(path):

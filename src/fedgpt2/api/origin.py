@@ -1,0 +1,136 @@
+"""What a run or an export says of how its model was trained: from which model, and on which data."""
+
+import os
+from dataclasses import dataclass, fields, replace
+from pathlib import Path, PurePath
+from typing import Any
+
+from fedgpt2.api.card import is_export
+from fedgpt2.api.runs import holds_run
+from fedgpt2.compat.runs import run_info
+from fedgpt2.config import DataSource
+from fedgpt2.config.data import OFF
+from fedgpt2.data.manifest import Manifest, read_manifest
+from fedgpt2.data.packed import pack
+from fedgpt2.data.page_source import PageSource, Pool
+from fedgpt2.data.prepared import RENDERED, PreparedSource
+from fedgpt2.data.reading import NO_SPLIT
+from fedgpt2.errors import UsageError
+from fedgpt2.model.pretrained.download import REPOSITORY
+from fedgpt2.model.pretrained.json_files import read_json
+from fedgpt2.model.tokenizer.base import Tokenizer
+from fedgpt2.settings import Auto
+from fedgpt2.system.storage.moved import moved_to
+from fedgpt2.terminal import shell_command
+from fedgpt2.validator.run.settings import kept_settings
+
+__all__ = ["CHAT_FACT", "Origin", "answers_advice", "origin_of"]
+
+CHAT_FACT = "trained_on_conversations"  # in run.json
+_READING = tuple(each.name for each in fields(DataSource) if not each.name.startswith("cache"))
+
+
+@dataclass(frozen=True)
+class Origin:
+    """How a model was trained. Of other people's models, nothing is known."""
+
+    name: str = ""  # of the model
+    init: str = ""  # the model that its run began from, as `--model` takes it
+    data: DataSource | None = None  # as its run read it; an export without its run has only the names of the files
+    manifest: Manifest | None = None  # of that data; None without the run
+    had_conversations: bool = False
+
+    def was_trained_on(self, source: DataSource) -> bool:
+        """Whether `source` names the data of the run. One that the user has left out does, if the run is here."""
+        if self.data is None:
+            return False
+        if isinstance(source.source, Auto):
+            return self.manifest is not None
+        named = PurePath(_place(source.source))
+        trained = PurePath(_place(self.data.source))
+        if self.manifest is None or trained.parent.name == "records":  # those from memory are named by their digest
+            return named.name == trained.name
+        return os.path.realpath(named) == os.path.realpath(trained)
+
+    @property
+    def trained_on_all(self) -> bool:
+        """Whether the run held nothing out."""
+        if self.manifest:
+            return self.manifest.split == NO_SPLIT
+        return self.data is not None and self.data.held_out == OFF
+
+    def split_as_trained(self, source: DataSource) -> DataSource:
+        """Return `source` with the run's settings for those that the user has left out, if it is the run's data.
+
+        Raises UsageError if the run held nothing out.
+        """
+        if self.data is None or not self.was_trained_on(source):
+            return source
+        if self.trained_on_all and source.held_out in ("", OFF):
+            raise UsageError(
+                f"{self.name} was trained on all of {self.data.source} (--data.held_out {OFF}), so nothing is held "
+                "out; name a file to measure with --data.source, and leave out --only_held_out"
+            )
+        typed = {name: value for name, value in vars(source).items() if value and not isinstance(value, Auto)}
+        return replace(self.data, **typed)
+
+    def holds_out_the_same(self, source: PageSource, tokenizer: Tokenizer) -> bool:
+        """Whether `source`, opened by the manifest, has the run's held-out data; the other data may have changed."""
+        manifest = self.manifest
+        if manifest is None:
+            return False
+        if isinstance(source, PreparedSource) and source.name == RENDERED:
+            options: dict[str, Any] = {name: getattr(manifest, name) for name in ("seq_len", "seed", "loss", "begin")}
+            source = pack(source, tokenizer, **options)
+        return {file for file in manifest.files if file.size and file.path != Pool.ASSIGN.value} <= {*source.files()}
+
+
+def origin_of(name: str) -> Origin:
+    """Return how the model in the run or export `name` was trained. Blocking. Raises UsageError or SetupError."""
+    folder = Path(os.path.expanduser(name))
+    if not name or not (holds_run(folder) or is_export(folder)):
+        return Origin(name)
+    if holds_run(folder):
+        return _of_run(name, folder)
+    facts = read_json(folder / "run.json", dict[str, Any]) or {}
+    around = folder.resolve().parent
+    if holds_run(around) and (found := run_info(around)) and found.run_id == facts.get("run_id"):
+        return _of_run(name, around)
+    match facts:
+        case {"settings": {"model": dict(model), "data": dict(data)}}:
+            init = str(model.get("init", ""))  # of a folder, only the last name is left, which many others have
+            stated = {key: data[key] for key in _READING if key in data}
+            known = init if REPOSITORY.fullmatch(init) else ""
+            return Origin(name, known, DataSource(**stated), had_conversations=CHAT_FACT in facts)
+    return Origin(name)
+
+
+def answers_advice(run: Path) -> str | None:
+    """Return the line that names `evaluate --answers` for a run, if it has trained on conversations. Blocking."""
+    origin = origin_of(str(run))
+    if not (origin.had_conversations and origin.data):
+        return None
+    flags: dict[str, object] = {"--answers": True, "--model": run}
+    if not origin.trained_on_all:
+        return f"count the right answers to the held-out questions with: {shell_command('fedgpt2 evaluate', flags)}"
+    reading = {f"--data.{name}": getattr(origin.data, name) or None for name in ("source", "format", "encoding")}
+    command = shell_command("fedgpt2 evaluate", flags | reading)
+    return f"count the right answers to these questions, or better to others, with: {command}"
+
+
+def _of_run(name: str, run: Path) -> Origin:
+    found = run_info(run)
+    if found is None:
+        return Origin(name)
+    kept = kept_settings(run, found, {})
+    data = DataSource(**{key: kept[f"data.{key}"] for key in _READING if f"data.{key}" in kept})
+    init = found.identity.init or ""
+    if os.path.isabs(init) and not os.path.exists(init):
+        places = (place for place in moved_to(init, run) if not place.is_relative_to(run.resolve()))
+        init = str(next(places, init))
+    manifest = read_manifest(run)
+    return Origin(name, init, data, manifest, had_conversations=bool(manifest and manifest.packed))
+
+
+def _place(source: str) -> str:
+    return os.path.expanduser(source.removeprefix("text:").removeprefix("parquet:"))

@@ -1,0 +1,142 @@
+"""The questions of `evaluate --answers`: those of a user's files, or those that a run held out."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+
+from msgspec import structs
+
+from fedgpt2.api.evaluated_text import split_as_trained, template_of
+from fedgpt2.api.models import LanguageModel
+from fedgpt2.api.origin import Origin
+from fedgpt2.api.settings import warn
+from fedgpt2.config import DataSource
+from fedgpt2.config.data import NO_FILES, OFF
+from fedgpt2.data.chats import held_out_chats, read_chats
+from fedgpt2.data.files import Files
+from fedgpt2.data.prepared import RENDERED
+from fedgpt2.data.sources import open_source
+from fedgpt2.errors import CorpusError, UnreadableTextError, UsageError
+from fedgpt2.model.chat.template import PLAIN, Chat, ChatTemplate, Message, Use, plain_template
+from fedgpt2.model.chat.transcript import Transcript, transcribe
+from fedgpt2.settings import Auto
+
+__all__ = ["Question", "read_questions"]
+
+_NAME_A_FILE = "name a file of questions and answers with --data.source"
+
+
+@dataclass(frozen=True)
+class Question:
+    """A conversation up to one of its answers."""
+
+    chat: Chat  # the messages before the answer
+    answer: Message  # its tool calls are part of its content, as the template writes them
+
+
+def read_questions(
+    model: LanguageModel, origin: Origin, source: DataSource, *, only_held_out: bool
+) -> tuple[list[Question], str]:
+    """Return a question for each answer that training would learn, and a phrase that says where they are from.
+
+    Blocking. Raises UsageError or CorpusError, also if there is none.
+    """
+    is_left_out = isinstance(source.source, Auto)
+    if is_left_out and not (origin.manifest and origin.manifest.packed):
+        cause = "held out no conversations" if origin.manifest else "is no run, so its held-out data is unknown"
+        raise UsageError(f"--answers: {origin.name} {cause}; {_NAME_A_FILE}")
+    if source.source in ("sample", "refinedweb") and not is_left_out:
+        raise UsageError(f"--answers: {source.source} has no conversations; {_NAME_A_FILE}")
+    template = template_of(model)
+    if template == PLAIN:  # it knows neither tools nor where its answers end
+        template = plain_template()
+
+    if is_left_out or only_held_out or source.held_out not in ("", NO_FILES, OFF):
+        chats, place = _held_out(model, origin, source, template)
+    else:
+        chats, place = _whole(origin, source, template)
+    questions = _with_calls([question for chat in chats for question in _questions(chat)], template)
+    if not questions:
+        raise CorpusError(
+            f"--answers: there are no questions with answers {place}; if two columns have them, name these with "
+            "--data.column QUESTION,ANSWER"
+        )
+    return questions, place
+
+
+def _whole(origin: Origin, source: DataSource, template: ChatTemplate) -> tuple[list[Chat], str]:
+    if origin.was_trained_on(source):
+        advice = "" if origin.trained_on_all else "; add --only_held_out for questions that it has not seen"
+        warn(f"{origin.name} was trained on {source.source}, so this shows what it has learnt by heart{advice}")
+    if origin.data and origin.data.column and not source.column:
+        try:
+            chats, place = _read(replace(source, column=origin.data.column), template)
+        except UnreadableTextError:
+            warn(f"{source.source} cannot be read by the columns of the training data, {origin.data.column}")
+        else:
+            if chats:
+                return chats, place
+    return _read(source, template)
+
+
+def _read(source: DataSource, template: ChatTemplate) -> tuple[list[Chat], str]:
+    layouts: set[str] = set()
+    chats = list(read_chats(_files(source, template), layouts))
+    columns = f" ({' or '.join(sorted(layouts))})" if layouts else ""
+    return chats, f"in {source.source}{columns}"
+
+
+def _held_out(
+    model: LanguageModel, origin: Origin, typed: DataSource, template: ChatTemplate
+) -> tuple[list[Chat], str]:
+    config = split_as_trained(origin, typed)
+    manifest = origin.manifest
+    if manifest and manifest.packed and origin.was_trained_on(typed) and not typed.held_out:
+        template = manifest.template or template
+        try:
+            source = open_source(config, manifest)
+        except CorpusError as error:
+            raise CorpusError(f"the data of {origin.name}: {error}; {_NAME_A_FILE}") from error
+        if not origin.holds_out_the_same(source, model.tokenizer):
+            raise CorpusError(
+                f"{config.source} has changed since {origin.name} was trained on it, so the held-out questions are "
+                f"unknown; name a file of other questions with --data.source, and leave out --only_held_out"
+            )
+        files = _files(config, template, revised=bool(manifest.split))
+    else:
+        source = open_source(config, template=template)
+        files = _files(config, template)
+    chats = list(held_out_chats(files, source, template)) if source.name == RENDERED else []
+    has_own_files = config.held_out not in ("", NO_FILES, OFF)
+    return chats, f"held out {f'in {config.held_out}' if has_own_files else f'of {config.source}'}"
+
+
+def _files(source: DataSource, template: ChatTemplate, *, revised: bool = True) -> Files:
+    files = Files.of(source, lambda _: None, revised=revised)
+    return files.by(replace(files.rules, template=template))
+
+
+def _questions(chat: Chat) -> Iterator[Question]:
+    for number, message in enumerate(chat.messages):
+        is_answer = message.role == "assistant" and message.use is Use.LEARNT
+        if number and is_answer and (message.content.strip() or message.calls):
+            yield Question(structs.replace(chat, messages=chat.messages[:number]), message)
+
+
+def _with_calls(questions: Sequence[Question], template: ChatTemplate) -> list[Question]:
+    """Write the tool calls of each answer into its content. Those that the template cannot write are left out."""
+    calling = [question for question in questions if question.answer.calls]
+    if not calling:
+        return list(questions)
+    chats = [structs.replace(each.chat, messages=[*each.chat.messages, each.answer]) for each in calling]
+    results = iter(transcribe(template, chats))
+    kept = []
+    for question in questions:
+        if not question.answer.calls:
+            kept.append(question)
+        elif isinstance(result := next(results), Transcript):
+            spans = result.answers.get(len(question.chat.messages), ())
+            content = "".join(result.text[start:stop] for start, stop in spans)
+            kept.append(Question(question.chat, Message("assistant", content)))
+    if len(kept) < len(questions):
+        warn(f"left out: {len(questions) - len(kept):,} answers whose tool calls the chat template cannot write")
+    return kept
