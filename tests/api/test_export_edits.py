@@ -43,7 +43,7 @@ def test_the_card_keeps_the_users_text_and_gets_the_new_figures(run, tmp_path):
     first = card.read_bytes()
 
     def edited(text):
-        return text.replace(b"license: mit", b"license: apache-2.0").replace(b"## Use", b"Our caf\xe9.\n\n## Use")
+        return text.replace(b"license: mit", b"license: apache-2.0").replace(b"## Use", b"For M\xfcller.\n\n## Use")
 
     card.write_bytes(edited(first).replace(b"\n", b"\r\n"))
     show_scores(card.parent, [Score("lambada", "acc", 0.5, None, 2, 2, "", "0.4")])  # of the former weights
