@@ -114,9 +114,9 @@ def with_steps(config: ValidatorConfig, typed: ValidatorConfig, corpus: Corpus) 
 def _short_answer_batch(corpus: Corpus, usual: int) -> int:
     """Return the tokens of a step with which an epoch of short answers has about 32 steps of at least 8 answers.
 
-    Labels, names and numbers are new to the model and must come out exactly, which takes about a hundred steps however
-    few rows there are. Long answers and plain text only shift a style, and smaller batches add noise there
-    (studies/optimizers.md). They get the `usual` limit, as does a data set that has 32 steps with it.
+    Labels, names and numbers must come out exactly, which takes many steps however few rows there are. Plain text has
+    gained nothing from smaller batches (studies/optimizers.md), so it keeps the `usual` limit. So do long answers,
+    and a data set that has 32 steps with that limit.
     """
     manifest = corpus.manifest
     epoch = corpus.training_tokens()
