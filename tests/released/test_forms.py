@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from pathlib import Path
 
 import pytest
 import torch
@@ -13,7 +14,7 @@ from fedgpt2.cli.main import main
 from fedgpt2.errors import UsageError
 from tests.model.families.any_type import assert_same_logits
 from tests.model.families.conftest import examined_here  # noqa: F401
-from tests.model.families.test_published import by_its_card
+from tests.model.families.test_published import by_its_card, config_in
 from tests.released.archives import GEMMA_FLAGS, unpack
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("examined_here")]
@@ -27,6 +28,10 @@ def _in_folder(tmp_path, monkeypatch):
 def go_on(name, rounds, *flags):
     argv = ["train", *GEMMA_FLAGS[name], "--run.dir", name, "--rounds", str(rounds), "--wallet.path", "wallets"]
     assert main([*argv, *flags]) == 0
+
+
+def is_whole(folder):
+    return "text_config" in config_in(Path(folder))
 
 
 @pytest.mark.parametrize("name", GEMMA_FLAGS)
@@ -46,6 +51,19 @@ def test_the_released_card_gives_the_runs_logits_after_it_has_gone_on(name, tmp_
     go_on(name, 3)
     assert json.loads((run / "export" / "run.json").read_text())["rounds"] == 3
     assert_same_logits(open_any(run).network, by_its_card(run / "export", card))
+
+
+def test_train_is_told_the_form_once_and_its_line_names_the_class(tmp_path, capsys):
+    run = unpack("gemma4", tmp_path)
+    go_on("gemma4", 2, "--form", "published")  # no round is left
+    assert is_whole(run / "export")
+    assert "Gemma4ForCausalLM" in capsys.readouterr().out.splitlines()[-1]
+
+    shutil.rmtree("gemma4-base")  # the export has the untrained parts too
+    go_on("gemma4", 3, "--model.init", "")
+    assert is_whole(run / "export")
+    assert is_whole(fedgpt2.export(run, "model"))
+    assert_same_logits(open_any(run).network, by_its_card(run / "export"))
 
 
 def test_a_run_that_knows_only_the_digest_of_the_files_takes_nothing_from_changed_ones(tmp_path):

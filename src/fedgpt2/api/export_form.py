@@ -17,7 +17,7 @@ from fedgpt2.model.pretrained.config import model_config
 from fedgpt2.model.pretrained.json_files import read_json
 from fedgpt2.model.pretrained.original import auto_class, is_wrapper
 
-__all__ = ["form_of", "misreading", "serving_advice", "usual_form"]
+__all__ = ["form_of", "has_form", "misreading", "serving_advice", "usual_form"]
 
 _WHOLE_SINCE = 8  # the first version of the defaults whose release exported more than the text model
 
@@ -58,12 +58,20 @@ def serving_advice(folder: Path, run: StoredRun) -> str:
     return ""
 
 
-def misreading(folder: Path) -> str:
-    """Return a remark to append to the line about an export if its text model's class would misread it; else ""."""
+def has_form(folder: Path, run: StoredRun, form: str) -> bool:
+    """Whether the export of `run` in `folder` has a form that the user asks for; with "auto", any will do."""
+    return form == "auto" or form == form_of(folder, run)
+
+
+def misreading(folder: Path, flags: str = "--form text") -> str:
+    """Return a remark to append to the line about an export if its text model's class would misread it; else "".
+
+    `flags`: those with which the same command writes the text model.
+    """
     config = read_json(folder / "config.json", dict[str, Any]) or {}
     text = config.get("text_config") or {}
     text_class = auto_class(text) if "model_type" in text else None
     if text_class is None or text_class == auto_class(config):
         return ""
     whole_class = (config.get("architectures") or ["AutoModelForMultimodalLM"])[0]
-    return f"; open it with {whole_class}, or add --form text for {text_class}, which would misread it"
+    return f"; open it with {whole_class}, or add {flags} for {text_class}, which would misread it"

@@ -26,16 +26,16 @@ __all__ = [
 C = TypeVar("C", bound=ValidatorConfig | SimulationConfig)
 
 
-def current_export(folder: Path) -> Path:
-    """Return the folder `export` of the run in `folder`, written anew unless it is of the same rounds.
+def current_export(folder: Path, form: str = "auto") -> Path:
+    """Return the folder `export` of the run in `folder`, written anew unless it has the same rounds and that `form`.
 
     So it keeps the scores that it may have got. Of a LoRA run it has only the adapter: merged weights would take a
     hundred times the space, after every start. Blocking. Raises as `export` does.
     """
-    return _exported(folder, folder / "export", None)
+    return _exported(folder, folder / "export", None, form)
 
 
-def last_export(folder: Path, last: int) -> Path | None:
+def last_export(folder: Path, last: int, form: str = "auto") -> Path | None:
     """Write the weights of a run's `last` round to `export-last` if `current_export` has earlier ones; else None.
 
     Once that folder exists, it is kept up to date. Blocking. Raises as `export` does.
@@ -43,7 +43,7 @@ def last_export(folder: Path, last: int) -> Path | None:
     out = folder / "export-last"
     has_earlier = _fact(folder / "export", "rounds") != last
     if has_earlier or out.exists():
-        _exported(folder, out, last)
+        _exported(folder, out, last, form)
     return out if has_earlier else None
 
 
@@ -69,7 +69,7 @@ def keep_best_export(folder: Path) -> Path | None:
     return out if out.exists() else _exported(folder, out, None)
 
 
-def export_at_end(folder: Path) -> None:
+def export_at_end(folder: Path, form: str = "auto") -> None:
     """Write the exports of a run that is ending, if it has weights. Blocking.
 
     A failure must not keep the model from the miners, so it is left to the next `current_export` to raise.
@@ -78,8 +78,8 @@ def export_at_end(folder: Path) -> None:
 
     with suppress(FedGPT2Error, OSError):
         if saved := open_run(folder).checkpoints:
-            current_export(folder)
-            last_export(folder, max(saved))
+            current_export(folder, form)
+            last_export(folder, max(saved), form)
 
 
 def has_current_export(folder: Path) -> bool:
@@ -89,13 +89,14 @@ def has_current_export(folder: Path) -> bool:
     return holds_run(folder) and _fact(folder / "export", "ledger_head") == open_run(folder).head
 
 
-def _exported(folder: Path, out: Path, round_: int | None) -> Path:
+def _exported(folder: Path, out: Path, round_: int | None, form: str = "auto") -> Path:
     from fedgpt2.api.export import export  # imports torch, which `fedgpt2 data` seldom needs
+    from fedgpt2.api.export_form import has_form
     from fedgpt2.api.runs import open_run
 
     stored = open_run(folder)
-    if _fact(out, "ledger_head") != stored.head:
-        export(stored, out, round=round_, overwrite=True, adapter=bool(stored.shape.lora))
+    if _fact(out, "ledger_head") != stored.head or not has_form(out, stored, form):
+        export(stored, out, round=round_, overwrite=True, adapter=bool(stored.shape.lora), form=form)
     return out
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from fedgpt2.api.devices import Devices, choose_devices
+from fedgpt2.api.export_form import misreading
 from fedgpt2.api.miner_thread import MinerThread
 from fedgpt2.api.origin import answers_advice
 from fedgpt2.api.own_machine import LocalMachine
@@ -91,15 +92,17 @@ def train(
                 if not (chosen.run.patience or chosen.epochs or chosen.tokens or chosen.rounds):
                     shown.notice("this run goes on until Ctrl-C; --epochs gives it an end")
                 if chosen.direct == "on":
-                    _train_directly(validator, miners[0], devices, shown, handle_signals=handle_signals)
+                    _train_directly(
+                        validator, miners[0], devices, shown, form=chosen.form, handle_signals=handle_signals
+                    )
                 else:
                     shown.notice(f"every round is checked, which is slower than direct training: {why_checked(chosen)}")
-                    _train_checked(validator, miners, folder, shown, handle_signals=handle_signals)
+                    _train_checked(validator, miners, folder, shown, form=chosen.form, handle_signals=handle_signals)
         except (KeyboardInterrupt, SystemExit):
             if has_current_export(folder):  # a repeated Ctrl-C skips it
-                _export(folder, last)
+                _export(folder, chosen.form, last)
             raise
-        _export(folder, last)
+        _export(folder, chosen.form, last)
     return trained_run(chosen)
 
 
@@ -115,7 +118,13 @@ def programs_of(config: TrainConfig, devices: Sequence[str]) -> tuple[ValidatorC
 
 
 def _train_directly(
-    validator: ValidatorConfig, miner: MinerConfig, devices: Sequence[str], shown: Observer, *, handle_signals: bool
+    validator: ValidatorConfig,
+    miner: MinerConfig,
+    devices: Sequence[str],
+    shown: Observer,
+    *,
+    form: str,
+    handle_signals: bool,
 ) -> None:
     shown.notice(f"training directly on {', '.join(devices)}")
     if flags := one_step_flags(validator):
@@ -123,11 +132,17 @@ def _train_directly(
     if validator.device == "cpu":  # this process is one of those that share the cores
         validator = replace(validator, run=replace(validator.run, threads=miner.run.threads))
     machine = LocalMachine(miner, devices, path_of("--run.dir", validator.run.dir) / "logs", shown.notice)
-    run(lambda stop: _supervised(validator, machine.ended, stop, shown, machine), handle_signals=handle_signals)
+    run(lambda stop: _supervised(validator, form, machine.ended, stop, shown, machine), handle_signals=handle_signals)
 
 
 def _train_checked(
-    validator: ValidatorConfig, miners: Sequence[MinerConfig], folder: Path, shown: Observer, *, handle_signals: bool
+    validator: ValidatorConfig,
+    miners: Sequence[MinerConfig],
+    folder: Path,
+    shown: Observer,
+    *,
+    form: str,
+    handle_signals: bool,
 ) -> None:
     devices = ", ".join(dict.fromkeys(miner.device for miner in miners))
     shown.notice(f"the validator computes on {validator.device}, {many(len(miners), 'miner')} on {devices}")
@@ -146,15 +161,15 @@ def _train_checked(
         def ended() -> list[str]:
             return [line for each in running for line in each.ended()]
 
-        run(lambda stop: _supervised(validator, ended, stop, shown), handle_signals=handle_signals)
+        run(lambda stop: _supervised(validator, form, ended, stop, shown), handle_signals=handle_signals)
 
 
-def _export(folder: Path, shown: Observer) -> None:
+def _export(folder: Path, form: str, shown: Observer) -> None:
     """If the run has weights, say where they are exported; write them if its end has not."""
     if not (holds_run(folder) and (stored := open_run(folder)).checkpoints):
         return
-    out = current_export(folder)
-    if last := last_export(folder, max(stored.checkpoints)):
+    out = current_export(folder, form)
+    if last := last_export(folder, max(stored.checkpoints), form):
         shown.announce(
             f"the last weights, whose validation loss is higher, are in {last}; "
             "a run with --run.patience 0 or --data.held_out off exports only those"
@@ -164,7 +179,7 @@ def _export(folder: Path, shown: Observer) -> None:
     if stored.shape.lora:
         shown.announce(f"saved the adapter for peft in {out}; `fedgpt2 export` merges it into its base")
     else:
-        shown.announce(f"saved the model for transformers in {out}")
+        shown.announce(f"saved the model for transformers in {out}{misreading(out)}")
 
 
 def _sharing(
@@ -247,13 +262,14 @@ def _validator(config: TrainConfig, miners: Sequence[MinerConfig]) -> ValidatorC
 
 async def _supervised(
     config: ValidatorConfig,
+    form: str,
     ended: Callable[[], list[str]],
     stop: Stop,
     shown: Observer,
     machine: LocalMachine | None = None,
 ) -> None:
     """Run the validator. If a miner ends, stop it, and raise SetupError with the miner's last words."""
-    export = partial(export_at_end, path_of("--run.dir", config.run.dir))
+    export = partial(export_at_end, path_of("--run.dir", config.run.dir), form)
     validator = asyncio.ensure_future(serve_validator(config, stop, shown, machine, export))
     while not (validator.done() or stop.is_set() or ended()):
         await asyncio.wait([validator], timeout=_POLL_SECONDS)

@@ -63,7 +63,7 @@ def run_export(settings: ExportSettings) -> int:
         form=settings.form,
         chat_template_kwargs=typed_variables(settings.chat_template_kwargs),
     )
-    remark = misreading(found.path) or serving_advice(found.path, open_run(found.run))
+    remark = misreading(found.path, "--form text --overwrite") or serving_advice(found.path, open_run(found.run))
     print(f"{found.path}: round {found.round} of {found.run}{remark}")
     return 0
 

@@ -6,7 +6,7 @@ from dataclasses import KW_ONLY, dataclass
 
 from fedgpt2.config.data import Data, DataSource
 from fedgpt2.config.following import Followers, Takeover
-from fedgpt2.config.model import BaseConsent, BaseSharing, Lora, MinerModel, Model
+from fedgpt2.config.model import BaseConsent, BaseSharing, Lora, MinerModel, Model, check_form
 from fedgpt2.config.network import Axon, Axons, Chain, Limits, MinerChain, MinerLimits, MirrorStore, ReversePort, Wallet
 from fedgpt2.config.output import Checkpoint, Dashboard, Log, Metrics, MinerRun, Run
 from fedgpt2.config.training import Aggregation, Codec, Emulation, Gradient, Optimizer, Ranking, Round
@@ -118,6 +118,16 @@ class TrainConfig(ValidatorConfig):
     )
     _: KW_ONLY
     epochs: float = setting(0.0, _EPOCHS, common=True, least=0, most=1e9)
+    form: str = setting(
+        "auto",
+        "export of a model that also reads images: published (all of it), text or auto",
+        note="With auto, the run's export keeps its form. See models.md.",
+    )
+
+    def __post_init__(self) -> None:
+        """Raise UsageError for an unknown form, before the run has trained."""
+        super().__post_init__()
+        check_form(self.form)
 
 
 @dataclass(frozen=True)

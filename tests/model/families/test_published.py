@@ -195,6 +195,12 @@ def test_the_line_of_an_export_names_a_text_class_that_would_misread_it(kind, te
         assert named == ([text_class] if text_class and form == "auto" else [])
 
 
+def test_train_refuses_an_unknown_form_before_it_begins(tmp_path):
+    with pytest.raises(UsageError, match="--form"):
+        fedgpt2.train(form="whole", run={"dir": tmp_path / "run"})
+    assert not (tmp_path / "run").exists()
+
+
 @pytest.mark.parametrize("lora", [{}, {"rank": 4}], ids=["all weights", "adapters"])
 def test_every_table_grows_for_added_tokens_and_a_repeated_head_follows(lora, tmp_path):
     folder = save_published(tmp_path / "model", "gemma4")
