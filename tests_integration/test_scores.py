@@ -241,3 +241,33 @@ def test_a_group_counts_the_examples_of_its_tasks(home):
     scores = run_task(Task("both"), loaded, adapter, 3)
     assert [(score.examples, score.available) for score in scores] == [(3, 20), (3, 20), (6, 40)]
     assert scores[2].value == pytest.approx(scores[0].value)
+
+
+def test_chat_asks_as_the_harness_does_and_the_card_says_so(home, tmp_path, capsys):
+    import datasets
+    from tests.model.chat.templates import CHATML
+
+    folder = fedgpt2.export(home / "run", tmp_path / "export").path
+    (folder / "chat_template.jinja").write_text(CHATML.replace("<|im_start|>", ""))  # or it would not fit
+    (folder / "system_message.txt").write_text("Hi.")
+    rows = [{"text": text(random.Random(seed), 3, 8)} for seed in range(6)]  # noqa: S311
+    (tmp_path / "short.jsonl").write_text(lines(rows), encoding="utf-8")
+    task = f"lambada_openai={tmp_path / 'short.jsonl'}"
+
+    plain = fedgpt2.evaluate(folder, tasks=task)
+    assert "--chat" in capsys.readouterr().err
+    ours = fedgpt2.evaluate(folder, tasks=task, chat=True)
+    local = {"task": "lambada_openai", "custom_dataset": lambda **_: {"test": datasets.Dataset.from_list(rows)}}
+    theirs = lm_eval.simple_evaluate(
+        "hf",
+        tasks=[{"group": "local", "task": [local]}],
+        model_args={"pretrained": str(folder)},
+        device="cpu",
+        bootstrap_iters=0,
+        apply_chat_template=True,
+        system_instruction="Hi.",
+    )["results"]["lambada_openai"]
+    assert [score.value for score in ours] == pytest.approx([theirs[f"{s.metric},none"] for s in ours], rel=1e-4)
+    assert ours[0].value != pytest.approx(plain[0].value, rel=1e-3)
+    card = (folder / "README.md").read_text(encoding="utf-8")
+    assert card.count("| lambada_openai |") == 2 * card.count("with the chat template |") == 4

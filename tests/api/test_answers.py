@@ -261,6 +261,7 @@ def test_the_report_has_the_share_with_its_error_and_no_escape_code():
     assert (answers.share, answers.stderr) == (0.75, pytest.approx(math.sqrt(0.75 * 0.25 / 4)))
     assert "75.0 ± 21.7 %" in str(answers)
     assert r"A\x1b[2J\n" in str(answers)
+    assert "from 30 to 95 %" in str(answers)
     assert "mean little" not in str(answers)
     assert "mean little" in str(answers_of([("a", "a"), ("many words " * 10, "b")]))
 

@@ -66,7 +66,7 @@ def count_answers(
 
     if baseline == BASE and _has_adapter_on_base(model, origin):
         model.network.weights.flat.zero_()  # an adapter of zeros changes nothing, so no second model is loaded
-        other: LanguageModel | None = replace(model, name="the base model, without the adapter")
+        other: LanguageModel | None = replace(model, name="the base model")
     else:
         usage = model.usage
         del model  # the device may have room for only one
@@ -141,7 +141,10 @@ def _answer(model: LanguageModel, questions: Sequence[Question], tokens: int | N
         given = "" if isinstance(prompt, Rejection) else next(texts)
         finals = (text.rpartition(thought_end)[2].strip() for text in (expected, given))
         rows.append(Answer(question.chat.messages[-1].content, *finals))
-    cut = sum(each.is_cut for each in written)
+    # Any other answer that is cut is already longer than the expected one.
+    may_reason = thought_end in prompter.template.source and not prompter.template.built_in
+    unfinished = [each.text for each in written if each.is_cut and thought_end not in each.text]
+    cut = sum(may_reason or "<think>" in text for text in unfinished)
     if cut and limit < context:
-        warn(f"{cut:,} answers of {model.name} had not ended after {limit:,} tokens; --tokens allows more")
+        warn(f"{cut:,} answers of {model.name} are cut at {limit:,} tokens, perhaps in their reasoning; raise --tokens")
     return Answers(model.name, rows)

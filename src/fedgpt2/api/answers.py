@@ -16,6 +16,7 @@ __all__ = ["COLUMNS", "Answer", "Answers"]
 COLUMNS = ("question", "expected", "given", "right")
 _SHOWN = 3  # wrong answers
 _SHOWN_CHARACTERS = 200  # of each text
+_FEW_QUESTIONS = 30  # with fewer, the standard error understates the doubt, and is even 0 if all are right
 _LONG_WORDS = 12  # so long an answer can be worded in many ways
 _LONG_CHARACTERS = 100  # the same in a script without spaces
 
@@ -95,6 +96,9 @@ class Answers:
             # Both have had the same questions, so this error is smaller than their two errors suggest.
             gains = [own.right - other.right for own, other in zip(self.rows, self.baseline.rows, strict=True)]
             yield f"{'difference':13} {100 * statistics.fmean(gains):+6.1f} ± {100 * _standard_error(gains):.1f} points"
+        if len(self.rows) < _FEW_QUESTIONS:
+            low, high = _wilson_interval(self.share, len(self.rows))
+            yield f"With so few questions, the true share may be anywhere from {100 * low:.0f} to {100 * high:.0f} %."
         long = sum(_is_long(row.expected) for row in self.rows)
         if 4 * long >= len(self.rows):
             yield ""
@@ -125,6 +129,14 @@ def _fields(row: Answer) -> dict[str, str | bool]:
 
 def _standard_error(values: Sequence[int]) -> float:
     return statistics.pstdev(map(int, values)) / math.sqrt(len(values))
+
+
+def _wilson_interval(share: float, count: int) -> tuple[float, float]:
+    """Return the 95 % confidence interval of a share (Wilson, 1927, https://doi.org/10.1080/01621459.1927.10502953)."""
+    prior = 1.96**2 / count
+    middle = (share + prior / 2) / (1 + prior)
+    reach = math.sqrt(prior * share * (1 - share) + prior**2 / 4) / (1 + prior)
+    return max(0.0, middle - reach), min(1.0, middle + reach)
 
 
 def _is_long(answer: str) -> bool:

@@ -7,7 +7,7 @@ from msgspec import structs
 
 from fedgpt2.api.evaluated_text import split_as_trained, template_of
 from fedgpt2.api.models import LanguageModel
-from fedgpt2.api.origin import Origin
+from fedgpt2.api.origin import Origin, origin_of
 from fedgpt2.api.settings import warn
 from fedgpt2.config import DataSource
 from fedgpt2.config.data import NO_FILES, OFF
@@ -107,7 +107,11 @@ def _held_out(
         files = _files(config, template)
     chats = list(held_out_chats(files, source, template)) if source.name == RENDERED else []
     has_own_files = config.held_out not in ("", NO_FILES, OFF)
-    return chats, f"held out {f'in {config.held_out}' if has_own_files else f'of {config.source}'}"
+    if has_own_files:
+        return chats, f"held out in {config.held_out}"
+    if origin_of(origin.init).had_conversations:
+        warn(f"the run began from {origin.init}, which may have been trained on some of the held-out questions")
+    return chats, f"held out of {config.source}"
 
 
 def _files(source: DataSource, template: ChatTemplate, *, revised: bool = True) -> Files:
