@@ -30,6 +30,7 @@ nav:
           - Fine-tune on your text: fine-tune.md
           - Train on conversations: conversations.md
           - Fine-tune with LoRA: lora.md
+          - Judge and improve your model: judge.md
           - Prepare a data set: data.md
           - Use GPUs, and find a model that fits: gpus.md
           - Load, export and score a model: models.md
