@@ -17,7 +17,7 @@ from fedgpt2.config.data import NO_FILES, OFF
 from fedgpt2.data.corpus import Corpus, batch_of
 from fedgpt2.data.files import Files
 from fedgpt2.data.packed import pack
-from fedgpt2.data.page_source import CONVERSATIONS, DOCUMENTS, Pool
+from fedgpt2.data.page_source import CONVERSATIONS, DOCUMENTS, Pool, free_header_of
 from fedgpt2.data.prepared import RENDERED, PreparedSource
 from fedgpt2.data.sources import divide, open_source
 from fedgpt2.data.tokens import TokenCache
@@ -183,7 +183,8 @@ def _held_out(model: LanguageModel, origin: Origin, config: Data, windows: int |
     # Earlier versions have held out other conversations.
     manifest = origin.manifest
     revised = not (manifest and manifest.packed and not manifest.split)
-    source = open_source(config, template=template, whole=template != PLAIN, revised=revised)
+    free_headers = not (manifest and origin.was_trained_on(config) and not free_header_of(manifest.files))
+    source = open_source(config, template=template, whole=template != PLAIN, revised=revised, free_headers=free_headers)
     has_begin = model.tokenizer.begin is not None  # only data scheme 4 knows that token
     usual = model.network.shape.window
     corpus = divide(

@@ -13,6 +13,7 @@ from fedgpt2.config import DataSource
 from fedgpt2.config.data import NO_FILES, OFF
 from fedgpt2.data.chats import held_out_chats, read_chats
 from fedgpt2.data.files import Files
+from fedgpt2.data.page_source import free_header_of
 from fedgpt2.data.prepared import RENDERED
 from fedgpt2.data.sources import open_source
 from fedgpt2.errors import CorpusError, UnreadableTextError, UsageError
@@ -102,6 +103,8 @@ def _held_out(
                 f"unknown; name a file of other questions with --data.source, and leave out --only_held_out"
             )
         files = _files(config, template, revised=bool(manifest.split))
+        if not free_header_of(manifest.files):
+            files = files.without_free_headers()
     else:
         source = open_source(config, template=template)
         files = _files(config, template)

@@ -47,6 +47,7 @@ from fedgpt2.settings import Auto, part_of
 from fedgpt2.system.launch.local_miners import free_ports, is_free
 from fedgpt2.system.launch.process_group import ProcessGroup
 from fedgpt2.system.storage.files import exclusive
+from fedgpt2.terminal import shell_command
 from fedgpt2.validator.program import open_text
 from fedgpt2.validator.run.length import longest_sequence, with_length
 from fedgpt2.validator.step.device_memory import leaving
@@ -177,7 +178,9 @@ def _export(folder: Path, form: str, shown: Observer) -> None:
     if advice := answers_advice(folder):
         shown.announce(advice)
     if stored.shape.lora:
-        shown.announce(f"saved the adapter for peft in {out}; `fedgpt2 export` merges it into its base")
+        merged = folder / f"merged-{max(stored.checkpoints)}"  # a new folder whenever the run has gone on
+        command = shell_command("fedgpt2 export", {"--run.dir": folder, "--out": merged})
+        shown.announce(f"saved the adapter for peft in {out}; to merge it into its base, enter: {command}")
     else:
         shown.announce(f"saved the model for transformers in {out}{misreading(out)}")
 

@@ -45,7 +45,7 @@ _INTRODUCERS = re.compile("[\x1b\x80-\x9f]")  # of escape codes
 def run_backup(settings: BackupSettings) -> int:
     """Copy a run; return the exit code."""
     copy = backup(settings.run_dir, _named(settings.out), round=settings.round or None)
-    print(f"{settings.out}: {settings.run_dir} after round {copy}")
+    print(escaped(f"{settings.out}: {settings.run_dir} after round {copy}"))
     return 0
 
 
@@ -64,7 +64,7 @@ def run_export(settings: ExportSettings) -> int:
         chat_template_kwargs=typed_variables(settings.chat_template_kwargs),
     )
     remark = misreading(found.path, "--form text --overwrite") or serving_advice(found.path, open_run(found.run))
-    print(f"{found.path}: round {found.round} of {found.run}{remark}")
+    print(escaped(f"{found.path}: round {found.round} of {found.run}{remark}", keep="\n"))
     return 0
 
 

@@ -75,10 +75,10 @@ def _sizes(array: Any) -> Sizes:  # noqa: ANN401
     if isinstance(array, pyarrow.ExtensionArray):
         return _sizes(array.storage)
     if isinstance(array, pyarrow.DictionaryArray):
-        return np.take(_sizes(array.dictionary), _numbers(array.indices))
+        return _sizes(array.dictionary)[_numbers(array.indices)]
     if isinstance(array, pyarrow.RunEndEncodedArray):
         runs = np.searchsorted(_numbers(array.run_ends), array.offset + np.arange(rows), "right")
-        return np.take(_sizes(array.values), runs)
+        return _sizes(array.values)[np.asarray(runs, np.int64)]
     if isinstance(array, pyarrow.StructArray):
         return sum((_sizes(array.field(place)) for place in range(array.type.num_fields)), least)
     if isinstance(array, pyarrow.StringViewArray | pyarrow.BinaryViewArray):
