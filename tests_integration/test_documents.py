@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
+from tests.model.families.models import save_model
 from tests.support.documents import ROOT, Block, blocks
 
 from fedgpt2.data.page_source import Pool
@@ -74,7 +75,7 @@ class Machines:
             process.wait(30)
 
     def _run(self, text: str, machine: str, folder: Path | None = None) -> str:
-        home = self._home(machine)
+        home = self.home(machine)
         done = subprocess.run(
             ["bash", "-ec", text], cwd=folder or home, env=self._environment(home), stdout=subprocess.PIPE, text=True
         )
@@ -83,7 +84,7 @@ class Machines:
 
     def _start(self, text: str, machine: str) -> str:
         """Start a command in the background; returns what it has printed once it is ready."""
-        home, output = self._home(machine), self._folder / f"output-{time.monotonic_ns()}"
+        home, output = self.home(machine), self._folder / f"output-{time.monotonic_ns()}"
         with output.open("w") as file:
             environment = self._environment(home)
             process = subprocess.Popen(["bash", "-ec", f"exec {text}"], cwd=home, env=environment, stdout=file)
@@ -97,7 +98,8 @@ class Machines:
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         return {**os.environ, **self._settings, "HOME": str(home), "PATH": path, "BROWSER": "true", **LOOPBACK}
 
-    def _home(self, name: str) -> Path:
+    def home(self, name: str) -> Path:
+        """Return the home directory of a machine."""
         home = self._folder / name
         if not home.exists():
             (home / "texts").mkdir(parents=True)
@@ -128,6 +130,20 @@ def test_every_command_runs_as_it_is_written(name: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize("name", PAGES)
 def test_every_command_runs(name: str, tmp_path: Path) -> None:
     run_all(name, Machines(tmp_path, SMALL))
+
+
+def test_the_guide_to_judging_runs(tmp_path: Path) -> None:
+    machines = Machines(tmp_path, {"FEDGPT2_DEVICE": "cpu"})
+    home = machines.home("machine")
+    (home / "examples").symlink_to(ROOT / "examples")
+    save_model(home / "distilbert" / "distilgpt2", max_position_embeddings=256)  # a folder goes before the hub
+    run_all("judge", machines)
+    assert len((home / "answers.csv").read_text().splitlines()) > 40
+
+    (example,) = re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "judge.md").read_text(), re.DOTALL)
+    (home / "example.py").write_text(example)
+    machines.run(Block("python example.py > printed.txt", {}))
+    assert "40 questions" in (home / "printed.txt").read_text()
 
 
 def test_the_python_example_of_the_readme_runs(tmp_path: Path) -> None:
