@@ -57,6 +57,8 @@ SINCE_FIFTH = {
     # the exact checks
     "followers.following": "Following",
     "simulate.hostile_work": "HostileWork",
+    # the limit on decoded rows
+    "data.formats.typed_tables": "table_documents",
 }
 SINCE_SIXTH = {
     # the exact checks
@@ -76,12 +78,16 @@ SINCE_SIXTH = {
     "validator.plan.roster": "Known",
     "validator.plan.streaming": "plan_streaming",
     "validator.run.summary": "Knowledge",
+    # the limit on decoded rows
+    "data.formats.typed_tables": "table_documents",
 }
 SINCE_SEVENTH = {
     # the accounts, whose former fields `compat.verified` has
     "validator.ranking.verified.account": "Account DIRECT_CREDIT Entry",
     # the end of a run
     "validator.context": "RunContext",
+    # the limit on decoded rows
+    "data.formats.typed_tables": "table_documents",
 }
 SINCE_EIGHTH = {
     # the judgement of friends
@@ -90,6 +96,8 @@ SINCE_EIGHTH = {
     "validator.ranking.verified.log_checks": "Judged",
     # the end of a run
     "validator.context": "RunContext",
+    # the limit on decoded rows
+    "data.formats.typed_tables": "table_documents",
 }
 REPLACED = {"8fc1136": SINCE_FIFTH, "4d680da": SINCE_SIXTH, "ed2887e": SINCE_SEVENTH, "7f18a07": SINCE_EIGHTH}
 UNUSED = {"ADAPTIVE", "SYBILS", "has_address", "write_template", "write_weights"}  # internals that nothing called

@@ -60,11 +60,11 @@ def finish(spool: Spool, division: Division, name: str, template: ChatTemplate |
 
 
 def append_table(
-    file: IO[bytes], pages: Mapping[Pool, Sequence[tuple[int, int]]], *marks: str
+    file: IO[bytes], pages: Mapping[Pool, Sequence[tuple[int, int]]], split: str = "", free_header: str = ""
 ) -> tuple[int, list[tuple[SourceFile, ...]]]:
     """Append the table of the `pages`, bytes [start, stop) of `file`; return its offset, and the pools as `forms`.
 
-    `marks`: the empty files that the manifest is to list, such as `Manifest.split`; "" for none.
+    `split`, `free_header`: the marks of `Spool`, which the manifest lists as empty files; "" for none.
     """
     file.flush()
     table = file.seek(0, os.SEEK_END)
@@ -78,7 +78,7 @@ def append_table(
             whole.update(page)
             size += len(page)
         streams.append((SourceFile(pool.value, size, whole.hexdigest()),))
-    for mark in filter(None, marks):
+    for mark in filter(None, (split, free_header)):
         streams.append((SourceFile(mark, 0, hashlib.sha256().hexdigest()),))
     return table, sorted(streams)
 

@@ -84,7 +84,6 @@ class Spool:
     new_rules: bool = False  # see `Reading`
     released: bool = True  # see `Reading`
     split: str = ""  # see `Manifest.split`
-    free_header: str = ""  # `FREE_HEADER` if a file has one
     revised: bool = False  # see `Rules`
     has_own_validation: bool = False  # see `Listing.validation`
     relatives: Relatives = field(default_factory=Relatives)
@@ -100,6 +99,7 @@ class Spool:
     _files: dict[tuple[Split, bytes], str] = field(default_factory=dict)  # split and hash of the documents -> path
     variables: VariableCount = field(default_factory=VariableCount)
     systems: set[str] = field(default_factory=set)  # see `Renderer.systems`; of the files for training
+    free_header: str = ""  # `FREE_HEADER` if a file has one
 
     @property
     def has_spans(self) -> bool:

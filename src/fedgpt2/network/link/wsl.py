@@ -12,7 +12,7 @@ __all__ = ["wsl_advice"]
 _SECONDS = 5.0
 
 
-def wsl_advice(address: str, port: int, invite: str) -> str:
+def wsl_advice(address: str, port: int, invite: str = "fedgpt2 invite") -> str:
     """Return what to do if the server at this machine's `address` is behind WSL2's NAT, and else "". Blocking.
 
     `invite`: the command that makes a link to the run.

@@ -28,7 +28,9 @@ def checked_relay(text: str, flag: str) -> str:
     return setting
 
 
-async def relay_for(setting: str, invitations: Invitations, say: Callable[[str], None], invite: str) -> Relay | None:
+async def relay_for(
+    setting: str, invitations: Invitations, say: Callable[[str], None], invite: str = "fedgpt2 invite"
+) -> Relay | None:
     """Return the relay of a run with these `invitations`, and say first what using it means. Raises SetupError.
 
     `setting`: a `checked_relay`. The run keeps its relay if that is empty or unchanged, or if it asks for a public
@@ -58,7 +60,11 @@ class RelayKeeper:
     """Serves the callers of one relay at a time, in a task of the collector."""
 
     def __init__(
-        self, listener: ReverseListener, collector: Collector, say: Callable[[str], None], invite: str
+        self,
+        listener: ReverseListener,
+        collector: Collector,
+        say: Callable[[str], None],
+        invite: str = "fedgpt2 invite",
     ) -> None:
         """`invite`: the run's `invite_command`."""
         self._listener = listener

@@ -39,7 +39,7 @@ class Group(NamedTuple):
     validators: Mapping[str, Address]
     lease: float  # seconds
     followers_port: int  # of this validator
-    wallet: Wallet  # of this validator
+    wallet: Wallet = Wallet()  # of this validator
 
 
 class Role(NamedTuple):

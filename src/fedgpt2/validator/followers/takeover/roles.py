@@ -30,7 +30,7 @@ _FLAG = "--takeover.validators"
 _TICK = 0.05  # seconds between two checks whether the role has changed
 
 
-def group_of(config: Takeover, me: str, followers_port: int, wallet: Wallet) -> Group:
+def group_of(config: Takeover, me: str, followers_port: int, wallet: Wallet | None = None) -> Group:
     """Parse the settings; `followers_port` 0: the port after this validator's own. Raises UsageError."""
     addresses = [parse(text, _FLAG) for text in config.validators]
     if any(address.hotkey is None or address.connects_itself for address in addresses):
@@ -46,7 +46,7 @@ def group_of(config: Takeover, me: str, followers_port: int, wallet: Wallet) -> 
         raise UsageError("--takeover.name: use 1 to 64 letters, digits, and the characters _ . -")
     if not followers_port and validators[me].port == 65535:
         raise UsageError(f"{_FLAG}: there is no port after 65535 for followers; choose one with --followers.port")
-    return Group(me, validators, config.lease, followers_port or validators[me].port + 1, wallet)
+    return Group(me, validators, config.lease, followers_port or validators[me].port + 1, wallet or Wallet())
 
 
 def election_for(config: Takeover, group: Group, signer: Signer, subnet: Subnet | None) -> Election:
