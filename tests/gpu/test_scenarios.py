@@ -218,3 +218,7 @@ def test_other_families_are_tuned_and_used_with_and_without_adapters(gpus, famil
     on_cpu, on_gpu = (json.loads(gpus.command(*measuring, device))["loss"] for device in ("cpu", gpus.first))
     assert on_gpu == pytest.approx(on_cpu, abs=0.02)
     assert gpus.command("sample", "--run.dir", run, "--prompt", "The", "--device", gpus.first).startswith("The")
+    questions = gpus.folder / "questions.csv"
+    questions.write_text("question,answer\nWhy?,So.\nAnd how is that done?,Thus.\n")
+    asking = ("evaluate", "--answers", "--model", run, "--data.source", questions, "--json", "--device", gpus.first)
+    assert json.loads(gpus.command(*asking))["baseline"]["questions"] == 2
