@@ -177,7 +177,7 @@ def test_a_run_on_other_conversations_forgets_the_system_message_of_its_initial_
 
 
 @pytest.mark.slow
-def test_every_learnt_turn_is_a_question_and_reasoning_does_not_count(project, asked, tmp_path):
+def test_every_learnt_turn_is_a_question_and_reasoning_does_not_count(project, asked, capsys):
     call = {"type": "function", "function": {"name": "add", "arguments": {"a": 1}}}
     turns = [
         {"role": "user", "content": "One?"},
@@ -188,7 +188,9 @@ def test_every_learnt_turn_is_a_question_and_reasoning_does_not_count(project, a
         {"role": "assistant", "content": "", "tool_calls": [call]},
     ]
     asked.replies = (" <think>Well.</think> Two.\n", ' <tool_call>{"name": "add", "arguments": {"a": 1}}</tool_call>')
-    answers = fedgpt2.evaluate("my run", [{"messages": turns}], answers=True, baseline=None, system="")
+    records = [{"messages": turns}, {"messages": turns[:1]}]
+    answers = fedgpt2.evaluate("my run", records, answers=True, baseline=None, system="")
+    assert "left out: 1 " in capsys.readouterr().err
     assert [(row.question, row.right) for row in answers.rows] == [("Two?", True), ("Three?", True)]
     assert asked[0] == "User: One?\n\nAssistant: Bad.<|endoftext|>\n\nUser: Two?\n\nAssistant:"
 

@@ -55,7 +55,10 @@ def read_questions(
         chats, place = _held_out(model, origin, source, template)
     else:
         chats, place = _whole(origin, source, template)
-    questions = _with_calls([question for chat in chats for question in _questions(chat)], template)
+    by_chat = [list(_questions(chat)) for chat in chats]
+    if lacking := by_chat.count([]):
+        warn(f"left out: {lacking:,} conversations without a question, or without an answer to learn")
+    questions = _with_calls([question for found in by_chat for question in found], template)
     if not questions:
         raise CorpusError(
             f"--answers: there are no questions with answers {place}; if two columns have them, name these with "
