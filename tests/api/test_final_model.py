@@ -109,7 +109,7 @@ def test_both_sides_learn_that_a_friend_cannot_write_the_model(group):
     until(lambda: group.seen.rounds)
     (group.folder / "secret-name").touch()  # at the start, `join` would have refused it
     group.running.stop()
-    assert announced(group, "Ada", "did not get", "write")
+    assert announced(group, "Ada", "did not get", "cannot keep")
     assert not announced(group, "secret-name")
     assert sum("cannot be kept" in line for line in group.friends["Ada"].lines) == 1
 
@@ -136,5 +136,6 @@ def test_a_friend_without_an_order_checks_the_shape_that_the_host_states(group, 
     ada.stop()
     group.join("Ada", host(group, rounds=1, share_model=True))
     group.running.wait()
-    assert announced(group, "did not get", why)
+    assert announced(group, "did not get", "cannot keep")
+    assert group.friends["Ada"].said(why)
     assert not kept(group, "Ada")
