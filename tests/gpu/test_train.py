@@ -38,7 +38,7 @@ def started(validate=lambda _config: None, **settings):
     """Call `train`, with `validate` for its validator. Returns that one's settings and result, miners' flags, lines."""
     module, seen = importlib.import_module("fedgpt2.api.train"), SimpleNamespace(miners=[], lines=[])
 
-    async def serve(config, _stop, _observer, _machine):
+    async def serve(config, _stop, _observer, _machine, _export):
         seen.config = resolve(config)
         seen.result = validate(seen.config)
         raise EndedError
