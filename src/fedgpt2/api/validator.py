@@ -59,7 +59,7 @@ async def serve_validator(
     if line := await off_loop(kept_notice, config):
         shown.notice(line)
     if not config.run.patience and (kept := await off_loop(keep_best_export, folder)):
-        shown.notice(f"with --run.patience 0, the run exports its last weights; the best ones so far stay in {kept}")
+        shown.notice(f"the best weights so far stay in {kept}, because rounds with --run.patience 0 keep only the last")
     async with watched(config.dashboard, shown) as observer:
         if machine is None:
             await roles.run_validator(config, stop, observer, export=export)
