@@ -43,7 +43,7 @@ from fedgpt2.model.pretrained.extras import Extras, Usage
 from fedgpt2.model.pretrained.json_files import to_json
 from fedgpt2.model.pretrained.original import Original, find_original, is_wrapper, with_original_files
 from fedgpt2.model.pretrained.weights import DTYPES
-from fedgpt2.model.pretrained.writing import with_end_of_turn, write_model
+from fedgpt2.model.pretrained.writing import check_exportable, with_end_of_turn, write_model
 from fedgpt2.model.scores.score import Score, add_scores, read_scores
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.protocol.tensors import model_digest
@@ -102,6 +102,7 @@ def export(
     if out.exists() and (not out.is_dir() or any(out.iterdir())) and not overwrite:
         raise UsageError(f"--out {out}: exists and is not empty; --overwrite writes into it")
     stored, weights, number = open_weights(open_run(run), round, bases)
+    check_exportable(stored.shape)
     lora = stored.shape.lora
     if adapter and not lora:
         raise UsageError(f"--adapter: {stored.path} has trained all weights, without --lora.rank; leave --adapter out")

@@ -29,10 +29,16 @@ from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.system.storage.files import disk_errors, write_durably
 from fedgpt2.types import ModelShape
 
-__all__ = ["with_end_of_turn", "write_model"]
+__all__ = ["check_exportable", "with_end_of_turn", "write_model"]
 
 _LOGGER = logging.getLogger(__name__)
 _SMALL_CONTEXT = 512  # tokens; without `max_length`, `pipeline` adds 256 to a prompt, also beyond a GPT-2's context
+
+
+def check_exportable(shape: ModelShape) -> None:
+    """Raise UsageError unless transformers has a class for a model of this `shape`."""
+    if shape.architecture and not is_of_library(shape):
+        raise UsageError(f"only a model of transformers can be exported, and this one is a {shape.architecture}")
 
 
 def write_model(
@@ -56,8 +62,7 @@ def write_model(
     Raises DiskFullError or RunDirectoryError, and UsageError for an architecture that is not of transformers.
     """
     shape = model.shape.without_lora()
-    if shape.architecture and not is_of_library(shape):
-        raise UsageError(f"only a model of transformers can be exported, and this one is a {shape.architecture}")
+    check_exportable(shape)
     usage = usage or Usage()
     files, templates = _files_beside_weights(model, tokenizer, usage, dtype, original)
     if adapter:
