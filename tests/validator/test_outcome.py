@@ -44,6 +44,11 @@ def test_a_short_trial_may_end_a_little_above_its_first_loss():
     assert why_nothing_learnt(rounds(*[4.1] * 12))
 
 
+def test_a_model_that_knew_its_held_out_rows_is_blamed_only_if_it_forgets_them():
+    assert why_nothing_learnt(rounds(*[0.002] * 12, first=0.001)) is None
+    assert why_nothing_learnt(rounds(*[2.0] * 12, first=0.001))
+
+
 def test_a_short_trial_with_a_usual_rate_may_end_where_it_began():
     assert why_nothing_learnt(rounds(4.0, lr=1e-3)) is None
 
@@ -56,6 +61,8 @@ def test_a_training_loss_has_fallen_only_by_steps_that_could_change_it():
 
     assert fallen_training_loss(trained(0.9, 1.4, 0.3, 0.2, 0.4, 0.1, 0.2, 0.4)) == pytest.approx((0.9, 0.3))
     assert fallen_training_loss(trained(4.0, 30.0, 12.0, 8.0)) is None
+    assert fallen_training_loss(trained(4.0, 30.0, 12.0, 8.0, initial_val_loss=4.0)) is None
+    assert fallen_training_loss(trained(0.0, 1.4, 0.3, 0.2, initial_val_loss=0.5)) == (0.5, 0.2)
     assert fallen_training_loss(trained(4.0)) is None
     assert fallen_training_loss(trained(4.0, 3.9, lr=1e-9)) is None
     assert fallen_training_loss(trained(4.0, 3.9, applied=False)) is None

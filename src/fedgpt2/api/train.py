@@ -37,7 +37,7 @@ from fedgpt2.config.data import OFF
 from fedgpt2.config.direct import one_step_flags, why_checked
 from fedgpt2.config.flags import changed_flags
 from fedgpt2.config.training import CHEAP
-from fedgpt2.errors import SetupError
+from fedgpt2.errors import NothingLearntError, SetupError
 from fedgpt2.event_loop import Stop
 from fedgpt2.model.hardware import resolve, usable_cores
 from fedgpt2.reporting.observe.factory import lines_for
@@ -99,7 +99,7 @@ def train(
                 else:
                     shown.notice(f"every round is checked, which is slower than direct training: {why_checked(chosen)}")
                     _train_checked(validator, miners, folder, shown, form=chosen.form, handle_signals=handle_signals)
-        except (KeyboardInterrupt, SystemExit):
+        except (KeyboardInterrupt, SystemExit, NothingLearntError):
             if has_current_export(folder):  # a repeated Ctrl-C skips it
                 _export(folder, chosen.form, last)
             raise

@@ -11,6 +11,7 @@ from fedgpt2.validator.step.update import SkipReason
 __all__ = ["fallen_training_loss", "why_nothing_learnt"]
 
 _ROUNDING = 1e-5  # nats; a held-out loss that moves less has not moved
+_KNOWN = 0.1  # nats; with a lower loss, the model knows the held-out rows, and has nothing left to gain on them
 _TRIAL_STEPS, _TRIAL_RISE = 10, 1.1  # in so few steps, the loss may rise by this factor with the right settings
 _IDLE_RATE = 1e-6  # a few steps with this learning rate change next to nothing
 _TOO_HIGH = "The learning rate is likely too high: use a lower --optimizer.lr or leave it out, in another --run.dir"
@@ -21,15 +22,23 @@ _TOO_FEW = (
 
 
 def fallen_training_loss(records: Iterable[RoundRecord]) -> tuple[float, float] | None:
-    """Return the training loss of the first step's round and of the last quarter of them, if it fell; else None.
+    """Return the training loss at the start of a run and in the last quarter of its steps if it fell; else None.
 
-    A few held-out rows may not show what such a run has learnt, as when rows were added to data that it knew.
+    A few held-out rows may not show what such a run has learnt, as when rows were added to data that it knew. Its first
+    batch may then hold only known rows, so the mean of the first half counts too, unless that has diverged.
     """
-    losses = [record.train_loss for record in records if record.applied and record.learning_rate > _IDLE_RATE]
+    losses = []
+    initial = 0.0  # the validation loss before the first step
+    for record in records:
+        initial = record.initial_val_loss or initial
+        if record.applied and record.learning_rate > _IDLE_RATE:
+            losses.append(record.train_loss)
     if len(losses) < 2:
         return None
-    last = fmean(losses[-max(1, len(losses) // 4) :])
-    return (losses[0], last) if last < losses[0] else None
+    first_half = fmean(losses[: len(losses) // 2])
+    start = max(losses[0], min(first_half, initial))
+    end = fmean(losses[-max(1, len(losses) // 4) :])
+    return (start, end) if end < start else None
 
 
 def why_nothing_learnt(records: Iterable[RoundRecord]) -> str | None:
@@ -53,7 +62,7 @@ def why_nothing_learnt(records: Iterable[RoundRecord]) -> str | None:
             first = record.initial_val_loss
         if first is None or record.val_loss is None or not steps:
             continue
-        if record.val_loss < first - _ROUNDING:
+        if record.val_loss < max(first - _ROUNDING, _KNOWN):
             return None
         lowest = record.val_loss if lowest is None else min(lowest, record.val_loss)
 
