@@ -34,6 +34,14 @@ def weights(folder):
     return (folder / "model.safetensors").read_bytes()
 
 
+def test_a_finished_run_keeps_its_length_if_the_call_names_none(train):
+    run = train(tokens=1000)
+    own = {"device": "cpu", "wallet": {"path": run.path / "wallets"}, "validator": {"port": 0}, "observer": Seen()}
+    again = fedgpt2.train(run={"dir": run, "threads": 1}, **own)
+    assert (again.head, again.finished) == (run.head, True)
+    assert train(tokens=2000).head != run.head
+
+
 @pytest.mark.usefixtures("rising")
 def test_a_run_whose_training_loss_fell_is_exported_with_a_warning(train):
     run = train(observer=(seen := Seen()), rounds=8, tokens=0)

@@ -68,7 +68,7 @@ def test_only_what_is_typed_counts_as_changed_in_a_released_run(tmp_path, name):
     assert [*former_values(resumed(run, optimizer={"lr": 0.123}), read_info(run), run)] == ["optimizer.lr"]
 
 
-def test_its_end_is_kept_only_until_it_is_reached_or_another_is_given(run):
+def test_the_end_of_a_run_before_version_0_7_is_kept_only_until_it_is_reached_or_another_is_given(run):
     assert resumed(run, tokens=10**6).rounds == 0
     edit(run, lambda info: info.update(evaluation_key="00" * 32))
     assert resumed(run).rounds == 0

@@ -48,6 +48,7 @@ _KEPT = (
 _NOT_KEPT = ("data.cache", "data.cache_gb")
 _FEW_MINERS = 3  # config.json describes the ranking of a round with at least so many
 _ANEW_DEFAULTS = 5  # version of the defaults since which a run without a checkpoint keeps no settings
+_KEPT_END_DEFAULTS = 9  # version of the defaults since which a run keeps its length after it has reached it
 _END = ("rounds", "tokens", "epochs")
 # Other lines speak of these, or they cannot change.
 _UNREPORTED = (*_END, *DATA_PATHS, "run.full_length", "model.", "lora.", "data.seq_len", "data.loss")
@@ -87,13 +88,15 @@ def settings_json(config: ValidatorConfig) -> dict[str, Any]:
 def kept_settings(path: Path, found: RunInfo, given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the training settings (`Flag.key` -> value) that the run in `path` keeps, as `given` does not name them.
 
-    `found`: its config.json. The end of a run is kept until it is reached. The result also undoes a given initial model
-    that the run no longer needs. Raises RunDirectoryError if config.json is damaged.
+    `found`: its config.json. The result also undoes a given initial model that the run no longer needs.
+    Raises RunDirectoryError if config.json is damaged.
     """
     if not has_checkpoint(path) and found.defaults >= _ANEW_DEFAULTS:  # it may have failed because of a setting
         return {}
     stored, changed = _stored(found, path), {*given}
-    changed.update(*(keys for keys in _PAIRS if given.keys() & keys), _END if found.finished else ())
+    changed.update(*(keys for keys in _PAIRS if given.keys() & keys))
+    if found.finished and found.defaults < _KEPT_END_DEFAULTS:
+        changed.update(_END)
     if given.get("codec.profile", stored.get("codec.profile")) != stored.get("codec.profile"):
         changed.update(PROFILES.get(given["codec.profile"], ()), ("codec.state", "codec.update", "codec.gradient"))
     if any(key.startswith("codec.") and stored.get(key) != value for key, value in given.items()):
