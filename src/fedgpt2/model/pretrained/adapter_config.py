@@ -116,6 +116,8 @@ def read_adapter_config(folder: Path) -> AdapterConfig:
     """Read the file. Raises UsageError unless it describes an adapter that can be merged into a named base."""
     file = folder / ADAPTER_CONFIG
     stated = read_json(file, dict[str, Any], _MOST_BYTES) or {}
+    if not stated.get("peft_type"):
+        raise UsageError(f"{folder} holds an adapter without a peft_type; correct {ADAPTER_CONFIG}, or {MERGE}")
     if name := next((name for name in _REFUSED if stated.get(name)), None):
         raise UsageError(f"{file}: an adapter with {name} is not read; if peft can, {MERGE}")
     base = read_json(file, _Base, _MOST_BYTES)
