@@ -28,7 +28,8 @@ def test_a_friend_is_credited_and_may_grow_before_its_first_audit():
 
 
 @pytest.mark.parametrize(
-    ("agreement", "rounds", "limit"), [(0.8, 10, 0.06), (0.1, 10, 0.04), (-0.08, 10, -0.14), (0.0, 1, 0.06)]
+    ("agreement", "rounds", "limit"),
+    [(0.9, 10, 0.3), (0.15, 10, 0.06), (0.1, 10, 0.04), (-0.08, 10, -0.14), (0.0, 1, 0.06)],
 )
 def test_a_low_agreement_is_audited_at_once_unless_it_is_usual_for_the_friend(agreement, rounds, limit):
     assert doubts_in(hosted(Table(), agreement, rounds)).agreement_limits["a"] == pytest.approx(limit)
@@ -36,7 +37,7 @@ def test_a_low_agreement_is_audited_at_once_unless_it_is_usual_for_the_friend(ag
 
 def test_a_lucky_pass_does_not_excuse_a_sudden_fall_of_the_agreement():
     table = hosted(hosted(Table(), 0.3, rounds=10), 0.0, rounds=3, check=PASSING)
-    assert doubts_in(table).agreement_limits["a"] == 0.06
+    assert doubts_in(table).agreement_limits["a"] == pytest.approx(0.1)
 
 
 def test_an_order_that_disagrees_allows_no_larger_ones():
@@ -47,7 +48,7 @@ def test_an_order_that_disagrees_allows_no_larger_ones():
 def test_after_a_failure_a_friend_is_audited_and_must_agree_until_it_has_passed_twice(failure):
     table = hosted(hosted(Table(), 0.3, rounds=10), 0.0, check=failure)
     for _ in range(2):
-        assert (doubts_in(table).suspected, trust(table).required_agreement) == ({"a"}, 0.06)
+        assert (doubts_in(table).suspected, trust(table).required_agreement) == ({"a"}, pytest.approx(0.1))
         table = hosted(table, 0.0, check=PASSING)
     assert (doubts_in(table).suspected, trust(table).required_agreement) == (set(), None)
     assert (trust(table).share, lines(table)["a"].total) == (1, 1300)

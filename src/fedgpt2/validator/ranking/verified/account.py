@@ -114,15 +114,26 @@ class Account:
         return not self.audited and self.is_friend
 
     @property
+    def _agreements(self) -> list[float]:
+        return [entry.agreement for entry in self.entries if entry.agreement is not None]
+
+    @property
+    def _low_agreement(self) -> float:
+        """0.06, or a third of the friend's recent median if that is more.
+
+        A streaming friend that begins to send noise still has honest steps to send, so its agreement falls only slowly.
+        """
+        return max(CLEAR_AGREEMENT, median(self._agreements or [0.0]) / 3)
+
+    @property
     def agreement_limit(self) -> float:
         """The agreement below which a friend's next contribution is audited at once.
 
-        It is 0.06, or as much below the friend's recent median if that is lower. Honest contributions hardly agree
-        once the model has stopped learning.
+        It must be low, and 0.06 below the friend's recent median, because honest contributions hardly agree once the
+        model has stopped learning.
         """
-        agreements = [entry.agreement for entry in self.entries if entry.agreement is not None]
-        usual = median([1.0, *agreements])  # with the 1, a newcomer's first two contributions must agree
-        return min(CLEAR_AGREEMENT, usual - CLEAR_AGREEMENT)
+        usual = median([1.0, *self._agreements])  # with the 1, a newcomer's first two contributions must agree
+        return min(self._low_agreement, usual - CLEAR_AGREEMENT)
 
     @property
     def is_suspected(self) -> bool:
@@ -247,7 +258,7 @@ class Account:
         share = 0.0 if self.barred else self.confirmed
         if self.exact is not None and not self.is_weak:
             share = min(share, after_penalty(self.exact))
-        required = CLEAR_AGREEMENT if self.is_suspected else None
+        required = self._low_agreement if self.is_suspected else None
         if self.stream and self.stream.suspicion.on_probation:
             return Trust(share, required_agreement=required)
         history = share * min(1.0, self.streak / _ESTABLISHED)
