@@ -1,7 +1,7 @@
 """Write the pages with measured figures from the records: `python -m benchmarks.figures`.
 
-The words are in `templates/`, as format strings. A field such as `{lora_cpu[gb]:.1f}` reads the record
-`results/lora-cpu-DATE.json`; `figures` adds what has to be computed. The results page, the README and its picture
+The words are in `templates/`, as format strings. A field such as `{lora_small[gb]:.1f}` reads the record
+`results/lora-small-DATE.json`; `figures` adds what has to be computed. The results page, the README and its picture
 use only `results/summary.json` and `results/race.jsonl`. A test checks that the pages are current.
 """
 
@@ -14,7 +14,6 @@ from typing import Any
 from benchmarks import RESULTS, ROOT
 from benchmarks.attacks import detection, pay_figures, robustness_streaming, subnet
 from benchmarks.groups import figures as group_figures
-from benchmarks.home_links import speedup_figures
 from benchmarks.race.table import read_rows
 from benchmarks.summary import RECORD, finals, picture, tables
 
@@ -48,7 +47,7 @@ def pages(results: Path) -> dict[Path, str]:
         PAGE: filled("results.md", values),
         README: f"{before}{begin}\n{filled('headlines.md', values)}{end}{after}",
         PICTURE: filled("race.svg", picture.figures(race)),
-        FURTHER: filled("figures.md", figures(results)),
+        FURTHER: filled("figures.md", values | figures(results)),
     }
 
 
@@ -63,7 +62,6 @@ def figures(results: Path) -> Figures:
     attacked = robustness_streaming.read(results / "robustness-streaming.jsonl")
     found |= {
         "streaming_attacks": robustness_streaming.figures(attacked),
-        "export_choice": _export_choice(results / "export-choice.jsonl"),
         "shortcuts": pay_figures.shortcuts(detection.read(results / "detection.jsonl"), searched),
         "strategies": pay_figures.best(searched, played),
         "subnet": pay_figures.on_subnet(played),
@@ -95,25 +93,6 @@ def _records(results: Path) -> Figures:
             "machines": [record["hardware"]],
         }
     return found
-
-
-def _export_choice(path: Path) -> Figures:
-    """Return the figures of `fine_tuning/export_choice.py`, with the seeds of a row side by side."""
-    rows = sorted(speedup_figures.read(path), key=lambda row: row["seed"])
-    kinds = {
-        "30 facts": ("facts", 0),
-        "the same with `--epochs 40`": ("facts", 40),
-        "300 questions and answers": ("answers", 0),
-        "five books beside 20 conversations": ("books", 0),
-    }
-    lines = []
-    for name, (data, epochs) in kinds.items():
-        runs = speedup_figures.matching(rows, group=data, epochs=epochs, held_out="")
-        excess = ", ".join(f"{run['export'] - run['best']:+.3f}" for run in runs)
-        noise = ", ".join(f"{run['noise']:.3f}" for run in runs)
-        lines.append(f"| {name} | {excess} | {noise} |")
-    known = min(run["known"] for run in speedup_figures.matching(rows, held_out="off"))
-    return speedup_figures.origin(rows) | {"table": "\n".join(lines), "known": known}
 
 
 def _command(recorded: str) -> str:

@@ -21,11 +21,13 @@ _PROOFS = {
 
 def shortcuts(detected: Table, searched: Table) -> Row:
     """Return how often an exact check finds each shortcut, and what a miner earns that always takes it."""
+    # the simulated miners take all shortcuts in turn, so their drift would understate the pay under the cheap check
+    proofs = [proof for proof in _PROOFS if proof != "cheap"]
     lines = []
     for name, shortcut in SHORTCUTS.items():
         cosines = [each["exact"][0] for each in detected["streaming"]["results"][name] if "exact" in each]
         found = sum(exact_share(cosine, short_answers=False) < 1 for cosine in cosines)
-        earned = [f"{searched[proof]['steady'][name]:.2f}" for proof in _PROOFS]
+        earned = [f"{searched[proof]['steady'][name]:.2f}" for proof in proofs]
         lines.append([shortcut.words, f"{found} of {len(cosines)}", *earned])
     return origin([*detected.values()]) | {"table": _table(lines), "rounds": detected["streaming"]["rounds"]}
 

@@ -5,7 +5,8 @@
 The small base is fine-tuned with the defaults. `facts` are 30 made-up homes, `answers` 300 beginnings of a dictionary's
 entries, and `books` five parts of that dictionary beside 20 facts. transformers measures the export, and the weights
 after every few steps, on fresh examples. The noise is two standard errors of the difference between the export and the
-best of these, for as many examples as the run holds out. Prints a line of JSON for results/export-choice.jsonl.
+best of these, for as many examples as the run holds out. Prints a line of JSON, as in
+studies/results/export-choice.jsonl.
 """
 
 import argparse

@@ -17,8 +17,8 @@ _WORLD_RUNS = {"lora": "LoRA until Ctrl-C", "pretrain": "pretraining to a fixed 
 _PROOFS = {
     "gradients": "rounds of one gradient",
     "streaming": "streaming rounds",
-    "unlogged": "one gradient, without a work log",
-    "cheap": "streaming, with the cheap check only",
+    "unlogged": "rounds of one gradient, without a work log",
+    "cheap": "streaming rounds, with the cheap check only",
 }
 
 
@@ -31,23 +31,22 @@ def figures(record: Row) -> Row:
         "groups_commit": record["groups"]["commit"],
         "gpus": _gpus(record),
         "cheats_commit": " and ".join(sorted({record[scene]["commit"] for scene in ("gradients", "streaming")})),
-        "cheats": _cheats([*record["gradients"]["cheats"], *record["streaming"]["cheats"]], record["attack"]),
+        "cheats": _cheats([*record["gradients"]["cheats"], *record["streaming"]["cheats"]]),
+        "backdoor": _backdoor(record["attack"]),
     }
 
 
 def _alone(record: Row) -> Row:
     lines = []
-    medians: dict[str, list[float]] = {"seconds": [], "gb": []}
     for name, model in _MODELS.items():
         pairs = record[name]["pairs"]
         cells = {}
-        for key, found in medians.items():
+        for key in ("seconds", "gb"):
             ratios = [pair["train"][key] / pair["loop"][key] for pair in pairs]
-            found.append(median(ratios))
             cells[key] = f"**{median(ratios):.2f}** ({min(ratios):.2f} to {max(ratios):.2f})"
         lines.append([model, "a loop in transformers", *_side(pairs, "loop"), "1", "1"])
         lines.append(["", "`fedgpt2 train`", *_side(pairs, "train"), cells["seconds"], cells["gb"]])
-    return {"table": _table(lines), "time": _span(medians["seconds"]), "memory": _span(medians["gb"])}
+    return {"table": _table(lines)}
 
 
 def _side(pairs: Sequence[Row], side: str) -> list[str]:
@@ -74,7 +73,6 @@ def _gpus(record: Row) -> Row:
     first = record["two-miners"]
     bare = first["bare_hours"]
     lines = [["1", "a plain loop", f"{bare:.1f}", "1", "1", f"{first['memory']['fullest_gpu']['bare_gb']:.1f} GB"]]
-    found = {}
     commits = set()
     for gpus, miners in (("three", "two"), ("five", "four"), ("eight", "seven")):
         shared = record[f"{gpus}-gpus"]
@@ -85,10 +83,8 @@ def _gpus(record: Row) -> Row:
         lines.append(["", "`fedgpt2 train`", f"{train:.1f}", f"{bare / train:.2f}", "1", ""])
         lines.append(["", "a validator, and a miner on each GPU", *_projected(shared)])
         lines.append(["", f"a validator, and miners on the other {miners}", *_projected(unshared)])
-        found[gpus] = {"ours": shared["cpu"]["speedup"], "ddp": bare / ddp, "train": bare / train}
-        found[gpus]["unshared"] = unshared["cpu"]["speedup"]
         commits |= {shared["commit"], unshared["commit"]}
-    return found | {"table": _table(lines), "commit": " and ".join(sorted(commits))}
+    return {"table": _table(lines), "commit": " and ".join(sorted(commits))}
 
 
 def _projected(run: Row) -> list[str]:
@@ -98,22 +94,24 @@ def _projected(run: Row) -> list[str]:
     return [f"{found['hours']:.1f}", speedup, f"{found['token_factor']:.2f}", memory]
 
 
-def _cheats(miners: Sequence[Row], attack: Row) -> Row:
+def _cheats(miners: Sequence[Row]) -> Row:
     cheats = [each for each in miners if each["shortcut"] != HONEST]
     lines = []
     for proof, words in _PROOFS.items():
         earned = [each["earned"] for each in cheats if each["proof"] == proof]
-        lines.append([f"skipping work: {words}", "pay for a unit of computing", f"**{_span(earned)}**", "honest: 1"])
+        lines.append([words, f"**{_span(earned)}**"])
+    return {"table": _table(lines)}
+
+
+def _backdoor(attack: Row) -> Row:
     default, mean = (compared(attack[rule], attack["absent"]) for rule in ("default", "mean"))
     outcomes = (
-        ("hostile", "its updates that are used", ".0%"),
-        ("phrase", "gain of its phrase, in nats", "+.1f"),
+        ("hostile", "hostile updates that are used", ".0%"),
+        ("phrase", "gain of the phrase, in nats", "+.1f"),
         ("kept", "progress that the run keeps", ".0%"),
     )
-    for key, words, form in outcomes:
-        title = "a backdoor by 3 of 12 miners" if key == "hostile" else ""
-        lines.append([title, words, f"**{default[key]:{form}}**", f"a plain mean: {mean[key]:{form}}"])
-    return {"table": _table(lines), "best": max(each["earned"] for each in cheats), "default": default, "mean": mean}
+    lines = [[words, f"**{default[key]:{form}}**", f"{mean[key]:{form}}"] for key, words, form in outcomes]
+    return {"table": _table(lines)}
 
 
 def _span(values: Sequence[float]) -> str:
