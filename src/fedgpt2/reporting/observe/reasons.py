@@ -77,7 +77,8 @@ EXPLANATIONS: Mapping[Reason, Explanation] = {
         "the miner does not know the order, perhaps because it was restarted", "nothing: it gets the next one"
     ),
     Reason.CANCELLED: Explanation(
-        "the validator cancelled the order, because enough other miners had answered", "nothing: this is normal"
+        "the order was cancelled, because enough other miners had answered or the miner was leaving",
+        "nothing: this is normal",
     ),
     Reason.DATA_UNAVAILABLE: Explanation(
         "the miner cannot read its data set",
