@@ -1,6 +1,8 @@
 """With real weights, an honest miner on a GPU passes the exact check of a host on a CPU. It needs the hub.
 
 The CPU imitates tensor cores: it rounds the inputs and the result of a product to 16 bits, and sums in fp32.
+In this way, SmolLM2-135M keeps bf16, the published GPT-2 gets fp16, and Pythia-160M gets fp32. The first two are near
+the limit, so another text or LoRA may give the other 16-bit type.
 """
 
 import sys
