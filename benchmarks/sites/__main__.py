@@ -1,0 +1,71 @@
+"""Count the right answers of three sites, beside the pooled files, one site alone, and Flower's FedAvg.
+
+FOLDER has train.csv and test.csv of Banking77, which Casanueva, Temčinas, Gerz, Henderson and Vulić (PolyAI, 2020)
+labelled and published under CC BY 4.0: https://github.com/PolyAI-LDN/task-specific-datasets. Adapters on distilgpt2
+learn to write the category of a customer's message. The set `all` has 77 categories, each with 30 rows for training and
+40 for the test; `small` has 24, with 20 and 20. A run is named SET-SPLIT-WAY-SEED, and `open` means without a length.
+
+Each site is a network namespace with 100 Mbit/s down and 20 up, so this needs Linux and root. Flower gets the recipe
+with the most right answers in three trials on the small set.
+
+The claims hold if, on the set `all`, the sites are at most two points below the pooled files, above a site alone, and,
+on the split `unlike`, not two points or more below Flower. The result is printed as JSON.
+"""
+
+import argparse
+import json
+import signal
+import sys
+from pathlib import Path
+
+import torch
+
+from benchmarks.race.inputs import download_base
+from benchmarks.sites import SitesError
+from benchmarks.sites.figures import claims
+from benchmarks.sites.measuring import Benchmark
+from benchmarks.sites.runs import RUNS
+from benchmarks.sites.theirs import VERSION
+from fedgpt2.tools.bench.report import commit, hardware
+
+
+def parse() -> argparse.Namespace:
+    """Read the command line."""
+    names = [run.name for run in RUNS]
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("folder", type=Path, metavar="FOLDER")
+    parser.add_argument("--flower", type=Path, metavar="DIR", help=f"after `pip install --target DIR flwr=={VERSION}`")
+    parser.add_argument("--keep", type=Path, default="runs/sites", help="the runs' folder, which a later start reuses")
+    parser.add_argument("--only", nargs="*", choices=names, default=names, metavar="RUN", help=", ".join(names))
+    given = parser.parse_args()
+    for name in ("train.csv", "test.csv"):
+        if not (given.folder / name).is_file():
+            parser.error(f"{given.folder} has no {name}; name a folder with the two files of Banking77")
+    return given
+
+
+def main() -> int:
+    """Measure the chosen runs that have no result, and print all results."""
+    given = parse()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the machines are removed
+    torch.set_num_threads(1)
+    download_base()
+    benchmark = Benchmark(given.folder, given.keep.resolve(), commit(), given.flower and given.flower.resolve())
+    runs = {run.name: run for run in RUNS}
+    chosen = [runs[name] for name in given.only]
+    try:
+        benchmark.check(chosen)
+        for run in chosen:
+            result = benchmark.measure(run)
+            print(f"{run.name}: {result['right']} of {result['asked']} answers are right", file=sys.stderr)
+    except SitesError as error:
+        print(f"error: {error}", file=sys.stderr)
+        return 2
+    results = {run.name: result for run in RUNS if (result := benchmark.kept(run))}
+    verdicts = claims(results)
+    print(json.dumps({"commit": commit(), "hardware": hardware(), "rows": list(results.values()), "holds": verdicts}))
+    return 1 if False in verdicts.values() else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

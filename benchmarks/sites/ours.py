@@ -1,0 +1,35 @@
+"""Run `train`, and `join` at the other sites, with the defaults."""
+
+import re
+import sys
+from pathlib import Path
+
+from benchmarks.race.rivals.recipes import LORA_RANK
+from benchmarks.sites.machines import Group
+from benchmarks.sites.runs import EPOCHS, Run
+
+_PROGRAM = (sys.executable, "-m", "fedgpt2")
+_LINK = re.compile(rb"fedgpt2://\S+(?=\s)")
+
+
+def train_flags(run: Run, base: str) -> list[str]:
+    """Return the flags of the host."""
+    flags = ["--data.source", f"{run.tables[0]}.csv", "--model.init", base, "--lora.rank", str(LORA_RANK)]
+    if len(run.tables) > 1:
+        flags += ["--data.sites", str(len(run.tables))]
+    if run.has_length:
+        flags += ["--epochs", str(EPOCHS)]
+    return [*flags, "--run.dir", "run", "--run.seed", str(run.seed)]
+
+
+def run_ours(run: Run, group: Group, base: str) -> Path:
+    """Train until all programs have ended by themselves, and return the export. Raises SitesError."""
+    host, *others = group.machines
+    training = group.start(host, [*_PROGRAM, "train", *train_flags(run, base)], {})
+    consent = {"FEDGPT2_BASE__ALLOW": base}  # a site cannot ask the hub whether its cached base is public
+    for machine, table in zip(others, run.tables[1:], strict=True):
+        group.wait(lambda: _LINK.search(training.log.read_bytes()))
+        link = _LINK.findall(training.log.read_bytes())[0].decode()
+        group.start(machine, [*_PROGRAM, "join", link, "--data.own", f"{table}.csv"], consent)
+    group.wait(lambda: all(command.has_ended() for command in group.commands))
+    return host.home / "run" / "export"

@@ -1,0 +1,73 @@
+"""Divide Banking77 among three sites, in files with a customer's message and its category."""
+
+import csv
+import random
+from collections.abc import Iterable, Sequence
+from itertools import chain
+from pathlib import Path
+
+SITES = 3
+_SMALL_CATEGORIES = 24
+_ROWS = {"all": (30, 40), "small": (20, 20)}  # of a category, for training and for the test
+_LONG_ROWS = 2  # of a category
+_JOINED = 20  # messages in a long row, which then has about ten times the tokens of another
+
+Row = tuple[str, str]
+
+
+def categories(file: Path, size: str) -> list[list[Row]]:
+    """Return the shuffled rows of each category. The size `small` has only every third one in the alphabet."""
+    with file.open(encoding="utf-8", newline="") as opened:
+        records = list(csv.DictReader(opened))
+    random.Random(0).shuffle(records)  # noqa: S311  (a sample, not a secret)
+    rows: dict[str, list[Row]] = {}
+    for record in records:
+        name = record["category"]
+        rows.setdefault(name, []).append((record["text"].strip(), name.replace("_", " ")))
+    names = sorted(rows)
+    chosen = names if size == "all" else names[2::3][:_SMALL_CATEGORIES]
+    return [rows[name] for name in chosen]
+
+
+def tables(folder: Path, size: str) -> dict[str, list[Row]]:
+    """Return the rows of each file by its name, for a folder with train.csv and test.csv.
+
+    The sites of the split `like` have all categories, and those of `unlike` a third each. The split `long` is `unlike`
+    with long rows at the second site, and `pooled-long` has those too.
+    """
+    for_training, for_test = _ROWS[size]
+    whole = categories(folder / "train.csv", size)
+    training = [rows[:for_training] for rows in whole]
+    pooled = _flat(training)
+    long = _flat(_long_rows(rows[for_training:]) for rows in whole[1::SITES])
+    test = _flat(rows[:for_test] for rows in categories(folder / "test.csv", size))
+    found = {"pooled": pooled, "pooled-long": pooled + long, "test": test}
+    for site in range(SITES):
+        own = _flat(training[site::SITES])
+        found[f"like-{site}"] = pooled[site::SITES]
+        found[f"unlike-{site}"] = own
+        found[f"long-{site}"] = own + long if site == 1 else own
+    return found
+
+
+def _long_rows(spare: Sequence[Row]) -> list[Row]:
+    """Return rows that each join many messages of one category."""
+    chance = random.Random(0)  # noqa: S311
+    messages, (answer, *_) = zip(*spare, strict=True)
+    return [(" ".join(chance.choices(messages, k=_JOINED)), answer) for _ in range(_LONG_ROWS)]
+
+
+def _flat(groups: Iterable[Sequence[Row]]) -> list[Row]:
+    return list(chain.from_iterable(groups))
+
+
+def write_rows(file: Path, rows: Sequence[Row]) -> None:
+    """Write a CSV file with the columns `question` and `answer`."""
+    with file.open("w", encoding="utf-8", newline="") as opened:
+        csv.writer(opened).writerows([("question", "answer"), *rows])
+
+
+def read_rows(file: Path) -> list[Row]:
+    """Read what `write_rows` has written."""
+    with file.open(encoding="utf-8", newline="") as opened:
+        return [(record["question"], record["answer"]) for record in csv.DictReader(opened)]
