@@ -13,6 +13,7 @@
     │   │   ├── ConversationsError
     │   │   ├── EmptyShareError
     │   │   └── UnreadableTextError
+    │   │       └── TooSmallError
     │   ├── RunDirectoryError
     │   │   └── CheckpointError
     │   │       └── OtherOptimizerError
@@ -65,6 +66,7 @@ __all__ = [
     "SetupError",
     "TokenizerError",
     "TooEarlyError",
+    "TooSmallError",
     "UnreadableTextError",
     "UsageError",
     "WrongBaseError",
@@ -241,6 +243,10 @@ class UnreadableTextError(CorpusError):
         """`remedies`: the likeliest first; `data.advice` adds those to the message that work."""
         super().__init__(message)
         self.remedies = remedies
+
+
+class TooSmallError(UnreadableTextError):
+    """A data set is too small to hold some of it out, or to fill a sequence."""
 
 
 class RunDirectoryError(SetupError):

@@ -77,7 +77,8 @@ def _with_typed_end(config: TrainConfig, typed: Mapping[str, Any]) -> TrainConfi
     """Let a typed `--run.patience` cut a typed length short; and without one, let no loss on training data decide."""
     if "run.patience" in typed:
         return replace_values(config, {"run.full_length": typed.get("run.full_length", False)})
-    return replace_values(config, {"run.patience": 0}) if config.data.held_out == OFF else config
+    trains_on_all = config.data.held_out == OFF and not config.data.sites  # other sites still validate
+    return replace_values(config, {"run.patience": 0}) if trains_on_all else config
 
 
 @cache
@@ -104,7 +105,7 @@ def from_python(defaults: S, config: "S | str | os.PathLike[str] | None", keywor
     """Return the settings of a call such as `train(config, rounds=5, model={"preset": "nano"})`.
 
     `config`: a TOML file; or complete settings, which only the keywords change. Raises UsageError.
-    `data.source` and `data.held_out` may be records in memory, which are stored in the run directory.
+    `data.source`, `data.held_out` and `data.own` may be records in memory, which are stored in the run directory.
     """
     from fedgpt2.api.records import is_in_memory, store_records
 
@@ -115,7 +116,8 @@ def from_python(defaults: S, config: "S | str | os.PathLike[str] | None", keywor
         keywords |= {f"data.{name}": value for name, value in data.items()}
     elif is_in_memory(data):
         keywords["data.source"] = keywords.pop("data")
-    tables = {key: keywords.pop(key) for key in ("data.source", "data.held_out") if is_in_memory(keywords.get(key))}
+    in_memory = [key for key in ("data.source", "data.held_out", "data.own") if is_in_memory(keywords.get(key))]
+    tables = {key: keywords.pop(key) for key in in_memory}
     if tables:
         values = values_of(_from_keywords(defaults, config, keywords))
         home = path_of("--run.dir", values.get("run.dir") or values["data.cache"]).absolute()

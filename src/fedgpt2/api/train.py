@@ -5,7 +5,7 @@ import os
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -33,9 +33,10 @@ from fedgpt2.config import (
     Wallet,
     path_of,
 )
-from fedgpt2.config.data import OFF
+from fedgpt2.config.data import OFF, MinerSource
 from fedgpt2.config.direct import one_step_flags, why_checked
 from fedgpt2.config.flags import changed_flags
+from fedgpt2.config.sites import with_sites
 from fedgpt2.config.training import CHEAP
 from fedgpt2.errors import NothingLearntError, SetupError
 from fedgpt2.event_loop import Stop
@@ -72,9 +73,9 @@ def train(
     The run ends at `epochs`, `tokens` or `rounds`, or else when the validation loss stops falling. The best weights are
     exported to the folder `export` in `run.dir`. Miners in `axons` take part, too, and those that have the printed
     invitation. The wallets, receipts and logs of the local miners are in `run.dir`. If one of them ends, so does the
-    run, with its error.
+    run, with its error. With `data.sites`, this machine is one of so many sites, which each train on data of their own.
     """
-    chosen = from_python(TrainConfig(), config, settings)
+    chosen = with_sites(from_python(TrainConfig(), config, settings))
     folder = path_of("--run.dir", chosen.run.dir)
     last = observer or lines_for(sys.stdout, chosen.log.format)
     chosen = with_exported_init(chosen, last.notice)
@@ -82,7 +83,7 @@ def train(
     chosen = replace(chosen, device=devices[0])
     validator, miners = programs_of(chosen, devices)
     with exclusive(folder / "logs", _IN_USE), ExitStack() as shares:
-        if chosen.direct == "off":
+        if chosen.direct == "off" and not chosen.data.sites:
             validator, miners = _sharing(validator, miners, shares, last)
         try:  # the export's line comes after the live display has ended, so that it is the last one
             with observing(observer, sys.stdout, chosen.log.format, chosen.run.scalars) as shown:
@@ -92,10 +93,8 @@ def train(
                     shown.notice("with --data.held_out off, a run invites friends only if it begins with --data.share")
                 if not (chosen.run.patience or chosen.epochs or chosen.tokens or chosen.rounds):
                     shown.notice("this run goes on until Ctrl-C; --epochs gives it an end")
-                if chosen.direct == "on":
-                    _train_directly(
-                        validator, miners[0], devices, shown, form=chosen.form, handle_signals=handle_signals
-                    )
+                if _is_one_miner(chosen):
+                    _train_as_one(validator, miners[0], devices, shown, form=chosen.form, handle_signals=handle_signals)
                 else:
                     shown.notice(f"every round is checked, which is slower than direct training: {why_checked(chosen)}")
                     _train_checked(validator, miners, folder, shown, form=chosen.form, handle_signals=handle_signals)
@@ -118,7 +117,7 @@ def programs_of(config: TrainConfig, devices: Sequence[str]) -> tuple[ValidatorC
     return _validator(config, miners), miners
 
 
-def _train_directly(
+def _train_as_one(
     validator: ValidatorConfig,
     miner: MinerConfig,
     devices: Sequence[str],
@@ -127,8 +126,10 @@ def _train_directly(
     form: str,
     handle_signals: bool,
 ) -> None:
-    shown.notice(f"training directly on {', '.join(devices)}")
-    if flags := one_step_flags(validator):
+    """Train with all `devices` as one miner: in direct rounds, or as one of the run's sites."""
+    manner = "as a site" if validator.data.sites else "directly"
+    shown.notice(f"training {manner} on {', '.join(devices)}")
+    if not validator.data.sites and (flags := one_step_flags(validator)):
         shown.notice(f"because of {' and '.join(flags)}, each round has only one step, which is slower for short steps")
     if validator.device == "cpu":  # this process is one of those that share the cores
         validator = replace(validator, run=replace(validator.run, threads=miner.run.threads))
@@ -211,13 +212,13 @@ def _miners(config: TrainConfig, folder: Path, devices: Sequence[str]) -> list[M
     """Return the settings of the local miners, which take the `devices` in turn; with direct rounds, one for all."""
     processes = config.miners or len(devices)
     threads = config.run.threads or max(1, usable_cores() // processes)
-    count = 1 if config.direct == "on" else processes
+    count = 1 if _is_one_miner(config) else processes
     return [
         MinerConfig(
             wallet=Wallet("miners", f"M{i + 1}", str(folder / "wallets")),
             name="host" if count == 1 else f"host {i + 1}",
             axon=Axon(port, details=True),
-            data=part_of(config.data, DataSource),
+            data=_miner_data(config),
             gradient=config.gradient,
             run=MinerRun(str(folder / "miners"), threads),
             device=devices[i % len(devices)],
@@ -225,6 +226,17 @@ def _miners(config: TrainConfig, folder: Path, devices: Sequence[str]) -> list[M
         )
         for i, port in enumerate(_ports(config, folder, count))
     ]
+
+
+def _is_one_miner(config: TrainConfig) -> bool:
+    return config.direct == "on" or bool(config.data.sites)
+
+
+def _miner_data(config: TrainConfig) -> DataSource:
+    data = part_of(config.data, DataSource)
+    if not config.data.sites:
+        return data
+    return MinerSource(**asdict(data) | {"source": MinerConfig().data.source, "own": data.source})
 
 
 def _ports(config: TrainConfig, folder: Path, count: int) -> list[int]:
@@ -241,8 +253,8 @@ def _ports(config: TrainConfig, folder: Path, count: int) -> list[int]:
 
 
 def _trains_on_all(config: TrainConfig) -> bool:
-    """Whether the user wants nothing held out, and offers the data to no friend."""
-    return config.data.held_out == OFF and not config.data.share
+    """Whether the user wants nothing held out, and offers the data to no friend; sites need none of it."""
+    return config.data.held_out == OFF and not (config.data.share or config.data.sites)
 
 
 def _validator(config: TrainConfig, miners: Sequence[MinerConfig]) -> ValidatorConfig:

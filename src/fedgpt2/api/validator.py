@@ -3,6 +3,7 @@
 import os
 import sys
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ from fedgpt2.api.runs import StoredRun, holds_run, open_run
 from fedgpt2.api.settings import from_python
 from fedgpt2.compat.runs import upgrade
 from fedgpt2.config import ValidatorConfig, path_of
+from fedgpt2.config.sites import with_sites
 from fedgpt2.errors import NothingLearntError
 from fedgpt2.event_loop import Stop, Stopped, off_loop
 from fedgpt2.reporting.dashboard.program import watched
@@ -22,6 +24,7 @@ from fedgpt2.validator.followers import roles
 from fedgpt2.validator.program import Leadership, lead
 from fedgpt2.validator.run.outcome import fallen_training_loss, why_nothing_learnt
 from fedgpt2.validator.run.settings import kept_notice
+from fedgpt2.validator.sites.program import Host, check_kind, lead_sites
 
 __all__ = ["run_validator", "serve_validator", "trained_run"]
 
@@ -49,19 +52,23 @@ async def serve_validator(
 ) -> None:
     """Train until the run is over or `stop` is set, and serve its live page meanwhile.
 
-    `machine`: the devices on which it takes direct rounds while no other miner is there.
+    `machine`: the devices on which it takes direct rounds while no other miner is there, or which are one of its sites.
     `export`: is called in a thread when the run ends, before the miners get the model.
     Raises NothingLearntError if the run is over, and neither its validation loss nor its training loss has fallen.
     """
     folder = path_of("--run.dir", config.run.dir)
+    config = with_sites(config)
     await off_loop(upgrade, folder, shown.notice)
+    await off_loop(check_kind, config)
     config = await off_loop(with_exported_init, config, shown.notice)
     if line := await off_loop(kept_notice, config):
         shown.notice(line)
     if not config.run.patience and (kept := await off_loop(keep_best_export, folder)):
         shown.notice(f"the best weights so far stay in {kept}, because rounds with --run.patience 0 keep only the last")
     async with watched(config.dashboard, shown) as observer:
-        if machine is None:
+        if config.data.sites:
+            await lead_sites(config, stop, observer, Host(machine, export, partial(keep_best_export, folder)))
+        elif machine is None:
             await roles.run_validator(config, stop, observer, export=export)
         else:
             await lead(config, stop, observer, leadership=Leadership(machine=machine, export=export))

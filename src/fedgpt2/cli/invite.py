@@ -77,6 +77,9 @@ def _check_link(invitations: Invitations, settings: InviteSettings) -> None:
     """Raise UsageError unless the `settings` describe a link that can work."""
     if settings.address:
         checked_place(settings.address, "--address")
+    if invitations.has_sites and (settings.text or settings.own_copy):
+        flag = "--text" if settings.text else "--own_copy"
+        raise UsageError(f"{flag} does not work in a run with sites, each of which keeps its own data; leave it out")
     if settings.text and settings.own_copy:
         raise UsageError("--text sends the data set, and --own_copy does not: leave one out")
     if invitations.private_text and not (invitations.shares_text or settings.text or settings.own_copy):

@@ -32,6 +32,7 @@ __all__ = [
     "PUBLISHED",
     "RECIPE",
     "REMOTE",
+    "REMOTE_SITES",
     "REMOTE_STREAMING",
     "SCALE",
     "SIMULATED",
@@ -78,7 +79,7 @@ def may_share_memory(config: ValidatorConfig) -> bool:
     """Whether the validator shares memory with the miners on its machine that offer it."""
     shape = config.model.shape
     large = shape.spec().parameters >= _SHARED_PARAMETERS and not shape.lora  # adapters are small beside their work
-    return sys.platform == "linux" and config.axons.shared_memory and large
+    return sys.platform == "linux" and config.axons.shared_memory and large and not config.data.sites
 
 
 def may_stream(config: RunConfig) -> bool:
@@ -113,6 +114,11 @@ def _is_remote(config: RunConfig) -> bool:
 def _expects_streaming(config: RunConfig) -> bool:
     is_open_to_others = isinstance(config, ValidatorConfig) and bool(config.validator.port)
     return may_stream(config) and (is_open_to_others or _is_remote(config) or _is_emulated(config))
+
+
+def _has_remote_sites(config: RunConfig) -> bool:
+    invites = isinstance(config, ValidatorConfig) and config.validator.invite
+    return bool(config.data.sites) and (invites or _is_remote(config))
 
 
 def _only_invites(config: RunConfig) -> bool:
@@ -151,6 +157,7 @@ ALWAYS = Condition("otherwise", lambda _: True)
 ON_CPU = Condition("the device is a CPU", lambda config: config.device == "cpu")
 ON_SUBNET = Condition("the run is on a subnet", _on_subnet)
 REMOTE = Condition("miners are remote", _is_remote)
+REMOTE_SITES = Condition("the run has sites, and they are remote or invited", _has_remote_sites)
 ONLY_INVITED = Condition("all miners join by invitation", _only_invites)
 UNFOLLOWED = Condition("`--followers.port` is not set", _has_no_followers)
 SIMULATED = Condition("the run is a simulation", lambda config: isinstance(config, SimulationConfig))

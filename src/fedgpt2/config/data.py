@@ -5,7 +5,7 @@ from dataclasses import KW_ONLY, dataclass
 from fedgpt2.errors import UsageError
 from fedgpt2.settings import Settings, auto, setting
 
-__all__ = ["NO_FILES", "OFF", "Data", "DataSource"]
+__all__ = ["NO_FILES", "OFF", "Data", "DataSource", "MinerSource"]
 
 # values of `--data.held_out`
 NO_FILES = "none"
@@ -35,6 +35,19 @@ class DataSource(Settings):
         "",
         "validation files; empty: detect them by name; none: split the data; off: train on all",
         note="A file, folder or glob, inside `--data.source` or elsewhere. See data.md.",
+    )
+
+
+@dataclass(frozen=True)
+class MinerSource(DataSource):
+    """Where a miner finds the run's training text, or the data that it has as a site."""
+
+    _: KW_ONLY
+    own: str = setting(
+        "",
+        "train on this file, folder or glob of your own, as a site of a run with --data.sites",
+        common=True,
+        note="The files are not sent, but the host can reconstruct text from gradients. See sites.md.",
     )
 
 
@@ -87,6 +100,15 @@ class Data(DataSource):
         "tokens of a conversation that count in the loss: assistant (its answers) or all",
         note="By default `assistant`, unless a listed miner or follower does not support loss masks. See upgrading.md.",
     )
+    sites: int = setting(
+        0,
+        "number of sites that each train on data of their own; 0: all miners use --data.source",
+        note="With `train`, this machine is one of them. See sites.md.",
+        least=0,
+        most=1024,
+    )
+    without: tuple[str, ...] = setting((), "go on without these sites, each named by the beginning of its hotkey")
+    accept: tuple[str, ...] = setting((), "go on with the changed data of sites, named by codes that the run prints")
 
     def __post_init__(self) -> None:
         """Raise UsageError for an unknown loss."""

@@ -32,6 +32,7 @@ from fedgpt2.config.conditions import (
     PLANNED_ORDERS,
     RECIPE,
     REMOTE,
+    REMOTE_SITES,
     REMOTE_STREAMING,
     SCALE,
     SIMULATED,
@@ -181,6 +182,8 @@ _LINKS = (  # these rows need no model, so they are known before it is loaded
     Default(PROFILES["lan"], EMULATED & _NO_CODEC & GRADIENTS, _FEWER_BYTES),
     Default({"codec.gradient": "int4"}, REMOTE & _NO_PROFILE, _FEWER_BYTES),
     Default({"codec.update": "int4"}, REMOTE & _NO_PROFILE & _EXACT_WEIGHTS, _FEWER_BYTES),
+    Default({"codec.gradient": "int4"}, REMOTE_SITES & _NO_PROFILE, _FEWER_BYTES),
+    Default({"codec.update": "int4"}, REMOTE_SITES & _NO_PROFILE & _EXACT_WEIGHTS, _FEWER_BYTES),
     Default({"data.windows": 0}, EMULATED, "each miner's batch size follows its emulated speed"),
 )
 

@@ -88,6 +88,7 @@ def _flag_of_checks(typed: Mapping[str, object]) -> str | None:
 def _obstacle(config: TrainConfig) -> str | None:
     """Return a flag that needs orders and signed contributions in every round; None if there is none."""
     obstacles = {
+        "--data.sites": config.data.sites,
         "--miners": config.miners,
         "--axons": config.axons.addresses,
         "--round.min_miners": config.round.min_miners > 1,

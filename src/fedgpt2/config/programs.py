@@ -2,15 +2,16 @@
 
 # ruff: noqa: RUF009  (groups of settings are immutable, so they can be defaults)
 
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import KW_ONLY, dataclass, replace
 
-from fedgpt2.config.data import Data, DataSource
+from fedgpt2.config.data import Data, DataSource, MinerSource
 from fedgpt2.config.following import Followers, Takeover
 from fedgpt2.config.model import BaseConsent, BaseSharing, Lora, MinerModel, Model, check_form
 from fedgpt2.config.network import Axon, Axons, Chain, Limits, MinerChain, MinerLimits, MirrorStore, ReversePort, Wallet
 from fedgpt2.config.output import Checkpoint, Dashboard, Log, Metrics, MinerRun, Run
 from fedgpt2.config.training import Aggregation, Codec, Emulation, Gradient, Optimizer, Ranking, Round
-from fedgpt2.settings import Settings, auto, setting
+from fedgpt2.errors import UsageError
+from fedgpt2.settings import Settings, auto, part_of, setting
 
 __all__ = ["JoinConfig", "MinerConfig", "SimulationConfig", "TrainConfig", "ValidatorConfig"]
 
@@ -26,7 +27,7 @@ class MinerConfig(Settings):
     axon: Axon = Axon()
     chain: MinerChain = MinerChain()
     model: MinerModel = MinerModel()
-    data: DataSource = DataSource(source=auto("refinedweb"))
+    data: DataSource = MinerSource(source=auto("refinedweb"))
     gradient: Gradient = Gradient()
     limits: MinerLimits = MinerLimits()
     run: MinerRun = MinerRun()
@@ -44,6 +45,13 @@ class MinerConfig(Settings):
     _: KW_ONLY
     base: BaseConsent = BaseConsent()
     use_relay: bool = setting(True, "use the relay that a link names, if its address cannot be reached")
+
+    @property
+    def own_data(self) -> DataSource | None:
+        """How to read the data of `--data.own`; None unless the miner is a site."""
+        if not (isinstance(self.data, MinerSource) and self.data.own):
+            return None
+        return replace(part_of(self.data, DataSource), source=self.data.own)
 
 
 @dataclass(frozen=True)
@@ -171,3 +179,9 @@ class SimulationConfig(Settings):
     )
     epochs: float = setting(0.0, _EPOCHS, least=0, most=1e9)
     lora: Lora = Lora()
+
+    def __post_init__(self) -> None:
+        """Raise UsageError for sites, which simulated miners cannot be."""
+        super().__post_init__()
+        if self.data.sites:
+            raise UsageError("--data.sites: a simulation has no sites; try them with `fedgpt2 train` on one machine")

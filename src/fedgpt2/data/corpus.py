@@ -171,6 +171,7 @@ _DELAY = 0.5  # seconds; tokenising for later rounds would slow down the transfe
 _MOST_HELD_OUT = 512  # most pages of the score pool to prefetch
 _COUNTED_PAGES = 64  # most pages whose tokens are counted to estimate those of all
 _COUNTED_TOKENS = 1 << 31  # most tokens of a data set that is tokenised whole to count the sequences of an epoch
+_SAMPLED_PAGES = 8
 _NO_COUNTS: Mapping[int, int] = {}
 
 
@@ -332,6 +333,11 @@ class Corpus:
         if self.manifest.packed:
             return tokens.reshape(-1, self.manifest.seq_len + 1)
         return page_windows(tokens, self.manifest.seq_len, tail=self.manifest.keeps_tail)
+
+    def first_pages(self) -> Batch:
+        """Read some pages of packed conversations. They stand for all, since these are packed in a random order."""
+        pages = range(min(_SAMPLED_PAGES, self.manifest.pools[Pool.ASSIGN]))
+        return Batch.join([Batch.from_marked(self.page_rows(Pool.ASSIGN, page)) for page in pages])
 
     def score_picks(self, key: bytes, round: int, digests: Iterable[Digest], n: int) -> tuple[Pick, ...]:
         """Draw up to `n` held-out windows on which the miners' contributions to a round are measured.

@@ -16,7 +16,7 @@ from fedgpt2.data.reading import NO_SPLIT, REVISED
 from fedgpt2.data.splits import Split
 from fedgpt2.data.spool import ENTRY, SPANS, START, Entries, Spool
 from fedgpt2.data.text import LEAST_DOCUMENTS, PAGE_DOCUMENTS
-from fedgpt2.errors import UnreadableTextError
+from fedgpt2.errors import TooSmallError
 
 __all__ = ["Division", "Mask", "in_conversations", "in_groups", "in_one_stream", "in_streams", "trains_on_held_out"]
 
@@ -99,7 +99,7 @@ def in_one_stream(spool: Spool) -> Division:
 def in_conversations(spool: Spool, name: str) -> Division:
     """Divide a text without cutting a conversation. The report pool gets all held-out ones, which packing deals out.
 
-    The index of the spool is then void. Raises UnreadableTextError if the source `name` has too few conversations.
+    The index of the spool is then void. Raises TooSmallError if the source `name` has too few conversations.
     """
     hashed = by_hash(spool)
     chosen = by_kind(spool, hashed) if spool.revised else hashed
@@ -114,7 +114,7 @@ def in_conversations(spool: Spool, name: str) -> Division:
     size, starts, account = _keep_training(spool, chosen.whole, ends, cut=False, relatives=chosen.relatives)
     if not size:
         documents = account.lines()["documents"]
-        raise UnreadableTextError(f"{name}: too small: no conversation is left of {documents}; use more, which differ")
+        raise TooSmallError(f"{name}: too small: no conversation is left of {documents}; use more, which differ")
     spool.text.truncate(spool.text.seek(size))
     spool.text.writelines([*held, *ends.texts])
     spool.text.flush()
@@ -146,14 +146,14 @@ def _whole_pages(spool: Spool, start: int, stop: int) -> list[Span]:
 def in_streams(spool: Spool, name: str) -> Division:
     """Divide any text into streams. The spool then has the three pools one after another, and its index is void.
 
-    Raises UnreadableTextError if the text of the source `name` is too small.
+    Raises TooSmallError if the text of the source `name` is too small.
     """
     spool.new_rules |= spool.size < _LEAST_FORMERLY and not spool.former
     released = _LEAST_RELEASED if spool.new_rules else _LEAST_FORMERLY
     least = _LEAST_BYTES if spool.whole else released
     spool.released = spool.size >= released
     if spool.size < least:
-        raise UnreadableTextError(f"{name}: too small: {spool.size:,} bytes of text, at least {least:,} are needed")
+        raise TooSmallError(f"{name}: too small: {spool.size:,} bytes of text, at least {least:,} are needed")
     chosen, wanted = _choose_held_out(spool)
     chosen, ends = _with_ends(spool, chosen, wanted) if spool.new_rules else (chosen, _NO_ENDS)
     held = b"".join([*(_held_part(spool, entry, wanted) for entry in chosen), *ends.texts])
@@ -165,7 +165,7 @@ def in_streams(spool: Spool, name: str) -> Division:
     size, starts, account = _keep_training(spool, chosen, ends, cut=bool(rest))
     spool.released &= size + len(rest) >= (released // 2 if spool.new_rules else released - HELD_OUT_BYTES[0] * 3 // 2)
     if not spool.released and (not spool.whole or size + len(rest) < least // 2):
-        raise UnreadableTextError(
+        raise TooSmallError(
             f"{name}: too small: {size + len(rest):,} bytes are left to train on, beside the held-out text and its "
             "copies; use more text"
         )

@@ -3,7 +3,7 @@
 from fedgpt2.data.page_source import DOCUMENTS, PageSource, Pool, has_row_groups
 from fedgpt2.data.reading import reading_of
 from fedgpt2.data.tokens import TokenCache, window_count
-from fedgpt2.errors import CorpusError
+from fedgpt2.errors import TooSmallError
 from fedgpt2.types import AddedToken
 
 __all__ = ["check_length", "fitted_length", "occurring", "suits_slots"]
@@ -53,7 +53,7 @@ def check_length(pages: TokenCache, seq_len: int, *, shuffled: bool = False) -> 
         return
     room = _shuffled_room(pages) if shuffled or not reading_of(pages.source).released else _room(pages, seq_len)
     if room < seq_len:
-        raise CorpusError(
+        raise TooSmallError(
             f"data set too small for sequences of {seq_len} tokens; use more data, or --data.seq_len {room}"
         )
 

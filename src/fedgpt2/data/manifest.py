@@ -39,6 +39,7 @@ __all__ = [
     "EPOCHS",
     "MANIFEST_BYTES",
     "SCHEMES",
+    "SITES",
     "Manifest",
     "check_manifest",
     "difference",
@@ -50,6 +51,7 @@ VERSION = 1  # version of the manifest's fields
 SCHEMES = (1, 2, 3, 4)  # versions of the rules in docs/data-scheme.md: documents, pages, tokens, assignment, windows
 ANY_READER = 3  # the scheme that adds other tokenisers than GPT-2's, and further rules for reading files
 EPOCHS = 4  # the scheme of new runs: shuffled epochs over the pages of an earlier scheme, or over packed conversations
+SITES = 5  # the scheme of runs with sites, whose manifest says how to read data, and lists none; only sites announce it
 
 _SHA256 = re.compile(r"[0-9a-f]{64}")
 MANIFEST_BYTES = 8 << 20  # maximum size of a manifest; a list of RefinedWeb's 5,534 files would take 0.7 MB
@@ -58,7 +60,7 @@ BUFFER_PAGES = (16, 1 << 13)  # the same in pages; a buffer may have twice as ma
 _EPOCH_FIELDS: Mapping[str, Any] = {"buffers": 0, "released_scheme": 0, "begin": None, "loss": "all"}  # before scheme 4
 BOUNDS = {
     "version": (VERSION, VERSION),
-    "scheme": (min(SCHEMES), max(SCHEMES)),
+    "scheme": (min(SCHEMES), SITES),
     "seq_len": (1, 1 << 20),
     "seed": (0, (1 << 53) - 1),  # every JSON reader represents these integers exactly
     "max_slots": (1, 1 << 20),
@@ -150,7 +152,7 @@ class Manifest:
     @property
     def shuffled(self) -> bool:
         """Whether sequences are given out in shuffled epochs; otherwise each slot walks its own pages."""
-        return self.scheme == EPOCHS
+        return self.scheme >= EPOCHS
 
     def released(self) -> "Manifest | None":
         """Return the manifest of the same pages for peers that lack scheme 4; None if they cannot take part."""
@@ -183,6 +185,8 @@ class Manifest:
     def text_digest(self) -> Digest:
         """The digest with 1 for max_slots, max_pages and span, which may change during a run."""
         text = replace(self, max_slots=1, max_pages=1, span=1)
+        if self.scheme == SITES:  # whether a site has conversations may change too
+            text = replace(text, template=None)
         return (text.released() or text).digest()  # a released follower that takes over goes on with the same run
 
     @cached_property

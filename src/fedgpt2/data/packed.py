@@ -31,7 +31,7 @@ from fedgpt2.data.prepared import Header, PreparedSource, append_header, append_
 from fedgpt2.data.reading import NO_SPLIT
 from fedgpt2.data.spool import Progress
 from fedgpt2.data.tokens import identity
-from fedgpt2.errors import CorpusError
+from fedgpt2.errors import CorpusError, TooSmallError
 from fedgpt2.model.tokenizer.base import Tokenizer
 
 __all__ = ["pack"]
@@ -249,7 +249,7 @@ class _Packer:
             advice = f"they need up to --data.seq_len {self._longest - 1}, not {seq_len}, and a model with that context"
         elif self._left_out[NO_ANSWER] and self.loss != "all":
             advice = "--data.loss all learns the other turns too"
-        raise CorpusError(f"{lacking} left beside {causes}; {advice}")
+        raise TooSmallError(f"{lacking} left beside {causes}; {advice}")
 
     def _leave_out(self, pool: Pool, reason: str) -> None:
         if pool is Pool.ASSIGN or self._holds_out:

@@ -9,9 +9,9 @@ from fedgpt2.data.page_source import CONVERSATIONS, DOCUMENTS, Pool
 from fedgpt2.data.reading import NO_SPLIT
 from fedgpt2.data.tokens import Tokens
 
-__all__ = ["validation_batch", "validation_size"]
+__all__ = ["WHOLE_SET", "validation_batch", "validation_size"]
 
-_SMALL = 64  # sequences of a validation set that is used whole
+WHOLE_SET = 64  # sequences of a validation set that is used whole
 _PASSAGE = 32  # tokens; two texts seldom share so many by chance
 
 
@@ -20,7 +20,7 @@ def validation_size(corpus: Corpus, wanted: int) -> int:
     if not _is_prepared(corpus):
         return wanted
     available = len(_candidates(corpus))
-    return available if available <= _SMALL else min(wanted, available)
+    return available if available <= WHOLE_SET else min(wanted, available)
 
 
 def validation_batch(corpus: Corpus, count: int) -> Batch:

@@ -28,7 +28,7 @@ from aiohttp import web
 from msgspec import UNSET
 
 from fedgpt2.config import MinerLimits
-from fedgpt2.data.manifest import SCHEMES
+from fedgpt2.data.manifest import SCHEMES, SITES
 from fedgpt2.errors import PeerError, ProtocolError, Reason, Refused, SetupError, printable
 from fedgpt2.miner.bases import Bases
 from fedgpt2.miner.news import NewsReader
@@ -123,6 +123,8 @@ class InfoWriter:
             ext["masks"] = True
         if self._miner.shares_memory:
             ext["shared_memory"] = True
+        if self._miner.site:
+            ext |= {"site": True, "schemes": (SITES,), "ahead": False, "duplex": False}
         reads_ext = challenge.startswith(READS_EXT) or not self._other_form_due(connection)
         return Info(
             hotkey=self._miner.hotkey,
@@ -318,6 +320,8 @@ class Axon:
     def _caller(self, request: web.Request, body_digest: str = _EMPTY) -> Hotkey:
         """Authenticate a request; return its caller. `body_digest`: SHA-256 of the signed body (by default empty)."""
         caller = self._authenticator.verify(request.headers, body_digest, request.method, request.raw_path)
+        if self._miner.site:
+            self._miner.site.consent.check_caller(caller, is_readable=is_readable(request))
         authenticated(request)
         self._infos.accepted(connection_of(request))
         return caller

@@ -25,6 +25,8 @@ from fedgpt2.miner.corpus import MinerCorpus
 from fedgpt2.miner.inputs import OrderInputs
 from fedgpt2.miner.orders import Plan
 from fedgpt2.miner.pages import OrderPages, PageCache
+from fedgpt2.miner.site.core import Site, SiteCore
+from fedgpt2.miner.site.corpus import SiteCorpus
 from fedgpt2.miner.speculation import ReadWindows, Speculation, Speculations
 from fedgpt2.miner.threads import in_thread, read_error
 from fedgpt2.miner.work import AnswerEncoder, ComputeResult, Trainer
@@ -58,7 +60,7 @@ class MinerContext:
     """The parts of a miner that all its jobs use."""
 
     signer: Signer
-    corpus: MinerCorpus
+    corpus: MinerCorpus | SiteCorpus
     trainer: Trainer
     encoder: AnswerEncoder
     downloader: Downloader
@@ -67,6 +69,12 @@ class MinerContext:
     answers: SharedAnswers | None = None  # where `encoder` shares its results; None: it shares none
     speculations: Speculations = field(default_factory=Speculations)
     sends_details: bool = False  # `--axon.details`
+    site: Site | None = None  # with `--data.own`
+
+    def core_for(self, workspace: Workspace) -> TrainingCore:
+        """Return what computes the answers to the orders of the run that has this `workspace`."""
+        parts = self.trainer, workspace.own, workspace.gradient
+        return SiteCore(*parts, self.site) if self.site else TrainingCore(*parts)
 
 
 @dataclass(frozen=True)
@@ -108,7 +116,7 @@ class Job:
         self._ordered = time.monotonic()
         self._context = context
         self._workspace = workspace
-        self._core = TrainingCore(context.trainer, workspace.own, workspace.gradient)
+        self._core = context.core_for(workspace)
         self._before_compute = before_compute
         self._computing = False
         self._speculation = speculation

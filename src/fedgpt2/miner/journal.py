@@ -65,6 +65,8 @@ class OrderJournal:
 
     def check_age(self, order: Order, work_id: WorkId) -> None:
         """Raise Refused(stale_term | stale_order) unless the order is the last accepted one of its run, or newer."""
+        if order.is_question:  # it shares its round with an order for a gradient, and may come at any time
+            return
         with self._exclusive():
             terms = self._terms(order.run_id)
             newest = self._database.execute(
@@ -79,6 +81,8 @@ class OrderJournal:
 
     def record(self, order: Order, work_id: WorkId) -> None:
         """Store this order as the newest of its run; it is on disk when this returns. Raises Refused(stale_term)."""
+        if order.is_question:
+            return
         with self._exclusive():
             self._enter_term(order)
             self._database.execute(

@@ -35,7 +35,7 @@ from fedgpt2.protocol.messages import MANIFEST_CODEC, Accepted, BlobRef, Envelop
 from fedgpt2.protocol.news import FinalModel, News
 from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.reporting.observe.miner_screen import MinerScreen
-from fedgpt2.system.storage.files import write_durably
+from fedgpt2.system.storage.files import in_turn, write_durably
 from fedgpt2.terminal import shell_command
 from fedgpt2.types import Hotkey, ModelShape
 from fedgpt2.units import volume
@@ -48,8 +48,19 @@ _NOT_SENT = "the host has sent no model; it sends one if it runs with --validato
 class NewsReader:
     """Handles the news of authenticated validators. Call its methods only on the event loop's thread."""
 
-    def __init__(self, miner: Miner, folder: Path | None, screen: MinerScreen, ended: Callable[[Hotkey], None]) -> None:
-        """`folder`: for final models, None: take none. `ended` gets the validator whose run is over for this miner."""
+    def __init__(
+        self,
+        miner: Miner,
+        folder: Path | None,
+        screen: MinerScreen,
+        ended: Callable[[Hotkey], None],
+        further_lines: Callable[[News, Path], list[str]] = lambda _news, _model: [],
+    ) -> None:
+        """`folder`: for final models, None: take none. `ended` gets the validator whose run is over for this miner.
+
+        `further_lines` returns what else to say when a model has been written to a folder.
+        """
+        self._further_lines = further_lines
         self.closing: set[Hotkey] = set()  # validators whose last word was that their run is stopped or over
         self._miner = miner
         self._folder = folder
@@ -155,7 +166,7 @@ class NewsReader:
             raise Refused(Reason.WRONG_STATE, "the miner could not write its files") from error
         self._saved = download.news.run_id, download.model
         self._download = None
-        for line in lines:
+        for line in [*lines, *self._further_lines(download.news, folder)]:
             self._say(line)
 
 
@@ -210,6 +221,10 @@ class _Download:
 
     def write(self, folder: Path) -> list[str]:
         """Write the model for transformers, or an adapter for peft; returns lines on how to use it. Blocking."""
+        with in_turn(folder.parent):  # miners that share a computer get the model at the same time
+            return self._write(folder)
+
+    def _write(self, folder: Path) -> list[str]:
         lora = self._settings.shape.lora
         usage = self._usage()
         if lora and not describe(lora.base).repository:  # peft gets that from the hub again

@@ -63,11 +63,13 @@ def check_order(
     if not isfinite(order.budget_seconds):
         raise Refused(Reason.BAD_MESSAGE, "budget_seconds is not finite")
     _ = order.term  # raises if it is malformed
-    _check_tokenizer(order)
+    _check_documents(order)
     check_shape(order.model, limits, only)
     schema = order.model.schema()
     _check_state(order, schema, limits)
     _check_memory(order, schema, memory)
+    if order.is_question:  # it assigns no sequences, and its answer has no codec
+        return Plan(order, work_id, schema)
     for part in order.parts:
         _check_assignment(part)
         log_request(part)
@@ -108,7 +110,10 @@ def answer_codec(order: Order, schema: Schema) -> Codec:
     raise Refused(Reason.TOO_LARGE, f"no answer fits into caps.answer_bytes {order.caps.answer_bytes}")
 
 
-def _check_tokenizer(order: Order) -> None:
+def _check_documents(order: Order) -> None:
+    length = order.assignment.manifest_length
+    if not 2 <= length <= MANIFEST_BYTES:
+        raise Refused(Reason.TOO_LARGE, f"manifest of {length} bytes, at most {MANIFEST_BYTES}")
     own = order.tokenizer
     if own is None and order.model.vocab_size < GPT2_TOKENIZER.size:
         raise Refused(Reason.BAD_MESSAGE, "vocab_size is too small")
@@ -163,8 +168,6 @@ def _check_state(order: Order, schema: Schema, limits: MinerLimits) -> None:
 
 def _check_assignment(order: Order) -> None:
     assignment = order.assignment
-    if not 2 <= assignment.manifest_length <= MANIFEST_BYTES:
-        raise Refused(Reason.TOO_LARGE, f"manifest of {assignment.manifest_length} bytes, at most {MANIFEST_BYTES}")
     if len(assignment.pages) != len(assignment.windows) or not order.n_windows:
         raise Refused(Reason.WRONG_ASSIGNMENT, "needs one row of windows per page, and at least one window")
     if any(len(set(row)) != len(row) for row in (assignment.pages, *assignment.windows)):

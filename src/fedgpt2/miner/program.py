@@ -7,11 +7,14 @@ from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 
 import torch
 
-from fedgpt2.config import MinerConfig, Wallet, path_of
+from fedgpt2.config import DataSource, MinerConfig, Wallet, path_of
 from fedgpt2.config.network import is_loopback
+from fedgpt2.config.sites import check_site
+from fedgpt2.data.own import read_own
 from fedgpt2.data.sources import check_source, corpus_for
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
@@ -29,6 +32,10 @@ from fedgpt2.miner.pages import PageCache
 from fedgpt2.miner.registration import Registration, public_address
 from fedgpt2.miner.service import Miner
 from fedgpt2.miner.shared_server import serve_shared
+from fedgpt2.miner.site.consent import Consent, site_wallet
+from fedgpt2.miner.site.core import Site
+from fedgpt2.miner.site.corpus import SiteCorpus
+from fedgpt2.miner.site.notices import first_lines, last_lines
 from fedgpt2.miner.work import AnswerEncoder, HonestEncoder, Trainer
 from fedgpt2.model import hardware
 from fedgpt2.model.pretrained.bases.fetching import check_consent
@@ -52,6 +59,7 @@ from fedgpt2.network.link.tls import server_context
 from fedgpt2.protocol.identity.pins import require_validators
 from fedgpt2.protocol.identity.signing import Authenticator, Signer, parse_hotkey
 from fedgpt2.protocol.identity.wallet import open_hotkey
+from fedgpt2.protocol.news import News
 from fedgpt2.reporting.observe.miner_screen import MinerScreen
 from fedgpt2.reporting.observe.text import announced, report_progress
 from fedgpt2.settings import Auto
@@ -105,6 +113,9 @@ async def run_miner(
     await off_loop(check_kept, config.keep)
     if any(each.via for each in _called(config)) and config.use_relay:
         require_iroh("add --use_relay false, which works in the host's own network")
+    if own := config.own_data:
+        check_site(config)
+        config = replace(config, wallet=site_wallet(config.wallet, own.source)) if _is_guest(config) else config
     wallet = config.wallet
     number = 1
     while True:
@@ -136,6 +147,7 @@ async def _mine(
     subnet = subnet or await off_loop(open_subnet, config.chain)
     _ = config.model.shape  # raises UsageError for an unknown preset
     offers_log = writes_log(config.gradient, own_strategy=strategy is not None) and encoder is None
+    offers_log = offers_log and config.own_data is None
     if config.gradient.precision == "bf16" and hardware.native_precision(device) != "bf16":
         say(f"{config.device} is slower in bf16: --gradient.precision fp32 or auto is faster")
     try:
@@ -156,14 +168,28 @@ async def _mine(
     # on a subnet, strangers may be validators; they could make the miner request addresses of its own network
     downloader = Downloader(config.limits, say, allowed=subnet is None or bool(config.axon.validators))
     pages = PageCache(config.data, config.limits.page_bytes, say)
-    answers = SharedAnswers(say) if SUPPORTED and encoder is None and not config.validator else None
+    shares_memory = SUPPORTED and encoder is None and not (config.validator or config.own_data)
+    answers = SharedAnswers(say) if shares_memory else None
     encoder = encoder or HonestEncoder(local, answers)
     context = MinerContext(
         signer, corpus, trainer, encoder, downloader, pages, answers=answers, sends_details=config.axon.details
     )
     with exclusive(folder, "is in use by another miner with this hotkey; choose another --wallet.hotkey"):
+        if own := config.own_data:
+            site = await off_loop(_open_site, config, own, folder, screen or MinerScreen(say))
+            context = replace(context, corpus=site.corpus, pages=None, site=site)
+            config = replace(config, keep=config.keep or str(folder / "models"))  # every site gets the model
         journal = await off_loop(OrderJournal, folder)
         return await serve(config, context, journal, stop, say, subnet, ready, screen=screen)
+
+
+def _open_site(config: MinerConfig, own: DataSource, folder: Path, screen: MinerScreen) -> Site:
+    """Build the parts of a site in the miner's `folder`, and say what it agrees to. Blocking."""
+    consent = Consent(folder, "".join(each.secret for each in _called(config)))
+    site = Site(consent, SiteCorpus(own, consent, screen.notice), folder / "sent.log", screen.routine)
+    for line in first_lines(own, site.log):
+        screen.notice(line)
+    return site
 
 
 def _called(config: MinerConfig) -> list[ValidatorAddress]:
@@ -186,7 +212,9 @@ def needs_own_text(config: MinerConfig) -> bool:
 
 def _open_text(config: MinerConfig, say: Callable[[str], None], progress: Callable[[float], None]) -> MinerCorpus:
     """Open the miner's own text, if it needs one. Blocking. Raises CorpusError or UsageError."""
-    if not needs_own_text(config):
+    if own := config.own_data:
+        read_own(own, progress=progress)  # only to show its faults now; `SiteCorpus` reads it as the run asks
+    if own or not needs_own_text(config):
         return MinerCorpus(default_source(config.data, say))
     try:
         source = check_source(config.data, progress)
@@ -201,7 +229,7 @@ def _open_text(config: MinerConfig, say: Callable[[str], None], progress: Callab
         if not isinstance(config.data.source, Auto):
             say(
                 f"--data.source {config.data.source} is not used, because {why}: this machine trains on what the "
-                "validator sends; to have your own data learnt, give it to the host"
+                "validator sends; to have your own data learnt, ask the host for a run with --data.sites"
             )
 
     return MinerCorpus(partial(corpus_for, config.data), say_unused)  # the manifest decides how the text is read
@@ -315,7 +343,13 @@ def _news_reader(config: MinerConfig, miner: Miner, stop: Stop, screen: MinerScr
         if _is_guest(config):
             asyncio.get_running_loop().call_later(_LAST_RECEIPT_SECONDS, stop.set)
 
-    return NewsReader(miner, path_of("--keep", config.keep) if config.keep else None, screen, ended)
+    def further_lines(news: News, model: Path) -> list[str]:
+        own = config.own_data
+        return (
+            last_lines(own, news, model, has_answers=miner.site.corpus.has_conversations) if own and miner.site else []
+        )
+
+    return NewsReader(miner, path_of("--keep", config.keep) if config.keep else None, screen, ended, further_lines)
 
 
 async def _leave(server: Server, signer: Signer, called: Mapping[ValidatorAddress, Dialler | None]) -> None:

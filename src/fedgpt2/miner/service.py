@@ -23,6 +23,8 @@ from fedgpt2.network.link.shared.bodies import SharedBody
 from fedgpt2.protocol.identity.signing import open_envelope
 from fedgpt2.protocol.messages import NO_RUN, NO_WEIGHTS_YET, Accepted, Envelope, Order, Receipt, WorkStatus
 from fedgpt2.protocol.pay import SEND_A_LOG
+from fedgpt2.protocol.public_detail import PublicDetail
+from fedgpt2.protocol.sites import site_request
 from fedgpt2.protocol.step_log import STATE_PIECE_BYTES
 from fedgpt2.protocol.tensors import work_id
 from fedgpt2.reporting.observe.exclusions import Exclusions
@@ -66,6 +68,7 @@ class Miner:
         self.bases = bases
         self.downloader = context.downloader
         self.sends_details = context.sends_details
+        self.site = context.site
         self._context = context
         self._owed = OwedStates(context.trainer.states)
         self._journal = journal
@@ -80,8 +83,9 @@ class Miner:
         self._memory = physical_memory()
         # what it announces; `check_order` also compares the buffers of a GPU with the host's memory
         self.usable_memory = self._memory if device_memory is None else min(self._memory, device_memory)
+        of_jobs = (lambda _line: None) if self.site else self._routine  # a site has its own line for each answer
         self._scheduler = Scheduler(
-            context, journal, limits, metrics=metrics, testimonies=self.testimonies, say=say, routine=self._routine
+            context, journal, limits, metrics=metrics, testimonies=self.testimonies, say=say, routine=of_jobs
         )
         self.failed = self._scheduler.failed  # gets the error that ends the program
         self.turns = self._scheduler.turns
@@ -104,7 +108,7 @@ class Miner:
     @property
     def strategies(self) -> tuple[str, ...]:
         """What orders may ask for."""
-        has_state = self._context.trainer.local is not None
+        has_state = self._context.trainer.local is not None and self.site is None
         usable = (algorithm for algorithm in all_algorithms() if has_state or not algorithm.takes_steps)
         return tuple(dict.fromkeys(algorithm.strategy for algorithm in usable))
 
@@ -309,6 +313,11 @@ class Miner:
             await off_loop(self._context.trainer.local.close)
 
     def _checked(self, order: Order, name: WorkId) -> Plan:
+        if self.site:
+            self.site.consent.check_order(order)
+        elif site_request(order):
+            detail = "this run has sites, which train on data of their own; name yours with --data.own"
+            raise Refused(Reason.WRONG_MANIFEST, detail, public=PublicDetail.NO_OWN_DATA)
         plan = check_order(order, name, me=self.hotkey, limits=self._limits, memory=self._memory, only=self._only)
         if order.model.lora and not (self.bases and self.bases.is_ready(order)):
             raise Refused(Reason.NO_BASE, "the base model must be offered first")

@@ -26,6 +26,7 @@ __all__ = [
     "dtype_of",
     "mean_loss",
     "part_losses",
+    "part_sizes",
     "to_tokens",
     "window_loss",
     "without_overflow",
@@ -33,6 +34,7 @@ __all__ = [
 
 L = TypeVar("L", float, list[float])
 
+_MAX_PARTS = 16  # each costs a product with the output head
 _DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16, "fp32": torch.float32}
 
 
@@ -116,6 +118,16 @@ def mean_loss(
             with model.turn():
                 loss += window_loss(model, batch, divisor=total, precision=precision, check=check)
     return float(loss)
+
+
+def part_sizes(batch: Batch) -> list[int]:
+    """Divide the targets of a batch into successive parts, and return their sizes.
+
+    No conversation or sequence is divided, because the losses within one are not independent.
+    """
+    documents = np.cumsum(batch.positions == 0)[batch.loss_mask.ravel()]
+    sizes = np.unique(documents, return_counts=True)[1]
+    return [int(part.sum()) for part in np.array_split(sizes, min(len(sizes), _MAX_PARTS))]
 
 
 @torch.no_grad()

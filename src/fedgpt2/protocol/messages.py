@@ -259,6 +259,11 @@ class Order(Message, frozen=True, kw_only=True):
         return self.run_id == other.run_id and self.sender in term.validators and self.term.number > term.number
 
     @property
+    def is_question(self) -> bool:
+        """Whether it asks a site for a JSON document instead of a gradient; see `protocol.sites`."""
+        return self.answer_codecs == (MANIFEST_CODEC,)
+
+    @property
     def n_windows(self) -> int:
         """Number of windows assigned."""
         return sum(len(row) for row in self.assignment.windows) + count_sequences(self.assignment.sequences or ())
@@ -400,6 +405,11 @@ class Info(Message, frozen=True, kw_only=True):
     def knows_split(self) -> bool:
         """Whether the miner divides its own copy of a data set as `Manifest.split` says: `split` of `ext`."""
         return _entry(self.ext, "split") is True
+
+    @property
+    def is_site(self) -> bool:
+        """Whether the miner trains only on data of its own: `site` of `ext`."""
+        return _entry(self.ext, "site") is True
 
     @property
     def encrypts(self) -> bool:

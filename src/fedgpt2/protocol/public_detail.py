@@ -34,6 +34,13 @@ class PublicDetail(StrEnum):
     UNUSABLE_DATA = f"it cannot use its data set, and its screen says why; mend its --data.source, or {_SHARE}"
     CHAT_TEMPLATE = f"only the validator applies the model's chat template; {_SHARE}"
     BEYOND_VOCABULARY = "a token lies beyond the model's vocabulary"
+    # sites
+    ONLY_OWN_DATA = "it has --data.own, so it works only for a run with --data.sites, and sends only gradients"
+    NO_OWN_DATA = "this run has sites, and the miner has no data of its own; start it with --data.own"
+    OTHER_RUN = "the site has agreed to another run, and its screen says how to change that"
+    UNENCRYPTED = "a site takes no unencrypted connections; start the validator without --limits.encrypt never"
+    OWN_DATA_UNUSABLE = "the site cannot use its data, and its screen says why"
+    OWN_DATA_CHANGED = "the site's data has changed"
     # the model and the computation
     OTHER_MODEL = "the miner does not accept this model; see its screen, --model.preset and --limits.model_parameters"
     CANNOT_BUILD = "the miner cannot build this model; update fedgpt2 and transformers there, or see its screen"

@@ -38,6 +38,7 @@ __all__ = [
     "PlanRecord",
     "Products",
     "RoundRecord",
+    "SiteRecord",
     "Status",
     "StreamRecord",
     "Trace",
@@ -419,6 +420,17 @@ class Evidence(Record, frozen=True, kw_only=True, forbid_unknown_fields=False):
             msgspec.structs.force_setattr(self, "rule", plain(self.rule))
 
 
+class SiteRecord(Record, frozen=True, kw_only=True):
+    """A site's part in a round, also if it had no order. Losses are on its own held-out rows, in nats per token."""
+
+    hotkey: Hotkey
+    sequences: int  # of its data for training, as it has declared them
+    dealt: int  # sequences that it has trained on since its group began, this round included
+    targets: int = 0  # by which its gradient was weighed
+    initial_val_loss: float | None = None  # when it joined; None if it holds no rows out
+    val_loss: float | None = None  # after this round, if that was evaluated
+
+
 class RoundRecord(Record, frozen=True, kw_only=True):
     """One committed round; its JSON is the entry of the ledger, and most of a line of rounds.jsonl."""
 
@@ -449,6 +461,7 @@ class RoundRecord(Record, frozen=True, kw_only=True):
     # the connected miners, without those that are waiting; only the validator that led the round knows it
     roster: dict[Hotkey, MinerStatus] | UnsetType = UNSET
     gain: Gain | UnsetType = UNSET  # once the same miners have worked together for some rounds; only the leader's too
+    sites: tuple[SiteRecord, ...] | UnsetType = UNSET  # all of them, in a run with sites
     evidence: Evidence
 
     def __post_init__(self) -> None:

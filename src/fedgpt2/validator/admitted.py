@@ -52,6 +52,7 @@ class AdmittedGradient:
     norm: float
     log: Sketches | None = None  # if the order asked for one
     steps: StepLog | None = None  # if it also asked for the states of the local steps
+    targets: int = 0  # the tokens that count in its loss, as a site has stated them; 0: the validator counts them
 
     @property
     def hotkey(self) -> Hotkey:

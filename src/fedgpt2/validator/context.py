@@ -35,7 +35,7 @@ class RunContext:
     corpus: Corpus
     orders: OrderBook
     collector: Collector
-    report: Batch  # held-out windows on which val_loss is measured
+    report: Batch  # held-out windows on which val_loss is measured; none if sites measure it
     stop: Stop = field(default_factory=Stop)
     membership: Membership = field(default_factory=Membership)
     workload: Workload = field(default_factory=Workload)

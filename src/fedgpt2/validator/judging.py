@@ -103,9 +103,9 @@ def table_before(ctx: RunContext, aggregated: Aggregated) -> Table:
 
 
 def is_evaluated(ctx: RunContext, at: Position) -> bool:
-    """Whether the validation loss is measured after the round `at`, which is the last one that was noted."""
+    """Whether the validator measures the validation loss after the round `at`, the last one that was noted."""
     streaming = len(ctx.workload.leads)
-    return evaluation_due(ctx.config, at, ctx.first_pass, max(1, streaming))
+    return len(ctx.report) > 0 and evaluation_due(ctx.config, at, ctx.first_pass, max(1, streaming))
 
 
 async def evaluate_round(ctx: RunContext, now: RoundState, at: Position) -> tuple[float | None, str | None]:
@@ -144,7 +144,7 @@ async def evaluate_latest(ctx: RunContext, observer: Observer) -> None:
     training = ctx.training
     best = training.best
     ledger = ctx.directory.ledger
-    last = await off_loop(lambda: next(ledger.newest(), None))
+    last = await off_loop(lambda: next(ledger.newest(), None)) if len(ctx.report) else None
     if last is None or last.val_loss is not None or last.round in await off_loop(read_stop_losses, ledger):
         return
     if best and best.evaluated_tokens == ctx.workload.tokens:  # the rounds since were void

@@ -3,7 +3,7 @@
 import asyncio
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 
 import msgspec
@@ -44,11 +44,24 @@ Readers = Callable[[], Mapping[Hotkey, AxonClient]]
 class Newsroom(Observer):
     """Sends news every few seconds, also while the run stalls. A miner that misses one gets the next."""
 
-    def __init__(self, ctx: RunContext, done: int, readers: Readers, bystanders: Readers = dict) -> None:
+    def __init__(
+        self,
+        ctx: RunContext,
+        done: int,
+        readers: Readers,
+        bystanders: Readers = dict,
+        *,
+        guests: Collection[Hotkey] | None = None,
+        personal: Callable[[News], News] = lambda news: news,
+    ) -> None:
         """`done`: the last round so far; `readers` returns the connected miners that want news.
 
         `bystanders` returns those that cannot work for the run. They get only the last news.
+        `guests`: those who expect the model; None: all that have joined by a link.
+        `personal` may add to the news for one miner, in a thread.
         """
+        self._expected = guests
+        self._personal = personal
         self._bystanders = bystanders
         self._ctx = ctx
         self._readers = readers
@@ -129,7 +142,9 @@ class Newsroom(Observer):
         await asyncio.gather(*map(_tell, readers.values(), news))
 
     async def _guests(self, say: Callable[[str], None]) -> set[Hotkey]:
-        """Return the miners that have ever joined by a link that is still valid."""
+        """Return the miners that have ever joined by a link that is still valid, unless others are expected."""
+        if self._expected is not None:
+            return set(self._expected)
         try:
             invitations = await off_loop(read_invitations, self._ctx.directory.path)
         except RunDirectoryError as error:  # the miners that are connected must still hear of the end
@@ -193,7 +208,7 @@ class Newsroom(Observer):
         reasons = {miner: why for miner in miners if (why := self._ctx.membership.why_left_out(miner))}
         reasons |= self._ctx.waiting
         news = personal_news(miners, self._common(state, model), self._ctx.ranking.table, [*self._recent], reasons)
-        return await off_loop(lambda: [self._ctx.orders.signer.seal("news", each) for each in news])
+        return await off_loop(lambda: [self._ctx.orders.signer.seal("news", self._personal(each)) for each in news])
 
     def _common(self, state: RunState, model: FinalModel | None) -> News:
         """Return what all miners are told, without a receiver."""

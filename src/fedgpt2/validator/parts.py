@@ -87,7 +87,7 @@ def build_context(
 
 def run_start(ctx: RunContext, axons: Sequence[str], done: int) -> RunStart:
     """Return the data for observers at the start; `done`: last finished round. Blocking: it may fit simple models."""
-    unigram, bigram = _simple_losses(ctx) if _small(ctx.corpus.manifest) else (None, None)
+    unigram, bigram = _simple_losses(ctx) if len(ctx.report) and _small(ctx.corpus.manifest) else (None, None)
     return RunStart(
         run_dir=str(ctx.directory.path),
         model=ctx.config.model.title,

@@ -65,6 +65,7 @@ from fedgpt2.validator.step.training import Training
 from fedgpt2.validator.training_loop import run_rounds
 
 __all__ = [
+    "Attendance",
     "Leadership",
     "addresses_of",
     "build_context",
@@ -74,8 +75,10 @@ __all__ = [
     "most_miners",
     "open_listener",
     "open_text",
+    "report_start",
     "run_end",
     "run_start",
+    "say_addresses",
 ]
 
 
@@ -194,7 +197,7 @@ async def _train(
         signer = Signer(await off_loop(open_hotkey, config.wallet, create=loopback, notice=observer.notice))
         config = replace(config, validator=typed.validator)  # `open_listener` must see whether the user chose the port
         config = await off_loop(with_port_of_links, config)
-        _say_addresses(config, addresses, signer, observer)
+        say_addresses(config, addresses, signer, observer)
 
         # miners that connect themselves can be asked only through this port, and keep their connections for the run
         if corpus.manifest.packed and not leadership.miners_port and any(each.connects_itself for each in addresses):
@@ -256,7 +259,7 @@ async def _train_on(
             ctx.listener = await connections.enter_async_context(leadership.listener(ctx, subnet))
             ctx.mirror = _mirror(ctx, observer)
             ctx.speculator = Speculator(discovery.shared) if discovery.shared else None
-            await _report_start(ctx, addresses, done, observer, leadership.machine)
+            await report_start(ctx, addresses, done, observer, leadership.machine)
             if subnet:
                 payment = Payment(subnet, signer, addresses, discovery, ctx.ranking, observer.notice, by_epochs)
                 collector.spawn(repeat(subnet, payment.poll, observer.notice))
@@ -269,7 +272,7 @@ async def _train_on(
             else:
                 with suppress(Stopped):
                     await until_stopped(stop, await_own_miners(ctx.config, collector))
-            told = Both(_Attendance(ctx, observer), Both(observer, newsroom))
+            told = Both(Attendance(ctx, observer), Both(observer, newsroom))
             disconnect = connections.aclose
             recipients = LeaderRecipients(ctx, observer, newsroom, switch, leadership.export, disconnect, by_epochs)
             return await run_rounds(ctx, done, told, switch=switch, recipients=recipients) is None
@@ -292,7 +295,7 @@ async def _load(
     return await load_run(config, run.corpus, directory, build=build, stop=stop, observer=observer)
 
 
-class _Attendance(Observer):
+class Attendance(Observer):
     """Tells an observer with each round which miners are connected; a record need not name those without an order."""
 
     def __init__(self, ctx: RunContext, observer: Observer) -> None:
@@ -300,6 +303,7 @@ class _Attendance(Observer):
         self._observer = observer
 
     def round_done(self, record: RoundRecord) -> None:
+        """Pass on who is connected."""
         del record
         self._observer.miners_connected({miner.hotkey for miner in self._collector.miners})
 
@@ -313,7 +317,7 @@ def _mirror(ctx: RunContext, observer: Observer) -> Mirror | None:
     return Mirror(store, config.mirror.url, ctx.directory.run_id, limit, observer.notice, ctx.collector.spawn)
 
 
-async def _report_start(
+async def report_start(
     ctx: RunContext, addresses: Sequence[Address], done: int, observer: Observer, machine: OwnMachine | None
 ) -> None:
     """Tell the observer of the run, and from now on what its rounds wait for."""
@@ -330,7 +334,7 @@ async def _report_start(
     ctx.collector.spawn(report_progress(ctx.collector.phase, observer.waiting))
 
 
-def _say_addresses(config: ValidatorConfig, addresses: Sequence[Address], signer: Signer, observer: Observer) -> None:
+def say_addresses(config: ValidatorConfig, addresses: Sequence[Address], signer: Signer, observer: Observer) -> None:
     """Say what miners and followers must know of this validator."""
     if not all(address.loopback for address in addresses):
         observer.notice(f"miners accept this validator with --axon.validators {signer.hotkey}")

@@ -35,7 +35,7 @@ from fedgpt2.validator.step.best import has_stalled
 from fedgpt2.validator.step.checkpoint_state import Best
 from fedgpt2.validator.step.update import SkipReason
 
-__all__ = ["run_rounds"]
+__all__ = ["announce_start", "recall_names", "run_rounds"]
 
 _MISSING = (CorpusError, NoGradientError, NoMinersError)  # a round lacks data, miners or gradients, and may be retried
 _RETURN_SECONDS = 10.0  # after a restart, for the miners with unsent steps to connect; they try every 4 seconds
@@ -69,8 +69,8 @@ async def run_rounds(
     rounds = _Rounds(ctx, observer, watch, done + 1, attempt, first_pause, switch)
     cause = await off_loop(cause_at_start, ctx, done)
     rounds.is_over = cause is EndCause.LENGTH
-    _recall_names(await off_loop(ctx.directory.ledger.names), observer)
-    _announce(ctx, done, cause, observer)
+    recall_names(await off_loop(ctx.directory.ledger.names), observer)
+    announce_start(ctx, done, cause, observer)
     await reserve_for_rounds(ctx)
     pull_states(ctx)
     counting = asyncio.create_task(rounds.count_down())
@@ -267,7 +267,7 @@ async def _await_unsent(ctx: RunContext) -> None:
         await asyncio.sleep(_POLL_SECONDS)
 
 
-def _recall_names(names: Mapping[Hotkey, str], observer: Observer) -> None:
+def recall_names(names: Mapping[Hotkey, str], observer: Observer) -> None:
     """Report the stored names in their order, whichever miners were the first to connect after a restart."""
     for hotkey, name in names.items():
         observer.named(hotkey, "")
@@ -315,7 +315,7 @@ async def _judge(ctx: RunContext, pending: PendingRound, watch: Watch, observer:
     return record
 
 
-def _announce(ctx: RunContext, done: int, cause: EndCause | None, observer: Observer) -> None:
+def announce_start(ctx: RunContext, done: int, cause: EndCause | None, observer: Observer) -> None:
     """Report the `cause` for which the run trains no further, and what its changed settings do."""
     config, tokens = ctx.config, ctx.workload.tokens
     former = ctx.directory.former_values(config) if done else {}
@@ -338,4 +338,4 @@ def _announce(ctx: RunContext, done: int, cause: EndCause | None, observer: Obse
         at = Position(done + 1, tokens, tokens // done)
         for line in effect_notices(config, earlier, former, at, is_direct=ctx.directory.direct):
             observer.notice(line)
-    observer.waiting("training" if ctx.training.is_direct else "looking for miners")
+    observer.waiting("training" if ctx.training.is_direct or config.data.sites else "looking for miners")

@@ -272,7 +272,7 @@ class Receiver:
 
         It has room for the longest body that the order allows, but at most for the decoded gradient.
         """
-        if not self._buffer.nbytes:
+        if not (self._buffer.nbytes or self.issued.order.is_question):
             order = self.issued.order
             size = min(order.caps.answer_bytes, codec.decoded_bytes(order.model.schema()))
             self._buffer = await off_loop(self._lease, size)
@@ -303,6 +303,9 @@ class Receiver:
 
         After a wrong header the data is still received, because only the digest of the whole body proves who sent it.
         """
+        if self.issued.order.is_question:
+            self._layout = Layout("U8", {}, blob.length)
+            return memoryview(bytearray(blob.length))
         data_bytes, self._bad_header = blob.length - PREFIX - len(header), None
         try:
             which = codec.get(blob.codec, "gradient")
@@ -325,9 +328,11 @@ def check_contribution(order: Order, work_id: WorkId, contribution: Contribution
         raise _refused(Reason.UNSUPPORTED_CODEC, f"codec {blob.codec[:40]!r} was not offered")
     if blob.base is not None:
         raise _refused(Reason.UNSUPPORTED_CODEC, "a gradient has no base")
-    least, most = codec.get(blob.codec, "gradient").size_bounds(order.model.schema())
     if blob.length > order.caps.answer_bytes:
         raise _refused(Reason.TOO_LARGE, f"{blob.length} bytes, the cap is {order.caps.answer_bytes}")
+    if order.is_question:
+        return
+    least, most = codec.get(blob.codec, "gradient").size_bounds(order.model.schema())
     if not least + PREFIX < blob.length <= most + PREFIX + header_limit:
         raise _refused(Reason.WRONG_LENGTH, f"{blob.length} bytes, {blob.codec} takes {least} to {most} and a header")
 

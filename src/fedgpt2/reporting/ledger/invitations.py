@@ -67,6 +67,7 @@ class Invitations(Struct, kw_only=True):
     relay: Relay | None = None
     listened: list[str] = []  # the earlier values of `listening`, which links may still name
     unused_key: _Key | None = None  # the secret key of a relay that is switched off, which links may still name
+    has_sites: bool = False  # whether each machine brings data of its own, and gets none
 
     @property
     def relay_key(self) -> str | None:

@@ -13,7 +13,7 @@ import sys
 import tempfile
 import threading
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
@@ -30,6 +30,7 @@ __all__ = [
     "existing",
     "file_system",
     "fsync_folder",
+    "in_turn",
     "memory_backed",
     "replace_durably",
     "write_durably",
@@ -75,6 +76,20 @@ def exclusive(folder: Path, refusal: str) -> Iterator[bool]:
             yield True
             return
         yield False
+
+
+@contextmanager
+def in_turn(folder: Path) -> Iterator[None]:
+    """Create `folder`, and wait until no other process is in such a block for it. Raises RunDirectoryError."""
+    with disk_errors(folder):
+        folder.mkdir(parents=True, exist_ok=True)
+        descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        with suppress(OSError):  # some network file systems lock no folders
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(descriptor)
 
 
 def _flush(descriptor: int) -> None:

@@ -24,6 +24,7 @@ __all__ = ["describe_run", "manifest_of", "settings_for"]
 _OWN = (
     *("model.", "ranking.", "checkpoint."),
     *("data.source", "data.revision", "data.column", "data.format", "data.encoding", "data.held_out"),
+    "data.sites",
 )
 _IMPORTED = ("optimizer.name", "aggregation.rule")  # these may name a module
 # Released followers refuse further fields of a statement, but ignore settings that they do not know.

@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from fedgpt2.config import Codec, ValidatorConfig
 from fedgpt2.config.conditions import may_stream
 from fedgpt2.config.training import PLANNED_ANSWERS, PLANNED_UPDATES
-from fedgpt2.data.manifest import ANY_READER, EPOCHS, Manifest
+from fedgpt2.data.manifest import ANY_READER, EPOCHS, SITES, Manifest
 from fedgpt2.data.page_source import Pool
 from fedgpt2.errors import printable
 from fedgpt2.model.families.spec import INSTALL
@@ -28,6 +28,7 @@ from fedgpt2.protocol.messages import (
     STRATEGY,
     Info,
 )
+from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.protocol.streaming import STREAMING
 from fedgpt2.reporting.observe.text import volume
 from fedgpt2.training import codec
@@ -55,13 +56,26 @@ __all__ = [
 
 def why_left_out(config: ValidatorConfig, info: Info, manifest: Manifest | None) -> str | None:
     """Return why a miner cannot take part in a run with this `manifest` (None: unknown); None if it can."""
-    if lack := _lacks_adapters(config.model.shape, info):  # first, since no other setting would help
+    if bool(config.data.sites) != info.is_site:
+        return _other_kind(info)
+    if lack := _lacks_adapters(config.model.shape, info):  # next, since no other setting would help
         return lack
+    if info.is_site:
+        return unsupported(config, info, SITES)
     if manifest is None:
         return unsupported(config, info)
     if released := manifest.released():
         return unsupported(config, info, released.scheme)
     return _lacks_for_epochs(info, manifest) or unsupported(config, info, EPOCHS)
+
+
+def _other_kind(info: Info) -> str:
+    """Return why a site cannot work for a run without sites, or any other miner for a run with them."""
+    if info.is_site:
+        return PublicDetail.ONLY_OWN_DATA.value
+    if info.package != SOFTWARE:
+        return f"{_lacks(info, 'sites, which this run has')}, and start it with --data.own"
+    return PublicDetail.NO_OWN_DATA.value
 
 
 def _lacks_for_epochs(info: Info, manifest: Manifest) -> str | None:
@@ -205,14 +219,15 @@ def lacking(run: Codec, info: Info) -> frozenset[str]:
 def differences(run: Codec, info: Info) -> str | None:
     """Describe a miner's software and substitutes; None if it has this program, a log and the `run`'s codecs."""
     used, run = substitutes(run, info), run.finest
-    if info.package == SOFTWARE and used == Substitutes() and info.writes_log:
+    lacks_log = not (info.writes_log or info.is_site)
+    if info.package == SOFTWARE and used == Substitutes() and not lacks_log:
         return None
     usual = f"updates in {run.update}" if run.sends_updates else run.state
     parts = (
         f"runs {printable(info.package)}",
         used.state and f"gets complete weights in {used.state} instead of {usual}",
         used.gradient and f"sends gradients in {used.gradient} instead of {run.gradient}",
-        None if info.writes_log else "sends no work log, so audits limit the size of its orders",
+        "sends no work log, so audits limit the size of its orders" if lacks_log else None,
     )
     return "; ".join(filter(None, parts))
 

@@ -6,6 +6,7 @@ is stored as that order's result, so one failing miner does not stop the round.
 """
 
 import asyncio
+import math
 import time
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -59,11 +60,13 @@ class Collector:
         wait_seconds: float = 0.0,
         deadlines: bool = True,
         tenure: Tenure = ALONE,
+        needs_all: bool = False,
     ) -> None:
         """`lease` returns a buffer for a contribution, given the buffer's name (`IssuedOrder.buffer`) and its size.
 
         `wait_seconds`: how long `present` waits for miners. `deadlines`: false for simulated miners, which compute
         one after the other; rounds then have no time limit. Receipts leave only while the `tenure` is valid.
+        `needs_all`: whether the run waits for a miner that is gone, as it does for a site.
         """
         self.downloads = Downloads(self._withdraw)
         self._signer = signer
@@ -73,6 +76,7 @@ class Collector:
         self._wait_seconds = wait_seconds
         self._deadlines = deadlines
         self._tenure = tenure
+        self._goes_on = "" if needs_all else "; going on without it"
         self._axons: dict[str, Link | _Absence | None] = {}  # None: it has not been tried yet
         self._preparing: set[str] = set()  # axons for which a block of `preparing` is open, whatever their state
         self._changed = asyncio.Event()
@@ -122,7 +126,7 @@ class Collector:
         """
         before = self._absent.get(axon)
         if not quiet and not (before and before.why == why):
-            self.notice(f"{axon}: {why}; going on without it")
+            self.notice(f"{axon}: {why}{self._goes_on}")
         self._axons[axon] = _Absence(why, is_running=running, has_left=bool(before and before.has_left))
         self._changed.set()
 
@@ -155,7 +159,7 @@ class Collector:
     def forget(self, axon: str) -> None:
         """Stop using `axon`; writes a notice if its miner was connected. An order that it works on goes on."""
         if axon in self._links:
-            self.notice(f"{axon}: no longer listed; going on without it")
+            self.notice(f"{axon}: no longer listed{self._goes_on}")
         self._axons.pop(axon, None)
         self._changed.set()
 
@@ -250,7 +254,7 @@ class Collector:
         wait = QuorumWait(awaited, limit)
         results: dict[Hotkey, OrderResult] = {}
         try:
-            await wait.end(timed=self._deadlines)
+            await wait.end(timed=self._deadlines and math.isfinite(limit.deadline))
             for issued, each in zip(orders, awaited, strict=True):
                 if wait.outlasts(each):
                     results[issued.miner.hotkey] = _still_downloading(issued, each.traffic)

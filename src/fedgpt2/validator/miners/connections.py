@@ -1,21 +1,24 @@
 """Put together what connects a leader with its miners: the named ones, and those that have a link."""
 
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.conditions import may_share_memory
+from fedgpt2.data.manifest import EPOCHS
 from fedgpt2.event_loop import off_loop
 from fedgpt2.network.link.client import Address, open_session, parse
 from fedgpt2.network.link.reverse import ReverseListener
 from fedgpt2.network.link.shared.client import SharedMemory
 from fedgpt2.protocol.identity.pins import KeyBook
 from fedgpt2.protocol.identity.signing import Signer
+from fedgpt2.protocol.messages import Info
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.types import Hotkey
+from fedgpt2.validator.miners.agreement import why_left_out
 from fedgpt2.validator.miners.base_supply import BaseSupply, offer_of
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.discovery import Discovery, check_miner
@@ -39,10 +42,22 @@ async def connected_miners(
     lease: Lease,
     observer: Observer,
     tenure: Tenure,
+    check_seat: Callable[[Info, Collection[Hotkey]], str | None] | None = None,
 ) -> AsyncIterator[tuple[Collector, Discovery]]:
-    """Yield a `Collector`, which sends orders to miners, and a `Discovery`, which connects them."""
+    """Yield a `Collector`, which sends orders to miners, and a `Discovery`, which connects them.
+
+    `check_seat`: in a run with sites, says why one may not take part beside the connected ones, in place of the slots.
+    """
     ledger, addresses, wait = directory.ledger, addresses_of(config), config.axons.wait_seconds
-    collector = Collector(signer, directory.outbox, lease, observer.notice, wait_seconds=wait, tenure=tenure)
+    collector = Collector(
+        signer, directory.outbox, lease, observer.notice, wait_seconds=wait, tenure=tenure, needs_all=bool(check_seat)
+    )
+
+    def check(info: Info, connected: Collection[Hotkey]) -> str | None:
+        if check_seat:
+            return why_left_out(config, info, directory.manifest) or check_seat(info, connected)
+        return check_miner(config, ledger, info, connected, directory.manifest)
+
     if listener:  # links must name the port that it has really got
         config = replace(config, validator=replace(config.validator, port=listener.port))
     door = await open_door(config, signer, directory, observer) if listener and config.validator.invite else None
@@ -60,13 +75,13 @@ async def connected_miners(
             codecs=config.codec,
             notice=observer.notice,
             record=ledger.record_axon,
-            check_miner=partial(check_miner, config, ledger, manifest=directory.manifest),
+            check_miner=check,
             longest_pause=config.chain.poll_seconds if config.chain.netuid else 0.0,  # a subnet has many dead addresses
             named=partial(_named, ledger, observer),
             gets_text=door.gets_text if door else lambda _hotkey: None,
             shared=shared,
             run=config,
-            shuffled=directory.manifest.shuffled,
+            shuffled=directory.manifest.scheme == EPOCHS,
             base=BaseSupply(offer, observer.notice) if offer else None,
         )
         discovery.follow(addresses)

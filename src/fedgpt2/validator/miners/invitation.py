@@ -57,13 +57,14 @@ def is_private_text(data: DataSource) -> bool:
 def open_invitations(run_dir: Path, config: ValidatorConfig, hotkey: Hotkey, relay: Relay | None = None) -> Invitations:
     """Store what links must say of this start of the run; at the first one, make a link for many. Blocking."""
     data = config.data
-    source = changed_flags(MinerConfig(data=part_of(data, DataSource)))
+    source = ["--data.own", "FILE"] if data.sites else changed_flags(MinerConfig(data=part_of(data, DataSource)))
     with changing(run_dir) as invitations:
         _place(invitations, config.validator)
         invitations.hotkey = hotkey
         invitations.use_relay(relay)
         invitations.shares_text = data.share
-        invitations.private_text = is_private_text(data)
+        invitations.private_text = is_private_text(data) and not data.sites
+        invitations.has_sites = bool(data.sites)
         invitations.text_flags = [flag for flag in source if flag.partition("=")[0] not in _OF_MACHINE]
         if not invitations.links:
             invitations.add(data.max_slots)
@@ -125,7 +126,7 @@ def _renew_plain(invitations: Invitations, secret: str, people: int) -> None:
 def invitation_line(invitations: Invitations, invite: str) -> str:
     """Return the line that tells how another machine joins; `invite`: the command that makes a link to this run."""
     if usable := invitations.usable():
-        return f"another machine joins with: {invitations.command(usable)}"
+        return f"another {'site' if invitations.has_sites else 'machine'} joins with: {invitations.command(usable)}"
     if invitations.private_text and not invitations.shares_text:
         return f"to add a machine, which then gets your data set, enter in a second terminal: {invite} --text"
     return f"to add a machine, enter in a second terminal: {invite}"

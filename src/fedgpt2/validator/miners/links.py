@@ -63,7 +63,8 @@ async def open_door(config: ValidatorConfig, signer: Signer, directory: RunDirec
     """Store what the links say of this start, and tell the host how others join. Raises SetupError."""
     before = await off_loop(read_invitations, directory.path)
     invite = invite_command(config.run.dir)
-    new_link = invite_command(config.run.dir, text=is_private_text(config.data) and not config.data.share)
+    needs_text = is_private_text(config.data) and not (config.data.share or config.data.sites)
+    new_link = invite_command(config.run.dir, text=needs_text)
     setting = checked_relay(config.validator.relay, "--validator.relay")
     relay = await relay_for(setting, before, observer.announce, new_link)
     invitations = await off_loop(open_invitations, directory.path, config, signer.hotkey, relay)

@@ -29,6 +29,7 @@ __all__ = [
     "fastest_batch",
     "instructions",
     "is_over",
+    "keeps_average",
     "largest_round",
     "learning_rate",
     "max_order_windows",
@@ -156,7 +157,7 @@ def evaluation_tokens(config: ValidatorConfig, sequences: int) -> float:
     """Return the number of training tokens that cost as much as an evaluation on so many `sequences`."""
     seq_len = config.data.seq_len or config.model.shape.window
     forward = 1 / 2 if config.model.shape.lora else 1 / 3  # of a gradient; frozen matrices need none of their own
-    passes = 1 if decays(config) else 2  # the average of the weights is measured too
+    passes = 2 if keeps_average(config) else 1
     return sequences * seq_len * forward * passes
 
 
@@ -168,6 +169,11 @@ def _tokens_per_validation(config: ValidatorConfig) -> float:
 def decays(config: ValidatorConfig) -> bool:
     """Whether the learning rate falls after the warm-up."""
     return config.optimizer.min_lr_factor != 1 and bool(config.optimizer.horizon or config.rounds or config.tokens)
+
+
+def keeps_average(config: ValidatorConfig) -> bool:
+    """Whether the run averages its weights, in place of a decay. Sites can evaluate only the weights that they hold."""
+    return not (decays(config) or config.data.sites)
 
 
 def learning_rate(config: ValidatorConfig, at: Position) -> float:

@@ -137,6 +137,13 @@ class RunDirectory:
         mend_lines(self.path / "rounds.jsonl", self.ledger)
         return number
 
+    def adopt(self, config: ValidatorConfig, manifest: Manifest) -> None:
+        """After `resume`, take the settings and the manifest that follow from what the run's sites have declared."""
+        self.manifest = manifest
+        _store_manifest(self.path, manifest)
+        self._unused = config if self._unused else None
+        self.write_info(config)
+
     def rewind(self, number: int, config: ValidatorConfig) -> None:
         """Prepare to follow a leader that shares the rounds up to `number`: discard later ones, plans and receipts."""
         if number < self.ledger.last_round():
@@ -352,7 +359,7 @@ def open_run_directory(
             if template and not has_checkpoint(path):
                 store_template(path, template)
                 store_extras(path, config.model, reading)
-            write_durably(path / "manifest.json", msgspec.json.format(manifest.to_bytes(), indent=2) + b"\n")
+            _store_manifest(path, manifest)
             directory = RunDirectory(path, config, manifest, ledger, key, found)
             directory.locked = locked
             if adapters := config.model.shape.lora:
@@ -365,6 +372,10 @@ def open_run_directory(
             yield directory
             with contextlib.suppress(DiskFullError):  # harmless: the next start then sends these receipts once more
                 ledger.settle(directory.outbox.delivered())
+
+
+def _store_manifest(path: Path, manifest: Manifest) -> None:
+    write_durably(path / "manifest.json", msgspec.json.format(manifest.to_bytes(), indent=2) + b"\n")
 
 
 def _join_run(path: Path, ledger: Ledger, run_id: str) -> None:

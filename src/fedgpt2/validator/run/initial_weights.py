@@ -4,16 +4,22 @@ from collections.abc import Callable
 from functools import partial
 from typing import TypeVar
 
+import numpy as np
+
 from fedgpt2.batch import Batch
 from fedgpt2.config import Model, ValidatorConfig, path_of
 from fedgpt2.data.corpus import Corpus, counted_pages
+from fedgpt2.data.manifest import SITES
 from fedgpt2.data.page_source import Pool, has_row_groups
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
+from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.pretrained.bases.fetching import check_consent
 from fedgpt2.model.pretrained.bases.origin import restore_base
 from fedgpt2.model.pretrained.folder import initial_weights, with_base
 from fedgpt2.model.pretrained.new_tokens import with_untrained_tokens
+from fedgpt2.model.pretrained.tokenizer import added_ids
 from fedgpt2.model.state import FlatState
+from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.reporting.ledger.run_info import read_info
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.text import announced
@@ -55,8 +61,16 @@ def _local_data(corpus: Corpus) -> list[Batch]:
     """Return the beginning of the training data; none of a data set that would have to be downloaded."""
     if has_row_groups(corpus.manifest.source):
         return []
+    if corpus.manifest.scheme == SITES:  # no site's file may decide for the others
+        return [Batch.of(np.array([[0, 0, *_written_by(corpus.manifest.template, corpus.tokenizer)]]))]
     pages = counted_pages(corpus.manifest, lambda page: corpus.tokens(Pool.ASSIGN, page))
     return [Batch.of(page) for page in pages]
+
+
+def _written_by(template: ChatTemplate | None, tokenizer: Tokenizer) -> list[int]:
+    """Return the added tokens that a template can write."""
+    texts = [template.source, *(text for name, text in template.tokens if name in template.source)] if template else []
+    return [token for text, token in added_ids(tokenizer).items() if any(text in each for each in texts)]
 
 
 async def _fetch(

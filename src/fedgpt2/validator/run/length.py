@@ -4,69 +4,45 @@ A sequence is at most as long as the device allows. With shuffled epochs, the en
 """
 
 import math
+from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
+from typing import NamedTuple
 
-from fedgpt2.batch import Batch
 from fedgpt2.config import Optimizer, ValidatorConfig, path_of
 from fedgpt2.config.defaults import DEFAULTS
 from fedgpt2.config.table import is_open
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.manifest import Manifest
-from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import Progress
-from fedgpt2.model.lora.memory import base_bytes, pass_bytes
+from fedgpt2.model.lengths import longest_on, longest_within
 from fedgpt2.reporting.ledger.run_info import read_info
 from fedgpt2.system.storage.files import disk_errors
-from fedgpt2.types import ModelShape
 from fedgpt2.validator.run.settings import has_checkpoint
 
-__all__ = ["longest_sequence", "longest_within", "shuffles", "steps_notice", "with_epochs", "with_length", "with_steps"]
+__all__ = [
+    "Answers",
+    "longest_sequence",
+    "longest_within",
+    "shuffles",
+    "steps_notice",
+    "with_batches",
+    "with_epochs",
+    "with_length",
+    "with_steps",
+]
 
-_TILE = 32  # tokens
-_PARAMETER_BYTES = 20  # in fp32: the weight, its average, its gradient, and AdamW's two moments
 _FIRST_DEFAULTS = 5  # version of the defaults since which new runs have data scheme 4
 _LEAST_STEPS = 8  # of an epoch; transformers' Trainer takes about as many for fifty examples
 _SHORT_ANSWER_DEFAULTS = 9  # version of the defaults since which short answers limit the batch
 _SHORT_ANSWER = 16  # short answers have fewer tokens on average, with their end token
 _SHORT_ANSWER_STEPS = 32  # of an epoch
 _MIN_ANSWERS = 8  # of a step; the default batch of transformers' Trainer
-_SAMPLED_PAGES = 8  # that stand for the data set, whose conversations are packed in a random order
 
 
 def longest_sequence(config: ValidatorConfig) -> int:
     """Return the most tokens that long conversations may give a sequence on `config.device`. Raises DeviceError."""
-    shape = config.model.shape
-    if shape.block_size == shape.window:
-        return shape.window
-    from fedgpt2.model.hardware import gradient_precision, resolve, total_memory  # `fedgpt2 data` seldom needs torch
-
-    device = resolve(config.device)
-    is_half = device.type == "cuda" and gradient_precision(device) != "fp32"
-    # not the free memory, or the same command would give other sequences at another time
-    return longest_within(shape, total_memory(device), is_half=is_half)
-
-
-def longest_within(shape: ModelShape, memory: int, *, is_half: bool = False) -> int:
-    """Return the model's context, shortened until a sequence needs at most half of what the model leaves of `memory`.
-
-    It is at least the length for plain text, for which a device that is too small recomputes activations.
-    `is_half`: whether the device computes in 16 bits.
-    """
-    spec = shape.spec()
-    budget = (memory - base_bytes(shape) - _PARAMETER_BYTES * spec.parameters) // 2
-
-    def needed(length: int) -> int:
-        mask = 4 * length * length  # of a packed sequence, which each layer keeps beside its activations
-        if shape.lora:  # recomputing is the usual case for a large base
-            # Of the two blocks that are alive at once, the MLP and attention then take half, and the norms stay.
-            saved = length * spec.activation_bytes // shape.n_layer * 2 // 3 if is_half else 0
-            return pass_bytes(shape, length, recomputing=True) - saved + (1 if is_half else 2) * mask
-        return length * spec.activation_bytes + shape.n_layer * mask
-
-    length = shape.block_size
-    while length > shape.window and needed(length) > budget:
-        length = length * 7 // 8 // _TILE * _TILE if shape.lora else length // 2
-    return max(length, shape.window)
+    return longest_on(config.model.shape, config.device)
 
 
 def with_length(config: ValidatorConfig, manifest: Manifest) -> ValidatorConfig:
@@ -90,12 +66,26 @@ def _defaults_of(config: ValidatorConfig) -> int:
     return found.defaults if found else DEFAULTS
 
 
+class Answers(NamedTuple):
+    """The mean tokens that a data set has for each of its answers."""
+
+    targets: float  # of the answer itself
+    tokens: float  # with its question and its share of the padding
+
+
 def with_steps(config: ValidatorConfig, typed: ValidatorConfig, corpus: Corpus) -> ValidatorConfig:
     """Lower the default batches of fine-tuning, if an epoch would have only a few steps. Raises CorpusError.
 
     The first batch is at most an eighth of an epoch. With short answers, no batch exceeds `_short_answer_batch`.
     `typed`: the same settings before they were resolved.
     """
+    return with_batches(config, typed, corpus, partial(_sampled_answers, corpus))
+
+
+def with_batches(
+    config: ValidatorConfig, typed: ValidatorConfig, corpus: Corpus, answers: Callable[[], Answers | None]
+) -> ValidatorConfig:
+    """Do as `with_steps`. `answers` describes those of the data set if that matters; None stands for plain text."""
     optimizer = config.optimizer
     follows_data = config.model.init and optimizer.first_batch and is_open(typed, "optimizer.first_batch")
     if not (follows_data and corpus.manifest.shuffled):
@@ -105,30 +95,33 @@ def with_steps(config: ValidatorConfig, typed: ValidatorConfig, corpus: Corpus) 
 
     if is_open(typed, "optimizer.critical_batch") and _defaults_of(config) >= _SHORT_ANSWER_DEFAULTS:
         usual = optimizer.critical_batch or optimizer.batch
-        limit = _short_answer_batch(corpus, usual)
+        limit = _short_answer_batch(corpus, answers, usual)
         if limit < usual:
             optimizer = replace(optimizer, first_batch=min(optimizer.first_batch, limit), critical_batch=limit)
     return replace(config, optimizer=optimizer)
 
 
-def _short_answer_batch(corpus: Corpus, usual: int) -> int:
+def _short_answer_batch(corpus: Corpus, answers: Callable[[], Answers | None], usual: int) -> int:
     """Return the tokens of a step with which an epoch of short answers has about 32 steps of at least 8 answers.
 
     Labels, names and numbers must come out exactly, which takes many steps however few rows there are. Plain text has
     gained nothing from smaller batches (studies/optimizers.md), so it keeps the `usual` limit. So do long answers,
     and a data set that has 32 steps with that limit.
     """
-    manifest = corpus.manifest
+    seq_len = corpus.manifest.seq_len
     epoch = corpus.training_tokens()
-    if not manifest.packed or epoch >= _SHORT_ANSWER_STEPS * usual:
+    mean = answers() if epoch < _SHORT_ANSWER_STEPS * usual else None
+    if mean is None or mean.targets >= _SHORT_ANSWER:
         return usual
-    pages = range(min(_SAMPLED_PAGES, manifest.pools[Pool.ASSIGN]))
-    sample = Batch.join([Batch.from_marked(corpus.page_rows(Pool.ASSIGN, page)) for page in pages])
-    if sample.n_targets >= _SHORT_ANSWER * sample.n_answers:
-        return usual
-    tokens_per_answer = sample.n_tokens / sample.n_answers  # with its question and its share of the padding
-    tokens = max(epoch / _SHORT_ANSWER_STEPS, _MIN_ANSWERS * tokens_per_answer)
-    return math.ceil(tokens / manifest.seq_len) * manifest.seq_len
+    tokens = max(epoch / _SHORT_ANSWER_STEPS, _MIN_ANSWERS * mean.tokens)
+    return math.ceil(tokens / seq_len) * seq_len
+
+
+def _sampled_answers(corpus: Corpus) -> Answers | None:
+    if not corpus.manifest.packed:
+        return None
+    sample = corpus.first_pages()
+    return Answers(sample.n_targets / sample.n_answers, sample.n_tokens / sample.n_answers)
 
 
 def steps_notice(usual: Optimizer, fitted: Optimizer) -> str | None:

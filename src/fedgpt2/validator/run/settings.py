@@ -45,13 +45,13 @@ _KEPT = (
     *("run.seed", "run.eval_", "run.score_windows", "run.patience", "run.full_length", "run.check_budget"),
     "limits.gradient_norm",
 )
-_NOT_KEPT = ("data.cache", "data.cache_gb")
+_NOT_KEPT = ("data.cache", "data.cache_gb", "data.without", "data.accept")
 _FEW_MINERS = 3  # config.json describes the ranking of a round with at least so many
 _ANEW_DEFAULTS = 5  # version of the defaults since which a run without a checkpoint keeps no settings
 _KEPT_END_DEFAULTS = 9  # version of the defaults since which a run keeps its length after it has reached it
 _END = ("rounds", "tokens", "epochs")
 # Other lines speak of these, or they cannot change.
-_UNREPORTED = (*_END, *DATA_PATHS, "run.full_length", "model.", "lora.", "data.seq_len", "data.loss")
+_UNREPORTED = (*_END, *DATA_PATHS, "run.full_length", "model.", "lora.", "data.seq_len", "data.loss", "data.sites")
 # if the user gives one of a pair, the kept value of the other might take its effect away
 _PAIRS = (_END, ("optimizer.warmup", "optimizer.warmup_tokens"), ("ranking.rule", "ranking.tokens"))
 _OF_PERIODS = ("ranking.period", "ranking.proof", "ranking.discount", "ranking.no_log_discount")

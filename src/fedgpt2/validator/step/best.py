@@ -5,7 +5,7 @@ after a crash they are those that the run had at its checkpoint.
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 import torch
 from msgspec.structs import replace
@@ -22,7 +22,7 @@ from fedgpt2.validator.plan.schedule import Position
 from fedgpt2.validator.step.checkpoint_state import Best
 from fedgpt2.validator.step.evaluation import Evaluation, diverged, noise, part_sizes
 
-__all__ = ["BestWeights", "has_stalled"]
+__all__ = ["BestWeights", "contest", "has_stalled"]
 
 _AVERAGED_FROM = 32  # steps; before, the average only lags behind the weights, and is not worth an evaluation
 _LONGER = 1.5  # a long run improves slowly, and by chance not at all for some evaluations
@@ -37,6 +37,14 @@ def has_stalled(best: Best | None, patience: int) -> bool:
     if best is None or best.later < patience:
         return False
     return best.later_tokens >= (_PLATEAU if best.is_tie else _LONGER) * best.tokens
+
+
+def contest(best: Best | None, now: Best, sizes: Sequence[float]) -> Best:
+    """Return the state after the evaluation `now`; `sizes`: the targets of its parts, or their shares."""
+    if best is None or now.loss < best.loss:
+        return now
+    is_tie = now.loss - best.loss <= noise(best.parts, now.parts, sizes)
+    return replace(best, later=best.later + 1, later_tokens=now.tokens, is_tie=is_tie, last_averaged=now.averaged)
 
 
 class BestWeights:
@@ -85,11 +93,7 @@ class BestWeights:
         if best and (best.windows != digest or not best.parts):  # the run goes on with other settings or a new version
             parts = evaluation.parts_of(evaluation.scratch.copy_(self.weights), batch, stop)
             best = replace(best, loss=sum(parts), parts=parts, windows=digest)
-        if best is None or now.loss < best.loss:
-            return loss, now
-        is_tie = now.loss - best.loss <= noise(best.parts, now.parts, part_sizes(batch))
-        best = replace(best, later=best.later + 1, later_tokens=at.after, is_tie=is_tie, last_averaged=now.averaged)
-        return loss, best
+        return loss, contest(best, now, part_sizes(batch))
 
     @one_at_a_time()
     def keep(self, state: Best) -> None:

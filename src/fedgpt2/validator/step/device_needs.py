@@ -19,7 +19,7 @@ from fedgpt2.training.algorithms.base import Algorithm
 from fedgpt2.training.buffers import Buffer, Buffers, miner_buffers, on_device
 from fedgpt2.training.optim.server import divide, state_bytes
 from fedgpt2.validator.audit.meters import meter_of
-from fedgpt2.validator.plan.schedule import decays
+from fedgpt2.validator.plan.schedule import keeps_average
 from fedgpt2.validator.step.device_memory import logits_bytes, working_bytes
 
 __all__ = [
@@ -55,7 +55,7 @@ def direct_buffers(config: ValidatorConfig, *, has_average: bool = True, has_sta
         "weights": Buffer(body, is_saved=True),
         "broadcast": Buffer(body if is_rounded else 0),  # the weights as miners decode them
         "scratch": Buffer(body),  # a gradient, or the weights that the loss gate tries
-        "average": Buffer(body if has_average and not decays(config) else 0, is_saved=True),
+        "average": Buffer(body if has_average and keeps_average(config) else 0, is_saved=True),
         "best": Buffer(body if config.run.patience else 0, on_host=True, is_saved=True),
         "optimizer": Buffer(state, on_host=not has_state, is_saved=True),
     }
@@ -125,7 +125,7 @@ def direct_layout(config: ValidatorConfig, free: float = math.inf) -> DirectLayo
         return DirectLayout(has_average, has_state, lasting + logits_bytes(shape) + temporary)
 
     layouts = (
-        with_buffers(max(step, storing), has_average=not decays(config)),
+        with_buffers(max(step, storing), has_average=keeps_average(config)),
         with_buffers(max(step, recomputing)),
         with_buffers(max(step + 2 * group, recomputing), has_state=False),
     )

@@ -22,7 +22,7 @@ from fedgpt2.event_loop import Stop, Stopped
 from fedgpt2.model.factors import Factors, token_factors
 from fedgpt2.model.hardware import native_precision
 from fedgpt2.model.head import Check
-from fedgpt2.model.loss import mean_loss, part_losses, without_overflow
+from fedgpt2.model.loss import mean_loss, part_losses, part_sizes, without_overflow
 from fedgpt2.model.network import Network, build_network
 from fedgpt2.model.precision import measure_precision
 from fedgpt2.model.pretrained.tokenizer import added_ids
@@ -43,7 +43,6 @@ _LOSS_TOKENS = 4096  # tokens per forward pass
 _SAMPLE_TOKENS = 40
 _QUESTION_CHARACTERS = 200  # of the end of a question that a sample shows
 _GRADIENT_TOKENS = 1024  # tokens per forward and backward pass for which the estimates of memory allow
-_MAX_PARTS = 16  # each costs a product with the output head
 _STANDARD_ERRORS = 2.0
 
 
@@ -200,17 +199,7 @@ def diverged(what: str) -> SetupError:
     return SetupError(f"{what}: training has diverged; start a run with a lower --optimizer.lr")
 
 
-def part_sizes(batch: Batch) -> list[int]:
-    """Divide the targets of a batch into successive parts, and return their sizes.
-
-    No conversation or sequence is divided, because the losses within one are not independent.
-    """
-    documents = np.cumsum(batch.positions == 0)[batch.loss_mask.ravel()]
-    sizes = np.unique(documents, return_counts=True)[1]
-    return [int(part.sum()) for part in np.array_split(sizes, min(len(sizes), _MAX_PARTS))]
-
-
-def noise(first: Sequence[float], second: Sequence[float], sizes: Sequence[int]) -> float:
+def noise(first: Sequence[float], second: Sequence[float], sizes: Sequence[float]) -> float:
     """Return two standard errors of the difference of two losses, in nats per token; infinity for a single part.
 
     Both models are measured on the same parts of the validation set, so the difficulty of a part cancels (Miller,

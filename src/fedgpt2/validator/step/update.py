@@ -123,7 +123,7 @@ def aggregate(
         hotkeys=hotkeys,
         rows=[each.values for each in gradients],
         norms=[each.norm for each in gradients],
-        tokens=assigned_targets(corpus, [each.issued for each in gradients]),
+        tokens=[each.targets or assigned_targets(corpus, [each.issued])[0] for each in gradients],
         seed=seed.for_rule(),
         key=seed.key,
         trust=() if trust is None else [trust[hotkey] for hotkey in hotkeys],

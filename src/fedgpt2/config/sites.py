@@ -1,0 +1,85 @@
+"""The settings that a run with sites fixes, and those that cannot work with it."""
+
+from dataclasses import replace
+from typing import TypeVar
+
+from fedgpt2.config.data import DataSource
+from fedgpt2.config.flags import replace_values
+from fedgpt2.config.network import is_loopback
+from fedgpt2.config.programs import MinerConfig, TrainConfig, ValidatorConfig
+from fedgpt2.config.training import Aggregation
+from fedgpt2.errors import UsageError
+from fedgpt2.settings import Auto
+
+__all__ = ["check_site", "with_sites"]
+
+V = TypeVar("V", bound=ValidatorConfig)
+
+_GRADIENTS = "sites send one gradient a round, because local steps learn less from unlike data"
+_UNCHECKED = "nobody else has a site's data, so nobody can check its work"
+
+
+def with_sites(config: V) -> V:
+    """Return `config` as a run with sites needs it; that of another run stays. Raises UsageError for a conflict."""
+    data = config.data
+    if not data.sites:
+        if data.without or data.accept:
+            raise UsageError("--data.without and --data.accept are for a run with --data.sites; leave them out")
+        return config
+    for flag, (is_set, why) in _conflicts(config).items():
+        if is_set:
+            raise UsageError(f"{flag} does not work with --data.sites: {why}; leave it out")
+    if isinstance(config, TrainConfig) and data.source == DataSource().source:
+        raise UsageError("--data.sites counts this machine as a site; name its data with --data.source")
+    fixed = {
+        "round.streaming": "off",
+        "round.overlap": False,
+        "aggregation.rule": "mean",
+        "aggregation.gate": False,
+        "ranking.rule": "off",
+        "validator.share_model": True,
+    }
+    config = replace(config, data=replace(data, max_slots=max(data.max_slots, data.sites)))
+    return replace_values(config, fixed)
+
+
+def _conflicts(config: ValidatorConfig) -> dict[str, tuple[object, str]]:
+    """Return for each flag that rules out sites whether it is set, and why it does."""
+    ranks = not isinstance(config.ranking.rule, Auto) and config.ranking.rule != "off"
+    is_robust = config.aggregation.rule not in (Aggregation().rule, "mean")
+    has_miners = isinstance(config, TrainConfig) and config.miners > 1
+    return {
+        "--round.streaming on": (config.round.streaming == "on", _GRADIENTS),
+        "--codec.profile wan": (config.codec.profile == "wan", _GRADIENTS),
+        "--optimizer.local_steps": (config.optimizer.local_steps, _GRADIENTS),
+        "--round.ahead": (config.round.ahead, "each gradient is taken at the newest weights"),
+        "the codec planned": (config.codec.planned, "it would make the steps depend on the links' speed"),
+        "--round.quorum": (config.round.quorum < 1, "a step waits for every site"),
+        "--data.windows": (config.data.windows and not isinstance(config.data.windows, Auto), "shares follow sizes"),
+        "--chain.netuid": (config.chain.netuid, f"{_UNCHECKED} or pay for it"),
+        "--follow": (config.follow, _UNCHECKED),
+        "--followers.port": (config.followers.port, _UNCHECKED),
+        "--takeover.validators": (config.takeover.validators, "a site agrees to one validator only"),
+        "--takeover.etcd": (config.takeover.etcd, "a site agrees to one validator only"),
+        "--ranking.rule": (ranks, _UNCHECKED),
+        "--aggregation.rule": (is_robust, "a robust rule would take unlike data for an attack"),
+        "--mirror.url": (config.mirror.url, "anybody could fetch the weights, which can reveal the sites' text"),
+        "--data.share": (config.data.share, "every site keeps its data"),
+        "--model.vocabulary": (config.model.vocabulary, "the vocabulary would be learnt from one site's text"),
+        "--miners": (has_miners, "all devices of a machine count as one site"),
+    }
+
+
+def check_site(config: MinerConfig) -> None:
+    """Raise UsageError if a setting of a miner conflicts with its `--data.own`."""
+    is_local = is_loopback(config.axon.host) and not config.validator
+    conflicts = {
+        "--data.source": (not isinstance(config.data.source, Auto), "that is a copy of the validator's data"),
+        "--chain.netuid": (config.chain.netuid, "a subnet has no sites"),
+        "--axon.details": (config.axon.details and not is_local, "the text of an error can quote your data"),
+        "--axon.proxies": (config.axon.proxies, "a site cannot tell whether a proxy encrypts its connections"),
+        "--limits.encrypt never": (config.limits.encrypt == "never", "others could read the gradients"),
+    }
+    for flag, (is_set, why) in conflicts.items():
+        if is_set:
+            raise UsageError(f"{flag} does not work with --data.own: {why}; leave it out")

@@ -1,0 +1,98 @@
+"""A site's consent: it works for one run of one validator, and sends that only gradients, counts and losses.
+
+The first order binds the consent, and a file keeps it across restarts. Each link has a file of its own, because a new
+link is a new consent.
+"""
+
+import hashlib
+import os
+import secrets
+from dataclasses import replace
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta, Struct
+
+from fedgpt2.config import Wallet
+from fedgpt2.errors import Reason, Refused, RunDirectoryError
+from fedgpt2.protocol.messages import STRATEGY, Order
+from fedgpt2.protocol.public_detail import PublicDetail
+from fedgpt2.protocol.sites import site_request
+from fedgpt2.protocol.work_log import log_request
+from fedgpt2.system.storage.files import disk_errors, write_durably
+from fedgpt2.terminal import shell_command
+
+__all__ = ["Consent", "site_wallet"]
+
+
+class _Stored(Struct, frozen=True):
+    validator: str
+    run_id: str
+    key: Annotated[str, Meta(pattern="^[0-9a-f]{64}\\Z")]  # of the fingerprint; it never leaves this machine
+
+
+def site_wallet(wallet: Wallet, source: str) -> Wallet:
+    """Return the wallet of a site that joins by a link with the data at `source`, unless the user has chosen a hotkey.
+
+    The hotkey follows from the data's place, so sites that share a computer keep theirs in whatever order they start.
+    """
+    if wallet.hotkey != Wallet().hotkey:
+        return wallet
+    place = source if "://" in source else os.path.realpath(os.path.expanduser(source))
+    return replace(wallet, hotkey=f"site-{hashlib.sha256(os.fsencode(place)).hexdigest()[:8]}")
+
+
+class Consent:
+    """Decides whom a site answers, and with what. Only `bind` waits for the disk."""
+
+    def __init__(self, folder: Path, link_secret: str = "") -> None:
+        """Read an earlier consent from the miner's `folder`. Blocking. Raises RunDirectoryError."""
+        name = f"consent-{hashlib.sha256(link_secret.encode()).hexdigest()[:8]}" if link_secret else "consent"
+        self._file = folder / f"{name}.json"
+        self._stored: _Stored | None = None
+        try:
+            with disk_errors(self._file):
+                if self._file.exists():
+                    self._stored = msgspec.json.decode(self._file.read_bytes(), type=_Stored)
+        except (msgspec.DecodeError, UnicodeError) as error:
+            raise RunDirectoryError(f"{self._file} is damaged ({error}); delete it, and start again") from error
+
+    def check_caller(self, caller: str, *, is_readable: bool) -> None:
+        """Raise Refused for another validator than the agreed one, and for a connection that others could read."""
+        if is_readable:
+            detail = "a site takes no unencrypted connections from other machines"
+            raise Refused(Reason.UNKNOWN_CALLER, detail, public=PublicDetail.UNENCRYPTED)
+        if self._stored and caller != self._stored.validator:
+            raise self._other_run(self._stored)
+
+    def check_order(self, order: Order) -> None:
+        """Raise PeerError unless `order` is one for a site, and asks for nothing that would reveal more of its data."""
+        request = site_request(order)
+        if request is None:
+            detail = "this run has no sites, so --data.own is not used; ask its host for a run with --data.sites"
+            raise Refused(Reason.WRONG_MANIFEST, detail, public=PublicDetail.ONLY_OWN_DATA)
+        if order.strategy != STRATEGY or order.ahead or order.pages or log_request(order):
+            detail = "a site sends neither work logs nor the results of local steps, and takes no data"
+            raise Refused(Reason.UNSUPPORTED_STRATEGY, detail, public=PublicDetail.ONLY_OWN_DATA)
+
+    def bind(self, order: Order) -> bytes:
+        """Agree to the run of `order` if it is the first; raise Refused if it is another. Blocking, and not reentrant.
+
+        Returns the secret key of the data's fingerprint, by which that run notices changed data, but cannot confirm a
+        guess of it. Also raises DiskFullError or RunDirectoryError.
+        """
+        if self._stored is None:
+            stored = _Stored(order.sender, order.run_id, secrets.token_hex(32))
+            write_durably(self._file, msgspec.json.encode(stored), mode=0o600)
+            self._stored = stored
+        if (order.sender, order.run_id) != (self._stored.validator, self._stored.run_id):
+            raise self._other_run(self._stored)
+        return bytes.fromhex(self._stored.key)
+
+    def _other_run(self, stored: _Stored) -> Refused:
+        detail = (
+            f"this site has agreed to run {stored.run_id[:8]} of validator {stored.validator[:12]} only; "
+            f"to agree to another, start it again after: {shell_command('rm', self._file)}"
+        )
+        return Refused(Reason.UNKNOWN_CALLER, detail, public=PublicDetail.OTHER_RUN)

@@ -1,0 +1,117 @@
+"""Compute all that a site sends of its data: gradients, counts and losses. Each gets a line in its log. Blocking."""
+
+import math
+import threading
+import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from datetime import datetime
+from functools import partial
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from fedgpt2.batch import Batch, BatchLike
+from fedgpt2.errors import Reason, Refused
+from fedgpt2.miner.core import HeadStart, TrainingCore
+from fedgpt2.miner.site.consent import Consent
+from fedgpt2.miner.site.corpus import SiteCorpus
+from fedgpt2.miner.work import AnswerEncoder, ComputeResult, describe
+from fedgpt2.model.hardware import gradient_precision
+from fedgpt2.model.lengths import longest_on
+from fedgpt2.model.loss import part_losses, part_sizes, without_overflow
+from fedgpt2.model.precision import measure_precision
+from fedgpt2.model.state import FlatState
+from fedgpt2.network.link.blobs import Blob
+from fedgpt2.protocol.messages import MANIFEST_CODEC, Contribution, Message, Order, encode
+from fedgpt2.protocol.sites import Lengths, Losses, site_request
+from fedgpt2.reporting.observe.text import loss, many
+from fedgpt2.system.storage.files import append_line, disk_errors
+from fedgpt2.training.gradient.strategy import check_stop
+from fedgpt2.types import WorkId
+from fedgpt2.units import volume
+
+__all__ = ["Site", "SiteCore"]
+
+_LOSS_TOKENS = 4096  # of a forward pass
+
+
+@dataclass(frozen=True)
+class Site:
+    """The parts that a miner has as a site."""
+
+    consent: Consent
+    corpus: SiteCorpus
+    log: Path  # has a line for each answer
+    show: Callable[[str], None]  # gets the same lines
+
+    def note(self, order: Order, what: str) -> None:
+        """Write the line for an answer, before that can leave. Raises DiskFullError or RunDirectoryError."""
+        line = f"round {order.round}: sent {what}"
+        now = datetime.now().astimezone().isoformat(timespec="seconds")
+        with disk_errors(self.log):
+            append_line(self.log, f"{now} run {order.run_id[:8]} {line}\n".encode(), 0o600, durable=False)
+        self.show(line)
+
+
+@dataclass(frozen=True)
+class SiteCore(TrainingCore):
+    """The `TrainingCore` of a site, which also answers the questions of `protocol.sites`."""
+
+    site: Site
+
+    def answer(
+        self,
+        order: Order,
+        work_id: WorkId,
+        weights: AbstractContextManager[FlatState],
+        windows: BatchLike,
+        encoder: AnswerEncoder,
+        stop: threading.Event,
+        head: HeadStart | None = None,
+        held: str | None = None,
+    ) -> tuple[Contribution, Blob]:
+        """See `TrainingCore`."""
+        batch = Batch.of(windows)
+        if not order.is_question:
+            answer, blob = super().answer(order, work_id, weights, batch, encoder, stop, head, held)
+            counted = f"{many(len(batch), 'sequence')} with {batch.n_targets:,} targets"
+            gradient = f"a gradient of {counted} ({volume(blob.ref.length)})"
+            self.site.note(order, f"{gradient}, and their loss, {loss(answer.claimed_loss)}")
+            return replace(answer, tokens=batch.n_targets), blob
+
+        began = time.monotonic()
+        with weights as broadcast:
+            document, what = self._document(order, broadcast, batch, stop)
+        blob = Blob.of(MANIFEST_CODEC, b"", memoryview(encode(document)))
+        self.site.note(order, what)
+        return describe(order, work_id, ComputeResult(0.0, 0, time.monotonic() - began), blob.ref), blob
+
+    def _document(self, order: Order, weights: FlatState, batch: Batch, stop: threading.Event) -> tuple[Message, str]:
+        """Return the answer to a question, and what it says in words."""
+        request = site_request(order)
+        corpus = self.site.corpus
+        if request and request.ask == "lengths":
+            needed = corpus.needed_length(order.model.block_size)
+            longest = longest_on(order.model, str(self.trainer.device))
+            words = f"the sequence length that your rows need, {needed:,}, and that your device holds, {longest:,}"
+            return Lengths(needed=needed, longest=longest), words
+        if request and request.ask == "size":
+            size = corpus.size()
+            counts = f"{size.sequences:,} sequences with {size.targets:,} targets in {size.answers:,} answers"
+            return size, f"the size of your data ({counts}; {size.held_out:,} held out), and a keyed hash of it"
+        losses = self._losses(order, weights, batch, stop)
+        return losses, f"the validation loss on {many(len(batch), 'sequence')}, {loss(losses.mean)}"
+
+    def _losses(self, order: Order, weights: FlatState, batch: Batch, stop: threading.Event) -> Losses:
+        device = self.trainer.device
+        model = self.trainer.model_with(order.model, weights)
+        sizes = part_sizes(batch)
+        micro_batch = max(1, _LOSS_TOKENS // (batch.seq_len + 1))
+        measure = partial(part_losses, model, batch, sizes, micro_batch=micro_batch, check=partial(check_stop, stop))
+        precision = gradient_precision(device) if device.type == "cuda" else "fp32"
+        terms = without_overflow(measure, measure_precision(model, batch, precision).precision)
+        if not all(map(math.isfinite, terms)):
+            raise Refused(Reason.NON_FINITE, "the validation loss is not finite")
+        return Losses(sums=tuple(max(0.0, term) * batch.n_targets for term in terms), targets=tuple(sizes))

@@ -1,0 +1,139 @@
+"""Send orders to sites until each has answered. There is no time limit; the host is told for whom the run waits."""
+
+import asyncio
+import math
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from typing import TypeVar
+
+from fedgpt2.errors import PeerError, Reason
+from fedgpt2.event_loop import cancel_all, off_loop
+from fedgpt2.network.link.base import ConnectedMiner, OrderResult
+from fedgpt2.protocol.sites import SiteRequest, Size
+from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.reporting.observe.text import some_of
+from fedgpt2.types import Digest, Hotkey
+from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.miners.outage import attempt_after_refusal
+from fedgpt2.validator.miners.time_limit import WaitLimit
+from fedgpt2.validator.sites.notices import WaitNotices
+from fedgpt2.validator.sites.orders import Task, document_of, site_order
+
+__all__ = ["POLL_SECONDS", "Asker"]
+
+T = TypeVar("T")
+
+POLL_SECONDS = 0.25  # between two looks at who is connected
+_AWAY_SECONDS = 5.0  # after which an absence is news; a restarted validator's sites return within that time
+_FIRST_PAUSE = 1.0  # seconds before a site that has failed is asked again; it doubles each time
+_LONGEST_PAUSE = 30.0
+_OF_THE_LINK = frozenset({Reason.UNREACHABLE, Reason.TIMED_OUT})  # the site may still have its answer
+_PASSING = _OF_THE_LINK | {
+    Reason.BUSY,
+    Reason.CANCELLED,
+    Reason.CUT_OFF,
+    Reason.NO_BASE,
+    Reason.STALE_ORDER,
+    Reason.UNKNOWN_WORK,
+}
+
+
+class Asker:
+    """Asks the sites of a run, for one thing at a time. Its calls may be cancelled at any await."""
+
+    def __init__(self, ctx: RunContext, observer: Observer, notices: WaitNotices, attempt: int) -> None:
+        """`attempt`: the number of the first orders; it rises whenever a site must work again on the same round."""
+        self.attempt = attempt
+        self._ctx = ctx
+        self._observer = observer
+        self._notices = notices
+
+    async def ask(self, number: int, tasks: Mapping[Hotkey, Task], read: Callable[[OrderResult], T]) -> dict[Hotkey, T]:
+        """Return each site's answer to its task at the present weights, in the order of `tasks`.
+
+        `number`: the round that the orders name.
+        `read`: checks a result in a thread, and returns the answer; if it raises PeerError, the site is asked again.
+        """
+        answers: dict[Hotkey, T] = {}
+        told: set[str] = set()
+        pause = _FIRST_PAUSE
+        watching = asyncio.create_task(self._watch(number, lambda: tasks.keys() - answers.keys()))
+        try:
+            while pending := tasks.keys() - answers.keys():
+                miners = [miner for miner in await self._ctx.collector.present(0) if miner.hotkey in pending]
+                if not miners:
+                    await asyncio.sleep(POLL_SECONDS)
+                    continue
+                failures: dict[ConnectedMiner, PeerError] = {}
+                for result in await self._collect(number, miners, tasks):
+                    try:
+                        answers[result.issued.miner.hotkey] = await off_loop(read, result)
+                    except PeerError as failure:
+                        failures[result.issued.miner] = failure
+                if failures:
+                    await self._report(number, failures, tasks, told)
+                    await self._before_retry(failures, pause)
+                    pause = min(2 * pause, _LONGEST_PAUSE)
+        finally:
+            await cancel_all([watching])
+        return {hotkey: answers[hotkey] for hotkey in tasks}
+
+    async def _collect(
+        self, number: int, miners: Sequence[ConnectedMiner], tasks: Mapping[Hotkey, Task]
+    ) -> list[OrderResult]:
+        """Send orders to the `miners`. If one loses its connection, this waits until it is back, or takes leave."""
+        ctx = self._ctx
+        snapshot = await off_loop(ctx.training.snapshot, miners)
+        orders = [
+            await off_loop(site_order, ctx, number, self.attempt, snapshot, miner, tasks[miner.hotkey])
+            for miner in miners
+        ]
+        blobs = {Digest(blob.ref.digest): blob for blob in (*snapshot.every_blob, *ctx.orders.documents)}
+        return await ctx.collector.collect(orders, blobs, WaitLimit(deadline=math.inf, quorum=len(orders)))
+
+    async def _report(
+        self, number: int, failures: Mapping[ConnectedMiner, PeerError], tasks: Mapping[Hotkey, Task], told: set[str]
+    ) -> None:
+        """Tell the host of the failures that will not pass by themselves, unless these lines are among the `told`."""
+        for miner, failure in failures.items():
+            if failure.reason in _PASSING:
+                continue
+            line = self._notices.failed(miner.hotkey, failure)
+            task = tasks[miner.hotkey]
+            if failure.reason is Reason.WRONG_MANIFEST and task.request.fingerprint:
+                (result,) = await self._collect(number, [miner], {miner.hotkey: Task(task.slot, SiteRequest("size"))})
+                with suppress(PeerError):  # the line then has the first failure
+                    line = self._notices.changed(miner.hotkey, document_of(result, Size))
+            if line not in told:
+                told.add(line)
+                self._observer.announce(line)
+
+    async def _before_retry(self, failures: Mapping[ConnectedMiner, PeerError], pause: float) -> None:
+        """Raise the attempt if a site must work again, and wait `pause` seconds, or until one has restarted."""
+        collector = self._ctx.collector
+        reasons = {failure.reason for failure in failures.values()}
+        if reasons - _OF_THE_LINK:
+            self.attempt = attempt_after_refusal(self.attempt) if Reason.STALE_ORDER in reasons else self.attempt + 1
+            await off_loop(self._ctx.directory.ledger.set_meta, {"attempt": str(self.attempt)})
+        links = {miner.hotkey: collector.link_to(miner.hotkey) for miner in failures}
+        end = time.monotonic() + pause
+        while time.monotonic() < end:
+            if any(collector.link_to(hotkey) is not link for hotkey, link in links.items()):
+                return
+            await asyncio.sleep(POLL_SECONDS)
+
+    async def _watch(self, number: int, pending: Callable[[], Collection[Hotkey]]) -> None:
+        """Until cancelled, say which of the `pending` sites stay away, once for each absence."""
+        since: dict[Hotkey, float] = {}
+        missing: list[Hotkey] = []
+        while True:
+            await asyncio.sleep(POLL_SECONDS)
+            now = time.monotonic()
+            away = [hotkey for hotkey in sorted(pending()) if self._ctx.collector.link_to(hotkey) is None]
+            since = {hotkey: since.get(hotkey, now) for hotkey in away}
+            before = missing
+            missing = [hotkey for hotkey in away if now - since[hotkey] >= _AWAY_SECONDS]
+            if set(missing).difference(before):
+                self._observer.announce(self._notices.missing(missing))
+                self._observer.waiting(f"round {number}: waiting for {some_of(missing)}")

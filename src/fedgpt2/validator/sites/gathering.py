@@ -1,0 +1,153 @@
+"""Form the group of a run's sites at its start: wait for them, and ask for the lengths and sizes of their data.
+
+A resumed run goes on with its group and asks nothing, unless the host's flags confirm a change.
+"""
+
+import asyncio
+import dataclasses
+import math
+from collections.abc import Collection, Mapping, Sequence
+from functools import partial
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from fedgpt2.event_loop import cancel_all
+from fedgpt2.network.link.base import OrderResult
+from fedgpt2.protocol.sites import Lengths, SiteRequest, Size
+from fedgpt2.reporting.ledger.site_groups import Group, Site
+from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.settings import Auto
+from fedgpt2.types import Hotkey
+from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.miners.orders import OrderBook
+from fedgpt2.validator.sites.asking import POLL_SECONDS, Asker
+from fedgpt2.validator.sites.notices import vacancy_line
+from fedgpt2.validator.sites.orders import Task, document_of
+from fedgpt2.validator.sites.pooled import PooledCorpus
+from fedgpt2.validator.sites.seats import Seats
+
+__all__ = ["Gathering", "Trained", "regrouped", "shared_length"]
+
+
+class Trained(NamedTuple):
+    """Where a run stands at its start."""
+
+    rounds: int
+    tokens: int
+    group: Group | None  # that has trained last; None for a new run
+
+
+def shared_length(lengths: Collection[Lengths], context: int) -> int:
+    """Return the longest sequence length that a site needs, as far as all devices and the model's `context` hold it."""
+    needed = max(each.needed for each in lengths)
+    return min(needed, context, *(each.longest for each in lengths))
+
+
+def regrouped(trained: Trained, sizes: Mapping[Hotkey, Size], seq_len: int, epochs: float) -> Group:
+    """Return the group of the sites with these `sizes`; that which has `trained`, if they are the same.
+
+    `epochs`: the setting. Those that earlier groups have completed count, but a new group has the last one before it.
+    """
+    earlier = trained.group
+    known = {(site.hotkey, site.size): site for site in earlier.sites} if earlier else {}
+    sites = [known.get(each) or Site(hotkey=each[0], size=each[1], joined=trained.rounds) for each in sizes.items()]
+    sites.sort(key=lambda site: (site.size.sequences, site.size.targets, site.hotkey))
+    if earlier is None:
+        return Group(sites=tuple(sites))
+    if set(sites) == set(earlier.sites):
+        return earlier
+    completed = earlier.epochs + (trained.tokens - earlier.tokens) // (earlier.sequences * seq_len)
+    completed = min(completed, max(0, math.ceil(epochs) - 1))
+    return replace(earlier, sites=tuple(sites), after=trained.rounds, tokens=trained.tokens, epochs=completed)
+
+
+@dataclasses.dataclass(frozen=True)
+class Gathering:
+    """The start of a run's sites. It gives `ctx` the corpus and the orders of the sequence length that it finds."""
+
+    ctx: RunContext
+    asker: Asker
+    seats: Seats
+    trained: Trained
+    observer: Observer
+
+    async def group(self) -> Group:
+        """Return the group that trains from now on, and close the seats to all others. It may be cancelled."""
+        ctx = self.ctx
+        earlier = self.trained.group.sites if self.trained.group else ()
+        sizes = {site.hotkey: site.size for site in earlier if site.hotkey in self.seats.members}
+        if len(sizes) < self.seats.count or self._unused_codes(sizes):
+            declared = await self._declared()
+            sizes = declared | {hotkey: size for hotkey, size in sizes.items() if not self._accepts(declared[hotkey])}
+        for code in self._unused_codes(sizes):
+            self.observer.notice(f"--data.accept {code} changes nothing, because no site has such data now")
+        self.seats.members = frozenset(sizes)
+        seq_len = ctx.corpus.manifest.seq_len
+        group = regrouped(self.trained, sizes, seq_len, ctx.config.epochs)
+        self._use(seq_len, group.sequences)
+        return group
+
+    def _accepts(self, size: Size) -> bool:
+        return size.fingerprint.startswith(self.ctx.config.data.accept)
+
+    def _unused_codes(self, sizes: Mapping[Hotkey, Size]) -> list[str]:
+        fingerprints = [size.fingerprint for size in sizes.values()]
+        return [code for code in self.ctx.config.data.accept if not any(each.startswith(code) for each in fingerprints)]
+
+    async def _declared(self) -> dict[Hotkey, Size]:
+        """Return the sizes of a full house. Until then, another site may take the seat of a newcomer that has left."""
+        while True:
+            sites = await self._full_house()
+            asking = asyncio.create_task(self._ask(sites))
+            try:
+                while not asking.done() and self._seated() <= set(sites):
+                    await asyncio.wait([asking], timeout=POLL_SECONDS)
+                if self._seated() <= set(sites):
+                    return asking.result()
+            finally:
+                await cancel_all([asking])
+
+    def _seated(self) -> set[Hotkey]:
+        return {*self.seats.members, *(miner.hotkey for miner in self.ctx.collector.miners)}
+
+    async def _full_house(self) -> list[Hotkey]:
+        """Wait until every seat has a site, and tell those that are there."""
+        collector = self.ctx.collector
+        told: set[Hotkey] | None = None
+        while True:
+            miners = await collector.present(0)
+            seated = self._seated()
+            if len(seated) >= self.seats.count:
+                return sorted(seated)
+            if seated != told:
+                told = seated
+                line = vacancy_line(self.seats.count - len(seated), self.seats.count)
+                self.observer.waiting(line)
+                for miner in miners:
+                    collector.tell(miner, line)
+            await asyncio.sleep(POLL_SECONDS)
+
+    async def _ask(self, sites: Sequence[Hotkey]) -> dict[Hotkey, Size]:
+        config = self.ctx.config
+        number = self.trained.rounds + 1
+        self.observer.waiting("the sites are reading their data")
+        is_open = isinstance(config.data.seq_len, Auto) or not config.data.seq_len
+        if is_open and not self.trained.group:
+            self._use(config.data.seq_len or config.model.shape.window)
+            tasks = {hotkey: Task(slot, SiteRequest("lengths")) for slot, hotkey in enumerate(sites)}
+            lengths = await self.asker.ask(number, tasks, partial(document_of, kind=Lengths))
+            self._use(shared_length(lengths.values(), config.model.shape.block_size))
+        tasks = {hotkey: Task(slot, SiteRequest("size")) for slot, hotkey in enumerate(sites)}
+        return await self.asker.ask(number, tasks, self._size)
+
+    def _size(self, result: OrderResult) -> Size:
+        size = document_of(result, Size)
+        size.check(self.ctx.corpus.manifest.seq_len)
+        return size
+
+    def _use(self, seq_len: int, sequences: int = 0) -> None:
+        ctx = self.ctx
+        manifest = dataclasses.replace(ctx.corpus.manifest, seq_len=int(seq_len))
+        ctx.corpus = PooledCorpus(manifest, ctx.corpus.tokenizer, sequences)
+        ctx.orders = OrderBook(ctx.config, ctx.corpus, ctx.orders.signer, ctx.directory.run_id)

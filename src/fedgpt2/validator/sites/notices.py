@@ -1,0 +1,90 @@
+"""What the host of a run with sites is told. No I/O."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from fedgpt2.config import ValidatorConfig
+from fedgpt2.errors import PeerError
+from fedgpt2.protocol.sites import Size
+from fedgpt2.reporting.ledger.site_groups import Group, Site
+from fedgpt2.reporting.observe.text import loss, many
+from fedgpt2.types import Hotkey
+from fedgpt2.validator.sites.seats import CODE, Seats
+
+__all__ = ["WaitNotices", "gain_lines", "group_lines", "new_group_line", "vacancy_line"]
+
+_REPEAT = "press Ctrl-C and repeat your command with"
+
+
+@dataclass(frozen=True)
+class WaitNotices:
+    """Says for whom the run waits, and how the host goes on without them."""
+
+    seats: Seats
+
+    def missing(self, hotkeys: Sequence[Hotkey]) -> str:
+        """Return the line on sites that are not connected."""
+        are = "is" if len(hotkeys) == 1 else "are"
+        return f"{' and '.join(hotkeys)} {are} not connected, and the run waits{self._way_on(hotkeys)}"
+
+    def failed(self, hotkey: Hotkey, failure: PeerError) -> str:
+        """Return the line on a site whose answer is of no use."""
+        return f"{hotkey} has failed ({failure}), and the run waits until it succeeds{self._way_on([hotkey])}"
+
+    def changed(self, hotkey: Hotkey, size: Size) -> str:
+        """Return the line on a site whose data is now of this `size`."""
+        return (
+            f"{hotkey} has changed its data, which now has {many(size.sequences, 'sequence')}; the run waits until it "
+            f"is restored; to go on with the new data, {_REPEAT} --data.accept {size.fingerprint[:CODE]}"
+        )
+
+    def _way_on(self, hotkeys: Sequence[Hotkey]) -> str:
+        seats = self.seats
+        left = seats.count - len(hotkeys)
+        if not left:
+            return ""
+        flags = f"--data.sites {left}"
+        if named := sorted(seats.dismissed | seats.trained.intersection(hotkeys)):
+            flags += f" --data.without {' '.join(hotkey[:CODE] for hotkey in named)}"
+        return f"; to go on without {'it' if len(hotkeys) == 1 else 'them'}, {_REPEAT} {flags}"
+
+
+def vacancy_line(vacant: int, count: int) -> str:
+    """Say that `vacant` of the run's `count` seats have no site yet."""
+    return f"waiting for {vacant} more of the run's {many(count, 'site')}"
+
+
+def group_lines(config: ValidatorConfig, group: Group, seq_len: int) -> list[str]:
+    """Describe the sites by the sizes that they have declared."""
+    lines = [_size_line(site, group) for site in group.sites]
+    lines.append(f"an epoch of all sites has {group.sequences:,} sequences of {seq_len:,} tokens")
+    if not any(site.size.held_out for site in group.sites):
+        has_end = config.rounds or config.tokens
+        end = "" if has_end else ", and goes on until Ctrl-C; --epochs gives it an end"
+        lines.append(f"no site holds rows out, so the run has no validation loss{end}")
+    return lines
+
+
+def _size_line(site: Site, group: Group) -> str:
+    size = site.size
+    share = size.sequences / group.sequences
+    held_out = f"holds {size.held_out:,} out" if size.held_out else "only trains"
+    return f"{site.hotkey} declares {many(size.sequences, 'sequence')} ({share:.1%} of each step), and {held_out}"
+
+
+def new_group_line(config: ValidatorConfig, group: Group) -> str:
+    """Say what a change of the sites or of their data does to the run."""
+    end = "when its validation loss stops falling" if config.run.patience else "at Ctrl-C"
+    if config.tokens:
+        end = f"at {config.tokens:,} tokens, {max(0, config.tokens - group.tokens):,} from now"
+    elif config.rounds:
+        end = f"after round {config.rounds}"
+    return f"after round {group.after}, the epoch and the lowest validation loss begin anew; the run now ends {end}"
+
+
+def gain_lines(gains: Mapping[Hotkey, tuple[float, float]]) -> list[str]:
+    """State each site's validation loss when it joined, and with the weights that the run keeps."""
+    return [
+        f"{hotkey} had a validation loss of {loss(before)} when it joined, and has {loss(after)} with these weights"
+        for hotkey, (before, after) in gains.items()
+    ]

@@ -1,0 +1,133 @@
+"""The data of all sites as a validator has it: how it is to be read, and how large it is. No I/O."""
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+
+import numpy as np
+
+from fedgpt2.batch import Batch
+from fedgpt2.config import ValidatorConfig
+from fedgpt2.config.table import is_open
+from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.manifest import SITES, Manifest
+from fedgpt2.data.page_source import Pool, SourceFile
+from fedgpt2.data.sources import Progress
+from fedgpt2.data.validation import WHOLE_SET
+from fedgpt2.errors import CorpusError
+from fedgpt2.model.chat.template import ChatTemplate
+from fedgpt2.model.tokenizer.base import Tokenizer
+from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
+from fedgpt2.reporting.ledger.site_groups import Group
+from fedgpt2.settings import plain
+from fedgpt2.validator.plan.schedule import affordable_sequences
+from fedgpt2.validator.run.length import Answers, with_batches, with_epochs, with_length
+
+__all__ = ["NO_PAGES", "PooledCorpus", "fit_to_group", "manifest_for", "stored_manifest"]
+
+
+@dataclass(frozen=True)
+class _NoPages:
+    """The `PageSource` of data that is elsewhere."""
+
+    name: str = "sites"
+    page_documents: int = 0
+    page_tokens: int = 1
+    pools: Mapping[Pool, int] = field(default_factory=lambda: dict.fromkeys(Pool, 1))
+    attribution: str = ""
+    store: None = None
+
+    def files(self) -> list[SourceFile]:
+        return []
+
+    def documents(self, pool: Pool, page: int) -> list[str]:
+        raise CorpusError(f"the sites keep their data, so there is no shard {page} of the {pool} pool here")
+
+
+NO_PAGES = _NoPages()
+
+
+def manifest_for(config: ValidatorConfig, tokenizer: Tokenizer, template: ChatTemplate, seq_len: int) -> Manifest:
+    """Return the manifest by which every site reads its files. Nothing in it depends on a file."""
+    return Manifest(
+        source=NO_PAGES.name,
+        files=(),
+        tokenizer=tokenizer.name,
+        seq_len=seq_len,
+        seed=config.run.seed,
+        max_slots=config.data.max_slots,
+        max_pages=1,
+        span=1,
+        page_documents=0,
+        pools=NO_PAGES.pools,
+        scheme=SITES,
+        added_tokens=tokenizer.added if isinstance(tokenizer, GPT2Tokenizer) else (),
+        template=template,
+        buffers=1,
+        begin=tokenizer.begin,
+        loss=plain(config.data.loss),
+    )
+
+
+def stored_manifest(sent: Manifest, group: Group | None) -> Manifest:
+    """Return the manifest for the run's directory. Its template tells exports that the model has learnt to chat."""
+    has_conversations = group and any(site.size.conversations for site in group.sites)
+    return sent if has_conversations else replace(sent, template=None)
+
+
+class PooledCorpus(Corpus):
+    """A corpus of which only the size is known. It has no validation sequences, so the validator evaluates nothing."""
+
+    def __init__(self, manifest: Manifest, tokenizer: Tokenizer, sequences: int = 0) -> None:
+        """`sequences`: of all sites for training; 0 until they have declared them."""
+        super().__init__(NO_PAGES, manifest, tokenizer)
+        self._sequences = sequences
+
+    def count_epoch(self, progress: Progress | None = None) -> int:
+        """Return the training sequences of all sites."""
+        del progress
+        return self._sequences
+
+    def training_tokens(self) -> int:
+        """Return the tokens of an epoch."""
+        return self._sequences * self.manifest.seq_len
+
+    def report_batch(self, key: bytes, n: int) -> Batch:
+        """Return no sequences."""
+        del key, n
+        return Batch(np.empty((0, self.manifest.seq_len + 1), np.int64))
+
+
+def fit_to_group(config: ValidatorConfig, typed: ValidatorConfig, corpus: Corpus, group: Group) -> ValidatorConfig:
+    """Return resolved settings with the length, batches and validation set that the pooled files would give them.
+
+    `typed`: the same settings before they were resolved; only those that are still open there follow the data.
+    """
+    config = with_length(config, corpus.manifest)
+    config = _with_epochs(config, corpus, group)
+    config = with_batches(config, typed, corpus, lambda: _answers(group, corpus))
+    return _with_validation(config, corpus, group) if is_open(typed, "run.eval_windows") else config
+
+
+def _with_epochs(config: ValidatorConfig, corpus: Corpus, group: Group) -> ValidatorConfig:
+    if not config.epochs:
+        return config
+    limit = 0 if config.tokens == group.length else config.tokens  # a resumed run keeps the tokens of its epochs too
+    left = max(config.epochs - group.epochs, 1 / group.sequences)
+    fitted = with_epochs(replace(config, epochs=left, tokens=0), corpus)
+    return replace(fitted, epochs=config.epochs, tokens=int(min(group.tokens + fitted.tokens, limit or math.inf)))
+
+
+def _answers(group: Group, corpus: Corpus) -> Answers | None:
+    sizes = [site.size for site in group.sites]
+    if not any(size.conversations for size in sizes):
+        return None
+    answers = sum(size.answers for size in sizes)
+    return Answers(sum(size.targets for size in sizes) / answers, corpus.training_tokens() / answers)
+
+
+def _with_validation(config: ValidatorConfig, corpus: Corpus, group: Group) -> ValidatorConfig:
+    held_out = sum(site.size.held_out for site in group.sites)
+    wanted = max(config.run.eval_windows, affordable_sequences(config, corpus.training_tokens()))
+    count = held_out if held_out <= WHOLE_SET else min(wanted, held_out)
+    return replace(config, run=replace(config.run, eval_windows=count or wanted))
