@@ -36,6 +36,7 @@ nav:
           - Load, export and score a model: models.md
       - Train together:
           - Train with friends: join.md
+          - Train on data that stays at home: sites.md
           - Plan a run: planning.md
           - Pay and audits: pay.md
       - Operate a run:
