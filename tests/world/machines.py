@@ -24,12 +24,14 @@ from fedgpt2.api.settings import from_python
 from fedgpt2.api.train import programs_of
 from fedgpt2.api.validator import serve_validator
 from fedgpt2.batch import Batch
-from fedgpt2.config import MinerConfig, TrainConfig, ValidatorConfig, conditions
+from fedgpt2.config import MinerConfig, TrainConfig, ValidatorConfig, Wallet, conditions
 from fedgpt2.config.network import is_loopback
 from fedgpt2.config.programs import JoinConfig
 from fedgpt2.event_loop import Stop, Threads
 from fedgpt2.miner.kept_states import KeptStates
 from fedgpt2.miner.program import run_miner
+from fedgpt2.miner.site import core as site_core
+from fedgpt2.miner.site.consent import site_wallet
 from fedgpt2.network.link import client
 from fedgpt2.protocol.messages import MANIFEST_CODEC, PAGE_CODEC
 from fedgpt2.reporting.observe.observer import Observer
@@ -94,6 +96,7 @@ def play(scene, folder, seed=0, log=None):
         (Evaluation, "loss_of", partialmethod(_timed_loss, Evaluation.loss_of)),
         (Evaluation, "parts_of", partialmethod(_timed_loss, Evaluation.parts_of)),
         (Evaluation, "factors", partialmethod(_timed_loss, Evaluation.factors)),
+        (site_core, "part_losses", partial(_timed_site_loss, site_core.part_losses)),
     ]
     with world.patches as stack:
         for owner, name, value in replaced:
@@ -139,6 +142,12 @@ def _timed_loss(evaluation, compute, weights, windows, *more):
     stop = next((each for each in more if isinstance(each, Stop)), None)
     spend(partial(_machine.get().device.use, forward * Batch.of(windows).n_tokens, stop))
     return compute(evaluation, weights, windows, *more)
+
+
+def _timed_site_loss(compute, model, batch, *more, **named):
+    forward = FORWARD_WITH_BASE if model.shape.lora else FORWARD
+    spend(partial(_machine.get().device.use, forward * batch.n_tokens))
+    return compute(model, batch, *more, **named)
 
 
 async def _announced_put(axon, put, blob, have):
@@ -311,7 +320,7 @@ class Machine(Observer):
                 await serve_validator(validator, stop, self, export=export)
 
         direct = partial(serve_validator, validator, shown=self, machine=own, export=export)
-        return self.start(direct if config.direct == "on" else checked)
+        return self.start(direct if config.direct == "on" or config.data.sites else checked)
 
     def validate(self, flags):
         """Start `fedgpt2 validator`."""
@@ -320,6 +329,9 @@ class Machine(Observer):
 
     def join(self, host, flags=None):
         """Start `fedgpt2 join` as soon as `host` has printed its link."""
+        if own := (flags or {}).get("data.own"):  # a site has a key for each file, which no seed would repeat
+            name = site_wallet(Wallet(), own).hotkey
+            self.hotkey = _write_hotkey(self.folder / "keys" / "default", name, f"{self.name}-{Path(own).stem}")
 
         async def joined(stop):
             given = self._own() | {"validator": await asyncio.shield(host.link), "name": self.name} | (flags or {})
@@ -433,7 +445,7 @@ class Machine(Observer):
 def kind_of(record):
     if record.is_direct:
         return "direct"
-    return "streaming" if record.plan.streaming else "gradients"
+    return "streaming" if record.plan and record.plan.streaming else "gradients"
 
 
 class _OwnMachine(LocalMachine):
