@@ -13,6 +13,7 @@ from fedgpt2.model.pretrained.config import model_config
 from fedgpt2.model.pretrained.extras import SYSTEM_FILE, VARIABLES_FILE
 from fedgpt2.model.pretrained.original import auto_class
 from fedgpt2.model.scores.score import Score
+from fedgpt2.reporting.ledger.run_info import count_sites
 from fedgpt2.system.storage.files import write_durably
 from fedgpt2.terminal import escaped
 from fedgpt2.types import ModelShape
@@ -57,6 +58,16 @@ and a validator combined them.{start}{lora}
 
 ## Training data
 
+{training}
+
+## Use
+
+{use}
+
+The model continues text with likely words; nothing it writes was checked. `run.json` holds all facts.
+The tokeniser is {tokenizer_origin}.
+{stopping}"""
+_OF_MINERS = """\
 {source}: {text}.
 Manifest (BLAKE3): `{manifest_digest}`.
 
@@ -67,15 +78,18 @@ Pay is the share of the payout after the miner's last round. Miners choose their
 
 | name | hotkey | tokens verified | pay | admitted | refused | failed | tokens assigned |
 |---|---|---|---|---|---|---|---|
-{table}
+{table}"""
+_OF_SITES = """\
+Each site trained on data of its own; ask the sites for its licence. This folder says nothing of their files, but the
+model can repeat their text to anybody who has it.
 
-## Use
+## Sites
 
-{use}
+Nobody else had a site's data, so nobody has checked its work. Sites choose their names; only the hotkey is proven.
 
-The model continues text with likely words; nothing it writes was checked. `run.json` holds all facts.
-The tokeniser is {tokenizer_origin}.
-{stopping}"""
+| name | hotkey | rounds | tokens |
+|---|---|---|---|
+{table}"""
 _MODEL = """\
     from transformers import AutoTokenizer, {model_class}
     model, tokenizer = {model_class}.from_pretrained("."), AutoTokenizer.from_pretrained(".")"""
@@ -117,7 +131,7 @@ def card(
     """
     losses = [f"{point['loss']:.3f} (round {point['round']})" for point in facts["val_loss"]]
     losses = [f"{facts['initial_loss']:.3f} (before training)", *losses] if facts["initial_loss"] else losses
-    model, source = facts["settings"]["model"], facts["settings"]["data"].get("source", "unknown")
+    model = facts["settings"]["model"]
     init, preset = model.get("init"), ModelSize(model.get("preset", "unknown")).title
     config = model_config(msgspec.convert(facts["model"], ModelShape).without_lora())
     (model_class,) = config["architectures"]
@@ -140,10 +154,21 @@ def card(
         losses=" → ".join(losses[:1] + losses[1:][-1:]) or "not measured",
         scores=_scores(scores),
         stopping=_STOPPING if template == PLAIN else "",
+        training=_training(facts),
+        tokenizer_origin=_tokenizer_origin(facts.get("tokenizer"), model),
+    )
+
+
+def _training(facts: Mapping[str, Any]) -> str:
+    """Return the part of the card that says on which data the model was trained, and by whom."""
+    if count_sites(facts["settings"]):
+        return _OF_SITES.format(table="\n".join(map(_site_row, facts["miners"])))
+    source = facts["settings"]["data"].get("source", "unknown")
+    return _OF_MINERS.format(
         source=_code(source),
         text=_TEXTS.get(source, "a data set supplied by whoever ran the training; ask them for its licence"),
+        manifest_digest=facts["manifest_digest"],
         table="\n".join(map(_miner_row, facts["miners"])),
-        tokenizer_origin=_tokenizer_origin(facts.get("tokenizer"), model),
     )
 
 
@@ -190,8 +215,17 @@ def _miner_row(miner: Mapping[str, Any]) -> str:
     verified = "-" if miner["verified_tokens"] is None else f"{miner['verified_tokens']:,}"
     pay = "-" if miner["pay"] is None else f"{miner['pay']:.1%}"
     rounds = f"{miner['admitted']} | {miner['refused']} | {miner['failed']}"
+    return f"| {_who(miner)} | {verified} | {pay} | {rounds} | {miner['tokens']:,} |"
+
+
+def _site_row(site: Mapping[str, Any]) -> str:
+    return f"| {_who(site)} | {site['admitted']} | {site['tokens']:,} |"
+
+
+def _who(miner: Mapping[str, Any]) -> str:
+    """Return the cells with a miner's name and hotkey."""
     name = f"`{miner['name']}`" if miner.get("name") else "-"  # as code, or Markdown makes a link of www.a.com
-    return f"| {name} | `{miner['hotkey']}` | {verified} | {pay} | {rounds} | {miner['tokens']:,} |"
+    return f"{name} | `{miner['hotkey']}`"
 
 
 def _tokenizer_origin(own: Mapping[str, Any] | None, model: Mapping[str, Any]) -> str:

@@ -1,4 +1,7 @@
-"""run.json of an export: the facts of its run. It is meant to be published, so it names no folder or wallet."""
+"""run.json of an export: the facts of its run. It is meant to be published, so it names no folder or wallet.
+
+Of a run with sites, it says nothing of any file, not even of the host's.
+"""
 
 import os
 import re
@@ -10,6 +13,7 @@ from typing import Any
 from fedgpt2.api.runs import StoredRun
 from fedgpt2.model.pretrained.download import REPOSITORY, local_model
 from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.reporting.ledger.run_info import without_site_data
 from fedgpt2.reporting.observe.board import Board, MinerStats
 from fedgpt2.reporting.observe.names import Names
 from fedgpt2.version import __version__
@@ -49,7 +53,8 @@ def facts_of(run: StoredRun, number: int) -> dict[str, Any]:
 
 def _public_settings(run: StoredRun) -> dict[str, dict[str, Any]]:
     """Return the settings that affect the model, with each path shortened to its last name."""
-    settings = {name: dict(run.facts.get("settings", {}).get(name, {})) for name in _SHAPING}
+    stored = without_site_data(run.facts.get("settings", {}))
+    settings = {name: dict(stored.get(name, {})) for name in _SHAPING}
     data = settings["data"]
     data.pop("cache", None)
     for name in ("source", "held_out"):

@@ -65,7 +65,7 @@ async def serve_validator(
         shown.notice(line)
     if not config.run.patience and (kept := await off_loop(keep_best_export, folder)):
         shown.notice(f"the best weights so far stay in {kept}, because rounds with --run.patience 0 keep only the last")
-    async with watched(config.dashboard, shown) as observer:
+    async with watched(config.dashboard, shown, has_sites=bool(config.data.sites)) as observer:
         if config.data.sites:
             await lead_sites(config, stop, observer, Host(machine, export, partial(keep_best_export, folder)))
         elif machine is None:

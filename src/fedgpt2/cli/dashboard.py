@@ -16,6 +16,7 @@ from fedgpt2.event_loop import Stop
 from fedgpt2.network.link.client import parse
 from fedgpt2.reporting.dashboard.program import show_run
 from fedgpt2.reporting.dashboard.static import write_page
+from fedgpt2.reporting.ledger.run_info import count_sites, without_site_data
 from fedgpt2.reporting.observe.audience import was_among_friends
 from fedgpt2.reporting.observe.observer import RunStart
 from fedgpt2.terminal import escaped, shell_command
@@ -57,7 +58,7 @@ def _opened(address: str, *, browser: bool) -> None:
 
 def _with_simple_models(start: RunStart, run: StoredRun) -> RunStart:
     """Add the losses of simple models of the same text, if the text is on this machine."""
-    if start.source == "refinedweb" or "hf://" in start.source:
+    if start.source == "refinedweb" or "hf://" in start.source or count_sites(run.facts["settings"]):
         return start
     try:
         unigram, bigram = simple_models(run)
@@ -74,7 +75,7 @@ def _start(run: StoredRun) -> RunStart:
         run_dir=str(run.path),
         model=model.preset,
         model_name=model.name,
-        source=settings["data"]["source"],
+        source=without_site_data(settings)["data"].get("source", ""),
         axons=tuple(str(parse(axon)) for axon in settings.get("axons", {}).get("addresses", ())),
         rounds=settings["rounds"],
         tokens=settings.get("tokens", 0),

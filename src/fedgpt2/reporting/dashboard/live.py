@@ -70,8 +70,12 @@ _COLUMNS = {"rounds": RoundRow.__struct_fields__, "miners": MinerRow.__struct_fi
 class LiveRun(Observer):
     """The run that the page shows. Use it on the event loop's thread."""
 
-    def __init__(self, usual: str = "training", folder: Path | None = None) -> None:
-        """`usual`: what the page says about the run unless it waits; `folder`: see the property."""
+    def __init__(self, usual: str = "training", folder: Path | None = None, *, has_sites: bool = False) -> None:
+        """`usual`: what the page says about the run unless it waits; `folder`: see the property.
+
+        `has_sites`: whether the host is a site, of whose files other readers of the page must learn nothing.
+        """
+        self.has_sites = has_sites
         self._folder = folder
         self.history = History()
         self.names = Names()
@@ -183,8 +187,8 @@ class LiveRun(Observer):
         """Whether the run has started and its earlier rounds are read."""
         return bool(self.history.start.run_dir) and self._later is None
 
-    def data(self) -> bytes:
-        """Return a `PageData` as JSON."""
+    def data(self, *, shows_all: bool = True) -> bytes:
+        """Return a `PageData` as JSON; without `shows_all`, it lacks the notices and the name of the data set."""
         data = PageData.of(self.history, self.names, state=self.state, updated=self.updated)
         now = None if self._folder else time.time()
         data = replace(
@@ -195,10 +199,15 @@ class LiveRun(Observer):
             complete=self._later is None,
             notices=list(self._notices),
         )
+        if not shows_all:
+            data = replace(data, start=replace(data.start, source=""), notices=[])
         return msgspec.json.encode(data)
 
-    async def events(self) -> AsyncIterator[bytes]:
-        """Yield the events from now on, encoded as server-sent events, until the page is too far behind."""
+    async def events(self, *, shows_all: bool = True) -> AsyncIterator[bytes]:
+        """Yield the events from now on, encoded as server-sent events, until the page is too far behind.
+
+        Without `shows_all`, notices are left out.
+        """
         queue: asyncio.Queue[bytes] = asyncio.Queue(_WAITING)
         self._streams.add(queue)
         try:
@@ -209,6 +218,8 @@ class LiveRun(Observer):
                         event = await queue.get()
                 except TimeoutError:
                     event = b": nothing new\n\n"
+                if not shows_all and event.startswith(b"event: notice\n"):
+                    continue
                 yield event  # outside the time limit, which would cancel a reader that is slow to send the event
         finally:
             self._streams.discard(queue)

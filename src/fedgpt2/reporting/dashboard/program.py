@@ -29,15 +29,15 @@ _POLL_SECONDS = 3.0  # between two looks for new rounds of a run that another pr
 
 @asynccontextmanager
 async def watched(
-    config: Dashboard, shown: Observer, opened: Callable[[str], None] | None = None
+    config: Dashboard, shown: Observer, opened: Callable[[str], None] | None = None, *, has_sites: bool = False
 ) -> AsyncIterator[Observer]:
     """Serve the live page; yields an observer that passes all events to it and to `shown`.
 
-    `opened` gets the address of the page when the run is set up.
+    `opened` gets the address of the page when the run is set up. For `has_sites`, see `LiveRun`.
     If the page cannot be served, a lasting line says so. Then, and with port 0, `shown` itself is yielded.
     """
     async with AsyncExitStack() as stack:
-        run = _TrainedRun()
+        run = _TrainedRun(has_sites=has_sites)
         observer = shown
         if config.port:
             try:

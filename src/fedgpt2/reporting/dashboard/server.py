@@ -12,6 +12,7 @@
 
 On loopback, everybody on this machine may read the page. On other addresses, the page asks for a token: it is part of
 the address that the program prints, and then kept in a cookie. Prometheus sends it as a bearer token.
+In a run with sites, only the operator gets the notices and the name of the data set, and nobody the settings of a file.
 """
 
 import hmac
@@ -41,7 +42,7 @@ from fedgpt2.reporting.dashboard.live import LiveRun
 from fedgpt2.reporting.dashboard.metrics import exposition
 from fedgpt2.reporting.ledger import invitations
 from fedgpt2.reporting.ledger.ledger import Ledger
-from fedgpt2.reporting.ledger.run_info import read_info
+from fedgpt2.reporting.ledger.run_info import read_info, without_site_data
 from fedgpt2.reporting.observe.reasons import EXPLANATIONS
 from fedgpt2.system.storage.files import disk_errors, write_durably
 
@@ -173,15 +174,20 @@ class _Pages:
         kind = _TYPES[Path(name).suffix]
         return web.Response(body=self._assets[name], content_type=kind, charset="utf-8", headers=_HEADERS)
 
-    async def _data(self, _request: web.Request) -> web.Response:
+    async def _shows_all(self, request: web.Request) -> bool:
+        """Whether the reader of `request` may see what can name or quote the host's files."""
+        return not self._run.has_sites or await is_operator(request)
+
+    async def _data(self, request: web.Request) -> web.Response:
         self._run.requested()
-        return _json(self._run.data())
+        return _json(self._run.data(shows_all=await self._shows_all(request)))
 
     async def _events(self, request: web.Request) -> web.StreamResponse:
         response = web.StreamResponse(headers={**_HEADERS, "Content-Type": "text/event-stream"})
+        shows_all = await self._shows_all(request)
         await response.prepare(request)
         with suppress(ConnectionError):  # the page was closed
-            async for event in self._run.events():
+            async for event in self._run.events(shows_all=shows_all):
                 await response.write(event)
         return response
 
@@ -199,7 +205,8 @@ class _Pages:
 
     async def _settings(self, _request: web.Request) -> web.Response:
         info = await off_loop(read_info, self._run.folder) if self._run.history.start.run_dir else None
-        groups = {} if info is None else {name: value for name, value in info.settings.items() if name != "wallet"}
+        groups = without_site_data(info.settings) if info else {}
+        groups.pop("wallet", None)
         return _json(msgspec.json.encode({"settings": groups, **explanations()}))
 
     async def _invitation(self, request: web.Request) -> web.Response:

@@ -5,9 +5,11 @@ which the held-out windows were drawn. Until the run is over, the file has only 
 miners must not know these windows in advance.
 """
 
+from collections.abc import Mapping
 from functools import cache
 from importlib import metadata
 from pathlib import Path
+from typing import Any
 
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
@@ -18,10 +20,21 @@ from fedgpt2.system.storage.files import write_durably
 from fedgpt2.types import Digest, ModelShape
 from fedgpt2.version import __version__
 
-__all__ = ["Identity", "RunInfo", "UsedKey", "UsedManifest", "package_versions", "read_info", "write_info"]
+__all__ = [
+    "Identity",
+    "RunInfo",
+    "UsedKey",
+    "UsedManifest",
+    "count_sites",
+    "package_versions",
+    "read_info",
+    "without_site_data",
+    "write_info",
+]
 
 _PACKAGES = ("torch", "numpy", "tiktoken", "aiohttp", "bittensor", "msgspec", "blake3", "openskill")
 _FLAGS = {"preset": "model.preset", "seed": "run.seed", "state_codec": "codec.state", "optimizer": "optimizer.name"}
+_OF_ALL_SITES = ("sites", "seq_len", "loss")  # the other `--data` settings describe the host's files, or have no effect
 
 
 class Identity(Struct, frozen=True, rename=_FLAGS):
@@ -116,6 +129,18 @@ class RunInfo(Struct, frozen=True, kw_only=True):
             return self.earlier_manifests
         used = UsedManifest(self.manifest_digest, self.max_slots, last_round, self.max_pages, self.span)
         return (*self.earlier_manifests, used)
+
+
+def count_sites(settings: Mapping[str, Any]) -> int:
+    """Return the `--data.sites` in a run's stored `settings`; 0 for a run without sites."""
+    return int(settings.get("data", {}).get("sites", 0))
+
+
+def without_site_data(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a run's stored `settings` as other machines may see them; with sites, they say nothing of any file."""
+    if not count_sites(settings):
+        return dict(settings)
+    return {**settings, "data": {name: value for name, value in settings["data"].items() if name in _OF_ALL_SITES}}
 
 
 @cache

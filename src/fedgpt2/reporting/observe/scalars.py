@@ -15,7 +15,7 @@ from typing import Any, Protocol
 
 from fedgpt2.errors import RunDirectoryError, UsageError
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.reporting.ledger.run_info import read_info
+from fedgpt2.reporting.ledger.run_info import read_info, without_site_data
 from fedgpt2.reporting.observe.observer import Observer, RunStart
 
 __all__ = ["check_library", "scalars_to"]
@@ -48,7 +48,7 @@ class _Run:
         info = read_info(folder)
         if info is None:
             return cls(folder, "tokens", {})
-        settings = {name: value for name, value in info.settings.items() if name in _COMPARED}
+        settings = {name: value for name, value in without_site_data(info.settings).items() if name in _COMPARED}
         return cls(folder, "tokens" if info.defaults >= _TOKENS_SINCE else "round", settings)
 
 

@@ -13,6 +13,7 @@ from fedgpt2.config import DataSource, ValidatorConfig
 from fedgpt2.config.defaults import with_profile
 from fedgpt2.data.manifest import SITES
 from fedgpt2.data.own import EXPOSURE, open_own, read_own, report_on
+from fedgpt2.data.reading import Reading
 from fedgpt2.errors import UsageError
 from fedgpt2.event_loop import Stop, Stopped, entered_off_loop, off_loop, until_stopped
 from fedgpt2.model.hardware import device_errors, prepare
@@ -161,7 +162,10 @@ class _Start:
 
         manifest = await off_loop(begun_manifest, config) or corpus.manifest
         manifest = dataclasses.replace(corpus.manifest, template=manifest.template)
-        opened = open_run_directory(config, manifest, tokenizer=corpus.tokenizer, template=corpus.manifest.template)
+        template = corpus.manifest.template
+        # An initial model's system message and variables are those of the files on which it was trained.
+        reading = Reading(template=template)
+        opened = open_run_directory(config, manifest, tokenizer=corpus.tokenizer, template=template, reading=reading)
         directory = await self.stack.enter_async_context(entered_off_loop(opened))
         if machine:
             device = await self.stack.enter_async_context(machine.mining(config))
