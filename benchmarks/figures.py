@@ -2,7 +2,7 @@
 
 The words are in `templates/`, as format strings. A field such as `{lora_small[gb]:.1f}` reads the record
 `results/lora-small-DATE.json`; `figures` adds what has to be computed. The results page, the README and its picture
-use only `results/summary.json` and `results/race.jsonl`. A test checks that the pages are current.
+use only `summary.json`, `race.jsonl` and `sites.json`. A test checks that the pages are current.
 """
 
 import json
@@ -11,10 +11,11 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from benchmarks import RESULTS, ROOT
+from benchmarks import RESULTS, ROOT, sites
 from benchmarks.attacks import detection, pay_figures, robustness_streaming, subnet
 from benchmarks.groups import figures as group_figures
 from benchmarks.race.table import read_rows
+from benchmarks.sites import figures as site_figures
 from benchmarks.summary import RECORD, finals, picture, tables
 
 __all__ = ["figures", "filled", "main", "pages"]
@@ -40,6 +41,7 @@ def pages(results: Path) -> dict[Path, str]:
     summary = json.loads((results / RECORD.name).read_text())
     race = read_rows(results / "race.jsonl", "dictionary")
     values = {**tables.figures(summary), "race": finals.figures(race)}
+    values["sites"] = site_figures.figures(json.loads((results / sites.RECORD.name).read_text()))
     begin, end = MARKERS
     before, rest = README.read_text(encoding="utf-8").split(begin)
     _, after = rest.split(end)

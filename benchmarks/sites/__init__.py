@@ -11,6 +11,10 @@ measuring.py  trains and counts one run, and keeps its result
 figures.py    the table of docs/results.md, and the claims
 """
 
+from benchmarks import RESULTS
+
+RECORD = RESULTS / "sites.json"
+
 
 class SitesError(Exception):
     """A run cannot start, or has failed. The message is meant for the user."""

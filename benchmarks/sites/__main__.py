@@ -5,8 +5,16 @@ labelled and published under CC BY 4.0: https://github.com/PolyAI-LDN/task-speci
 learn to write the category of a customer's message. The set `all` has 77 categories, each with 30 rows for training and
 40 for the test; `small` has 24, with 20 and 20. A run is named SET-SPLIT-WAY-SEED, and `open` means without a length.
 
-Each site is a network namespace with 100 Mbit/s down and 20 up, so this needs Linux and root. Flower gets the recipe
-with the most right answers in three trials on the small set.
+Each site is a network namespace with 100 Mbit/s down and 20 up, so this needs Linux and root. It has no route out, so
+`join` gets the base from the hub's cache, and allows it by FEDGPT2_BASE__ALLOW. All other settings are the defaults.
+The split `long` adds 16 rows to one site, which each join 20 messages.
+
+Flower runs its deployment runtime, with TLS and known sites; that needs `openssl` and `ssh-keygen`. It has our prompt
+format, adapters and epochs, in 20 rounds of FedAvg. It trains on all rows, whereas we hold a tenth out. Its recipe is
+the one with the most right answers in three trials on the small set, which run the same steps in one process.
+
+Times last from the first command to the stored adapter, and bytes are those of all links, with packet headers. Flower's
+commands include those for its keys and certificate, but not the writing of its app.
 
 The claims hold if, on the set `all`, the sites are at most two points below the pooled files, above a site alone, and,
 on the split `unlike`, not two points or more below Flower. The result is printed as JSON.
@@ -16,12 +24,13 @@ import argparse
 import json
 import signal
 import sys
+from datetime import UTC, datetime
 from pathlib import Path
 
 import torch
 
 from benchmarks.race.inputs import download_base
-from benchmarks.sites import SitesError
+from benchmarks.sites import RECORD, SitesError
 from benchmarks.sites.figures import claims
 from benchmarks.sites.measuring import Benchmark
 from benchmarks.sites.runs import RUNS
@@ -37,6 +46,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--flower", type=Path, metavar="DIR", help=f"after `pip install --target DIR flwr=={VERSION}`")
     parser.add_argument("--keep", type=Path, default="runs/sites", help="the runs' folder, which a later start reuses")
     parser.add_argument("--only", nargs="*", choices=names, default=names, metavar="RUN", help=", ".join(names))
+    parser.add_argument("--record", action="store_true", help="also store the result, for `make docs`")
     given = parser.parse_args()
     for name in ("train.csv", "test.csv"):
         if not (given.folder / name).is_file():
@@ -63,7 +73,12 @@ def main() -> int:
         return 2
     results = {run.name: result for run in RUNS if (result := benchmark.kept(run))}
     verdicts = claims(results)
-    print(json.dumps({"commit": commit(), "hardware": hardware(), "rows": list(results.values()), "holds": verdicts}))
+    date = f"{datetime.now(UTC):%Y-%m-%d}"
+    record = {"date": date, "hardware": hardware(), "rows": list(results.values()), "holds": verdicts}
+    document = json.dumps(record, indent=2)
+    print(document)
+    if given.record:
+        RECORD.write_text(document + "\n")
     return 1 if False in verdicts.values() else 0
 
 

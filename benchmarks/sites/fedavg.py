@@ -48,7 +48,7 @@ def train_round(model: nn.Module, examples: Sequence[Example], recipe: str, roun
     """Take a site's steps of one round. The rate falls to 0 in the second half of the run."""
     rule, peak = RECIPES[recipe]
     weights = list(trained_weights(model).values())
-    if rule == "muon":
+    if rule == "Muon":
         optimizer = Muon(weights, peak, _MUON_MOMENTUM, weight_decay=0)
     else:
         optimizer = torch.optim.AdamW(weights, peak, weight_decay=0)

@@ -1,47 +1,131 @@
-"""The claims of the benchmark, and its table in docs/results.md."""
+"""The claims of the benchmark, and its figures in docs/results.md."""
 
 import math
 from collections.abc import Mapping, Sequence
 from statistics import fmean
 from typing import Any
 
-from benchmarks.sites.runs import RUNS
+from benchmarks.sites.runs import RECIPES, RUNS
 
 TIE = 0.02  # a smaller difference in the share of right answers decides nothing
+_MISSING = "not run"
+_CONTESTANTS = (  # of the set `all`: name, split, way
+    ("`train`, pooled", "unlike", "pooled"),
+    ("**sites**, unlike", "unlike", "sites"),
+    ("Flower, unlike", "unlike", "flower"),
+    ("alone, unlike", "unlike", "alone"),
+    ("**sites**, like", "like", "sites"),
+    ("Flower, like", "like", "flower"),
+    ("alone, like", "like", "alone"),
+)
+_SMALL_CASES = (  # name, split, whether the run has a length
+    ("three epochs", "unlike", True),
+    ("until the early stop", "unlike", False),
+    ("one site with long rows", "long", True),
+)
 
-Results = Mapping[str, Mapping[str, Any]]  # by the names of the runs
+Result = Mapping[str, Any]
+Results = Mapping[str, Result]  # by the names of the runs
 
 
-def seeds_of(results: Results, size: str, split: str, way: str, *, has_length: bool = True) -> list[Mapping[str, Any]]:
-    """Return the results of one contestant."""
-    wanted = (size, split, way, has_length)
+def seeds_of(results: Results, size: str, split: str, way: str, *, has_length: bool = True) -> list[Result]:
+    """Return the results of one contestant. A site alone never has a length."""
+    wanted = (size, split, way, has_length and way != "alone")
     names = [run.name for run in RUNS if (run.size, run.split, run.way, run.has_length) == wanted]
     return [results[name] for name in names if name in results]
 
 
-def share(seeds: Sequence[Mapping[str, Any]], prefix: str = "") -> float:
+def share(seeds: Sequence[Result], prefix: str = "") -> float:
     """Return the mean share of right answers; with the prefix `own_`, that in the first site's categories."""
     return fmean(each[f"{prefix}right"] / each[f"{prefix}asked"] for each in seeds)
 
 
-def standard_error(seeds: Sequence[Mapping[str, Any]]) -> float:
+def standard_error(seeds: Sequence[Result]) -> float:
     """Return the error that the sample of questions causes. All seeds get the same ones, so more do not lower it."""
     mean = share(seeds)
     return math.sqrt(mean * (1 - mean) / seeds[0]["asked"])
 
 
+def lead(results: Results, split: str, way: str) -> float | None:
+    """Return the sites' share of right answers on the set `all` less that of `way`, or None if one has not run."""
+    sites = seeds_of(results, "all", split, "sites")
+    other = seeds_of(results, "all", split, way)
+    if not (sites and other):
+        return None
+    return round(share(sites) - share(other), 9)  # exactly two points must not depend on rounding
+
+
 def claims(results: Results) -> dict[str, bool]:
     """Return whether each claim holds for which both sides have been measured."""
-    sites = {split: seeds_of(results, "all", split, "sites") for split in ("unlike", "like")}
+    found = {}
+    if (over_pooled := lead(results, "unlike", "pooled")) is not None:
+        found["near the pooled files"] = over_pooled >= -TIE
+    if (over_flower := lead(results, "unlike", "flower")) is not None:
+        found["not behind Flower"] = over_flower > -TIE
+    for split in ("unlike", "like"):
+        if (over_alone := lead(results, split, "alone")) is not None:
+            found[f"above a site alone, {split}"] = over_alone > 0
+    return found
+
+
+def figures(record: Mapping[str, Any]) -> dict[str, str]:
+    """Return the fields of the section Sites, for a record in which any run may be missing."""
+    results = {row["name"]: row for row in record["rows"]}
+    small = [row for name, row in results.items() if name.startswith("small-") and "bytes" in row]
     pooled = seeds_of(results, "all", "unlike", "pooled")
     flower = seeds_of(results, "all", "unlike", "flower")
-    found = {}
-    if sites["unlike"] and pooled:
-        found["near the pooled files"] = share(sites["unlike"]) >= share(pooled) - TIE
-    if sites["unlike"] and flower:
-        found["not behind Flower"] = share(sites["unlike"]) > share(flower) - TIE
-    for split, together in sites.items():
-        alone = seeds_of(results, "all", split, "alone", has_length=False)
-        if together and alone:
-            found[f"above a site alone, {split}"] = share(together) > share(alone)
-    return found
+    return {
+        "table": "\n".join(_row(name, seeds_of(results, "all", split, way)) for name, split, way in _CONTESTANTS),
+        "small_table": "\n".join(_small_row(results, *case) for case in _SMALL_CASES),
+        "small_commits": _commits(small) or _MISSING,
+        "beside_pooled": _compared(lead(results, "unlike", "pooled")),
+        "beside_flower": _compared(lead(results, "unlike", "flower")),
+        "own_alone": _percent(seeds_of(results, "all", "unlike", "alone"), "own_"),
+        "own_together": _percent(seeds_of(results, "all", "unlike", "sites"), "own_"),
+        "error": f"{100 * standard_error(pooled):.1f}" if pooled else "unknown",
+        "recipe": RECIPES[flower[0]["recipe"]][0] if flower else _MISSING,
+        "hardware": record["hardware"],
+    }
+
+
+def _row(name: str, seeds: Sequence[Result]) -> str:
+    """Return a line of the table, with each seed's right answers and the mean costs."""
+    if not seeds:
+        return f"| {name} | {_MISSING} | | | | | |"
+    mean = {key: fmean(each[key] for each in seeds) for key in ("cpu_seconds", "seconds", "bytes", "commands")}
+    cells = [
+        name,
+        ", ".join(f"{100 * share([each]):.1f}" for each in seeds),
+        f"{mean['cpu_seconds']:,.0f}",
+        f"{mean['seconds']:,.0f}",
+        f"{mean['bytes'] / 1e6:,.0f}",
+        f"{mean['commands']:.0f}",
+        _commits(seeds),
+    ]
+    return f"| {' | '.join(cells)} |"
+
+
+def _small_row(results: Results, name: str, split: str, has_length: bool) -> str:
+    cells = [_percent(seeds_of(results, "small", split, way, has_length=has_length)) for way in ("pooled", "sites")]
+    return f"| {name} | {' | '.join(cells)} |"
+
+
+def _percent(seeds: Sequence[Result], prefix: str = "") -> str:
+    return f"{share(seeds, prefix):.1%}" if seeds else _MISSING
+
+
+def _commits(results: Sequence[Result]) -> str:
+    return ", ".join(dict.fromkeys(each["commit"] for each in results))
+
+
+def _compared(difference: float | None) -> str:
+    """Return the words between "the sites" and a rival's name.
+
+    >>> _compared(0.051), _compared(-0.004)
+    ('are 5.1 points above', 'tie (-0.4 points) with')
+    """
+    if difference is None:
+        return "were not compared with"
+    if abs(difference) < TIE:
+        return f"tie ({100 * difference:+.1f} points) with"
+    return f"are {100 * abs(difference):.1f} points {'above' if difference > 0 else 'below'}"

@@ -6,7 +6,7 @@ from benchmarks.sites.splits import SITES
 
 EPOCHS = 3
 ROUNDS = 20  # of FedAvg
-RECIPES = {"adamw-3e-3": ("adamw", 3e-3), "muon-5e-3": ("muon", 5e-3), "muon-1e-2": ("muon", 1e-2)}
+RECIPES = {"adamw-3e-3": ("AdamW", 3e-3), "muon-5e-3": ("Muon", 5e-3), "muon-1e-2": ("Muon", 1e-2)}
 
 
 @dataclass(frozen=True)
