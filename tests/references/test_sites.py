@@ -76,8 +76,8 @@ def trained_by(sites, flags, folder):
 UNEQUAL = [rows_of("a", 100, "Yes!"), rows_of("b", 40, "No, it is not"), rows_of("c", 11, "0123456789" * 3 + "abcdef")]
 
 
-def compare(found, model, steps, base):
-    """Train `model` in a plain loop; return the deviation of the model `found` from it."""
+def assert_equals_plain_loop(found, model, steps, base):
+    """Train `model` in a plain loop, and compare it with the model `found`."""
     tokenizer = AutoTokenizer.from_pretrained(base)
     pooled = {asked: said for rows in UNEQUAL for asked, said in rows.items()}
     start = plain.vector_of(model)
@@ -91,17 +91,14 @@ def compare(found, model, steps, base):
         targets = [len(tokenizer.encode(f"{pooled[asked]}<|im_end|>\n")) for asked in questions]
         trainer.step(sum(loss * count for loss, count in zip(parts, targets, strict=True)) / sum(targets), lr)
     expected = plain.vector_of(model)
-    deviation = plain.deviation(plain.vector_of(found), expected, start)
-    largest = float((plain.vector_of(found) - expected).abs().max())
-    moved = float((expected - start).abs().max())
-    print(f"deviation {deviation:.1e}; largest difference of a weight {largest:.1e}; largest movement {moved:.2f}")
-    return deviation
+    torch.testing.assert_close(plain.vector_of(found), expected, rtol=0, atol=1e-4)  # the weights move by up to 0.1
+    assert plain.deviation(plain.vector_of(found), expected, start) < 1e-4
 
 
 def test_sites_are_a_plain_loop_on_their_pooled_rows(flags, steps, base, tmp_path):
     run = trained_by(UNEQUAL, flags | {"tokens": STEPS * BATCH}, tmp_path)
     found = AutoModelForCausalLM.from_pretrained(fedgpt2.export(run, tmp_path / "out"))
-    assert compare(found, AutoModelForCausalLM.from_pretrained(base), steps, base) < 1e-4
+    assert_equals_plain_loop(found, AutoModelForCausalLM.from_pretrained(base), steps, base)
 
 
 def test_sites_with_lora_are_a_plain_loop_with_peft(flags, steps, base, tmp_path, monkeypatch):
@@ -116,7 +113,7 @@ def test_sites_with_lora_are_a_plain_loop_with_peft(flags, steps, base, tmp_path
     run = trained_by(UNEQUAL, flags | lora | {"tokens": STEPS * BATCH}, tmp_path)
     out = fedgpt2.export(run, tmp_path / "out", adapter=True)
     found = PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(base), out.path, is_trainable=True)
-    assert compare(found, model, steps, base) < 1e-4
+    assert_equals_plain_loop(found, model, steps, base)
 
 
 @pytest.mark.slow
