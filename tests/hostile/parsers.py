@@ -40,6 +40,7 @@ from fedgpt2.protocol.identity.signing import Authenticator
 from fedgpt2.protocol.messages import BlobRef, Contribution, Order, decode
 from fedgpt2.protocol.news import News
 from fedgpt2.protocol.shared_memory import decode_note
+from fedgpt2.protocol.sites import Lengths, Losses, Size, site_request
 from fedgpt2.protocol.step_log import pieces_of, read_steps
 from fedgpt2.protocol.tensors import PREFIX, read_header, with_metadata, write_header
 from fedgpt2.protocol.work_log import log_request, read_log
@@ -169,6 +170,17 @@ def _news(data: bytes) -> None:
     decode(data, News)
 
 
+def _site(data: bytes) -> None:
+    """An order to a site; then each of its answers to a question."""
+    with suppress(PeerError):
+        site_request(decode(data, Order))
+    with suppress(PeerError):
+        decode(data, Lengths)
+    with suppress(PeerError):
+        decode(data, Size).check(seq_len=64)
+    assert decode(data, Losses).mean >= 0
+
+
 def _tokenizer(data: bytes) -> None:
     """A tokenizer.json, as a miner gets it; then as the file in a model's folder."""
     with suppress(CorpusError):
@@ -253,6 +265,7 @@ _FUNCTIONS: dict[str, Callable[[bytes], object]] = {
     "signatures": _signature,
     "certificates": _certificate,
     "news": _news,
+    "sites": _site,
     "bases": _base,
     "manifests": Manifest.from_bytes,
     "tokenizers": _tokenizer,
