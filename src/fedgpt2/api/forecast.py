@@ -11,12 +11,14 @@ from typing import Any
 from fedgpt2.api.run_export import exported_init
 from fedgpt2.api.settings import from_python, warn
 from fedgpt2.api.shared_gpu import host_bytes
+from fedgpt2.api.site_forecast import PlannedSite, SiteRounds, with_pooled_data
 from fedgpt2.api.validator_time import audited_tokens, local_estimate
-from fedgpt2.config import Codec, Data, Emulation, Model, Ranking, ReversePort, ValidatorConfig
+from fedgpt2.config import Codec, Data, Emulation, Model, Ranking, ReversePort, Round, ValidatorConfig
 from fedgpt2.config import Run as RunSettings
 from fedgpt2.config.conditions import may_share_memory
 from fedgpt2.config.defaults import CHECK_BUDGET, resolve
 from fedgpt2.config.forecast import ForecastSettings, ValidatorLink
+from fedgpt2.config.sites import with_sites
 from fedgpt2.config.training import EXACT, positive_numbers
 from fedgpt2.errors import UsageError
 from fedgpt2.model.pretrained.folder import sized
@@ -71,6 +73,7 @@ class Forecast:
     hours_of_checks: float = 0.0  # the part of `hours` that exact checks take
     audit_share: float = 0.0  # of the validator's time, for the work logs of remote strangers
     hours_unshared: float = 0.0  # if local miners speculate, and none of them is on the validator's GPU
+    rounds: int = 0  # of a run with sites; its `hours_alone` are those on the pooled files
 
 
 def forecast(
@@ -80,6 +83,8 @@ def forecast(
     """Estimate the hours and the memory of a run, as `fedgpt2 plan` does."""
     given = from_python(ForecastSettings(), config, settings)
     speeds = _checked_speeds(given)
+    if given.data.sites:
+        return _of_sites(given, speeds)
     validator = ValidatorConfig(model=planned_model(given), codec=Codec(profile="lan"))
     validator = with_data(replace(validator, tokens=given.tokens, data=given.data, optimizer=given.optimizer), given)
     resolved = resolve(validator)
@@ -90,10 +95,8 @@ def forecast(
         on_host = resolve(replace(validator, device="cpu"))
         run = replace(run, seq_len=on_host.data.seq_len or run.seq_len)
     weights = body_bytes(resolved.model.shape, ROUNDED_CODEC, "state")
-    has_base = bool(resolved.model.shape.spec().frozen)  # a step on adapters takes next to no time
-    step_tokens = given.step_tokens
-    if isinstance(step_tokens, Auto) and (has_base or is_cpu):
-        step_tokens = 0.0 if has_base else _CPU_STEP_TOKENS
+    has_base = bool(resolved.model.shape.spec().frozen)
+    step_tokens = _step_tokens(given, resolved, is_cpu=is_cpu)
     choice = _choice(run, given, speeds, given.validator)
     mirrored = _choice(run, given, speeds, replace(given.validator, mirror=True))
     unlimited = _choice(run, given, speeds, ValidatorLink(0.0, 0.0))
@@ -141,12 +144,83 @@ def _checked_speeds(given: ForecastSettings) -> list[float]:
     speeds = positive_numbers("--speeds", given.speeds)
     if not speeds:
         raise UsageError("--speeds is missing: give each machine's tokens per second, such as --speeds 110000 55000")
+    if sites := given.data.sites:
+        if len(speeds) not in (1, sites):
+            raise UsageError(f"--speeds has {len(speeds)} numbers: give one, or one for each of --data.sites {sites}")
+        speeds *= sites // len(speeds)
+    elif given.sizes:
+        raise UsageError("--sizes are those of the sites' data; add --data.sites, or leave --sizes out")
     if given.local > len(speeds):
         raise UsageError(f"--local {given.local}: --speeds has only {len(speeds)}; give one speed for each miner")
     check_ranking(Ranking(proof=given.ranking.proof))
     if given.round.streaming not in ("planned", "on", "off"):
         raise UsageError(f"--round.streaming {given.round.streaming}: not one of planned, on, off")
     return speeds
+
+
+def _of_sites(given: ForecastSettings, speeds: list[float]) -> Forecast:
+    """Return the forecast of a run with sites. All of them work, and they send gradients in four bits."""
+    sizes = _each("--sizes", given.sizes or ("1",), len(speeds))
+    shares = [size / sum(sizes) for size in sizes]
+    resolved = _site_settings(given, speeds[0], shares[0])
+    run = run_of(resolved, given.validator.pause)
+    step_tokens = _step_tokens(given, resolved, is_cpu=_is_cpu(speeds[0], resolved))
+    rounds = SiteRounds.of(resolved, run, step_tokens / speeds[0])
+
+    def sites_behind(link: ValidatorLink) -> list[PlannedSite]:
+        return list(map(PlannedSite, _machines(given, speeds, link), shares))
+
+    def hours_of(sites: list[PlannedSite]) -> float:
+        return (_fixed_seconds(resolved, speeds[0]) + rounds.handing_seconds(sites) + rounds.seconds(sites)) / 3600
+
+    sites = sites_behind(given.validator)
+    alone = _fixed_seconds(resolved, max(speeds)) + (run.tokens + rounds.count * step_tokens) / max(speeds)
+    return Forecast(
+        hours=hours_of(sites),
+        hours_alone=alone / 3600,
+        hours_with_mirror=hours_of(sites),  # sites use none
+        hours_with_fast_validator=hours_of(sites_behind(ValidatorLink(0.0, 0.0))),
+        gpu_bytes={"host": host_bytes(resolved), "miner": miner_bytes(resolved, 1)},
+        tokens=run.tokens,
+        group_tokens=run.tokens,
+        way=GRADIENTS,
+        left_out={},
+        round_seconds=rounds.seconds(sites) / rounds.count,
+        rounds=rounds.count,
+    )
+
+
+def _site_settings(given: ForecastSettings, hosts_speed: float, hosts_share: float) -> ValidatorConfig:
+    """Return the resolved settings of a run with sites, whose host has `hosts_share` of the data. Raises UsageError."""
+    if given.validator.mirror:
+        raise UsageError("--validator.mirror does not work with --data.sites, which use no mirror; leave it out")
+    if given.epochs and given.data.source == Data().source:
+        raise UsageError("--epochs needs the first site's data: name it with --data.source, or give --tokens instead")
+    typed = ValidatorConfig(
+        model=planned_model(given),
+        tokens=given.tokens,
+        data=given.data,
+        optimizer=given.optimizer,
+        round=Round(streaming=given.round.streaming),
+        validator=ReversePort(invite=True),
+    )
+    typed = with_sites(typed)
+    if _is_cpu(hosts_speed, typed):
+        typed = replace(typed, device="cpu")
+    if not _reads_data(given):
+        return resolve(typed)
+    with tempfile.TemporaryDirectory() as empty:
+        typed = replace(typed, epochs=_epochs(given), run=RunSettings(dir=empty))
+        return with_pooled_data(typed, hosts_share)
+
+
+def _step_tokens(given: ForecastSettings, config: ValidatorConfig, *, is_cpu: bool) -> float:
+    """Return the number of tokens that take as long as an optimizer step."""
+    if not isinstance(given.step_tokens, Auto):
+        return given.step_tokens
+    if config.model.shape.spec().frozen:  # a step on adapters takes next to no time
+        return 0.0
+    return _CPU_STEP_TOKENS if is_cpu else given.step_tokens
 
 
 def _speculating(chosen: Lineup, given: ForecastSettings, config: ValidatorConfig, speeds: list[float]) -> list[float]:
@@ -220,8 +294,8 @@ def _audit_load(run: Run, choice: Lineup) -> float:
     return tokens / host_speed / estimate.period
 
 
-def _candidates(given: ForecastSettings, speeds: list[float], validator: ValidatorLink) -> dict[Hotkey, Candidate]:
-    """Return the machines that have a slot, each by its place in `speeds`."""
+def _machines(given: ForecastSettings, speeds: list[float], validator: ValidatorLink, seated: int = 0) -> list[Machine]:
+    """Return the first `seated` machines, or all, with their links while they share that of the `validator`."""
     downs = _each("--down", given.down, len(speeds))
     ups = _each("--up", given.up, len(speeds))
     shared = Emulation(
@@ -229,15 +303,24 @@ def _candidates(given: ForecastSettings, speeds: list[float], validator: Validat
         validator_up=ups[0] if isinstance(validator.up, Auto) else validator.up,
         mirror=validator.mirror,
     )
-    candidates = {_HOST: Candidate(Machine(speeds[0] * (1 - _FRIEND_CHECKS)), is_local=True, is_host=True)}
+    seated = seated or len(speeds)
+    machines = [Machine(speed) for speed in speeds[: min(given.local, seated)]]
+    for index in range(given.local, seated):
+        link = replace(shared, down=downs[index], up=ups[index])
+        seconds_down, seconds_up = shared_link(link, seated - given.local)
+        machines.append(Machine(speeds[index], seconds_down, seconds_up, ROUND_TRIPS * given.delay / 1000))
+    return machines
+
+
+def _candidates(given: ForecastSettings, speeds: list[float], validator: ValidatorLink) -> dict[Hotkey, Candidate]:
+    """Return the machines that have a slot, each by its place in `speeds`."""
     seated = min(len(speeds), given.data.max_slots)
-    remote = seated - given.local
+    machines = _machines(given, speeds, validator, seated)
+    candidates = {_HOST: Candidate(Machine(speeds[0] * (1 - _FRIEND_CHECKS)), is_local=True, is_host=True)}
     for index in range(1, seated):
-        candidate = Candidate(Machine(speeds[index]), is_local=True)
+        candidate = Candidate(machines[index], is_local=True)
         if index >= given.local:
-            seconds_down, seconds_up = shared_link(replace(shared, down=downs[index], up=ups[index]), remote)
-            machine = Machine(speeds[index], seconds_down, seconds_up, ROUND_TRIPS * given.delay / 1000)
-            candidate = Candidate(machine, sharers=remote)
+            candidate = Candidate(machines[index], sharers=seated - given.local)
         candidates[Hotkey(str(index + 1))] = candidate
     return candidates
 
@@ -283,8 +366,7 @@ def with_data(typed: ValidatorConfig, given: ForecastSettings) -> ValidatorConfi
     if not _reads_data(given):
         return typed
     with tempfile.TemporaryDirectory() as empty:  # the machines need not be this one, so no device is asked
-        epochs = given.epochs or (0.0 if given.tokens else 1.0)
-        usual = resolve(replace(typed, epochs=epochs, device="cpu", run=RunSettings(dir=empty)))
+        usual = resolve(replace(typed, epochs=_epochs(given), device="cpu", run=RunSettings(dir=empty)))
         with closing(open_text(usual)) as corpus:
             config = fit_to_data(usual, typed, corpus)
     optimizer = replace(typed.optimizer, first_batch=config.optimizer.first_batch)
@@ -292,6 +374,10 @@ def with_data(typed: ValidatorConfig, given: ForecastSettings) -> ValidatorConfi
         optimizer = replace(optimizer, critical_batch=config.optimizer.critical_batch)
     data = replace(typed.data, seq_len=corpus.manifest.seq_len) if corpus.manifest.packed else typed.data
     return replace(typed, tokens=config.tokens, optimizer=optimizer, data=data)
+
+
+def _epochs(given: ForecastSettings) -> float:
+    return given.epochs or (0.0 if given.tokens else 1.0)
 
 
 def _reads_data(given: ForecastSettings) -> bool:

@@ -366,7 +366,7 @@ COMMANDS: Mapping[str, Command] = {
         "cli.forecast:run",
         "Estimate the training time for given machines and bandwidths, compared with the fastest machine alone.",
         "--speeds 110000 110000 55000 --down 100 --up 20 --tokens 2.5B",
-        shown=f"speeds down up {_TRAINING} validator.down validator.up validator.mirror json",
+        shown=f"speeds down up {_TRAINING} data.sites sizes validator.down validator.up validator.mirror json",
         tolerated=TrainConfig(),
     ),
     "promote": Command(

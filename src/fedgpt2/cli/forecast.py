@@ -8,7 +8,7 @@ from fedgpt2.api.forecast import GRADIENTS, Forecast, forecast
 from fedgpt2.config import Lora
 from fedgpt2.config.forecast import ForecastSettings
 from fedgpt2.errors import UsageError
-from fedgpt2.reporting.observe.text import count
+from fedgpt2.reporting.observe.text import count, many
 from fedgpt2.units import volume
 
 __all__ = ["run"]
@@ -20,7 +20,12 @@ _USUAL_RANK = 16
 def run(settings: ForecastSettings) -> int:
     """Print the forecast. Raises UsageError."""
     found = forecast(settings)
-    print(json.dumps(asdict(found)) if settings.json else "\n".join(_lines(found, _with_adapters(settings))))
+    if settings.json:
+        print(json.dumps(asdict(found)))
+    elif settings.data.sites:
+        print("\n".join(_site_lines(settings, found, _with_adapters(settings))))
+    else:
+        print("\n".join(_lines(found, _with_adapters(settings))))
     return 0
 
 
@@ -42,6 +47,26 @@ def _memory(found: Forecast) -> str:
     return (
         f"{volume(found.gpu_bytes['host'])} on the host's GPU, and {volume(found.gpu_bytes['miner'])} on each other GPU"
     )
+
+
+def _site_lines(settings: ForecastSettings, found: Forecast, adapted: Forecast | None) -> Iterator[str]:
+    yield f"about {_time(found.hours)}; on the pooled files, the fastest machine takes {_time(found.hours_alone)}"
+    yield (
+        f"{count(found.tokens)} tokens take {many(found.rounds, 'round')} of {found.round_seconds:,.1f} seconds, "
+        "in each of which every site sends one gradient in 4 bits"
+    )
+    if not settings.sizes:
+        yield "this assumes that all sites have equally much data; --sizes takes the size of each"
+    if found.hours_with_fast_validator <= _WORTH * found.hours:
+        yield f"the host's bandwidth is the bottleneck: {_time(found.hours_with_fast_validator)} with a fast connection"
+    yield f"the sites need at least {_memory(found)}"
+    if adapted:
+        yield _with_lora(adapted)
+    yield "This is an estimate from the speeds and the bytes of each round, without the download of a base model."
+
+
+def _with_lora(adapted: Forecast) -> str:
+    return f"with --lora.rank {_USUAL_RANK}: about {_time(adapted.hours)} at these speeds, {_memory(adapted)}"
 
 
 def _lines(found: Forecast, adapted: Forecast | None) -> Iterator[str]:
@@ -75,5 +100,5 @@ def _lines(found: Forecast, adapted: Forecast | None) -> Iterator[str]:
     if speedup <= 1:
         yield "without LoRA, one machine alone needs much less memory than a group (docs/gpus.md#training-alone)"
     if adapted:
-        yield f"with --lora.rank {_USUAL_RANK}: about {_time(adapted.hours)} at these speeds, {_memory(adapted)}"
+        yield _with_lora(adapted)
     yield "This is an estimate from scaling laws that were fitted to much smaller models (docs/planning.md)."

@@ -89,6 +89,9 @@ class ForecastSettings(Settings):
     ranking: PlannedRanking = PlannedRanking()
     round: PlannedRound = PlannedRound()
     local: int = setting(1, "how many of the first --speeds are miners on the validator's machine", least=1)
+    sizes: tuple[str, ...] = setting(
+        (), "with --data.sites: the size of each site's data, in any unit; empty: all are as large as the first"
+    )
 
     def __post_init__(self) -> None:
         model: object = self.model

@@ -20,9 +20,9 @@ from fedgpt2.validator.sites.orders import Task, document_of
 from fedgpt2.validator.step.best import contest
 from fedgpt2.validator.step.checkpoint_state import Best
 
-__all__ = ["Evaluated", "Validation", "held_out_counts", "is_due", "pooled_losses"]
+__all__ = ["WORK_SHARE", "Evaluated", "Validation", "held_out_counts", "is_due", "pooled_losses"]
 
-_WORK_SHARE = 0.05  # of the work of training
+WORK_SHARE = 0.05  # of the work of training
 
 
 @dataclass(frozen=True)
@@ -70,7 +70,7 @@ def is_due(config: ValidatorConfig, group: Group, seq_len: int, at: Position) ->
         return True
     if config.run.eval_every:
         return at.round % config.run.eval_every == 0
-    every = min(group.sequences * seq_len, math.ceil(evaluation_tokens(config, sequences) / _WORK_SHARE))
+    every = min(group.sequences * seq_len, math.ceil(evaluation_tokens(config, sequences) / WORK_SHARE))
     return (at.after - group.tokens) // every > (at.before - group.tokens) // every
 
 
