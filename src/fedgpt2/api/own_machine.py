@@ -92,7 +92,7 @@ class LocalMachine:
                 shares.enter_context(leaving(device, share.size))
                 miner = replace(miner, gradient=share.gradient)
                 device = share.validator
-            self._notice(await off_loop(check_machine, config, device, 2))
+            self._notice(await off_loop(check_machine, config, device, config.data.sites or 2))
             async with self._in_thread(miner) if config.model.shape.lora else self._started(miner, first_rank=0):
                 yield device
 

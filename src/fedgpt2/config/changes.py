@@ -6,6 +6,8 @@ from typing import Any
 
 from fedgpt2.config.defaults import TABLE
 from fedgpt2.config.flags import Flag, flags_of, replace_values, values_of
+from fedgpt2.config.programs import ValidatorConfig
+from fedgpt2.config.sites import FIXED_BY_SITES
 from fedgpt2.config.table import Default, RunConfig, fill
 from fedgpt2.errors import UsageError
 from fedgpt2.settings import Auto
@@ -32,6 +34,8 @@ def changed_defaults(config: RunConfig) -> list[Change]:
     cause of a changed value, is named.
     """
     usual = replace_values(type(config)(), {_SIZE: config.model.preset})
+    if isinstance(config, ValidatorConfig) and config.data.sites:  # `with_sites` has set these, and not the user
+        usual = replace_values(usual, FIXED_BY_SITES)
     before, old_rows = _decided(usual)
     changed_by: dict[str, Flag] = {}
     for flag, partial in _one_by_one(usual, _typed(config, usual)):

@@ -11,9 +11,18 @@ from fedgpt2.config.training import Aggregation
 from fedgpt2.errors import UsageError
 from fedgpt2.settings import Auto
 
-__all__ = ["check_site", "with_sites"]
+__all__ = ["FIXED_BY_SITES", "check_site", "with_sites"]
 
 V = TypeVar("V", bound=ValidatorConfig)
+
+FIXED_BY_SITES = {
+    "round.streaming": "off",
+    "round.overlap": False,
+    "aggregation.rule": "mean",
+    "aggregation.gate": False,
+    "ranking.rule": "off",
+    "validator.share_model": True,
+}
 
 _GRADIENTS = "sites send one gradient a round, because local steps learn less from unlike data"
 _UNCHECKED = "nobody else has a site's data, so nobody can check its work"
@@ -31,16 +40,8 @@ def with_sites(config: V) -> V:
             raise UsageError(f"{flag} does not work with --data.sites: {why}; leave it out")
     if isinstance(config, TrainConfig) and data.source == DataSource().source:
         raise UsageError("--data.sites counts this machine as a site; name its data with --data.source")
-    fixed = {
-        "round.streaming": "off",
-        "round.overlap": False,
-        "aggregation.rule": "mean",
-        "aggregation.gate": False,
-        "ranking.rule": "off",
-        "validator.share_model": True,
-    }
     config = replace(config, data=replace(data, max_slots=max(data.max_slots, data.sites)))
-    return replace_values(config, fixed)
+    return replace_values(config, FIXED_BY_SITES)
 
 
 def _conflicts(config: ValidatorConfig) -> dict[str, tuple[object, str]]:

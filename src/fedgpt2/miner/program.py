@@ -186,7 +186,7 @@ async def _mine(
 def _open_site(config: MinerConfig, own: DataSource, folder: Path, screen: MinerScreen) -> Site:
     """Build the parts of a site in the miner's `folder`, and say what it agrees to. Blocking."""
     consent = Consent(folder, "".join(each.secret for each in _called(config)))
-    site = Site(consent, SiteCorpus(own, consent, screen.notice), folder / "sent.log", screen.routine)
+    site = Site(consent, SiteCorpus(own, consent, screen.notice), folder / "sent.log")
     for line in first_lines(own, site.log):
         screen.notice(line)
     return site
@@ -289,7 +289,8 @@ async def serve(
         waiting=screen.waiting,
         bases=Bases(config, context.trainer, for_bases, say),
     )
-    miner.is_friend = _is_guest(config) and config.log.format != "json"  # until the news say otherwise
+    is_friend = _is_guest(config) and config.log.format != "json"
+    miner.is_friend = is_friend or context.site is not None  # until the news say otherwise
     called = {each: Dialler(each.via) if each.via and config.use_relay else None for each in _called(config)}
     # on a subnet, nobody is accepted until the chain has named its validators
     allowed = frozenset((*config.axon.validators, *(each.hotkey for each in called))) or (
@@ -341,6 +342,7 @@ def _news_reader(config: MinerConfig, miner: Miner, stop: Stop, screen: MinerScr
     def ended(_validator: Hotkey) -> None:
         miner.unsent.forget()
         if _is_guest(config):
+            screen.run_ended()
             asyncio.get_running_loop().call_later(_LAST_RECEIPT_SECONDS, stop.set)
 
     def further_lines(news: News, model: Path) -> list[str]:

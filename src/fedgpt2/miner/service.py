@@ -83,7 +83,7 @@ class Miner:
         self._memory = physical_memory()
         # what it announces; `check_order` also compares the buffers of a GPU with the host's memory
         self.usable_memory = self._memory if device_memory is None else min(self._memory, device_memory)
-        of_jobs = (lambda _line: None) if self.site else self._routine  # a site has its own line for each answer
+        of_jobs = (lambda _line: None) if self.site else self._routine  # a site's answers are listed in its log
         self._scheduler = Scheduler(
             context, journal, limits, metrics=metrics, testimonies=self.testimonies, say=say, routine=of_jobs
         )

@@ -58,4 +58,5 @@ class News(Struct, frozen=True, kw_only=True):
     model: FinalModel | None = None
     among_friends: bool = False  # whether screens speak of audits and pay only if there is a `concern`
     concern: Line = ""  # what was wrong with this miner's work in the last round
-    own_losses: tuple[float, float] | None = None  # of a site, at home: when it joined, and with `model`
+    own_losses: tuple[float, float] | None = None  # of a site, at home: when it joined, and with `model` or the latest
+    awaited: Natural = 0  # sites that hold the run up, because they are away or have failed

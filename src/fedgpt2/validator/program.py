@@ -4,7 +4,7 @@
 """
 
 import os
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -34,7 +34,8 @@ from fedgpt2.reporting.ledger.run_info import read_info
 from fedgpt2.reporting.ledger.stop_losses import read_stop_losses
 from fedgpt2.reporting.ledger.stored_end import infer_end
 from fedgpt2.reporting.observe.observer import Both, Observer
-from fedgpt2.reporting.observe.text import announced, report_progress
+from fedgpt2.reporting.observe.text import Phase, announced, report_progress
+from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.direct.switch import OwnMachine, Switch
 from fedgpt2.validator.miners.connections import connected_miners
@@ -318,9 +319,19 @@ def _mirror(ctx: RunContext, observer: Observer) -> Mirror | None:
 
 
 async def report_start(
-    ctx: RunContext, addresses: Sequence[Address], done: int, observer: Observer, machine: OwnMachine | None
+    ctx: RunContext,
+    addresses: Sequence[Address],
+    done: int,
+    observer: Observer,
+    machine: OwnMachine | None,
+    *,
+    sites: Mapping[Hotkey, int] | None = None,
+    phase: Callable[[], Phase | None] | None = None,
 ) -> None:
-    """Tell the observer of the run, and from now on what its rounds wait for."""
+    """Tell the observer of the run, and from now on what its rounds wait for.
+
+    `sites`: see `RunStart`. `phase` replaces `Collector.phase`.
+    """
     start = await off_loop(run_start, ctx, [str(address) for address in addresses], done)
     await off_loop(ctx.directory.ledger.set_meta, {"text_tokens": str(start.text_tokens)})  # for the page
     hotkeys = await off_loop(ctx.directory.ledger.axon_keys)
@@ -328,10 +339,10 @@ async def report_start(
         names = await off_loop(ctx.directory.ledger.names)
         if host := next((hotkey for hotkey, name in names.items() if name == machine.name), None):
             hotkeys[machine.axon] = host
-    observer.started(structs.replace(start, hotkeys=hotkeys))
+    observer.started(structs.replace(start, hotkeys=hotkeys, sites=dict(sites or {})))
     for number, loss in (await off_loop(read_stop_losses, ctx.directory.ledger)).items():
         observer.evaluated_at_stop(number, loss)
-    ctx.collector.spawn(report_progress(ctx.collector.phase, observer.waiting))
+    ctx.collector.spawn(report_progress(phase or ctx.collector.phase, observer.waiting))
 
 
 def say_addresses(config: ValidatorConfig, addresses: Sequence[Address], signer: Signer, observer: Observer) -> None:

@@ -3,7 +3,6 @@
 import math
 import threading
 import time
-from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from datetime import datetime
@@ -44,7 +43,6 @@ class Site:
     consent: Consent
     corpus: SiteCorpus
     log: Path  # has a line for each answer
-    show: Callable[[str], None]  # gets the same lines
 
     def note(self, order: Order, what: str) -> None:
         """Write the line for an answer, before that can leave. Raises DiskFullError or RunDirectoryError."""
@@ -52,7 +50,6 @@ class Site:
         now = datetime.now().astimezone().isoformat(timespec="seconds")
         with disk_errors(self.log):
             append_line(self.log, f"{now} run {order.run_id[:8]} {line}\n".encode(), 0o600, durable=False)
-        self.show(line)
 
 
 @dataclass(frozen=True)

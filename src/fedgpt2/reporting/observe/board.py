@@ -14,6 +14,7 @@ from fedgpt2.reporting.observe.names import Names
 from fedgpt2.reporting.observe.notices import Notices
 from fedgpt2.reporting.observe.observer import Observer, RunEnd, RunStart
 from fedgpt2.reporting.observe.progress import Progress, is_direct
+from fedgpt2.reporting.observe.sites import SiteRows
 from fedgpt2.reporting.observe.text import PhaseTimes
 from fedgpt2.types import Hotkey
 
@@ -101,6 +102,7 @@ class Board(Observer):
     places: dict[str, int] = field(default_factory=dict, kw_only=True)  # by hotkey, once the run is over
     present: Collection[str] | None = field(default=None, kw_only=True)  # connected hotkeys; None if not known
     concerns: dict[str, str] = field(default_factory=dict, kw_only=True)  # of the last round, by hotkey
+    sites: SiteRows = field(default_factory=SiteRows, compare=False, kw_only=True)
 
     @property
     def is_calm(self) -> bool:
@@ -125,6 +127,7 @@ class Board(Observer):
         if record.val_loss is not None:
             self.held_out.append((record.round, record.val_loss))
             self.bits_per_byte = record.val_bits_per_byte or None
+        self.sites.add(record.round, record.sites or ())
         self.tokens += record.tokens
         self.progress.add(record)
         self.times.add(record.seconds, direct=is_direct(record))
@@ -180,6 +183,8 @@ class Board(Observer):
         self.train[:0] = [(each.round, each.train_loss) for each in earlier if each.train_loss is not None]
         self.held_out[:0] = [(each.round, each.val_loss) for each in earlier if each.val_loss is not None]
         self.held_out.sort()
+        for each in earlier:
+            self.sites.add(each.round, each.sites)
         if earlier and earlier[0].initial_val_loss is not None:
             self.initial = earlier[0].initial_val_loss
 

@@ -22,10 +22,12 @@ from fedgpt2.reporting.observe.chart import legend, loss_chart
 from fedgpt2.reporting.observe.display import BAR_WIDTH, Display
 from fedgpt2.reporting.observe.earlier import read_losses, read_results
 from fedgpt2.reporting.observe.observer import Observer, RunEnd, RunStart
+from fedgpt2.reporting.observe.sites import SiteRow
 from fedgpt2.reporting.observe.text import (
     closing_line,
     duration,
     loss,
+    many,
     model_words,
     outlasts,
     pace,
@@ -45,7 +47,7 @@ _CHART_HEIGHT = 10
 _LEAST_CHART = 4  # lines; if fewer are free, no chart is drawn
 _CHART_WIDTH = 78
 _MOST_CONCERNS = 3  # that get a line; the table shows all miners
-_WORDS = ("miner", "machine", "hotkey", "now", "refusals")  # columns that are not numbers
+_WORDS = ("miner", "machine", "site", "hotkey", "now", "refusals")  # columns that are not numbers
 _DROPPED_FIRST = (
     "down",
     "up",
@@ -58,6 +60,8 @@ _DROPPED_FIRST = (
     "admitted",
     "rating",
     "verified",
+    "share",
+    "val at first",
 )
 _COMMAND = re.compile(r"(fedgpt2( [a-z]+)+ --|fedgpt2 evidence |chmod 600 )")
 _MOST_COMMANDS = 20
@@ -180,8 +184,9 @@ class Live(Display, Observer):
 
     def _miners(self, room: int, awaited: Collection[str]) -> list[RenderableType]:
         """Return the table of the best miners that fit into `room` lines, and a line that counts the others."""
-        total = len(self.board.miners)
-        if total == 1 and self.board.is_calm:  # the host trains alone
+        sites = len(self.board.start.sites)
+        total = sites or len(self.board.miners)
+        if total == 1 and self.board.is_calm and not sites:  # the host trains alone
             return []
         most = total if total < room else max(1, room - 2)
         table = [miners_table(self.board, self._console.width, most, awaited)] if total else []
@@ -198,7 +203,8 @@ def _heading(board: Board) -> RenderableType:
     start = board.start
     text = Text("Federated GPT2", style="bold")
     if start.model:
-        size = f"  {model_words(start)}  data set: {start.source}"
+        data = many(len(start.sites), "site") if start.sites else f"data set: {start.source}"
+        size = f"  {model_words(start)}  {data}"
         text.append(escaped(size), style="dim")
     return text
 
@@ -262,14 +268,17 @@ def miners_table(board: Board, width: int, most: int | None = None, awaited: Col
     """Make a table of the `most` best miners (None: all), with as many columns as fit into `width`.
 
     When the run is over, their places replace their ranks. `awaited`: the hotkeys for which the round waits.
-    A calm board (`Board.is_calm`) gets only who helps, and how much.
+    A calm board (`Board.is_calm`) gets only who helps, and how much; a run with sites their sizes and losses.
     """
     ranks = board.ranks()
     miners = sorted(
         board.miners.values(),
         key=lambda each: (board.places.get(each.hotkey, math.inf), ranks.get(each.axon, math.inf)),
     )
-    if board.is_calm:
+    if sites := board.sites.rows(board.start.sites):
+        rows = [_site_cells(site, board, awaited) for site in sites[:most]]
+        shown = _fitting(list(rows[0]), rows, width)
+    elif board.is_calm:
         total = sum(map(_contributed, miners))
         miners.sort(key=_contributed, reverse=True)
         rows = [_calm_cells(miner, total, board, awaited) for miner in miners[:most]]
@@ -349,6 +358,21 @@ def _calm_cells(miner: MinerStats, total: int, board: Board, awaited: Collection
         "down": Text(volume(miner.bytes_down)),
         "up": Text(volume(miner.bytes_up)),
         "seconds": Text(f"{miner.seconds:.2f}"),
+    }
+
+
+def _site_cells(site: SiteRow, board: Board, awaited: Collection[str]) -> dict[str, Text]:
+    """Return the cells of a site's row, by column."""
+    orders = [miner for miner in board.miners.values() if miner.hotkey == site.hotkey]
+    return {
+        "site": Text(board.names.name(site.hotkey)),
+        "now": Text("awaited" if site.hotkey in awaited else "", style=_COLOURS["awaited"]),
+        "sequences": Text(f"{site.sequences:,}"),
+        "share": Text(f"{site.share:.1%}"),
+        "val at first": Text(loss(site.initial_loss), style="dim"),
+        "val": Text("only trains", style="dim") if site.only_trains else Text(loss(site.loss), style="green"),
+        "down": Text(volume(sum(miner.bytes_down for miner in orders))),
+        "up": Text(volume(sum(miner.bytes_up for miner in orders))),
     }
 
 

@@ -6,6 +6,8 @@ from pathlib import Path
 
 import msgspec
 
+from fedgpt2.protocol.round_record import SiteRecord
+
 __all__ = ["MinerResult", "RoundLosses", "read_losses", "read_results"]
 
 
@@ -16,6 +18,7 @@ class RoundLosses(msgspec.Struct, frozen=True):
     train_loss: float | None = None
     val_loss: float | None = None
     initial_val_loss: float | None = None
+    sites: tuple[SiteRecord, ...] = ()
 
 
 class _Work(msgspec.Struct, frozen=True):

@@ -11,7 +11,15 @@ from rich.text import Text
 from fedgpt2.errors import printable
 from fedgpt2.protocol.news import NEWS_SECONDS, News
 from fedgpt2.reporting.observe.display import BAR_WIDTH, Display
-from fedgpt2.reporting.observe.miner_screen import MinerScreen, concern_line, credit_line, help_line, helps
+from fedgpt2.reporting.observe.miner_screen import (
+    MinerScreen,
+    concern_line,
+    credit_line,
+    help_line,
+    helps,
+    own_loss_line,
+    pause_line,
+)
 from fedgpt2.reporting.observe.text import count, duration, loss, speedup_line, volume
 from fedgpt2.terminal import escaped
 
@@ -59,6 +67,7 @@ class MinerDisplay(Display, MinerScreen):
         model = f"  {printable(news.title)}, {count(news.parameters)} parameters" if news.title else ""
         yield Text.assemble(("Federated GPT2", "bold"), (model, "dim"))
         yield _progress(news)
+        yield Text(own_loss_line(news))
         yield Text(credit_line(news))
         yield Text(concern_line(news), style="yellow")
         silence = time.monotonic() - self._heard
@@ -76,12 +85,12 @@ class MinerDisplay(Display, MinerScreen):
                 yield Text(speedup_line(news.speedup, news.token_factor), style="dim")
             if news.bytes_down:
                 yield Text(f"last round: {volume(news.bytes_down)} received, {volume(news.bytes_up)} sent", style="dim")
-            yield Text(printable(news.stall), style="yellow")
+            yield Text(pause_line(news) or printable(news.stall), style="yellow")
             yield Text(self._activity, style="cyan")
 
 
 def _progress(news: News) -> RenderableType:
-    cells: list[RenderableType] = [Text(f"round {news.round}", style="bold")]
+    cells: list[RenderableType] = [Text(f"round {news.round}" if news.round else "first round", style="bold")]
     if news.progress is not None:
         cells.append(ProgressBar(total=1.0, completed=news.progress, width=BAR_WIDTH))
     cells.append(Text(f"{count(news.tokens)} tokens"))

@@ -7,9 +7,19 @@ from fedgpt2.protocol.messages import Receipt
 from fedgpt2.protocol.news import News
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.reasons import meaning_of
-from fedgpt2.reporting.observe.text import duration, loss
+from fedgpt2.reporting.observe.text import duration, loss, many
 
-__all__ = ["MinerScreen", "concern_line", "credit_line", "friendly_line", "help_line", "helps", "news_line"]
+__all__ = [
+    "MinerScreen",
+    "concern_line",
+    "credit_line",
+    "friendly_line",
+    "help_line",
+    "helps",
+    "news_line",
+    "own_loss_line",
+    "pause_line",
+]
 
 _STATES = {"running": "the run is at", "stopped": "the run was stopped after", "ended": "the run has ended after"}
 
@@ -20,6 +30,7 @@ class MinerScreen(Observer):
     def __init__(self, say: Callable[[str], None]) -> None:
         self._say = say
         self._last_news = ""
+        self._has_run_ended = False
 
     def notice(self, line: str) -> None:
         """Show something that the operator should read."""
@@ -35,7 +46,11 @@ class MinerScreen(Observer):
 
     def stopped(self) -> None:
         """Show that the miner has ended without an error."""
-        self._say("stopped")
+        self._say("the run has ended; thank you" if self._has_run_ended else "stopped")
+
+    def run_ended(self) -> None:
+        """Note that the miner is about to end because its run has."""
+        self._has_run_ended = True
 
     def news(self, news: News) -> None:
         """Show how the run goes."""
@@ -48,11 +63,30 @@ def news_line(news: News) -> str:
     """Describe the run and the miner's part in it in one line."""
     progress = "" if news.progress is None else f" ({100 * news.progress:.0f} %)"
     run = [f"{_STATES[news.state]} round {news.round}{progress}", f"{news.tokens:,} tokens"]
+    if news.state == "running" and not news.round:
+        run = ["the run is in its first round"]
     if news.val_loss is not None:
         run.append(f"validation loss {loss(news.val_loss)}")
     if news.seconds_left is not None:
         run.append(f"{duration(news.seconds_left)} left")
-    return "; ".join(filter(None, [", ".join(run), credit_line(news), help_line(news), concern_line(news)]))
+    own = [own_loss_line(news), credit_line(news), pause_line(news) or help_line(news), concern_line(news)]
+    return "; ".join(filter(None, [", ".join(run), *own]))
+
+
+def own_loss_line(news: News) -> str:
+    """Tell a site its own validation loss; empty if it has none yet, and at the end, when the model brings its own."""
+    if news.state != "running" or not news.own_losses:
+        return ""
+    before, latest = map(loss, news.own_losses)
+    return f"on your held-out rows, the loss has gone from {before} to {latest}"
+
+
+def pause_line(news: News) -> str:
+    """Say that a run with sites cannot go on without some of them; empty if it can."""
+    if news.state != "running" or not news.awaited:
+        return ""
+    why = "is away or has failed" if news.awaited == 1 else "are away or have failed"
+    return f"the run waits for {many(news.awaited, 'site')} that {why}"
 
 
 def credit_line(news: News) -> str:

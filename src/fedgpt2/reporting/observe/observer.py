@@ -29,6 +29,7 @@ class RunStart(Struct, frozen=True, kw_only=True):
     text_tokens: int = 0  # of one pass over the text for training; 0 if not known
     hotkeys: dict[str, Hotkey] = {}  # by axon, of the miners that are known from before this start
     among_friends: bool = False  # as with `train`: screens then speak of audits and pay only if something is wrong
+    sites: dict[Hotkey, int] = {}  # in a run with sites, the training sequences that each has declared
 
 
 class RunEnd(Struct, frozen=True, kw_only=True):

@@ -204,8 +204,8 @@ class Lines(Observer):
         self._names.recall(start.hotkeys)
         resumed = f", resuming after round {start.resumed_after}" if start.resumed_after else ""
         miners = f", {many(len(start.axons), 'miner')}" if start.axons else ""  # on a subnet, they are found later
-        model = model_words(start)
-        self._write(f"run {start.run_dir}: {model}, data set {start.source}{miners}{resumed}")
+        data = many(len(start.sites), "site") if start.sites else f"data set {start.source}{miners}"
+        self._write(f"run {start.run_dir}: {model_words(start)}, {data}{resumed}")
         if start.unigram_loss is not None:
             bigram = "" if start.bigram_loss is None else f", bigram model {loss(start.bigram_loss)}"
             self._write(f"baselines for the validation loss: unigram model {loss(start.unigram_loss)}{bigram}")
@@ -216,7 +216,7 @@ class Lines(Observer):
         self._write(line)
 
     def round_done(self, record: RoundRecord) -> None:
-        """Write the line that `round_line` returns, and indented ones about what went wrong."""
+        """Write the line that `round_line` returns, and indented ones about the sites and what went wrong."""
         self._times.add(record.seconds, direct=is_direct(record))
         self._names.locate(record.miners)
         self._progress.add(record)
@@ -228,8 +228,9 @@ class Lines(Observer):
         joining = len(missing) - len(failed)
         awaited = f"still receiving the weights: {many(joining, 'miner')}" if joining else ""
         doubts = self._new_concerns(record) if start.among_friends else []
-        for fault in [step_line(record), *_faults(failed, self._names), *doubts, awaited]:
-            for line in textwrap.wrap(fault, _WIDTH, initial_indent="  ", subsequent_indent="    "):
+        by_site = _site_losses(record, self._names)
+        for remark in [by_site, step_line(record), *_faults(failed, self._names), *doubts, awaited]:
+            for line in textwrap.wrap(remark, _WIDTH, initial_indent="  ", subsequent_indent="    "):
                 self._write(line)
 
     def _new_concerns(self, record: RoundRecord) -> list[str]:
@@ -302,6 +303,13 @@ def _helpers(record: RoundRecord, names: Names) -> str:
     used = [miner for miner in record.miners if miner.admitted]
     listed = ", ".join(names.name(miner.hotkey, miner.axon) for miner in used)
     return f"by {listed if 0 < len(listed) <= _HELPERS_WIDTH else many(len(used), 'machine')}"
+
+
+def _site_losses(record: RoundRecord, names: Names) -> str:
+    """List each site's own validation loss, the largest site first; empty if the round has measured none."""
+    sites = sorted(record.sites or (), key=lambda site: -site.sequences)
+    losses = [f"{names.name(site.hotkey)} {loss(site.val_loss)}" for site in sites if site.val_loss is not None]
+    return f"val by site: {'; '.join(losses)}" if losses else ""
 
 
 def step_line(record: RoundRecord) -> str:

@@ -12,12 +12,12 @@ from fedgpt2.event_loop import cancel_all, off_loop
 from fedgpt2.network.link.base import ConnectedMiner, OrderResult
 from fedgpt2.protocol.sites import SiteRequest, Size
 from fedgpt2.reporting.observe.observer import Observer
-from fedgpt2.reporting.observe.text import some_of
+from fedgpt2.reporting.observe.text import Phase
 from fedgpt2.types import Digest, Hotkey
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.miners.outage import attempt_after_refusal
 from fedgpt2.validator.miners.time_limit import WaitLimit
-from fedgpt2.validator.sites.notices import WaitNotices
+from fedgpt2.validator.sites.notices import WaitNotices, hold_up_line
 from fedgpt2.validator.sites.orders import Task, document_of, site_order
 
 __all__ = ["POLL_SECONDS", "Asker"]
@@ -48,6 +48,20 @@ class Asker:
         self._ctx = ctx
         self._observer = observer
         self._notices = notices
+        self._number = 0
+        self._missing: list[Hotkey] = []
+        self._failed: set[Hotkey] = set()
+
+    @property
+    def holding_up(self) -> int:
+        """How many sites keep the run from going on, because they are away or have failed."""
+        return len({*self._missing, *self._failed})
+
+    def phase(self) -> Phase | None:
+        """Describe whom the run waits for: the sites that hold it up, or else those that are at work."""
+        if self.holding_up:
+            return Phase(hold_up_line(self._number, self._missing, self._failed))
+        return self._ctx.collector.phase()
 
     async def ask(self, number: int, tasks: Mapping[Hotkey, Task], read: Callable[[OrderResult], T]) -> dict[Hotkey, T]:
         """Return each site's answer to its task at the present weights, in the order of `tasks`.
@@ -58,7 +72,8 @@ class Asker:
         answers: dict[Hotkey, T] = {}
         told: set[str] = set()
         pause = _FIRST_PAUSE
-        watching = asyncio.create_task(self._watch(number, lambda: tasks.keys() - answers.keys()))
+        self._number = number
+        watching = asyncio.create_task(self._watch(lambda: tasks.keys() - answers.keys()))
         try:
             while pending := tasks.keys() - answers.keys():
                 miners = [miner for miner in await self._ctx.collector.present(0) if miner.hotkey in pending]
@@ -71,11 +86,14 @@ class Asker:
                         answers[result.issued.miner.hotkey] = await off_loop(read, result)
                     except PeerError as failure:
                         failures[result.issued.miner] = failure
+                self._failed -= answers.keys()
                 if failures:
                     await self._report(number, failures, tasks, told)
                     await self._before_retry(failures, pause)
                     pause = min(2 * pause, _LONGEST_PAUSE)
         finally:
+            self._missing = []
+            self._failed = set()
             await cancel_all([watching])
         return {hotkey: answers[hotkey] for hotkey in tasks}
 
@@ -99,6 +117,7 @@ class Asker:
         for miner, failure in failures.items():
             if failure.reason in _PASSING:
                 continue
+            self._failed.add(miner.hotkey)
             line = self._notices.failed(miner.hotkey, failure)
             task = tasks[miner.hotkey]
             if failure.reason is Reason.WRONG_MANIFEST and task.request.fingerprint:
@@ -123,17 +142,15 @@ class Asker:
                 return
             await asyncio.sleep(POLL_SECONDS)
 
-    async def _watch(self, number: int, pending: Callable[[], Collection[Hotkey]]) -> None:
+    async def _watch(self, pending: Callable[[], Collection[Hotkey]]) -> None:
         """Until cancelled, say which of the `pending` sites stay away, once for each absence."""
         since: dict[Hotkey, float] = {}
-        missing: list[Hotkey] = []
         while True:
             await asyncio.sleep(POLL_SECONDS)
             now = time.monotonic()
             away = [hotkey for hotkey in sorted(pending()) if self._ctx.collector.link_to(hotkey) is None]
             since = {hotkey: since.get(hotkey, now) for hotkey in away}
-            before = missing
             missing = [hotkey for hotkey in away if now - since[hotkey] >= _AWAY_SECONDS]
-            if set(missing).difference(before):
+            if set(missing).difference(self._missing):
                 self._observer.announce(self._notices.missing(missing))
-                self._observer.waiting(f"round {number}: waiting for {some_of(missing)}")
+            self._missing = missing

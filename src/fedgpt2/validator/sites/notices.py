@@ -1,19 +1,32 @@
 """What the host of a run with sites is told. No I/O."""
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import PeerError
 from fedgpt2.protocol.sites import Size
 from fedgpt2.reporting.ledger.site_groups import Group, Site
-from fedgpt2.reporting.observe.text import loss, many
+from fedgpt2.reporting.observe.names import Names
+from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.reporting.observe.text import loss, many, some_of
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.sites.seats import CODE, Seats
 
-__all__ = ["WaitNotices", "gain_lines", "group_lines", "new_group_line", "vacancy_line"]
+__all__ = ["Naming", "WaitNotices", "gain_lines", "group_lines", "hold_up_line", "new_group_line", "vacancy_line"]
 
 _REPEAT = "press Ctrl-C and repeat your command with"
+
+
+class Naming(Observer):
+    """Learns the sites' names, because screens print an announced line as it is."""
+
+    def __init__(self) -> None:
+        self.names = Names()
+
+    def named(self, hotkey: Hotkey, name: str) -> None:
+        """Store the name."""
+        self.names.set(hotkey, name)
 
 
 @dataclass(frozen=True)
@@ -21,20 +34,24 @@ class WaitNotices:
     """Says for whom the run waits, and how the host goes on without them."""
 
     seats: Seats
+    names: Names = field(default_factory=Names)
 
     def missing(self, hotkeys: Sequence[Hotkey]) -> str:
         """Return the line on sites that are not connected."""
         are = "is" if len(hotkeys) == 1 else "are"
-        return f"{' and '.join(hotkeys)} {are} not connected, and the run waits{self._way_on(hotkeys)}"
+        sites = " and ".join(map(self.names.label, hotkeys))
+        return f"{sites} {are} not connected, and the run waits{self._way_on(hotkeys)}"
 
     def failed(self, hotkey: Hotkey, failure: PeerError) -> str:
         """Return the line on a site whose answer is of no use."""
-        return f"{hotkey} has failed ({failure}), and the run waits until it succeeds{self._way_on([hotkey])}"
+        site = self.names.label(hotkey)
+        return f"{site} has failed ({failure}), and the run waits until it succeeds{self._way_on([hotkey])}"
 
     def changed(self, hotkey: Hotkey, size: Size) -> str:
         """Return the line on a site whose data is now of this `size`."""
+        site = self.names.label(hotkey)
         return (
-            f"{hotkey} has changed its data, which now has {many(size.sequences, 'sequence')}; the run waits until it "
+            f"{site} has changed its data, which now has {many(size.sequences, 'sequence')}; the run waits until it "
             f"is restored; to go on with the new data, {_REPEAT} --data.accept {size.fingerprint[:CODE]}"
         )
 
@@ -47,6 +64,13 @@ class WaitNotices:
         if named := sorted(seats.dismissed | seats.trained.intersection(hotkeys)):
             flags += f" --data.without {' '.join(hotkey[:CODE] for hotkey in named)}"
         return f"; to go on without {'it' if len(hotkeys) == 1 else 'them'}, {_REPEAT} {flags}"
+
+
+def hold_up_line(number: int, missing: Collection[Hotkey], failed: Collection[Hotkey]) -> str:
+    """Return the message for `Observer.waiting` while round `number` cannot end without these sites."""
+    causes = {"to connect": missing, "to succeed": set(failed).difference(missing)}
+    awaited = [f"for {some_of(sorted(sites))} {what}" for what, sites in causes.items() if sites]
+    return f"round {number}: waiting {', and '.join(awaited)}"
 
 
 def vacancy_line(vacant: int, count: int) -> str:
@@ -82,9 +106,10 @@ def new_group_line(config: ValidatorConfig, group: Group) -> str:
     return f"after round {group.after}, the epoch and the lowest validation loss begin anew; the run now ends {end}"
 
 
-def gain_lines(gains: Mapping[Hotkey, tuple[float, float]]) -> list[str]:
+def gain_lines(gains: Mapping[Hotkey, tuple[float, float]], names: Names) -> list[str]:
     """State each site's validation loss when it joined, and with the weights that the run keeps."""
     return [
-        f"{hotkey} had a validation loss of {loss(before)} when it joined, and has {loss(after)} with these weights"
+        f"{names.label(hotkey)} had a validation loss of {loss(before)} when it joined, "
+        f"and has {loss(after)} with these weights"
         for hotkey, (before, after) in gains.items()
     ]

@@ -24,6 +24,7 @@ from fedgpt2.protocol.identity.wallet import open_hotkey
 from fedgpt2.protocol.news import News
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.ledger.site_groups import Group, read_groups, store_group
+from fedgpt2.reporting.observe.names import Names
 from fedgpt2.reporting.observe.observer import Both, Observer
 from fedgpt2.reporting.observe.text import announced
 from fedgpt2.settings import part_of
@@ -49,7 +50,7 @@ from fedgpt2.validator.run.tokenizer import run_tokenizer
 from fedgpt2.validator.sites.asking import Asker
 from fedgpt2.validator.sites.gathering import Gathering, Trained
 from fedgpt2.validator.sites.leading import Sites
-from fedgpt2.validator.sites.notices import WaitNotices, gain_lines, group_lines, new_group_line
+from fedgpt2.validator.sites.notices import Naming, WaitNotices, gain_lines, group_lines, new_group_line
 from fedgpt2.validator.sites.pooled import NO_PAGES, PooledCorpus, fit_to_group, manifest_for, stored_manifest
 from fedgpt2.validator.sites.rounds import SiteRounds
 from fedgpt2.validator.sites.seats import Seats, seats_for
@@ -101,7 +102,8 @@ async def lead_sites(config: ValidatorConfig, stop: Stop, observer: Observer, ho
         with device_errors(device):
             await off_loop(check_model, config, device)
             async with AsyncExitStack() as stack:
-                start = _Start(typed, stop, observer, host, stack)
+                naming = Naming()
+                start = _Start(typed, stop, Both(observer, naming), naming.names, host, stack)
                 return await start.train(config, device)
     except Stopped:
         observer.notice("stopped before the sites began to train")
@@ -115,6 +117,7 @@ class _Start:
     typed: ValidatorConfig
     stop: Stop
     observer: Observer
+    names: Names  # of the sites, as `observer` has been told them
     host: Host
     stack: AsyncExitStack
     connections: AsyncExitStack = field(default_factory=AsyncExitStack)
@@ -124,7 +127,7 @@ class _Start:
         config = dataclasses.replace(config, model=await fetch_base(config, corpus, self.stop, self.observer))
         ctx, discovery, seats, trained = await self._connect(config, corpus, device)
         attempt = await off_loop(ctx.directory.ledger.attempt)
-        asker = Asker(ctx, self.observer, WaitNotices(seats), attempt)
+        asker = Asker(ctx, self.observer, WaitNotices(seats, self.names), attempt)
         group = await until_stopped(self.stop, Gathering(ctx, asker, seats, trained, self.observer).group())
         group = await self._adopt(ctx, group, trained)
         seats.trained = seats.members if trained.rounds else frozenset()
@@ -136,7 +139,7 @@ class _Start:
         if self.host.machine:
             async with announced("reading the data set", self.observer.waiting) as progress:
                 await off_loop(read_own, part_of(config.data, DataSource), template, progress)
-            self.observer.notice(EXPOSURE)
+            self.observer.announce(EXPOSURE)
         elif config.data.source != DataSource().source:
             self.observer.notice(f"nobody trains on {config.data.source}, because each site has data of its own")
         for line in await off_loop(change_notices, self.typed):
@@ -207,8 +210,10 @@ class _Start:
         await off_loop(store_group, ctx.directory.ledger, group)
         await off_loop(ctx.directory.adopt, ctx.config, stored_manifest(corpus.manifest, group))
 
-        lines = await off_loop(self._own_report, ctx) if self.host.machine else []
-        lines += group_lines(ctx.config, group, corpus.manifest.seq_len)
+        if self.host.machine:
+            for line in await off_loop(self._own_report, ctx):
+                self.observer.announce(line)  # the console keeps only a few notices
+        lines = group_lines(ctx.config, group, corpus.manifest.seq_len)
         if is_new and trained.group:
             lines.append(new_group_line(ctx.config, group))
         for line in lines:
@@ -231,7 +236,9 @@ class _Start:
         sites = Sites(group, asker, Validation(ctx, asker, group), dealt or [0] * len(group.sites))
         if sites.validation.replaces_best and (kept := await off_loop(self.host.keep_best)):
             observer.announce(f"the best weights so far stay in {kept}")
-        await report_start(ctx, addresses_of(ctx.config), done, observer, self.host.machine)
+        sizes = {site.hotkey: site.size.sequences for site in group.sites}
+        addresses = addresses_of(ctx.config)
+        await report_start(ctx, addresses, done, observer, self.host.machine, sites=sizes, phase=asker.phase)
 
         own = {miner.hotkey for miner in ctx.collector.miners if miner.own}  # the operator has the run's directory
         guests = seats.members - own
@@ -241,14 +248,16 @@ class _Start:
 
         def personal(news: News) -> News:
             has_share = not (news.idle and news.round)
-            return replace(
-                news, idle="" if has_share else _SITS_OUT, own_losses=rounds.gains.get(Hotkey(news.receiver))
-            )
+            losses = latest.losses if news.state == "running" else rounds.gains
+            own_losses = losses.get(Hotkey(news.receiver))
+            return replace(news, idle="" if has_share else _SITS_OUT, own_losses=own_losses, awaited=asker.holding_up)
 
+        latest = _LatestLosses()
         newsroom = Newsroom(ctx, done, readers, guests=guests, personal=personal)
-        told = Both(Both(Attendance(ctx, observer), _Seating(seats)), Both(observer, newsroom))
+        told = Both(Both(Attendance(ctx, observer), _Seating(seats)), Both(observer, Both(latest, newsroom)))
         rounds = SiteRounds(ctx, sites, told, last)
-        recipients = _Recipients(ctx, observer, newsroom, None, self.host.export, self.connections.aclose, None, rounds)
+        disconnect = self.connections.aclose
+        recipients = _Recipients(ctx, observer, newsroom, None, self.host.export, disconnect, None, rounds, self.names)
         return await rounds.run(recipients)
 
 
@@ -263,11 +272,24 @@ class _Seating(Observer):
         self._seats.trained = self._seats.members
 
 
+class _LatestLosses(Observer):
+    """Keeps each site's validation loss when it joined, and at its last evaluation."""
+
+    def __init__(self) -> None:
+        self.losses: dict[Hotkey, tuple[float, float]] = {}
+
+    def round_done(self, record: RoundRecord) -> None:
+        for site in record.sites or ():
+            if site.initial_val_loss is not None and site.val_loss is not None:
+                self.losses[site.hotkey] = site.initial_val_loss, site.val_loss
+
+
 @dataclass
 class _Recipients(LeaderRecipients):
     rounds: SiteRounds
+    names: Names
 
     async def deliver(self, *, is_finished: bool) -> None:
-        for line in gain_lines(self.rounds.gains):
+        for line in gain_lines(self.rounds.gains, self.names):
             self.observer.announce(line)
         await super().deliver(is_finished=is_finished)
