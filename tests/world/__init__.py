@@ -6,6 +6,7 @@
     subnet      a chain on which they find and pay each other
     library     texts, a base model, and the command lines that people type
     groups      groups drawn from a seed
+    sites       runs with sites, and faults drawn from a seed
     invariants  what must hold for every run
 
 HTTP, TLS, signatures, planner, audits, ledger and checkpoints are the product's, and all sockets are on loopback. The

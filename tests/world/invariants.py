@@ -50,6 +50,23 @@ def safety(host, epochs, hostile=(), cut_off=()):
     fedgpt2.export(host.folder, host.folder / "exported")
 
 
+def sites_safety(records, epochs):
+    """Check the records of a run whose sites never change: the chain of weights, every share, and whole epochs."""
+    if any(one.model != other.parent for one, other in pairwise(records)):
+        yield "a round does not begin with the weights of the one before"
+    tokens = Counter()
+    for record in records:
+        if not (record.applied and all(miner.admitted for miner in record.miners)):
+            yield f"round {record.round} has gone on without a site, or taken no step"
+        tokens.update({miner.hotkey: miner.tokens for miner in record.miners})
+    sites = records[-1].sites
+    if len({tokens[site.hotkey] / site.dealt for site in sites}) > 1:
+        yield "the sites have trained on other sequences than they were dealt"
+    for site in sites:
+        if epochs and site.dealt != epochs * site.sequences:
+            yield f"{site.hotkey[1:4]} has trained on {site.dealt} sequences in {epochs} epochs of {site.sequences}"
+
+
 def _fair_credit(records, line, tokens, times_cut_off):
     stakes = _missed_stakes(records, line.hotkey)
     if len(stakes) > times_cut_off:

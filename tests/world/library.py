@@ -13,6 +13,7 @@ from tests.world.machines import play
 
 PRESET = "1x2x64x64x512"  # of the base, and of pretraining
 _RANK = 16
+_QUESTION = 6  # characters
 
 
 @dataclass(frozen=True)
@@ -58,17 +59,29 @@ class Library:
         """Return a file of conversations, each of which nearly fills a sequence of the base."""
         return self._file(f"chat-{count}.jsonl", lambda: _as_conversations(_speeches(), count))
 
-    def base(self, tokens=100_000, characters=160_000):
+    def own_data(self, site, rows, characters):
+        """Return a file of conversations with answers of about so many `characters`; each `site` has other text.
+
+        `site`: a small number. With no `rows`, the file has so many characters of plain text.
+        """
+        text = " ".join(_speeches()[100_000 * site :][:100_000].split())
+        if not rows:
+            return self._file(f"site{site}-{characters}.txt", lambda: text[:characters])
+        name = f"site{site}-{rows}x{characters}.jsonl"
+        return self._file(name, lambda: _as_conversations(text, rows, _QUESTION + characters))
+
+    def base(self, tokens=100_000, characters=160_000, preset=PRESET):
         """Return the folder of a model that has learnt so many tokens of the speeches."""
-        folder = self.folder / f"base-{tokens}"
+        name = f"{tokens}" if preset == PRESET else f"{tokens}-{preset}"
+        folder = self.folder / f"base-{name}"
         if not folder.exists():
-            flags = {"data.source": self.text(characters), "model.preset": PRESET, "tokens": tokens}
+            flags = {"data.source": self.text(characters), "model.preset": preset, "tokens": tokens}
 
             async def pretrain(world):
-                await world.machine(f"pretraining-{tokens}", 1e6).train(flags).wait()
+                await world.machine(f"pretraining-{name}", 1e6).train(flags).wait()
 
             play(pretrain, self.folder)
-            fedgpt2.export(self.folder / f"pretraining-{tokens}", folder)
+            fedgpt2.export(self.folder / f"pretraining-{name}", folder)
         return str(folder)
 
     def flags(self, line):
@@ -121,9 +134,9 @@ def _part(text, *, is_test):
     return "\n\n".join(each for place, each in enumerate(text.split("\n\n")) if (place % 6 == 0) == is_test)
 
 
-def _as_conversations(text, count):
+def _as_conversations(text, count, length=60):
     text = " ".join(text.split())
-    parts = [text[start : start + 60] for start in range(0, 60 * count, 60)]
-    turns = [[("user", part[:6]), ("assistant", part[6:])] for part in parts if len(part) == 60]
+    parts = [text[start : start + length] for start in range(0, length * count, length)]
+    turns = [[("user", part[:_QUESTION]), ("assistant", part[_QUESTION:])] for part in parts if len(part) == length]
     rows = [{"messages": [{"role": role, "content": words} for role, words in each]} for each in turns]
     return "\n".join(map(json.dumps, rows))

@@ -1,0 +1,41 @@
+"""Kills, restarts and outages, in any order, leave the weights of a run with sites as they are."""
+
+from functools import cache
+
+import pytest
+
+from tests.support.platforms import needs_world
+from tests.world.sites import RECIPES, Trouble, draw_trouble, run_sites
+
+pytestmark = needs_world
+
+# Each of the first four seeds has another recipe.
+SEEDS = [
+    0,
+    *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4)),
+    *(pytest.param(seed, marks=pytest.mark.slow(ci=False)) for seed in range(4, 20)),
+]
+
+
+@pytest.fixture(scope="module")
+def undisturbed(library, tmp_path_factory):
+    """Returns the outcome of a recipe on equal machines without faults."""
+
+    @cache
+    def outcome_of(name):
+        outcome = run_sites(RECIPES[name], Trouble(), library, tmp_path_factory.mktemp("undisturbed"), log=print)
+        assert outcome.problems == []
+        return outcome
+
+    return outcome_of
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_faults_change_no_weight(undisturbed, library, tmp_path, seed):
+    name, trouble = draw_trouble(seed)
+    expected = undisturbed(name)
+    found = run_sites(RECIPES[name], trouble, library, tmp_path, len(expected.rounds), log=print)
+    assert found.problems == []
+    assert found.struck >= 3
+    assert found.rounds == expected.rounds
+    assert found.weights == expected.weights
