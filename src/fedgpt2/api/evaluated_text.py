@@ -11,6 +11,7 @@ from fedgpt2.api.card import REVISED_FACT, is_export
 from fedgpt2.api.models import LanguageModel
 from fedgpt2.api.origin import Origin, origin_of
 from fedgpt2.api.settings import warn
+from fedgpt2.api.site_split import split_as_site
 from fedgpt2.batch import Batch
 from fedgpt2.config import Data, DataSource
 from fedgpt2.config.data import NO_FILES, OFF
@@ -77,7 +78,12 @@ def evaluated_text(
             else:
                 advice = "if the model was trained on it, add --only_held_out"
             return _whole(model, files, windows, seq_len, system, advice)
-        chosen = split_as_trained(origin, source) if only_held_out else source
+        chosen = source
+        if only_held_out and origin.sites:
+            chosen = split_as_site(origin, origin.sites, source, model.tokenizer)
+            seq_len = seq_len or origin.sites.seq_len
+        elif only_held_out:
+            chosen = split_as_trained(origin, source)
         if only_held_out and not source.held_out and origin.was_trained_on(source):
             _check_unchanged(model, origin, chosen)
         config = Data(**vars(plain(chosen)), seq_len=seq_len or 0, max_slots=1, max_pages=1)
@@ -179,7 +185,7 @@ def _tell_reading(source: PreparedSource) -> None:
 
 
 def _held_out(model: LanguageModel, origin: Origin, config: Data, windows: int | None) -> EvaluatedText:
-    template = template_of(model)
+    template = (origin.sites and origin.sites.template) or template_of(model)
     # Earlier versions have held out other conversations.
     manifest = origin.manifest
     revised = not (manifest and manifest.packed and not manifest.split)

@@ -9,6 +9,7 @@ vocab.json merges.txt added_tokens.json tokenizer.model     for GPT-2's tokenise
 chat_template.jinja     the template of the initial model, or the plain one
 chat_template_kwargs.json       the variables that it had in training, if any
 system_message.txt      the system message that all training conversations had, if any
+sites_manifest.json     of a run with sites: the template and lengths by which they read their files, but no file
 Modelfile               the same template for Ollama, if the model knows it
 README.md run.json      model card, and data of the run; what the user has written into the card stays there
 scores.json             the scores of these weights, if `fedgpt2 evaluate --tasks` has measured any

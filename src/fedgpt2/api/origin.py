@@ -1,6 +1,8 @@
 """What a run or an export says of how its model was trained: from which model, and on which data."""
 
 import os
+from collections.abc import Mapping
+from contextlib import closing
 from dataclasses import dataclass, fields, replace
 from pathlib import Path, PurePath
 from typing import Any
@@ -10,15 +12,20 @@ from fedgpt2.api.runs import holds_run
 from fedgpt2.compat.runs import run_info
 from fedgpt2.config import DataSource
 from fedgpt2.config.data import OFF
-from fedgpt2.data.manifest import Manifest, read_manifest
+from fedgpt2.data.manifest import SITES, Manifest, read_manifest
 from fedgpt2.data.packed import pack
 from fedgpt2.data.page_source import PageSource, Pool
 from fedgpt2.data.prepared import RENDERED, PreparedSource
 from fedgpt2.data.reading import NO_SPLIT
-from fedgpt2.errors import UsageError
+from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.model.pretrained.download import REPOSITORY
-from fedgpt2.model.pretrained.json_files import read_json
+from fedgpt2.model.pretrained.extras import SITES_FILE
+from fedgpt2.model.pretrained.json_files import read_bytes, read_json
 from fedgpt2.model.tokenizer.base import Tokenizer
+from fedgpt2.model.tokenizer.ref import MOST_BYTES
+from fedgpt2.protocol.sites import Size
+from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.reporting.ledger.site_groups import read_groups
 from fedgpt2.settings import Auto
 from fedgpt2.system.storage.moved import moved_to
 from fedgpt2.terminal import shell_command
@@ -37,18 +44,20 @@ class Origin:
     name: str = ""  # of the model
     init: str = ""  # the model that its run began from, as `--model` takes it
     data: DataSource | None = None  # as its run read it; an export without its run has only the names of the files
-    manifest: Manifest | None = None  # of that data; None without the run
+    manifest: Manifest | None = None  # of that data; None without the run, and with sites
     had_conversations: bool = False
+    sites: Manifest | None = None  # by which sites read their files; `data` is then the host's, if its run is here
 
     def was_trained_on(self, source: DataSource) -> bool:
         """Whether `source` names the data of the run. One that the user has left out does, if the run is here."""
         if self.data is None:
             return False
+        has_run = bool(self.manifest or self.sites)
         if isinstance(source.source, Auto):
-            return self.manifest is not None
+            return has_run
         named = PurePath(_place(source.source))
         trained = PurePath(_place(self.data.source))
-        if self.manifest is None or trained.parent.name == "records":  # those from memory are named by their digest
+        if not has_run or trained.parent.name == "records":  # those from memory are named by their digest
             return named.name == trained.name
         return os.path.realpath(named) == os.path.realpath(trained)
 
@@ -88,10 +97,25 @@ class Origin:
 def origin_of(name: str) -> Origin:
     """Return how the model in the run or export `name` was trained. Blocking. Raises UsageError or SetupError."""
     folder = Path(os.path.expanduser(name))
-    if not name or not (holds_run(folder) or is_export(folder)):
+    if not name:
         return Origin(name)
     if holds_run(folder):
         return _of_run(name, folder)
+    origin = _of_export(name, folder) if is_export(folder) else Origin(name)
+    if not origin.sites and (sites := _sites_manifest(folder)):  # also in the folder that a site has got
+        return Origin(name, origin.init, had_conversations=bool(sites.template), sites=sites)
+    return origin
+
+
+def _sites_manifest(folder: Path) -> Manifest | None:
+    stated = read_bytes(folder / SITES_FILE, MOST_BYTES)
+    try:
+        return Manifest.from_bytes(stated) if stated else None
+    except CorpusError as error:
+        raise UsageError(f"{folder / SITES_FILE} is damaged ({error}); get the model again") from error
+
+
+def _of_export(name: str, folder: Path) -> Origin:
     facts = read_json(folder / "run.json", dict[str, Any]) or {}
     around = folder.resolve().parent
     if holds_run(around) and (found := run_info(around)) and found.run_id == facts.get("run_id"):
@@ -110,12 +134,26 @@ def answers_advice(run: Path) -> str | None:
     origin = origin_of(str(run))
     if not (origin.had_conversations and origin.data):
         return None
+    holds_out = not origin.trained_on_all
+    if origin.sites:
+        size = _hosts_size(run)
+        if not (size and size.conversations):
+            return None
+        holds_out = bool(size.held_out)
     flags: dict[str, object] = {"--answers": True, "--model": run}
-    if not origin.trained_on_all:
+    if holds_out:
         return f"count the right answers to the held-out questions with: {shell_command('fedgpt2 evaluate', flags)}"
     reading = {f"--data.{name}": getattr(origin.data, name) or None for name in ("source", "format", "encoding")}
     command = shell_command("fedgpt2 evaluate", flags | reading)
     return f"count the right answers to these questions, or better to others, with: {command}"
+
+
+def _hosts_size(run: Path) -> Size | None:
+    """Return what the site that `train` runs has declared of its data."""
+    with closing(Ledger(run / "ledger.sqlite", reading=True)) as ledger:
+        groups = read_groups(ledger, ledger.last_round())
+    sites = groups[-1].sites if groups else ()
+    return next((site.size for site in sites if (run / "miners" / site.hotkey).is_dir()), None)
 
 
 def _of_run(name: str, run: Path) -> Origin:
@@ -129,7 +167,15 @@ def _of_run(name: str, run: Path) -> Origin:
         places = (place for place in moved_to(init, run) if not place.is_relative_to(run.resolve()))
         init = str(next(places, init))
     manifest = read_manifest(run)
+    if manifest and manifest.scheme == SITES:
+        # The file of a validator that has no site of its own is only an example.
+        is_site = _has_own_miner(found.settings) and data.source != DataSource().source
+        return Origin(name, init, data if is_site else None, had_conversations=bool(manifest.template), sites=manifest)
     return Origin(name, init, data, manifest, had_conversations=bool(manifest and manifest.packed))
+
+
+def _has_own_miner(settings: Mapping[str, Any]) -> bool:
+    return bool(settings.get("axons", {}).get("own"))
 
 
 def _place(source: str) -> str:

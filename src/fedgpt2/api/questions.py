@@ -9,6 +9,7 @@ from fedgpt2.api.evaluated_text import split_as_trained, template_of
 from fedgpt2.api.models import LanguageModel
 from fedgpt2.api.origin import Origin, origin_of
 from fedgpt2.api.settings import warn
+from fedgpt2.api.site_split import split_as_site
 from fedgpt2.config import DataSource
 from fedgpt2.config.data import NO_FILES, OFF
 from fedgpt2.data.chats import held_out_chats, read_chats
@@ -42,7 +43,7 @@ def read_questions(
     Blocking. Raises UsageError or CorpusError, also if there is none.
     """
     is_left_out = isinstance(source.source, Auto)
-    if is_left_out and not (origin.manifest and origin.manifest.packed):
+    if is_left_out and not origin.sites and not (origin.manifest and origin.manifest.packed):
         cause = "held out no conversations" if origin.manifest else "is no run, so its held-out data is unknown"
         raise UsageError(f"--answers: {origin.name} {cause}; {_NAME_A_FILE}")
     if source.source in ("sample", "refinedweb") and not is_left_out:
@@ -92,7 +93,11 @@ def _read(source: DataSource, template: ChatTemplate) -> tuple[list[Chat], str]:
 def _held_out(
     model: LanguageModel, origin: Origin, typed: DataSource, template: ChatTemplate
 ) -> tuple[list[Chat], str]:
-    config = split_as_trained(origin, typed)
+    if origin.sites:
+        config = split_as_site(origin, origin.sites, typed, model.tokenizer)
+        template = origin.sites.template or template  # it has the run's date, on which the split may depend
+    else:
+        config = split_as_trained(origin, typed)
     manifest = origin.manifest
     if manifest and manifest.packed and origin.was_trained_on(typed) and not typed.held_out:
         template = manifest.template or template

@@ -22,6 +22,7 @@ from fedgpt2.data.prepared import PreparedSource
 from fedgpt2.errors import UsageError
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.protocol.deal import Deck, Range, Ranges
+from fedgpt2.reporting.ledger.run_info import count_sites
 from fedgpt2.terminal import escaped
 from fedgpt2.validator.plan.gradient_orders import FIRST_WINDOWS
 
@@ -61,6 +62,11 @@ def _recorded(run_dir: str, number: int, slot: int) -> tuple[Corpus, Ranges]:
     from fedgpt2.api.runs import open_run
 
     run = open_run(run_dir)
+    if count_sites(run.facts["settings"]):
+        raise UsageError(
+            f"{run.path} has sites, which keep their sequences; to see how a file of yours is read, "
+            "name it with --data.source, and leave out --run.dir"
+        )
     record = next((each for each in run.records() if each.round == number), None)
     if record is None:
         raise UsageError(f"{run.path} has no round {number}")

@@ -347,9 +347,7 @@ def _news_reader(config: MinerConfig, miner: Miner, stop: Stop, screen: MinerScr
 
     def further_lines(news: News, model: Path) -> list[str]:
         own = config.own_data
-        return (
-            last_lines(own, news, model, has_answers=miner.site.corpus.has_conversations) if own and miner.site else []
-        )
+        return last_lines(own, news, model, miner.site.corpus.declared) if own and miner.site else []
 
     return NewsReader(miner, path_of("--keep", config.keep) if config.keep else None, screen, ended, further_lines)
 

@@ -76,10 +76,10 @@ class SiteCorpus:
         self._lock = threading.Lock()
 
     @property
-    def has_conversations(self) -> bool:
-        """Whether the run has read questions and answers from the data."""
+    def declared(self) -> Size | None:
+        """The size of the data, if an order has had it counted."""
         reading = self._reading
-        return reading is not None and "size" in vars(reading) and reading.size.conversations
+        return reading.size if reading and "size" in vars(reading) else None
 
     def check(
         self, order: Order, manifest: bytes, *, tokenizer: memoryview | None = None, offered: bool = False

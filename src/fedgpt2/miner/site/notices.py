@@ -5,6 +5,7 @@ from pathlib import Path
 from fedgpt2.config import DataSource
 from fedgpt2.data.own import EXPOSURE
 from fedgpt2.protocol.news import News
+from fedgpt2.protocol.sites import Size
 from fedgpt2.reporting.observe.text import loss
 from fedgpt2.terminal import shell_command
 
@@ -21,14 +22,21 @@ def first_lines(data: DataSource, log: Path) -> list[str]:
     ]
 
 
-def last_lines(data: DataSource, news: News, model: Path, *, has_answers: bool) -> list[str]:
-    """Say what a site has gained from the `model` that the `news` have brought, and how to count its right answers."""
+def last_lines(data: DataSource, news: News, model: Path, size: Size | None) -> list[str]:
+    """Say what a site has gained from the `model` that the `news` have brought, and how to count its right answers.
+
+    `size`: what the site has declared of its `data`, if the run has asked for it.
+    """
     lines = []
     if news.own_losses:
         before, after = map(loss, news.own_losses)
         lines.append(f"on your held-out rows, the loss was {before} when you joined, and is {after} with this model")
-    if has_answers:
+    if size and size.conversations:
         reading = {f"--data.{name}": getattr(data, name) or None for name in _READING}
         flags = {"--answers": True, "--model": model, "--data.source": data.source, **reading}
-        lines.append(f"count its right answers with: {shell_command('fedgpt2 evaluate', flags)}")
+        command = shell_command("fedgpt2 evaluate", flags | {"--only_held_out": bool(size.held_out)})
+        questions = (
+            "your held-out questions" if size.held_out else "the questions that it has learnt, or better to others,"
+        )
+        lines.append(f"count its right answers to {questions} with: {command}")
     return lines

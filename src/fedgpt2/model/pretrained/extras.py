@@ -14,8 +14,9 @@ from fedgpt2.model.pretrained.generation import known_settings
 from fedgpt2.model.pretrained.json_files import read_bytes, read_json, read_text, with_named_floats
 from fedgpt2.model.tokenizer.ref import MOST_BYTES
 
-__all__ = ["PROCESSOR_FILES", "SYSTEM_FILE", "VARIABLES_FILE", "Extras", "Usage", "read_extras"]
+__all__ = ["PROCESSOR_FILES", "SITES_FILE", "SYSTEM_FILE", "VARIABLES_FILE", "Extras", "Usage", "read_extras"]
 
+SITES_FILE = "sites_manifest.json"
 SYSTEM_FILE = "system_message.txt"
 VARIABLES_FILE = "chat_template_kwargs.json"
 
@@ -66,6 +67,7 @@ class Usage(Struct, frozen=True):
     template: ChatTemplate | None = None
     learnt_template: bool = False  # whether the run has trained on conversations in this template
     end_of_turn: str | None = None  # the token that closes an answer; `writing.with_end_of_turn` finds it
+    sites_manifest: str = ""  # JSON: how the sites of the run read their files, and so which rows each holds out
 
     def with_variables(self, variables: Mapping[str, Any] | None) -> "Usage":
         """Return the same with other values for some variables of the template."""

@@ -17,7 +17,7 @@ from fedgpt2.model.pretrained.adapter_weights import adapter_files, merged
 from fedgpt2.model.pretrained.bases.keeping import set_aside
 from fedgpt2.model.pretrained.chat_template import joined, write_sources
 from fedgpt2.model.pretrained.config import model_config
-from fedgpt2.model.pretrained.extras import SYSTEM_FILE, VARIABLES_FILE, Usage
+from fedgpt2.model.pretrained.extras import SITES_FILE, SYSTEM_FILE, VARIABLES_FILE, Usage
 from fedgpt2.model.pretrained.generation import end_tokens, known_settings
 from fedgpt2.model.pretrained.json_files import to_json
 from fedgpt2.model.pretrained.original import Original, as_published
@@ -65,6 +65,8 @@ def write_model(
     check_exportable(shape)
     usage = usage or Usage()
     files, templates = _files_beside_weights(model, tokenizer, usage, dtype, original)
+    if usage.sites_manifest:
+        files[SITES_FILE] = usage.sites_manifest.encode()
     if adapter:
         del files["config.json"]  # with it, transformers would look for whole weights
         files |= adapter_files(model.shape, weights, DTYPES[dtype], base, form)
@@ -78,7 +80,7 @@ def write_model(
             write_tensors(folder, _tensors(model.shape, weights, original), dtype)
         # an earlier export may have been of the other kind, or have had another tokeniser
         other_kind = (SINGLE, "config.json") if adapter else (ADAPTER_WEIGHTS, ADAPTER_CONFIG)
-        for name in {*other_kind, *FILES, *FOREIGN, SYSTEM_FILE, VARIABLES_FILE} - files.keys():
+        for name in {*other_kind, *FILES, *FOREIGN, SITES_FILE, SYSTEM_FILE, VARIABLES_FILE} - files.keys():
             (folder / name).unlink(missing_ok=True)
     for name, content in files.items():
         write_durably(folder / name, content)

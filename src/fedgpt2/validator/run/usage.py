@@ -5,7 +5,7 @@ from pathlib import Path
 import msgspec
 
 from fedgpt2.config import Model
-from fedgpt2.data.manifest import read_manifest
+from fedgpt2.data.manifest import SITES, read_manifest
 from fedgpt2.data.reading import Reading
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.model.pretrained.extras import Extras, Usage
@@ -54,4 +54,9 @@ def stored_usage(path: Path) -> Usage:
     except (msgspec.DecodeError, UnicodeError) as error:
         raise RunDirectoryError(f"{file} is damaged: {error}; restore it from a backup, or delete it") from error
     manifest = read_manifest(path)
-    return Usage(extras, stored_template(path), learnt_template=bool(manifest and manifest.template))
+    return Usage(
+        extras,
+        stored_template(path),
+        learnt_template=bool(manifest and manifest.template),
+        sites_manifest=manifest.to_bytes().decode() if manifest and manifest.scheme == SITES else "",
+    )
