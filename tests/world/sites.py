@@ -36,7 +36,7 @@ class Recipe:
 RECIPES = {
     "a slow site with most of the data": Recipe(((60, 24), (600, 24), (12, 24)), (("epochs", 2),)),
     "a site with rows ten times as long": Recipe(((80, 24), (30, 450), (60, 24)), (("epochs", 2), ("lora.rank", 4))),
-    "an early stop": Recipe(((40, 24), (60, 40), (40, 24), (5, 24)), (("optimizer.lr", 0.05),)),
+    "an early stop": Recipe(((24, 24), (30, 24), (24, 24), (5, 24)), (("optimizer.lr", 0.1),)),
     "listed sites, one with plain text": Recipe(((100, 24), (0, 12_000), (50, 60)), (("epochs", 2),), is_listed=True),
 }
 
@@ -60,6 +60,7 @@ class Trouble:
     links: tuple[float, ...] = ()
     arrivals: tuple[float, ...] = ()  # seconds
     faults: tuple[Fault, ...] = ()
+    checkpoints: int = 0  # rounds between two, which a kill can undo; 0: as the host decides
     seed: int = 0
 
 
@@ -90,7 +91,7 @@ def draw_trouble(seed):
     arrivals = tuple(draw.choice([0, between(1, 30)]) for _ in machines)
     faults = [fault("kill", HOST), fault("kill", slow), fault(draw.choice(["kill", "ctrl-c"]), ALL)]
     faults += [fault(draw.choice(FAULTS), draw.choice([HOST, *machines])) for _ in range(draw.randint(3, 7))]
-    return name, Trouble(speeds, links, arrivals, tuple(faults), seed)
+    return name, Trouble(speeds, links, arrivals, tuple(faults), draw.choice([0, 4, 9]), seed)
 
 
 def base_of(library):
@@ -109,6 +110,7 @@ def run_sites(recipe, trouble, library, folder, rounds=0, log=None):
     """Play a recipe in `folder`, and check the invariants. `rounds`: those of its undisturbed run."""
     files = [library.own_data(site, *data) for site, data in enumerate(recipe.data)]
     flags = EXACT | dict(recipe.flags) | {"model.init": base_of(library), "data.sites": len(files)}
+    flags["checkpoint.every"] = trouble.checkpoints
 
     async def scene(world):
         stage = _Stage(world, recipe, trouble, files, flags)
