@@ -8,6 +8,15 @@ from fedgpt2.protocol.round_record import PhaseSeconds
 from fedgpt2.reporting.dashboard.history import PHASES, History
 from fedgpt2.reporting.dashboard.metrics import exposition
 from tests.support.records import miner_record, round_record
+from tests.support.site_records import ADA, HOST, TINY, site_round
+
+
+def test_a_run_on_disk_has_its_sites_with_their_latest_losses():
+    history = History()
+    history.add(site_round(1, {HOST: 3.25, ADA: 4.5}))
+    sites = history.add(site_round(2)).sites
+    assert [(site.hotkey, site.loss) for site in sites] == [(HOST, 3.25), (ADA, 4.5), (TINY, None)]
+    assert not History().add(round_record(1, [miner_record()])).sites
 
 
 def test_rows_have_the_latest_result_and_the_totals():

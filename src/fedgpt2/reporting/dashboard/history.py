@@ -18,6 +18,7 @@ from fedgpt2.protocol.round_record import MinerRecord, PhaseSeconds, RoundRecord
 from fedgpt2.reporting.observe.audience import concerns
 from fedgpt2.reporting.observe.observer import RunStart
 from fedgpt2.reporting.observe.progress import Progress, is_direct
+from fedgpt2.reporting.observe.sites import SiteRow, SiteRows
 from fedgpt2.types import Hotkey
 
 __all__ = ["PHASES", "History", "MinerRow", "MinerSeries", "Pace", "RoundRow", "RoundRows", "Totals", "Update"]
@@ -185,6 +186,7 @@ class Update(Struct, frozen=True):
     round: RoundRow
     miners: list[MinerRow]
     pace: Pace
+    sites: Sequence[SiteRow] = ()
 
 
 @dataclass
@@ -199,6 +201,12 @@ class History:
     miners: dict[str, MinerRow] = field(default_factory=dict)  # by hotkey
     series: dict[str, MinerSeries] = field(default_factory=dict)
     _progress: Progress = field(default_factory=Progress)
+    _sites: SiteRows = field(default_factory=SiteRows, compare=False)
+
+    @property
+    def sites(self) -> list[SiteRow]:
+        """The sites of the run, if it has any."""
+        return self._sites.rows(self.start.sites)
 
     @property
     def pace(self) -> Pace:
@@ -215,6 +223,7 @@ class History:
         self.rounds.append(row)
         self.totals.add(row)
         self._progress.add(record)
+        self._sites.add(record.round, record.sites or ())
         self.held_out_loss = self.held_out_loss if row.val_loss is None else row.val_loss
         found = concerns(record)
         for miner in record.miners:
@@ -223,7 +232,7 @@ class History:
             known.concern = found.get(miner.hotkey)
             self.series.setdefault(miner.hotkey, MinerSeries()).add(record.round, miner)
         changed = dict.fromkeys([*(miner.hotkey for miner in record.miners), *self._set_statuses(record)])
-        return Update(row, [self.miners[hotkey] for hotkey in changed], self.pace)
+        return Update(row, [self.miners[hotkey] for hotkey in changed], self.pace, self.sites)
 
     def _set_statuses(self, record: RoundRecord) -> Iterator[str]:
         """Give each miner its status in the round, and yield those whose status has changed."""

@@ -18,6 +18,7 @@ from fedgpt2.reporting.dashboard.history import PHASES, History, MinerRow, Pace,
 from fedgpt2.reporting.observe.names import Names
 from fedgpt2.reporting.observe.notices import Notices
 from fedgpt2.reporting.observe.observer import Observer, RunEnd, RunStart
+from fedgpt2.reporting.observe.sites import SiteRow
 from fedgpt2.reporting.observe.text import outlasts
 from fedgpt2.types import Hotkey
 
@@ -46,6 +47,7 @@ class PageData(Struct, frozen=True, kw_only=True):
     pace: Pace
     now: float | None = None  # Unix time of the validator that trains the run; the browser's clock may differ
     awaited: list[str] = []  # hotkeys of the miners that `state` names
+    sites: list[SiteRow] = []
 
     @classmethod
     def of(cls, history: History, names: Names, *, state: str, updated: float | None) -> "PageData":
@@ -61,6 +63,7 @@ class PageData(Struct, frozen=True, kw_only=True):
             miners=list(history.miners.values()),
             names=names.shown,
             pace=history.pace,
+            sites=history.sites,
         )
 
 

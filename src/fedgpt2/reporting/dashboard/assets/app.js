@@ -1,6 +1,6 @@
 // Show the page that the address names, and draw it again when the run changes.
 
-import { seconds } from "./dom.js";
+import { many, seconds } from "./dom.js";
 import { MinerPage } from "./miner.js";
 import { Overview } from "./overview.js";
 import { Run, STATIC } from "./run.js";
@@ -36,8 +36,9 @@ function draw() {
 
 function drawState() {
   if (!run.data) return;
-  const { start, complete, ended } = run.data;
-  about.textContent = [start.model_name || start.model, start.source, start.run_dir].filter(Boolean).join(" · ");
+  const { start, complete, ended, sites } = run.data;
+  const source = sites.length ? many(sites.length, "site") : start.source;
+  about.textContent = [start.model_name || start.model, source, start.run_dir].filter(Boolean).join(" · ");
   const last = run.data.updated ? `; last round ended ${ago(Date.now() / 1000 - run.data.updated)}` : "";
   const { stalled } = run;
   const age = stalled ? `; no round has ended for ${seconds(stalled)}; one usually takes ${seconds(run.data.pace.round_seconds)}` : last;

@@ -24,7 +24,8 @@ export function baselines({ start, initial_loss: initial, rounds }) {
 }
 
 /** The title, value and note of the tile on who took part in the last round. */
-export function helpersTile({ start, rounds }) {
+export function helpersTile({ start, rounds, sites = [] }) {
+  if (sites.length) return ["Sites", String(sites.length), `with ${many(sites.reduce((sum, site) => sum + site.sequences, 0), "sequence")} in all`];
   const last = rounds.at(-1);
   const title = start.among_friends ? "Machines" : "Miners";
   if (!last) return [title, "–", "none has answered yet"];

@@ -48,6 +48,8 @@ export class Miners {
 
   update(run) {
     this.run = run;
+    this.element.hidden = run.data.sites.length > 0; // they have a table of their own
+    if (this.element.hidden) return;
     const calm = run.calm();
     this.title.textContent = calm ? "Who helps" : "Miners";
     this.table.classList.toggle("calm", calm);
@@ -118,7 +120,7 @@ export class Invitation {
       h("p", { class: "note" }, "Whoever has this line can join, so send it in private. Only a browser on the validator's machine shows it."));
     this.element = h(
       "section", { class: "full", "aria-labelledby": "invite-title" },
-      h("h2", { id: "invite-title" }, "Invite a miner"),
+      this.title = h("h2", { id: "invite-title" }),
       this.secret,
       this.error = h("p", { class: "status bad", hidden: true }),
       h("p", { class: "note" }, h("code", {}, "fedgpt2 invite --run.dir"),
@@ -133,6 +135,7 @@ export class Invitation {
   }
 
   async update({ data, connected }) {
+    this.title.textContent = data.sites.length ? "Invite a site" : "Invite a miner";
     const answer = connected && !data.ended ? await fetchJson("invitation") : {};
     const command = answer.command ?? "";
     this.element.hidden = !answer.possible;

@@ -5,6 +5,7 @@ import { count, fixed, h, many, percent, roughly, seconds, volume } from "./dom.
 import { helpersTile, lossTile } from "./figures.js";
 import { Invitation, Miners, audited } from "./miners.js";
 import { STATIC } from "./run.js";
+import { Sites } from "./sites.js";
 
 const RECENT = 10; // rounds over which times and bytes are averaged, as the speed is
 const SAMPLES = 5; // texts shown: the first one, and the newest
@@ -25,12 +26,14 @@ class Tiles {
     const { tokens, epochs, speed, throughput } = data.pace;
     const left = over ? 0 : data.pace.seconds_left;
     const until = data.start.rounds ? `of ${data.start.rounds}` : data.start.tokens ? `until ${count(data.start.tokens)} tokens` : "until stopped";
+    const transfers = data.sites.length ? "the rest is transfers, waiting and the step" : "when streaming, also during transfers";
+    const otherwise = last?.direct ? "the rest is evaluating and saving" : transfers;
     const tiles = [
       lossTile(data),
       ["Round", last ? String(last.round) : "–", left ? `${until}; ${seconds(left)} left` : until],
       helpersTile(data),
       ["Tokens per second", speed ? count(speed) : "–", `${count(tokens)} tokens so far${epochs >= 0.01 ? `, ${fixed(epochs, 2)} epochs` : ""}`],
-      [data.start.among_friends ? "Machines compute" : "Miners compute", computing === null ? "–" : percent(computing), last?.direct ? "of the time; the rest is evaluating and saving" : "of the time; when streaming, also during transfers"],
+      [data.start.among_friends ? "Machines compute" : "Miners compute", computing === null ? "–" : percent(computing), `of the time; ${otherwise}`],
     ];
     if (last && (left || throughput)) {
       const spent = data.rounds.reduce((sum, row) => sum + row.seconds, 0);
@@ -71,8 +74,9 @@ class Costs {
       return h("li", {}, h("span", {}, name), h("span", { class: "value" }, seconds(time)), h("span", { class: "track" }, bar));
     }));
     const [down, up] = ["bytes_down", "bytes_up"].map((name) => mean(recent.map((row) => row[name])) ?? 0);
+    const together = data.sites.length ? "All sites together" : "Checking, evaluating and saving may overlap the next round. All miners together";
     this.note.textContent = recent.length
-      ? `A round takes ${seconds(mean(recent.map((row) => row.seconds)))} (mean of ${many(recent.length, "round")}). Checking, evaluating and saving may overlap the next round. All miners together receive ${volume(down)} and send ${volume(up)} a round.`
+      ? `A round takes ${seconds(mean(recent.map((row) => row.seconds)))} (mean of ${many(recent.length, "round")}). ${together} receive ${volume(down)} and send ${volume(up)} a round.`
       : "";
   }
 }
@@ -140,7 +144,7 @@ export class Overview {
 
   constructor() {
     this.invitation = STATIC ? null : new Invitation();
-    this.parts = [new Tiles(), new LossChart(), new Costs(), new Miners(), new Ratings(), new Samples(), new Notices()];
+    this.parts = [new Tiles(), new LossChart(), new Costs(), new Sites(), new Miners(), new Ratings(), new Samples(), new Notices()];
     this.element = h("div", { class: "grid" }, h("h1", { class: "hidden" }, "The run"), this.parts.map((part) => part.element));
     if (this.invitation) this.parts.find((part) => part instanceof Miners).element.before(this.invitation.element);
   }

@@ -51,7 +51,7 @@ export class Run {
     this.set({ data, settings, reasons, statuses, connected: true });
   }
 
-  addRound({ round: row, miners, pace }) {
+  addRound({ round: row, miners, pace, sites }) {
     if (!this.data) return undefined; // the history, which is on its way, has this round
     const round = named(this.data.columns.rounds, row);
     const last = this.data.rounds.at(-1)?.round ?? 0;
@@ -59,6 +59,7 @@ export class Run {
     if (round.round > last + 1) return this.load(); // some rounds are missing
     this.data.rounds.push(round);
     this.data.pace = pace;
+    this.data.sites = sites;
     this.data.updated = Date.now() / 1000;
     for (const miner of miners) this.miners.set(miner[0], named(this.data.columns.miners, miner));
     return this.drawAgain();

@@ -1,0 +1,47 @@
+// The table of a run's sites, which takes the place of the miners'.
+
+import { fixed, h, percent, short, volume } from "./dom.js";
+import { isolated } from "./miners.js";
+
+const HEADS = [["Site"], ["Sequences"], ["Validation loss"], ["Total received, sent", "extra"]];
+
+/** Each site with the size that it has declared, and its loss on its own rows. */
+export class Sites {
+  constructor() {
+    this.body = h("tbody");
+    const heads = HEADS.map(([label, name]) => h("th", { scope: "col", class: name }, label));
+    this.element = h(
+      "section", { class: "full", "aria-labelledby": "sites-title", hidden: true },
+      h("h2", { id: "sites-title" }, "Sites"),
+      h("table", { class: "sites" }, h("thead", {}, h("tr", {}, heads)), this.body),
+      h("p", { class: "note" }, "Each site declares its size, and measures the loss on rows of its own that it holds out. Nobody checks either."));
+  }
+
+  update(run) {
+    this.element.hidden = !run.data.sites.length;
+    this.body.replaceChildren(...run.data.sites.map((site) => line(run, site)));
+  }
+}
+
+function line(run, site) {
+  const key = short(site.hotkey);
+  const name = run.data.names[site.hotkey] || key;
+  const awaited = !run.data.ended && run.data.awaited.includes(site.hotkey);
+  const { bytes_down: down = 0, bytes_up: up = 0 } = run.miners.get(site.hotkey) ?? {};
+  const [loss, note] = lossOf(site);
+  return h(
+    "tr", {},
+    h("th", { scope: "row", class: "who" }, isolated(name), name === key ? null : h("small", {}, key),
+      awaited ? h("small", { class: "status warn" }, "awaited") : null),
+    h("td", {}, h("strong", { class: "number" }, site.sequences.toLocaleString("en")), h("small", {}, `${percent(site.share)} of all`)),
+    h("td", {}, h("strong", { class: "number" }, loss), h("small", {}, note)),
+    h("td", { class: "extra number" }, `${volume(down)}, ${volume(up)}`));
+}
+
+/** A site's latest validation loss, and a note on when it was measured. */
+function lossOf({ only_trains: onlyTrains, initial_loss: initial, loss, evaluated }) {
+  if (onlyTrains) return ["–", "it holds no rows out, and only trains"];
+  if (loss === null) return [fixed(initial, 3), initial === null ? "shown after the next round" : "when it joined"];
+  const before = initial === null ? "" : `; ${fixed(initial, 3)} when it joined`;
+  return [fixed(loss, 3), `after round ${evaluated}${before}`];
+}
