@@ -10,9 +10,11 @@ from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
+from tests.model.bases.hub import serving
 from tests.model.families.models import save_model
 from tests.support.documents import ROOT, Block, blocks
 
+import fedgpt2
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sample import SampleSource
 
@@ -32,7 +34,7 @@ WORDS = {
     "theirs": "../validator/copy",
 }
 LOOPBACK = {f"FEDGPT2_{group}__HOST": "127.0.0.1" for group in ("VALIDATOR", "FOLLOWERS")}  # not for other machines
-READY = ("listening on", ": connected", "looking for")  # printed by miners and validators that have started
+READY = ("listening on", ": connected", "looking for", "joins with")  # printed by programs that have started
 ENOUGH = 100_000  # characters of text, as the tutorial says
 
 
@@ -52,6 +54,10 @@ class Machines:
             text = text.replace(word, value)
         if "background" in how:
             self.stop()
+            printed = self._start(text, machine)
+            if link := re.search(r"fedgpt2://\S+", printed):
+                self._words["LINK"] = link[0]
+        elif "also" in how:
             printed = self._start(text, machine)
         elif "beside" in how:
             printed = self._start(text, machine)
@@ -144,6 +150,25 @@ def test_the_guide_to_judging_runs(tmp_path: Path) -> None:
     (home / "example.py").write_text(example)
     machines.run(Block("python example.py > printed.txt", {}))
     assert "40 questions" in (home / "printed.txt").read_text()
+
+
+def test_the_guide_to_sites_runs(tmp_path: Path) -> None:
+    base = save_model(tmp_path / "hub", max_position_embeddings=256)
+    with serving(base) as hub:  # it has this model under every name
+        hub_settings = {"HF_ENDPOINT": hub.url, "HF_HOME": str(tmp_path / "cache"), "HF_HUB_OFFLINE": "0"}
+        machines = Machines(tmp_path, {"FEDGPT2_DEVICE": "cpu", **hub_settings})
+        home = machines.home("machine")
+        (home / "examples").symlink_to(ROOT / "examples")
+        run_all("sites", machines)
+
+    run = fedgpt2.open_run(home / "runs" / "sites")
+    sites = list(run.records())[-1].sites
+    assert run.finished
+    assert len(sites) == 3
+    assert all(site.dealt == 3 * site.sequences for site in sites)
+    assert all(site.val_loss < site.initial_val_loss for site in sites)
+    (received,) = home.glob("models/*/adapter_model.safetensors")
+    assert received.read_bytes() == (home / "runs" / "sites" / "export" / received.name).read_bytes()
 
 
 def test_the_python_example_of_the_readme_runs(tmp_path: Path) -> None:

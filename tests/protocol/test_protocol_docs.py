@@ -17,7 +17,7 @@ from fedgpt2.data.manifest import MANIFEST_BYTES
 from fedgpt2.errors import Culprit, ProtocolError, Reason
 from fedgpt2.miner.axon import Axon
 from fedgpt2.network.link.http_bodies import http_status
-from fedgpt2.protocol import base_model, messages
+from fedgpt2.protocol import base_model, messages, sites
 from fedgpt2.protocol.step_log import STATE, STATE_PIECE_BYTES
 from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.training import codec
@@ -28,7 +28,7 @@ ROOT = Path(__file__).parents[2]
 TEXT = (ROOT / "docs" / "protocol.md").read_text(encoding="utf-8")
 STRUCTS = [
     value
-    for value in (vars(messages) | vars(base_model)).values()
+    for value in (vars(messages) | vars(base_model) | vars(sites)).values()
     if isinstance(value, type) and issubclass(value, messages.Message) and value is not messages.Message
 ]
 
@@ -116,7 +116,7 @@ def stated_fields(text: str) -> dict[str, str]:
     return {name: type_ for names, type_ in groups for name in re.findall(r"\w+", names)}
 
 
-@pytest.mark.parametrize("cls", [*STRUCTS, ModelShape, Adapters], ids=lambda cls: cls.__name__)
+@pytest.mark.parametrize("cls", [*STRUCTS, ModelShape, Adapters, sites.SiteRequest], ids=lambda cls: cls.__name__)
 def test_protocol_document_states_every_field(cls: type) -> None:
     text, fields = section(cls.__name__), inspect.type_info(cls).fields
     common = stated_fields(section("Messages")) if "The common fields" in text else {}
@@ -127,7 +127,7 @@ def test_protocol_document_states_every_field(cls: type) -> None:
 
 def test_protocol_document_names_no_message_that_is_none() -> None:
     titles = re.findall(r"^### (\S+)$", TEXT, re.MULTILINE)
-    assert set(titles) == {cls.__name__ for cls in STRUCTS} | {"ModelShape", "Adapters"}
+    assert set(titles) == {cls.__name__ for cls in STRUCTS} | {"ModelShape", "Adapters", "SiteRequest"}
 
 
 def test_protocol_document_states_every_reason_with_its_status_and_culprit() -> None:

@@ -5,11 +5,14 @@ A comment before a block says so, for example `<!-- run: on=miner background -->
     on=NAMES       the machines, separated by commas; each has a home directory of its own
     prints=WORD    in later blocks, this word stands for the last word that the block prints (for a miner, its address)
     background     the command runs until another one is started in the background, or until the end of the page
+    also           the command runs in the background too
     beside         the command runs until the one in the background ends
     miners=PORTS   miners listen on these ports, separated by commas
     make           run in the folder of the project
     needs=WHAT     cannot run in a test, because it needs a gpu, hub, chain, etcd, cheat, docker, systemd,
                    kubernetes, bucket, ollama or llama.cpp; only the flags are checked
+
+LINK stands for the link that a command in the background has printed.
 """
 
 import re
