@@ -86,11 +86,14 @@ class Asker:
                         answers[result.issued.miner.hotkey] = await off_loop(read, result)
                     except PeerError as failure:
                         failures[result.issued.miner] = failure
-                self._failed -= answers.keys()
+                for hotkey in sorted(self._failed.intersection(answers)):
+                    self._failed.remove(hotkey)
+                    self._observer.announce(self._notices.recovered(hotkey))
                 if failures:
                     await self._report(number, failures, tasks, told)
                     await self._before_retry(failures, pause)
                     pause = min(2 * pause, _LONGEST_PAUSE)
+            self._note_missing([])
         finally:
             self._missing = []
             self._failed = set()
@@ -150,7 +153,13 @@ class Asker:
             now = time.monotonic()
             away = [hotkey for hotkey in sorted(pending()) if self._ctx.collector.link_to(hotkey) is None]
             since = {hotkey: since.get(hotkey, now) for hotkey in away}
-            missing = [hotkey for hotkey in away if now - since[hotkey] >= _AWAY_SECONDS]
-            if set(missing).difference(self._missing):
-                self._observer.announce(self._notices.missing(missing))
-            self._missing = missing
+            self._note_missing([hotkey for hotkey in away if now - since[hotkey] >= _AWAY_SECONDS])
+
+    def _note_missing(self, missing: list[Hotkey]) -> None:
+        """Store which sites stay away, and tell the host who has returned and who has gone."""
+        for hotkey in self._missing:
+            if hotkey not in missing and self._ctx.collector.link_to(hotkey) is not None:
+                self._observer.announce(self._notices.returned(hotkey))
+        if set(missing).difference(self._missing):
+            self._observer.announce(self._notices.missing(missing))
+        self._missing = missing

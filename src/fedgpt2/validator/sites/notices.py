@@ -55,6 +55,14 @@ class WaitNotices:
             f"is restored; to go on with the new data, {_REPEAT} --data.accept {size.fingerprint[:CODE]}"
         )
 
+    def returned(self, hotkey: Hotkey) -> str:
+        """Return the line that ends a site's absence."""
+        return f"{self.names.label(hotkey)} is back"
+
+    def recovered(self, hotkey: Hotkey) -> str:
+        """Return the line that ends a site's failure."""
+        return f"{self.names.label(hotkey)} has succeeded now"
+
     def _way_on(self, hotkeys: Sequence[Hotkey]) -> str:
         seats = self.seats
         left = seats.count - len(hotkeys)

@@ -117,7 +117,7 @@ export class Invitation {
     this.copy = h("button", { type: "button", class: "more", onclick: () => this.toClipboard() }, "Copy");
     this.secret = h("div", { hidden: true },
       h("div", { class: "command" }, this.command, this.copy),
-      h("p", { class: "note" }, "Whoever has this line can join, so send it in private. Only a browser on the validator's machine shows it."));
+      this.caution = h("p", { class: "note" }));
     this.element = h(
       "section", { class: "full", "aria-labelledby": "invite-title" },
       this.title = h("h2", { id: "invite-title" }),
@@ -136,6 +136,10 @@ export class Invitation {
 
   async update({ data, connected }) {
     this.title.textContent = data.sites.length ? "Invite a site" : "Invite a miner";
+    const who = data.sites.length
+      ? "Give this line only to your sites. A new one also needs a restart of the run with a higher --data.sites."
+      : "Whoever has this line can join, so send it in private.";
+    this.caution.textContent = `${who} Only a browser on the validator's machine shows it.`;
     const answer = connected && !data.ended ? await fetchJson("invitation") : {};
     const command = answer.command ?? "";
     this.element.hidden = !answer.possible;

@@ -1,0 +1,55 @@
+"""What the host and the sites are told while a run waits for one of them."""
+
+import re
+import shutil
+
+import pytest
+
+from tests.support.platforms import needs_world
+from tests.world.machines import play
+from tests.world.sites import base_of
+
+pytestmark = [needs_world, pytest.mark.slow]
+
+LIMIT = 300  # seconds
+
+
+@pytest.mark.parametrize(("changes_data", "awaited", "relief"), [(False, "connect", "back"), (True, "succeed", "now")])
+def test_screens_name_the_site_that_holds_the_run_up_until_it_is_back(library, tmp_path, changes_data, awaited, relief):
+    first, second, third, other = (library.own_data(site, 40, 24) for site in range(4))
+    file = shutil.copy(third, tmp_path / "bob.jsonl")
+    flags = {"data.source": first, "data.sites": 3, "model.init": base_of(library), "epochs": 3}
+    own = {"base.allow": [flags["model.init"]]}
+
+    async def scene(world):
+        host = world.machine("host", 2000, 4)
+        ada = world.machine("Ada", 10, 4)  # so slow that the round still waits for her when Bob is missed
+        bob = world.machine("Bob", 2000, 4)
+        statuses = []
+        host.waiting = statuses.append
+        host.train(flags)
+        ada.join(host, own | {"data.own": str(second)})
+        bob.join(host, own | {"data.own": str(file)})
+        assert await host.until(lambda: host.records, LIMIT)
+
+        await bob.kill()
+        bob.site.is_cut_off = False
+        if changes_data:
+            shutil.copy(other, file)
+            bob.join(host, own | {"data.own": str(file)})
+        await host.wait(LIMIT)
+        assert re.search(f"waiting for {bob.hotkey} to {awaited}", statuses[-1])
+        assert "waits for 1 site" in [line for line in ada.lines if line.startswith("the run is")][-1]
+        assert any(line.startswith("Bob ") and "the run waits" in line for line in host.lines)
+
+        done = len(host.records)
+        told = len(host.lines)
+        await bob.end()
+        shutil.copy(third, file)
+        bob.join(host, own | {"data.own": str(file)})
+        assert await host.until(lambda: len(host.records) > done + 1, 2 * LIMIT)
+        assert any(line.startswith("Bob ") and relief in line for line in host.lines[told:])
+        assert "waits for" not in [line for line in ada.lines if line.startswith("the run is")][-1]
+        assert not any("sent a gradient" in line for line in ada.lines)
+
+    play(scene, tmp_path, log=print)
