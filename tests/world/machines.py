@@ -134,7 +134,10 @@ def _timed_gradient(strategy, compute, model, pieces, note, out, stop):
         spend(partial(asyncio.sleep, machine.costs.first_gradient))
     machine.is_cold = False
     spend(partial(machine.device.use, tokens + machine.costs.pass_tokens * len(pieces), stop))
-    return compute(strategy, model, pieces, note, out, stop)
+    result = compute(strategy, model, pieces, note, out, stop)
+    if machine.sends_nan:
+        out.flat[-1] = torch.nan
+    return result
 
 
 def _timed_loss(evaluation, compute, weights, windows, *more):
@@ -275,6 +278,7 @@ class Machine(Observer):
         self.is_cold = True  # whether its program has yet to compute a gradient
         self.link = asyncio.get_running_loop().create_future()  # that it has printed for friends
         self.sends_junk = False  # at once, in place of each gradient
+        self.sends_nan = False  # as one value of each gradient
         self.noise = torch.Generator().manual_seed(len(world.machines))
         self.takes_signals = False  # those of this process, as a command does; one machine of a world at most
         self._stop = Stop()
