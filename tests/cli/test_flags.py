@@ -9,7 +9,7 @@ import pytest
 
 from fedgpt2.cli.commands import COMMANDS
 from fedgpt2.cli.parsing import parse
-from fedgpt2.config import MinerConfig, SimulationConfig, ValidatorConfig
+from fedgpt2.config import DataSource, MinerConfig, SimulationConfig, ValidatorConfig
 from fedgpt2.config.defaults import PROFILES, with_profile
 from fedgpt2.config.flags import flags_of, variable
 from fedgpt2.errors import UsageError
@@ -275,9 +275,15 @@ def test_help_needs_no_valid_command_line(monkeypatch: pytest.MonkeyPatch) -> No
         validator("--rounds", "x", "--config", "/no/such/file", "--help")
 
 
+def test_a_miner_that_is_no_site_takes_a_plain_data_source() -> None:
+    config = MinerConfig(data=DataSource(source="sample", column="body"))
+    assert (config.data.source, config.data.column) == ("sample", "body")
+    assert config.own_data is None
+
+
 def test_a_miner_has_no_settings_of_a_validator() -> None:
     keys = {flag.key for flag in flags_of(MinerConfig())}
-    reading = ("source", "revision", "format", "encoding", "column", "held_out", "cache", "cache_gb")
+    reading = ("source", "revision", "format", "encoding", "column", "held_out", "cache", "cache_gb", "own")
     assert {key for key in keys if key.startswith("data.")} == {f"data.{name}" for name in reading}
     assert {key for key in keys if key.startswith("run.")} == {"run.dir", "run.threads"}
     assert "limits.gradient_norm" not in keys

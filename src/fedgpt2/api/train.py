@@ -5,7 +5,7 @@ import os
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
-from dataclasses import asdict, replace
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -25,7 +25,6 @@ from fedgpt2.compat.runs import run_info
 from fedgpt2.config import (
     Axon,
     BaseConsent,
-    DataSource,
     MinerConfig,
     MinerRun,
     TrainConfig,
@@ -232,11 +231,11 @@ def _is_one_miner(config: TrainConfig) -> bool:
     return config.direct == "on" or bool(config.data.sites)
 
 
-def _miner_data(config: TrainConfig) -> DataSource:
-    data = part_of(config.data, DataSource)
+def _miner_data(config: TrainConfig) -> MinerSource:
+    data = MinerSource.of(config.data)
     if not config.data.sites:
         return data
-    return MinerSource(**asdict(data) | {"source": MinerConfig().data.source, "own": data.source})
+    return replace(data, source=MinerConfig().data.source, own=data.source)
 
 
 def _ports(config: TrainConfig, folder: Path, count: int) -> list[int]:

@@ -1,9 +1,10 @@
 """Settings of the training text."""
 
 from dataclasses import KW_ONLY, dataclass
+from typing import Self
 
 from fedgpt2.errors import UsageError
-from fedgpt2.settings import Settings, auto, setting
+from fedgpt2.settings import Settings, auto, part_of, setting
 
 __all__ = ["NO_FILES", "OFF", "Data", "DataSource", "MinerSource"]
 
@@ -49,6 +50,11 @@ class MinerSource(DataSource):
         common=True,
         note="The files are not sent, but the host can reconstruct text from gradients. See sites.md.",
     )
+
+    @classmethod
+    def of(cls, data: DataSource) -> Self:
+        """Return the settings of a miner that reads the same data set as `data`, and is no site."""
+        return cls(**vars(part_of(data, DataSource)))
 
 
 @dataclass(frozen=True)

@@ -90,7 +90,7 @@ class ForecastSettings(Settings):
     round: PlannedRound = PlannedRound()
     local: int = setting(1, "how many of the first --speeds are miners on the validator's machine", least=1)
     sizes: tuple[str, ...] = setting(
-        (), "with --data.sites: the size of each site's data, in any unit; empty: all are as large as the first"
+        (), "with --data.sites: the size of each site's data, in any unit; empty: all are equal"
     )
 
     def __post_init__(self) -> None:

@@ -27,7 +27,7 @@ class MinerConfig(Settings):
     axon: Axon = Axon()
     chain: MinerChain = MinerChain()
     model: MinerModel = MinerModel()
-    data: DataSource = MinerSource(source=auto("refinedweb"))
+    data: MinerSource = MinerSource(source=auto("refinedweb"))
     gradient: Gradient = Gradient()
     limits: MinerLimits = MinerLimits()
     run: MinerRun = MinerRun()
@@ -47,14 +47,14 @@ class MinerConfig(Settings):
     use_relay: bool = setting(True, "use the relay that a link names, if its address cannot be reached")
 
     def __post_init__(self) -> None:
-        if type(self.data) is DataSource:  # a miner that is no site needs no more
-            object.__setattr__(self, "data", MinerSource(**vars(self.data)))
+        if type(self.data) is DataSource:  # as programs for versions up to 0.6 pass it
+            object.__setattr__(self, "data", MinerSource.of(self.data))
         super().__post_init__()
 
     @property
     def own_data(self) -> DataSource | None:
         """How to read the data of `--data.own`; None unless the miner is a site."""
-        if not (isinstance(self.data, MinerSource) and self.data.own):
+        if not self.data.own:
             return None
         return replace(part_of(self.data, DataSource), source=self.data.own)
 

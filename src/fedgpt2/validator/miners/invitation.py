@@ -10,6 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from fedgpt2.config import DataSource, MinerConfig, ValidatorConfig
+from fedgpt2.config.data import MinerSource
 from fedgpt2.config.flags import changed_flags
 from fedgpt2.config.network import ReversePort
 from fedgpt2.errors import Reason, Refused, SetupError
@@ -21,7 +22,6 @@ from fedgpt2.network.link.ports import host_and_port, reachable
 from fedgpt2.network.link.reverse import Guest
 from fedgpt2.protocol.identity.links import new_secret, proof_of
 from fedgpt2.reporting.ledger.invitations import FILE, Invitation, Invitations, Relay, changing, read_invitations
-from fedgpt2.settings import part_of
 from fedgpt2.system.storage.files import disk_errors, write_durably
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.miners.link_notices import listening_of
@@ -57,7 +57,7 @@ def is_private_text(data: DataSource) -> bool:
 def open_invitations(run_dir: Path, config: ValidatorConfig, hotkey: Hotkey, relay: Relay | None = None) -> Invitations:
     """Store what links must say of this start of the run; at the first one, make a link for many. Blocking."""
     data = config.data
-    source = ["--data.own", "FILE"] if data.sites else changed_flags(MinerConfig(data=part_of(data, DataSource)))
+    source = ["--data.own", "FILE"] if data.sites else changed_flags(MinerConfig(data=MinerSource.of(data)))
     with changing(run_dir) as invitations:
         _place(invitations, config.validator)
         invitations.hotkey = hotkey
