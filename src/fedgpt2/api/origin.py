@@ -47,6 +47,7 @@ class Origin:
     manifest: Manifest | None = None  # of that data; None without the run, and with sites
     had_conversations: bool = False
     sites: Manifest | None = None  # by which sites read their files; `data` is then the host's, if its run is here
+    hosts_size: Size | None = None  # what the host has declared as a site, if its run is here
 
     def was_trained_on(self, source: DataSource) -> bool:
         """Whether `source` names the data of the run. One that the user has left out does, if the run is here."""
@@ -66,6 +67,8 @@ class Origin:
         """Whether the run held nothing out."""
         if self.manifest:
             return self.manifest.split == NO_SPLIT
+        if self.hosts_size:
+            return not self.hosts_size.held_out
         return self.data is not None and self.data.held_out == OFF
 
     def split_as_trained(self, source: DataSource) -> DataSource:
@@ -76,8 +79,9 @@ class Origin:
         if self.data is None or not self.was_trained_on(source):
             return source
         if self.trained_on_all and source.held_out in ("", OFF):
+            cause = f"--data.held_out {OFF}" if self.data.held_out == OFF or not self.sites else "it has few rows"
             raise UsageError(
-                f"{self.name} was trained on all of {self.data.source} (--data.held_out {OFF}), so nothing is held "
+                f"{self.name} was trained on all of {self.data.source} ({cause}), so nothing is held "
                 "out; name a file to measure with --data.source, and leave out --only_held_out"
             )
         typed = {name: value for name, value in vars(source).items() if value and not isinstance(value, Auto)}
@@ -134,14 +138,10 @@ def answers_advice(run: Path) -> str | None:
     origin = origin_of(str(run))
     if not (origin.had_conversations and origin.data):
         return None
-    holds_out = not origin.trained_on_all
-    if origin.sites:
-        size = _hosts_size(run)
-        if not (size and size.conversations):
-            return None
-        holds_out = bool(size.held_out)
+    if origin.sites and not (origin.hosts_size and origin.hosts_size.conversations):
+        return None
     flags: dict[str, object] = {"--answers": True, "--model": run}
-    if holds_out:
+    if not origin.trained_on_all:
         return f"count the right answers to the held-out questions with: {shell_command('fedgpt2 evaluate', flags)}"
     reading = {f"--data.{name}": getattr(origin.data, name) or None for name in ("source", "format", "encoding")}
     command = shell_command("fedgpt2 evaluate", flags | reading)
@@ -149,7 +149,7 @@ def answers_advice(run: Path) -> str | None:
 
 
 def _hosts_size(run: Path) -> Size | None:
-    """Return what the site that `train` runs has declared of its data."""
+    """Return what the site that `train` runs has declared of its data; None in a backup, which lacks its folder."""
     with closing(Ledger(run / "ledger.sqlite", reading=True)) as ledger:
         groups = read_groups(ledger, ledger.last_round())
     sites = groups[-1].sites if groups else ()
@@ -170,7 +170,8 @@ def _of_run(name: str, run: Path) -> Origin:
     if manifest and manifest.scheme == SITES:
         # The file of a validator that has no site of its own is only an example.
         is_site = _has_own_miner(found.settings) and data.source != DataSource().source
-        return Origin(name, init, data if is_site else None, had_conversations=bool(manifest.template), sites=manifest)
+        origin = Origin(name, init, had_conversations=bool(manifest.template), sites=manifest)
+        return replace(origin, data=data, hosts_size=_hosts_size(run)) if is_site else origin
     return Origin(name, init, data, manifest, had_conversations=bool(manifest and manifest.packed))
 
 

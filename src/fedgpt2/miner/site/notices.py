@@ -35,8 +35,6 @@ def last_lines(data: DataSource, news: News, model: Path, size: Size | None) -> 
         reading = {f"--data.{name}": getattr(data, name) or None for name in _READING}
         flags = {"--answers": True, "--model": model, "--data.source": data.source, **reading}
         command = shell_command("fedgpt2 evaluate", flags | {"--only_held_out": bool(size.held_out)})
-        questions = (
-            "your held-out questions" if size.held_out else "the questions that it has learnt, or better to others,"
-        )
+        questions = "your held-out questions" if size.held_out else "these questions, or better to others,"
         lines.append(f"count its right answers to {questions} with: {command}")
     return lines
