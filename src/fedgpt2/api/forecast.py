@@ -11,7 +11,7 @@ from typing import Any
 from fedgpt2.api.run_export import exported_init
 from fedgpt2.api.settings import from_python, warn
 from fedgpt2.api.shared_gpu import host_bytes
-from fedgpt2.api.site_forecast import PlannedSite, SiteRounds, with_pooled_data
+from fedgpt2.api.site_forecast import PlannedSite, SiteRounds
 from fedgpt2.api.validator_time import audited_tokens, local_estimate
 from fedgpt2.config import Codec, Data, Emulation, Model, Ranking, ReversePort, Round, ValidatorConfig
 from fedgpt2.config import Run as RunSettings
@@ -41,6 +41,7 @@ from fedgpt2.validator.plan.schedule import evaluation_tokens
 from fedgpt2.validator.program import open_text
 from fedgpt2.validator.ranking.table import check_ranking
 from fedgpt2.validator.ranking.verified.account import PROBATION
+from fedgpt2.validator.sites.rehearsal import with_pooled_data
 from fedgpt2.validator.startup import fit_to_data
 from fedgpt2.validator.step.device_needs import miner_bytes
 
@@ -211,7 +212,7 @@ def _site_settings(given: ForecastSettings, hosts_speed: float, hosts_share: flo
         return resolve(typed)
     with tempfile.TemporaryDirectory() as empty:
         typed = replace(typed, epochs=_epochs(given), run=RunSettings(dir=empty))
-        return with_pooled_data(typed, hosts_share)
+        return with_pooled_data(resolve(typed), typed, hosts_share)
 
 
 def _step_tokens(given: ForecastSettings, config: ValidatorConfig, *, is_cpu: bool) -> float:

@@ -5,27 +5,16 @@ long as its slowest site takes to compute, upload and download.
 """
 
 from collections.abc import Sequence
-from contextlib import closing
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from fedgpt2.config import DataSource, ValidatorConfig
-from fedgpt2.config.defaults import resolve
-from fedgpt2.data.own import needed_length, open_own
-from fedgpt2.data.page_source import CONVERSATIONS
-from fedgpt2.protocol.sites import Size
-from fedgpt2.reporting.ledger.site_groups import Group, Site
-from fedgpt2.settings import part_of
-from fedgpt2.types import Hotkey
+from fedgpt2.config import ValidatorConfig
 from fedgpt2.validator.plan.forecast import Machine, Run, gap
 from fedgpt2.validator.plan.run_size import body_bytes
-from fedgpt2.validator.run.chat_template import new_template
-from fedgpt2.validator.run.tokenizer import new_tokenizer
 from fedgpt2.validator.sites.deck import batch_size
-from fedgpt2.validator.sites.pooled import NO_PAGES, PooledCorpus, fit_to_group, manifest_for
 from fedgpt2.validator.sites.validation import WORK_SHARE
 
-__all__ = ["PlannedSite", "SiteRounds", "with_pooled_data"]
+__all__ = ["PlannedSite", "SiteRounds"]
 
 _GROWTH = 200  # rounds are counted together while they add at most this part to the tokens
 
@@ -84,30 +73,3 @@ class SiteRounds:
             share * work / machine.speed + gap(run, machine, run.weights_bytes, run.gradient_bytes)
             for machine, share in sites
         )
-
-
-def with_pooled_data(typed: ValidatorConfig, hosts_share: float) -> ValidatorConfig:
-    """Resolve the settings of a run whose other sites have rows like those of the host's `--data.source`.
-
-    `hosts_share`: of all data, from 0 to 1. Blocking. Raises UsageError or CorpusError.
-    """
-    config = resolve(typed)
-    shape = config.model.shape
-    own = part_of(config.data, DataSource)
-    tokenizer = new_tokenizer(config, NO_PAGES)
-    manifest = manifest_for(config, tokenizer, new_template(config.model), int(config.data.seq_len or shape.window))
-    if not typed.data.seq_len:
-        manifest = replace(manifest, seq_len=needed_length(own, manifest, tokenizer, shape.block_size))
-    with closing(open_own(own, manifest, tokenizer)) as data:
-        sample = data.sample()
-        sequences = round(data.n_sequences / hosts_share)
-        size = Size(
-            fingerprint="",
-            sequences=sequences,
-            targets=sample.n_targets * sequences // len(sample),
-            answers=sample.n_answers * sequences // len(sample),
-            held_out=0,
-            conversations=data.source.name == CONVERSATIONS,
-        )
-    pooled = Group(sites=(Site(hotkey=Hotkey("all"), size=size, joined=0),))
-    return fit_to_group(config, typed, PooledCorpus(manifest, tokenizer, sequences), pooled)

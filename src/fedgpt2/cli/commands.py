@@ -380,7 +380,7 @@ COMMANDS: Mapping[str, Command] = {
         "cli.doctor:run_train",
         "Check that `fedgpt2 train` with the same flags can run here, and estimate how long it takes.",
         "--data.source my.txt --model.init distilbert/distilgpt2 --epochs 3",
-        shown=f"{_TRAINING} run.dir device json",
+        shown=f"{_TRAINING} data.sites run.dir device json",
     ),
     "doctor join": Command(
         DoctorJoinSettings(),
@@ -388,7 +388,7 @@ COMMANDS: Mapping[str, Command] = {
         "Check that `fedgpt2 join` with the same flags reaches the host, and measure how fast this machine computes.",
         "fedgpt2://HOTKEY@HOST:PORT/SECRET --name Ada",
         "LINK",
-        shown="name device data.source model.init lora.rank json",
+        shown="name device data.source data.own model.init lora.rank json",
     ),
     "doctor miner": Command(
         DoctorMinerSettings(),

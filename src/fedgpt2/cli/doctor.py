@@ -8,6 +8,7 @@ from fedgpt2.api.run_export import with_exported_init
 from fedgpt2.api.settings import warn
 from fedgpt2.api.train import devices_of, programs_of
 from fedgpt2.compat.runs import readable
+from fedgpt2.config.sites import with_sites
 from fedgpt2.model import nvidia
 from fedgpt2.protocol.identity.links import split_link
 from fedgpt2.tools.doctor import miner, train, validator
@@ -18,7 +19,7 @@ __all__ = ["run", "run_join", "run_train"]
 
 def run(settings: DoctorValidatorSettings) -> int:
     """Print the findings; return the exit code: 0 if the validator can start, else 1."""
-    settings = with_exported_init(settings, warn)
+    settings = with_exported_init(with_sites(settings), warn)
     folder = Path(expanduser(settings.run.dir))
     with readable(folder, warn) as stored:
         return validator.run(settings, settings.run.dir if stored == folder else str(stored))
@@ -26,7 +27,7 @@ def run(settings: DoctorValidatorSettings) -> int:
 
 def run_train(settings: DoctorTrainSettings) -> int:
     """Do the same for `fedgpt2 train`, on the first of its devices, and say which GPUs it leaves out."""
-    settings = with_exported_init(settings, warn)
+    settings = with_exported_init(with_sites(settings), warn)
     device = settings.device
     if nvidia.count() > 1:  # with fewer, the checks of the device and the model say it all
         (device, *_), notices = devices_of(settings)
@@ -36,7 +37,8 @@ def run_train(settings: DoctorTrainSettings) -> int:
     config, _ = programs_of(replace(settings, device=device), [device])
     with readable(Path(expanduser(settings.run.dir)), warn) as stored:
         config = replace(config, run=replace(config.run, dir=str(stored)))
-        return train.run(config, settings.gradient, direct=settings.direct == "on", as_json=settings.json)
+        is_direct = settings.direct == "on" and not settings.data.sites
+        return train.run(config, settings.gradient, direct=is_direct, as_json=settings.json)
 
 
 def run_join(settings: DoctorJoinSettings, link: str = "") -> int:

@@ -11,12 +11,15 @@ from fedgpt2 import event_loop
 from fedgpt2.config import Chain, Lora, MinerConfig, Model, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.config.network import is_loopback
+from fedgpt2.config.sites import check_site
+from fedgpt2.data.own import EXPOSURE, read_own
 from fedgpt2.data.page_source import PageSource, Pool
-from fedgpt2.data.sources import check_source
+from fedgpt2.data.sources import check_source, notices
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.event_loop import off_loop
 from fedgpt2.miner.metrics import MinerMetrics
 from fedgpt2.miner.program import assist, check_network, needs_own_text, validator_addresses
+from fedgpt2.miner.site.consent import site_wallet
 from fedgpt2.model.pretrained.bases.fetching import check_consent
 from fedgpt2.model.pretrained.folder import sized
 from fedgpt2.network.chain.neurons import BURNED, Neuron, own_neuron
@@ -55,14 +58,12 @@ async def _check(config: DoctorMinerSettings, processes: Processes | None, repor
         report.add("torchrun", processes.describe())
     await report.check("settings", off_loop(_settings, config), str)
     is_guest = isinstance(config, DoctorJoinSettings)
-    if is_guest and isinstance(config.data.source, Auto):
-        report.add("text", "what the host sends")
-    elif needs_own_text(config):
-        await report.check("text", off_loop(_read_text, config), _describe_text)
-    else:
-        await _check_default_text(report, config)
+    await _check_text(report, config, is_guest=is_guest)
+    wallet = config.wallet
+    if is_guest and config.own_data:  # the key of `join`, since another one would use up the link
+        wallet = site_wallet(wallet, config.own_data.source)
     alone = is_loopback(config.axon.host) and not config.validator and not config.chain.netuid
-    keypair = await check_wallet(report, config.wallet, create=alone or is_guest)
+    keypair = await check_wallet(report, wallet, create=alone or is_guest)
     if keypair:
         in_use = "is in use by another miner with this hotkey; choose another --wallet.hotkey"
         await check_folder(report, config.run.dir, keypair.ss58_address, in_use)
@@ -98,6 +99,8 @@ def _settings(config: MinerConfig) -> str:
     lines_for(sys.stdout, config.log.format)
     check_network(config)
     check_consent(config.base)
+    if config.own_data:
+        check_site(config)
     accepted = ", ".join(filter(None, (config.validator, *config.axon.validators)))
     others = (
         f"the validators of subnet {config.chain.netuid}" if config.chain.netuid else "every validator on this machine"
@@ -115,6 +118,18 @@ async def _look_up(chain: Chain, hotkey: Hotkey) -> Neuron:
     """Return the miner's neuron. Raises ChainError, or UsageError for an unknown network."""
     subnet = await off_loop(open_subnet, chain)
     return own_neuron(await subnet.neurons() if subnet else (), hotkey)
+
+
+async def _check_text(report: Report, config: MinerConfig, *, is_guest: bool) -> None:
+    if own := config.own_data:
+        await report.check("text", off_loop(read_own, own), _describe_own)
+        report.add("sites", EXPOSURE, Severity.NOTE)
+    elif is_guest and isinstance(config.data.source, Auto):
+        report.add("text", "what the host sends")
+    elif needs_own_text(config):
+        await report.check("text", off_loop(_read_text, config), _describe_text)
+    else:
+        await _check_default_text(report, config)
 
 
 async def _check_default_text(report: Report, config: MinerConfig) -> None:
@@ -139,6 +154,10 @@ def _describe_text(source: PageSource | None) -> str:
     if source is None:
         return "conversations; for a model with a chat template of its own, the validator needs --data.share"
     return f"{source.name}, {source.pools[Pool.ASSIGN]:,} shards to train on"
+
+
+def _describe_own(source: PageSource) -> str:
+    return "; ".join(notices(source)) or _describe_text(source)
 
 
 async def _check_validators(report: Report, signer: Signer, validators: str) -> None:

@@ -15,6 +15,8 @@ from fedgpt2.validator.program import check_sequence, most_miners, open_text
 from fedgpt2.validator.run.directory import check_same_run
 from fedgpt2.validator.run.requirements import check_direct, check_machine
 from fedgpt2.validator.run.settings import has_checkpoint
+from fedgpt2.validator.sites.program import check_kind
+from fedgpt2.validator.sites.rehearsal import with_pooled_data
 from fedgpt2.validator.startup import fit_to_data, resolved
 
 __all__ = ["run"]
@@ -41,13 +43,19 @@ async def _check(typed: ValidatorConfig, gradient: Gradient, report: Report, *, 
     config = await report.check("text", off_loop(_with_data, sized, typed), _describe_data)
     if config is None:
         return
-    check = check_direct if direct else partial(check_machine, miners=most_miners(config))
+    check = check_direct if direct else partial(check_machine, miners=config.data.sites or most_miners(config))
     if await report.check("memory and disk", off_loop(check, config, device), str):
         await check_pretrained(report, config, gradient, device)
 
 
 def _with_data(config: ValidatorConfig, typed: ValidatorConfig) -> ValidatorConfig:
-    """Return the settings with the length of the sequences and of the run; of one without an end, an epoch."""
+    """Return the settings with the length of the sequences and of the run; of one without an end, an epoch.
+
+    With sites, the length is that of the host's data alone.
+    """
+    check_kind(config)
+    if config.data.sites:
+        return with_pooled_data(config, typed, hosts_share=1.0)
     with closing(open_text(config)) as corpus:
         check_sequence(config, corpus.manifest)
         check_same_run(config, corpus.manifest, started=has_checkpoint(path_of("--run.dir", config.run.dir)))
@@ -56,4 +64,5 @@ def _with_data(config: ValidatorConfig, typed: ValidatorConfig) -> ValidatorConf
 
 
 def _describe_data(config: ValidatorConfig) -> str:
-    return f"{count(config.tokens)} tokens to train on"
+    others = "; the other sites' data will add to that" if config.data.sites > 1 else ""
+    return f"{count(config.tokens)} tokens to train on{others}"

@@ -12,7 +12,7 @@ import torch
 from fedgpt2 import event_loop
 from fedgpt2.config import Chain, Gradient, MirrorStore, ValidatorConfig, path_of
 from fedgpt2.config.defaults import with_profile
-from fedgpt2.data.manifest import Manifest
+from fedgpt2.data.manifest import SITES, Manifest
 from fedgpt2.data.page_source import Pool
 from fedgpt2.errors import CorpusError, FedGPT2Error, NoMinersError, Reason, SetupError, UsageError
 from fedgpt2.event_loop import Stop, off_loop
@@ -52,6 +52,8 @@ from fedgpt2.validator.run.directory import check_same_run
 from fedgpt2.validator.run.length import with_length
 from fedgpt2.validator.run.requirements import check_machine
 from fedgpt2.validator.run.settings import has_checkpoint, resolve_for_run
+from fedgpt2.validator.sites.program import check_kind
+from fedgpt2.validator.sites.rehearsal import first_corpus
 from fedgpt2.validator.startup import AskPeers, choose_reading
 
 __all__ = ["run"]
@@ -105,12 +107,15 @@ async def _check(config: ValidatorConfig, stored: str, stop: Stop, report: Repor
             await _check_miners(report, config, stored, Signer(keypair), addresses, named, manifest)
         except SetupError as error:  # --validator.port is in use
             report.add("port", str(error), Severity.ERROR)
-    if trial and not report.errors:
+    if trial and config.data.sites:
+        report.add("round", "none is tried, because a site agrees to train for one run only", Severity.NOTE)
+    elif trial and not report.errors:
         await _try_round(report, config, stop)
 
 
 async def _check_machine(report: Report, config: ValidatorConfig, device: torch.device) -> None:
-    fits = await report.check("memory and disk", off_loop(check_machine, config, device, most_miners(config)), str)
+    miners = config.data.sites or most_miners(config)
+    fits = await report.check("memory and disk", off_loop(check_machine, config, device, miners), str)
     if fits and config.model.shape.lora:  # only the trial downloads the base
         await check_pretrained(report, config, Gradient(), device)
     elif fits and config.model.init:
@@ -149,6 +154,9 @@ def _check_pay(report: Report, neurons: Sequence[Neuron]) -> None:
 
 def _read_text(config: ValidatorConfig, *, masks: bool = True, revised: bool = True) -> Manifest:
     """Open the text, and read a part of it as a miner will. Raises CorpusError, UsageError or RunDirectoryError."""
+    check_kind(config)
+    if config.data.sites:
+        return first_corpus(config).manifest
     corpus = open_text(config, masks=masks, revised=revised)
     try:
         check_sequence(config, corpus.manifest)
@@ -160,6 +168,8 @@ def _read_text(config: ValidatorConfig, *, masks: bool = True, revised: bool = T
 
 
 def _describe_text(manifest: Manifest) -> str:
+    if manifest.scheme == SITES:
+        return "each site has its own"
     return f"{manifest.pools[Pool.ASSIGN]:,} shards to train on"
 
 
@@ -179,7 +189,7 @@ async def _check_miners(
         open_listener(config, addresses, signer.hotkey) as listener,
         open_session(config.limits, listener) as session,
     ):
-        if manifest:
+        if manifest and manifest.scheme != SITES:
             brief = replace(config, axons=replace(config.axons, wait_seconds=_ANSWER_SECONDS))
             ask = partial(ask_miners, brief, named, signer, listener)
             manifest = await _check_masks(report, replace(config, run=replace(config.run, dir=stored)), manifest, ask)

@@ -1,0 +1,61 @@
+"""Fit the settings of a run with sites before any of them has spoken, for `plan` and `doctor`. Blocking.
+
+The functions take resolved settings, and raise UsageError, CorpusError or RunDirectoryError.
+"""
+
+from contextlib import closing
+from dataclasses import replace
+
+from fedgpt2.config import DataSource, ValidatorConfig
+from fedgpt2.data.own import needed_length, open_own
+from fedgpt2.data.page_source import CONVERSATIONS
+from fedgpt2.protocol.sites import Size
+from fedgpt2.reporting.ledger.site_groups import Group, Site
+from fedgpt2.settings import part_of
+from fedgpt2.types import Hotkey
+from fedgpt2.validator.parts import check_sequence
+from fedgpt2.validator.run.chat_template import run_template
+from fedgpt2.validator.run.directory import begun_manifest, check_same_run
+from fedgpt2.validator.run.tokenizer import run_tokenizer
+from fedgpt2.validator.sites.pooled import NO_PAGES, PooledCorpus, fit_to_group, manifest_for
+
+__all__ = ["first_corpus", "with_pooled_data"]
+
+
+def first_corpus(config: ValidatorConfig) -> PooledCorpus:
+    """Return the corpus with which a start begins, after checking that `--run.dir` holds no other run."""
+    tokenizer = run_tokenizer(config, NO_PAGES)
+    begun = begun_manifest(config)
+    seq_len = begun.seq_len if begun else config.data.seq_len or config.model.shape.window
+    manifest = manifest_for(config, tokenizer, run_template(config), int(seq_len))
+    check_sequence(config, manifest)
+    if begun:
+        check_same_run(config, replace(manifest, template=begun.template), started=True)
+    return PooledCorpus(manifest, tokenizer)
+
+
+def with_pooled_data(config: ValidatorConfig, typed: ValidatorConfig, hosts_share: float) -> ValidatorConfig:
+    """Return the settings of a run whose other sites have rows like the host's; without a length, it has one epoch.
+
+    `typed`: the same settings before they were resolved. `hosts_share`: of all data, from 0 to 1.
+    """
+    own = part_of(config.data, DataSource)
+    corpus = first_corpus(config)
+    manifest = corpus.manifest
+    if not (typed.data.seq_len or begun_manifest(config)):
+        needed = needed_length(own, manifest, corpus.tokenizer, config.model.shape.block_size)
+        manifest = replace(manifest, seq_len=needed)
+    with closing(open_own(own, manifest, corpus.tokenizer)) as data:
+        sample = data.sample()
+        sequences = round(data.n_sequences / hosts_share)
+        size = Size(
+            fingerprint="",
+            sequences=sequences,
+            targets=sample.n_targets * sequences // len(sample),
+            answers=sample.n_answers * sequences // len(sample),
+            held_out=0,
+            conversations=data.source.name == CONVERSATIONS,
+        )
+    pooled = PooledCorpus(manifest, corpus.tokenizer, sequences)
+    config = fit_to_group(config, typed, pooled, Group(sites=(Site(hotkey=Hotkey("all"), size=size, joined=0),)))
+    return replace(config, tokens=config.tokens or pooled.training_tokens())
