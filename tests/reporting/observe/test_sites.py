@@ -99,6 +99,7 @@ def test_piped_lines_count_the_sites_and_list_their_losses_when_these_are_measur
     observer.round_done(site_round(2, {HOST: 3.25, ADA: 4.5}))
     (by_site,) = [line for line in lines if "by site" in line]
     assert re.search(r"host 3\.250.*Ada 4\.500", by_site)
+    assert [line for line in lines if "Ada" in line] == [by_site]
     assert not TERMS.search("\n".join(lines))
 
 

@@ -297,8 +297,11 @@ def round_line(record: RoundRecord, rounds: int = 0, more: Sequence[str] = (), *
 
 
 def _helpers(record: RoundRecord, names: Names) -> str:
-    """Say whose work a round has used: `by host, Ada`, or `by 6 machines`; empty if only one machine had work."""
-    if len(record.miners) < 2:
+    """Say whose work a round has used: `by host, Ada`, or `by 6 machines`; empty if only one machine had work.
+
+    It is also empty for sites, of which a round leaves none out.
+    """
+    if len(record.miners) < 2 or record.sites:
         return ""
     used = [miner for miner in record.miners if miner.admitted]
     listed = ", ".join(names.name(miner.hotkey, miner.axon) for miner in used)
