@@ -30,6 +30,16 @@ def test_an_order_is_recomputed_by_another_process(corpus: Corpus):
     assert np.array_equal(windows, corpus.windows(given))
 
 
+@pytest.mark.parametrize(("seed", "is_read_again"), [(1, False), (2, True)])
+def test_pages_are_taken_over_only_under_the_same_manifest(seed, is_read_again):
+    former = open_corpus(Data(source="sample"), seq_len=128, seed=1)
+    tokens = former.tokens(Pool.ASSIGN, 5)
+    later = open_corpus(Data(source="sample"), seq_len=128, seed=seed)
+    later.take_over(former.tokenised())
+    assert np.array_equal(later.tokens(Pool.ASSIGN, 5), tokens)
+    assert bool(later.cache.fetched) == is_read_again
+
+
 @pytest.mark.slow
 def test_every_slot_is_served_in_every_round(corpus: Corpus):
     for round in range(0, 24):

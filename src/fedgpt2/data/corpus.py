@@ -12,6 +12,7 @@ from functools import cached_property, partial
 from heapq import heappop, heappush
 from itertools import count
 from threading import Event
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -40,7 +41,7 @@ from fedgpt2.protocol import messages
 from fedgpt2.protocol.deal import Deal, Deck, Range
 from fedgpt2.types import Digest
 
-__all__ = ["BigramModel", "Corpus", "Prefetcher", "batch_of", "counted_pages", "unigram_model"]
+__all__ = ["BigramModel", "Corpus", "Prefetcher", "Tokenised", "batch_of", "counted_pages", "unigram_model"]
 
 _THREADS = 4  # simultaneous requests; the Hugging Face hub allows hundreds per minute
 _MOST_JOBS = 4096  # maximum number of jobs waiting or running
@@ -182,6 +183,13 @@ def batch_of(manifest: Manifest, rows: Tokens) -> Batch:
     return Batch(with_begin(rows, manifest.begin))
 
 
+class Tokenised(NamedTuple):
+    """The pages that a `Corpus` had in memory, for one that opens the same text later."""
+
+    manifest: Manifest
+    pages: dict[tuple[Pool, int], Tokens]
+
+
 class Corpus:
     """The text of a run. Thread-safe; tokenised pages are cached."""
 
@@ -207,6 +215,17 @@ class Corpus:
     def tokens(self, pool: Pool, page: int, stop: Event | None = None) -> Tokens:
         """Return the tokens of a page, read-only [t]. Raises as `TokenCache.get` does."""
         return self.cache.get(pool, page, stop)
+
+    def tokenised(self) -> Tokenised:
+        """Return the pages that are in memory, for `take_over` of another corpus."""
+        return Tokenised(self.manifest, self.cache.in_memory())
+
+    def take_over(self, former: Tokenised) -> None:
+        """Use the pages of a `former` corpus if it had the same manifest; `former` is left empty, to free them."""
+        if former.manifest == self.manifest:
+            for key, tokens in former.pages.items():
+                self.cache.keep(key, tokens)
+        former.pages.clear()
 
     # --- shuffled epochs ---
 

@@ -151,13 +151,18 @@ class TokenCache:
         else:
             tokens = self._fetch(pool, page) if store is None else self._stored(store, pool, page, stop)
         tokens.flags.writeable = False
-        self._keep((pool, page), tokens)
+        self.keep((pool, page), tokens)
         return tokens
 
     def length(self, pool: Pool, page: int, stop: Event | None = None) -> int:
         """Return the number of tokens of a page, from memory if the page was read before. Raises as `get` does."""
         known = self._lengths.get((pool, page))
         return len(self.get(pool, page, stop)) if known is None else known
+
+    def in_memory(self) -> dict[tuple[Pool, int], Tokens]:
+        """Return the tokens of the pages that are in memory, by pool and page; the most recently used come last."""
+        with self._lock:
+            return dict(self._pages)
 
     @cached_property
     def usual_tokens(self) -> int:
@@ -207,7 +212,8 @@ class TokenCache:
                     store.put(self.kind, name, raw)
         return np.frombuffer(raw, dtype).copy()
 
-    def _keep(self, key: tuple[Pool, int], tokens: Tokens) -> None:
+    def keep(self, key: tuple[Pool, int], tokens: Tokens) -> None:
+        """Keep the `tokens` of the pool and page `key` in memory, and drop the oldest pages beyond the capacity."""
         with self._lock:
             previous = self._pages.pop(key, None)
             self._bytes += tokens.nbytes - (0 if previous is None else previous.nbytes)

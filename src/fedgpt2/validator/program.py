@@ -14,7 +14,7 @@ from msgspec import structs
 
 from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.config.defaults import with_profile
-from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.corpus import Corpus, Tokenised
 from fedgpt2.data.reading import reading_of
 from fedgpt2.data.sources import Progress, divide, open_source
 from fedgpt2.errors import UsageError
@@ -138,6 +138,7 @@ class Leadership:
     machine: OwnMachine | None = None  # for direct rounds, which no follower could check
     ask_followers: Callable[[Signer, float], Awaitable[list[NamedPeer]]] | None = None  # within so many seconds
     export: Callable[[], None] | None = None  # writes the model from the run's directory when the run ends; blocking
+    tokenised: Tokenised | None = None  # the text that this validator has read as a follower
 
 
 _ALONE = Leadership()
@@ -191,6 +192,8 @@ async def _train(
         async with announced("reading the data set", observer.waiting) as progress:
             corpus = await until_stopped(stop, off_loop(open_text, config, progress))
         stack.push_async_callback(off_loop, corpus.close)
+        if leadership.tokenised:
+            corpus.take_over(leadership.tokenised)
         for line in await off_loop(change_notices, typed):  # only now, or they would bury a mistyped file name
             observer.explain(line)
         check_sequence(config, corpus.manifest)

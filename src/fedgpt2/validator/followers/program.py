@@ -10,7 +10,7 @@ import aiohttp
 import torch
 
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.corpus import Corpus, Tokenised
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.page_source import has_row_groups
 from fedgpt2.data.sources import corpus_for
@@ -62,6 +62,7 @@ class Followed:
     over: bool = False  # whether the run has ended
     reports: list[Report] = field(default_factory=list)
     closest: float = 0.0  # the largest deviation of the leader's weights, as a multiple of what rounding explains
+    tokenised: Tokenised | None = None  # the text that it has read, so that a takeover need not wait for it
 
 
 def leader_of(config: ValidatorConfig) -> Address:
@@ -152,6 +153,7 @@ class _Program:
             try:
                 await _with(beside_rounds, self._keep_following(follower, run))
             finally:
+                self.result.tokenised = corpus.tokenised()
                 self.result.reports += reporter.reports
                 self.result.closest = max(self.result.closest, follower.replay.closest)
 

@@ -8,6 +8,7 @@ import torch
 
 from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.config.defaults import with_profile
+from fedgpt2.data.corpus import Tokenised
 from fedgpt2.errors import UsageError
 from fedgpt2.event_loop import Stop, off_loop
 from fedgpt2.model.hardware import device_errors, prepare
@@ -107,6 +108,7 @@ class _Player:
     subnet: Subnet | None
     miners_port: ReverseListener | None
     followers_port: FollowerPort | None
+    tokenised: Tokenised | None = None  # the text that it has read as a follower
 
     async def play(self, role: Role, ended: Stop) -> bool:
         """See `takeover.roles.Play`."""
@@ -126,7 +128,7 @@ class _Player:
         async def followers(_signer: Signer, seconds: float) -> list[NamedPeer]:
             return await ask_followers(self.followers_port, seconds)
 
-        leadership = Leadership(tenure, self.miners_port, listener, ask_followers=followers)
+        leadership = Leadership(tenure, self.miners_port, listener, ask_followers=followers, tokenised=self.tokenised)
         return await lead(self.leading, ended, self.observer, self.subnet, leadership)
 
     async def _follow(self, number: int, leader: Address, ended: Stop) -> bool:
@@ -135,4 +137,5 @@ class _Player:
         with device_errors(self.device):
             followed = await follow(*parts, subnet=self.subnet, port=self.followers_port, listener=self.miners_port)
         self.leading = followed.config if followed.round else self.leading
+        self.tokenised = followed.tokenised
         return followed.over
