@@ -13,7 +13,8 @@ from tests.support.records import miner_record, round_record
 
 MINERS = {Hotkey("a"): "miner-1", Hotkey("b"): "miner-2"}
 FAULT = Fault(PlannedFault(0.0, 5.0, "kill", "miner-1"), Period(4, 5, 5.0))
-KEPT = Observed([Period(1, 2, 2.0)], [Period(3, 6, 4.0)], Period(7, 8, 0.0), [FAULT], [], [], [])
+PERIODS = [Period(number, number, 1.5, 1.5, 1.5) for number in range(3, 7)]  # as long as the records say
+KEPT = Observed([], PERIODS, Period(7, 8, 0.0), [FAULT], [], [], [])
 
 
 def run(changes: dict[int, MinerRecord] | None = None) -> list[RoundRecord]:
@@ -50,43 +51,40 @@ def test_a_run_that_keeps_everything() -> None:
     assert "FAIL" not in str(report)
 
 
-def test_fewer_tokens_than_without_faults() -> None:
-    report = make_report(replace(KEPT, disturbed=[Period(3, 6, 4.4)]), run(), [], MINERS)
-    assert broken(report) == ["90.9%"]
-    assert "FAIL  at least 95% as many tokens were admitted as without faults\n    90.9%" in str(report)
+def with_last(**changes: object) -> list[Period]:
+    """The periods of a run that has kept everything, except for the last one."""
+    return [*PERIODS[:-1], replace(PERIODS[-1], **changes)]
 
 
-@pytest.mark.parametrize(("seconds", "violations"), [(4.0, []), (5.0, ["85.7%"])])
-def test_a_machine_that_becomes_slower_is_no_loss_by_faults(seconds: float, violations: list[str]) -> None:
-    """From round 4 on, rounds take 2 s instead of 1 s, also those without faults."""
-    calm, disturbed = [Period(1, 1, 1.0), Period(4, 4, 2.0)], [Period(2, 3, 2.0), Period(5, 6, seconds)]
-    report = make_report(replace(KEPT, calm=calm, disturbed=disturbed), run(), [], MINERS)
-    assert (broken(report), report.rounds) == (violations, 4)
+def test_time_that_went_into_no_round() -> None:
+    observed = replace(KEPT, disturbed=with_last(seconds=2.1, whole=2.1, alive=2.1))
+    report = make_report(observed, run(), [], MINERS)
+    assert (broken(report), report.holds) == (["90.9%"], False)
+    assert (report.tokens, report.tokens_without_faults) == (8192, 9011)
+    assert "FAIL  at least 95%" in str(report)
 
 
 @pytest.mark.parametrize(("takeovers", "violations"), [(None, []), (1, ["80.0%"])])
-def test_the_whole_time_includes_downtime(takeovers: int | None, violations: list[str]) -> None:
-    periods = {"calm": [Period(1, 2, 2.0, 2.0)], "disturbed": [Period(3, 6, 4.0, 5.0)]}
-    report = make_report(replace(KEPT, takeovers=takeovers, **periods), run(), [], MINERS)
-    assert (broken(report), report.share, report.tokens_without_faults) == (violations, 0.8, 8192)
+def test_downtime_breaks_a_promise_only_with_a_follower(takeovers: int | None, violations: list[str]) -> None:
+    observed = replace(KEPT, takeovers=takeovers, disturbed=with_last(whole=3.0, interrupted=True))
+    report = make_report(observed, run(), [], MINERS)
+    assert (broken(report), report.share, report.share_of_living) == (violations, 0.8, 1.0)
+    assert report.tokens_without_faults == report.tokens
     assert str(report).startswith("80.0%")
 
 
-@pytest.mark.parametrize(("alive", "violations"), [(4.0, []), (4.1, ["97.6%"])])
-def test_a_streaming_run_is_measured_by_the_machines_that_are_alive(alive: float, violations: list[str]) -> None:
-    periods = {"calm": [Period(1, 2, 2.0, alive=2.0)], "disturbed": [Period(3, 6, 8.0, alive=alive)]}
-    assert broken(make_report(replace(KEPT, streams=True, **periods), run(), [], MINERS)) == violations
+@pytest.mark.parametrize(("streams", "violations"), [(False, []), (True, ["96.8%"])])
+def test_a_streaming_run_may_lose_less(streams: bool, violations: list[str]) -> None:
+    observed = replace(KEPT, streams=streams, disturbed=with_last(seconds=1.7, whole=1.7, alive=1.7))
+    assert broken(make_report(observed, run(), [], MINERS)) == violations
 
 
-def test_nothing_is_proven_without_a_round_to_compare_with() -> None:
-    report = make_report(replace(KEPT, calm=[Period(1, 0, 0.0)]), run(), [], MINERS)
-    assert broken(report) == ["0.0%"]
+def test_nothing_is_proven_without_a_round() -> None:
+    assert broken(make_report(replace(KEPT, disturbed=[]), run(), [], MINERS)) == ["0.0%"]
 
 
-def test_the_cpu_time_of_restarts_does_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fedgpt2.tools.chaos.report.usable_cores", lambda: 2)
-    observed = replace(KEPT, disturbed=[Period(3, 6, 4.4)], restarts=[0.5, 0.3])
-    report = make_report(observed, run(), [], MINERS)
+def test_restarts_are_reported() -> None:
+    report = make_report(replace(KEPT, restarts=[0.5, 0.3]), run(), [], MINERS)
     assert (report.holds, report.restarts, report.restart_seconds) == (True, 2, 0.8)
 
 
@@ -97,13 +95,13 @@ def test_a_lost_contribution() -> None:
 
 def test_only_a_fault_of_its_own_machine_excuses_blame() -> None:
     blamed = {number: miner_record("a", reason="late", detail="too slow") for number in (4, 6)}
-    report = make_report(replace(KEPT, disturbed=[Period(3, 6, 1.0)]), run(blamed), [], MINERS)
+    report = make_report(replace(KEPT, quorum=1), run(blamed), [], MINERS)
     assert broken(report) == ["round 6: miner-1: late: too slow"]
 
 
 def test_a_network_fault_is_no_blame() -> None:
     away = {3: miner_record("a", reason="unreachable", fault="NETWORK", status="failed")}
-    assert make_report(replace(KEPT, disturbed=[Period(3, 6, 1.0)]), run(away), [], MINERS).holds
+    assert make_report(replace(KEPT, quorum=1), run(away), [], MINERS).holds
 
 
 def test_a_miner_that_is_missing_at_the_end() -> None:
@@ -115,10 +113,3 @@ def test_late_rounds_and_crashes() -> None:
     report = make_report(replace(KEPT, late=["round 4: 13.0 s"], crashes=["miner-2 ended with 1"]), run(), [], MINERS)
     assert broken(report) == ["round 4: 13.0 s", "miner-2 ended with 1"]
     assert not report.holds
-
-
-def test_a_long_recovery_does_not_dilute_the_loss() -> None:
-    periods = {"calm": [Period(1, 2, 2.0, 2.0)], "disturbed": [Period(3, 6, 4.0, 4.2)]}
-    observed = replace(KEPT, takeovers=1, **periods)
-    assert make_report(replace(observed, planned_seconds=4.2), run(), [], MINERS).holds
-    assert broken(make_report(replace(observed, planned_seconds=2.0), run(), [], MINERS)) == ["90.0%"]

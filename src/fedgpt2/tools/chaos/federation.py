@@ -22,7 +22,6 @@ from fedgpt2.network.link.client import Address, open_session
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.wallet import open_hotkey
 from fedgpt2.reporting.ledger.ledger import Ledger
-from fedgpt2.settings import Auto, plain
 from fedgpt2.system.launch.local_etcd import start_etcd
 from fedgpt2.system.launch.local_miners import LOCAL, free_ports, miner_flags
 from fedgpt2.system.launch.process_group import ProcessGroup
@@ -247,13 +246,11 @@ def _validator_flags(settings: ChaosSettings, folder: Path) -> list[str]:
     flags += ["--checkpoint.every", "1"]  # no round is taken back
     flags += ["--data.max_slots", str(max(Data().max_slots, settings.miners))]
     flags += ["--ranking.audits", "2"] if settings.pace else []
-    quorum = settings.round.quorum
     if settings.streams:
         flags += streaming_flags(settings.miners)
-        quorum = 1.0 if isinstance(quorum, Auto) else quorum  # a lower one would cut off some miners in every round
     else:
         flags += ["--codec.profile", "lan", "--data.windows", "1" if settings.pace else "8"]
-    timing = replace(settings.round, quorum=plain(quorum))
+    timing = replace(settings.round, quorum=settings.quorum)
     for flag in (*flags_of(settings.model, "model."), *flags_of(timing, "round.")):
         flags += [flag.name, flag.shown_default]
     return flags

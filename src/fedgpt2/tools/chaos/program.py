@@ -1,19 +1,19 @@
-"""Run `fedgpt2 chaos`: start a federation, measure it with and without faults, and check what it has kept."""
+"""Run `fedgpt2 chaos`: start a federation, cause faults in it, and check what it has kept."""
 
 import asyncio
 import math
 import sys
 import time
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from importlib.util import find_spec
-from itertools import pairwise
 from pathlib import Path
 from statistics import fmean
 
 from fedgpt2 import event_loop
+from fedgpt2.config import Aggregation
 from fedgpt2.errors import SetupError
 from fedgpt2.event_loop import Stop
 from fedgpt2.reporting.ledger.ledger import Ledger
@@ -26,20 +26,16 @@ from fedgpt2.system.launch.local_miners import new_folder
 from fedgpt2.system.launch.process_group import ProcessGroup
 from fedgpt2.tools.chaos.faults import DEATH, LINK, MACHINE, OUTAGES, PlannedFault, death, schedule, with_deaths
 from fedgpt2.tools.chaos.federation import VALIDATOR, Federation, Leadership, create_federation, watch_leadership
-from fedgpt2.tools.chaos.report import Fault, Observed, Period, make_report
+from fedgpt2.tools.chaos.observed import Fault, Observed, Period
+from fedgpt2.tools.chaos.report import make_report
 from fedgpt2.tools.chaos.settings import ChaosSettings
+from fedgpt2.validator.aggregation.registry import quorum
 
 __all__ = ["run"]
 
 _INTERRUPTED = 130
 _START_SECONDS = 600.0  # time limit for the start of all programs on a busy machine
-_CALM = 0.2  # length of the time without faults, as a fraction of the time with faults
-_LEAST_CALM = 15.0  # seconds
-_PART_SECONDS = 300.0  # after so many seconds with faults, the run is measured again without faults
-_SHORT_PART_SECONDS = 45.0  # the same in a short run, which has up to `_SHORT_PARTS` parts
-_SHORT_PARTS = 4
 _RECOVERY_ROUNDS = 2  # after faults, when all programs run again; they count as rounds with faults
-_TAKEOVER_ROUNDS = 12  # the same after a takeover: the new follower fetches the run, and then audits every miner
 _FIRST_ROUNDS = 8  # not counted, because programs are slow at first, and planned orders grow
 _LAST_ROUNDS = 5  # without faults and with all miners
 _END_SECONDS = 60.0  # time limit for the validator to end or start, without the rounds
@@ -95,11 +91,12 @@ class _Chaos:
         self._rounds = 0  # committed so far
         self._commit = 0.0  # when the last of them was committed
         self._term = 0
-        self._ran = 0.0  # seconds for which a validator ran and led
-        self._waited = 0.0  # those since the last commit, or since the validator was started again
+        self._waited = 0.0  # seconds for which a validator has led since the last commit, or since it began to lead
         self._down: set[str] = set()  # the programs that have one of the `OUTAGES`
-        self._alive = 0.0  # see `Period.alive`; since the start
-        self._alive_at_commit = 0.0
+        self._led = 0.0  # this and the next two: see `Period`; since the last commit
+        self._alive = 0.0
+        self._interrupted = False
+        self._periods: list[Period] = []  # from each commit that was seen to the next
         self._faults: list[Fault] = []
         self._late: list[str] = []
         self._crashes: list[str] = []
@@ -135,63 +132,48 @@ class _Chaos:
             raise SetupError(next(iter(self._crashes), late))
 
     async def observe(self) -> Observed:
-        """Run without and with faults in turn, until the end or Ctrl-C; then run some last rounds without."""
-        settings, miners = self._settings, [miner.member.name for miner in self._federation.miners]
-        seconds, first_term = 60.0 * settings.minutes, self._term
+        """Cause the faults, until the end or Ctrl-C; then run some last rounds without."""
+        settings = self._settings
+        miners = [miner.member.name for miner in self._federation.miners]
+        seconds = 60.0 * settings.minutes
         planned = schedule(settings.seed, [VALIDATOR, *miners], seconds, settings.interval)
-        planned = with_deaths(planned, settings.seed, settings.interval) if settings.followers else planned
-        # A machine's speed drifts by as much as the faults cost. So the baseline is spread over the whole run.
-        short_parts = min(_SHORT_PARTS, int(seconds / _SHORT_PART_SECONDS))
-        parts = max(1, short_parts, round(seconds / _PART_SECONDS))
-        stay_calm = partial(self._follow, max(_LEAST_CALM, _CALM * seconds / parts), self._stop.is_set)
-        calm = [await self._period(stay_calm())]
-        disturbed: list[Period] = []
-        for start, end in pairwise(seconds * part / parts for part in range(parts + 1)):
-            due = [fault for fault in planned if start <= fault.second < end]
-            spent = sum(period.whole for period in disturbed)
-            disturbed.append(await self._period(self._disturb(due, spent, end)))
-            calm.append(await self._period(stay_calm()))
+        if settings.followers:
+            planned = with_deaths(planned, settings.seed, settings.interval)
+        first_term = self._term
+        self._periods.clear()
+        await self._disturb(planned, seconds)
         self._check_time(self._rounds + 1)
+        disturbed = [*self._periods]
         restarts = [spent for member in self._federation.members for spent in member.start_seconds[1:]]
         takeovers = self._term - first_term if settings.followers else None
         last = await self._finish()
         return Observed(
-            calm,
-            disturbed,
-            last,
-            self._faults,
-            self._late,
-            self._crashes,
-            restarts,
-            takeovers,
-            settings.streams,
+            calm=(),
+            disturbed=disturbed,
+            last=last,
+            faults=self._faults,
+            late=self._late,
+            crashes=self._crashes,
+            restarts=restarts,
+            takeovers=takeovers,
+            streams=settings.streams,
             planned_seconds=seconds,
+            quorum=quorum(Aggregation().rule, len(miners), settings.quorum),
         )
 
-    async def _period(self, work: Awaitable[None]) -> Period:
-        """Await `work`; return the rounds committed meanwhile, with the time between the commits."""
-        first, before, began = self._rounds + 1, self._ran - self._waited, self._commit
-        alive_before = self._alive_at_commit
-        await work
-        alive = self._alive_at_commit - alive_before
-        return Period(first, self._rounds, self._ran - self._waited - before, self._commit - began, alive)
-
-    async def _disturb(self, due: Sequence[PlannedFault], spent: float, end: float) -> None:
-        """Cause the faults of the part that ends at second `end` of the schedule, and wait for the recovery.
-
-        `spent`: the seconds of the earlier parts. Their recoveries shorten this one, or they would dilute the faults.
-        """
-        start = min([spent, *(fault.second for fault in due)])
-        began = time.monotonic() - start
+    async def _disturb(self, planned: Sequence[PlannedFault], seconds: float) -> None:
+        """Cause the `planned` faults of a run of `seconds`, and wait until all programs work again."""
+        began = time.monotonic()
         stopped = self._stop.is_set
-        term = self._term
         async with asyncio.TaskGroup() as faults:
-            causing = [faults.create_task(self._cause(each, began)) for each in due]
-            await self._follow(end - spent, stopped)
+            causing = [faults.create_task(self._cause(each, began)) for each in planned]
+            await self._follow(seconds, stopped)
             await self._follow(math.inf, lambda: all(task.done() for task in causing))
         await self._follow(_END_SECONDS, lambda: stopped() or all(each.ready() for each in self._federation.members))
-        recovered = self._rounds + (_RECOVERY_ROUNDS if self._term == term else _TAKEOVER_ROUNDS)
+        recovered = self._rounds + _RECOVERY_ROUNDS
         await self._follow(_END_SECONDS, lambda: stopped() or self._rounds >= recovered)
+        if self._rounds < recovered and not stopped():  # the run stands still, so no commit will count this time
+            self._end_period(self._rounds)
 
     async def _cause(self, planned: PlannedFault, began: float) -> None:
         """Cause a fault at its time, unless interrupted before."""
@@ -271,18 +253,35 @@ class _Chaos:
         await self._federation.open_relays()
         validator, term = self._leadership.look()
         if term != self._term or not validator.ready():
-            self._term, self._waited = term, 0.0  # the round is repeated
+            self._term = term
+            self._waited = 0.0  # the round is repeated
+            self._led = 0.0
+            self._alive = 0.0
+            self._interrupted = True
             return
         if not validator.held:
-            self._ran += passed
             self._waited += passed
-        if validator.name not in self._down:
+        if validator.name in self._down:
+            self._interrupted = True
+        else:
+            self._led += passed
             miners = [miner.member for miner in self._federation.miners]
             self._alive += passed * fmean(each.ready() and each.name not in self._down for each in miners)
         if (rounds := self._leadership.committed()) > self._rounds:
             self._check_time(rounds)
-            self._alive_at_commit = self._alive
-            self._rounds, self._waited, self._commit = rounds, 0.0, time.monotonic()
+            self._end_period(rounds)
+
+    def _end_period(self, rounds: int) -> None:
+        """Note the time in which the rounds up to number `rounds` were committed."""
+        now = time.monotonic()
+        whole = now - self._commit
+        self._periods.append(Period(self._rounds + 1, rounds, self._led, whole, self._alive, self._interrupted))
+        self._rounds = rounds
+        self._commit = now
+        self._waited = 0.0
+        self._led = 0.0
+        self._alive = 0.0
+        self._interrupted = False
 
     def _check_time(self, number: int) -> None:
         """Note a round that takes too long."""

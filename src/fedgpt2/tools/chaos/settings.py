@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from fedgpt2.config import ModelSize, Round
-from fedgpt2.settings import LARGEST_SEED, auto, setting
+from fedgpt2.settings import LARGEST_SEED, Auto, auto, plain, setting
 
 __all__ = ["ChaosSettings"]
 
@@ -36,3 +36,10 @@ class ChaosSettings:
     def streams(self) -> bool:
         """Whether the run streams, with planned orders; otherwise it has gradients on fixed ones."""
         return self.round.streaming == "on"
+
+    @property
+    def quorum(self) -> float:
+        """The share of the miners after whose answers a round ends."""
+        if self.streams and isinstance(self.round.quorum, Auto):
+            return 1.0  # a lower one would cut off some miners in every round
+        return plain(self.round.quorum)
