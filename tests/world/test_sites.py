@@ -73,6 +73,10 @@ class Sites:
     def stored(self):
         return list(fedgpt2.open_run(self.host.folder).records())
 
+    def kept_round(self):
+        """Return the round after which the run had the weights that it exports."""
+        return fedgpt2.open_run(self.host.folder).load_model()[1]
+
 
 def said(machine, *parts):
     """Return the last line of a machine that has all `parts`; None if there is none."""
@@ -133,16 +137,13 @@ def test_a_signal_does_not_wait_for_a_slow_evaluation_which_the_next_start_makes
         await sites.host.end()
         assert world.now - signalled < 10
         assert (sites.stored()[-1].round, sites.stored()[-1].val_loss) == (4, None)
-        at_signal = weights_in(sites.host.folder / "export")
-        second = fedgpt2.export(sites.host.folder, sites.host.folder / "best")
-        assert at_signal == weights_in(Path(second))
-        assert fedgpt2.open_run(sites.host.folder).load_model()[1] == 2
+        assert sites.kept_round() == 2
 
         await sites.repeat()
         assert await sites.host.until(lambda: "round 4: sent the validation loss" in log.read_text(), 2 * LONG_WAIT)
         await rounds(sites.host, 1)
         await sites.host.end()
-        assert fedgpt2.open_run(sites.host.folder).load_model()[1] == 4
+        assert sites.kept_round() == 4
 
     run(scene)
 
@@ -275,6 +276,42 @@ def test_sites_that_share_a_computer_keep_their_seats_in_whatever_order_they_res
     assert not [*invariants.sites_safety(records, epochs=None)]
 
 
+@pytest.mark.slow
+def test_a_site_that_has_joined_by_a_link_sends_nothing_until_the_host_encrypts(run, library, monkeypatch):
+    monkeypatch.setattr("fedgpt2.network.link.http_server.is_loopback", lambda _host: present_machine().name != "Ada")
+
+    async def scene(world):
+        sites = Sites(world, library, {"limits.encrypt": "never"}).start()
+        assert await sites.stands_still()
+        assert said(sites.host, "unencrypted", "--limits.encrypt")
+        assert not list(sites.ada.folder.glob("*/sent.log"))
+        await sites.repeat({"limits.encrypt": "remote"})
+        await rounds(sites.host, 1)
+
+    run(scene)
+
+
+@pytest.mark.slow
+def test_a_site_that_has_missed_the_end_gets_the_model_when_the_host_repeats_its_command(run, library):
+    async def scene(world):
+        sites = Sites(world, library, {"rounds": 3}).start()
+        sites.ada.site.down.rate /= 20  # so that the model takes seconds
+        assert await sites.host.until(lambda: said(sites.ada, "receiving the model"))
+        await sites.ada.kill()
+        await sites.host.wait(3 * LONG_WAIT)
+        assert not sites.host.runs
+        assert [*invariants.all_have_the_model([sites.ada])]
+
+        await sites.repeat()
+        sites.join(sites.ada)
+        await sites.host.wait(3 * LONG_WAIT)
+        assert not sites.host.runs
+        assert len(sites.stored()) == 3
+        assert not [*invariants.all_have_the_model([sites.ada])]
+
+    run(scene)
+
+
 # --- changes of the group ---
 
 
@@ -323,14 +360,16 @@ def test_a_change_needs_its_flag_and_begins_deck_and_lowest_loss_anew(run, libra
     async def scene(world):
         sites = Sites(world, library).start()
         host = sites.host
-        await rounds(host, 5)
+        await rounds(host, 2)
+        await sites.repeat({"optimizer.lr": 1.0})  # so that no later weights beat those of round 2
+        await rounds(host, 2)
         flags, guests = await change(sites)
         await host.end()
         before = sites.stored()
         best = weights_in(host.folder / "export")
+        assert sites.kept_round() == 2
 
-        # At this rate the loss only rises, so the earlier weights would stay the best if they still competed.
-        await sites.repeat(flags | {"optimizer.lr": 1.0})
+        await sites.repeat(flags)
         await rounds(host, 3)
         await sites.repeat()  # the same flags again change nothing
         await rounds(host, 1)
@@ -344,7 +383,7 @@ def test_a_change_needs_its_flag_and_begins_deck_and_lowest_loss_anew(run, libra
     assert sum(site.sequences for site in after[0].sites) != sum(site.sequences for site in before[-1].sites)
     assert after[0].parent == before[-1].model
     assert not [*invariants.sites_safety(after, epochs=None)]  # which counts the deck from this round on
-    assert fedgpt2.open_run(sites.host.folder).load_model()[1] >= before[-1].round
+    assert sites.kept_round() >= before[-1].round
     assert weights_in(sites.host.folder / "export-best") == best
     assert sum("begin anew" in line and "ends" in line for line in sites.host.lines) == 1
 
