@@ -147,4 +147,4 @@ def test_a_miner_that_ends_with_its_run_does_not_say_that_it_was_stopped(has_end
     if has_ended:
         screen.run_ended()
     screen.stopped()
-    assert ("ended" in lines[-1], "stopped" in lines[-1]) == (has_ended, not has_ended)
+    assert ("finished" in lines[-1], "stopped" in lines[-1]) == (has_ended, not has_ended)

@@ -46,7 +46,7 @@ class MinerScreen(Observer):
 
     def stopped(self) -> None:
         """Show that the miner has ended without an error."""
-        self._say("the run has ended; thank you" if self._has_run_ended else "stopped")
+        self._say("finished; thank you" if self._has_run_ended else "stopped")
 
     def run_ended(self) -> None:
         """Note that the miner is about to end because its run has."""
