@@ -1,7 +1,9 @@
 """`fedgpt2 data verify | prefetch`: inspect the text of a run, and fill its cache."""
 
+import tempfile
 from collections.abc import Sequence
 from contextlib import closing
+from dataclasses import replace
 
 from rich.console import Console
 from rich.progress import (
@@ -18,10 +20,11 @@ from fedgpt2.api.run_export import exported_init
 from fedgpt2.api.settings import warn
 from fedgpt2.batch import Batch
 from fedgpt2.cli.commands import DataSettings, PrefetchSettings, VerifySettings
-from fedgpt2.config import ValidatorConfig
+from fedgpt2.config import Run, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.epochs import buffer_pages
+from fedgpt2.data.own import report_on
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.parquet import ParquetSource
 from fedgpt2.data.prepared import PreparedSource
@@ -42,6 +45,8 @@ __all__ = ["describe", "open_new", "prefetch", "print_notices", "verify"]
 
 def verify(settings: VerifySettings) -> int:
     """Describe the data set, account for its documents, count an epoch, read some pages, and check the cache."""
+    if settings.data.sites:
+        return _verify_own(settings)
     _, corpus = open_new(settings)
     with closing(corpus):
         describe(corpus)
@@ -55,6 +60,21 @@ def verify(settings: VerifySettings) -> int:
         _print_epoch(corpus, remote=settings.data.source == "refinedweb" or "hf://" in settings.data.source)
         _read_pages(corpus, settings.pages)
         _verify_cache(corpus)
+    return 0
+
+
+def _verify_own(settings: DataSettings) -> int:
+    """Describe the data set as a site reads it, which trains on all of a small one."""
+    from fedgpt2.validator.sites.rehearsal import first_corpus, open_as_host  # imports torch
+
+    with tempfile.TemporaryDirectory() as empty:  # as for a new run
+        config = replace(_resolved(settings), run=Run(dir=empty, seed=settings.seed))
+        _, data = open_as_host(config, first_corpus(config), is_length_typed=bool(settings.data.seq_len))
+    with closing(data):
+        for line in report_on(data):
+            print(escaped(line))
+    if not settings.data.seq_len:
+        print("the run's sequences may get another length, because it must suit all sites")
     return 0
 
 

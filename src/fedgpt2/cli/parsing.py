@@ -120,7 +120,9 @@ def _unknown(words: Sequence[str], flags: Sequence[Flag]) -> str:
         return f"unexpected argument {without_secret(words[0])!r}"
     hint = suggestion(name, [flag.name for flag in flags] + ["--config", "--help", HELP_ALL])
     owners = [command for command, each in COMMANDS.items() if name in {flag.name for flag in flags_of(each.settings)}]
-    if owners and not hint:
+    if name == "--data.own" and any(flag.key == "data.sites" for flag in flags):
+        hint = "; it is for fedgpt2 join, and here --data.source names this machine's data, with --data.sites N"
+    elif owners and not hint:
         hint = f"; it is a setting of fedgpt2 {owners[0]}"
     return f"unknown flag {name}{hint}"
 

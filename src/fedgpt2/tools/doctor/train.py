@@ -53,9 +53,9 @@ def _with_data(config: ValidatorConfig, typed: ValidatorConfig) -> ValidatorConf
 
     With sites, the length is that of the host's data alone.
     """
-    check_kind(config)
     if config.data.sites:
         return with_pooled_data(config, typed, hosts_share=1.0)
+    check_kind(config)
     with closing(open_text(config)) as corpus:
         check_sequence(config, corpus.manifest)
         check_same_run(config, corpus.manifest, started=has_checkpoint(path_of("--run.dir", config.run.dir)))

@@ -154,9 +154,9 @@ def _check_pay(report: Report, neurons: Sequence[Neuron]) -> None:
 
 def _read_text(config: ValidatorConfig, *, masks: bool = True, revised: bool = True) -> Manifest:
     """Open the text, and read a part of it as a miner will. Raises CorpusError, UsageError or RunDirectoryError."""
-    check_kind(config)
     if config.data.sites:
         return first_corpus(config).manifest
+    check_kind(config)
     corpus = open_text(config, masks=masks, revised=revised)
     try:
         check_sequence(config, corpus.manifest)

@@ -77,12 +77,20 @@ _NO_HOST = Host()
 
 
 def check_kind(config: ValidatorConfig) -> None:
-    """Raise UsageError if `--data.sites` would give a begun run sites, or take them all away. Blocking."""
+    """Raise UsageError if `--data.sites` would give a begun run sites, or take them all away. Blocking.
+
+    So it does for a new run with sites whose preset has no tokeniser.
+    """
     begun = begun_manifest(config)
     if begun and (begun.scheme == SITES) != bool(config.data.sites):
         kind = "with" if begun.scheme == SITES else "without"
         raise UsageError(
             f"--data.sites {config.data.sites}: {config.run.dir} holds a run {kind} sites; {new_run_advice(config)}"
+        )
+    if config.data.sites and not begun and config.model.trained_vocabulary:
+        raise UsageError(
+            f"--model.preset {config.model.preset} does not work with --data.sites: its vocabulary would be learnt "
+            "from one site's text; choose a preset with GPT-2's, such as nano, or a --model.init"
         )
 
 

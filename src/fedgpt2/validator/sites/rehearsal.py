@@ -7,7 +7,8 @@ from contextlib import closing
 from dataclasses import replace
 
 from fedgpt2.config import DataSource, ValidatorConfig
-from fedgpt2.data.own import needed_length, open_own
+from fedgpt2.data.manifest import Manifest
+from fedgpt2.data.own import OwnData, needed_length, open_own
 from fedgpt2.data.page_source import CONVERSATIONS
 from fedgpt2.protocol.sites import Size
 from fedgpt2.reporting.ledger.site_groups import Group, Site
@@ -18,12 +19,14 @@ from fedgpt2.validator.run.chat_template import run_template
 from fedgpt2.validator.run.directory import begun_manifest, check_same_run
 from fedgpt2.validator.run.tokenizer import run_tokenizer
 from fedgpt2.validator.sites.pooled import NO_PAGES, PooledCorpus, fit_to_group, manifest_for
+from fedgpt2.validator.sites.program import check_kind
 
-__all__ = ["first_corpus", "with_pooled_data"]
+__all__ = ["first_corpus", "open_as_host", "with_pooled_data"]
 
 
 def first_corpus(config: ValidatorConfig) -> PooledCorpus:
     """Return the corpus with which a start begins, after checking that `--run.dir` holds no other run."""
+    check_kind(config)
     tokenizer = run_tokenizer(config, NO_PAGES)
     begun = begun_manifest(config)
     seq_len = begun.seq_len if begun else config.data.seq_len or config.model.shape.window
@@ -34,18 +37,27 @@ def first_corpus(config: ValidatorConfig) -> PooledCorpus:
     return PooledCorpus(manifest, tokenizer)
 
 
+def open_as_host(config: ValidatorConfig, corpus: PooledCorpus, *, is_length_typed: bool) -> tuple[Manifest, OwnData]:
+    """Open `--data.source` as a site. Unless the run has a sequence length, the returned manifest has that of its rows.
+
+    `corpus`: the result of `first_corpus`.
+    """
+    own = part_of(config.data, DataSource)
+    manifest = corpus.manifest
+    if not (is_length_typed or begun_manifest(config)):
+        needed = needed_length(own, manifest, corpus.tokenizer, config.model.shape.block_size)
+        manifest = replace(manifest, seq_len=needed)
+    return manifest, open_own(own, manifest, corpus.tokenizer)
+
+
 def with_pooled_data(config: ValidatorConfig, typed: ValidatorConfig, hosts_share: float) -> ValidatorConfig:
     """Return the settings of a run whose other sites have rows like the host's; without a length, it has one epoch.
 
     `typed`: the same settings before they were resolved. `hosts_share`: of all data, from 0 to 1.
     """
-    own = part_of(config.data, DataSource)
     corpus = first_corpus(config)
-    manifest = corpus.manifest
-    if not (typed.data.seq_len or begun_manifest(config)):
-        needed = needed_length(own, manifest, corpus.tokenizer, config.model.shape.block_size)
-        manifest = replace(manifest, seq_len=needed)
-    with closing(open_own(own, manifest, corpus.tokenizer)) as data:
+    manifest, data = open_as_host(config, corpus, is_length_typed=bool(typed.data.seq_len))
+    with closing(data):
         sample = data.sample()
         sequences = round(data.n_sequences / hosts_share)
         size = Size(
