@@ -343,7 +343,8 @@ class Axon:
             idle = error.reason is Reason.UNKNOWN_WORK and request.path.startswith("/v1/testimony")
             # a validator of this version repeats a stale request with a ticket
             repeated = error.reason is Reason.STALE_REQUEST and request.headers.get("User-Agent") == USER_AGENT
-            if error.reason is not Reason.WRONG_MANIFEST and not idle and not repeated:
+            leaving = error.public in (PublicDetail.ENDING, PublicDetail.LEAVING)  # the screen says so already
+            if error.reason is not Reason.WRONG_MANIFEST and not (idle or repeated or leaving):
                 self._log(request, error)
             return self._refusal(error)
         except web.HTTPException as error:
