@@ -36,7 +36,7 @@ _LAST_SECONDS = 2.0  # for the last news, without a model
 _RETURN_SECONDS = 10.0  # after a restart, for waiting miners to connect; they try every 4 seconds
 _BASE_SECONDS = 60.0  # for miners to load the base model, without which they cannot write an adapter
 _STOP_SECONDS = 600.0  # for sending the model after a stop, so that no miner can keep the program from ending
-_RESEND = "start this command again with --validator.share_model while their `fedgpt2 join` waits"
+_RESEND = "start this command again while their `fedgpt2 join` waits"
 
 Readers = Callable[[], Mapping[Hotkey, AxonClient]]
 
@@ -52,16 +52,13 @@ class Newsroom(Observer):
         bystanders: Readers = dict,
         *,
         guests: Collection[Hotkey] | None = None,
-        personal: Callable[[News], News] = lambda news: news,
     ) -> None:
         """`done`: the last round so far; `readers` returns the connected miners that want news.
 
         `bystanders` returns those that cannot work for the run. They get only the last news.
         `guests`: those who expect the model; None: all that have joined by a link.
-        `personal` may add to the news for one miner, in a thread.
         """
         self._expected = guests
-        self._personal = personal
         self._bystanders = bystanders
         self._ctx = ctx
         self._readers = readers
@@ -91,6 +88,10 @@ class Newsroom(Observer):
         del number
         self._val_loss = loss
 
+    def amend(self, news: News) -> News:
+        """Return the news for one miner as it is sent; a subclass may add to it. It is called in a thread."""
+        return news
+
     async def keep_model(self) -> None:
         """Take the weights that `close` will send, if any, so that the run's other buffers can be freed before."""
         if self._ctx.config.validator.share_model and self._round:
@@ -114,7 +115,7 @@ class Newsroom(Observer):
             else:
                 return
         elif guests and self._round:
-            say(f"your friends got no copy of the model; to send them one, {_RESEND}")
+            say(f"your friends got no copy of the model; to send them one, add --validator.share_model and {_RESEND}")
         with suppress(TimeoutError):
             async with asyncio.timeout(_LAST_SECONDS):
                 await self._tell_all(state)
@@ -208,7 +209,7 @@ class Newsroom(Observer):
         reasons = {miner: why for miner in miners if (why := self._ctx.membership.why_left_out(miner))}
         reasons |= self._ctx.waiting
         news = personal_news(miners, self._common(state, model), self._ctx.ranking.table, [*self._recent], reasons)
-        return await off_loop(lambda: [self._ctx.orders.signer.seal("news", self._personal(each)) for each in news])
+        return await off_loop(lambda: [self._ctx.orders.signer.seal("news", self.amend(each)) for each in news])
 
     def _common(self, state: RunState, model: FinalModel | None) -> News:
         """Return what all miners are told, without a receiver."""

@@ -12,5 +12,6 @@ validation   combines the losses that the sites measure at home
 leading      the `Role` of the validator in `validator.round`
 rounds       the loop of rounds
 notices      what the host is told
+telling      what the sites are told
 program      puts these together
 """

@@ -18,17 +18,14 @@ from fedgpt2.errors import UsageError
 from fedgpt2.event_loop import Stop, Stopped, entered_off_loop, off_loop, until_stopped
 from fedgpt2.model.hardware import device_errors, prepare
 from fedgpt2.model.pretrained.folder import with_size
-from fedgpt2.network.link.client import AxonClient
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.wallet import open_hotkey
-from fedgpt2.protocol.news import News
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.ledger.site_groups import Group, read_groups, store_group
 from fedgpt2.reporting.observe.names import Names
 from fedgpt2.reporting.observe.observer import Both, Observer
 from fedgpt2.reporting.observe.text import announced
 from fedgpt2.settings import part_of
-from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.direct.switch import OwnMachine
 from fedgpt2.validator.miners.connections import connected_miners
@@ -36,10 +33,8 @@ from fedgpt2.validator.miners.discovery import Discovery
 from fedgpt2.validator.miners.links import with_port_of_links
 from fedgpt2.validator.miners.ports import addresses_of, forwarding_line, open_listener
 from fedgpt2.validator.miners.tenure import ALONE
-from fedgpt2.validator.news import Newsroom
 from fedgpt2.validator.parts import build_context, check_names, check_sequence
 from fedgpt2.validator.program import Attendance, report_start, say_addresses
-from fedgpt2.validator.recipients import LeaderRecipients
 from fedgpt2.validator.run.chat_template import run_template
 from fedgpt2.validator.run.directory import begun_manifest, open_run_directory
 from fedgpt2.validator.run.initial_weights import fetch_base
@@ -50,18 +45,17 @@ from fedgpt2.validator.run.tokenizer import run_tokenizer
 from fedgpt2.validator.sites.asking import Asker
 from fedgpt2.validator.sites.gathering import Gathering, Trained
 from fedgpt2.validator.sites.leading import Sites
-from fedgpt2.validator.sites.notices import Naming, WaitNotices, gain_lines, group_lines, new_group_line
+from fedgpt2.validator.sites.notices import Naming, WaitNotices, group_lines, new_group_line
 from fedgpt2.validator.sites.pooled import NO_PAGES, PooledCorpus, fit_to_group, manifest_for, stored_manifest
 from fedgpt2.validator.sites.rounds import SiteRounds
 from fedgpt2.validator.sites.seats import Seats, seats_for
+from fedgpt2.validator.sites.telling import SiteNewsroom, SiteRecipients
 from fedgpt2.validator.sites.validation import Validation
 from fedgpt2.validator.startup import load_run
 from fedgpt2.validator.step.training import Training
 from fedgpt2.validator.training_loop import recall_names
 
 __all__ = ["Host", "check_kind", "lead_sites"]
-
-_SITS_OUT = "its share of a step is under one sequence, so it has none in some rounds"
 
 
 @dataclass(frozen=True)
@@ -248,24 +242,20 @@ class _Start:
         addresses = addresses_of(ctx.config)
         await report_start(ctx, addresses, done, observer, self.host.machine, sites=sizes, phase=asker.phase)
 
-        own = {miner.hotkey for miner in ctx.collector.miners if miner.own}  # the operator has the run's directory
-        guests = seats.members - own
-
-        def readers() -> dict[Hotkey, AxonClient]:
-            return {hotkey: client for hotkey, client in discovery.readers().items() if hotkey in guests}
-
-        def personal(news: News) -> News:
-            has_share = not (news.idle and news.round)
-            losses = latest.losses if news.state == "running" else rounds.gains
-            own_losses = losses.get(Hotkey(news.receiver))
-            return replace(news, idle="" if has_share else _SITS_OUT, own_losses=own_losses, awaited=asker.holding_up)
-
-        latest = _LatestLosses()
-        newsroom = Newsroom(ctx, done, readers, guests=guests, personal=personal)
-        told = Both(Both(Attendance(ctx, observer), _Seating(seats)), Both(observer, Both(latest, newsroom)))
+        newsroom = SiteNewsroom(ctx, done, discovery, seats.members, asker)
+        told = Both(Both(Attendance(ctx, observer), _Seating(seats)), Both(observer, newsroom))
         rounds = SiteRounds(ctx, sites, told, last)
-        disconnect = self.connections.aclose
-        recipients = _Recipients(ctx, observer, newsroom, None, self.host.export, disconnect, None, rounds, self.names)
+        recipients = SiteRecipients(
+            ctx,
+            observer,
+            newsroom,
+            switch=None,
+            write_export=self.host.export,
+            disconnect=self.connections.aclose,
+            by_epochs=None,
+            rounds=rounds,
+            names=self.names,
+        )
         return await rounds.run(recipients)
 
 
@@ -278,26 +268,3 @@ class _Seating(Observer):
     def round_done(self, record: RoundRecord) -> None:
         del record
         self._seats.trained = self._seats.members
-
-
-class _LatestLosses(Observer):
-    """Keeps each site's validation loss when it joined, and at its last evaluation."""
-
-    def __init__(self) -> None:
-        self.losses: dict[Hotkey, tuple[float, float]] = {}
-
-    def round_done(self, record: RoundRecord) -> None:
-        for site in record.sites or ():
-            if site.initial_val_loss is not None and site.val_loss is not None:
-                self.losses[site.hotkey] = site.initial_val_loss, site.val_loss
-
-
-@dataclass
-class _Recipients(LeaderRecipients):
-    rounds: SiteRounds
-    names: Names
-
-    async def deliver(self, *, is_finished: bool) -> None:
-        for line in gain_lines(self.rounds.gains, self.names):
-            self.observer.announce(line)
-        await super().deliver(is_finished=is_finished)

@@ -1,0 +1,73 @@
+"""Tell the sites how the run is doing, each with its own losses, and send them the model at the end."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from fedgpt2.network.link.client import AxonClient
+from fedgpt2.protocol.news import News
+from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.reporting.observe.names import Names
+from fedgpt2.types import Hotkey
+from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.miners.discovery import Discovery
+from fedgpt2.validator.news import Newsroom
+from fedgpt2.validator.recipients import LeaderRecipients
+from fedgpt2.validator.sites.asking import Asker
+from fedgpt2.validator.sites.notices import gain_lines
+from fedgpt2.validator.sites.rounds import SiteRounds
+
+__all__ = ["SiteNewsroom", "SiteRecipients"]
+
+_SITS_OUT = "its share of a step is under one sequence, so it has none in some rounds"
+
+
+class SiteNewsroom(Newsroom):
+    """The `Newsroom` of the `members` of a group. It sends nothing to a site that has left it."""
+
+    def __init__(
+        self, ctx: RunContext, done: int, discovery: Discovery, members: frozenset[Hotkey], asker: Asker
+    ) -> None:
+        own = {miner.hotkey for miner in ctx.collector.miners if miner.own}  # the operator has the run's directory
+        self.own_losses: Mapping[Hotkey, tuple[float, float]] = {}  # see `News.own_losses`
+        self._others = members - own
+        self._discovery = discovery
+        self._asker = asker
+        super().__init__(ctx, done, self._connected, guests=self._others)
+
+    def round_done(self, record: RoundRecord) -> None:
+        """Note a round, and the losses of the sites that have evaluated it."""
+        super().round_done(record)
+        for site in record.sites or ():
+            if site.initial_val_loss is not None and site.val_loss is not None:
+                self.own_losses = {**self.own_losses, site.hotkey: (site.initial_val_loss, site.val_loss)}
+
+    def amend(self, news: News) -> News:
+        """Add the receiver's own losses, and how many sites the run waits for."""
+        has_share = not (news.idle and news.round)
+        return replace(
+            news,
+            idle="" if has_share else _SITS_OUT,
+            own_losses=self.own_losses.get(Hotkey(news.receiver)),
+            awaited=self._asker.holding_up,
+        )
+
+    def _connected(self) -> dict[Hotkey, AxonClient]:
+        return {hotkey: client for hotkey, client in self._discovery.readers().items() if hotkey in self._others}
+
+
+@dataclass
+class SiteRecipients(LeaderRecipients):
+    """Those who get the model of a run with sites. Each is told what it has gained by the weights that are kept."""
+
+    newsroom: SiteNewsroom
+    rounds: SiteRounds
+    names: Names
+
+    async def deliver(self, *, is_finished: bool) -> None:
+        """See `ending.Recipients`."""
+        self.newsroom.own_losses = self.rounds.gains
+        for line in gain_lines(self.rounds.gains, self.names):
+            self.observer.announce(line)
+        await super().deliver(is_finished=is_finished)
