@@ -1,11 +1,16 @@
 """`fedgpt2 chaos` with a miner of each kind, ended by Ctrl-C after most kinds of faults."""
 
 import json
+import os
 import signal
 import subprocess
 import sys
+from pathlib import Path
+
+import pytest
 
 FAULTS = 15
+WASTEFUL = Path(__file__).parent / "wasteful"
 
 
 def test_faults_break_no_promise(tmp_path):
@@ -38,3 +43,15 @@ def test_the_run_outlives_its_leader(tmp_path):
     assert report["share"] > 0.5
     assert [promise for promise in report["promises"][1:-1] if promise["violations"]] == []
     assert (tmp_path / "run" / "ledger.sqlite").exists()
+
+
+def test_a_validator_that_wastes_a_tenth_of_the_work_fails(tmp_path):
+    flags = ["--minutes", "2", "--interval", "1000", "--followers", "0", "--run.dir", str(tmp_path / "run"), "--json"]
+    paths = os.pathsep.join(filter(None, [str(WASTEFUL), os.environ.get("PYTHONPATH")]))
+    command = [sys.executable, "-m", "fedgpt2", "chaos", *flags]
+    ended = subprocess.run(command, stdout=subprocess.PIPE, env=os.environ | {"PYTHONPATH": paths})
+    report = json.loads(ended.stdout.splitlines()[-1])
+    assert report["faults"] == 0  # so all that is lost is the planted fault's
+    assert report["share_of_living"] == pytest.approx(0.9, abs=0.03), report
+    assert [bool(promise["violations"]) for promise in report["promises"]] == [True, False, False, False, False, False]
+    assert ended.returncode == 1
