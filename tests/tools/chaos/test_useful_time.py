@@ -174,14 +174,15 @@ def test_an_interrupted_round_counts_as_a_usual_one(for_good, stated):
     assert run.fill().shares(planned_seconds=SECONDS).of_whole == pytest.approx(0.95, abs=0.001)
 
 
-def test_streaming_miners_that_compute_ahead_lose_nothing_by_a_wait():
+@pytest.mark.parametrize("place", [-2, -1], ids=["the round that waits", "the next round"])
+def test_a_wait_is_no_loss_while_streaming_miners_compute(place):
     run = Run().fill(until=5)
     run.play(waits=0.5)
     run.play()
     assert run.shares().of_whole < 0.95
-    last = run.records[-1]
-    ahead = tuple(structs.replace(miner, claimed_seconds=last.seconds.total + 0.5) for miner in last.miners)
-    run.records[-1] = structs.replace(last, miners=ahead)
+    record = run.records[place]
+    miners = tuple(structs.replace(miner, claimed_seconds=1.0) for miner in record.miners)
+    run.records[place] = structs.replace(record, miners=miners)
     assert run.shares().of_whole == pytest.approx(1)
 
 

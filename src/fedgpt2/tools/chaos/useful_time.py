@@ -100,8 +100,14 @@ def _working_seconds(
             working[number] = median(measured[-_USUAL_ROUNDS:])
             continue
         faults = [fault for fault in observed.faults if number in fault.rounds]
-        idle = max(0.0, _waiting_seconds(record, faults, miners) - _seconds_ahead(records.get(number + 1)))
-        working[number] = record.seconds.total - idle
+        total = record.seconds.total
+        busy = total - _waiting_seconds(record, faults, miners)
+        # Streaming miners go on while a round waits. They have computed this round, and a part of the next if that
+        # was shorter than their work on it.
+        busy = max(busy, _computed_seconds(record))
+        if following := records.get(number + 1):
+            busy += max(0.0, _computed_seconds(following) - following.seconds.total)
+        working[number] = min(total, busy)
         measured.append(working[number])
     return working
 
@@ -137,12 +143,9 @@ def _waiting_seconds(record: RoundRecord, faults: Sequence[Fault], miners: Mappi
     return waiting
 
 
-def _seconds_ahead(record: RoundRecord | None) -> float:
-    """Return by how much most miners computed longer than a round lasted: streaming ones begin during the last one."""
-    if record is None:
-        return 0.0
-    computed = [miner.claimed_seconds or 0.0 for miner in record.miners if miner.admitted]
-    return max(0.0, median(computed or [0.0]) - record.seconds.total)
+def _computed_seconds(record: RoundRecord) -> float:
+    """Return for how long most admitted miners computed their orders; 0 unless they say so, as streaming ones do."""
+    return median([miner.claimed_seconds or 0.0 for miner in record.miners if miner.admitted] or [0.0])
 
 
 def _commit_delay(record: RoundRecord | None) -> float:
