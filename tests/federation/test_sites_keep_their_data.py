@@ -319,3 +319,9 @@ def test_the_printed_command_asks_the_rows_that_the_site_has_held_out(seen, name
         text = tokenizer().decode(data.held_out(data.count_held_out(ROWS)).tokens.ravel().tolist()).decode()
     assert asked
     assert sorted(asked) == sorted(re.findall(r"\|u (.*?)\|a", text))
+
+
+@pytest.mark.parametrize("flag", ["--text", "--own_copy"])
+def test_no_link_offers_the_hosts_text(seen, flag):
+    refused = seen.machines["host"].programs.start("invite", ["invite", "--run.dir", "run", flag])
+    assert flag in refused.complaint(code=2)

@@ -58,6 +58,7 @@ def _copy(source: Path, out: Path, most: int) -> int:
     for name in _FOLDERS:
         if (source / name).is_dir():
             shutil.copytree(source / name, out / name)
+    _copy_own_site(source, out)
     with _folder_in(source if os.access(source, os.W_OK) else out.parent) as secured:
         for _ in range(_ATTEMPTS):
             copy_database(source / "ledger.sqlite", out / "ledger.sqlite")
@@ -76,6 +77,16 @@ def _copy(source: Path, out: Path, most: int) -> int:
         shutil.copytree(secured / "updates", out / "updates")
         shutil.copytree(secured / "checks", out / "checks")
     return number
+
+
+def _copy_own_site(source: Path, out: Path) -> None:
+    """Copy the hotkey and the consent of the site that `train` runs; without them, it would count as a new site."""
+    for consent in source.glob("miners/*/consent.json"):
+        target = out / consent.relative_to(source)
+        target.parent.mkdir(parents=True)
+        shutil.copy2(consent, target)
+    if (out / "miners").exists():
+        shutil.copytree(source / "wallets", out / "wallets")
 
 
 @contextlib.contextmanager

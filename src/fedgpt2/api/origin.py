@@ -149,7 +149,7 @@ def answers_advice(run: Path) -> str | None:
 
 
 def _hosts_size(run: Path) -> Size | None:
-    """Return what the site that `train` runs has declared of its data; None in a backup, which lacks its folder."""
+    """Return what the site that `train` runs has declared of its data."""
     with closing(Ledger(run / "ledger.sqlite", reading=True)) as ledger:
         groups = read_groups(ledger, ledger.last_round())
     sites = groups[-1].sites if groups else ()

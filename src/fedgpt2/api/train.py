@@ -241,7 +241,7 @@ def _miner_data(config: TrainConfig) -> MinerSource:
 def _ports(config: TrainConfig, folder: Path, count: int) -> list[int]:
     """Return a port for each miner; in a resumed run its earlier one, because the records name a miner by address.
 
-    A backup has no keys, and the validator would refuse a new key at an earlier address.
+    A backup has only a site's key, and the validator would refuse a new key at an earlier address.
     """
     has_keys = (folder / "wallets" / "miners").exists()
     found = run_info(folder) if has_keys else None
