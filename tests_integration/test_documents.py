@@ -10,6 +10,8 @@ from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
+import torch
+from safetensors.torch import load_file
 from tests.model.bases.hub import serving
 from tests.model.families.models import save_model
 from tests.support.documents import ROOT, Block, blocks
@@ -168,7 +170,8 @@ def test_the_guide_to_sites_runs(tmp_path: Path) -> None:
     assert all(site.dealt == 3 * site.sequences for site in sites)
     assert all(site.val_loss < site.initial_val_loss for site in sites)
     (received,) = home.glob("models/*/adapter_model.safetensors")
-    assert received.read_bytes() == (home / "runs" / "sites" / "export" / received.name).read_bytes()
+    exported = home / "runs" / "sites" / "export" / received.name
+    torch.testing.assert_close(load_file(received), load_file(exported), rtol=0, atol=0)
 
 
 def test_the_python_example_of_the_readme_runs(tmp_path: Path) -> None:
