@@ -1,11 +1,12 @@
 """Kills, restarts and outages, in any order, leave the weights of a run with sites as they are."""
 
 from functools import cache
+from itertools import count
 
 import pytest
 
 from tests.support.platforms import needs_world
-from tests.world.sites import RECIPES, Trouble, draw_trouble, run_sites
+from tests.world.sites import HOST, RECIPES, Fault, Recipe, Trouble, draw_trouble, run_sites
 
 pytestmark = needs_world
 
@@ -39,3 +40,18 @@ def test_faults_change_no_weight(undisturbed, library, tmp_path, seed):
     assert found.struck >= 3
     assert found.rounds == expected.rounds
     assert found.weights == expected.weights
+
+
+@pytest.mark.slow(ci=False)
+@pytest.mark.parametrize(("kind", "machine"), [("kill", HOST), ("ctrl-c", HOST), ("kill", 1)])
+def test_a_fault_at_any_moment_from_the_start_to_the_delivery_changes_no_weight(library, tmp_path, kind, machine):
+    """Seeds seldom meet the short stages of a run, such as its last evaluation or its export."""
+    recipe = Recipe(((24, 24), (30, 24)), (("rounds", 3), ("run.eval_every", 2)))
+    expected = run_sites(recipe, Trouble(), library, tmp_path / "undisturbed")
+    for moment in count(1):
+        trouble = Trouble(faults=(Fault(0.0, 0.25 * moment, kind, machine, 4.0),), checkpoints=2)
+        found = run_sites(recipe, trouble, library, tmp_path / str(moment), log=print)
+        assert (found.problems, found.rounds, found.weights) == ([], expected.rounds, expected.weights), trouble
+        if not found.struck:
+            break
+    assert moment > 20
