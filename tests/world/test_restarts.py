@@ -2,11 +2,15 @@
 
 from itertools import pairwise
 from statistics import median
+from unittest import mock
 
 import pytest
 
 import fedgpt2
+from fedgpt2.errors import DiskFullError
+from fedgpt2.reporting.ledger.ledger import Ledger
 from tests.support.platforms import needs_world
+from tests.world.sites import base_of
 from tests.world.test_groups import together, works
 
 pytestmark = needs_world
@@ -58,6 +62,25 @@ def test_ctrl_c_in_the_middle_of_a_step_changes_no_weight(run, flags):
         await stopped.train(flags).wait()
         await whole.wait()
         return whole.records[-1].model, stopped.records[-1].model
+
+    whole, resumed = run(scene)
+    assert resumed == whole
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("more", [{}, {"lora.rank": 4}, {"data.sites": 1}], ids=["all weights", "LoRA", "sites"])
+def test_a_run_that_ends_between_its_first_checkpoint_and_the_commit_keeps_its_initial_model(run, library, more):
+    flags = {"model.init": base_of(library), "data.source": library.text(), "rounds": 2, "checkpoint.every": 1} | more
+
+    async def scene(world):
+        whole = world.machine("whole").train(flags)
+        await whole.wait()
+        ended = world.machine("ended")
+        with mock.patch.object(Ledger, "commit_round", side_effect=DiskFullError("full")), pytest.raises(DiskFullError):
+            await ended.train(flags).wait()
+        assert any((ended.folder / "checkpoints").iterdir())
+        await ended.train(flags).wait()
+        return [[(record.parent, record.model) for record in each.records] for each in (whole, ended)]
 
     whole, resumed = run(scene)
     assert resumed == whole

@@ -351,9 +351,11 @@ def open_run_directory(
         with contextlib.closing(_open_ledger(path, found)) as ledger:
             if followed:
                 _join_run(path, ledger, followed[0])
-            check_same_run(config, manifest, started=ledger.last_round() > 0)
+            # A first checkpoint counts even without its round: the settings then lack --model.init, which `found` has.
+            is_started = ledger.last_round() > 0 or (has_checkpoint(path) and not followed)
+            check_same_run(config, manifest, started=is_started)
             key = _evaluation_key(path, draw, revealed=found is not None and found.finished)
-            found = found if ledger.last_round() else None
+            found = found if is_started else None
             ledger.create(draw(32).hex() if ledger.meta("run_id") is None else "")
             store_tokenizer(path, tokenizer)
             if template and not has_checkpoint(path):
