@@ -67,6 +67,7 @@ class Group:
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
+                start_new_session=True,  # as from a terminal of its own, which Linux schedules separately
             )
         self.commands.append(Command(process, log))
         return self.commands[-1]
