@@ -67,8 +67,8 @@ class Row:
 
 
 def readme_line(model: str) -> list[str]:
-    """Return the words after `fedgpt2` in the README's first line for fine-tuning, with `model` in it."""
-    line = re.findall(r"^fedgpt2 (train .*)$", (ROOT / "README.md").read_text(), re.MULTILINE)[0]
+    """Return the words after `fedgpt2` in the README's first line for fine-tuning alone, with `model` in it."""
+    line = re.findall(r"^fedgpt2 (train (?!.*--data.sites).*)$", (ROOT / "README.md").read_text(), re.MULTILINE)[0]
     words = shlex.split(line)
     words[words.index("--model.init") + 1] = model
     return words
