@@ -1,7 +1,7 @@
 """Write the pages with measured figures from the records: `python -m benchmarks.figures`.
 
 The words are in `templates/`, as format strings. A field such as `{lora_small[gb]:.1f}` reads the record
-`results/lora-small-DATE.json`; `figures` adds what has to be computed. The results page, the README and its picture
+`results/lora-small-DATE.json`; `figures` adds what has to be computed. The results page, its picture and the README
 use only `summary.json`, `race.jsonl` and `sites.json`. A test checks that the pages are current.
 """
 
@@ -39,7 +39,7 @@ def main() -> None:
 def pages(results: Path) -> dict[Path, str]:
     """Return the text of each page with figures and of the picture, for the records in the folder `results`."""
     summary = json.loads((results / RECORD.name).read_text())
-    race = read_rows(results / "race.jsonl", "dictionary")
+    race = read_rows(results / "race.jsonl")
     values = {**tables.figures(summary), "race": finals.figures(race)}
     values["sites"] = site_figures.figures(json.loads((results / sites.RECORD.name).read_text()))
     begin, end = MARKERS

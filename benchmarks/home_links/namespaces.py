@@ -12,6 +12,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
+from itertools import count
 
 from benchmarks import ROOT
 
@@ -22,6 +23,7 @@ _RELAYED = 9000
 _RELAY = (sys.executable, "-m", "benchmarks.home_links.namespaces")
 _CABLE = (sys.executable, str(ROOT / "tests" / "internet" / "cable.py"))
 _QUEUE = "burst 128kb latency 200ms"
+_NETWORKS = count()  # a process can have several at once
 
 
 @dataclass(frozen=True)
@@ -56,7 +58,8 @@ def homes(number: int, down: float, up: float, round_trip: float = 0) -> Iterato
 
     `round_trip`: the milliseconds between any two of these machines. Unlike a relay's delay, TCP sees it.
     """
-    machines = [Machine(f"fedgpt2-{os.getpid()}-{index}", f"10.78.0.{index + 1}") for index in range(number + 1)]
+    prefix = f"fedgpt2-{os.getpid()}-{next(_NETWORKS)}"
+    machines = [Machine(f"{prefix}-{index}", f"10.78.0.{index + 1}") for index in range(number + 1)]
     server = machines[0].name
     with ExitStack() as stack:
         for index, machine in enumerate(machines):

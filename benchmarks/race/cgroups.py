@@ -12,7 +12,7 @@ import psutil
 
 _VERSION_1 = Path("/sys/fs/cgroup/cpu")
 _VERSION_2 = Path("/sys/fs/cgroup")
-_PERIOD = 40_000  # microseconds; a machine with half a core stands still for half of each
+_PERIOD = 40_000  # microseconds; a machine stands still for the rest of each once it has had its share
 
 
 @dataclass(frozen=True)
@@ -49,20 +49,22 @@ class ControlGroup:
 
 @contextmanager
 def control_group(name: str, core_share: float) -> Iterator[ControlGroup]:
-    """Yield a new group, whose processes end with it. A share below 1 limits them, even on an otherwise idle core."""
+    """Yield a new group, whose processes end with it.
+
+    They get no more than their share, even on an idle core. Their high weight leaves other programs only the rest.
+    """
     quota = round(core_share * _PERIOD)
     if _VERSION_1.is_dir():
         folder = _VERSION_1 / name
-        limits = {"cpu.cfs_period_us": str(_PERIOD), "cpu.cfs_quota_us": str(quota)}
+        limits = {"cpu.cfs_period_us": str(_PERIOD), "cpu.cfs_quota_us": str(quota), "cpu.shares": "262144"}
     else:
         folder = _VERSION_2 / name
-        limits = {"cpu.max": f"{quota} {_PERIOD}"}
+        limits = {"cpu.max": f"{quota} {_PERIOD}", "cpu.weight": "10000"}
     folder.mkdir()
     group = ControlGroup(folder / "cgroup.procs")
     try:
-        if core_share < 1:
-            for file, value in limits.items():
-                (folder / file).write_text(value)
+        for file, value in limits.items():
+            (folder / file).write_text(value)
         yield group
     finally:
         group.kill()

@@ -1,61 +1,61 @@
-"""Run heats, score their weights, and report."""
+"""Run a heat, score its weights, and report. A heat's folder has all that the later steps need."""
 
 import compileall
 import json
-import math
 import subprocess
 import sys
-from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import ExitStack
-from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 
-from benchmarks import ROOT
+from benchmarks import RESULTS, ROOT
 from benchmarks.race import RaceError
 from benchmarks.race.curves import next_to_score
-from benchmarks.race.heats import Heat, stages
-from benchmarks.race.inputs import Text, download_base
-from benchmarks.race.machines import DOWN, UP, environment, machines_for, usable_cores
+from benchmarks.race.heats import GOAL_MINUTES, Heat
+from benchmarks.race.inputs import DICTIONARY, Text, download_base
+from benchmarks.race.machines import DOWN, UP, environment, machines_for
 from benchmarks.race.ours import MODEL_FLAGS, run_ours
 from benchmarks.race.report import report
-from benchmarks.race.rules import arrival, goal_run, recipe_for, time_limit
-from benchmarks.race.table import Row, Rows, read_rows, store_row, weights_file
-from benchmarks.race.theirs import run_rival
+from benchmarks.race.rules import goal_of
+from benchmarks.race.table import Row, Run, read_rows, run_folder, store_row, weights_file
+from benchmarks.race.theirs import check_installed, run_rival
 from fedgpt2.tools.bench.report import hardware
 
-
-@dataclass(frozen=True)
-class Race:
-    """The text of a race, and the places of its results."""
-
-    text: Text
-    table: Path
-    folder: Path
-
-    def rows(self) -> Rows:
-        """Read the results so far."""
-        return read_rows(self.table, self.text.name)
+TABLE = RESULTS / "race.jsonl"
+_ROW = "row.jsonl"  # in the folder of a heat
 
 
-def run_heat(race: Race, heat: Heat, seconds: float | None) -> None:
-    """Run a heat for `seconds` or to its time limit, and store its row without losses. Raises RaceError."""
-    seconds = seconds or time_limit(heat, race.rows())
-    recipe = None if heat.is_ours else recipe_for(heat, race.rows())
-    commit = _commit()
+def run_heat(heat: Heat, text: Text) -> Path:
+    """Run all contestants at once, and return the heat's folder, whose row lacks the losses. Raises RaceError."""
+    check_installed(heat)
     download_base()
-    compileall.compile_dir(ROOT / "src", quiet=1)  # as an installation does
-    race.table.parent.mkdir(parents=True, exist_ok=True)
-    folder = race.folder / race.text.name / f"{heat.name}-{datetime.now(UTC):%Y%m%d-%H%M%S}"
-    with machines_for(heat, folder.resolve()) as machines:
-        weights_file(folder, 0).parent.mkdir()
-        print(f"{heat.name}: running for {seconds:.0f} s in {folder}", flush=True)
-        if recipe is None:
-            result = run_ours(heat, machines, race.text.train, folder, seconds)
-        else:
-            result = run_rival(heat, machines, race.text.train, folder, seconds, recipe)
-        row = Row(heat=heat, text=race.text.name, commit=commit, hardware=hardware(), folder=str(folder), result=result)
-        store_row(race.table, row)
+    for checkout in {each.checkout or ROOT for each in heat.contestants}:
+        compileall.compile_dir(Path(checkout, "src"), quiet=1)  # as an installation does
+    commit = _commit()
+    began = datetime.now(UTC)
+    folder = text.folder / f"{heat.job}-{began:%Y%m%d-%H%M%S}"
+    print(f"running for {heat.minutes / heat.share:.0f} minutes in {folder}", flush=True)
+    runs = _run_together(heat, text, folder)
+    date = began.isoformat(timespec="seconds")
+    store_row(folder / _ROW, Row(heat=heat, text=text.name, date=date, commit=commit, hardware=hardware(), runs=runs))
+    return folder
+
+
+def _run_together(heat: Heat, text: Text, folder: Path) -> list[Run]:
+    with ExitStack() as stack:
+        # The machines end before the pool waits, so a failure or a signal also ends the threads that watch them.
+        pool = stack.enter_context(ThreadPoolExecutor(len(heat.contestants)))
+        groups = stack.enter_context(machines_for(heat, folder))
+        futures = []
+        for index, (contestant, machines) in enumerate(zip(heat.contestants, groups, strict=True)):
+            own = run_folder(folder, index)
+            weights_file(own, 0).parent.mkdir()
+            run = run_ours if contestant.is_ours else run_rival
+            futures.append(pool.submit(run, heat, contestant, machines, text.train, own))
+        for future in as_completed(futures):
+            future.result()
+    return [future.result() for future in futures]
 
 
 def _commit() -> str:
@@ -65,86 +65,65 @@ def _commit() -> str:
     return f"{head}-dirty" if has_changes else head
 
 
-def run_missing(race: Race, jobs: Sequence[str], options: Sequence[str]) -> None:
-    """Run and score the heats that have no row. Raises RaceError at the end if some have failed.
-
-    `options`: the flags that name this race to the command of each heat.
-    """
-    download_base()
-    score(race, list(race.rows()))
-    width = len(usable_cores())
-    for stage in stages(jobs):
-        missing = [heat for heat in stage if heat not in race.rows()]
-        for first in range(0, len(missing), width):
-            _run_side_by_side(missing[first : first + width], options)
-        score(race, list(race.rows()))
-    failed = [heat.name for stage in stages(jobs) for heat in stage if heat not in race.rows()]
-    if failed:
-        raise RaceError(f"these heats have failed: {', '.join(failed)}")
+def _row_in(folder: Path) -> Row:
+    rows = read_rows(folder / _ROW)
+    if not rows:
+        raise RaceError(f"{folder} is not the folder of a finished heat")
+    return rows[0]
 
 
-def _run_side_by_side(heats: Sequence[Heat], options: Sequence[str]) -> None:
-    with ExitStack() as stack:
-        processes = []
-        for heat, core in zip(heats, usable_cores(), strict=False):
-            command = [sys.executable, "-m", "benchmarks.race", "run", *heat.arguments, *options, "--no-score"]
-            if heat.machines == 1:
-                command.append(f"--core={core}")
-            # In its own session, a heat gets no second signal from the terminal while it removes its machines.
-            process = stack.enter_context(subprocess.Popen(command, start_new_session=True))
-            stack.callback(process.terminate)
-            processes.append(process)
-        for process in processes:
-            process.wait()
+def score(folder: Path) -> None:
+    """Add losses to the curves of a heat, until two neighbours enclose each goal. Raises RaceError."""
+    row = _row_in(folder)
+    for index, run in enumerate(row.runs):
+        _score_point(folder, row, index, len(run.curve) - 1)
+    tokens = row.alone.curve[-1].tokens
+    for index, run in enumerate(row.runs[1:], 1):
+        goal = goal_of(run, row)
+        for each in (index, 0) if goal > row.alone.last_loss else (index,):
+            while (point := next_to_score(row.runs[each].curve, goal, tokens)) is not None:
+                _score_point(folder, row, each, point)
 
 
-def score(race: Race, heats: Sequence[Heat]) -> None:
-    """Score the points that the report needs of these heats, unless they have a loss."""
-    for heat in heats:
-        _score_around(race, race.rows()[heat], -math.inf)  # only the last point
-    for heat in heats:
-        rows = race.rows()
-        row = rows[heat]
-        alone = goal_run(row, rows)
-        if alone is None or alone.last.loss is None or heat.trial or heat == heat.goal:
-            continue
-        _score_around(race, row, alone.last.loss)
-        if row.last.loss is not None and arrival(row, rows) is None:
-            _score_around(race, alone, row.last.loss)
+def _score_point(folder: Path, row: Row, index: int, point: int) -> None:
+    run = row.runs[index]
+    if run.curve[point].loss is not None:
+        return
+    from benchmarks.race.scoring import score_point  # transformers takes seconds to import
+
+    loss = score_point(row.heat.job, run.contestant, run_folder(folder, index), point, Text(folder.parent).test)
+    run.curve[point] = run.curve[point]._replace(loss=loss)
+    store_row(folder / _ROW, row)
+    print(f"{run.contestant}: test loss {loss} after {run.curve[point].seconds:.0f} s", flush=True)
 
 
-def _score_around(race: Race, row: Row, goal: float) -> None:
-    """Add losses to the row's curve, and to the table, until two neighbours enclose `goal`."""
-    curve = row.result.curve
-    while (index := next_to_score(curve, goal)) is not None:
-        if not weights_file(Path(row.folder), index).exists():
-            print(f"warning: the weights in {row.folder} are gone, so the time to a loss of {goal:.3f} is rough")
-            return
-        from benchmarks.race.scoring import score_point  # transformers takes seconds to import
-
-        curve[index] = curve[index]._replace(loss=score_point(row, index, race.text.test))
-        store_row(race.table, row)
-        print(f"{row.heat.name}: test loss {curve[index].loss} after {curve[index].seconds:.0f} s", flush=True)
+def print_report(folder: Path) -> None:
+    """Print the results of a scored heat, beside what this checkout's `fedgpt2 plan` expects. Raises RaceError."""
+    row = _row_in(folder)
+    print(report(row, [_planned_speedup(run, row, folder) for run in row.runs]))
 
 
-def print_report(race: Race, heats: Sequence[Heat]) -> None:
-    """Print the results of these heats and of their goals, beside what this checkout's `fedgpt2 plan` expects."""
-    shown = {*heats, *(heat.goal for heat in heats)}
-    rows = {heat: row for heat, row in race.rows().items() if heat in shown}
-    planned = {}
-    for heat, row in rows.items():
-        alone = goal_run(row, rows)
-        if heat.is_ours and heat.machines > 1 and alone and alone.result.profile:
-            planned[heat] = _planned_speedup(race, heat, alone.result.profile.speed, alone.last.tokens)
-    print(report(rows, planned))
-
-
-def _planned_speedup(race: Race, heat: Heat, speed: float, tokens: int) -> float:
-    """Ask `fedgpt2 plan` about a group, given the speed and the tokens of its host alone."""
-    download_base()
-    command = [sys.executable, "-m", "fedgpt2", "plan", "--json", *MODEL_FLAGS[heat.job]]
-    command += ["--data.source", str(race.text.train), "--tokens", str(tokens)]
-    command += ["--down", str(DOWN), "--up", str(UP), "--delay", str(heat.round_trip)]
-    command += ["--speeds", *[str(speed)] * heat.machines]
-    forecast = json.loads(subprocess.check_output(command, env=environment(race.folder.resolve())))
+def _planned_speedup(run: Run, row: Row, folder: Path) -> float | None:
+    """Ask `fedgpt2 plan` about a group of ours, given the speed and the tokens of `train` alone."""
+    group = run.contestant
+    if not group.is_ours or group.machines == 1 or row.alone.profile is None:
+        return None
+    command = [sys.executable, "-m", "fedgpt2", "plan", "--json", *MODEL_FLAGS[row.heat.job]]
+    command += ["--data.source", str(Text(folder.parent).train), "--tokens", str(row.alone.curve[-1].tokens)]
+    command += ["--down", str(DOWN), "--up", str(UP), "--delay", str(group.round_trip)]
+    command += ["--speeds", *[str(row.alone.profile.speed)] * group.machines]
+    forecast = json.loads(subprocess.check_output(command, env=environment(folder.resolve())))
     return float(forecast["hours_alone"] / forecast["hours"])
+
+
+def record(folder: Path, table: Path = TABLE) -> None:
+    """Put a scored heat into the table from which the pages are written. Raises RaceError unless it kept the rules."""
+    row = _row_in(folder)
+    if row.text != DICTIONARY or row.heat.minutes != GOAL_MINUTES:
+        raise RaceError("the pages show only heats without --text and --minutes")
+    if row.commit.endswith("-dirty") or any(each.is_changed for each in row.heat.contestants):
+        raise RaceError("the pages show only heats of one committed checkout, with its default settings")
+    tokens = row.alone.curve[-1].tokens
+    if any(next_to_score(run.curve, goal_of(run, row), tokens) is not None for run in row.runs[1:]):
+        raise RaceError(f"some losses are missing: run the command `score` on {folder}")
+    store_row(table, row)

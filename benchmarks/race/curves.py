@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import NamedTuple
 
-_STEP_BACK = 0.8  # the time limits put most arrivals into the last fifth of a heat
+POINTS = 20  # about so many weights of a run are kept
 
 
 class Point(NamedTuple):
@@ -30,18 +30,22 @@ def time_to(curve: Sequence[Point], goal: float) -> float | None:
     return None
 
 
-def next_to_score(curve: Sequence[Point], goal: float) -> int | None:
+def next_to_score(curve: Sequence[Point], goal: float, tokens: int) -> int | None:
     """Return the index of the point to score next; None once two neighbours enclose `goal`, or the last one misses it.
 
-    The search takes the loss to fall with time.
+    The search takes the loss to fall with time. It walks from the first point with as many `tokens` as the goal took.
     """
-    if curve[-1].loss is None:
-        return len(curve) - 1
-    losses = {index: point.loss for index, point in enumerate(curve) if point.loss is not None}
-    reached = min((index for index, loss in losses.items() if loss <= goal), default=None)
-    if reached is None or reached == 0:
+    last = len(curve) - 1
+    if (last_loss := curve[last].loss) is None:
+        return last
+    if last_loss > goal:
         return None
-    above = max((index for index in losses if index < reached), default=None)
-    if above is None:
-        return int(_STEP_BACK * reached)
-    return (above + reached) // 2 if reached - above > 1 else None
+    index = next((index for index, point in enumerate(curve) if point.tokens >= tokens), last)
+    while (loss := curve[index].loss) is not None:
+        if loss > goal:
+            index += 1
+        elif index == 0 or ((earlier := curve[index - 1].loss) is not None and earlier > goal):
+            return None
+        else:
+            index -= 1
+    return index

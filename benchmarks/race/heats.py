@@ -1,79 +1,82 @@
-"""The heats of the race. A heat is one run of one contestant."""
+"""A heat: contestants that train on one job at the same time, beside `train` alone."""
 
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from benchmarks.race import RaceError
 
 JOBS = ("nano", "lora")
-CONTESTANTS = ("ours", "loop", "ddp", "torchft")
-TRIALS = (1, 2, 3)
 SEED = 1337  # the default of `train`
+GOAL_MINUTES = 15.0
+
+
+@dataclass(frozen=True)
+class Contestant:
+    """One machine or a group, with our programs or with those of the job's rival."""
+
+    is_ours: bool = True
+    machines: int = 1
+    seed: int = SEED
+    round_trip: int = 0  # milliseconds between two machines
+    checkout: str | None = None  # a folder whose `src` runs in place of this checkout's
+    settings: dict[str, str] = field(default_factory=dict)  # FEDGPT2_ variables of our host
+
+    @classmethod
+    def parse(cls, word: str) -> "Contestant":
+        """Read a word such as `rival:2` or `ours:2,seed=2,ms=40`. Raises RaceError."""
+        first, *pairs = word.split(",")
+        who, _, machines = first.partition(":")
+        if who not in ("ours", "rival") or machines not in ("1", "2", "4") or first == "rival:1":
+            raise RaceError(f"{word} must begin with ours:1, ours:2, ours:4, rival:2 or rival:4")
+        options = {key: value for key, _, value in (pair.partition("=") for pair in pairs)}
+        seed = options.pop("seed", str(SEED))
+        round_trip = options.pop("ms", "0")
+        if not (seed.isdecimal() and round_trip.isdecimal()):
+            raise RaceError(f"{word}: seed and ms must be whole numbers")
+        if who == "rival" and options:
+            raise RaceError(f"{word}: a rival takes only seed and ms")
+        checkout = options.pop("checkout", None)
+        if checkout is not None and not Path(checkout, "src", "fedgpt2").is_dir():
+            raise RaceError(f"{word}: {checkout} is no checkout of this project")
+        if not all(key.startswith("FEDGPT2_") for key in options):
+            raise RaceError(f"{word}: the options are seed, ms, checkout and FEDGPT2_ variables")
+        return cls(who == "ours", int(machines), int(seed), int(round_trip), checkout, options)
+
+    def __str__(self) -> str:
+        """The word that `parse` reads."""
+        parts = [f"{'ours' if self.is_ours else 'rival'}:{self.machines}"]
+        if self.seed != SEED:
+            parts.append(f"seed={self.seed}")
+        if self.round_trip:
+            parts.append(f"ms={self.round_trip}")
+        if self.checkout:
+            parts.append(f"checkout={self.checkout}")
+        return ",".join([*parts, *(f"{name}={value}" for name, value in self.settings.items())])
+
+    @property
+    def conditions(self) -> tuple[int, int, int]:
+        """What must be equal for a comparison with a rival."""
+        return self.machines, self.seed, self.round_trip
+
+    @property
+    def is_changed(self) -> bool:
+        """Whether it runs anything but this checkout with its defaults."""
+        return bool(self.checkout or self.settings)
+
+
+ALONE = Contestant()
 
 
 @dataclass(frozen=True)
 class Heat:
-    """Who trains what, and on which machines."""
+    """Who trains what, and for how long."""
 
     job: str
-    contestant: str
-    machines: int = 1
-    half: bool = False  # whether a machine has half a core instead of a whole one
-    seed: int = SEED
-    round_trip: int = 0  # milliseconds between two machines
-    trial: int = 0  # the number of a rival's trial; 0 in a final
+    contestants: tuple[Contestant, ...]  # the first is `train` alone, which sets the goal
+    share: float  # of a core, for each machine
+    minutes: float = GOAL_MINUTES  # of a whole core
 
     @property
-    def name(self) -> str:
-        """A name such as nano-ddp-4-half-trial2."""
-        parts = [self.job, self.contestant, str(self.machines)]
-        if self.half:
-            parts.append("half")
-        if self.seed != SEED:
-            parts.append(f"seed{self.seed}")
-        if self.round_trip:
-            parts.append(f"{self.round_trip}ms")
-        if self.trial:
-            parts.append(f"trial{self.trial}")
-        return "-".join(parts)
-
-    @property
-    def arguments(self) -> list[str]:
-        """The words by which the command `run` names this heat."""
-        words = [self.job, self.contestant, f"--machines={self.machines}", f"--seed={self.seed}"]
-        words += [f"--round-trip={self.round_trip}", f"--trial={self.trial}"]
-        return [*words, "--half"] if self.half else words
-
-    @property
-    def is_ours(self) -> bool:
-        """Whether the contestant is this project."""
-        return self.contestant == "ours"
-
-    @property
-    def core_share(self) -> float:
-        """The share of a core that each machine has."""
-        return 0.5 if self.half else 1.0
-
-    @property
-    def goal(self) -> "Heat":
-        """The heat whose last loss this one must reach: `train` alone, on a machine of the same speed."""
-        return Heat(self.job, "ours", half=self.half)
-
-    @property
-    def trials(self) -> list["Heat"]:
-        """The heats that choose the recipe of this rival. A larger group takes that of the pair."""
-        return [Heat(self.job, self.contestant, min(self.machines, 2), trial=number) for number in TRIALS]
-
-
-def stages(jobs: Sequence[str]) -> Iterator[list[Heat]]:
-    """Yield all heats of these jobs. Each depends only on earlier stages, and those of a stage may run side by side."""
-    yield [trial for job in jobs for trial in Heat(job, "loop").trials]
-    for job in jobs:
-        yield [Heat(job, "ours"), Heat(job, "loop")]
-    yield [Heat(job, "ours", half=True) for job in jobs]
-
-    pairs = [Heat(job, "ours", machines=2) for job in jobs]
-    fours = [Heat(job, "ours", machines=4, half=True) for job in jobs]
-    distant_pairs = [replace(pair, seed=2, round_trip=40) for pair in pairs]
-    rivals = [replace(group, contestant=name) for group in pairs + fours for name in ("ddp", "torchft")]
-    trials = [trial for rival in rivals if rival.machines == 2 for trial in rival.trials]
-    for heat in pairs + fours + distant_pairs + trials + rivals:
-        yield [heat]
+    def seconds(self) -> float:
+        """The time after which all are stopped."""
+        return 60 * self.minutes

@@ -12,6 +12,7 @@ from benchmarks.data import dictionary
 from benchmarks.race import RaceError
 from benchmarks.race.rivals.recipes import BASE
 
+DICTIONARY = "dictionary"  # the name of the default text
 _TRAIN_CHARACTERS = 12_000_000
 _TEST_CHARACTERS = 128_000  # eight for each scored token; English has four or five
 _BASE_FILES = (
@@ -29,18 +30,30 @@ _BASE_FILES = (
 class Text:
     """A text whose paragraphs are shuffled, and split into two files."""
 
-    name: str
-    train: Path
-    test: Path
+    folder: Path  # also has the folders of the heats on this text
+
+    @property
+    def name(self) -> str:
+        """A name that differs between texts."""
+        return self.folder.name
+
+    @property
+    def train(self) -> Path:
+        """The file on which all contestants train."""
+        return self.folder / "train.txt"
+
+    @property
+    def test(self) -> Path:
+        """The file on which their weights are scored."""
+        return self.folder / "test.txt"
 
 
 def prepare_text(source: Path | None, folder: Path) -> Text:
     """Split the file `source`, or else the dictionary, unless `folder` already has its parts. Raises RaceError."""
     if source is None and not dictionary.SOURCE.exists():
         raise RaceError("the dictionary is missing: run `apt-get install dict-gcide`, or give --text")
-    name = f"{source.stem}-{hashlib.sha256(source.read_bytes()).hexdigest()[:8]}" if source else "dictionary"
-    parts = folder.resolve() / name
-    text = Text(name, parts / "train.txt", parts / "test.txt")
+    name = f"{source.stem}-{hashlib.sha256(source.read_bytes()).hexdigest()[:8]}" if source else DICTIONARY
+    text = Text(folder.resolve() / name)
     if text.test.exists():
         return text
 
@@ -50,7 +63,7 @@ def prepare_text(source: Path | None, folder: Path) -> Text:
     paragraphs = whole.split("\n\n")
     random.Random(0).shuffle(paragraphs)  # noqa: S311  (no secret)
     shuffled = "\n\n".join(paragraphs)
-    parts.mkdir(parents=True, exist_ok=True)
+    text.folder.mkdir(parents=True, exist_ok=True)
     _write_atomically(text.train, shuffled[:-_TEST_CHARACTERS][:_TRAIN_CHARACTERS])
     _write_atomically(text.test, shuffled[-_TEST_CHARACTERS:])
     return text

@@ -1,5 +1,9 @@
-"""The machines of a heat. Each has a home link, a share of one core, and an empty home folder."""
+"""The machines of a heat. Each has a home link, a share of one core, and an empty home folder.
 
+Links are slowed by the same share. So a heat is the race of whole cores on full links, in slow motion.
+"""
+
+import math
 import os
 import subprocess
 import sys
@@ -7,6 +11,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from itertools import cycle
 from pathlib import Path
 
 from huggingface_hub.constants import HF_HUB_CACHE
@@ -16,11 +21,13 @@ from benchmarks.home_links import namespaces
 from benchmarks.race import RaceError
 from benchmarks.race.cgroups import ControlGroup, control_group
 from benchmarks.race.heats import Heat
+from benchmarks.race.table import run_folder
 
 DOWN = 100  # Mbit/s
 UP = 20
 POLL_SECONDS = 0.2
 PATIENCE = 600  # seconds that a contestant may take beyond its time limit
+_MOST_LOAD = 0.96  # of a core; the rest is for the links and the watching
 
 
 @dataclass(frozen=True)
@@ -32,6 +39,7 @@ class Machine:
     core: int
     core_share: float
     home: Path
+    checkout: Path
 
 
 class Program:
@@ -47,7 +55,7 @@ class Program:
             self.process = subprocess.Popen(
                 [*place, sys.executable, "-m", *words],
                 cwd=machine.home,
-                env={**environment(machine.home), **variables},
+                env={**environment(machine.home, machine.checkout), **variables},
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -56,8 +64,8 @@ class Program:
 
     @property
     def seconds(self) -> float:
-        """The time since the start of the command."""
-        return time.monotonic() - self._began
+        """The time since the start of the command, in seconds of a whole core."""
+        return (time.monotonic() - self._began) * self._machine.core_share
 
     def is_running(self) -> bool:
         """Whether the command still runs. Raises RaceError if it has failed."""
@@ -66,21 +74,20 @@ class Program:
             raise RaceError(f"a program has ended with code {code}: see {self.log}")
         return code is None
 
-    def idle_share(self) -> float:
-        """Return the share of the machine's processor time that the running command has left unused."""
-        available = self._machine.core_share * self.seconds
-        return round(max(0.0, 1 - self._machine.group.cpu_seconds() / available), 3)
+    def used_share(self) -> float:
+        """Return the share of a core that the running command has used since its start."""
+        return round(self._machine.group.cpu_seconds() / (time.monotonic() - self._began), 4)
 
 
-def environment(home: Path) -> dict[str, str]:
-    """Return the variables of a new user, who has this checkout and the hub's cache, but cannot reach the hub."""
+def environment(home: Path, checkout: Path = ROOT) -> dict[str, str]:
+    """Return the variables of a new user, who has a checkout and the hub's cache, but cannot reach the hub."""
     inherited = [os.path.abspath(path) for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
     return {
         **{name: os.environ[name] for name in ("PATH", "LD_LIBRARY_PATH") if name in os.environ},
         "HOME": str(home),
         "HF_HUB_CACHE": os.path.abspath(HF_HUB_CACHE),
         "HF_HUB_OFFLINE": "1",
-        "PYTHONPATH": os.pathsep.join([str(ROOT / "src"), str(ROOT), *inherited]),
+        "PYTHONPATH": os.pathsep.join([str(checkout / "src"), str(ROOT), *inherited]),
     }
 
 
@@ -89,20 +96,29 @@ def usable_cores() -> list[int]:
     return sorted(os.sched_getaffinity(0))
 
 
+def largest_share(machines: int) -> float:
+    """Return the largest share of a core that so many machines can have at once."""
+    return round(_MOST_LOAD / math.ceil(machines / len(usable_cores())), 3)
+
+
 @contextmanager
-def machines_for(heat: Heat, folder: Path) -> Iterator[list[Machine]]:
-    """Yield the machines, the host first, with their homes in `folder`. Raises RaceError."""
-    cores = usable_cores()
+def machines_for(heat: Heat, folder: Path) -> Iterator[list[list[Machine]]]:
+    """Yield the machines of each contestant, its host first, with their homes below `folder`. Raises RaceError."""
     if os.geteuid():
         raise RaceError("the race needs root, for its network namespaces and control groups")
-    if heat.machines * heat.core_share > len(cores):
-        raise RaceError(f"{heat.name} needs {heat.machines * heat.core_share:g} cores, and has {len(cores)}")
+    cores = cycle(usable_cores())
+    share = heat.share
     with ExitStack() as stack:
-        _, *networks = stack.enter_context(namespaces.homes(heat.machines, DOWN, UP, heat.round_trip))
-        machines = []
-        for index, network in enumerate(networks):
-            home = folder / (f"friend{index}" if index else "host")
-            home.mkdir(parents=True)
-            group = stack.enter_context(control_group(network.name, heat.core_share))
-            machines.append(Machine(network, group, cores[index % len(cores)], heat.core_share, home))
-        yield machines
+        groups = []
+        for number, contestant in enumerate(heat.contestants):
+            links = namespaces.homes(contestant.machines, DOWN * share, UP * share, contestant.round_trip / share)
+            _, *networks = stack.enter_context(links)
+            checkout = Path(contestant.checkout or ROOT).resolve()
+            machines = []
+            for index, network in enumerate(networks):
+                home = run_folder(folder, number) / (f"friend{index}" if index else "host")
+                home.mkdir(parents=True)
+                group = stack.enter_context(control_group(network.name, share))
+                machines.append(Machine(network, group, next(cores), share, home, checkout))
+            groups.append(machines)
+        yield groups

@@ -15,52 +15,50 @@ from pathlib import Path
 
 import fedgpt2
 from benchmarks.race import RaceError
-from benchmarks.race.curves import Point
-from benchmarks.race.heats import SEED, Heat
+from benchmarks.race.curves import POINTS, Point
+from benchmarks.race.heats import SEED, Contestant, Heat
 from benchmarks.race.machines import PATIENCE, POLL_SECONDS, Machine, Program
 from benchmarks.race.rivals.recipes import BASE, LORA_RANK
 from benchmarks.race.rounds import profile_of
-from benchmarks.race.rules import POINTS
-from benchmarks.race.table import Result, weights_file
+from benchmarks.race.table import Run, weights_file
 from benchmarks.race.watching import Watcher
 from fedgpt2.protocol.round_record import RoundRecord
 
 MODEL_FLAGS = {"nano": ("--model.preset", "nano"), "lora": ("--model.init", BASE, "--lora.rank", str(LORA_RANK))}
-RUN = Path("host/runs/friends")  # in the folder of a heat
+RUN = Path("host/runs/friends")  # in the folder of a contestant
 _GROUP_FLAGS = ("--run.dir", "runs/friends", "--data.share")
 _COPY_FLAGS = {"nano": (), "lora": ("--validator.share_model",)}
 _LINK = re.compile(rb"fedgpt2://\S+(?=\s)")
 _CONSENT = {"FEDGPT2_BASE__ALLOW": BASE}  # a friend cannot ask the hub whether its cached base is public
 
 
-def run_ours(heat: Heat, machines: Sequence[Machine], text: Path, folder: Path, seconds: float) -> Result:
-    """Train on `text`, and press Ctrl-C after `seconds` unless the run has ended by itself. Raises RaceError."""
-    overrides = {name: value for name, value in os.environ.items() if name.startswith("FEDGPT2_")}
-    seed = {} if heat.seed == SEED else {"FEDGPT2_RUN__SEED": str(heat.seed)}
-    watcher = Watcher(folder / RUN, folder / "checkpoints", seconds / POINTS)
+def run_ours(heat: Heat, contestant: Contestant, machines: Sequence[Machine], text: Path, folder: Path) -> Run:
+    """Train on `text`, and press Ctrl-C at the heat's end unless the run has ended by itself. Raises RaceError."""
+    seed = {} if contestant.seed == SEED else {"FEDGPT2_RUN__SEED": str(contestant.seed)}
+    watcher = Watcher(folder / RUN, folder / "checkpoints", heat.seconds / POINTS)
     words = ["fedgpt2", "train", "--data.source", str(text), *MODEL_FLAGS[heat.job], *_GROUP_FLAGS]
     words += _COPY_FLAGS[heat.job]
-    host = Program(machines[0], words, overrides | seed)
+    host = Program(machines[0], words, contestant.settings | seed)
     friends = [_join(machine, host) for machine in machines[1:]]
 
-    idle = _watch(host, friends, watcher, seconds)
+    used = _watch(host, friends, watcher, heat.seconds)
     stopped = host.seconds
     _stop(host, watcher)
     ended = host.seconds
 
     records = list(fedgpt2.open_run(folder / RUN).records())
     if not records:
-        raise RaceError(f"{heat.name} has finished no round: see {host.log}")
+        raise RaceError(f"{contestant} has finished no round: see {host.log}")
     workers = {miner.hotkey for record in records for miner in record.miners if miner.admitted}
-    if len(workers) < heat.machines:
-        print(f"warning: only {len(workers)} of {heat.machines} machines have contributed: see {host.log}")
-    return Result(
+    if len(workers) < contestant.machines:
+        print(f"warning: only {len(workers)} of {contestant.machines} machines have contributed: see {host.log}")
+    return Run(
+        contestant=contestant,
         curve=_curve(folder, watcher, records, stopped, ended),
         sent_bytes=[machine.network.sent_bytes() for machine in machines],
-        idle=idle,
+        used=used,
         stop_seconds=round(ended - stopped, 1),
-        profile=profile_of(records, watcher.committed, stopped),
-        overrides=overrides,
+        profile=profile_of(records, watcher.committed, stopped, heat.share),
     )
 
 
@@ -74,16 +72,16 @@ def _join(machine: Machine, host: Program) -> Program:
 
 
 def _watch(host: Program, friends: Sequence[Program], watcher: Watcher, seconds: float) -> list[float]:
-    """Follow the run for `seconds` or to its end, and return the idle share of each machine."""
-    idle = dict.fromkeys([host, *friends], 1.0)
+    """Follow the run for `seconds` or to its end, and return the share of a core that each machine used."""
+    used = dict.fromkeys([host, *friends], 0.0)
     while host.is_running() and host.seconds < seconds:
         rounds = len(watcher.committed)
         watcher.note_rounds(host.seconds)
         watcher.note_checkpoint(host.seconds)
         if len(watcher.committed) > rounds:
-            idle |= {program: program.idle_share() for program in idle if program.is_running()}
+            used |= {program: program.used_share() for program in used if program.is_running()}
         time.sleep(POLL_SECONDS)
-    return list(idle.values())
+    return list(used.values())
 
 
 def _stop(host: Program, watcher: Watcher) -> None:

@@ -1,11 +1,10 @@
-"""The results of the race as Markdown tables."""
+"""The results of a heat as Markdown tables."""
 
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Iterable, Sequence
 
-from benchmarks.race.heats import Heat
-from benchmarks.race.rules import TARGETS, arrival, goal_loss, goal_run, speedup
-from benchmarks.race.table import Row, Rows
+from benchmarks.race.curves import time_to
+from benchmarks.race.rules import TARGETS, arrival, goal_of, is_tie, rival_of, speedup
+from benchmarks.race.table import Row, Run
 
 _MAX_CHECKS = 0.03  # of the rounds' time
 _MAX_PLAN_ERROR = 0.15
@@ -14,115 +13,92 @@ _UNKNOWN = "-"
 _Cells = dict[str, str]  # by the heading of their column
 
 
-def report(rows: Rows, planned: Mapping[Heat, float]) -> str:
-    """Return all tables. `planned`: the speed-ups that `fedgpt2 plan` expects of our groups."""
-    ordered = sorted(rows.values(), key=_place)
-    finals = [row for row in ordered if not row.heat.trial]
-    ours = [row for row in finals if row.heat.is_ours]
-    groups = [row for row in ours if row.heat.machines > 1]
-    tables = [
-        _table("Finals", (_final(row, rows) for row in finals)),
-        _table("Our speed-ups", (_claims(row, rows, planned.get(row.heat)) for row in ours)),
-        _table("Our rounds", map(_rounds, ours)),
-        _table("Tokens against the host alone", (_minutes(row, rows) for row in groups)),
-        _table("Trials", (_trial(row) for row in ordered if row.heat.trial)),
-    ]
-    return "\n\n".join(filter(None, tables)) or "No heat has run on this text."
-
-
-def _place(row: Row) -> tuple[str, bool, int, bool, str]:
+def report(row: Row, planned: Sequence[float | None]) -> str:
+    """Return all tables. `planned`: the speed-up that `fedgpt2 plan` expects of each run."""
+    groups = [(run, plan) for run, plan in zip(row.runs, planned, strict=True) if _is_our_group(run)]
     heat = row.heat
-    return heat.job, heat.half, heat.machines, not heat.is_ours, heat.name
+    title = f"{heat.job} on {row.text} at {row.commit}, {heat.minutes:g} minutes on {heat.share:g} of a core"
+    tables = [
+        _table(title, (_result(run, row) for run in row.runs)),
+        _table("Our speed-ups", (_claims(run, row, plan) for run, plan in groups)),
+        _table("Our rounds", map(_rounds, row.runs)),
+        _table("Tokens against the host alone", (_minutes(run, row) for run, _ in groups)),
+    ]
+    return "\n\n".join(filter(None, tables))
 
 
-def _final(row: Row, rows: Rows) -> _Cells:
-    goal = goal_loss(row, rows)
-    seconds = arrival(row, rows)
-    has_missed = seconds is None and goal is not None and row.last.loss is not None
-    overrides = [f"{name}={value}" for name, value in row.result.overrides.items()]
+def _is_our_group(run: Run) -> bool:
+    return run.contestant.is_ours and run.contestant.machines > 1
+
+
+def _result(run: Run, row: Row) -> _Cells:
+    goal = goal_of(run, row)
     return {
-        "heat": row.heat.name,
-        "goal": _number(goal, ".3f"),
-        "seconds to it": "did not arrive" if has_missed else _number(seconds, ".0f"),
-        "speed-up": _speedup(row, rows),
-        **_totals(row),
-        "commit": " ".join([row.commit, *overrides]),
+        "contestant": str(run.contestant),
+        "speed-up": _speedup(speedup(run, row)),
+        "goal": f"{goal:.4f}",
+        "seconds to it": _number(arrival(run, goal, row), ".0f"),
+        "uncorrected": _number(time_to(run.curve, goal), ".0f"),
+        "last loss": f"{run.last_loss:.4f}",
+        "tokens": f"{run.curve[-1].tokens:,}",
+        "MB sent": f"{sum(run.sent_bytes) / 1e6:,.0f}",
+        "cores used": " ".join(f"{share:.3f}" for share in run.used),
     }
 
 
-def _trial(row: Row) -> _Cells:
-    return {"heat": row.heat.name, **_totals(row), "recipe": str(row.result.recipe)}
+def _speedup(gain: float | None) -> str:
+    return "did not arrive" if gain is None else f"{gain:.3f}"
 
 
-def _totals(row: Row) -> _Cells:
-    return {
-        "seconds run": f"{row.last.seconds:.0f}",
-        "last loss": _number(row.last.loss, ".3f"),
-        "tokens": f"{row.last.tokens:,}",
-        "MB sent": f"{sum(row.result.sent_bytes) / 1e6:,.0f}",
-    }
-
-
-def _speedup(row: Row, rows: Rows) -> str:
-    gain = speedup(row, rows)
-    if gain is None:
-        return _UNKNOWN
-    return f"{gain:.2f}" if arrival(row, rows) else f"{gain:.2f} at its last loss"
-
-
-def _claims(row: Row, rows: Rows, planned: float | None) -> _Cells:
-    gain = speedup(row, rows)
-    target = TARGETS[row.heat.machines]
-    profile = row.result.profile
+def _claims(run: Run, row: Row, planned: float | None) -> _Cells:
+    gain = speedup(run, row)
+    target = TARGETS[row.heat.job, run.contestant.machines]
     cells = {
-        "heat": row.heat.name,
-        "speed-up": _speedup(row, rows),
-        "target": f"{target:g}",
-        "best rival": _UNKNOWN,
+        "contestant": str(run.contestant),
+        "speed-up": _speedup(gain),
+        "target": f"{target:g}{_against(gain, target)}",
+        "rival": _UNKNOWN,
         "plan": _number(planned, ".2f"),
-        "screen": _number(profile.screen if profile else None, ".2f"),
+        "screen": _number(run.profile.screen if run.profile else None, ".2f"),
     }
-    if gain is None:
-        return cells
-    has_arrived = arrival(row, rows) is not None
-    cells["target"] += _verdict(has_arrived and gain >= target)
-    rivals = [each for heat, each in rows.items() if not heat.is_ours and replace(heat, contestant="ours") == row.heat]
-    if rivals:
-        best = max(rivals, key=lambda rival: speedup(rival, rows) or 0)
-        is_sooner = has_arrived and gain >= (speedup(best, rows) or 0)
-        cells["best rival"] = f"{best.heat.contestant}, {_speedup(best, rows)}{_verdict(is_sooner)}"
-    if planned is not None:
+    if rival := rival_of(run, row):
+        theirs = speedup(rival, row)
+        cells["rival"] = f"{_speedup(theirs)}{_against(gain, theirs)}"
+    if planned is not None and gain is not None:
         error = planned / gain - 1
         cells["plan"] += f" ({error:+.0%}){_verdict(abs(error) <= _MAX_PLAN_ERROR)}"
     return cells
 
 
-def _rounds(row: Row) -> _Cells:
-    profile = row.result.profile
+def _against(gain: float | None, other: float | None) -> str:
+    """Judge our speed-up against another. None is that of a run that did not arrive."""
+    if gain is None or other is None:
+        return _verdict(gain is not None)
+    return ": tie" if is_tie(gain, other) else _verdict(gain > other)
+
+
+def _rounds(run: Run) -> _Cells:
+    profile = run.profile
     if profile is None:
         return {}
-    host, *friends = row.result.idle
     return {
-        "heat": row.heat.name,
+        "contestant": str(run.contestant),
         "waiting for checks": f"{profile.checks:.1%}{_verdict(profile.checks <= _MAX_CHECKS)}",
         "gate": f"{profile.gate:.1%}",
-        "host idle": f"{host:.0%}",
-        "friends idle": " ".join(f"{share:.0%}" for share in friends),
-        "seconds to stop": f"{row.result.stop_seconds:.0f}",
+        "seconds to stop": f"{run.stop_seconds:.0f}",
     }
 
 
-def _minutes(row: Row, rows: Rows) -> _Cells:
-    group = row.result.profile
-    goal = goal_run(row, rows)
-    alone = goal.result.profile if goal else None
+def _minutes(run: Run, row: Row) -> _Cells:
+    group = run.profile
+    alone = row.alone.profile
     if group is None or alone is None:
         return {}
     minutes = zip(group.minutes, alone.minutes, strict=False)
     ratios = [together / single if single else None for together, single in minutes]
     lowest = min((ratio for ratio in ratios[1:] if ratio is not None), default=None)
     return {
-        "heat": row.heat.name,
+        "contestant": str(run.contestant),
         "lowest after the first": _UNKNOWN if lowest is None else f"{lowest:.2f}{_verdict(lowest >= 1)}",
         "each minute": " ".join(_number(ratio, ".2f") for ratio in ratios),
     }

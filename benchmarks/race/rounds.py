@@ -1,10 +1,14 @@
-"""Put the rounds of our runs on the wall clock, and sum up where their time went."""
+"""Put the rounds of our runs on the heat's clock, and sum up where their time went."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import groupby
 from typing import NamedTuple
 
+from benchmarks.race.drift import Stretch
 from fedgpt2.protocol.round_record import RoundRecord
+
+_STRETCH_SECONDS = 15
 
 
 class Span(NamedTuple):
@@ -13,6 +17,7 @@ class Span(NamedTuple):
     start: float
     end: float
     tokens: int
+    computing: float  # the seconds in which it waited for the work of the miners
 
 
 @dataclass(frozen=True)
@@ -24,10 +29,11 @@ class Profile:
     checks: float  # share of the rounds' time in `rank_wait` and `checkpoint_wait`
     gate: float  # share of it in the loss gate
     screen: float | None  # the last speed-up that the screen showed
+    stretches: list[Stretch]  # how that speed changed
 
 
-def spans_of(records: Sequence[RoundRecord], committed: Sequence[float]) -> list[Span]:
-    """Return the times of the rounds, given those at which their records appeared.
+def spans_of(records: Sequence[RoundRecord], committed: Sequence[float], share: float) -> list[Span]:
+    """Return the times of the rounds, given those at which their records appeared and the machine's `share` of a core.
 
     A record appears late if its audits or evaluation overlap the next round. So a round ends when its record appears
     or when the next round starts, whichever is earlier.
@@ -35,7 +41,7 @@ def spans_of(records: Sequence[RoundRecord], committed: Sequence[float]) -> list
     spans: list[Span] = []
     for record, seen in zip(reversed(records), reversed(committed), strict=True):
         end = min(seen, spans[-1].start) if spans else seen
-        spans.append(Span(end - record.seconds.total, end, record.progress))
+        spans.append(Span(end - share * record.seconds.total, end, record.progress, share * record.seconds.wait))
     return spans[::-1]
 
 
@@ -50,17 +56,29 @@ def _tokens_within(span: Span, start: float, end: float) -> float:
     return span.tokens * overlap / (span.end - span.start) if overlap > 0 else 0.0
 
 
-def profile_of(records: Sequence[RoundRecord], committed: Sequence[float], stopped: float) -> Profile:
+def stretches_of(spans: Sequence[Span]) -> list[Stretch]:
+    """Return the speed of computing over time. Pauses for evaluations and checkpoints do not count as slowness."""
+    stretches = []
+    warm = [span for span in spans[1:] if span.tokens and span.computing]  # the first round also loads and warms up
+    for _, group in groupby(warm, key=lambda span: span.end // _STRETCH_SECONDS):
+        rounds = list(group)
+        speed = sum(span.tokens for span in rounds) / sum(span.computing for span in rounds)
+        stretches.append(Stretch(round(rounds[0].start, 1), round(rounds[-1].end, 1), round(speed, 1)))
+    return stretches
+
+
+def profile_of(records: Sequence[RoundRecord], committed: Sequence[float], stopped: float, share: float) -> Profile:
     """Sum up the rounds that began before Ctrl-C came, after `stopped` seconds."""
-    spans = spans_of(records, committed)
+    spans = spans_of(records, committed, share)
     before = [record for record, span in zip(records, spans, strict=True) if span.start < stopped]
     phases = [record.seconds for record in before]
     total = sum(each.total for each in phases)
     gains = [record.gain.speedup for record in before if record.gain]
     return Profile(
         minutes=tokens_by_minute(spans, stopped),
-        speed=round(sum(record.progress for record in before) / sum(each.wait for each in phases), 1),
+        speed=round(sum(record.progress for record in before) / sum(each.wait for each in phases) / share, 1),
         checks=round(sum(each.rank_wait + each.checkpoint_wait for each in phases) / total, 4),
         gate=round(sum(each.gate for each in phases) / total, 4),
         screen=round(gains[-1], 3) if gains else None,
+        stretches=stretches_of(spans[: len(before)]),
     )

@@ -10,37 +10,36 @@ from torch import nn
 from transformers.utils.logging import disable_progress_bar
 
 from benchmarks.race import RaceError
+from benchmarks.race.heats import Contestant
 from benchmarks.race.machines import usable_cores
 from benchmarks.race.ours import RUN
 from benchmarks.race.rivals.data import load_tokenizer, sequences_of
 from benchmarks.race.rivals.models import build_model, load_gpt2, mean_loss, trained_weights
 from benchmarks.race.rivals.recipes import BASE, LENGTH
-from benchmarks.race.table import Row, weights_file
+from benchmarks.race.table import weights_file
 
 TEST_TOKENS = 16_000
 _DIVERGED = 99.0  # in place of NaN, which JSON lacks
 
 
 @torch.no_grad()
-def score_point(row: Row, index: int, test: Path) -> float:
-    """Return the loss of a point of a curve on the file `test`, with all usable cores. Raises RaceError."""
+def score_point(job: str, contestant: Contestant, folder: Path, index: int, test: Path) -> float:
+    """Return the loss on the file `test` of a point of the run in `folder`, with all usable cores. Raises RaceError."""
     torch.set_num_threads(len(usable_cores()))
     disable_progress_bar()
     sequences = sequences_of(test.read_text(encoding="utf-8"), load_tokenizer())[: TEST_TOKENS // LENGTH]
     if len(sequences) * LENGTH < TEST_TOKENS:
         raise RaceError(f"{test} has fewer than {TEST_TOKENS:,} tokens")
-    model = _model_of(row).eval()
-    _load_weights(model, weights_file(Path(row.folder), index))
+    model = (_exported_model(job, folder) if contestant.is_ours else build_model(job)).eval()
+    _load_weights(model, weights_file(folder, index))
     loss = sum(mean_loss(model, sequence[None]).item() for sequence in sequences) / len(sequences)
     return round(loss, 4) if math.isfinite(loss) else _DIVERGED
 
 
-def _model_of(row: Row) -> nn.Module:
-    """Return a model that fits the weights of a run. Ours has the configuration of its export."""
-    if not row.heat.is_ours:
-        return build_model(row.heat.job)
-    export = str(Path(row.folder) / RUN / "export")
-    if row.heat.job == "nano":
+def _exported_model(job: str, folder: Path) -> nn.Module:
+    """Return a model with the configuration of our export."""
+    export = str(folder / RUN / "export")
+    if job == "nano":
         return load_gpt2(export)
     adapted: nn.Module = PeftModel.from_pretrained(load_gpt2(BASE), export, is_trainable=True)
     return adapted

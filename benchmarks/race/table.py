@@ -1,86 +1,73 @@
-"""The results of the race: a file with one line of JSON for each run of a heat."""
+"""The results of the race: a file with one line of JSON for each heat."""
 
-import fcntl
-from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
-from msgspec import UNSET, UnsetType
 
+from benchmarks.race import RaceError
 from benchmarks.race.curves import Point
-from benchmarks.race.heats import Heat
+from benchmarks.race.heats import Contestant, Heat
 from benchmarks.race.rivals.recipes import Recipe
 from benchmarks.race.rounds import Profile
 
 
 @dataclass(frozen=True, kw_only=True)
-class Result:
-    """What was measured in a heat."""
+class Run:
+    """What was measured of one contestant."""
 
+    contestant: Contestant
     curve: list[Point]
     sent_bytes: list[int]  # by each machine, the host first
-    idle: list[float]  # share of its processor time that each machine left unused while it trained
+    used: list[float]  # the share of a core that each machine really used while it trained
     recipe: Recipe | None = None  # of a rival; the following fields are ours
     stop_seconds: float = 0.0  # from Ctrl-C to the end of the program
     profile: Profile | None = None
-    overrides: dict[str, str] = field(default_factory=dict)  # settings that the host got from the environment
+
+    @property
+    def last_loss(self) -> float:
+        """The loss at the end of the curve. Raises RaceError."""
+        loss = self.curve[-1].loss
+        if loss is None:
+            raise RaceError(f"{self.contestant} has no loss yet: run the command `score` on the heat's folder")
+        return loss
 
 
 @dataclass(frozen=True, kw_only=True)
 class Row:
-    """A result, and where it comes from."""
+    """A heat that has run."""
 
     heat: Heat
     text: str
+    date: str  # and time of its start
     commit: str
     hardware: str
-    folder: str  # with the logs and weights; no two rows have the same
-    result: Result
-    former_goal: "Row | UnsetType" = UNSET  # its run of `train` alone, if that has been repeated since; not stored
+    runs: list[Run]  # in the order of the heat's contestants
 
     @property
-    def last(self) -> Point:
-        """The end of the curve."""
-        return self.result.curve[-1]
+    def alone(self) -> Run:
+        """The run of `train` alone that sets the goal."""
+        return self.runs[0]
 
 
-Rows = Mapping[Heat, Row]
+def run_folder(heat_folder: Path, index: int) -> Path:
+    """Return the folder with the homes and weights of a heat's contestant."""
+    return heat_folder / f"contestant{index}"
 
 
 def weights_file(folder: Path, index: int) -> Path:
-    """Return the file in a heat's folder that has the weights of a point of its curve."""
+    """Return the file in a run's folder that has the weights of a point of its curve."""
     return folder / "weights" / f"{index}.safetensors"
 
 
-def read_rows(table: Path, text: str) -> Rows:
-    """Return the newest row of each heat that has run on this text.
-
-    If `train` alone runs again, earlier rows keep their goal, since the computer's speed differs from day to day.
-    """
-    if not table.exists():
-        return {}
-    with table.open("rb") as file:
-        fcntl.flock(file, fcntl.LOCK_SH)
-        rows = msgspec.json.Decoder(Row).decode_lines(file.read())
-    newest: dict[Heat, Row] = {}
-    for row in rows:
-        if row.text != text:
-            continue
-        if former := newest.get(row.heat):
-            compared = [each for each in newest.values() if each.heat.goal == row.heat and not each.former_goal]
-            newest |= {each.heat: replace(each, former_goal=former) for each in compared}
-        newest[row.heat] = row
-    return newest
+def read_rows(table: Path) -> list[Row]:
+    """Return the rows of a file, or none if it is missing."""
+    return msgspec.json.Decoder(Row).decode_lines(table.read_bytes()) if table.exists() else []
 
 
 def store_row(table: Path, row: Row) -> None:
-    """Append a row, or replace that of the same run. Several processes may do so at once."""
-    with table.open("a+b") as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
-        file.seek(0)
-        rows = {each.folder: each for each in msgspec.json.Decoder(Row).decode_lines(file.read())}
-        rows[row.folder] = replace(row, former_goal=UNSET)
-        lines = msgspec.json.Encoder().encode_lines(rows.values())
-        file.truncate(0)
-        file.write(lines)
+    """Add a row, or replace that of the same heat. Rows of other commits are dropped: a table is of one commit."""
+    kept = [each for each in read_rows(table) if each.commit == row.commit and each.date != row.date]
+    temporary = table.with_suffix(".new")
+    temporary.write_bytes(msgspec.json.Encoder().encode_lines([*kept, row]))
+    temporary.replace(table)

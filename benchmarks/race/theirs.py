@@ -1,4 +1,4 @@
-"""Run a rival until its first save after the time limit. It pays for neither evaluations nor a stop."""
+"""Run a rival until its first save after the heat's end. It pays for neither evaluations nor a stop."""
 
 import importlib.util
 import time
@@ -8,12 +8,11 @@ from pathlib import Path
 import msgspec
 
 from benchmarks.race import RaceError
-from benchmarks.race.curves import Point
-from benchmarks.race.heats import Heat
+from benchmarks.race.curves import POINTS, Point
+from benchmarks.race.heats import Contestant, Heat
 from benchmarks.race.machines import PATIENCE, POLL_SECONDS, Machine, Program
-from benchmarks.race.rivals.recipes import Recipe, Task
-from benchmarks.race.rules import POINTS
-from benchmarks.race.table import Result, weights_file
+from benchmarks.race.rivals.recipes import RECIPES, Task
+from benchmarks.race.table import Run, weights_file
 
 _VARIABLES = {
     "GLOO_SOCKET_IFNAME": "eth0",
@@ -24,39 +23,43 @@ _VARIABLES = {
 }
 
 
-def run_rival(
-    heat: Heat, machines: Sequence[Machine], text: Path, folder: Path, seconds: float, recipe: Recipe
-) -> Result:
-    """Train on `text` for `seconds`, and to the end of that step. Raises RaceError."""
-    if heat.contestant == "torchft" and importlib.util.find_spec("torchft") is None:
+def check_installed(heat: Heat) -> None:
+    """Raise RaceError if the heat has a rival whose package is missing."""
+    has_rival = not all(each.is_ours for each in heat.contestants)
+    if has_rival and RECIPES[heat.job].rival == "torchft" and importlib.util.find_spec("torchft") is None:
         raise RaceError("torchft is missing: install benchmarks/requirements.txt")
+
+
+def run_rival(heat: Heat, contestant: Contestant, machines: Sequence[Machine], text: Path, folder: Path) -> Run:
+    """Train on `text` until the heat's end, and to the end of that step. Raises RaceError."""
+    recipe = RECIPES[heat.job]
     began = time.monotonic()
     programs = []
     for rank, machine in enumerate(machines):
         task = Task(
             job=heat.job,
-            contestant=heat.contestant,
             recipe=recipe,
             text=str(text),
-            seed=heat.seed,
+            seed=contestant.seed,
             rank=rank,
             addresses=[each.network.host for each in machines],
             began=began,
-            save_every=seconds if heat.trial else seconds / POINTS,
+            save_every=heat.seconds / heat.share / POINTS,
         )
         programs.append(Program(machine, ["benchmarks.race.rivals", msgspec.json.encode(task).decode()], _VARIABLES))
 
     curve: list[Point] = []
-    while not curve or curve[-1].seconds < round(seconds, 1):
+    while not curve or curve[-1].seconds < round(heat.seconds, 1):
         time.sleep(POLL_SECONDS)
-        if not all(program.is_running() for program in programs) or time.monotonic() > began + seconds + PATIENCE:
-            raise RaceError(f"{heat.name} no longer trains: see {programs[0].log}")
+        if not all(program.is_running() for program in programs) or programs[0].seconds > heat.seconds + PATIENCE:
+            raise RaceError(f"{contestant} no longer trains: see {programs[0].log}")
         for saved in sorted(machines[0].home.glob("*.safetensors")):
             saved.rename(weights_file(folder, len(curve)))
-            curve.append(Point(round(time.monotonic() - began, 1), tokens=int(saved.stem)))
-    return Result(
+            curve.append(Point(round((time.monotonic() - began) * heat.share, 1), tokens=int(saved.stem)))
+    return Run(
+        contestant=contestant,
         curve=curve,
         sent_bytes=[machine.network.sent_bytes() for machine in machines],
-        idle=[program.idle_share() for program in programs],
+        used=[program.used_share() for program in programs],
         recipe=recipe,
     )

@@ -1,119 +1,102 @@
-"""The finals of the race as a headline and a table. Both must be true whichever heats have run."""
+"""The recorded heats of the race as tables for the README and the results page. They show only what was measured."""
 
-from collections.abc import Iterator
-from dataclasses import replace
+from collections.abc import Iterable, Iterator, Sequence
 
-from benchmarks.race.heats import CONTESTANTS, JOBS, SEED, Heat, stages
-from benchmarks.race.rules import arrival, goal_loss, speedup
-from benchmarks.race.table import Row, Rows
+from benchmarks.race.heats import ALONE, SEED
+from benchmarks.race.rivals.recipes import RECIPES
+from benchmarks.race.rules import arrival, is_tie, rival_of, speedup
+from benchmarks.race.table import Row, Run
 
-__all__ = ["JOB_NAMES", "figures", "finals", "label", "outcome"]
+__all__ = ["JOB_NAMES", "figures", "gain_of", "groups", "label", "outcome"]
 
 JOB_NAMES = {"nano": "pretraining a GPT-2 (7M)", "lora": "LoRA on distilgpt2 (82M)"}
-_NAMES = {"ours": "fedgpt2", "loop": "a plain loop", "ddp": "DDP", "torchft": "torchft"}
+_RIVALS = {"ddp": "DDP", "torchft": "torchft"}
+_NO_HEAT = "No heat has been recorded yet."
 
 
-def figures(rows: Rows) -> dict[str, str]:
-    """Return the values that the templates use."""
-    heats = finals(rows)
-    lines = []
-    for job in JOBS:
-        lines.append([f"**{JOB_NAMES[job]}**", *[""] * 8])
-        lines += [[label(heat), outcome(heat, rows), *_cells(heat, rows)] for heat in heats if heat.job == job]
+def figures(rows: Sequence[Row]) -> dict[str, str]:
+    """Return the values that the templates use. Raises ValueError if the heats are of several commits."""
+    commits = {row.commit for row in rows}
+    if len(commits) > 1:
+        raise ValueError(f"the race has heats of several commits ({', '.join(sorted(commits))}); keep those of one")
+    headline = _table(("job", "machines", "fedgpt2", "the best rival"), (each for row in rows for each in _duels(row)))
     return {
-        "headline": "\n".join(_headline(rows)),
-        "gaps": _gaps(rows),
-        "table": "\n".join(f"| {' | '.join(cells)} |" for cells in lines),
-        "processors": " and ".join(sorted({row.hardware.split(",")[0] for row in rows.values()})) or "unknown",
+        "headline": f"At commit {rows[0].commit}:\n\n{headline}" if headline else _NO_HEAT,
+        "heats": "\n\n".join(map(_section, rows)) or _NO_HEAT,
     }
 
 
-def finals(rows: Rows) -> list[Heat]:
-    """Return the finals that are planned or have run."""
-    heats = set(rows).union(*stages(JOBS))
-    return sorted((heat for heat in heats if not heat.trial), key=_place)
+def groups(row: Row) -> list[Run]:
+    """Return the runs with several machines."""
+    return [run for run in row.runs if run.contestant.machines > 1]
 
 
-def _place(heat: Heat) -> tuple[int, ...]:
-    """Return a key that sorts heats on equal machines together."""
-    contestant = CONTESTANTS.index(heat.contestant)
-    return heat.half, heat.machines, contestant, heat.round_trip, heat.seed != SEED, heat.seed, JOBS.index(heat.job)
+def gain_of(run: Run, row: Row) -> float | None:
+    """Return the speed-up of a group; None unless it arrived before `train` alone."""
+    gain = speedup(run, row)
+    return gain if gain is not None and gain >= 1 else None
 
 
-def label(heat: Heat) -> str:
+def outcome(run: Run, row: Row) -> str:
+    """Return the speed-up of a group, or the words for one that has none."""
+    gain = gain_of(run, row)
+    return "slower than one machine" if gain is None else f"{gain:.2f}"
+
+
+def label(run: Run, row: Row) -> str:
     """Return who trained on what, such as "DDP, 2 machines"."""
-    return ", ".join([_NAMES[heat.contestant], _machines(heat), *_variations(heat)])
+    return f"{_name(run, row)}, {run.contestant.machines} machines{_variations(run)}"
 
 
-def outcome(heat: Heat, rows: Rows) -> str:
-    """Return the speed-up of a final, or why it has none."""
-    if heat not in rows:
-        return "not measured"
-    row = rows[heat]
-    if not _is_scored(row, rows):
-        return "not compared"
-    gain = speedup(row, rows)
-    if gain is None:
-        return "did not arrive"
-    return f"{gain:.2f}" if arrival(row, rows) else f"{gain:.2f}, did not arrive"
+def _name(run: Run, row: Row) -> str:
+    return "fedgpt2" if run.contestant.is_ours else _RIVALS[RECIPES[row.heat.job].rival]
 
 
-def _is_scored(row: Row, rows: Rows) -> bool:
-    return row.last.loss is not None and goal_loss(row, rows) is not None
+def _variations(run: Run) -> str:
+    contestant = run.contestant
+    seed = f", seed {contestant.seed}" if contestant.seed != SEED else ""
+    return f"{seed}, {contestant.round_trip} ms" if contestant.round_trip else seed
 
 
-def _machines(heat: Heat) -> str:
-    kind = "half-core machine" if heat.half else "machine"
-    return f"1 {kind}" if heat.machines == 1 else f"{heat.machines} {kind}s"
+def _duels(row: Row) -> Iterator[list[str]]:
+    """Yield a line for each group of ours that had a rival. The winner is bold."""
+    for run in groups(row):
+        if not run.contestant.is_ours or (rival := rival_of(run, row)) is None:
+            continue
+        ours, theirs = outcome(run, row), outcome(rival, row)
+        our_gain, their_gain = gain_of(run, row) or 0, gain_of(rival, row) or 0
+        if our_gain and is_tie(our_gain, their_gain):
+            ours += ", a tie"
+        elif our_gain > their_gain:
+            ours = f"**{ours}**"
+        elif their_gain > our_gain:
+            theirs = f"**{theirs}**"
+        machines = f"{run.contestant.machines}{_variations(run)}"
+        yield [JOB_NAMES[row.heat.job], machines, ours, f"{theirs} ({_name(rival, row)})"]
 
 
-def _variations(heat: Heat) -> list[str]:
-    seed = [f"seed {heat.seed}"] if heat.seed != SEED else []
-    return [*seed, f"{heat.round_trip} ms"] if heat.round_trip else seed
+def _section(row: Row) -> str:
+    """Return a heat's conditions and its table."""
+    alone = row.alone
+    text = (
+        f"**{JOB_NAMES[row.heat.job]}**, at commit {row.commit}. The goal was a loss of {alone.last_loss:.3f}, after "
+        f"{alone.curve[-1].tokens:,} tokens and {alone.curve[-1].seconds:,.0f} s.\n"
+        f"Each machine had {row.heat.share:g} of a core of this processor: {row.hardware.split(',')[0]}."
+    )
+    for run in row.runs[1:]:
+        if run.contestant == ALONE and (gain := speedup(run, row)) is not None:
+            text += f"\nThe time of a second, equal run of `train` alone differed by {abs(gain - 1):.1%}."
+    headings = ("trained by", "speed-up", "time to the goal", "sent by all in the heat")
+    return f"{text}\n\n{_table(headings, (_cells(run, row) for run in groups(row)))}".strip()
 
 
-def _cells(heat: Heat, rows: Rows) -> list[str]:
-    if heat not in rows:
-        return [""] * 7
-    row = rows[heat]
-    goal = goal_loss(row, rows)
-    seconds = arrival(row, rows)
-    overrides = [f"`{name}={value}`" for name, value in row.result.overrides.items()]
-    return [
-        "" if goal is None else f"{goal:.3f}",
-        "" if seconds is None else f"{seconds:,.0f} s",
-        f"{row.last.seconds:,.0f} s",
-        "" if row.last.loss is None else f"{row.last.loss:.3f}",
-        f"{row.last.tokens:,}",
-        f"{sum(row.result.sent_bytes) / 1e6:,.0f} MB",
-        " ".join([row.commit, *overrides]),
-    ]
+def _cells(run: Run, row: Row) -> list[str]:
+    seconds = arrival(run, row.alone.last_loss, row) if gain_of(run, row) else None
+    time = "not in time" if seconds is None else f"{seconds:,.0f} s"
+    return [label(run, row), outcome(run, row), time, f"{sum(run.sent_bytes) / 1e6:,.0f} MB"]
 
 
-def _headline(rows: Rows) -> Iterator[str]:
-    """Yield a table's line for each of our groups that has run, beside its rivals. The winner is bold."""
-    for ours in finals(rows):
-        if ours in rows and ours.is_ours and ours.machines > 1:
-            field = [replace(ours, contestant=name) for name in ("ours", "ddp", "torchft")]
-            gains = {heat: gain for heat in field if heat in rows and (gain := speedup(rows[heat], rows))}
-            winner = max(gains, key=gains.__getitem__) if len(gains) > 1 else None
-            cells = [_headline_cell(heat, rows, is_winner=heat == winner) for heat in field]
-            group = ", ".join([_machines(ours), *_variations(ours)])
-            yield f"| {JOB_NAMES[ours.job]} | {group} | {' | '.join(cells)} |"
-
-
-def _headline_cell(heat: Heat, rows: Rows, *, is_winner: bool) -> str:
-    if heat not in finals(rows):
-        return ""
-    if heat not in rows or (gain := speedup(rows[heat], rows)) is None:
-        return outcome(heat, rows)
-    number = f"**{gain:.2f}**" if is_winner else f"{gain:.2f}"
-    mark = "" if arrival(rows[heat], rows) else " †"
-    return f"{number}{mark} ({sum(rows[heat].result.sent_bytes) / 1e6:,.0f} MB)"
-
-
-def _gaps(rows: Rows) -> str:
-    """Return a space and a sentence on the finals that have not run, if there are any."""
-    heats = finals(rows)
-    missing = sum(heat not in rows for heat in heats)
-    return f" The picture marks the {missing} of {len(heats)} runs that we have not measured." if missing else ""
+def _table(headings: Sequence[str], lines: Iterable[Sequence[str]]) -> str:
+    """Return a Markdown table, or nothing if it would have no line."""
+    body = [f"| {' | '.join(cells)} |" for cells in lines]
+    return "\n".join([f"| {' | '.join(headings)} |", "|---" * len(headings) + "|", *body]) if body else ""

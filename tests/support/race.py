@@ -1,23 +1,30 @@
 """Synthetic results of the race."""
 
 from benchmarks.race.curves import Point
-from benchmarks.race.heats import Heat
+from benchmarks.race.heats import ALONE, Contestant, Heat
 from benchmarks.race.rounds import Profile
-from benchmarks.race.table import Result, Row
+from benchmarks.race.table import Row, Run
 
-ALONE = Heat("nano", "ours")
-PAIR = Heat("nano", "ours", machines=2)
-DDP = Heat("nano", "ddp", machines=2)
+PAIR = Contestant(machines=2)
+RIVAL = Contestant(is_ours=False, machines=2)
 
 
-def row(heat, losses, minutes=(), recipe=None):
+def run(contestant, losses, minutes=(), stretches=()):
     """A run with these `losses` by their seconds."""
-    curve = [Point(seconds, 100 * seconds, loss) for seconds, loss in losses.items()]
-    profile = Profile(list(minutes), speed=100, checks=0.05, gate=0.01, screen=1.8) if heat.is_ours else None
-    result = Result(curve=curve, sent_bytes=[10**6], idle=[0.1] * heat.machines, profile=profile, recipe=recipe)
-    return Row(heat=heat, text="dictionary", commit="abc", hardware="", folder=heat.name, result=result)
+    curve = [Point(seconds, round(100 * seconds), loss) for seconds, loss in losses.items()]
+    profile = Profile(list(minutes), speed=100, checks=0.05, gate=0.01, screen=1.8, stretches=list(stretches))
+    machines = contestant.machines
+    return Run(
+        contestant=contestant,
+        curve=curve,
+        sent_bytes=[10**6] * machines,
+        used=[0.2] * machines,
+        profile=profile if contestant.is_ours else None,
+    )
 
 
-def with_goal(*others):
-    alone = row(ALONE, {500: 5.0, 1500: 4.0}, minutes=[50, 100, 100, 100])
-    return {each.heat: each for each in (alone, *others)}
+def row(*others, stretches=(), job="lora"):
+    """A heat in which `train` alone reaches the goal of 4 after 900 seconds."""
+    runs = [run(ALONE, {300: 5.0, 900: 4.0}, [50, 100, 100, 100], stretches), *others]
+    heat = Heat(job, tuple(each.contestant for each in runs), share=0.2)
+    return Row(heat=heat, text="dictionary", date="2027-01-01", commit="abc", hardware="", runs=runs)

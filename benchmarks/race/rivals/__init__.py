@@ -1,1 +1,1 @@
-"""The rivals: a plain loop, DDP and torchft. They import nothing of the product."""
+"""The rivals: DDP and torchft. They import nothing of the product."""

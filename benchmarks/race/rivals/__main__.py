@@ -48,17 +48,15 @@ class Average:
 
 
 def build_optimizers(weights: Mapping[str, nn.Parameter], recipe: Recipe) -> list[Optimizer]:
-    """Return one or two optimizers, which share the weights among them."""
+    """Return Muon for the blocks' matrices, and AdamW for the other weights if there are any."""
     matrices = []
     others = []
     for name, weight in weights.items():
-        if recipe.optimizer == "muon" and weight.ndim == 2 and ".h." in name:
+        if weight.ndim == 2 and ".h." in name:
             matrices.append(weight)
         else:
             others.append(weight)
-    optimizers: list[Optimizer] = []
-    if matrices:
-        optimizers.append(Muon(matrices, recipe.lr, momentum=0.8, weight_decay=0.1))
+    optimizers: list[Optimizer] = [Muon(matrices, recipe.lr, momentum=0.8, weight_decay=0.1)]
     if others:
         optimizers.append(AdamW(others, recipe.lr, betas=(0.8, 0.99), weight_decay=0.1, fused=True))
     return optimizers
@@ -81,7 +79,7 @@ def train(model: nn.Module, optimizers: Sequence[Optimizer], average: Average, t
 
 
 def main(task: Task) -> None:
-    """Train as the task's contestant. Each imports only what it uses, because the clock runs."""
+    """Train as the recipe's rival. Each imports only what it uses, because the clock runs."""
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
     torch.manual_seed(task.seed)
@@ -89,17 +87,15 @@ def main(task: Task) -> None:
     weights = trained_weights(model)
     optimizers = build_optimizers(weights, task.recipe)
     average = Average(weights, task)
-    if task.contestant == "ddp":
+    if task.recipe.rival == "ddp":
         from benchmarks.race.rivals.ddp import distributed
 
         train(distributed(model, task), optimizers, average, task)
-    elif task.contestant == "torchft":
+    else:
         from benchmarks.race.rivals.diloco import streaming
 
         with streaming(list(weights.values()), optimizers[-1], task):
             train(model, optimizers, average, task)
-    else:
-        train(model, optimizers, average, task)
 
 
 if __name__ == "__main__":

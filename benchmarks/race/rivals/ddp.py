@@ -1,9 +1,8 @@
-"""PyTorch's DistributedDataParallel, with compressed gradients."""
+"""PyTorch's DistributedDataParallel, with gradients in fp16."""
 
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
-from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
 
 from benchmarks.race.rivals.recipes import Task
@@ -16,14 +15,7 @@ def distributed(model: nn.Module, task: Task) -> nn.Module:
     dist.init_process_group(
         "gloo", f"tcp://{task.addresses[0]}:{_PORT}", rank=task.rank, world_size=len(task.addresses)
     )
-    rank = task.recipe.power_rank
-    # Small buckets travel during the backward pass. But PowerSGD's callbacks for several can block each other in gloo.
-    bucket_mb = 1000 if rank else 1
-    # The seed has given all machines the same weights.
-    wrapped = DistributedDataParallel(model, bucket_cap_mb=bucket_mb, init_sync=False, forward_sync_buffers=False)
-    if rank:
-        state = PowerSGDState(None, rank, start_powerSGD_iter=2, min_compression_rate=1, orthogonalization_epsilon=1e-8)
-        wrapped.register_comm_hook(state, powerSGD_hook)
-    else:
-        wrapped.register_comm_hook(None, fp16_compress_hook)
+    # Small buckets travel during the backward pass. The seed has given all machines the same weights.
+    wrapped = DistributedDataParallel(model, bucket_cap_mb=1, init_sync=False, forward_sync_buffers=False)
+    wrapped.register_comm_hook(None, fp16_compress_hook)
     return wrapped

@@ -1,6 +1,5 @@
 """torchft's Streaming DiLoCo."""
 
-import math
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from datetime import timedelta
@@ -24,8 +23,7 @@ _OWN_SHARE = 0.5  # of its weights that a machine keeps after a delayed exchange
 def streaming(weights: Sequence[nn.Parameter], inner: Optimizer, task: Task) -> Iterator[None]:
     """Within this context, steps of the `inner` optimizer exchange the `weights` with the other machines."""
     recipe = task.recipe
-    size = math.ceil(len(weights) / recipe.fragments)
-    fragments = [nn.ParameterList(weights[first : first + size]) for first in range(0, len(weights), size)]
+    fragments = [nn.ParameterList(weights)]  # nine tenths of the weights are one tensor
     outer = [SGD(each.parameters(), recipe.outer_lr, recipe.outer_momentum, nesterov=True) for each in fragments]
     with (
         _manager(task) as manager,
@@ -37,7 +35,7 @@ def streaming(weights: Sequence[nn.Parameter], inner: Optimizer, task: Task) -> 
             recipe.sync_every,
             pin_memory=False,
             fragment_sync_delay=recipe.delay,
-            fragment_update_alpha=_OWN_SHARE if recipe.delay else 0.0,
+            fragment_update_alpha=_OWN_SHARE,
         ),
     ):
         yield

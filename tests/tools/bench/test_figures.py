@@ -10,8 +10,8 @@ import pytest
 from benchmarks import figures, recipes
 from benchmarks.figures import FURTHER, PAGE, PICTURE, README
 from benchmarks.home_links.speedup_figures import Baseline
-from benchmarks.race.table import store_row
-from tests.support.race import PAIR, row, with_goal
+from benchmarks.race.table import read_rows, store_row
+from tests.support.race import PAIR, RIVAL, row, run
 
 
 @pytest.fixture
@@ -36,7 +36,7 @@ def test_the_pages_are_current():
 
 def test_the_readme_repeats_only_figures_of_the_page():
     shown, page = (set(re.findall(r"\d+\.\d+", text)) for text in (headlines(README.read_text()), PAGE.read_text()))
-    assert shown
+    assert bool(shown) == bool(read_rows(figures.RESULTS / "race.jsonl"))
     assert shown <= page
 
 
@@ -59,8 +59,7 @@ def test_new_records_change_the_pages_and_the_picture(results):
     path = results / "summary.json"
     path.write_text(json.dumps(json.loads(path.read_text()) | {"commit": "abc1234"}))
     (results / "race.jsonl").unlink()
-    for each in with_goal(row(PAIR, {193: 4.0})).values():
-        store_row(results / "race.jsonl", each)
+    store_row(results / "race.jsonl", row(run(PAIR, {115.8: 4.0}), run(RIVAL, {500: 4.0})))
     pages = figures.pages(results)
     assert "abc1234" in pages[PAGE]
     for page in (README, PAGE, PICTURE):

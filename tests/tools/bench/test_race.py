@@ -10,17 +10,19 @@ import torch
 
 from benchmarks import ROOT
 from benchmarks.race import RaceError
+from benchmarks.race.commands import record
 from benchmarks.race.curves import Point, next_to_score, time_to
-from benchmarks.race.heats import JOBS, stages
+from benchmarks.race.drift import Stretch
+from benchmarks.race.heats import ALONE, Contestant
 from benchmarks.race.inputs import prepare_text
 from benchmarks.race.report import report
 from benchmarks.race.rivals.muon import Muon
-from benchmarks.race.rounds import Profile, Span, profile_of, spans_of, tokens_by_minute
-from benchmarks.race.rules import recipe_for, speedup, time_limit
+from benchmarks.race.rounds import Profile, Span, profile_of, spans_of, stretches_of, tokens_by_minute
+from benchmarks.race.rules import speedup
 from benchmarks.race.table import read_rows, store_row
 from benchmarks.race.watching import Watcher
 from fedgpt2.protocol.round_record import Gain, PhaseSeconds
-from tests.support.race import ALONE, DDP, PAIR, row, with_goal
+from tests.support.race import PAIR, RIVAL, row, run
 from tests.support.records import round_record
 
 
@@ -29,11 +31,11 @@ def test_a_time_is_interpolated_but_never_extrapolated(goal, seconds):
     assert time_to([Point(100, 1, 5.0), Point(120, 2), Point(300, 3, 4.0)], goal) == seconds
 
 
-@pytest.mark.parametrize(("arrival", "most"), [(25, 1), (18.5, 4), (15.5, 4), (10.5, 6), (0.5, 11)])
+@pytest.mark.parametrize(("arrival", "most"), [(25, 1), (10.5, 3), (9.5, 3), (13.5, 6), (7.5, 5), (18.5, 10)])
 def test_few_points_enclose_the_goal(arrival, most):
     curve = [Point(index, index) for index in range(20)]
     scored = []
-    while (index := next_to_score(curve, -arrival)) is not None:
+    while (index := next_to_score(curve, -arrival, tokens=10)) is not None:
         curve[index] = Point(index, index, -index)
         scored.append(index)
     assert len(scored) <= most
@@ -41,86 +43,100 @@ def test_few_points_enclose_the_goal(arrival, most):
 
 
 def test_minutes_share_a_round_and_only_whole_ones_count():
-    assert tokens_by_minute([Span(30, 70, 400), Span(110, 130, 100)], 179.9) == [300, 150]
+    assert tokens_by_minute([Span(30, 70, 400, 40), Span(110, 130, 100, 20)], 179.9) == [300, 150]
 
 
 def test_a_late_record_does_not_move_its_round():
-    records = [round_record(number, tokens=1, seconds=PhaseSeconds(total=10)) for number in (1, 2, 3)]
-    assert [span.end for span in spans_of(records, [20, 48, 50])] == [20, 40, 50]
+    records = [round_record(number, tokens=1, seconds=PhaseSeconds(total=40)) for number in (1, 2, 3)]
+    assert [span.end for span in spans_of(records, [20, 48, 50], share=0.25)] == [20, 40, 50]
 
 
-def test_the_profile_leaves_out_the_closing_round():
-    usual = PhaseSeconds(total=50, wait=40, rank_wait=4, checkpoint_wait=1, gate=2)
+def test_the_profile_is_that_of_a_whole_core_and_leaves_out_the_closing_round():
+    usual = PhaseSeconds(total=100, wait=80, rank_wait=8, checkpoint_wait=2, gate=4)
     records = [
         round_record(1, tokens=400, seconds=usual, gain=Gain(throughput=1.8, token_factor=1.2)),
-        round_record(2, tokens=400, seconds=PhaseSeconds(total=9, rank_wait=9)),
+        round_record(2, tokens=400, seconds=PhaseSeconds(total=18, rank_wait=18)),
     ]
-    assert profile_of(records, [70, 79], stopped=65) == Profile([320], speed=10, checks=0.1, gate=0.04, screen=1.5)
+    expected = Profile([320], speed=10, checks=0.1, gate=0.04, screen=1.5, stretches=[])
+    assert profile_of(records, [70, 79], stopped=65, share=0.5) == expected
+
+
+def test_only_slow_computing_counts_as_drift():
+    warming, usual, evaluating = Span(0, 20, 100, 20), Span(20, 40, 400, 20), Span(40, 90, 400, 20)
+    stretches = stretches_of([warming, usual, evaluating, Span(90, 130, 400, 40)])
+    assert [each.speed for each in stretches] == [20, 20, 10]
+
+
+def test_a_computer_that_slows_down_after_an_arrival_does_not_raise_the_speedup():
+    # In the first 300 of 900 seconds, the computer does half of all its work.
+    heat = row(run(PAIR, {300: 4.0}), stretches=[Stretch(0, 300, 200), Stretch(300, 900, 100)])
+    assert speedup(heat.runs[1], heat) == pytest.approx(2)
 
 
 def test_the_report_judges_a_group_that_arrived():
-    rows = with_goal(row(PAIR, {700: 4.1, 800: 3.9}, minutes=[10, 90, 180]), row(DDP, {1000: 4.25}))
-    cells = set(re.split(r" *\| *", report(rows, {PAIR: 1.5})))
-    assert {"750", "2.00", "1.6: holds", "ddp, 1.25 at its last loss: holds", "1.50 (-25%): MISSED"} <= cells
+    heat = row(run(PAIR, {400: 4.1, 500: 3.9}, minutes=[10, 90, 180]), run(RIVAL, {720: 4.0}))
+    cells = set(re.split(r" *\| *", report(heat, [None, 1.5, None])))
+    assert {"450", "2.000", "1.7: holds", "1.250: holds", "1.50 (-25%): MISSED"} <= cells
     assert {"5.0%: MISSED", "0.90: MISSED", "0.20 0.90 1.80"} <= cells
-    assert time_limit(DDP, rows) == pytest.approx(1.25 * 750)
 
 
-def test_a_group_that_did_not_arrive_misses_its_target_at_any_speed():
-    text = report(with_goal(row(PAIR, {500: 4.5})), {})
-    assert "did not arrive" in text
-    assert "2.00 at its last loss | 1.6: MISSED" in text
+@pytest.mark.parametrize(("losses", "verdict"), [({900: 4.5}, "MISSED"), ({540: 4.0}, "tie"), ({560: 4.0}, "MISSED")])
+def test_a_target_is_missed_by_more_than_a_tie(losses, verdict):
+    assert f"1.7: {verdict}" in report(row(run(PAIR, losses)), [None, None])
 
 
-def test_a_loss_above_the_single_curve_gives_no_speedup():
-    pair = row(PAIR, {100: 6.0})
-    assert speedup(pair, with_goal(pair)) is None
+def test_single_machines_are_compared_at_the_higher_of_their_last_losses():
+    heat = row(run(ALONE, {900: 4.1}))
+    assert speedup(heat.runs[1], heat) == pytest.approx(840 / 900)
 
 
-def test_an_unscored_run_without_a_goal_is_not_judged():
-    assert "did not arrive" not in report({PAIR: row(PAIR, {100: None})}, {})
+def test_an_unscored_run_is_not_judged():
+    with pytest.raises(RaceError, match="score"):
+        report(row(run(ALONE, {900: None})), [None, None])
 
 
-def test_a_final_takes_the_recipe_of_the_best_trial():
-    losses = zip(DDP.trials, (5.0, 4.0, None), strict=True)
-    rows = {trial: row(trial, {300: loss}, recipe=recipe_for(trial, {})) for trial, loss in losses}
-    assert recipe_for(DDP, rows) == recipe_for(DDP.trials[1], {})
-    with pytest.raises(RaceError, match="--trial"):
-        recipe_for(DDP, {})
+@pytest.mark.parametrize("word", ["ours:1", "rival:4", "ours:2,seed=2,ms=40", f"ours:2,checkout={ROOT},FEDGPT2_A=b=c"])
+def test_a_contestant_is_shown_as_it_was_typed(word):
+    assert str(Contestant.parse(word)) == word
 
 
-def test_each_stage_needs_only_earlier_ones():
-    rows = {}
-    for stage in stages(JOBS):
-        earlier = dict(rows)
-        for heat in stage:
-            recipe = None if heat.is_ours else recipe_for(heat, earlier)
-            rows[heat] = row(heat, {time_limit(heat, earlier): 4.0}, recipe=recipe)
-    assert len({heat.name for heat in rows}) == 38
+@pytest.mark.parametrize(
+    "word", ["ours", "rival:1", "ours:3", "ours:2,ms=-1", "ours:2,sead=2", "rival:2,FEDGPT2_A=1", "ours:2,checkout=no"]
+)
+def test_a_wrong_contestant_is_refused(word):
+    with pytest.raises(RaceError, match=word):
+        Contestant.parse(word)
 
 
-def test_the_table_keeps_all_runs_and_gives_the_newest_on_a_text(tmp_path):
+def test_the_table_keeps_the_heats_of_one_commit(tmp_path):
     table = tmp_path / "race.jsonl"
-    newest = replace(row(ALONE, {20: 4.0}), folder="again")
-    for each in (row(ALONE, {10: None}), newest, row(ALONE, {10: 5.0}), replace(newest, folder="b", text="other")):
+    first, second = row(run(PAIR, {450: 4.0})), replace(row(job="nano"), date="2027-01-02")
+    for each in (replace(row(), commit="old", date="2026-01-01"), row(), first, second):
         store_row(table, each)
-    assert read_rows(table, "dictionary") == {ALONE: newest}
-    assert len(table.read_text().splitlines()) == 3
+    assert read_rows(table) == [first, second]
 
 
-def test_a_run_keeps_its_goal_when_train_alone_is_repeated_on_a_slower_day(tmp_path):
+@pytest.mark.parametrize(
+    "heat",
+    [
+        replace(row(), text="mine"),
+        replace(row(), commit="abc-dirty"),
+        replace(row(), heat=replace(row().heat, minutes=5)),
+        row(run(replace(PAIR, checkout="old"), {450: 4.0})),
+        row(run(replace(PAIR, settings={"FEDGPT2_A": "1"}), {450: 4.0})),
+        row(run(PAIR, {450: None, 900: 3.5})),
+    ],
+)
+def test_only_a_scored_heat_by_the_rules_is_recorded(tmp_path, heat):
     table = tmp_path / "race.jsonl"
-    first_day = [row(ALONE, {500: 5.0, 1500: 4.0}), row(DDP, {1000: 4.0}), row(PAIR, {1000: 4.0})]
-    second_day = [row(ALONE, {750: 5.0, 1500: 4.5}), row(PAIR, {750: 4.5})]
-    third_day = [row(ALONE, {1500: 4.8})]
-    for number, each in enumerate(first_day + second_day + third_day):
-        store_row(table, replace(each, folder=str(number)))
-    rows = read_rows(table, "dictionary")
-    assert {heat: speedup(each, rows) for heat, each in rows.items()} == {ALONE: 1, DDP: 1.5, PAIR: 2}
+    store_row(tmp_path / "row.jsonl", heat)
+    with pytest.raises(RaceError):
+        record(tmp_path, table)
+    assert not table.exists()
 
-    stored = list(map(json.loads, table.read_text().splitlines()))
-    store_row(table, rows[DDP])
-    assert list(map(json.loads, table.read_text().splitlines())) == stored
+    store_row(tmp_path / "row.jsonl", row(run(PAIR, {450: 4.0})))
+    record(tmp_path, table)
+    assert read_rows(table) == [row(run(PAIR, {450: 4.0}))]
 
 
 def test_kept_weights_outlive_their_checkpoint(tmp_path):
