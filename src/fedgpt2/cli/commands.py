@@ -345,7 +345,7 @@ COMMANDS: Mapping[str, Command] = {
         "Train or fine-tune a language model on this machine's CPU or GPUs, and export the best weights.",
         "--data.source my.txt --model.init distilbert/distilgpt2",
         shown=f"{_TRAINING} rounds run.dir device optimizer.lr optimizer.batch data.seq_len data.held_out run.patience "
-        "data.share base.share validator.share_model validator.relay",
+        "data.sites data.share base.share validator.share_model validator.relay",
     ),
     "invite": Command(
         InviteSettings(),
@@ -359,7 +359,7 @@ COMMANDS: Mapping[str, Command] = {
         "Contribute this machine to the run that an invitation link names, until the run ends.",
         "fedgpt2://HOTKEY@HOST:PORT/SECRET --name Ada",
         "LINK",
-        shown="name device run.threads keep data.source base.allow use_relay",
+        shown="name device run.threads keep data.source data.own base.allow use_relay",
     ),
     "plan": Command(
         ForecastSettings(),
