@@ -72,6 +72,8 @@ def _whole(origin: Origin, source: DataSource, template: ChatTemplate) -> tuple[
     if origin.was_trained_on(source):
         advice = "" if origin.trained_on_all else "; add --only_held_out for questions that it has not seen"
         warn(f"{origin.name} was trained on {source.source}, so this shows what it has learnt by heart{advice}")
+    elif origin.sites and not origin.data:  # nothing here says which files the sites have
+        warn(f"if a site has trained on {source.source}, this shows what {origin.name} has learnt by heart")
     if origin.data and origin.data.column and not source.column:
         try:
             chats, place = _read(replace(source, column=origin.data.column), template)
