@@ -30,6 +30,7 @@ def parse_arguments() -> argparse.Namespace:
     run.add_argument("contestants", nargs="+", metavar="contestant")
     run.add_argument("--share", type=float, help="of a core for each machine; by default the most that fits")
     run.add_argument("--minutes", type=float, default=GOAL_MINUTES, help="of a whole core, after which all stop")
+    run.add_argument("--group-minutes", type=float, help="stop the groups sooner, to save processor time")
     run.add_argument("--text", type=Path, help="a text file in place of the dictionary")
     run.add_argument("--folder", type=Path, default=Path("runs/race"), help="for texts, logs and weights")
     run.add_argument("--no-score", action="store_true", help="leave the losses to the command `score`")
@@ -45,9 +46,9 @@ def heat_of(given: argparse.Namespace) -> Heat:
     share = most if given.share is None else given.share
     if not 0 < share <= most:
         raise RaceError(f"--share must be above 0, and at most {most:g} for so many machines on this computer")
-    if given.minutes <= 0:
-        raise RaceError("--minutes must be above 0")
-    return Heat(given.job, contestants, share, given.minutes)
+    if given.minutes <= 0 or (given.group_minutes is not None and given.group_minutes <= 0):
+        raise RaceError("--minutes and --group-minutes must be above 0")
+    return Heat(given.job, contestants, share, given.minutes, given.group_minutes)
 
 
 def main(given: argparse.Namespace) -> None:

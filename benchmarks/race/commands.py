@@ -17,7 +17,7 @@ from benchmarks.race.inputs import DICTIONARY, Text, download_base
 from benchmarks.race.machines import DOWN, UP, environment, machines_for
 from benchmarks.race.ours import MODEL_FLAGS, run_ours
 from benchmarks.race.report import report
-from benchmarks.race.rules import goal_of
+from benchmarks.race.rules import goal_of, speedup
 from benchmarks.race.table import Row, Run, read_rows, run_folder, store_row, weights_file
 from benchmarks.race.theirs import check_installed, run_rival
 from fedgpt2.tools.bench.report import hardware
@@ -126,4 +126,6 @@ def record(folder: Path, table: Path = TABLE) -> None:
     tokens = row.alone.curve[-1].tokens
     if any(next_to_score(run.curve, goal_of(run, row), tokens) is not None for run in row.runs[1:]):
         raise RaceError(f"some losses are missing: run the command `score` on {folder}")
+    if any(row.heat.seconds_of(run.contestant) < 60 * GOAL_MINUTES and not speedup(run, row) for run in row.runs):
+        raise RaceError("a group was stopped before it arrived: repeat the heat without --group-minutes")
     store_row(table, row)

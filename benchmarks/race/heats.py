@@ -75,8 +75,10 @@ class Heat:
     contestants: tuple[Contestant, ...]  # the first is `train` alone, which sets the goal
     share: float  # of a core, for each machine
     minutes: float = GOAL_MINUTES  # of a whole core
+    group_minutes: float | None = None  # after which groups are stopped, if that is sooner
 
-    @property
-    def seconds(self) -> float:
-        """The time after which all are stopped."""
+    def seconds_of(self, contestant: Contestant) -> float:
+        """Return the time after which a contestant is stopped."""
+        if contestant.machines > 1 and self.group_minutes is not None:
+            return 60 * min(self.group_minutes, self.minutes)
         return 60 * self.minutes

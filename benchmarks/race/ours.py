@@ -33,15 +33,16 @@ _CONSENT = {"FEDGPT2_BASE__ALLOW": BASE}  # a friend cannot ask the hub whether 
 
 
 def run_ours(heat: Heat, contestant: Contestant, machines: Sequence[Machine], text: Path, folder: Path) -> Run:
-    """Train on `text`, and press Ctrl-C at the heat's end unless the run has ended by itself. Raises RaceError."""
+    """Train on `text`, and press Ctrl-C when its time is up, unless the run has ended by itself. Raises RaceError."""
+    seconds = heat.seconds_of(contestant)
     seed = {} if contestant.seed == SEED else {"FEDGPT2_RUN__SEED": str(contestant.seed)}
-    watcher = Watcher(folder / RUN, folder / "checkpoints", heat.seconds / POINTS)
+    watcher = Watcher(folder / RUN, folder / "checkpoints", seconds / POINTS)
     words = ["fedgpt2", "train", "--data.source", str(text), *MODEL_FLAGS[heat.job], *_GROUP_FLAGS]
     words += _COPY_FLAGS[heat.job]
     host = Program(machines[0], words, contestant.settings | seed)
     friends = [_join(machine, host) for machine in machines[1:]]
 
-    used = _watch(host, friends, watcher, heat.seconds)
+    used = _watch(host, friends, watcher, seconds)
     stopped = host.seconds
     _stop(host, watcher)
     ended = host.seconds

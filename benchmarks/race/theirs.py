@@ -1,4 +1,4 @@
-"""Run a rival until its first save after the heat's end. It pays for neither evaluations nor a stop."""
+"""Run a rival until its first save after its time is up. It pays for neither evaluations nor a stop."""
 
 import importlib.util
 import time
@@ -31,8 +31,9 @@ def check_installed(heat: Heat) -> None:
 
 
 def run_rival(heat: Heat, contestant: Contestant, machines: Sequence[Machine], text: Path, folder: Path) -> Run:
-    """Train on `text` until the heat's end, and to the end of that step. Raises RaceError."""
+    """Train on `text` until the time is up, and to the end of that step. Raises RaceError."""
     recipe = RECIPES[heat.job]
+    seconds = heat.seconds_of(contestant)
     began = time.monotonic()
     programs = []
     for rank, machine in enumerate(machines):
@@ -44,14 +45,14 @@ def run_rival(heat: Heat, contestant: Contestant, machines: Sequence[Machine], t
             rank=rank,
             addresses=[each.network.host for each in machines],
             began=began,
-            save_every=heat.seconds / heat.share / POINTS,
+            save_every=seconds / heat.share / POINTS,
         )
         programs.append(Program(machine, ["benchmarks.race.rivals", msgspec.json.encode(task).decode()], _VARIABLES))
 
     curve: list[Point] = []
-    while not curve or curve[-1].seconds < round(heat.seconds, 1):
+    while not curve or curve[-1].seconds < round(seconds, 1):
         time.sleep(POLL_SECONDS)
-        if not all(program.is_running() for program in programs) or programs[0].seconds > heat.seconds + PATIENCE:
+        if not all(program.is_running() for program in programs) or programs[0].seconds > seconds + PATIENCE:
             raise RaceError(f"{contestant} no longer trains: see {programs[0].log}")
         for saved in sorted(machines[0].home.glob("*.safetensors")):
             saved.rename(weights_file(folder, len(curve)))

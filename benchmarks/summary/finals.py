@@ -83,10 +83,12 @@ def _section(row: Row) -> str:
         f"{alone.curve[-1].tokens:,} tokens and {alone.curve[-1].seconds:,.0f} s.\n"
         f"Each machine had {row.heat.share:g} of a core of this processor: {row.hardware.split(',')[0]}."
     )
+    if row.heat.group_minutes is not None:
+        text += f"\nThe groups were stopped after {row.heat.group_minutes:g} minutes."
     for run in row.runs[1:]:
         if run.contestant == ALONE and (gain := speedup(run, row)) is not None:
             text += f"\nThe time of a second, equal run of `train` alone differed by {abs(gain - 1):.1%}."
-    headings = ("trained by", "speed-up", "time to the goal", "sent by all in the heat")
+    headings = ("trained by", "speed-up", "time to the goal", "sent by all until the stop")
     return f"{text}\n\n{_table(headings, (_cells(run, row) for run in groups(row)))}".strip()
 
 

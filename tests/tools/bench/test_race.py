@@ -108,6 +108,12 @@ def test_a_wrong_contestant_is_refused(word):
         Contestant.parse(word)
 
 
+def test_only_groups_are_stopped_sooner():
+    heat = replace(row().heat, group_minutes=10)
+    assert [heat.seconds_of(each) for each in (ALONE, PAIR, RIVAL)] == [900, 600, 600]
+    assert row().heat.seconds_of(PAIR) == 900
+
+
 def test_the_table_keeps_the_heats_of_one_commit(tmp_path):
     table = tmp_path / "race.jsonl"
     first, second = row(run(PAIR, {450: 4.0})), replace(row(job="nano"), date="2027-01-02")
@@ -125,6 +131,7 @@ def test_the_table_keeps_the_heats_of_one_commit(tmp_path):
         row(run(replace(PAIR, checkout="old"), {450: 4.0})),
         row(run(replace(PAIR, settings={"FEDGPT2_A": "1"}), {450: 4.0})),
         row(run(PAIR, {450: None, 900: 3.5})),
+        replace(row(run(PAIR, {600: 4.5})), heat=replace(row().heat, group_minutes=10)),
     ],
 )
 def test_only_a_scored_heat_by_the_rules_is_recorded(tmp_path, heat):
