@@ -115,7 +115,9 @@ def _with_epochs(config: ValidatorConfig, corpus: Corpus, group: Group) -> Valid
     limit = 0 if config.tokens == group.length else config.tokens  # a resumed run keeps the tokens of its epochs too
     left = max(config.epochs - group.epochs, 1 / group.sequences)
     fitted = with_epochs(replace(config, epochs=left, tokens=0), corpus)
-    return replace(fitted, epochs=config.epochs, tokens=int(min(group.tokens + fitted.tokens, limit or math.inf)))
+    tokens = int(min(group.tokens + fitted.tokens, limit or math.inf))
+    optimizer = config.optimizer if group.after else fitted.optimizer  # a later group keeps the run's warm-up
+    return replace(fitted, epochs=config.epochs, tokens=tokens, optimizer=optimizer)
 
 
 def _answers(group: Group, corpus: Corpus) -> Answers | None:
