@@ -76,7 +76,7 @@ def check_site(config: MinerConfig) -> None:
     """Raise UsageError if a setting of a miner conflicts with its `--data.own`."""
     is_local = is_loopback(config.axon.host) and not config.validator
     conflicts = {
-        "--data.source": (not isinstance(config.data.source, Auto), "that is a copy of the validator's data"),
+        "--data.source": (config.data.source != DataSource().source, "that is a copy of the validator's data"),
         "--chain.netuid": (config.chain.netuid, "a subnet has no sites"),
         "--axon.details": (config.axon.details and not is_local, "the text of an error can quote your data"),
         "--axon.proxies": (config.axon.proxies, "a site cannot tell whether a proxy encrypts its connections"),

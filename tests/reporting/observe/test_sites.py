@@ -10,6 +10,8 @@ from fedgpt2.config.changes import changed_defaults
 from fedgpt2.config.defaults import resolve
 from fedgpt2.config.sites import FIXED_BY_SITES, with_sites
 from fedgpt2.protocol.round_record import encode_record
+from fedgpt2.protocol.sites import Size
+from fedgpt2.reporting.ledger.site_groups import Group, Site
 from fedgpt2.reporting.observe.audience import is_among_friends, was_among_friends
 from fedgpt2.reporting.observe.console import Live
 from fedgpt2.reporting.observe.earlier import read_losses
@@ -17,7 +19,7 @@ from fedgpt2.reporting.observe.miner_display import MinerDisplay
 from fedgpt2.reporting.observe.miner_screen import MinerScreen, news_line
 from fedgpt2.reporting.observe.sites import SiteRows
 from fedgpt2.reporting.observe.text import Lines
-from fedgpt2.validator.sites.notices import Naming, WaitNotices, gain_lines, hold_up_line
+from fedgpt2.validator.sites.notices import Naming, WaitNotices, gain_lines, group_lines, hold_up_line
 from fedgpt2.validator.sites.seats import CODE, Seats
 from tests.reporting.observe.test_audience import TERMS
 from tests.reporting.observe.test_screens import NEWS, row_of, shown, terminal
@@ -111,6 +113,26 @@ def test_announced_lines_name_the_sites_and_keep_the_code_for_the_flag():
     assert re.search(f"^Ada .* Tiny .*--data.without .*{ADA[:CODE]}", missing)
     assert gain.startswith("host ")
     assert not any(hotkey in missing + gain for hotkey in SIZES)
+
+
+def test_train_is_not_advised_to_go_on_without_its_own_site():
+    seats = Seats(len(SIZES), frozenset(SIZES), trained=frozenset(SIZES))
+    notices = WaitNotices(seats, own=frozenset({HOST}))
+    assert "--data.without" in notices.missing([ADA])
+    assert "--data.sites" not in notices.missing([HOST])
+
+
+@pytest.mark.parametrize("plain", [(), (ADA,), (HOST, ADA)])
+def test_the_host_is_warned_if_only_some_sites_have_read_answers(plain):
+    def site(hotkey):
+        size = Size(
+            fingerprint="0" * 64, sequences=9, targets=9, answers=9, held_out=1, conversations=hotkey not in plain
+        )
+        return Site(hotkey=hotkey, size=size, joined=0)
+
+    lines = group_lines(ValidatorConfig(), Group(sites=(site(HOST), site(ADA))), 16)
+    warnings = [line for line in lines if "--data.column" in line]
+    assert [ADA in line for line in warnings] == ([True] if plain == (ADA,) else [])
 
 
 def test_a_validator_of_sites_shows_no_audits_and_blames_no_flag_that_nobody_has_typed():

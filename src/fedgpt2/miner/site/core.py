@@ -96,7 +96,8 @@ class SiteCore(TrainingCore):
             return Lengths(needed=needed, longest=longest), words
         if request and request.ask == "size":
             size = corpus.size()
-            counts = f"{size.sequences:,} sequences with {size.targets:,} targets in {size.answers:,} answers"
+            kind = f"{size.answers:,} answers" if size.conversations else "plain text"
+            counts = f"{size.sequences:,} sequences with {size.targets:,} targets in {kind}"
             return size, f"the size of your data ({counts}; {size.held_out:,} held out), and a keyed hash of it"
         losses = self._losses(order, weights, batch, stop)
         return losses, f"the validation loss on {many(len(batch), 'sequence')}, {loss(losses.mean)}"

@@ -35,6 +35,7 @@ class WaitNotices:
 
     seats: Seats
     names: Names = field(default_factory=Names)
+    own: frozenset[Hotkey] = frozenset()  # the site of `train`, without which that command cannot go on
 
     def missing(self, hotkeys: Sequence[Hotkey]) -> str:
         """Return the line on sites that are not connected."""
@@ -66,7 +67,7 @@ class WaitNotices:
     def _way_on(self, hotkeys: Sequence[Hotkey]) -> str:
         seats = self.seats
         left = seats.count - len(hotkeys)
-        if not left:
+        if not left or self.own.intersection(hotkeys):
             return ""
         flags = f"--data.sites {left}"
         if named := sorted(seats.dismissed | seats.trained.intersection(hotkeys)):
@@ -90,6 +91,12 @@ def group_lines(config: ValidatorConfig, group: Group, seq_len: int) -> list[str
     """Describe the sites by the sizes that they have declared."""
     lines = [_size_line(site, group) for site in group.sites]
     lines.append(f"an epoch of all sites has {group.sequences:,} sequences of {seq_len:,} tokens")
+    plain = [site.hotkey for site in group.sites if not site.size.conversations]
+    if 0 < len(plain) < len(group.sites):
+        lines.append(
+            f"{some_of(plain)} will train on plain text, and the other sites on questions and answers; if that is "
+            "a mistake, such a site names its columns with --data.column QUESTION,ANSWER"
+        )
     if not any(site.size.held_out for site in group.sites):
         has_end = config.rounds or config.tokens
         end = "" if has_end else ", and goes on until Ctrl-C; --epochs gives it an end"
@@ -104,11 +111,13 @@ def _size_line(site: Site, group: Group) -> str:
     return f"{site.hotkey} declares {many(size.sequences, 'sequence')} ({share:.1%} of each step), and {held_out}"
 
 
-def new_group_line(config: ValidatorConfig, group: Group) -> str:
+def new_group_line(config: ValidatorConfig, group: Group, seq_len: int) -> str:
     """Say what a change of the sites or of their data does to the run."""
     end = "when its validation loss stops falling" if config.run.patience else "at Ctrl-C"
     if config.tokens:
-        end = f"at {config.tokens:,} tokens, {max(0, config.tokens - group.tokens):,} from now"
+        left = max(0, config.tokens - group.tokens)
+        epochs = left / (group.sequences * seq_len)
+        end = f"at {config.tokens:,} tokens, {left:,} from now, which are {epochs:.3g} epochs of these sites"
     elif config.rounds:
         end = f"after round {config.rounds}"
     return f"after round {group.after}, the epoch and the lowest validation loss begin anew; the run now ends {end}"

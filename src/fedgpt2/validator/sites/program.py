@@ -129,7 +129,8 @@ class _Start:
         config = dataclasses.replace(config, model=await fetch_base(config, corpus, self.stop, self.observer))
         ctx, discovery, seats, trained = await self._connect(config, corpus, device)
         attempt = await off_loop(ctx.directory.ledger.attempt)
-        asker = Asker(ctx, self.observer, WaitNotices(seats, self.names), attempt)
+        own = frozenset(miner.hotkey for miner in ctx.collector.miners if miner.own and self.host.machine)
+        asker = Asker(ctx, self.observer, WaitNotices(seats, self.names, own), attempt)
         group = await until_stopped(self.stop, Gathering(ctx, asker, seats, trained, self.observer).group())
         group = await self._adopt(ctx, group, trained)
         seats.trained = seats.members if trained.rounds else frozenset()
@@ -217,7 +218,7 @@ class _Start:
                 self.observer.announce(line)  # the console keeps only a few notices
         lines = group_lines(ctx.config, group, corpus.manifest.seq_len)
         if is_new and trained.group:
-            lines.append(new_group_line(ctx.config, group))
+            lines.append(new_group_line(ctx.config, group, corpus.manifest.seq_len))
         for line in lines:
             self.observer.notice(line)
         if steps := steps_notice(usual, ctx.config.optimizer):
