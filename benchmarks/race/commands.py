@@ -47,14 +47,16 @@ def _run_together(heat: Heat, text: Text, folder: Path) -> list[Run]:
         # The machines end before the pool waits, so a failure or a signal also ends the threads that watch them.
         pool = stack.enter_context(ThreadPoolExecutor(len(heat.contestants)))
         groups = stack.enter_context(machines_for(heat, folder))
-        futures = []
+        futures = {}
         for index, (contestant, machines) in enumerate(zip(heat.contestants, groups, strict=True)):
             own = run_folder(folder, index)
             weights_file(own, 0).parent.mkdir()
             run = run_ours if contestant.is_ours else run_rival
-            futures.append(pool.submit(run, heat, contestant, machines, text.train, own))
+            futures[pool.submit(run, heat, contestant, machines, text.train, own)] = machines
         for future in as_completed(futures):
             future.result()
+            for machine in futures[future]:  # a rival would train on, and a friend would wait
+                machine.group.kill()
     return [future.result() for future in futures]
 
 
