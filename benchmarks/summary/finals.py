@@ -11,7 +11,8 @@ __all__ = ["JOB_NAMES", "figures", "gain_of", "groups", "label", "outcome"]
 
 JOB_NAMES = {"nano": "pretraining a GPT-2 (7M)", "lora": "LoRA on distilgpt2 (82M)"}
 _RIVALS = {"ddp": "DDP", "torchft": "torchft"}
-_NO_HEAT = "No heat has been recorded yet."
+_NO_HEAT = "The race has no recorded result yet."
+_PICTURE = "![The speed-ups as bars](race.svg)"
 
 
 def figures(rows: Sequence[Row]) -> dict[str, str]:
@@ -22,7 +23,7 @@ def figures(rows: Sequence[Row]) -> dict[str, str]:
     headline = _table(("job", "machines", "fedgpt2", "the best rival"), (each for row in rows for each in _duels(row)))
     return {
         "headline": f"At commit {rows[0].commit}:\n\n{headline}" if headline else _NO_HEAT,
-        "heats": "\n\n".join(map(_section, rows)) or _NO_HEAT,
+        "heats": "\n\n".join([*map(_section, rows), _PICTURE]) if rows else _NO_HEAT,
     }
 
 
