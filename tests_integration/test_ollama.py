@@ -33,7 +33,8 @@ MESSAGES = [{"role": "user", "content": QUESTION}]
 def home(tmp_path_factory):
     """A folder with the `run`, and its `merged` export."""
     folder = tmp_path_factory.mktemp("home")
-    (line,) = (words for block in blocks(ROOT / "README.md") for words in block.commands() if "--lora.rank" in words)
+    lines = [words for block in blocks(ROOT / "README.md") for words in block.commands()]
+    (line,) = (words for words in lines if "--lora.rank" in words and "--data.sites" not in words)
     own = ["--data.source", ROOT / "examples" / "pirate.csv", "--model.init", MODEL, "--run.dir", folder / "run"]
     machine = ["--validator.host", "127.0.0.1", "--wallet.path", folder / "wallets"]
     assert main([*line, *map(str, own + machine), "--epochs", "2"]) == 0

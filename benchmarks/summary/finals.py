@@ -11,7 +11,10 @@ __all__ = ["JOB_NAMES", "figures", "gain_of", "groups", "label", "outcome"]
 
 JOB_NAMES = {"nano": "pretraining a GPT-2 (7M)", "lora": "LoRA on distilgpt2 (82M)"}
 _RIVALS = {"ddp": "DDP", "torchft": "torchft"}
-_NO_HEAT = "The race has no recorded result yet."
+_NO_HEAT = (
+    "This version has no recorded result yet. In a trial of version 0.6.0 with a goal of ten minutes, two machines\n"
+    "with LoRA on distilgpt2 had a speed-up of 1.56, and PyTorch's DDP had one of 1.83."
+)
 _PICTURE = "![The speed-ups as bars](race.svg)"
 
 

@@ -10,7 +10,7 @@ import pytest
 from benchmarks import figures, recipes
 from benchmarks.figures import FURTHER, PAGE, PICTURE, README
 from benchmarks.home_links.speedup_figures import Baseline
-from benchmarks.race.table import read_rows, store_row
+from benchmarks.race.table import store_row
 from tests.support.race import PAIR, RIVAL, row, run
 
 
@@ -36,7 +36,7 @@ def test_the_pages_are_current():
 
 def test_the_readme_repeats_only_figures_of_the_page():
     shown, page = (set(re.findall(r"\d+\.\d+", text)) for text in (headlines(README.read_text()), PAGE.read_text()))
-    assert bool(shown) == bool(read_rows(figures.RESULTS / "race.jsonl"))
+    assert shown
     assert shown <= page
 
 
