@@ -72,7 +72,8 @@ class Consent:
         if request is None:
             detail = "this run has no sites, so --data.own is not used; ask its host for a run with --data.sites"
             raise Refused(Reason.WRONG_MANIFEST, detail, public=PublicDetail.ONLY_OWN_DATA)
-        if order.strategy != STRATEGY or order.ahead or order.pages or log_request(order):
+        names_more_text = len(order.parts) > 1
+        if order.strategy != STRATEGY or names_more_text or order.pages or log_request(order):
             detail = "a site sends neither work logs nor the results of local steps, and takes no data"
             raise Refused(Reason.UNSUPPORTED_STRATEGY, detail, public=PublicDetail.ONLY_OWN_DATA)
 
