@@ -26,7 +26,7 @@ def table(header, ending=""):
     [
         ("standard input", LINES.encode()),
         ("a.txt", f"\n{LINES}\n\n".replace("\n", "\r\n").encode("utf-16")),
-        ("a.txt.gz", gzip.compress(LINES.encode("utf-8-sig"))),
+        ("a.txt.gz", gzip.compress(LINES.encode("utf-8-sig"), mtime=0)),
         ("a.csv", table("question")),
         ("a.csv", table("Question,text", ",This is a remark on it.")),
         ("a.csv", table("question,answer", ",So.")),
