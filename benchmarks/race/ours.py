@@ -1,9 +1,9 @@
 """Run the README's `train` and `join` until Ctrl-C.
 
 The last point of the curve is the real export, at the time when `train` has ended. An earlier point stands for an
-earlier Ctrl-C. It has the weights of a checkpoint that the run wrote anyway, and is charged the duration of the real
-stop. A stop chooses between the latest weights and their average by the validation loss; all points follow the choice
-of the real one. For a streaming group they err on the late side: they pay for the closing round, but lack its steps.
+earlier Ctrl-C. It has the weights of a checkpoint that the run wrote anyway, and is charged the cost of the real stop.
+A stop chooses between the latest weights and their average by the validation loss; all points follow the choice of the
+real one. For a streaming group they err on the late side, because they lack the steps that are not sent yet.
 """
 
 import os
@@ -19,7 +19,7 @@ from benchmarks.race.curves import POINTS, Point
 from benchmarks.race.heats import SEED, Contestant, Heat
 from benchmarks.race.machines import PATIENCE, POLL_SECONDS, Machine, Program
 from benchmarks.race.rivals.recipes import BASE, LORA_RANK
-from benchmarks.race.rounds import profile_of
+from benchmarks.race.rounds import profile_of, spans_of, stop_cost
 from benchmarks.race.table import Run, weights_file
 from benchmarks.race.watching import Watcher
 from fedgpt2.protocol.round_record import RoundRecord
@@ -53,9 +53,10 @@ def run_ours(heat: Heat, contestant: Contestant, machines: Sequence[Machine], te
     workers = {miner.hotkey for record in records for miner in record.miners if miner.admitted}
     if len(workers) < contestant.machines:
         print(f"warning: only {len(workers)} of {contestant.machines} machines have contributed: see {host.log}")
+    spans = spans_of(records, watcher.committed, heat.share)
     return Run(
         contestant=contestant,
-        curve=_curve(folder, watcher, records, stopped, ended),
+        curve=_curve(folder, watcher, records, stop_cost(spans, stopped, ended), ended),
         sent_bytes=[machine.network.sent_bytes() for machine in machines],
         used=used,
         stop_seconds=round(ended - stopped, 1),
@@ -98,11 +99,11 @@ def _stop(host: Program, watcher: Watcher) -> None:
     watcher.note_rounds(host.seconds)
 
 
-def _curve(folder: Path, watcher: Watcher, records: Sequence[RoundRecord], stopped: float, ended: float) -> list[Point]:
-    """Return the points of a run that has ended, and put their weights where the scoring finds them."""
+def _curve(folder: Path, watcher: Watcher, records: Sequence[RoundRecord], cost: float, ended: float) -> list[Point]:
+    """Return the points of a run whose stop has `cost` so many seconds, and put their weights where scoring looks."""
     averaged = watcher.has_exported_average()
     (export,) = (folder / RUN / "export").glob("*.safetensors")
-    saved = [(kept.seconds + ended - stopped, kept.round, kept.weights(averaged=averaged)) for kept in watcher.kept]
+    saved = [(kept.seconds + cost, kept.round, kept.weights(averaged=averaged)) for kept in watcher.kept]
     saved.append((ended, len(records), export))
     curve = []
     for index, (seconds, rounds, weights) in enumerate(saved):

@@ -51,6 +51,18 @@ def tokens_by_minute(spans: Sequence[Span], seconds: float) -> list[int]:
     return [round(sum(_tokens_within(span, start, start + 60) for span in spans)) for start in starts]
 
 
+def stop_cost(spans: Sequence[Span], stopped: float, ended: float) -> float:
+    """Return the seconds from Ctrl-C to the program's end, less those in which its last rounds trained as usual.
+
+    A streaming group goes on training until its closing round. Its speed is taken to be that of the minute before.
+    """
+    since = max(spans[0].start, stopped - 60)
+    before = sum(_tokens_within(span, since, stopped) for span in spans)
+    after = sum(_tokens_within(span, stopped, ended) for span in spans)
+    training = after * (stopped - since) / before if before else 0.0
+    return ended - stopped - min(training, max(0.0, spans[-1].end - stopped))
+
+
 def _tokens_within(span: Span, start: float, end: float) -> float:
     overlap = min(span.end, end) - max(span.start, start)
     return span.tokens * overlap / (span.end - span.start) if overlap > 0 else 0.0

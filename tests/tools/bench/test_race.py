@@ -17,7 +17,7 @@ from benchmarks.race.heats import ALONE, Contestant
 from benchmarks.race.inputs import prepare_text
 from benchmarks.race.report import report
 from benchmarks.race.rivals.muon import Muon
-from benchmarks.race.rounds import Profile, Span, profile_of, spans_of, stretches_of, tokens_by_minute
+from benchmarks.race.rounds import Profile, Span, profile_of, spans_of, stop_cost, stretches_of, tokens_by_minute
 from benchmarks.race.rules import speedup
 from benchmarks.race.table import read_rows, store_row
 from benchmarks.race.watching import Watcher
@@ -49,6 +49,13 @@ def test_minutes_share_a_round_and_only_whole_ones_count():
 def test_a_late_record_does_not_move_its_round():
     records = [round_record(number, tokens=1, seconds=PhaseSeconds(total=40)) for number in (1, 2, 3)]
     assert [span.end for span in spans_of(records, [20, 48, 50], share=0.25)] == [20, 40, 50]
+
+
+def test_a_stop_costs_the_time_in_which_it_does_not_train_as_usual():
+    rounds = [Span(start, start + 10, 100, 10) for start in range(0, 100, 10)]
+    assert stop_cost(rounds, stopped=104, ended=111) == 7  # the round in progress was abandoned
+    closing = Span(100, 115, 100, 10)
+    assert stop_cost([*rounds, closing], stopped=96, ended=122) == pytest.approx(5 + 7)
 
 
 def test_the_profile_is_that_of_a_whole_core_and_leaves_out_the_closing_round():
