@@ -257,16 +257,27 @@ def _algorithm(judge: Forecaster, group: Group, outside: Collection[Hotkey]) -> 
     remote = {hotkey for hotkey, each in judge.candidates.items() if not each.is_local}
     is_judging = bool(outside or remote & group.roster.having(*NEWCOMERS))
     slow = remote & group.receiving
-    if judge.alone and judge.run.weights_bytes * HOME_UPLINK > judge.run.batch / judge.alone:
-        # a host's round waits for no download, and until a link is measured, it is taken to be a home link
-        slow |= {
-            key for key in remote & group.roster.having(MinerStatus.JOINING) if not judge.candidates[key].has_answered
-        }
+    joining = remote & group.roster.having(MinerStatus.JOINING)
+    unmeasured = {key for key in joining if not judge.candidates[key].has_answered}
+    if judge.alone and unmeasured and _would_stream_at_home(judge, unmeasured):
+        slow |= unmeasured
     needs_updates = bool(slow) and not group.membership.rules.planned
     if judge.streaming != "off" and (needs_updates or (judge.present and is_judging)):
         return "on"
     inside = [hotkey for hotkey in judge.candidates if hotkey not in outside]
     return "on" if _as_checked(judge, group).estimate(inside).exchange else "off"
+
+
+def _would_stream_at_home(judge: Forecaster, newcomers: Collection[Hotkey]) -> bool:
+    """Whether a host would stream with these `newcomers` if they had home links, or their downloads outlast its step.
+
+    It should then stream from their first order on. A step by gradients would throw their downloads away, and the
+    weights after it have twice the bytes.
+    """
+    if judge.run.weights_bytes * HOME_UPLINK > judge.run.batch / judge.alone:
+        return True
+    at_home = {key: replace(judge.candidates[key].machine, down=HOME_UPLINK, up=HOME_UPLINK) for key in newcomers}
+    return judge.changing(at_home).estimate([*judge.candidates]).exchange is not None
 
 
 def _as_checked(judge: Forecaster, group: Group) -> Forecaster:
