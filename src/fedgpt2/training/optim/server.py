@@ -97,7 +97,7 @@ class ServerOptimizer(FlatOptimizer):
         return out.flat
 
 
-def add_weights(average: FlatState, weights: FlatState, steps: int, *, sparingly: bool = False) -> None:
+def add_weights(average: FlatState, weights: FlatState, steps: int, *, sparingly: bool = False, span: int = 1) -> None:
     """Add the weights after step `steps`, counted from 1, to their running average.
 
     The mean age of the averaged weights is a ninth of all steps, so the average covers more steps the longer the
@@ -105,10 +105,12 @@ def add_weights(average: FlatState, weights: FlatState, steps: int, *, sparingly
     https://arxiv.org/abs/2312.02696, section 3.1, with gamma = 7).
 
     `sparingly`: after 64 steps, add only every fourth. On a GPU, adding costs a tenth of a small step.
+    `span`: the number of steps for which these weights count.
     """
     stride = 4 if sparingly and steps > 64 else 1
     if steps % stride == 0:
-        average.flat.lerp_(weights.flat, 1.0 - (1.0 - stride / steps) ** 8)
+        share = min(1.0, span * stride / steps)
+        average.flat.lerp_(weights.flat, 1.0 - (1.0 - share) ** 8)
 
 
 def state_bytes(config: Optimizer, spec: ModelSpec) -> int:

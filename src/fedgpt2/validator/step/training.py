@@ -181,8 +181,12 @@ class Training:
         self._add_to_average()
 
     def _add_to_average(self) -> None:
-        if self.average:
-            add_weights(self.average, self.weights, self.optimizer.steps, sparingly=self.is_direct)
+        if not self.average:
+            return
+        # A closing round brings the steps of a whole pass over the fragments, which the average would hardly notice.
+        stream = self._plan.streaming if self._plan else None
+        span = stream.usual_fragments if stream and stream.is_closing else 1
+        add_weights(self.average, self.weights, self.optimizer.steps, sparingly=self.is_direct, span=span)
 
     # --- direct rounds ---
 
