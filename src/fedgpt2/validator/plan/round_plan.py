@@ -159,6 +159,7 @@ def _stream_terms(
         free_rate=request.features.outer_lr,
         may_close=request.may_close,
         behind=request.group.having(Weights.RECENT, Weights.NONE) if request.group else (),
+        stops=request.stops,
     )
 
 

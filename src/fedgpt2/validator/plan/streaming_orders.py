@@ -30,6 +30,7 @@ __all__ = ["StreamTerms", "plan_streaming"]
 _ROUNDING = 0.1  # windows; measured speeds differ a little, so a number that is missed by less counts as reached
 _CLOSING_PERIODS = 3.0  # that the upload of all fragments should take at most
 _MAX_STRETCH = LEAVING_SECONDS / 2  # of an order beside the host's chores; a signal must find time to collect it
+_LAST_SECONDS = LEAVING_SECONDS / 10  # of computing in the round before a stop; the round in progress needs the rest
 _IN_STEP = 0.25  # periods by which a miner may answer later than most
 _CATCHING_UP = 1 / 3  # of the rest, in each round; a smaller order shows two rounds later, so more would overshoot
 
@@ -49,6 +50,7 @@ class StreamTerms:
     closes: bool = False  # whether this round does so, although the run's length is not reached
     goes_on: bool = True  # whether the run streams after this round
     behind: Collection[Hotkey] = ()  # These miners lack the weights of the last round, and so may not answer.
+    stops: bool = False  # whether the validator ends after this round
 
 
 def plan_streaming(terms: StreamTerms, lineup: Lineup, room: Mapping[Hotkey, int]) -> Plan:
@@ -70,6 +72,8 @@ def plan_streaming(terms: StreamTerms, lineup: Lineup, room: Mapping[Hotkey, int
     named = {key: lead.tokens // seq_len for key, lead in workload.leads.items() if key in machines}
     gaps = {key: gap(terms.run, each, *exchange.bytes(terms.run.parameters)) for key, each in machines.items()}
     wanted = _present_orders(workload, machines, gaps=gaps, full=full, named=named, period=period, seq_len=seq_len)
+    if terms.stops:
+        wanted = _last_orders(workload, machines, wanted, seq_len)
     windows = {hotkey: min(count, room.get(hotkey, count)) for hotkey, count in wanted.items()}
     asked = {hotkey: count for hotkey, count in windows.items() if count}
     if not asked:
@@ -205,6 +209,21 @@ def _present_orders(
         begun = named.get(hotkey, math.inf) <= max_order  # else it has become much slower
         windows[hotkey] = named[hotkey] if begun else fresh
     return windows
+
+
+def _last_orders(
+    workload: Workload, machines: Mapping[Hotkey, Machine], windows: Mapping[Hotkey, int], seq_len: int
+) -> dict[Hotkey, int]:
+    """Return the orders of the round before a stop: their `windows`, or fewer where that halves the wait for a miner.
+
+    That round is only there to collect the unsent steps. A miner whose order shrinks gives up what it has begun.
+    """
+    orders = {}
+    for hotkey, count in windows.items():
+        speed = machines[hotkey].speed
+        rest = count * seq_len / speed - workload.leads.get(hotkey, Lead()).seconds
+        orders[hotkey] = count if rest <= 2 * _LAST_SECONDS else _windows(_LAST_SECONDS * speed, seq_len)
+    return orders
 
 
 def _whole_period(period: float, transfers: float, machines: Collection[Machine], seq_len: int) -> float:
