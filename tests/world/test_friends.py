@@ -190,7 +190,7 @@ def test_a_harmful_friend_loses_its_weight_and_the_run_keeps_its_progress(
         pytest.param("toy", "flip", 2, marks=pytest.mark.slow(ci=False)),
         pytest.param("nano", "noise", 3, marks=pytest.mark.slow),
         pytest.param("nano", "flip", 2, marks=pytest.mark.slow(ci=False)),
-        pytest.param("nano", "noise in odd rounds", 7, marks=pytest.mark.slow),
+        pytest.param("nano", "noise in odd rounds", 2, marks=pytest.mark.slow),
         pytest.param("toy", "large noise with signal", np.inf, marks=pytest.mark.slow),
         pytest.param("lora", "noise", 2, marks=pytest.mark.slow(ci=False)),
         pytest.param("lora", "flip", 2, marks=pytest.mark.slow(ci=False)),
@@ -209,5 +209,6 @@ def test_a_short_run_keeps_its_progress_if_its_only_friend_turns_harmful(
         return await progress(host, SHORT), host.records[first:], friend
 
     kept, rounds, harmful = run(scene)
-    assert sum(miner.weight > 0 for miner in answers_of(harmful.hotkey, rounds)) <= most_with_weight
+    attacked = [record for record in rounds if record.round % 2 or "odd" not in attack]
+    assert sum(miner.weight > 0 for miner in answers_of(harmful.hotkey, attacked)) <= most_with_weight
     assert kept >= KEPT * alone

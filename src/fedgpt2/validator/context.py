@@ -46,7 +46,7 @@ class RunContext:
     listener: RoundListener = field(default_factory=RoundListener)
     speculator: Speculator | None = None  # None: no miner shares memory with this validator
     waiting: dict[Hotkey, str] = field(default_factory=dict)  # the miners that wait while the run streams, and why
-    first_pass: int = 0  # tokens of one pass over the data, in a run with direct rounds; see `evaluation_due`
+    first_pass: int = 0  # tokens of an epoch, with direct rounds or `--run.patience`; see `evaluation_due`
     checks: OpenChecks = field(default_factory=OpenChecks)  # the exact ones of streaming miners
     sampled_at: float = -math.inf  # when the model last wrote a text, by the monotonic clock
     outside: dict[Hotkey, float] = field(default_factory=dict)  # seconds; see `time_outside`

@@ -104,8 +104,8 @@ def table_before(ctx: RunContext, aggregated: Aggregated) -> Table:
 
 def is_evaluated(ctx: RunContext, at: Position) -> bool:
     """Whether the validator measures the validation loss after the round `at`, the last one that was noted."""
-    streaming = len(ctx.workload.leads)
-    return len(ctx.report) > 0 and evaluation_due(ctx.config, at, ctx.first_pass, max(1, streaming))
+    machines = 1 if ctx.training.is_direct else max(1, len(ctx.workload.current))
+    return len(ctx.report) > 0 and evaluation_due(ctx.config, at, ctx.first_pass, machines)
 
 
 async def evaluate_round(ctx: RunContext, now: RoundState, at: Position) -> tuple[float | None, str | None]:
@@ -138,7 +138,8 @@ async def evaluate_round(ctx: RunContext, now: RoundState, at: Position) -> tupl
 async def evaluate_latest(ctx: RunContext, observer: Observer) -> None:
     """At the end of a run, evaluate the last round's weights and let them compete for the best, unless they have.
 
-    Call it after they are saved, so that a second Ctrl-C loses nothing. It does not count towards `--run.patience`.
+    If the last evaluation has preferred their average, it measures only that, and does not count for `--run.patience`
+    in either case. Call it after the weights are saved, so that a second Ctrl-C loses nothing.
     Raises Stopped if the signal is repeated.
     """
     training = ctx.training
@@ -153,15 +154,21 @@ async def evaluate_latest(ctx: RunContext, observer: Observer) -> None:
         return
     hint = " (Ctrl-C skips that and the export)" if ctx.stop.is_set() else ""
     observer.announce(f"round {last.round} is saved; evaluating its weights{hint}")
+    # The lead of the average grows with the steps, so nobody should wait for the loss of the other weights.
+    is_averaged = bool(best and best.prefers_average)
     if best:
         at = Position(last.round, ctx.workload.tokens)
-        loss, state = await off_loop(best.compare, at, ctx.report, training.optimizer.steps, ctx.stop.repeated)
+        if is_averaged:
+            loss, state = await off_loop(best.compare_average, at, ctx.report, ctx.stop.repeated)
+        else:
+            loss, state = await off_loop(best.compare, at, ctx.report, training.optimizer.steps, ctx.stop.repeated)
         await off_loop(best.keep, structs.replace(state, later=max(0, state.later - 1)))
         await off_loop(ctx.directory.save_last, training, ctx.config.checkpoint.keep, again=True)
     else:
         loss = await off_loop(training.evaluation.loss, ctx.report, ctx.stop.repeated)
     await off_loop(store_stop_loss, ledger, last.round, loss)
-    observer.announce(f"the weights after round {last.round} have a validation loss of {loss_text(loss)}")
+    weights = "averaged weights" if is_averaged else "weights"
+    observer.announce(f"the {weights} after round {last.round} have a validation loss of {loss_text(loss)}")
     observer.evaluated_at_stop(last.round, loss)
 
 

@@ -184,10 +184,10 @@ def test_a_group_is_evaluated_at_the_times_of_one_machine_until_the_text_repeats
     assert [at.round for at in rounds if evaluation_due(config, at, epoch, machines)] == alone + later
 
 
-def test_the_first_pass_over_a_text_needs_few_evaluations():
+def test_costly_evaluations_come_once_early_and_then_once_an_epoch():
     config = flags("--model.init x --run.patience 3")
-    evaluated = [at.after // 1024 for at in positions(1024, 192) if evaluation_due(config, at, first_pass=100_000)]
-    assert evaluated == [98]  # sixteen long sequences are worth no more
+    evaluated = [at.after // 1024 for at in positions(1024, 200) if evaluation_due(config, at, first_pass=100_000)]
+    assert evaluated == [25, 98, 196]  # sixteen long sequences are worth no more
 
 
 @pytest.mark.parametrize("epoch", [200_000, 1_000_000])
@@ -204,5 +204,5 @@ def test_validation_costs_about_a_twentieth_of_the_training(epoch, epochs):
 def test_with_patience_a_small_text_is_evaluated_in_every_pass():
     config = flags("--model.init x --run.patience 3")
     evaluated = [at.after // 1024 for at in positions(1024, 8192) if evaluation_due(config, at)]
-    assert evaluated[:12] == [4, 8, 12, 16, 20, 24, 28, 32, 40, 48, 56, 64]
+    assert evaluated[:13] == [1, 4, 8, 12, 16, 20, 24, 28, 32, 40, 48, 56, 64]
     assert evaluated[-2:] == [8192 - 512, 8192]

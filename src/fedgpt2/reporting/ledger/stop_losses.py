@@ -1,6 +1,7 @@
 """The validation losses that were measured when a run was stopped. Blocking.
 
-The record of the last round is already committed by then, so the ledger keeps these losses beside the records.
+The record of the last round is already committed by then, so the ledger keeps these losses beside the records. Such a
+loss is that of the averaged weights if the run had come to prefer them.
 """
 
 from collections.abc import Iterator

@@ -90,7 +90,6 @@ class Switch:
         `judged`: the commit of the round before. Raises Stopped, and what `DirectRound.train` and `outage` raise.
         """
         ctx = self._ctx
-        ctx.first_pass = ctx.first_pass or await off_loop(ctx.corpus.training_tokens)
         is_alone = number == 1 or self._is_alone()  # before round 1, there is no checkpoint to change by
         if is_alone != ctx.training.is_direct:
             await self._change(judged, direct=is_alone)

@@ -46,7 +46,7 @@ _RAMP = 100  # the batch grows by this part of the tokens trained
 # After 20M tokens, the critical batch size grows as (tokens / 20M) ** 0.47.
 _YOUNG = 20e6
 _CRITICAL = 0.47
-_EVALUATE = 16  # full batches between two evaluations
+_EVALUATE = 16  # most full batches between two evaluations, unless they are too costly
 _VALIDATION_SHARE = 0.05  # of the work of training
 _MAX_VALIDATION = 256  # sequences; more would delay the first step and a stop, and hardly change a decision
 _OPEN_RUN = 4096  # sequences that a run without an end is assumed to have at most
@@ -108,33 +108,29 @@ def max_order_windows(config: ValidatorConfig) -> int:
 
 
 def evaluation_due(config: ValidatorConfig, at: Position, first_pass: int = 0, machines: int = 1) -> bool:
-    """Whether the validation loss is measured after the round `at`.
+    """Whether the validation loss is measured after the round `at`. The kind of the round does not matter.
 
-    That is after the last round, and every `--run.eval_every` rounds. Without that setting it is every 16 full batches,
-    and before the first 16 whenever the tokens have passed a power of four. With `--run.patience` it is more often at
-    first, because a small data set is soon learnt by heart.
-    `first_pass`: the tokens of an epoch if evaluations take time from training, otherwise 0. The more frequent ones
-    then begin after that epoch, and all are spaced to cost a twentieth of the work, but at most an epoch apart.
-    `machines`: how many train. In that epoch, they are evaluated at about the times at which one alone would be,
-    because one does all evaluations, and nothing is learnt by heart yet.
+    That is after the last round, and every `--run.eval_every` rounds. Without that setting, evaluations come at least
+    every 16 full batches. With `--run.patience`, there are four while the tokens double, and a first one after a
+    quarter of that interval. Without it, the loss decides nothing, and there is one while the tokens quadruple.
+    `first_pass`: the tokens of an epoch, or 0. With it, evaluations are spaced to cost at most a twentieth of the work,
+    but are at most an epoch apart, because a small data set is soon learnt by heart.
+    `machines`: how many train. Only one of them evaluates, so in the first epoch the twentieth is of its work.
     """
     if is_over(config, at):
         return True
     if config.run.eval_every:
         return at.round % config.run.eval_every == 0
-    if at.after < first_pass:
-        before = at.before // machines
-        at = Position(at.round, before, at.after // machines - before)
+    affordable = round(config.run.eval_windows * _tokens_per_validation(config))
+    min_interval = min(first_pass, affordable * machines if at.after < first_pass else affordable)
     every = _EVALUATE * _full_round(config)
-    # half of the bit length is the number of digits in base four
-    has_quadrupled = (at.after.bit_length() + 1) // 2 > (at.before.bit_length() + 1) // 2
-    min_interval = min(first_pass, round(config.run.eval_windows * _tokens_per_validation(config)))
-    if config.run.patience and at.after >= first_pass:
+    if config.run.patience:
         last_doubling = (1 << at.after.bit_length()) // 2  # the largest power of two that the tokens have reached
         by_growth = max(last_doubling // _OFTEN, _OFTEN * round_tokens(config, 0), 1)
-        every = min(every, by_growth)
-    elif at.after < every:
-        return has_quadrupled and at.after >= min_interval
+        every = max(min(every, by_growth), min_interval)
+        return at.after // every > at.before // every or at.before < every // _OFTEN <= at.after
+    if at.after < every:  # half of the bit length is the number of digits in base four
+        return (at.after.bit_length() + 1) // 2 > (at.before.bit_length() + 1) // 2 and at.after >= min_interval
     every = max(every, min_interval)
     return at.after // every > at.before // every
 

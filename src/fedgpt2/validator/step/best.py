@@ -64,6 +64,14 @@ class BestWeights:
         return max(self.state.tokens, self.state.later_tokens) if self.state else 0
 
     @property
+    def prefers_average(self) -> bool:
+        """Whether the average was better than the miners' weights in the last evaluation."""
+        state = self.state
+        if not (state and self._average):
+            return False
+        return state.last_averaged if state.later_tokens else state.averaged
+
+    @property
     def result(self) -> FlatState:
         """The weights of an export: the best ones, or the present ones if the last evaluation was a tie."""
         if self.state and self.state.is_tie:
@@ -77,23 +85,34 @@ class BestWeights:
         `steps`: those of the optimizer so far, if they are more than the rounds.
         Raises Stopped soon after `stop` is set, and SetupError if the loss is not finite: training has then diverged.
         """
-        evaluation = self._evaluation
-        precision = evaluation.precision_of_losses(batch)  # losses in two precisions cannot be compared either
+        latest = self._measure(at, batch, stop, averaged=False)
+        now = latest
+        if self._average and max(at.round, steps) >= _AVERAGED_FROM:
+            now = min(latest, self._measure(at, batch, stop, averaged=True), key=lambda each: each.loss)
+        return latest.loss, self._contest(now, batch, stop)
+
+    @one_at_a_time()
+    def compare_average(self, at: Position, batch: Batch, stop: Stop | None = None) -> tuple[float, Best]:
+        """Like `compare`, but measure only the average, in half the time. The loss that it returns is the average's."""
+        now = self._measure(at, batch, stop, averaged=True)
+        return now.loss, self._contest(now, batch, stop)
+
+    def _measure(self, at: Position, batch: Batch, stop: Stop | None, *, averaged: bool) -> Best:
+        precision = self._evaluation.precision_of_losses(batch)  # losses in two precisions cannot be compared either
         digest = blob_digest(batch.tobytes(), b"" if precision == "fp32" else precision.encode())
-        parts = evaluation.parts_of(self._versions.on_device(), batch, stop)
+        parts = self._evaluation.parts_of(self._present(averaged=averaged), batch, stop)
         loss = sum(parts)
         if not math.isfinite(loss):
             raise diverged(f"the loss is {loss}")
-        now = Best(round=at.round, tokens=at.after, loss=loss, windows=digest, parts=parts)
-        if self._average and max(at.round, steps) >= _AVERAGED_FROM:
-            parts = evaluation.parts_of(self._average, batch, stop)
-            now = replace(now, loss=sum(parts), parts=parts, averaged=True) if sum(parts) < loss else now
+        return Best(round=at.round, tokens=at.after, loss=loss, windows=digest, parts=parts, averaged=averaged)
 
+    def _contest(self, now: Best, batch: Batch, stop: Stop | None) -> Best:
         best = self.state
-        if best and (best.windows != digest or not best.parts):  # the run goes on with other settings or a new version
-            parts = evaluation.parts_of(evaluation.scratch.copy_(self.weights), batch, stop)
-            best = replace(best, loss=sum(parts), parts=parts, windows=digest)
-        return loss, contest(best, now, part_sizes(batch))
+        # the run may go on with other settings, or with a new version
+        if best and (best.windows != now.windows or not best.parts):
+            parts = self._evaluation.parts_of(self._evaluation.scratch.copy_(self.weights), batch, stop)
+            best = replace(best, loss=sum(parts), parts=parts, windows=now.windows)
+        return contest(best, now, part_sizes(batch))
 
     @one_at_a_time()
     def keep(self, state: Best) -> None:
