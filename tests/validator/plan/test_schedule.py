@@ -181,7 +181,9 @@ def test_a_group_is_evaluated_at_the_times_of_one_machine_until_the_text_repeats
     later = [at.round for at in rounds[1000:] if evaluation_due(config, at, epoch)]
     assert alone
     assert later
-    assert [at.round for at in rounds if evaluation_due(config, at, epoch, machines)] == alone + later
+    first, *further = [at.round for at in rounds if evaluation_due(config, at, epoch, machines)]
+    assert first <= alone[0]
+    assert further == alone[1:] + later
 
 
 def test_costly_evaluations_come_once_early_and_then_once_an_epoch():

@@ -112,7 +112,7 @@ def evaluation_due(config: ValidatorConfig, at: Position, first_pass: int = 0, m
 
     That is after the last round, and every `--run.eval_every` rounds. Without that setting, evaluations come at least
     every 16 full batches. With `--run.patience`, there are four while the tokens double, and a first one after a
-    quarter of that interval. Without it, the loss decides nothing, and there is one while the tokens quadruple.
+    quarter of one machine's interval. Without it, the loss decides nothing, and there is one as the tokens quadruple.
     `first_pass`: the tokens of an epoch, or 0. With it, evaluations are spaced to cost at most a twentieth of the work,
     but are at most an epoch apart, because a small data set is soon learnt by heart.
     `machines`: how many train. Only one of them evaluates, so in the first epoch the twentieth is of its work.
@@ -127,9 +127,10 @@ def evaluation_due(config: ValidatorConfig, at: Position, first_pass: int = 0, m
     if config.run.patience:
         last_doubling = (1 << at.after.bit_length()) // 2  # the largest power of two that the tokens have reached
         by_growth = max(last_doubling // _OFTEN, _OFTEN * round_tokens(config, 0), 1)
-        every = max(min(every, by_growth), min_interval)
-        return at.after // every > at.before // every or at.before < every // _OFTEN <= at.after
-    if at.after < every:  # half of the bit length is the number of digits in base four
+        every = min(every, by_growth)
+        if at.before < max(every, min(first_pass, affordable)) // _OFTEN <= at.after:
+            return True
+    elif at.after < every:  # half of the bit length is the number of digits in base four
         return (at.after.bit_length() + 1) // 2 > (at.before.bit_length() + 1) // 2 and at.after >= min_interval
     every = max(every, min_interval)
     return at.after // every > at.before // every
