@@ -193,3 +193,12 @@ def test_the_rivals_muon_is_that_of_torch():
 def test_the_rivals_import_nothing_of_ours():
     for path in (ROOT / "benchmarks" / "race" / "rivals").glob("*.py"):
         assert not re.search(r"(from|import) (fedgpt2|benchmarks(?!\.race\.rivals))", path.read_text()), path
+
+
+def test_two_heats_that_began_in_the_same_second_are_both_kept(tmp_path):
+    table = tmp_path / "race.jsonl"
+    first = row(run(PAIR, {450: 4.0}))
+    second = replace(first, heat=replace(first.heat, job="nano"))
+    for each in (first, second, second):
+        store_row(table, each)
+    assert [each.heat.job for each in read_rows(table)] == ["lora", "nano"]
