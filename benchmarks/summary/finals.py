@@ -11,10 +11,7 @@ __all__ = ["JOB_NAMES", "figures", "gain_of", "groups", "label", "outcome"]
 
 JOB_NAMES = {"nano": "pretraining a GPT-2 (7M)", "lora": "LoRA on distilgpt2 (82M)"}
 _RIVALS = {"ddp": "DDP", "torchft": "torchft"}
-_NO_HEAT = (
-    "This version has no recorded result yet. In a trial of version 0.6.0 with a goal of ten minutes, two machines\n"
-    "with LoRA on distilgpt2 had a speed-up of 1.56, and PyTorch's DDP had one of 1.83."
-)
+_NO_HEAT = "No heat is recorded."
 _PICTURE = "![The speed-ups as bars](race.svg)"
 
 
@@ -23,10 +20,11 @@ def figures(rows: Sequence[Row]) -> dict[str, str]:
     commits = {row.commit for row in rows}
     if len(commits) > 1:
         raise ValueError(f"the race has heats of several commits ({', '.join(sorted(commits))}); keep those of one")
-    headline = _table(("job", "machines", "fedgpt2", "the best rival"), (each for row in rows for each in _duels(row)))
+    headings = ("job", "machines", "our speed-up", "that of the best rival")
+    headline = _table(headings, (each for row in rows for each in _duels(row)))
     return {
         "headline": f"At commit {rows[0].commit}:\n\n{headline}" if headline else _NO_HEAT,
-        "heats": "\n\n".join([*map(_section, rows), _PICTURE]) if rows else _NO_HEAT,
+        "heats": _heats(rows) if rows else _NO_HEAT,
     }
 
 
@@ -79,21 +77,33 @@ def _duels(row: Row) -> Iterator[list[str]]:
         yield [JOB_NAMES[row.heat.job], machines, ours, f"{theirs} ({_name(rival, row)})"]
 
 
-def _section(row: Row) -> str:
-    """Return a heat's conditions and its table."""
-    alone = row.alone
-    text = (
-        f"**{JOB_NAMES[row.heat.job]}**, at commit {row.commit}. The goal was a loss of {alone.last_loss:.3f}, after "
-        f"{alone.curve[-1].tokens:,} tokens and {alone.curve[-1].seconds:,.0f} s.\n"
-        f"Each machine had {row.heat.share:g} of a core of this processor: {row.hardware.split(',')[0]}."
-    )
-    if row.heat.group_minutes is not None:
-        text += f"\nThe groups were stopped after {row.heat.group_minutes:g} minutes."
-    for run in row.runs[1:]:
-        if run.contestant == ALONE and (gain := speedup(run, row)) is not None:
-            text += f"\nThe time of a second, equal run of `train` alone differed by {abs(gain - 1):.1%}."
-    headings = ("trained by", "speed-up", "time to the goal", "sent by all until the stop")
-    return f"{text}\n\n{_table(headings, (_cells(run, row) for run in groups(row)))}".strip()
+def _heats(rows: Sequence[Row]) -> str:
+    """Return the conditions of all heats, a table for each job, and the picture."""
+    shares = _listed(f"{row.heat.share:g}" for row in rows)
+    processors = _listed(row.hardware.split(",")[0] for row in rows)
+    conditions = [f"At commit {rows[0].commit}, each machine had {shares} of a core of this processor: {processors}."]
+    if any(row.heat.group_minutes is not None for row in rows):
+        conditions.append("Some groups were stopped soon after their arrival.")
+    repeats = (speedup(run, row) for row in rows for run in row.runs[1:] if run.contestant == ALONE)
+    if errors := _listed(f"{abs(gain - 1):.1%}" for gain in repeats if gain is not None):
+        conditions.append(f"The time of a second, equal run of `train` alone differed by {errors}.")
+    jobs = dict.fromkeys(row.heat.job for row in rows)
+    sections = [_section([row for row in rows if row.heat.job == job]) for job in jobs]
+    return "\n\n".join(["\n".join(conditions), *sections, _PICTURE])
+
+
+def _section(rows: Sequence[Row]) -> str:
+    """Return the goals and the table of the heats of one job."""
+    losses = _listed(f"{row.alone.last_loss:.3f}" for row in rows)
+    tokens = _listed(f"{row.alone.curve[-1].tokens:,}" for row in rows)
+    text = f"For **{JOB_NAMES[rows[0].heat.job]}**, `train` alone reached a loss of {losses} with {tokens} tokens."
+    headings = ("trained by", "speed-up", "time to the goal", "sent until the stop")
+    return f"{text}\n\n{_table(headings, (_cells(run, row) for row in rows for run in groups(row)))}".strip()
+
+
+def _listed(values: Iterable[str]) -> str:
+    """Join the different values of several heats."""
+    return " or ".join(dict.fromkeys(values))
 
 
 def _cells(run: Run, row: Row) -> list[str]:

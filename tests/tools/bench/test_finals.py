@@ -55,6 +55,13 @@ def test_a_run_that_did_not_arrive_in_time_has_no_figure(losses):
     assert rival == 2 * alone
 
 
+def test_the_heats_of_one_job_share_a_table_and_keep_their_own_goals():
+    later = replace(row(run(RIVAL, {500: 4.0})), date="later")
+    heats = finals.figures([row(run(PAIR, {450: 4.0})), later])["heats"]
+    assert heats.count("| trained by") == 1
+    assert [line[1] for line in cells(heats)] == ["2.00", "1.80"]
+
+
 def test_a_second_run_alone_shows_the_error():
     assert "2.0%" in finals.figures([row(run(ALONE, {882: 4.0}))])["heats"]
 
