@@ -80,7 +80,7 @@ def build_context(
     with contextlib.closing(directory.ledger.reader()) as ledger:
         known = read_rounds(config, ledger, timed=timed, direct=directory.direct)
     ctx = RunContext(config, directory, training, corpus, orders, collector, report, stop, *known, timed=timed)
-    if len(report) and (config.run.patience or directory.direct):
+    if (config.run.patience or directory.direct) and len(report):
         ctx.first_pass = corpus.training_tokens()
     if pays_by_period(config.ranking):
         ctx.checks = directory.restore_checks(doubts_in(ctx.ranking.table).open_checks, signer.hotkey)
