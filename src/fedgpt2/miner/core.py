@@ -74,7 +74,7 @@ class HeadStart:
         one_update = len(needed) <= 1 and all(ref.base for ref in needed)
         self.most = min(self.most, algorithm_of_order(order).most_ahead(order))
         same_data = order.assignment.begins_like(self.order.assignment)
-        # A part cannot be ended early, so an order that is smaller than the first would wait for it in vain.
+        # An order that is smaller than the first part of the work ahead cannot use it, and should not wait for it.
         has_room = order.n_windows >= min(algorithm_of_order(self.order).part_ends(self.order), default=0)
         return one_update and same_data and has_room and _identity(order) == _identity(self.order)
 

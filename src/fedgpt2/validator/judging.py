@@ -138,8 +138,8 @@ async def evaluate_round(ctx: RunContext, now: RoundState, at: Position) -> tupl
 async def evaluate_latest(ctx: RunContext, observer: Observer) -> None:
     """At the end of a run, evaluate the last round's weights and let them compete for the best, unless they have.
 
-    If the last evaluation has preferred their average, it measures only that, and does not count for `--run.patience`
-    in either case. Call it after the weights are saved, so that a second Ctrl-C loses nothing.
+    If their average was the better in the last evaluation, only that is measured.
+    Call it after they are saved, so that a second Ctrl-C loses nothing. It does not count towards `--run.patience`.
     Raises Stopped if the signal is repeated.
     """
     training = ctx.training
