@@ -21,7 +21,8 @@ def figures(rows: Sequence[Row]) -> dict[str, str]:
     if len(commits) > 1:
         raise ValueError(f"the race has heats of several commits ({', '.join(sorted(commits))}); keep those of one")
     headings = ("job", "machines", "our speed-up", "that of the best rival")
-    headline = _table(headings, (each for row in rows for each in _duels(row)))
+    duels = (each for heats in _by_job(rows) for row in heats for each in _duels(row))
+    headline = _table(headings, duels)
     return {
         "headline": f"At commit {rows[0].commit}:\n\n{headline}" if headline else _NO_HEAT,
         "heats": _heats(rows) if rows else _NO_HEAT,
@@ -87,9 +88,13 @@ def _heats(rows: Sequence[Row]) -> str:
     repeats = (speedup(run, row) for row in rows for run in row.runs[1:] if run.contestant == ALONE)
     if errors := _listed(f"{abs(gain - 1):.1%}" for gain in repeats if gain is not None):
         conditions.append(f"The time of a second, equal run of `train` alone differed by {errors}.")
-    jobs = dict.fromkeys(row.heat.job for row in rows)
-    sections = [_section([row for row in rows if row.heat.job == job]) for job in jobs]
+    sections = map(_section, _by_job(rows))
     return "\n\n".join(["\n".join(conditions), *sections, _PICTURE])
+
+
+def _by_job(rows: Sequence[Row]) -> list[list[Row]]:
+    jobs = dict.fromkeys(row.heat.job for row in rows)
+    return [[row for row in rows if row.heat.job == job] for job in jobs]
 
 
 def _section(rows: Sequence[Row]) -> str:
