@@ -1,5 +1,6 @@
 """A small random model of any type of transformers, and the comparison of all that we compute with the library."""
 
+import copy
 import re
 
 import pytest
@@ -137,6 +138,8 @@ def assert_same_gradient(network, theirs):
         loss, wanted = library_gradient(theirs, batch, network.weights)
         result, found = gradient_of(Exact(2, "fp32"), network, batch)
         assert result.loss == pytest.approx(loss, rel=1e-5)
+        if error(found.flat, wanted) >= TOLERANCE:  # In fp32, the library's own rounding can be most of that (xLSTM).
+            _, wanted = library_gradient(copy.deepcopy(theirs).double(), batch, network.weights)
         assert error(found.flat, wanted) < TOLERANCE
         assert error(with_kernels(network, batch, Kernels.recomputing()), wanted) < TOLERANCE
 
