@@ -7,6 +7,7 @@ flag, the validator of a612d1d chooses the profile `lan`, and later ones plan th
 import io
 import json
 import os
+import signal
 import subprocess
 import sys
 import tarfile
@@ -92,6 +93,22 @@ class Peers(Federation):
         validator = self.lead(version, miners, *flags, **options)
         validator.ended()
         return validator
+
+    def train_followed(self, version, miners, follower, *flags, rounds):
+        """Run a validator and its follower to their ends.
+
+        A leader may finish a dozen tiny rounds while its follower still starts, which would then only copy them.
+        So the miners pause after the first round, until the follower has opened the run.
+        """
+        leader = self.lead(version, miners, *follower.serving, *flags, rounds=rounds, windows=None)
+        leader.wait_for(f"/{rounds} ")
+        for miner in miners:
+            miner.signal(signal.SIGSTOP)
+        follower.wait_for(f"run {self.folder / 'copy'}")
+        for miner in miners:
+            miner.signal(signal.SIGCONT)
+        leader.ended()
+        follower.ended()
 
     def lead(self, version, miners, *flags, rounds=ROUNDS, run="run", needed=None, windows=6):
         """Start a validator.
@@ -234,8 +251,7 @@ def test_followers_and_leaders_of_later_releases_work_with_todays(peers, one, ot
     miners = [peers.miner(one, "first"), peers.miner(other, "second")]
     follower = peers.follower(one, miners)
     flags = ("--codec.update", "planned", "--codec.gradient", "planned") if codecs == "planned" else ()
-    peers.train(other, miners, *follower.serving, *flags, rounds=FOLLOWED_ROUNDS, windows=None)
-    follower.ended()
+    peers.train_followed(other, miners, follower, *flags, rounds=FOLLOWED_ROUNDS)
     assert [row["model"] for row in peers.rows("copy")] == [row["model"] for row in peers.rows()]
     assert follower.lines(f"round {FOLLOWED_ROUNDS}/")  # it has checked rounds, and not only copied them
     assert not (peers.folder / "copy" / "evidence").exists()
@@ -247,8 +263,7 @@ def test_the_fourth_release_streams_with_todays_on_whole_documents_and_another_t
     miners = [peers.miner(one, "first"), peers.miner(other, "second")]
     follower = peers.follower(one, miners)
     flags = ("--round.streaming", "on", "--model.vocabulary", 300)
-    peers.train(other, miners, *follower.serving, *flags, rounds=FOLLOWED_ROUNDS, windows=None)
-    follower.ended()
+    peers.train_followed(other, miners, follower, *flags, rounds=FOLLOWED_ROUNDS)
     rows = peers.rows()
     assert "streaming" in rows[-1]["plan"]
     assert [miner["status"] for miner in rows[-1]["miners"]] == ["admitted"] * 2
@@ -267,8 +282,7 @@ def test_the_fourth_release_streams_with_a_typed_clip_and_returns_to_gradients_w
 
     follower = peers.follower(one, miners)
     last = ROUNDS + FOLLOWED_ROUNDS
-    peers.train(other, miners, *follower.serving, *flags, "--round.streaming", "off", rounds=last, windows=None)
-    follower.ended()
+    peers.train_followed(other, miners, follower, *flags, "--round.streaming", "off", rounds=last)
     assert follower.lines(f"round {last}/")
     assert not (peers.folder / "copy" / "evidence").exists()
 
@@ -283,8 +297,7 @@ def test_a_miner_and_a_follower_take_part_in_the_shuffled_epochs_of_another_rele
     peers.train(other, miners, *flags, windows=None)
     follower = peers.follower(one, miners)
     last = ROUNDS + FOLLOWED_ROUNDS
-    peers.train(other, miners, *follower.serving, *flags, rounds=last, windows=None)
-    follower.ended()
+    peers.train_followed(other, miners, follower, *flags, rounds=last)
 
     rows = peers.rows()
     assert all("deal" in row for row in rows)
@@ -304,8 +317,7 @@ def test_a_miner_passes_the_exact_checks_of_another_release_and_a_follower_agree
     follower = peers.follower(one, miners)
     flags = ("--round.streaming", "on", "--model.vocabulary", 300, "--optimizer.lr", 0.003)
     last = 2 * FOLLOWED_ROUNDS
-    peers.train(other, miners, *follower.serving, *flags, rounds=last, windows=None)
-    follower.ended()
+    peers.train_followed(other, miners, follower, *flags, rounds=last)
 
     rows = peers.rows()
     openings = [each for row in rows for each in row["evidence"].get("openings", ())]
