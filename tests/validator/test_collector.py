@@ -205,6 +205,14 @@ async def test_a_brief_round_awaits_a_miner_that_has_just_come_only_while_the_ot
         assert 1.5 < seconds < 3
 
 
+@pytest.mark.parametrize(("is_host", "chores", "in_time"), [(True, 80, True), (True, 0, False), (False, 80, False)])
+async def test_a_brief_round_gives_only_the_host_the_time_of_its_evaluation(collect, is_host, chores, in_time):
+    slow = TimedLink(ConnectedMiner(MINERS[2], "127.0.0.1:9002", own=is_host, loopback=True), seconds=90)
+    async with Miners(link(0), link(1), slow) as miners:
+        results, _ = await collect(miners, deadline=600, brief=True, usual=30.0, chores=chores)
+        assert (results[2].received is not None) == in_time
+
+
 async def test_a_gradient_that_is_still_arriving_is_not_cancelled(collect):
     """The same order may be sent again, and the miner then needs not compute it again."""
     async with Miners(link(0, seconds=60)) as miners:

@@ -137,6 +137,7 @@ def test_a_friends_next_order_grows_by_the_hosts_chores_and_the_round_allows_for
     plan = streaming_plan(config, workload, run_of(config, 0.0), machines, EXCHANGE, 3.0, number=9, seq_len=1024)
     assert plan.record.next_tokens == {"host": 3 * 1024, "friend": (3 + chores) * 2048}
     assert plan.record.streaming.seconds == 3 + chores
+    assert workload.chore_seconds == chores
 
 
 @pytest.mark.parametrize(("pause", "sequences"), [(0.5, 2), (2.0, 3)])

@@ -3,7 +3,8 @@
 Once a step is possible, the round waits for no miner that is gone (`link.liveness`). For one that is merely slow, a
 streaming round waits two periods, for most of which the others have data that they were given ahead. When that is used
 up, it waits no longer for a miner that is silent, or that keeps missing its orders. A round with gradients waits
-longer, because a late gradient is lost. No round waits for a download that can go on after it.
+longer, because a late gradient is lost. No round waits for a download that can go on after it. The host gets further
+time for the checks and evaluations on its device, since the step would wait for those anyway.
 
 A few quick strangers must not cut off all others, so a round in which many are missing waits until its deadline. But
 once the operator's own miner has answered, the round is known to be long enough, and waits as if few were missing.
@@ -58,6 +59,7 @@ class WaitLimit:
     last_round: float = 0.0  # its seconds, with the transfers; 0 if it had other miners
     on_trial: Collection[Hotkey] = ()  # the `failing` newcomers of a host, whose gradients may not cost it time
     lasting: bool = False  # whether the weights stay valid after the round, so that a download can outlast it
+    chores: float = 0.0  # seconds for which checks and evaluations may keep the host from its order
 
 
 def wait_limit(
@@ -85,6 +87,7 @@ def wait_limit(
         last_round=workload.seconds if roster.slots.keys() <= set(workload.current) else 0.0,
         on_trial=failing & roster.having(*NEWCOMERS) if roster.own else (),
         lasting=lasting,
+        chores=workload.chore_seconds,
     )
 
 
@@ -196,6 +199,8 @@ class QuorumWait:
             return self._free_seconds() if is_new or self._limit.lasting else _JOINING_SECONDS
         period = self._period()
         seconds = period + max(period, _JITTER)
+        if any(each.miner.is_host and each.miner.hotkey not in self._limit.overdue for each in computing):
+            return seconds + self._limit.chores
         if any(each.miner.hotkey not in self._limit.overdue for each in computing):
             return seconds
         overtime = 1.0 if all(each.miner.hotkey in self._limit.failing for each in computing) else OVERTIME

@@ -200,6 +200,12 @@ class Workload:
         return self.speeds.get(hotkey, Speed())
 
     @property
+    def chore_seconds(self) -> float:
+        """The time that the last round's checks and evaluation cost the host; 0 if its speed is not known."""
+        paces = (self.speed(hotkey).pace or 0.0 for hotkey in self.hosts)
+        return self.chores[-1] * max(paces, default=0.0)
+
+    @property
     def speedup(self) -> float:
         """The median factor, at least 1, by which miners that compute ahead may be faster than they seem."""
         return median_low([median_low(self.speed(hotkey).speedups or [1.0]) for hotkey in self.asked] or [1.0])
