@@ -149,8 +149,16 @@ def test_an_adapter_is_compared_with_its_base_and_the_next_run_with_the_adapter(
     assert fedgpt2.evaluate("my run", FRESH, answers=True, baseline="adapter").baseline.rows == first.rows
 
 
+def system_of(prompt):
+    return re.match(r"(?:System: (.*))?", prompt)[1]
+
+
+def repeat_prompt(_model, tokenizer, prompt, _sampling):
+    yield tokenizer.decode(prompt).decode()
+
+
 @pytest.mark.slow
-def test_the_shared_system_message_is_used_exported_and_can_be_replaced(project, asked, tmp_path):
+def test_the_shared_system_message_is_used_exported_and_can_be_replaced(project, asked, tmp_path, monkeypatch):
     export = fedgpt2.export("my run", tmp_path / "export").path
     assert (export / "system_message.txt").read_text() == SYSTEM
     assert f'SYSTEM """{SYSTEM}"""' in (export / "Modelfile").read_text()
@@ -159,14 +167,11 @@ def test_the_shared_system_message_is_used_exported_and_can_be_replaced(project,
     file = write_records(tmp_path / "two.jsonl", [FRESH[0], FRESH[1] | {"system": "Own."}])
     for flags in ((), ("--system", ""), ("--system", "Typed.")):
         assert main(["evaluate", "--answers", "--model", str(export), "--data.source", str(file), *flags]) == 0
-    systems = [re.match(r"(?:System: (.*))?", prompt)[1] for prompt in asked]
-    assert systems == [SYSTEM, "Own.", None, None, "Typed.", "Typed."]
+    assert [system_of(prompt) for prompt in asked] == [SYSTEM, "Own.", None, None, "Typed.", "Typed."]
 
-    texts = {
-        system: fedgpt2.sample(export, "3b", chat=True, system=system, temperature=5.0, tokens=20)
-        for system in (None, SYSTEM, "")
-    }
-    assert texts[None] == texts[SYSTEM] != texts[""]
+    monkeypatch.setattr("fedgpt2.api.dialogue.write", repeat_prompt)
+    prompts = [fedgpt2.sample(export, "3b", chat=True, system=system) for system in (None, "Typed.", "")]
+    assert [system_of(prompt) for prompt in prompts] == [SYSTEM, "Typed.", None]
 
 
 @pytest.mark.slow
