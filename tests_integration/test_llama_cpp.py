@@ -10,6 +10,7 @@ from pathlib import Path
 
 import httpx2
 import pytest
+import torch
 from tests.api.test_join import until
 from tests.model.families.chat_model import TEMPLATE, write_conversations
 from tests.model.families.models import save_model
@@ -24,6 +25,7 @@ from fedgpt2.system.launch.local_miners import free_ports
 BINDINGS, VERSION = "llama_cpp_python", "0.3.38"
 (BLOCK,) = (block.text for block in blocks(ROOT / "docs" / "models.md") if "gguf" in block.text)
 PROMPT, TOKENS = "ROMEO:", 20  # as in that block
+TIE = 0.03  # nats; the converter rounds the weights to 16 bits, which may swap two tokens that are this close
 
 
 @pytest.fixture(scope="module")
@@ -65,6 +67,17 @@ def follow_the_docs(home, programs, repository, *model):
     )
 
 
+def greedy_texts(network, tokenizer, tokens, count):
+    """Yield the text with `count` further tokens that are each the likeliest; where tokens tie, all such texts."""
+    if not count or tokens[-1] == tokenizer.eos_token_id:
+        yield tokenizer.decode(tokens, skip_special_tokens=True)
+        return
+    with torch.no_grad():
+        logits = network(torch.tensor([tokens])).logits[0, -1]
+    for token in torch.where(logits > logits.max() - TIE)[0].tolist():
+        yield from greedy_texts(network, tokenizer, [*tokens, token], count - 1)
+
+
 @pytest.mark.parametrize("rank", ["0", "16"], ids=["all weights", "merged adapters"])
 @pytest.mark.parametrize("model", ["distilbert/distilgpt2", "HuggingFaceTB/SmolLM2-135M-Instruct"])
 def test_llama_cpp_writes_what_transformers_writes(tmp_path, programs, repository, model, rank):
@@ -73,10 +86,9 @@ def test_llama_cpp_writes_what_transformers_writes(tmp_path, programs, repositor
     done = follow_the_docs(tmp_path, programs, repository, "--model.init", model, "--lora.rank", rank)
     assert done.returncode == 0, done.stderr
     tokenizer, network = (kind.from_pretrained(tmp_path / "my-gpt2") for kind in (AutoTokenizer, AutoModelForCausalLM))
-    (tokens,) = network.generate(**tokenizer(PROMPT, return_tensors="pt"), max_new_tokens=TOKENS, do_sample=False)
-    expected = tokenizer.decode(tokens, skip_special_tokens=True).strip()
-    assert expected != PROMPT
-    assert done.stdout.removesuffix(" [end of text]\n\n\n").strip() == expected
+    expected = {text.strip() for text in greedy_texts(network, tokenizer, tokenizer.encode(PROMPT), TOKENS)}
+    assert PROMPT not in expected
+    assert done.stdout.removesuffix(" [end of text]\n\n\n").strip() in expected
 
 
 def save_gemma(folder, template):
