@@ -15,6 +15,7 @@ from hypothesis import settings
 from hypothesis.internal.conjecture import providers
 
 from tests.support.guarded import GuardedCode
+from tests.support.precision import in_fp32  # noqa: F401  (a fixture)
 from tests.support.signatures import check_signatures, forget_calls
 from tests.support.sources import PACKAGE
 from tests.support.waiting import TIMEOUT

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 from playwright.sync_api import sync_playwright
+from tests.support.precision import in_fp32  # noqa: F401  (a fixture)
 
 
 @pytest.fixture(scope="module")  # while Playwright runs, no other event loop can start in this thread

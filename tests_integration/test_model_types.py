@@ -17,7 +17,10 @@ from fedgpt2.errors import UsageError
 from fedgpt2.model.families import examination, examiner
 from fedgpt2.model.pretrained.folder import sized
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # those of the library's many models
+pytestmark = [
+    pytest.mark.usefixtures("in_fp32"),
+    pytest.mark.filterwarnings("ignore"),  # those of the library's many models
+]
 
 TRAINED = """
 apertus arcee bamba bart bigbird_pegasus biogpt bitnet blenderbot-small bloom codegen cohere cohere2 ctrl cwm diffllama

@@ -68,6 +68,7 @@ def is_direct(record):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("in_fp32")
 def test_it_trains_as_a_loop_with_torchs_adamw_does(train, monkeypatch):
     batches = []
     take_steps = Training.take_steps

@@ -138,7 +138,9 @@ class Program:
         """Fail the test unless it ends with exit code `code` within `seconds`; on 0 it may not have complained."""
         found = self.exit_code(seconds)
         assert found == code, f"exit code {code} expected within {seconds:g} s: {self.told()}"
-        assert code != 0 or self.err == "", self.err
+        # A CPU that is faster in bf16 may say that it changes to fp32.
+        complaints = [line for line in self.err.splitlines() if "bf16 is too coarse" not in line]
+        assert code != 0 or not complaints, self.err
 
     def complaint(self, code=1, seconds=TIMEOUT):
         """The one line on stderr with which it ended."""

@@ -101,8 +101,8 @@ def test_sites_are_a_plain_loop_on_their_pooled_rows(flags, steps, base, tmp_pat
     assert_equals_plain_loop(found, AutoModelForCausalLM.from_pretrained(base), steps, base)
 
 
-def test_sites_with_lora_are_a_plain_loop_with_peft(flags, steps, base, tmp_path, monkeypatch):
-    monkeypatch.setattr("fedgpt2.model.lora.frozen.native_precision", lambda _device: "fp32")  # some CPUs prefer bf16
+@pytest.mark.usefixtures("in_fp32")
+def test_sites_with_lora_are_a_plain_loop_with_peft(flags, steps, base, tmp_path):
     layers = LoraConfig(r=4, lora_alpha=32, target_modules="all-linear", fan_in_fan_out=True, task_type="CAUSAL_LM")
     with torch.random.fork_rng():
         torch.manual_seed(0)

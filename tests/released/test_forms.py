@@ -17,7 +17,7 @@ from tests.model.families.conftest import examined_here  # noqa: F401
 from tests.model.families.test_published import by_its_card, config_in
 from tests.released.archives import GEMMA_FLAGS, unpack
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("examined_here")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("examined_here", "in_fp32")]
 
 
 @pytest.fixture(autouse=True)

@@ -43,6 +43,7 @@ from fedgpt2.training.optim.flat import FlatOptimizer
 from fedgpt2.validator.run import directory
 from fedgpt2.validator.step.best import BestWeights
 from fedgpt2.validator.step.evaluation import Evaluation
+from tests.support.precision import without_bf16
 from tests.world.clock import Clock, VirtualLoop, Workers, spend
 from tests.world.hardware import FORWARD, FORWARD_WITH_BASE, Network, Resource, Site
 
@@ -102,6 +103,7 @@ def play(scene, folder, seed=0, log=None):
         for owner, name, value in replaced:
             stack.enter_context(mock.patch.object(owner, name, value))
         stack.enter_context(mock.patch("fedgpt2.validator.program.open_store", side_effect=lambda *_: world.bucket))
+        stack.enter_context(without_bf16())  # a seed must not depend on the speed of the real CPU
         stack.callback(workers.close)
         with asyncio.Runner(loop_factory=lambda: VirtualLoop(clock, connect)) as runner:
             return runner.run(world.stage(scene))

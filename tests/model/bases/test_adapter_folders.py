@@ -25,6 +25,8 @@ from tests.model.bases.test_fetching import flip_a_bit
 from tests.model.families.models import MODELS, in_transformers
 from tests.model.pretrained.folders import change_json
 
+pytestmark = pytest.mark.usefixtures("in_fp32")
+
 TOKENS = torch.arange(12)[None]
 QUICK = ("gpt2", "untied")
 PLAIN = partial(LoraConfig, r=2)

@@ -127,6 +127,7 @@ def test_a_miner_without_adapters_is_told_what_to_do(base, package, advice):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("examined_here")
+@pytest.mark.usefixtures("in_fp32")
 def test_peft_opens_a_friends_adapter_on_a_shared_base_that_also_reads_images(group, tmp_path):
     friend = group.miner("friend")
     base = save_published(tmp_path / "whole", "gemma4")

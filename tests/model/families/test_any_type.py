@@ -30,7 +30,10 @@ from tests.model.families.any_type import (
 from tests.model.families.models import copy_of, in_transformers
 from tests.model.families.test_runs import Records
 
-pytestmark = pytest.mark.filterwarnings("ignore:fan_in_fan_out", "ignore:Model (has|with) `tie_word_embeddings")
+pytestmark = [
+    pytest.mark.usefixtures("in_fp32"),
+    pytest.mark.filterwarnings("ignore:fan_in_fan_out", "ignore:Model (has|with) `tie_word_embeddings"),
+]
 
 
 @pytest.fixture(scope="module")

@@ -27,7 +27,7 @@ from tests.model.pretrained.folders import change_json
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.usefixtures("examined_here", "short_samples"),
+    pytest.mark.usefixtures("examined_here", "short_samples", "in_fp32"),
     pytest.mark.filterwarnings("ignore:Model (has|with) `tie_word_embeddings"),
     pytest.mark.filterwarnings("ignore:Found unexpected adapter keys"),  # those for Qwen3.5's other class
 ]
