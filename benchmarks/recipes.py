@@ -33,6 +33,7 @@ from fedgpt2.api.settings import from_python
 from fedgpt2.config import TrainConfig
 from fedgpt2.data.sampler import EpochSampler
 from fedgpt2.data.validation import validation_batch
+from fedgpt2.model.hardware import native_precision
 from fedgpt2.model.pretrained.download import find_model
 from fedgpt2.protocol.deal import Deck
 from fedgpt2.tools.bench.report import commit, hardware
@@ -118,7 +119,14 @@ def loop_job(folder: Path, model: str) -> dict[str, object]:
             steps.append({"tokens": batch.tokens.tolist(), "lr": learning_rate(config, at), "evaluate": is_due})
     settings = config.optimizer
     adamw = {"betas": [settings.momentum, settings.beta2], "eps": settings.eps, "weight_decay": settings.weight_decay}
-    return {"model": model, "adamw": adamw, "clip": settings.clip, "steps": steps, "validation": validation.tolist()}
+    return {
+        "model": model,
+        "bf16": native_precision(torch.device("cpu")) == "bf16",
+        "adamw": adamw,
+        "clip": settings.clip,
+        "steps": steps,
+        "validation": validation.tolist(),
+    }
 
 
 def fine_tune(model: str, folder: Path) -> Row:

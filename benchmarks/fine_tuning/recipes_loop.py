@@ -2,12 +2,14 @@
 
     python -m benchmarks.fine_tuning.recipes_loop JOB.json OUT
 
-The job has the model's name, AdamW's settings, the tokens and learning rate of each step, and the validation data. The
-loop prints its validation losses as JSON, and saves the model to OUT.
+The job has the model's name, whether to compute in bf16, AdamW's settings, the tokens and learning rate of each step,
+and the validation data. The loop prints its validation losses as JSON, and saves the model to OUT.
 """
 
 import json
 import sys
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import torch
@@ -29,30 +31,32 @@ def main() -> None:
     optimizer = torch.optim.AdamW(groups, fused=True, **job["adamw"])
 
     validation = torch.tensor(job["validation"])
-    losses = [evaluate(model, validation)]
+    loss_of = partial(mean_loss, model, in_bf16=job["bf16"])
+    losses = [evaluate(loss_of, validation)]
     for step in job["steps"]:
-        mean_loss(model, torch.tensor(step["tokens"])).backward()
+        loss_of(torch.tensor(step["tokens"])).backward()
         torch.nn.utils.clip_grad_norm_(model.parameters(), job["clip"])
         for group in optimizer.param_groups:
             group["lr"] = step["lr"]
         optimizer.step()
         optimizer.zero_grad()
         if step["evaluate"]:
-            losses.append(evaluate(model, validation))
+            losses.append(evaluate(loss_of, validation))
     model.save_pretrained(sys.argv[2])
     print(json.dumps(losses))
 
 
-def mean_loss(model: PreTrainedModel, tokens: torch.Tensor) -> torch.Tensor:
+def mean_loss(model: PreTrainedModel, tokens: torch.Tensor, *, in_bf16: bool) -> torch.Tensor:
     """Return the loss on `tokens` [n, l + 1], in nats per token."""
-    logits = model(tokens[:, :-1]).logits
-    return torch.nn.functional.cross_entropy(logits.flatten(0, 1), tokens[:, 1:].flatten())
+    with torch.autocast("cpu", torch.bfloat16, enabled=in_bf16):
+        logits = model(tokens[:, :-1]).logits
+        return torch.nn.functional.cross_entropy(logits.flatten(0, 1), tokens[:, 1:].flatten())
 
 
 @torch.no_grad()
-def evaluate(model: PreTrainedModel, tokens: torch.Tensor) -> float:
-    """Return the same, eight sequences at a time."""
-    return sum(len(part) * mean_loss(model, part).item() for part in tokens.split(8)) / len(tokens)
+def evaluate(loss_of: Callable[[torch.Tensor], torch.Tensor], tokens: torch.Tensor) -> float:
+    """Return the mean loss on `tokens`, eight sequences at a time."""
+    return sum(len(part) * loss_of(part).item() for part in tokens.split(8)) / len(tokens)
 
 
 if __name__ == "__main__":

@@ -23,7 +23,7 @@ from benchmarks import recipes
 from benchmarks.attacks import robustness_streaming, strategies, subnet
 from benchmarks.data.speeches import speeches
 from fedgpt2.system.storage.files import write_durably
-from fedgpt2.tools.bench.report import commit
+from fedgpt2.tools.bench.report import commit, hardware
 
 __all__ = ["TIMED", "VIRTUAL"]
 
@@ -39,8 +39,9 @@ _ATTACKED_TOKENS = 900_000
 
 
 def recipe(name: str, _folder: Path) -> Row:
-    """Return the measured part of a row of `make recipes`."""
-    return recipes.run(name, speeches().encode()).measured
+    """Return the measured part of a row of `make recipes`, with its commit and machine."""
+    row = recipes.run(name, speeches().encode())
+    return {"commit": commit(), "hardware": hardware(), **row.measured}
 
 
 def groups(_folder: Path) -> Row:
