@@ -69,15 +69,17 @@ def claims(results: Results) -> dict[str, bool]:
 
 
 def figures(record: Mapping[str, Any]) -> dict[str, str]:
-    """Return the fields of the section Sites, for a record in which any run may be missing."""
+    """Return the fields of the section Sites. Any run may be missing; raises ValueError for runs of several commits."""
     results = {row["name"]: row for row in record["rows"]}
-    small = [row for name, row in results.items() if name.startswith("small-") and "bytes" in row]
+    commits = sorted({row["commit"] for row in results.values()})
+    if len(commits) > 1:
+        raise ValueError(f"the sites have runs of several commits ({', '.join(commits)}); keep those of one")
     pooled = seeds_of(results, "all", "unlike", "pooled")
     flower = seeds_of(results, "all", "unlike", "flower")
     return {
         "table": "\n".join(_row(name, seeds_of(results, "all", split, way)) for name, split, way in _CONTESTANTS),
         "small_table": "\n".join(_small_row(results, *case) for case in _SMALL_CASES),
-        "small_commits": _commits(small) or _MISSING,
+        "commit": commits[0] if commits else _MISSING,
         "beside_pooled": _compared(lead(results, "unlike", "pooled")),
         "beside_flower": _compared(lead(results, "unlike", "flower")),
         "together": _percent(seeds_of(results, "all", "unlike", "sites")),
@@ -95,7 +97,7 @@ def figures(record: Mapping[str, Any]) -> dict[str, str]:
 def _row(name: str, seeds: Sequence[Result]) -> str:
     """Return a line of the table, with each seed's right answers and the mean costs."""
     if not seeds:
-        return f"| {name} | {_MISSING} | | | | | |"
+        return f"| {name} | {_MISSING} | | | | |"
     mean = {key: fmean(each[key] for each in seeds) for key in ("cpu_seconds", "seconds", "bytes", "commands")}
     cells = [
         name,
@@ -104,7 +106,6 @@ def _row(name: str, seeds: Sequence[Result]) -> str:
         f"{mean['seconds']:,.0f}",
         f"{mean['bytes'] / 1e6:,.0f}",
         f"{mean['commands']:.0f}",
-        _commits(seeds),
     ]
     return f"| {' | '.join(cells)} |"
 
@@ -116,10 +117,6 @@ def _small_row(results: Results, name: str, split: str, has_length: bool) -> str
 
 def _percent(seeds: Sequence[Result], prefix: str = "") -> str:
     return f"{share(seeds, prefix):.1%}" if seeds else _MISSING
-
-
-def _commits(results: Sequence[Result]) -> str:
-    return ", ".join(dict.fromkeys(each["commit"] for each in results))
 
 
 def _compared(difference: float | None) -> str:

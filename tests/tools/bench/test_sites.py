@@ -142,6 +142,13 @@ def test_a_run_without_its_rival_claims_nothing():
     assert "not run" in figures({"rows": found.values(), "hardware": ""})["table"]
 
 
+def test_runs_of_two_commits_are_refused():
+    found = results(pooled=[800], sites=[800])
+    found["all-unlike-sites-1"]["commit"] = "def5678"
+    with pytest.raises(ValueError, match="several commits"):
+        figures({"rows": found.values(), "hardware": ""})
+
+
 def test_a_kept_result_needs_neither_data_nor_flower(tmp_path):
     run = Run("flower", "all", "unlike")
     benchmark = Benchmark(tmp_path / "absent", tmp_path, "abc1234")
