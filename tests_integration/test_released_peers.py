@@ -55,6 +55,8 @@ def sources(tmp_path_factory):
 class Command(Spawned):
     """Any program; `argv` is its whole command line."""
 
+    notices = (*Spawned.notices, "kernels-community")  # releases up to 0.6 show a warning of bitsandbytes
+
     def command(self):
         return self.argv
 

@@ -1,4 +1,4 @@
-"""Waiting for one another's threads must not cost a machine's other programs, nor this one, its cores."""
+"""How a process is prepared: its threads do not spin for long, and it hides a needless warning."""
 
 import os
 import subprocess
@@ -53,3 +53,17 @@ main(["simulate", "--rounds", "1"])
         check=True,
     )
     assert answer.stdout == "3000\n"
+
+
+def test_no_warning_is_shown_of_a_kernel_that_we_do_not_use() -> None:
+    script = (
+        "import logging\n"
+        "from fedgpt2.system.launch.process import prepare_streams\n"
+        "prepare_streams()\n"
+        "logger = logging.getLogger('bitsandbytes.backends.cpu.ops')\n"
+        "logger.warning('Failed to load CPU gemm_4bit_forward from kernels-community: %s', 'offline')\n"
+        "logger.warning('another warning')\n"
+    )
+    environment = os.environ | {"PYTHONPATH": str(SRC)}
+    done = subprocess.run([sys.executable, "-c", script], env=environment, capture_output=True, text=True, check=True)
+    assert done.stderr == "another warning\n"

@@ -83,6 +83,8 @@ def with_one_source(words):
 class Program:
     """One command in its folder; stdout and stderr go to files there."""
 
+    notices = ("bf16 is too coarse",)  # in lines on stderr that are no complaints, and that only some CPUs cause
+
     def __init__(self, name, argv, folder, environment, program):
         self.name, self.argv = name, with_one_source([str(word) for word in argv])
         folder.mkdir(parents=True, exist_ok=True)
@@ -138,8 +140,7 @@ class Program:
         """Fail the test unless it ends with exit code `code` within `seconds`; on 0 it may not have complained."""
         found = self.exit_code(seconds)
         assert found == code, f"exit code {code} expected within {seconds:g} s: {self.told()}"
-        # A CPU that is faster in bf16 may say that it changes to fp32.
-        complaints = [line for line in self.err.splitlines() if "bf16 is too coarse" not in line]
+        complaints = [line for line in self.err.splitlines() if not any(notice in line for notice in self.notices)]
         assert code != 0 or not complaints, self.err
 
     def complaint(self, code=1, seconds=TIMEOUT):

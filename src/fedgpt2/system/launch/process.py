@@ -23,11 +23,18 @@ SPIN_COUNT = "GOMP_SPINCOUNT"
 _SPINS = "3000"
 
 _INTERRUPTED = 130
+_KERNEL_SOURCE = "kernels-community"  # on the hub
 
 
 class _EscapingFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         return escaped(super().format(record), keep="\n\t")
+
+
+def _concerns_us(record: logging.LogRecord) -> bool:
+    """On a CPU with bf16, bitsandbytes warns if the hub does not give it a kernel, which we never call."""
+    is_of_library = record.name.partition(".")[0] in {"bitsandbytes", "kernels"}
+    return not (is_of_library and _KERNEL_SOURCE in record.getMessage())
 
 
 def prepare_streams() -> None:
@@ -37,6 +44,7 @@ def prepare_streams() -> None:
     """
     if logging.lastResort:
         logging.lastResort.setFormatter(_EscapingFormatter())
+        logging.lastResort.addFilter(_concerns_us)
     for name in ("stdout", "stderr"):
         stream = getattr(sys, name)
         if stream is None:  # it was closed when the program started
