@@ -46,7 +46,8 @@ def _alone(record: Row) -> Row:
             cells[key] = f"**{median(ratios):.2f}** ({min(ratios):.2f} to {max(ratios):.2f})"
         lines.append([model, "a loop in transformers", *_side(pairs, "loop"), "1", "1"])
         lines.append(["", "`fedgpt2 train`", *_side(pairs, "train"), cells["seconds"], cells["gb"]])
-    return {"table": _table(lines)}
+    origin = {key: " and ".join(sorted({record[name][key] for name in _MODELS})) for key in ("commit", "hardware")}
+    return {"table": _table(lines), **origin}
 
 
 def _side(pairs: Sequence[Row], side: str) -> list[str]:
