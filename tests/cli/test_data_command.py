@@ -111,7 +111,7 @@ def test_missing_row_groups_leave_no_slot_without_text(serve, tmp_path: Path, ca
     assert " tokens for 12 shares" in capsys.readouterr().out
 
 
-@pytest.mark.slow(ci=False)
+@pytest.mark.slow
 def test_a_run_ends_with_the_epochs_that_verify_counts_and_show_reads_its_records(tmp_path, capsys, short_samples):
     pairs = [json.dumps({"question": f"What follows {n}?", "answer": f"It is {n + 1}."}) for n in range(50)]
     (tmp_path / "a.jsonl").write_text("\n".join(pairs))

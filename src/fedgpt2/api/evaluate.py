@@ -238,7 +238,9 @@ def corpus_of(run: StoredRun) -> Corpus:
     """Open the data of a run. Raises CorpusError if it cannot be read, or has changed since the run."""
     settings = run.facts["settings"]
     chosen = {name: run.facts[name] for name in ("max_pages", "span") if run.facts.get(name)}  # as in the manifest
-    config, begun = Data(**settings["data"] | chosen), read_manifest(run.path)
+    stored = {name: tuple(value) if isinstance(value, list) else value for name, value in settings["data"].items()}
+    config = Data(**stored | chosen)
+    begun = read_manifest(run.path)
     tokenizer = stored_tokenizer(run.path, stored_model(settings, run.shape))
     corpus = open_corpus(config, run.shape.window, run.facts["seed"], tokenizer=tokenizer, begun=begun)
     if corpus.manifest.digest() != run.facts["manifest_digest"]:

@@ -51,3 +51,13 @@ def test_it_writes_over_an_earlier_page_but_not_among_other_files(run: Path, tmp
 def test_the_command_writes_the_page_and_ends(run: Path, tmp_path: Path) -> None:
     assert main(["dashboard", "--run.dir", str(run), "--out", str(tmp_path / "site")]) == 0
     assert (tmp_path / "site" / "index.html").is_file()
+
+
+@pytest.mark.slow
+def test_the_page_of_a_run_on_ones_own_file_has_its_baselines(words: Path, tmp_path: Path, short_samples: None) -> None:
+    run = ["--run.dir", str(tmp_path / "run")]
+    small = ["--model.preset", "1x1x8x16", "--model.vocabulary", "280", "--miners", "1", "--rounds", "1"]
+    assert main(["simulate", "--data.source", str(words), *small, *run]) == 0
+    assert main(["dashboard", *run, "--out", str(tmp_path / "site")]) == 0
+    start = json.loads((tmp_path / "site" / "page.json").read_text())["run"]["start"]
+    assert 0 < start["bigram_loss"] < start["unigram_loss"]
