@@ -138,8 +138,9 @@ def test_typed_rounds_are_steps(train):
 @pytest.mark.federation
 def test_two_processes_train_as_one_does(train):
     before = set(psutil.Process().children())
-    one = last_weights(train("one"))
-    two = last_weights(train("two", device="cpu,cpu", gradient={"micro_batch": 8}))
+    precise = {"precision": "fp32"}  # some CPUs prefer bf16
+    one = last_weights(train("one", gradient=precise))
+    two = last_weights(train("two", device="cpu,cpu", gradient=precise | {"micro_batch": 8}))
     assert 0 < torch.dist(one, two) < 1e-4 * one.norm()
     assert not [each for each in set(psutil.Process().children()) - before if "miner" in each.cmdline()]
 

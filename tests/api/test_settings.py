@@ -20,6 +20,7 @@ from fedgpt2.errors import UsageError
 PROGRAMS = [MinerConfig(), ValidatorConfig(), TrainConfig(), SimulationConfig()]
 WORDS = {  # the values that decide other settings
     "direct": ["auto", "off"],
+    "form": ["auto", "text"],
     "data.loss": ["assistant", "all"],
     "lora.embeddings": ["template", "missing"],
     "codec.profile": [*PROFILES],
@@ -125,6 +126,7 @@ def with_values(defaults, values):
     return decide_direct(config, values, was_checked=False) if isinstance(config, TrainConfig) else config
 
 
+OF_SITES = ("data.sites", "data.without", "data.accept")
 AMBIGUOUS = ("optimizer.lr", "ranking.tokens")  # their 0 has a test of its own, in tests/released
 
 
@@ -146,6 +148,10 @@ def test_every_setting_arrives_by_every_way(defaults, tmp_path):
         values = {flag.key: 4 if flag.key == "lora.bits" else value}
         if flag.group == "chain":
             values = {"chain.netuid": 1, "chain.network": "test"} | values
+        if flag.key in OF_SITES:
+            if isinstance(defaults, SimulationConfig):  # which refuses them
+                continue
+            values = {"data.sites": 2} | values
         found = by_every_way(defaults, values, tmp_path / "settings.toml")
         expected = resolved(lambda values=values: with_values(defaults, values))
         assert expected is not None, flag.key

@@ -25,6 +25,7 @@ from benchmarks.gpus.paced import pass_audits
 from fedgpt2.cli.main import main as fedgpt2
 from fedgpt2.miner.job import Job
 from fedgpt2.model import gpt2
+from fedgpt2.system.launch.process import prepare_streams
 from fedgpt2.training.gradient import background
 from fedgpt2.validator.audit.exact import draws
 from fedgpt2.validator.round_state import RoundState
@@ -37,6 +38,7 @@ def main(argv):
     torch.set_num_threads(1)
     if not gpu["real"]:
         if argv[0] in ("train", "evaluate", "sample"):  # peft would import it later, and it would then look for CUDA
+            prepare_streams()  # as the command does before that import
             importlib.import_module("bitsandbytes")
         if gpu.get("shapes"):
             busy_device.install()

@@ -12,6 +12,7 @@ from transformers import logging
 
 from fedgpt2.model.lora import frozen
 from fedgpt2.model.network import build_network
+from fedgpt2.system.launch.process import prepare_streams
 from fedgpt2.training.gradient.strategy import Exact
 from tests.api.test_direct import is_direct, train, with_a_friend  # noqa: F401
 from tests.api.test_validation import trained
@@ -19,6 +20,7 @@ from tests.gpu import second_device
 from tests.gpu.isolated import isolated
 from tests.model.adapters.bases import adapted, gradient_of, save_base, trained_weights
 from tests.model.families.test_runs import _quick_start, words  # noqa: F401
+from tests.support.precision import without_bf16
 
 # ruff: noqa: F811  (the imported fixtures)
 
@@ -79,10 +81,11 @@ def test_the_base_stays_when_a_friend_comes_and_goes(train, lora, bases, tmp_pat
 @pytest.mark.parametrize("kind", ["cuda", "mps"])
 @isolated
 def test_a_gpu_computes_the_gradient_of_the_cpu(kind):
+    prepare_streams()
     import bitsandbytes  # noqa: F401  (before the emulator, or it would look for the libraries of CUDA)
 
     logging.disable_progress_bar()
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as folder, without_bf16():
         constants.HF_ASSETS_CACHE = folder
         shapes = [
             adapted(save_base(Path(folder, name), name), bits=bits, tokens=(3, 7))
