@@ -82,8 +82,12 @@ def test_a_harmful_file_fails_in_one_line_and_then_works_for_other_text(name, ca
 
 
 def test_loading_has_a_time_limit():
+    # The kernel looks at the limit only on its ticks, up to 10 ms apart, so loading must take several of them.
+    model = json.loads(changed())["model"]
+    further = {f"word{number}": len(model["vocab"]) + number for number in range(100_000)}
+    large = changed(model=model | {"vocab": model["vocab"] | further})
     with pytest.raises(TokenizerError, match="cannot be loaded: it takes more than"):
-        CustomTokenizer(changed(), END_OF_TEXT, Limits(load_seconds=1e-6))
+        CustomTokenizer(large, END_OF_TEXT, Limits(load_seconds=1e-6))
 
 
 def test_invalid_and_oversized_files_are_refused():
