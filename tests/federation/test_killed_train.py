@@ -22,6 +22,7 @@ def digests(folder):
 def test_no_committed_round_is_lost(tmp_path, words, kills):
     start_server()
     flags = f"train --device cpu --data.source {words} --model.preset 1x2x16x16 --model.vocabulary 300 --run.threads 1"
+    flags += " --gradient.precision fp32"  # on a CPU with bf16, a restarted program may choose another one
     flags += " --validator.port 0 --optimizer.batch 64 --optimizer.min_lr_factor 1 --run.patience 1000000 --run.dir"
 
     def start(name, *more):
