@@ -30,7 +30,6 @@ CHECKED = [
     "fedgpt2.training.gradient",
     "fedgpt2.training.optim",
     "fedgpt2.validator.aggregation",
-    "fedgpt2.compat.places.outcomes",
     "fedgpt2.tools.simulate.attacks.formulas",
 ]
 

@@ -6,7 +6,6 @@ Each is imported when it is first used, so `import fedgpt2` loads neither torch 
 import importlib
 from typing import TYPE_CHECKING
 
-from fedgpt2.compat.door import register
 from fedgpt2.system.launch.system import check_system
 from fedgpt2.version import __version__
 
@@ -80,8 +79,6 @@ _MODULES = {
     "Observer": "reporting.observe.observer",
     "FedGPT2Error": "errors",
 }
-
-register()
 
 if not TYPE_CHECKING:  # so that type checkers still report a misspelt name
 

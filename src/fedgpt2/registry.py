@@ -13,12 +13,11 @@ from typing import Generic, TypeVar
 
 from fedgpt2.errors import FedGPT2Error, UsageError
 
-__all__ = ["Registry", "announce_import", "load", "on_import", "plugin_errors"]
+__all__ = ["Registry", "load", "plugin_errors"]
 
 T = TypeVar("T")
 
 _FAILURES = (Exception, SystemExit)  # a plugin may raise any exception, or call sys.exit()
-_ON_IMPORT: dict[str, Callable[[], None]] = {}
 
 
 @dataclass(frozen=True)
@@ -78,17 +77,6 @@ class Registry(Generic[T]):
             with plugin_errors(lambda what: UsageError(f"{flag} {name}: {what}")):
                 self._imported[name] = self._adapt(name, loaded)
         return self._imported[name]
-
-
-def on_import(module: str, extend: Callable[[], None]) -> None:
-    """Have `extend` called when `module` calls `announce_import`, so that its registry grows without loading it now."""
-    _ON_IMPORT[module] = extend
-
-
-def announce_import(module: str) -> None:
-    """Call the function that `on_import` was given for `module`, if any; its own entries must come first."""
-    if extend := _ON_IMPORT.pop(module, None):
-        extend()
 
 
 def load(path: str, flag: str) -> object:

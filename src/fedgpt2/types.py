@@ -147,6 +147,8 @@ ARCHITECTURES.register_lazily("gpt2", "fedgpt2.model.gpt2_spec:ARCHITECTURE")
 ARCHITECTURES.register_lazily("transformers", "fedgpt2.model.families.spec:ARCHITECTURE")
 ARCHITECTURES.register_lazily("lora", "fedgpt2.model.lora.spec:UNQUANTISED")
 ARCHITECTURES.register_lazily("qlora", "fedgpt2.model.lora.spec:FOUR_BITS")
+for _name in ("llama", "mistral", "ministral", "qwen2", "qwen3", "gemma", "gemma2", "gemma3_text", "phi3", "smollm3"):
+    ARCHITECTURES.register_lazily(_name, "fedgpt2.model.families.known.spec:RELEASED")
 
 
 def architecture_of(shape: ModelShape) -> Architecture:

@@ -38,7 +38,6 @@ _FORKS.set_forkserver_preload(
         "fedgpt2.cli.parsing",
         "fedgpt2.cli.ranking",
         "fedgpt2.cli.validator",
-        "fedgpt2.compat.places.rule",
         "fedgpt2.reporting.dashboard.program",
         "fedgpt2.validator.followers.roles",
         "fedgpt2.training.gradient.registry",

@@ -12,12 +12,12 @@ from contextlib import closing
 import pytest
 
 from fedgpt2.api.backup import backup
-from fedgpt2.compat.runs import readable, upgrade
 from fedgpt2.errors import DiskFullError, RunDirectoryError
 from fedgpt2.reporting.ledger.hash_chain import conversions_digest, pack, unpack
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.system.storage import checkpoints
 from fedgpt2.types import ModelShape
+from fedgpt2.validator.run.migration.steps import readable, upgrade
 from tests.cli.test_stored_runs import read_only  # noqa: F401  (a fixture)
 from tests.released.archives import unpack as unpack_archive
 from tests.support.records import edit_entry
@@ -92,7 +92,7 @@ def test_other_folders_are_left_alone_without_loading_torch(tmp_path):
     folders = [unpack_archive("wan", tmp_path), tmp_path / "missing", tmp_path / "wan.ranking.json", tmp_path]
     before = content(tmp_path)
     program = (
-        "import sys, pathlib, fedgpt2.compat.runs as runs\n"
+        "import sys, pathlib, fedgpt2.validator.run.migration.steps as runs\n"
         "for name in sys.argv[1:]: runs.upgrade(pathlib.Path(name), sys.exit)\n"
         "assert not {'torch', 'numpy'} & sys.modules.keys()"
     )

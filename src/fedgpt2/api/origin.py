@@ -9,7 +9,6 @@ from typing import Any
 
 from fedgpt2.api.card import is_export
 from fedgpt2.api.runs import holds_run
-from fedgpt2.compat.runs import run_info
 from fedgpt2.config import DataSource
 from fedgpt2.config.data import OFF
 from fedgpt2.data.manifest import SITES, Manifest, read_manifest
@@ -29,6 +28,7 @@ from fedgpt2.reporting.ledger.site_groups import read_groups
 from fedgpt2.settings import Auto
 from fedgpt2.system.storage.moved import moved_to
 from fedgpt2.terminal import shell_command
+from fedgpt2.validator.run.migration.steps import run_info
 from fedgpt2.validator.run.settings import kept_settings
 
 __all__ = ["CHAT_FACT", "Origin", "answers_advice", "origin_of"]

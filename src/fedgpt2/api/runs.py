@@ -12,7 +12,6 @@ from typing import Any
 import msgspec
 
 from fedgpt2.api.settings import warn
-from fedgpt2.compat.runs import readable
 from fedgpt2.config import path_of
 from fedgpt2.errors import CheckpointError, RunDirectoryError
 from fedgpt2.model.network import Network, build_network
@@ -29,6 +28,7 @@ from fedgpt2.types import ModelShape
 from fedgpt2.validator.ranking.rank import Rank
 from fedgpt2.validator.ranking.replay import table_of, without_plugins
 from fedgpt2.validator.ranking.table import ranks
+from fedgpt2.validator.run.migration.steps import readable
 from fedgpt2.validator.step.checkpoint_state import read_state
 
 __all__ = [

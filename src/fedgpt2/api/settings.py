@@ -11,8 +11,6 @@ from collections.abc import Iterable, Mapping
 from functools import cache
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from fedgpt2.compat.flags import former_flags
-from fedgpt2.compat.settings import translate
 from fedgpt2.config import MinerConfig, SimulationConfig, TrainConfig, ValidatorConfig, path_of
 from fedgpt2.config.data import OFF
 from fedgpt2.config.direct import decide_direct, with_typed_checks
@@ -38,9 +36,8 @@ def warn(line: str) -> None:
 
 
 def accepted(defaults: "DataclassInstance") -> tuple[Flag, ...]:
-    """Return the settings that a program accepts: today's, and those that only a released version had."""
-    flags = flags_of(defaults)
-    return (*flags, *former_flags(flags))
+    """Return the settings that a program accepts."""
+    return tuple(flags_of(defaults))
 
 
 def configure(defaults: S, given: Mapping[str, Any], file: str | None = None, sharing: Iterable[Settings] = ()) -> S:
@@ -52,7 +49,7 @@ def configure(defaults: S, given: Mapping[str, Any], file: str | None = None, sh
     file = os.environ.get(FILE_VARIABLE) if file is None else file
     others = (key for program in (*_SHARING, *sharing) for key in _keys_of(program))
     sources = ({} if file is None else from_file(file, flags, set(others)), from_environment(flags), given)
-    typed = translate(values_of(defaults), sources, warn)
+    typed = {key: value for source in sources for key, value in source.items()}
     return _with_direct(_with_kept(defaults, typed), typed)
 
 
@@ -65,7 +62,7 @@ def _with_direct(settings: S, typed: Mapping[str, Any]) -> S:
     path = path_of("--run.dir", settings.run.dir)
     was_checked = False
     if os.path.isfile(path / "config.json"):
-        from fedgpt2.compat.runs import run_info
+        from fedgpt2.validator.run.migration.steps import run_info
         from fedgpt2.validator.run.settings import has_checkpoint
 
         found = run_info(path)
@@ -94,7 +91,7 @@ def _with_kept(defaults: S, given: Mapping[str, Any]) -> S:
     path = path_of("--run.dir", settings.run.dir)
     if not os.path.isfile(path / "config.json"):
         return settings
-    from fedgpt2.compat.runs import run_info
+    from fedgpt2.validator.run.migration.steps import run_info
     from fedgpt2.validator.run.settings import kept_settings
 
     found = run_info(path)
@@ -133,7 +130,7 @@ def _from_keywords(defaults: S, config: "S | str | os.PathLike[str] | None", key
         raise UsageError(f"config is a {type(config).__name__}: pass a {type(defaults).__name__} or a TOML file")
     checked = replace_values(config, from_table(values_of(config), flags_of(config)))
     own = {key: value for key, value in values_of(checked).items() if not isinstance(value, Auto)}
-    typed = translate(values_of(checked), [given], warn)
+    typed = dict(given)
     usual = values_of(type(config)())
     changed = {key: value for key, value in own.items() if isinstance(usual[key], Auto) or value != usual[key]}
     return _with_direct(_with_kept(checked, own | typed), changed | typed)

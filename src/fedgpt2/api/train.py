@@ -21,7 +21,6 @@ from fedgpt2.api.runs import StoredRun, holds_run, open_run
 from fedgpt2.api.settings import from_python
 from fedgpt2.api.shared_gpu import resolved, share_gpu
 from fedgpt2.api.validator import serve_validator, trained_run
-from fedgpt2.compat.runs import run_info
 from fedgpt2.config import (
     Axon,
     BaseConsent,
@@ -50,6 +49,7 @@ from fedgpt2.system.storage.files import exclusive
 from fedgpt2.terminal import shell_command
 from fedgpt2.validator.program import open_text
 from fedgpt2.validator.run.length import longest_sequence, with_length
+from fedgpt2.validator.run.migration.steps import run_info
 from fedgpt2.validator.step.device_memory import leaving
 
 __all__ = ["devices_of", "programs_of", "train"]

@@ -11,7 +11,6 @@ from fedgpt2.api.run_export import keep_best_export, with_exported_init
 from fedgpt2.api.running import observing, run
 from fedgpt2.api.runs import StoredRun, holds_run, open_run
 from fedgpt2.api.settings import from_python
-from fedgpt2.compat.runs import upgrade
 from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.config.sites import with_sites
 from fedgpt2.errors import NothingLearntError
@@ -22,6 +21,7 @@ from fedgpt2.reporting.observe.text import loss
 from fedgpt2.validator.direct.switch import OwnMachine
 from fedgpt2.validator.followers import roles
 from fedgpt2.validator.program import Leadership, lead
+from fedgpt2.validator.run.migration.steps import upgrade
 from fedgpt2.validator.run.outcome import fallen_training_loss, why_nothing_learnt
 from fedgpt2.validator.run.settings import kept_notice
 from fedgpt2.validator.sites.program import Host, check_kind, lead_sites

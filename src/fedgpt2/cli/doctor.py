@@ -7,12 +7,12 @@ from pathlib import Path
 from fedgpt2.api.run_export import with_exported_init
 from fedgpt2.api.settings import warn
 from fedgpt2.api.train import devices_of, programs_of
-from fedgpt2.compat.runs import readable
 from fedgpt2.config.sites import with_sites
 from fedgpt2.model import nvidia
 from fedgpt2.protocol.identity.links import split_link
 from fedgpt2.tools.doctor import miner, train, validator
 from fedgpt2.tools.doctor.settings import DoctorJoinSettings, DoctorTrainSettings, DoctorValidatorSettings
+from fedgpt2.validator.run.migration.steps import readable
 
 __all__ = ["run", "run_join", "run_train"]
 

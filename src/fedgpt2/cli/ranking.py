@@ -2,13 +2,10 @@
 
 from collections.abc import Sequence
 
-from fedgpt2.api.settings import warn
 from fedgpt2.cli.commands import RankingSettings
 from fedgpt2.cli.ranking_report import report
-from fedgpt2.compat.flags import former_flags
-from fedgpt2.compat.settings import translate
 from fedgpt2.config import Ranking
-from fedgpt2.config.flags import flags_of, suggestion, values_of
+from fedgpt2.config.flags import flags_of, suggestion
 from fedgpt2.errors import UsageError
 from fedgpt2.terminal import escaped
 
@@ -36,7 +33,7 @@ def changes_of(words: Sequence[str]) -> dict[str, object]:
     Raises UsageError for anything but settings of the group `ranking`, and for those in `_MEASURED`.
     """
     today = flags_of(Ranking(), "ranking.")
-    flags = {flag.key: flag for flag in (*today, *former_flags(today))}
+    flags = {flag.key: flag for flag in today}
     changes: dict[str, object] = {}
     for word in words:
         name, equals, text = word.partition("=")
@@ -47,5 +44,4 @@ def changes_of(words: Sequence[str]) -> dict[str, object]:
         if name.removeprefix("ranking.") in _MEASURED:
             raise UsageError(f"--set {word}: it decides what is measured in a round; a replay cannot measure again")
         changes[name] = flags[name].read(text, f"--set {name}")
-    mapped = translate(values_of(Ranking(), "ranking."), [changes], warn)
-    return {name.removeprefix("ranking."): value for name, value in mapped.items()}
+    return {name.removeprefix("ranking."): value for name, value in changes.items()}

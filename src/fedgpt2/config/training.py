@@ -251,7 +251,7 @@ class Optimizer(Settings):
         least=1,
     )
     outer_step: str = setting(
-        auto("constant"),
+        auto("tapered"),
         "laws of Streaming DiLoCo's steps: tapered, or constant (those of version 0.3)",
         note="See streaming.md.",
     )
@@ -288,7 +288,7 @@ class Ranking(Settings):
     """How miners are ranked and paid. The record of each round contains these settings."""
 
     rule: str = setting(
-        auto("contribution"),
+        auto("verified"),
         "pay rule: verified (audited tokens), contribution (ratings), off, or package.module:object",
     )
     tokens: int = setting(

@@ -5,7 +5,7 @@ from typing import Protocol
 
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.messages import Order, Receipt
-from fedgpt2.registry import Registry, announce_import
+from fedgpt2.registry import Registry
 from fedgpt2.training.optim.flat import FlatOptimizer
 
 __all__ = ["FEEDBACK_STATES", "FeedbackState"]
@@ -40,4 +40,3 @@ class FeedbackState(Protocol):
 
 
 FEEDBACK_STATES: Registry[Callable[..., FeedbackState]] = Registry("state of error feedback")
-announce_import(__name__)

@@ -2,7 +2,6 @@
 
 import asyncio
 import signal
-import time
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -21,7 +20,6 @@ from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.miner.axon import Axon
 from fedgpt2.miner.bases import Bases
 from fedgpt2.miner.corpus import MinerCorpus, default_source
-from fedgpt2.miner.feedback import FEEDBACK_STATES
 from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.keeping import check_kept
@@ -63,7 +61,6 @@ from fedgpt2.protocol.news import News
 from fedgpt2.reporting.observe.miner_screen import MinerScreen
 from fedgpt2.reporting.observe.text import announced, report_progress
 from fedgpt2.settings import Auto
-from fedgpt2.system.storage.budget import WriteBudget
 from fedgpt2.system.storage.files import exclusive
 from fedgpt2.terminal import shell_flags
 from fedgpt2.training.gradient.distributed import compute_parts
@@ -163,14 +160,13 @@ async def _mine(
     signer = Signer(await off_loop(open_hotkey, config.wallet, create=alone or _is_guest(config), notice=say))
     # One folder per hotkey, so that miners on one machine share nothing.
     folder = path_of("--run.dir", config.run.dir) / signer.hotkey
-    local = None if encoder else FEEDBACK_STATES["local"](folder / "runs", device, budget=WriteBudget(time.monotonic()))
-    trainer = Trainer(device, strategy, local, offers_log, states=await off_loop(KeptStates, folder / "states"))
+    trainer = Trainer(device, strategy, None, offers_log, states=await off_loop(KeptStates, folder / "states"))
     # on a subnet, strangers may be validators; they could make the miner request addresses of its own network
     downloader = Downloader(config.limits, say, allowed=subnet is None or bool(config.axon.validators))
     pages = PageCache(config.data, config.limits.page_bytes, say)
     shares_memory = SUPPORTED and encoder is None and not (config.validator or config.own_data)
     answers = SharedAnswers(say) if shares_memory else None
-    encoder = encoder or HonestEncoder(local, answers)
+    encoder = encoder or HonestEncoder(None, answers)
     context = MinerContext(
         signer, corpus, trainer, encoder, downloader, pages, answers=answers, sends_details=config.axon.details
     )

@@ -108,7 +108,7 @@ class Miner:
     @property
     def strategies(self) -> tuple[str, ...]:
         """What orders may ask for."""
-        has_state = self._context.trainer.local is not None and self.site is None
+        has_state = self.site is None
         usable = (algorithm for algorithm in all_algorithms() if has_state or not algorithm.takes_steps)
         return tuple(dict.fromkeys(algorithm.strategy for algorithm in usable))
 

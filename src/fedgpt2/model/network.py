@@ -9,7 +9,6 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
-from pkgutil import resolve_name
 from typing import Any
 
 import torch
@@ -148,17 +147,6 @@ class Network(nn.Module, ABC):
     def fit(self, length: int, most: int) -> tuple[int, bool]:
         """Return how many of `most` windows a gradient should try at once, and whether with `Kernels.recomputing`."""
         return most, False
-
-    def can_fuse(self, length: int) -> bool:
-        """Tell released programs that there is no faster gradient than that of `loss.window_loss`."""
-        return False
-
-    def fused_loss(
-        self, tokens: Int[Tensor, "m b l"], *, divisor: int, dtype: torch.dtype, grads: Tensor | None, check: Check
-    ) -> Float[Tensor, " m"]:
-        """Call `compat.small_models.small_loss` for a released program."""
-        compute: Callable[..., Tensor] = resolve_name("fedgpt2.compat.small_models:small_loss")
-        return compute(self.shape, self.weights, tokens, divisor=divisor, dtype=dtype, grads=grads, check=check)
 
     def batch_reader(self, padding: Int[Tensor, " b"] | None = None) -> BatchReader:
         """Return a reader for new texts. `padding`: the tokens to ignore at the start of each, only if `can_pad`."""

@@ -10,7 +10,6 @@ Who could hurt the model, and where that is stopped: `step.admission` lists the 
 `aggregation.default` the defences against valid ones, and `followers.replay` the checks of a leader.
 """
 
-import pkgutil
 from functools import partial
 
 from msgspec import UNSET
@@ -113,9 +112,3 @@ async def judge_round(ctx: RunContext, role: Role, stepped: Stepped) -> RoundRec
     directory.outbox.forget(delivered)
     ctx.listener.committed(now.number, partial(role.deliver, receipts))
     return record
-
-
-def __getattr__(name: str) -> object:
-    if name != "run_round":  # a released name
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return pkgutil.resolve_name("fedgpt2.compat.rounds:run_round")

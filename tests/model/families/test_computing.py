@@ -8,11 +8,11 @@ import pytest
 import torch
 
 from fedgpt2.api.models import open_any
-from fedgpt2.compat.families.options import FAMILIES, options_of
 from fedgpt2.config import Model
 from fedgpt2.config.model import preset_of
 from fedgpt2.errors import Refused
 from fedgpt2.model.factors import token_factors
+from fedgpt2.model.families.known.options import FAMILIES, options_of
 from fedgpt2.model.head import softmax_gradient
 from fedgpt2.model.network import Kernels, build_network, random_weights
 from fedgpt2.model.pretrained.writing import write_model

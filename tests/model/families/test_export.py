@@ -12,11 +12,11 @@ from transformers import AutoTokenizer
 import fedgpt2
 from fedgpt2.api.models import open_any
 from fedgpt2.cli.main import main
-from fedgpt2.compat.families.options import library_config
 from fedgpt2.config import Model
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.model.chat.stops import end_of_turn
 from fedgpt2.model.chat.template import ChatTemplate
+from fedgpt2.model.families.known.options import library_config
 from fedgpt2.model.pretrained.extras import Extras
 from fedgpt2.model.pretrained.folder import sized
 from fedgpt2.model.pretrained.writing import with_end_of_turn, write_model

@@ -5,13 +5,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedgpt2.compat.verified.audit import coverage
 from fedgpt2.config import PRESETS
 from fedgpt2.config.training import PLANNED_ANSWERS
 from fedgpt2.protocol.work_log import MOST_PARTS, log_bytes
 from fedgpt2.training import codec
 from fedgpt2.validator.audit.logs.checks import usual_chance
 from fedgpt2.validator.audit.logs.compare import cosine
+from fedgpt2.validator.audit.logs.drift import coverage
 from fedgpt2.validator.audit.logs.parts import part_windows
 
 

@@ -5,9 +5,9 @@ from dataclasses import replace
 import pytest
 
 from fedgpt2.compat.verified.account import Account
-from fedgpt2.compat.verified.checks import Judged
-from fedgpt2.compat.verified.streaming import StreamHistory
 from fedgpt2.protocol.round_record import Check
+from fedgpt2.validator.ranking.verified.drift.checks import Judged
+from fedgpt2.validator.ranking.verified.drift.streaming import StreamHistory
 from fedgpt2.validator.ranking.verified.sequential import CONVICTED, Suspicion
 
 

@@ -6,7 +6,7 @@ from typing import Protocol
 
 from fedgpt2.data.formats.cells import Columns, Record
 from fedgpt2.model.chat.template import Conversation, Message
-from fedgpt2.registry import Registry, announce_import
+from fedgpt2.registry import Registry
 
 __all__ = ["FROZEN_LAYOUTS", "FrozenLayout", "FrozenTurns"]
 
@@ -42,4 +42,3 @@ class _Layouts(Protocol):
 
 
 FROZEN_LAYOUTS: Registry[_Layouts] = Registry("data scheme")
-announce_import(__name__)

@@ -9,7 +9,6 @@ from typing import Any
 from fedgpt2.data.formats import layouts
 from fedgpt2.data.formats.base import AS_TEXT, LONGEST, Document, Format, Numbered, OpenFile
 from fedgpt2.data.formats.columns import SAMPLE_ROWS, USUAL_NAMES
-from fedgpt2.data.formats.frozen import FROZEN_LAYOUTS
 from fedgpt2.data.formats.records import documents_of
 from fedgpt2.errors import UnreadableTextError
 
@@ -155,8 +154,6 @@ def _table(whole: Any, file: OpenFile) -> Sequence[object]:  # noqa: ANN401
 def _is_conversation(whole: dict[str, Any], file: OpenFile) -> bool:
     """Whether an object is one conversation; with lists of questions and of answers, it is a table by column."""
     columns = {name: [value] for name, value in whole.items()}
-    if FROZEN_LAYOUTS["3"].layout_of(columns):  # later schemes accept all that this one did
-        return True
     layout = layouts.layout_of(columns) if file.rules.whole else None
     return layout is not None and any(isinstance(whole[name], str) for name in layout.text_columns if name != "system")
 

@@ -11,8 +11,6 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
-from functools import partial
-from pathlib import Path
 
 import numpy as np
 import torch
@@ -24,7 +22,6 @@ from fedgpt2.config import SimulationConfig
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.errors import MinerFault, PeerError, Reason, Refused
 from fedgpt2.event_loop import off_loop
-from fedgpt2.miner.feedback import FEEDBACK_STATES
 from fedgpt2.miner.kept_states import KeptStates
 from fedgpt2.miner.work import ComputeResult, KeptModel, Trainer
 from fedgpt2.model.network import Network, build_network
@@ -47,7 +44,6 @@ from fedgpt2.training import codec
 from fedgpt2.training.gradient import registry
 from fedgpt2.training.gradient.log_writer import writes_log
 from fedgpt2.training.gradient.strategy import Strategy
-from fedgpt2.training.optim.server import ServerOptimizer
 from fedgpt2.training.state.versions import round_weights, rounding_update
 from fedgpt2.types import Digest, Hotkey
 from fedgpt2.validator.aggregation.registry import pipeline, terms
@@ -123,10 +119,8 @@ class SimulatedMiners:
         return EmulatedLink(link, self._timetable, hostile=miner.hotkey not in self._places)
 
     def _trainer(self, owner: str) -> Trainer:
-        folder = Path(self.config.run.dir) / "miners" / owner if self.config.run.dir else None
-        local = FEEDBACK_STATES["local"](folder, self.device, partial(ServerOptimizer, self.config.optimizer))
         # miners that compute at the same time may have different weights
-        return Trainer(self.device, self._strategy, local, model=self._model if self._parallel == 1 else KeptModel())
+        return Trainer(self.device, self._strategy, None, model=self._model if self._parallel == 1 else KeptModel())
 
     def lease(self, name: str, size: int) -> memoryview:
         """Return the buffer in which the validator receives a miner's gradient; `name`: see `IssuedOrder.buffer`.

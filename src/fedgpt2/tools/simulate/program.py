@@ -15,7 +15,6 @@ from types import MappingProxyType
 
 import msgspec
 
-from fedgpt2.compat.simulation import todays_arguments
 from fedgpt2.config import Axons, Checkpoint, Data, Emulation, Gradient, SimulationConfig, ValidatorConfig, path_of
 from fedgpt2.config.defaults import with_simulation_defaults
 from fedgpt2.data.corpus import Corpus
@@ -101,7 +100,7 @@ async def run_simulation(
     attack: Callable[[], Attack] | None = None,
 ) -> Result:
     """Do the same as `simulate` inside an event loop. If `stop` is set, return the result of the rounds done so far."""
-    config, observer = await todays_arguments(config, observer)
+    observer = observer or Observer()
     typed = await off_loop(with_size, config)
     config = with_simulation_defaults(typed)
     _check(config)

@@ -8,7 +8,7 @@ from fedgpt2.config.table import RunConfig
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.protocol.messages import STRATEGY, Order
 from fedgpt2.protocol.round_record import PlanRecord
-from fedgpt2.registry import Registry, announce_import
+from fedgpt2.registry import Registry
 from fedgpt2.training.algorithms.base import Algorithm
 from fedgpt2.training.algorithms.one_gradient import OneGradient
 from fedgpt2.training.algorithms.streaming import Streaming
@@ -25,7 +25,6 @@ __all__ = [
 ALGORITHMS: Registry[Algorithm] = Registry("algorithm")
 ALGORITHMS.register("one_gradient", OneGradient())  # the default
 ALGORITHMS.register("streaming", Streaming())
-announce_import(__name__)
 
 
 def all_algorithms() -> list[Algorithm]:

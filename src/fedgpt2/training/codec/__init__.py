@@ -5,7 +5,6 @@ CONTRIBUTING.md lists the steps for a new codec. `compat` adds the sparse ones, 
 
 import torch
 
-from fedgpt2.registry import announce_import
 from fedgpt2.training.codec.base import (
     CODECS,
     FAMILIES,
@@ -52,4 +51,3 @@ CODECS.register("bf16", Dense("bf16", torch.bfloat16, relative_error=2.0**-8))
 CODECS.register("int8", Blocks("int8", 8, STATE_AND_GRADIENT | {"update"}))
 CODECS.register("int4", Blocks("int4", 4, frozenset({"gradient", "update"})))
 FAMILIES.append(FragmentCodec.named)
-announce_import(__name__)

@@ -15,7 +15,7 @@ from fedgpt2.errors import CorpusError, SetupError
 from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.network.link.client import parse
 from fedgpt2.protocol.round_record import Evidence
-from fedgpt2.registry import Registry, announce_import, plugin_errors
+from fedgpt2.registry import Registry, plugin_errors
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.admitted import AdmittedGradient
 from fedgpt2.validator.audit.base import AuditedRound, AuditKind, Submission
@@ -35,7 +35,7 @@ _LOGGER = logging.getLogger(__name__)
 
 FORMER_KINDS: Registry[type[AuditKind]] = Registry("audit")
 """Has the entry `drift`, which checks the work logs of a round that `needs_amounts`."""
-announce_import(__name__)
+FORMER_KINDS.register_lazily("drift", "fedgpt2.validator.audit.logs.drift:DriftAudit")
 
 
 class AuditMeter(Meter):

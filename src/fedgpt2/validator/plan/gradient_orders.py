@@ -29,7 +29,7 @@ from msgspec import Struct
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.training import PLANNED
 from fedgpt2.protocol.round_record import Limit, PlanRecord
-from fedgpt2.registry import Registry, announce_import
+from fedgpt2.registry import Registry
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.plan.offers import Bound, Offer
 from fedgpt2.validator.plan.schedule import Overheads, fastest_batch, largest_round, round_tokens
@@ -124,7 +124,6 @@ class RoundTerms(NamedTuple):
 CodecPlanner = Callable[[RoundTerms, Mapping[Hotkey, Worker], Mapping[Hotkey, Offer], Mapping[Hotkey, Bound]], Plan]
 CODEC_PLANNERS: Registry[CodecPlanner] = Registry("planner of codecs")
 """Its entry `planned`, which `compat` adds, plans the rounds with `offers`."""
-announce_import(__name__)
 
 
 def plan_round(

@@ -19,7 +19,7 @@ from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.protocol.following import RoundFeatures
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import ForecastRecord, PlanRecord
-from fedgpt2.registry import Registry, announce_import
+from fedgpt2.registry import Registry
 from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.aggregation.registry import rule_of
@@ -68,7 +68,6 @@ _CANNOT_STREAM = (
 
 OFFERS: Registry[Callable[[ValidatorConfig, ConnectedMiner], Offer]] = Registry("source of offers")
 """Its entry `planned`, which `compat` adds, serves `offers_of`."""
-announce_import(__name__)
 
 
 @dataclass(frozen=True)

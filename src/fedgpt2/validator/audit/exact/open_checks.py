@@ -17,7 +17,6 @@ from fedgpt2.protocol.pay import MAX_UPLOADS, Draw, Opening
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.protocol.step_log import NO_DISTANCE, STATE, LoggedStep, upload_share
 from fedgpt2.protocol.work_log import log_request
-from fedgpt2.registry import announce_import
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.training.codec.distance import add_distance, state_bytes
 from fedgpt2.types import Hotkey
@@ -179,6 +178,3 @@ class OpenChecks:
             return None
         self.held = {other: each for other, each in self.held.items() if other != hotkey}
         return check
-
-
-announce_import(__name__)

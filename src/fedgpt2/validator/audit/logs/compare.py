@@ -10,15 +10,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedgpt2.protocol.work_log import SECTIONS
-from fedgpt2.registry import announce_import
 
 __all__ = ["cosine", "most_typical", "section_scales", "without"]
 
 Float64 = NDArray[np.float64]
 
 _TINY = 1e-150
-
-announce_import(__name__)
 
 
 def cosine(claimed: Float64, true: Float64) -> float:

@@ -11,7 +11,7 @@ from msgspec import UNSET
 from fedgpt2.config import Ranking
 from fedgpt2.config.training import CHEAP
 from fedgpt2.protocol.round_record import Check, MinerRecord, RoundRecord, Trace
-from fedgpt2.registry import Registry, announce_import
+from fedgpt2.registry import Registry
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.ranking.verified.account import PROBATION, Account, Entry
 from fedgpt2.validator.ranking.verified.cheap_checks import is_plainly_blank, judge
@@ -34,8 +34,8 @@ class Amounts(Protocol):
         """Return the share of its newest order that a miner has shown where work is discounted; it may be negative."""
 
 
-AMOUNTS: Registry[Amounts] = Registry("estimate")  # `compat` adds the entry `drift`
-announce_import(__name__)
+AMOUNTS: Registry[Amounts] = Registry("estimate")
+AMOUNTS.register_lazily("drift", "fedgpt2.validator.ranking.verified.drift.amounts:BY_DRIFT")
 
 
 def trusts_streaming(settings: Ranking) -> bool:

@@ -1,0 +1,1 @@
+"""Open the runs that earlier releases stored."""
