@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import starmap, takewhile
 from pathlib import Path
+from types import MappingProxyType
 
 import msgspec
 
@@ -29,7 +30,7 @@ from fedgpt2.reporting.ledger.tables import FORMAT, TABLES
 from fedgpt2.system.storage.database import Database
 from fedgpt2.types import Digest, Hotkey, WorkId
 
-__all__ = ["FORMAT", "Admission", "Ledger"]
+__all__ = ["FORMAT", "Admission", "Ledger", "OpeningAccounts"]
 
 
 @dataclass(frozen=True)
@@ -40,6 +41,14 @@ class Admission:
     work_id: WorkId
     digest: Digest
     tokens: int
+
+
+@dataclass(frozen=True)
+class OpeningAccounts:
+    """The miners' accounts with which a ranking begins, in place of the rounds up to `round`."""
+
+    round: int
+    accounts: str  # JSON, which the ranking reads
 
 
 class Ledger:
@@ -260,13 +269,30 @@ class Ledger:
 
     def commit_resume(self, number: int, attempt: int) -> None:
         """Discard every round after `number`. The rounds that follow have the attempt number `attempt`."""
-        sealed = {"conversions": digest} if (digest := self.meta("conversions")) else {}  # now part of the hash chain
-        body = msgspec.json.encode({"resumed_after": number, "attempt": attempt, **sealed}).decode()
+        body = self._resume_body(number, attempt, {})
         with self._db.transaction() as db:
             self._append(db, "resume", number, attempt, None, body)
             db.execute("DELETE FROM admissions")
             db.execute("DELETE FROM meta WHERE key = 'ranking'")
             db.execute("DELETE FROM summaries WHERE round > ?", (number,))
+
+    def commit_opening(self, accounts: str, meta: Mapping[str, str] = MappingProxyType({})) -> None:
+        """Let the ranking begin anew after the last round, with `accounts` (JSON); `meta`: values to store with it.
+
+        The entry is a resume that discards nothing. Plans and summaries are deleted, since they rest on earlier rounds.
+        """
+        number = self.last_round()
+        attempt = self.attempt() + 1
+        body = self._resume_body(number, attempt, {"opening_accounts": accounts})
+        with self._db.transaction() as db:
+            seq, _ = self._append(db, "resume", number, attempt, None, body)
+            db.executemany("INSERT OR REPLACE INTO meta VALUES (?, ?)", {**meta, "opening": str(seq)}.items())
+            for table in ("admissions", "plans", "summaries"):
+                db.execute(f"DELETE FROM {table}")  # noqa: S608
+
+    def _resume_body(self, number: int, attempt: int, further: Mapping[str, str]) -> str:
+        sealed = {"conversions": digest} if (digest := self.meta("conversions")) else {}  # now part of the hash chain
+        return msgspec.json.encode({"resumed_after": number, "attempt": attempt, **sealed, **further}).decode()
 
     def _append(
         self, db: sqlite3.Connection, kind: str, number: int, attempt: int, checkpoint: str | None, body: str
@@ -308,6 +334,21 @@ class Ledger:
         """Return the newest summary that `commit_round` stored; None if there is none."""
         rows = self._db.rows("SELECT body FROM summaries ORDER BY round DESC LIMIT 1")
         return rows[0][0] if rows else None
+
+    def opening_accounts(self) -> OpeningAccounts | None:
+        """Return what `commit_opening` stored last; None if the ranking follows from all rounds.
+
+        If a later resume has discarded rounds before that entry, the accounts stand after the round that it kept.
+        Raises RunDirectoryError if the entry is damaged.
+        """
+        if (seq := self.meta("opening")) is None:
+            return None
+        try:
+            accounts = msgspec.json.decode(self._body(int(seq)), type=_AccountsOnly).opening_accounts
+        except (msgspec.DecodeError, ValueError) as error:
+            raise RunDirectoryError(f"{self._path}: the entry with the opening accounts is damaged") from error
+        ((number,),) = self._db.rows("SELECT min(round) FROM entries WHERE seq >= ?", int(seq))
+        return OpeningAccounts(number, accounts)
 
     def records(self, after: int = 0) -> Iterator[RoundRecord]:
         """Yield the records of the rounds that no resume has discarded, in order, with one in memory at a time.
@@ -464,3 +505,9 @@ class _ModelOnly(msgspec.Struct, frozen=True):
     """The field `model` of a round's entry; the rest need not be decoded."""
 
     model: Digest
+
+
+class _AccountsOnly(msgspec.Struct, frozen=True):
+    """The field `opening_accounts` of a resume's entry."""
+
+    opening_accounts: str

@@ -32,7 +32,7 @@ __all__ = [
     "write_info",
 ]
 
-_PACKAGES = ("torch", "numpy", "tiktoken", "aiohttp", "bittensor", "msgspec", "blake3", "openskill")
+_PACKAGES = ("torch", "numpy", "tiktoken", "aiohttp", "bittensor", "msgspec", "blake3")
 _FLAGS = {"preset": "model.preset", "seed": "run.seed", "state_codec": "codec.state", "optimizer": "optimizer.name"}
 _OF_ALL_SITES = ("sites", "seq_len", "loss")  # the other `--data` settings describe the host's files, or have no effect
 
@@ -110,6 +110,7 @@ class RunInfo(Struct, frozen=True, kw_only=True):
     evaluation_key: str | UnsetType = UNSET  # hex; published when the run is over
     direct: bool | UnsetType = UNSET  # true if `train` takes direct rounds while it works alone
     called_from: str | UnsetType = UNSET  # the folder at which relative paths of data start, relative to the run's
+    reading_unconfirmed: bool = False  # whether the data may have been read by other rules than today's so far
 
     @property
     def finished(self) -> bool:
