@@ -23,7 +23,6 @@ from fedgpt2.config.direct import one_step_flags, why_checked
 from fedgpt2.errors import SetupError, UsageError
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.reporting.ledger.ledger import Ledger
-from fedgpt2.reporting.observe import progress
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.text import Lines
 from fedgpt2.system.launch.local_miners import free_ports
@@ -116,7 +115,7 @@ def test_the_length_of_the_rounds_does_not_change_the_weights(train, monkeypatch
 @pytest.mark.slow
 def test_the_screens_know_direct_rounds_and_the_hosts_machine(train):
     run = train(rounds=1)
-    assert [progress.is_direct(record) for record in run.records()] == [True]
+    assert [record.is_direct for record in run.records()] == [True]
     with closing(Ledger(run.folder / "ledger.sqlite", reading=True)) as ledger:
         assert list(ledger.names().values()) == ["host"]
 

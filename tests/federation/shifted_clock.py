@@ -18,13 +18,13 @@ def main(argv):
 
 
 def without_tickets(argv):
-    """The same for a miner whose info is like that of the releases without tickets."""
+    """The same for a miner that gives out no tickets, as a minimal one."""
     write = InfoWriter.write
 
-    def released(*arguments, **options):
+    def write_without(*arguments, **options):
         info = write(*arguments, **options)
         del info.ext["tickets"]
         return info
 
-    InfoWriter.write = released
+    InfoWriter.write = write_without
     return main(argv)

@@ -1,4 +1,4 @@
-"""`fedgpt2 doctor`: check the settings of `validator`, `train` or `join`, also against a run of an earlier version."""
+"""`fedgpt2 doctor`: check the settings of `validator`, `train` or `join`, also against a stored run."""
 
 from dataclasses import replace
 from os.path import expanduser

@@ -9,7 +9,6 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from tensorboard.util.tensor_util import make_ndarray
 
 from fedgpt2.config import PRESETS
-from fedgpt2.config.defaults import DEFAULTS
 from fedgpt2.errors import UsageError
 from fedgpt2.reporting.ledger.run_info import Identity, RunInfo, write_info
 from fedgpt2.reporting.observe.observer import RunStart
@@ -18,7 +17,7 @@ from fedgpt2.types import Digest
 from tests.support.records import round_record
 
 
-def write_rounds(library, folder, defaults=DEFAULTS):
+def write_rounds(library, folder):
     """Resume a run after 2 rounds and 500 tokens, for two rounds of 100 tokens."""
     folder.mkdir(exist_ok=True)
     info = RunInfo(
@@ -30,7 +29,6 @@ def write_rounds(library, folder, defaults=DEFAULTS):
         settings={"optimizer": {"lr": 0.25}, "wallet": {"name": "mine"}},
         model=PRESETS["tiny"],
         versions={},
-        defaults=defaults,
     )
     write_info(folder, info)
     notices = []
@@ -41,14 +39,13 @@ def write_rounds(library, folder, defaults=DEFAULTS):
     assert notices == []
 
 
-@pytest.mark.parametrize(("defaults", "steps"), [(DEFAULTS, [600, 700]), (8, [3, 4])], ids=["new", "of version 0.6"])
-def test_tensorboard_plots_against_tokens_unless_the_run_began_with_rounds(tmp_path, defaults, steps):
-    write_rounds("tensorboard", tmp_path, defaults)
+def test_tensorboard_plots_against_tokens(tmp_path):
+    write_rounds("tensorboard", tmp_path)
     read = EventAccumulator(str(tmp_path / "tensorboard"))
     read.Reload()
     train = [(event.step, float(make_ndarray(event.tensor_proto))) for event in read.Tensors("loss/train")]
-    assert train == list(zip(steps, (9.0, 8.0), strict=True))
-    assert [event.step for event in read.Tensors("loss/held-out")] == steps[1:]
+    assert train == [(600, 9.0), (700, 8.0)]
+    assert [event.step for event in read.Tensors("loss/held-out")] == [700]
 
 
 @pytest.fixture

@@ -17,7 +17,8 @@ def test_transfers_take_the_time_of_their_bytes_and_of_the_round_trips():
 def test_every_codec_has_its_share_of_the_round(capsys):
     run(CodecBenchSettings("tiny", 1, json=True, down=10.0, up=1.0, delay=0.0, computing=10.0))
     rows = {row["name"]: row for row in json.loads(capsys.readouterr().out)["rows"]}
-    dense, sparse = rows["fp32 encode"], rows["top32 encode"]
+    dense, small = rows["fp32 encode"], rows["int4 encode"]
     assert dense["transfer_seconds"] == pytest.approx(8.8e-6 * dense["bytes"], rel=0.05)
     assert dense["computing_share"] == pytest.approx(10 / (10 + dense["transfer_seconds"]), abs=1e-3)
-    assert sparse["computing_share"] > 0.98 > dense["computing_share"]
+    assert small["transfer_seconds"] == pytest.approx(dense["transfer_seconds"] * 4.25 / 32, rel=0.05)
+    assert small["computing_share"] > 0.7 > dense["computing_share"]

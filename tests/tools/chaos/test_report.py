@@ -14,7 +14,7 @@ from tests.support.records import miner_record, round_record
 MINERS = {Hotkey("a"): "miner-1", Hotkey("b"): "miner-2"}
 FAULT = Fault(PlannedFault(0.0, 5.0, "kill", "miner-1"), Period(4, 5, 5.0))
 PERIODS = [Period(number, number, 1.5, 1.5, 1.5) for number in range(3, 7)]  # as long as the records say
-KEPT = Observed([], PERIODS, Period(7, 8, 0.0), [FAULT], [], [], [])
+KEPT = Observed(PERIODS, Period(7, 8, 0.0), [FAULT], [], [], [])
 
 
 def run(changes: dict[int, MinerRecord] | None = None) -> list[RoundRecord]:

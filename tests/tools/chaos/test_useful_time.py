@@ -93,7 +93,7 @@ class Run:
         self.faults.append(Fault(PlannedFault(0.0, self.now, fault, member), Period(1, len(self.records), self.now)))
 
     def shares(self, **changes: object) -> UsefulShares:
-        observed = Observed((), self.periods, Period(0, 0, 0.0), self.faults, [], [], [], quorum=QUORUM)
+        observed = Observed(self.periods, Period(0, 0, 0.0), self.faults, [], [], [], quorum=QUORUM)
         return useful_shares(replace(observed, **changes), self.records, MINERS)
 
 

@@ -17,7 +17,7 @@ from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import MinerRecord, PhaseSeconds, RoundRecord
 from fedgpt2.reporting.observe.audience import concerns
 from fedgpt2.reporting.observe.observer import RunStart
-from fedgpt2.reporting.observe.progress import Progress, is_direct
+from fedgpt2.reporting.observe.progress import Progress
 from fedgpt2.reporting.observe.sites import SiteRow, SiteRows
 from fedgpt2.types import Hotkey
 
@@ -48,7 +48,7 @@ class RoundRow(Struct, frozen=True, kw_only=True, array_like=True):
     computing: float | None  # mean share of the round in which miners computed; None if unknown
     sample: str | None  # text that the model wrote after the round
     forecast: tuple[float, float] | None = None  # estimated seconds of the whole run, and of its fastest miner alone
-    direct: bool = False  # see `is_direct`
+    direct: bool = False  # see `RoundRecord.is_direct`
 
 
 class RoundRows:
@@ -266,7 +266,7 @@ def _round_row(record: RoundRecord) -> RoundRow:
         computing=_computing(record),
         sample=record.sample,
         forecast=(forecast.seconds, forecast.alone) if forecast else None,
-        direct=is_direct(record),
+        direct=record.is_direct,
     )
 
 

@@ -25,7 +25,6 @@ from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.ledger.stop_losses import records_with_stop_losses
 from fedgpt2.reporting.observe.names import Names
 from fedgpt2.reporting.observe.observer import RunStart
-from fedgpt2.reporting.observe.progress import is_direct
 from fedgpt2.system.storage.files import disk_errors, write_durably
 
 __all__ = ["write_page"]
@@ -94,7 +93,7 @@ def _public_start(start: RunStart, text_tokens: int) -> RunStart:
 
 
 def _public_round(record: RoundRecord) -> RoundRecord:
-    direct = is_direct(record)  # then the detail only counts the steps
+    direct = record.is_direct  # then the detail only counts the steps
     miners = tuple(
         replace(miner, axon=miner.hotkey, detail=miner.detail if direct else None) for miner in record.miners
     )

@@ -29,11 +29,11 @@ def is_among_friends(config: ValidatorConfig) -> bool:
 
 
 def was_among_friends(settings: Mapping[str, Any]) -> bool:
-    """Whether a run with these stored settings was among friends. Releases without `proof` had only cheap checks."""
+    """Whether a run with these stored settings was among friends."""
     if count_sites(settings):
         return True
     axons, ranking, chain = (settings.get(name, {}) for name in ("axons", "ranking", "chain"))
-    return bool(axons.get("own")) and ranking.get("proof", CHEAP) == CHEAP and not chain.get("netuid")
+    return bool(axons.get("own")) and ranking.get("proof") == CHEAP and not chain.get("netuid")
 
 
 def concerns(record: RoundRecord) -> dict[str, str]:

@@ -4,7 +4,6 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import count
-from operator import attrgetter
 
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
@@ -13,7 +12,7 @@ from fedgpt2.reporting.observe.earlier import MinerResult, RoundLosses
 from fedgpt2.reporting.observe.names import Names
 from fedgpt2.reporting.observe.notices import Notices
 from fedgpt2.reporting.observe.observer import Observer, RunEnd, RunStart
-from fedgpt2.reporting.observe.progress import Progress, is_direct
+from fedgpt2.reporting.observe.progress import Progress
 from fedgpt2.reporting.observe.sites import SiteRows
 from fedgpt2.reporting.observe.text import PhaseTimes
 from fedgpt2.types import Hotkey
@@ -89,7 +88,7 @@ class Board(Observer):
     initial: float | None = None  # held-out loss before the first step
     train: list[tuple[int, float]] = field(default_factory=list)
     held_out: list[tuple[int, float]] = field(default_factory=list)
-    bits_per_byte: float | None = field(default=None, kw_only=True)  # the last held-out loss in this unit
+    bits_per_byte: float | None = None  # the last held-out loss in this unit
     miners: dict[str, MinerStats] = field(default_factory=dict)  # by axon
     tokens: int = 0
     progress: Progress = field(default_factory=Progress, compare=False)
@@ -98,11 +97,11 @@ class Board(Observer):
     bytes_up: int = 0
     kept: int = 0  # rounds without an optimizer step
     notices: Notices = field(default_factory=lambda: Notices(_NOTICES))
-    names: Names = field(default_factory=Names, compare=False, kw_only=True)
-    places: dict[str, int] = field(default_factory=dict, kw_only=True)  # by hotkey, once the run is over
-    present: Collection[str] | None = field(default=None, kw_only=True)  # connected hotkeys; None if not known
-    concerns: dict[str, str] = field(default_factory=dict, kw_only=True)  # of the last round, by hotkey
-    sites: SiteRows = field(default_factory=SiteRows, compare=False, kw_only=True)
+    names: Names = field(default_factory=Names, compare=False)
+    places: dict[str, int] = field(default_factory=dict)  # by hotkey, once the run is over
+    present: Collection[str] | None = None  # connected hotkeys; None if not known
+    concerns: dict[str, str] = field(default_factory=dict)  # of the last round, by hotkey
+    sites: SiteRows = field(default_factory=SiteRows, compare=False)
 
     @property
     def is_calm(self) -> bool:
@@ -130,7 +129,7 @@ class Board(Observer):
         self.sites.add(record.round, record.sites or ())
         self.tokens += record.tokens
         self.progress.add(record)
-        self.times.add(record.seconds, direct=is_direct(record))
+        self.times.add(record.seconds, direct=record.is_direct)
         self.names.locate(record.miners)
         self.bytes_down += record.bytes.down
         self.bytes_up += record.bytes.up
@@ -208,9 +207,3 @@ class Board(Observer):
     def named(self, hotkey: Hotkey, name: str) -> None:
         """Store a miner's name."""
         self.names.set(hotkey, name)
-
-    # The released names of the totals.
-    facts = property(attrgetter("start"))
-    accounts = property(attrgetter("miners"))
-    spent = property(attrgetter("times"))
-    seconds = property(attrgetter("times.total"))

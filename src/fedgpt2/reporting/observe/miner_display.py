@@ -77,7 +77,7 @@ class MinerDisplay(Display, MinerScreen):
             yield Text("this machine has left the run; the same command joins again")
         elif news.state == "stopped":
             yield Text("the run was stopped; this miner waits until it resumes (Ctrl-C to leave)", style="yellow")
-        elif silence > _SILENCE and news.title:  # earlier releases name no model, and send news only after a round
+        elif silence > _SILENCE:
             yield Text(f"no news from the validator for {duration(silence)}", style="yellow")
         else:
             yield Text(help_line(news), style="green" if helps(news) else "yellow")

@@ -7,15 +7,10 @@ from statistics import median
 from fedgpt2.protocol.round_record import Gain, RoundRecord
 from fedgpt2.reporting.observe.observer import RunStart
 
-__all__ = ["RECENT", "Progress", "is_direct"]
+__all__ = ["RECENT", "Progress"]
 
 RECENT = 10  # rounds from which the speed is taken
 _LEAST_DELAY = 3.0  # seconds by which a round must be late to count as stalled
-
-
-def is_direct(record: RoundRecord) -> bool:
-    """Whether `train` took the steps of this round by itself (`validator.direct`), without orders."""
-    return record.is_direct
 
 
 @dataclass

@@ -21,7 +21,6 @@ from fedgpt2.reporting.observe.observer import Observer, RunStart
 __all__ = ["check_library", "scalars_to"]
 
 _CLOSING = 30.0  # maximum seconds to wait for the library at the end
-_TOKENS_SINCE = 9  # version of the defaults; a run that began with earlier ones goes on with its curves over rounds
 # The settings that W&B gets. The others describe the machine, its wallet and its addresses.
 _COMPARED = ("model", "lora", "data", "optimizer", "round", "codec", "aggregation", "run", "rounds", "tokens", "epochs")
 _SCALARS: Mapping[str, Callable[[RoundRecord], float | None]] = {
@@ -39,7 +38,6 @@ class _Run:
     """The run whose numbers are written."""
 
     folder: Path
-    axis: str  # "tokens" or "round"
     settings: dict[str, object]
 
     @classmethod
@@ -47,9 +45,9 @@ class _Run:
         """Read its config.json. Blocking. Raises RunDirectoryError or OSError."""
         info = read_info(folder)
         if info is None:
-            return cls(folder, "tokens", {})
+            return cls(folder, {})
         settings = {name: value for name, value in without_site_data(info.settings).items() if name in _COMPARED}
-        return cls(folder, "tokens" if info.defaults >= _TOKENS_SINCE else "round", settings)
+        return cls(folder, settings)
 
 
 @dataclass(frozen=True)
@@ -57,15 +55,15 @@ class _Point:
     """The numbers of one round."""
 
     folder: Path  # of the run
-    positions: Mapping[str, int]  # on each axis
+    tokens: int  # of the run so far
     values: Mapping[str, float]
 
 
 class Writer(Protocol):
     """Writes the numbers of one run. Its methods may block."""
 
-    def write(self, values: Mapping[str, float], position: int) -> None:
-        """Write the numbers of a round, which ends at this `position` of the run's axis."""
+    def write(self, values: Mapping[str, float], tokens: int) -> None:
+        """Write the numbers of a round, after which the run has trained on `tokens`."""
 
     def close(self) -> None:
         """End the output."""
@@ -115,7 +113,7 @@ class _Scalars(Observer):
     def round_done(self, record: RoundRecord) -> None:
         self._tokens += record.progress
         values = {name: value for name, read in _SCALARS.items() if (value := read(record)) is not None}
-        self.queue.put(_Point(self._folder, {"tokens": self._tokens, "round": record.round}, values))
+        self.queue.put(_Point(self._folder, self._tokens, values))
 
 
 def _write(
@@ -127,10 +125,9 @@ def _write(
         return
     errors: tuple[type[Exception], ...] = (RunDirectoryError, *kind.errors())
     try:
-        run = _Run.read(point.folder)
-        writer: Writer = kind(run)
+        writer: Writer = kind(_Run.read(point.folder))
         while point is not None:
-            writer.write(point.values, point.positions[run.axis])
+            writer.write(point.values, point.tokens)
             point = queue.get()
         writer.close()
     except errors as error:
@@ -153,9 +150,9 @@ class _TensorBoard:
     def errors() -> tuple[type[Exception], ...]:
         return (OSError,)
 
-    def write(self, values: Mapping[str, float], position: int) -> None:
+    def write(self, values: Mapping[str, float], tokens: int) -> None:
         for name, value in values.items():
-            self._writer.add_scalar(name, value, position)
+            self._writer.add_scalar(name, value, tokens)
         self._writer.flush()
 
     def close(self) -> None:
@@ -178,11 +175,10 @@ class _Wandb:
             settings=wandb.Settings(reinit="return_previous"),  # in a notebook, it would end the caller's run
         )
         self._is_ours = self._run is not callers
-        self._axis = run.axis
         # The caller's run keeps its own settings and steps.
         self._run.config.update(run.settings if self._is_ours else {"fedgpt2": run.settings}, allow_val_change=True)
         for name in _SCALARS:
-            self._run.define_metric(name, step_metric=run.axis)
+            self._run.define_metric(name, step_metric="tokens")
 
     @staticmethod
     def check() -> None:
@@ -200,8 +196,8 @@ class _Wandb:
 
         return OSError, wandb.Error
 
-    def write(self, values: Mapping[str, float], position: int) -> None:
-        self._run.log({**values, self._axis: position}, step=position if self._is_ours else None)
+    def write(self, values: Mapping[str, float], tokens: int) -> None:
+        self._run.log({**values, "tokens": tokens}, step=tokens if self._is_ours else None)
 
     def close(self) -> None:
         if self._is_ours:
@@ -214,8 +210,8 @@ def _wandb_id(folder: Path) -> str:
     A moved directory keeps its id. A copy gets another one, as does a follower, although both have the same `run_id`.
     """
     file = folder.resolve() / "wandb" / "id"
-    stored, _, former = os.fsdecode(file.read_bytes() if file.exists() else b"").partition("\n")
-    is_copy = bool(former) and Path(former) != file and Path(former).exists()
+    stored, _, written_at = os.fsdecode(file.read_bytes() if file.exists() else b"").partition("\n")
+    is_copy = bool(written_at) and Path(written_at) != file and Path(written_at).exists()
     name = stored if stored and not is_copy else secrets.token_hex(8)
     file.parent.mkdir(exist_ok=True)
     file.write_bytes(os.fsencode(f"{name}\n{file}"))

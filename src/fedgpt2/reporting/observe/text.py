@@ -17,7 +17,7 @@ from fedgpt2.protocol.round_record import MinerRecord, PhaseSeconds, RoundRecord
 from fedgpt2.reporting.observe.audience import concerns
 from fedgpt2.reporting.observe.names import Names, short_key
 from fedgpt2.reporting.observe.observer import Observer, RunEnd, RunStart
-from fedgpt2.reporting.observe.progress import Progress, is_direct
+from fedgpt2.reporting.observe.progress import Progress
 from fedgpt2.reporting.observe.reasons import meaning_of
 from fedgpt2.terminal import escaped
 from fedgpt2.types import Hotkey
@@ -178,7 +178,7 @@ class PhaseTimes:
     by_words: dict[str, float] = field(default_factory=dict)  # the same, by what the phase was in its kind of round
 
     def add(self, seconds: PhaseSeconds, *, direct: bool = False) -> None:
-        """Add the times of a round; `direct`: see `is_direct`."""
+        """Add the times of a round; `direct`: see `RoundRecord.is_direct`."""
         self.rounds += 1
         self.total += seconds.total
         for phase, spent in msgspec.structs.asdict(seconds).items():
@@ -217,7 +217,7 @@ class Lines(Observer):
 
     def round_done(self, record: RoundRecord) -> None:
         """Write the line that `round_line` returns, and indented ones about the sites and what went wrong."""
-        self._times.add(record.seconds, direct=is_direct(record))
+        self._times.add(record.seconds, direct=record.is_direct)
         self._names.locate(record.miners)
         self._progress.add(record)
         start = self._progress.start

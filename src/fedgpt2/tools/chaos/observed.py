@@ -36,7 +36,6 @@ class Fault:
 class Observed:
     """What was observed during a run, besides its records."""
 
-    calm: Sequence[Period]  # ignored; released programs pass their periods without faults here
     disturbed: Sequence[Period]  # the time with faults, cut at each commit that was seen
     last: Period  # without faults again; every miner had an order
     faults: Sequence[Fault]

@@ -148,7 +148,6 @@ class _Chaos:
         takeovers = self._term - first_term if settings.followers else None
         last = await self._finish()
         return Observed(
-            calm=(),
             disturbed=disturbed,
             last=last,
             faults=self._faults,

@@ -14,7 +14,7 @@ from fedgpt2.config import Chain, Gradient, MirrorStore, ValidatorConfig, path_o
 from fedgpt2.config.defaults import with_profile
 from fedgpt2.data.manifest import SITES, Manifest
 from fedgpt2.data.page_source import Pool
-from fedgpt2.errors import CorpusError, FedGPT2Error, NoMinersError, Reason, SetupError, UsageError
+from fedgpt2.errors import FedGPT2Error, NoMinersError, Reason, SetupError
 from fedgpt2.event_loop import Stop, off_loop
 from fedgpt2.model.pretrained.download import find_model
 from fedgpt2.model.pretrained.folder import sized
@@ -39,7 +39,6 @@ from fedgpt2.types import Hotkey
 from fedgpt2.validator.followers.roles import run_validator
 from fedgpt2.validator.miners.agreement import differences, overlap, why_left_out
 from fedgpt2.validator.miners.payment import miners_on, too_little_stake
-from fedgpt2.validator.miners.survey import ask_miners
 from fedgpt2.validator.program import (
     addresses_of,
     check_names,
@@ -54,12 +53,10 @@ from fedgpt2.validator.run.requirements import check_machine
 from fedgpt2.validator.run.settings import has_checkpoint, resolve_for_run
 from fedgpt2.validator.sites.program import check_kind
 from fedgpt2.validator.sites.rehearsal import first_corpus
-from fedgpt2.validator.startup import AskPeers, choose_reading
 
 __all__ = ["run"]
 
 _LEAST_DIFFERENCE = 1.0  # of two clocks, in seconds, that is reported
-_ANSWER_SECONDS = 10.0  # for the miners to say whether they take masks; they should be running already
 
 
 def run(settings: DoctorValidatorSettings, stored: str) -> int:
@@ -94,7 +91,6 @@ async def _check(config: ValidatorConfig, stored: str, stop: Stop, report: Repor
         await _check_machine(report, config, device)
     loopback = bool(addresses) and all(address.loopback for address in addresses or ()) and not config.chain.netuid
     keypair = await check_wallet(report, config.wallet, create=loopback)
-    named = addresses or []
     if config.chain.netuid and keypair and addresses is not None:
         looking_up = _look_up(report, config, Hotkey(keypair.ss58_address), addresses)
         listed = await report.check("subnet", looking_up, lambda found: f"lists {many(len(found), 'miner')}")
@@ -104,7 +100,7 @@ async def _check(config: ValidatorConfig, stored: str, stop: Stop, report: Repor
         addresses = [*addresses, *(listed or ())]
     if keypair and addresses:
         try:
-            await _check_miners(report, config, stored, Signer(keypair), addresses, named, manifest)
+            await _check_miners(report, config, Signer(keypair), addresses, manifest)
         except SetupError as error:  # --validator.port is in use
             report.add("port", str(error), Severity.ERROR)
     if trial and config.data.sites:
@@ -152,12 +148,12 @@ def _check_pay(report: Report, neurons: Sequence[Neuron]) -> None:
         report.add("pay", f"the miners with uid {', '.join(uids)} earn nothing: {BURNED}", Severity.NOTE)
 
 
-def _read_text(config: ValidatorConfig, *, masks: bool = True, revised: bool = True) -> Manifest:
+def _read_text(config: ValidatorConfig) -> Manifest:
     """Open the text, and read a part of it as a miner will. Raises CorpusError, UsageError or RunDirectoryError."""
     if config.data.sites:
         return first_corpus(config).manifest
     check_kind(config)
-    corpus = open_text(config, masks=masks, revised=revised)
+    corpus = open_text(config)
     try:
         check_sequence(config, corpus.manifest)
         check_same_run(config, corpus.manifest, started=has_checkpoint(path_of("--run.dir", config.run.dir)))
@@ -174,46 +170,20 @@ def _describe_text(manifest: Manifest) -> str:
 
 
 async def _check_miners(
-    report: Report,
-    config: ValidatorConfig,
-    stored: str,
-    signer: Signer,
-    addresses: Sequence[Address],
-    named: Sequence[Address],
-    manifest: Manifest | None,
+    report: Report, config: ValidatorConfig, signer: Signer, addresses: Sequence[Address], manifest: Manifest | None
 ) -> None:
-    """Connect to each of the `addresses`; the `named` ones, which no subnet has listed, decide on masks."""
+    """Connect to each of the `addresses`, and report whether its miner can take part."""
     reserved = {address.hotkey: str(address) for address in addresses if address.hotkey is not None}
     book = KeyBook({}, reserved)
     async with (
         open_listener(config, addresses, signer.hotkey) as listener,
         open_session(config.limits, listener) as session,
     ):
-        if manifest and manifest.scheme != SITES:
-            brief = replace(config, axons=replace(config.axons, wait_seconds=_ANSWER_SECONDS))
-            ask = partial(ask_miners, brief, named, signer, listener)
-            manifest = await _check_masks(report, replace(config, run=replace(config.run, dir=stored)), manifest, ask)
         for address in addresses:
             name, client = f"miner {address}", AxonClient(session, signer, address, config.limits)
             answers = await report.check(name, _connect(client, config, book, manifest), "answers as {}".format)
             if answers and not client.takes_tickets:
                 _check_clock(report, name, client.clock_ahead)
-
-
-async def _check_masks(report: Report, config: ValidatorConfig, manifest: Manifest, ask: AskPeers) -> Manifest:
-    """Report if the run would read its data otherwise for a peer; return the manifest that it would have."""
-
-    def say(line: str) -> None:
-        report.add("masks", line, Severity.NOTE)
-
-    try:
-        reading = await choose_reading(config, config, manifest, open_data=open_text, ask=ask, say=say)
-    except (CorpusError, UsageError) as error:
-        report.add("masks", str(error), Severity.ERROR)
-        return manifest
-    if not reading.differs:
-        return manifest
-    return await off_loop(_read_text, config, masks=reading.masks, revised=reading.revised)
 
 
 async def _connect(client: AxonClient, config: ValidatorConfig, book: KeyBook, manifest: Manifest | None) -> str:

@@ -125,7 +125,7 @@ export class Run {
   }
 }
 
-const FIRST_RATING = 25; // of a miner that was never compared; as a verified share, in percent, it is as bad
+const LOW_RATING = 25; // as a verified share, in percent: an unpaid miner that is surely below it is at fault
 
 /** The word for the result of a miner's round; `calm`: see `Run.calm`. */
 export const result = ({ status }, calm) => (calm && CALM_RESULTS[status]) || status;
@@ -137,7 +137,7 @@ export function judged({ status, fault, unpaid, concern, rating, sigma }, calm) 
   if (status !== "admitted") return fault === "MINER" && !calm ? "bad" : "warn";
   if (calm) return "good";
   if (!unpaid) return concern ? "warn" : "good";
-  return rating + 2 * sigma < FIRST_RATING ? "bad" : "warn";
+  return rating + 2 * sigma < LOW_RATING ? "bad" : "warn";
 }
 
 const VERDICTS = {
