@@ -36,7 +36,6 @@ class MinerShare:
 
 def host_bytes(config: ValidatorConfig, miners: int = 1) -> int:
     """Return the least bytes on a GPU for the validator of a resolved run and its `miners`, beside the driver's."""
-    config = replace(config, codec=config.codec.finest)
     way = _largest_way(config)
     each = adapter_bytes(config, way) if config.model.shape.lora else miner_bytes(config, 1, way)
     return device_bytes(config, lean=True) + miners * each
@@ -51,7 +50,6 @@ def _largest_way(config: ValidatorConfig) -> Algorithm:
 
 def share_gpu(config: ValidatorConfig, gradient: Gradient, device: torch.device, miners: int) -> MinerShare:
     """Return the share of the `miners` on the `device` of a resolved run. Raises DeviceError if they do not fit."""
-    config = replace(config, codec=config.codec.finest)
     shape = config.model.shape
     free = free_bytes(device, shape)
     needed = host_bytes(config, miners) if shape.lora else miners * miner_bytes(config, 1)

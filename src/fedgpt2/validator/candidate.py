@@ -22,7 +22,7 @@ from fedgpt2.validator.run.fallbacks import speculation_obstacle
 from fedgpt2.validator.step.admission import AdmissionResult, check_values
 from fedgpt2.validator.step.update import aggregate, choose_rule, prepare_step
 
-__all__ = ["candidate_weights", "is_predictable", "speculation_obstacle"]
+__all__ = ["candidate_weights", "is_predictable"]
 
 
 def is_predictable(ctx: RunContext, plan: PlanRecord, miners: int) -> bool:

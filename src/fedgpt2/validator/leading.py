@@ -83,8 +83,6 @@ class Leading:
         """Check the contributions, and store the digests of the admitted ones before anything is drawn from them."""
         ctx = self._ctx
         now = self.now
-        # A follower may have come since the orders left, and must be able to repeat the step.
-        ctx.training.optimizer.counts_apart = ctx.listener.features.outer_steps
         doubted = distrusted(ctx.ranking.table, self._prepared.roster.slots)
         lease = ctx.directory.buffers.lease
         rows = ctx.training.contributions.row
@@ -236,8 +234,6 @@ class Leading:
         step = decided.step
         combined = decided.aggregated.combined
         miners = decided.miner_records(speculates=self._speculator is not None)
-        if self._prepared.deal is None:  # released followers can read such a record, but would refuse this field
-            miners = tuple(replace(miner, bytes_mirrored=UNSET) for miner in miners)
         plan = self._prepared.plan.record
         if ctx.ending is EndCause.EARLY_STOP:  # followers must know that the round is the last
             plan = replace(plan, limit="end")

@@ -13,10 +13,8 @@ from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder
 from fedgpt2.network.link.client import parse
 from fedgpt2.network.link.mirror import Mirror
 from fedgpt2.protocol.deal import Deal, Deck
-from fedgpt2.protocol.following import RoundFeatures
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import Gain
-from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.audit.budget import is_unaudited
 from fedgpt2.validator.audit.friends import mean_check_share, trusts_friends
@@ -33,7 +31,6 @@ from fedgpt2.validator.plan.round_plan import (
     Request,
     encode_plan,
     fair_orders,
-    offers_of,
     plan_for,
     planned_miners,
     run_for,
@@ -117,7 +114,6 @@ class Selection:
     attempt: int
     miners: Sequence[ConnectedMiner]  # sorted by slot
     roster: Roster
-    features: RoundFeatures
     downloading: Collection[Hotkey]  # those whose last orders are still open, and which get no new ones
     everyone: bool  # see `prepare_round`
     gain: Gain | None  # of the group in the rounds before
@@ -125,10 +121,9 @@ class Selection:
 
     @property
     def speculator(self) -> Speculator | None:
-        """The run's speculator, if all these miners share memory and all followers can read their claimed times."""
+        """The run's speculator, if all these miners share memory with the validator."""
         speculator = self.ctx.speculator
-        is_possible = speculator and speculator.reaches(self.roster.slots) and self.features.speculation
-        return speculator if is_possible else None
+        return speculator if speculator and speculator.reaches(self.roster.slots) else None
 
     def plan(self) -> Plan:
         """Return the round's stored plan if it is for these miners; else store the drafted or a new one. Blocking."""
@@ -148,17 +143,15 @@ class Selection:
         audited = ctx.training.meter.audits(miners)
         request = Request(
             position.round,
-            group=self._group() if _adapts(ctx, self.features) else None,
+            group=self._group() if ctx.membership.rules.adapts else None,
             timed=ctx.timed,
             trust=trust_of(ctx, miners) or {},
-            offers=offers_of(ctx.config, miners),
             bounds=fair_orders(ctx.config, miners) if audited else {},
             overheads=speculator.overheads if speculator else None,
             downloading=self.downloading,
             audited=audited,
             may_close=not self.everyone,
             stops=ctx.ending is not None,
-            features=self.features,
         )
         return plan_for(ctx.config, dataclasses.replace(ctx.workload, tokens=position.before), self._supply(), request)
 
@@ -187,7 +180,7 @@ class Selection:
 
     def _supply(self) -> Supply:
         corpus = self.ctx.corpus
-        dealt_to = {miner.hotkey for miner in self.miners if miner.knows_epochs and self.features.deals}
+        dealt_to = {miner.hotkey for miner in self.miners if miner.knows_epochs and corpus.manifest.shuffled}
         return Supply(corpus, self.roster.slots, dealt_to, self.ctx.workload.failed)
 
     def deal(self, deck: Deck, plan: Plan) -> Deal | None:
@@ -198,22 +191,18 @@ class Selection:
         return self._supply().deal(deck, plan.windows, ahead)
 
     def _can_stream(self, plan: Plan) -> bool:
-        """Whether a stored plan for streaming is still possible; settings and software may have changed."""
+        """Whether a stored plan for streaming is still possible; settings and miners may have changed."""
         asked = [each for each in self.miners if plan.windows[each.hotkey]]
         stream = plan.record.streaming
-        is_duplex = stream and stream.patience is not UNSET
-        if is_duplex and not self.features.duplex:
-            return False
-        if stream and stream.outer_lr and not self.features.outer_lr:
-            return False
         # nobody has answered the last attempt, perhaps for lack of the memory or the time for all fragments
         if stream and stream.is_closing and self.everyone:
             return False
         if stream and not stream.is_closing and self.ctx.ending:
             return False
+        is_duplex = stream and stream.patience is not UNSET
         if is_duplex and not all(each.duplex for each in asked):
             return False
-        return _adapts(self.ctx, self.features) and may_stream(self.ctx.config) and all(each.streams for each in asked)
+        return self.ctx.membership.rules.adapts and may_stream(self.ctx.config) and all(each.streams for each in asked)
 
     def orders(self, position: Position, plan: Plan, deal: Deal | None, snapshot: Snapshot) -> list[IssuedOrder]:
         """Write the orders of the plan. Blocking."""
@@ -221,7 +210,7 @@ class Selection:
         miners = self.miners
         planned = Position(position.round, position.before, sum(plan.windows.values()) * ctx.corpus.manifest.seq_len)
         audited = miners if ctx.training.meter.audits(miners) else ()
-        leads = ctx.workload.leads if algorithm_of(ctx.config, plan.record).continuous else ctx.workload.ahead
+        leads = ctx.workload.leads if plan.record.streaming else {}
         logs = {each.hotkey: leads.get(each.hotkey, Lead()).tokens for each in audited if each.writes_log}
         return ctx.orders.write(
             number=position.round,
@@ -233,7 +222,6 @@ class Selection:
             windows=plan.windows,
             mirrors=self._mirrors(),
             substitutes=[blob.ref for blob in snapshot.substitutes],
-            transfers=plan.record.transfers or None,
             logs=logs,
             deal=deal,
             brief=dict.fromkeys(ctx.workload.current, tuple(blob.ref for blob in snapshot.brief)),
@@ -271,8 +259,7 @@ def _select(
 ) -> Selection:
     """Select among the `connected` miners, and store the leases of their slots. Blocking."""
     ledger = ctx.directory.ledger
-    features = ctx.listener.features
-    adapts = _adapts(ctx, features)
+    adapts = ctx.membership.rules.adapts
     if adapts and ctx.workload.stream and not everyone:
         waiting = _may_wait(ctx, connected.values())
         connected = {hotkey: miner for hotkey, miner in connected.items() if hotkey not in waiting}
@@ -287,7 +274,7 @@ def _select(
         membership=ctx.membership,
         table=ctx.ranking.table,
         own={hotkey for hotkey, miner in connected.items() if miner.own},
-        awaited=[] if ctx.membership.rules.planned else awaited,
+        awaited=[] if ctx.membership.rules.downloads_outlast else awaited,
         leases=ledger.leases(),
         planned=planned_miners(ledger.plan(now.number)),
     )
@@ -298,15 +285,8 @@ def _select(
         downloading = set()
 
     miners = [connected[hotkey] for hotkey in roster.slots]
-    if not (ctx.corpus.manifest.shuffled and any(miner.knows_epochs for miner in miners)):
-        features = features._replace(deals=False)
     downloading = downloading & roster.slots.keys()
-    return Selection(ctx, now.number, now.attempt, miners, roster, features, downloading, everyone, gain)
-
-
-def _adapts(ctx: RunContext, features: RoundFeatures) -> bool:
-    """Whether the planner chooses the miners and the algorithm, which it records as a forecast."""
-    return ctx.membership.rules.adapts and features.streaming
+    return Selection(ctx, now.number, now.attempt, miners, roster, downloading, everyone, gain)
 
 
 def _trust_by_logs(ctx: RunContext, miners: Collection[ConnectedMiner]) -> Mapping[Hotkey, Trust]:

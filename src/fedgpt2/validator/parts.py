@@ -36,13 +36,13 @@ _LAST_FITTED: dict[tuple[str, bytes], tuple[float, float]] = {}  # their losses,
 def check_names(config: ValidatorConfig) -> None:
     """Raise UsageError for an unknown codec, aggregation or ranking rule, and a codec that other settings forbid."""
     codec.check("--codec.state", config.codec.state, "state")
-    codec.check("--codec.gradient", config.codec.finest.gradient, "gradient")
+    codec.check("--codec.gradient", config.codec.gradient, "gradient")
     if config.codec.sends_updates:
-        codec.check("--codec.update", config.codec.finest.update, "update")
+        codec.check("--codec.update", config.codec.update, "update")
         if codec.get(config.codec.state, "state").relative_error:
             raise UsageError(f"--codec.update {config.codec.update}: needs --codec.state fp32")
     for way in all_algorithms():
-        way.check(config, raw_answers=codec.traits(config.codec.finest.gradient).raw)
+        way.check(config, raw_answers=codec.traits(config.codec.gradient).raw)
     rule_of(config.aggregation.rule)
     check_ranking(config.ranking)
 

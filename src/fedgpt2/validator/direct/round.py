@@ -188,7 +188,6 @@ class DirectRound:
             slot=ctx.corpus.manifest.max_slots - 1,
             work_id=WorkId(hashlib.sha256(work.encode()).hexdigest()),
             status="admitted",
-            # released followers get no `kind`, and know the round by the first two words
             detail=f"direct steps {last - len(self._taken) + 1} to {last}",
             claimed_loss=loss,
             tokens=tokens,

@@ -32,5 +32,4 @@ Each module answers one question:
     supply             Is there enough data?
     schedule           Which batch size and learning rate are due?
     check_cost         How much time do exact checks add?
-    offers             Which codecs could a released run choose?
 """

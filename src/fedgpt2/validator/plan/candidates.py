@@ -84,13 +84,8 @@ def as_believed(workload: Workload, group: Group, seq_len: int) -> Workload:
     return replace(workload, speeds=speeds)
 
 
-def candidates_of(
-    config: ValidatorConfig, workload: Workload, group: Group, *, duplex: bool
-) -> dict[Hotkey, Candidate]:
-    """Return the miners of a `group` with their speeds and links; none while no speed is known.
-
-    `duplex`: whether the followers can read the record of a duplex round.
-    """
+def candidates_of(config: ValidatorConfig, workload: Workload, group: Group) -> dict[Hotkey, Candidate]:
+    """Return the miners of a `group` with their speeds and links; none while no speed is known."""
     local = {each.hotkey for each in group.miners if each.loopback}
     machines = machines_of(workload, [each.hotkey for each in group.miners], local)
     whole = body_bytes(config.model.shape, ROUNDED_CODEC, "state")
@@ -109,7 +104,7 @@ def candidates_of(
             is_local=miner.loopback,
             is_host=miner.is_host,
             joining=whole * machine.down if hotkey in lacking else 0.0,
-            duplex=duplex and miner.duplex,
+            duplex=miner.duplex,
             sharers=speed.link.most_sharers,
             has_answered=speed.pace is not None and not (speed.is_guess and not speed.largest),
         )

@@ -9,7 +9,7 @@ the round. These limits come first; `PlanRecord.limit` names the one that kept t
                or than reach a loss soonest if the miners speculate (`schedule.fastest_batch`)
     share      under a robust rule, each of n miners gets at most 4 / (3 n) of the tokens: a quarter at most a third;
                the bound rises to all tokens as audits verify the miner's work (`Trust.history`)
-    text       a round has at most one epoch; before data scheme 4, a miner has only the pages of its slot
+    text       a round has at most one epoch; a miner that cannot read epochs has only the pages of its slot
     deadline   an order is planned for at most half of `--round.deadline`
     end        the last round has the tokens that are left of `--tokens`
 
@@ -19,40 +19,22 @@ With `--data.windows`, every miner gets that many windows; only one that would d
 """
 
 import math
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from statistics import fmean, median_high, median_low
-from typing import NamedTuple
 
 from msgspec import Struct
 
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.config.training import PLANNED
 from fedgpt2.protocol.round_record import Limit, PlanRecord
-from fedgpt2.registry import Registry
 from fedgpt2.types import Hotkey, Trust
-from fedgpt2.validator.plan.offers import Bound, Offer
 from fedgpt2.validator.plan.schedule import Overheads, fastest_batch, largest_round, round_tokens
 from fedgpt2.validator.plan.speed import Speed
 from fedgpt2.validator.plan.workload import Workload, late_after, upper_quartile
 
-__all__ = [
-    "CODEC_PLANNERS",
-    "COMPUTING",
-    "DEADLINE_SHARE",
-    "FIRST_WINDOWS",
-    "Plan",
-    "RoundTerms",
-    "Worker",
-    "bounded",
-    "joint_rate",
-    "limited",
-    "max_share",
-    "plan_orders",
-    "plan_round",
-]
+__all__ = ["DEADLINE_SHARE", "FIRST_WINDOWS", "Plan", "bounded", "max_share", "plan_round"]
 
-COMPUTING = 0.9  # share of a round in which miners should compute
+_COMPUTING = 0.9  # share of a round in which miners should compute
 FIRST_WINDOWS = 8  # of a miner whose speed is not known
 DEADLINE_SHARE = 0.5  # share of the deadline for which orders are planned
 _MAX_WINDOWS = 1 << 16  # an order lists its windows, and must fit into a message
@@ -88,7 +70,6 @@ class Worker:
     grown: int  # most windows by the limit on growth
     room: int  # most windows of its slot
     history: float = 0.0  # see `Trust`
-    head: float = 0.0  # windows that it has computed ahead
 
     @property
     def most(self) -> int:
@@ -96,7 +77,7 @@ class Worker:
 
     def finish(self, windows: int) -> float:
         """Return the seconds from an order of `windows` sequences until its answer has arrived."""
-        return self.transfer + max(0.0, windows - self.head) * (self.seconds or 0.0)
+        return self.transfer + windows * (self.seconds or 0.0)
 
     def within(self, seconds: float) -> int:
         """Return the number of sequences that the miner can answer within `seconds`, from 1 to its limit `most`.
@@ -105,25 +86,7 @@ class Worker:
         """
         if self.seconds is None:
             return max(1, self.most)
-        return max(1, min(int(self.head + (seconds - self.transfer) / self.seconds + _ROUNDING), self.most))
-
-
-class RoundTerms(NamedTuple):
-    """The settings and measurements by which all orders of a round are sized; `plan_round` explains each."""
-
-    config: ValidatorConfig
-    workload: Workload
-    hotkeys: Sequence[Hotkey]
-    seq_len: int
-    room: Mapping[Hotkey, int]
-    timed: bool
-    robust: bool
-    whole_batch: bool
-
-
-CodecPlanner = Callable[[RoundTerms, Mapping[Hotkey, Worker], Mapping[Hotkey, Offer], Mapping[Hotkey, Bound]], Plan]
-CODEC_PLANNERS: Registry[CodecPlanner] = Registry("planner of codecs")
-"""Its entry `planned`, which `compat` adds, plans the rounds with `offers`."""
+        return max(1, min(int((seconds - self.transfer) / self.seconds + _ROUNDING), self.most))
 
 
 def plan_round(
@@ -136,8 +99,7 @@ def plan_round(
     timed: bool = True,
     robust: bool = True,
     trust: Mapping[Hotkey, Trust] | None = None,
-    offers: Mapping[Hotkey, Offer] | None = None,
-    bounds: Mapping[Hotkey, Bound] | None = None,
+    bounds: Mapping[Hotkey, int] | None = None,
     overheads: Overheads | None = None,
     whole_batch: bool = False,
 ) -> Plan:
@@ -151,9 +113,8 @@ def plan_round(
     `timed`: whether a slow miner gets fewer sequences than `--data.windows`; simulated miners share one machine.
     `robust`: whether the aggregation rule tolerates hostile miners, so that no miner may have too large a share.
     `trust`: the audit history of some miners, which lifts the cap on their share.
-    `offers`: the bytes of each miner's transfers in each codec, in a run with `planned` codecs or `--round.ahead`.
-    `bounds`: the largest orders of the miners without a work log, by codec.
-    `overheads`: the validator's times, if the miners speculate (see `Overheads`); ignored with `offers`.
+    `bounds`: the most tokens of an order for the miners without a work log.
+    `overheads`: the validator's times, if the miners speculate (see `Overheads`).
     `whole_batch`: whether to fill the scheduled batch even if a smaller one would keep the miners busy. The orders of
     miners of unknown speed then come on top of the batch.
     """
@@ -162,51 +123,35 @@ def plan_round(
         return Plan(dict.fromkeys(hotkeys, 0), PlanRecord(limit="text"))
     trust = trust or {}
     bounds = bounds or {}
-    miners = {
-        key: _miner(workload.speed(key), seq_len, room.get(key, _MAX_WINDOWS), trust.get(key, Trust())) for key in able
-    }
-    miners = limited(miners, {key: max(bound.values()) // seq_len for key, bound in bounds.items()})
-    terms = RoundTerms(config, workload, hotkeys, seq_len, room, timed, robust, whole_batch)
-    if offers:
-        return CODEC_PLANNERS[PLANNED](terms, miners, offers, bounds)
-    batch = 0
-    if overheads:
-        speed = seq_len * joint_rate([*miners.values()], robust=robust)
-        scheduled = round_tokens(config, workload.tokens)
-        batch = fastest_batch(scheduled, speed, overheads, config.optimizer.batch_stretch) // seq_len
-    return plan_orders(terms, miners, batch)
-
-
-def plan_orders(terms: RoundTerms, by_key: Mapping[Hotkey, Worker], batch: int) -> Plan:
-    """Return a plan in which only the miners in `by_key` get sequences, by `--data.windows` or else by their speeds.
-
-    `batch`: the total of sequences to allow if it exceeds the scheduled batch; 0 keeps the scheduled batch.
-    `--data.windows` overrides it.
-    """
-    able = [*by_key]
-    miners = [*by_key.values()]
-    if fixed := terms.config.data.windows:
-        wanted = _fixed(fixed, terms.workload if terms.timed else Workload(), able, terms.seq_len)
-        windows = [min(count, terms.room.get(hotkey, count)) for hotkey, count in zip(able, wanted, strict=True)]
-        limit: Limit = "fixed" if windows == wanted and 0 not in terms.room.values() else "text"
+    miners = [
+        _worker(workload.speed(key), seq_len, room.get(key, _MAX_WINDOWS), trust.get(key, Trust()), bounds.get(key))
+        for key in able
+    ]
+    if fixed := config.data.windows:
+        wanted = _fixed(fixed, workload if timed else Workload(), able, seq_len)
+        windows = [min(count, room.get(hotkey, count)) for hotkey, count in zip(able, wanted, strict=True)]
+        limit: Limit = "fixed" if windows == wanted and 0 not in room.values() else "text"
     else:
-        windows, limit = _sized(terms, miners, batch)
-    given = dict.fromkeys(terms.hotkeys, 0) | dict(zip(able, windows, strict=True))
-    return Plan(given, _record(miners, windows, terms.workload.pause, limit))
+        batch = 0
+        if overheads:
+            speed = seq_len * _joint_rate(miners, robust=robust)
+            scheduled = round_tokens(config, workload.tokens)
+            batch = fastest_batch(scheduled, speed, overheads, config.optimizer.batch_stretch) // seq_len
+        windows, limit = _sized(config, workload, miners, seq_len, batch, robust=robust, whole_batch=whole_batch)
+    given = dict.fromkeys(hotkeys, 0) | dict(zip(able, windows, strict=True))
+    return Plan(given, _record(miners, windows, workload.pause, limit))
 
 
-def _miner(speed: Speed, seq_len: int, room: int, trust: Trust) -> Worker:
+def _worker(speed: Speed, seq_len: int, room: int, trust: Trust, bound: int | None) -> Worker:
+    """Return a miner's `speed` and limits in sequences of `seq_len` tokens; `plan_round` explains the others."""
     seconds = None if speed.pace is None else max(speed.pace, _FASTEST) * seq_len
-    grown = FIRST_WINDOWS if speed.most is None else max(1, speed.most // seq_len)
-    return Worker(seconds, speed.transfer, grown, min(room, _MAX_WINDOWS), trust.history)
+    grown = FIRST_WINDOWS if speed.most is None else speed.most // seq_len
+    if bound is not None:
+        grown = min(grown, bound // seq_len)
+    return Worker(seconds, speed.transfer, max(1, grown), min(room, _MAX_WINDOWS), trust.history)
 
 
-def limited(miners: Mapping[Hotkey, Worker], most: Mapping[Hotkey, int]) -> dict[Hotkey, Worker]:
-    """Return the `miners` with their orders capped at `most[hotkey]` sequences, but never below one."""
-    return {key: replace(it, grown=max(1, min(it.grown, most.get(key, it.grown)))) for key, it in miners.items()}
-
-
-def joint_rate(miners: Sequence[Worker], *, robust: bool) -> float:
+def _joint_rate(miners: Sequence[Worker], *, robust: bool) -> float:
     """Return the sequences a second that the miners of known speed compute together.
 
     `robust`: whether each miner's share is capped (`max_share`), which leaves fast ones partly idle.
@@ -216,16 +161,23 @@ def joint_rate(miners: Sequence[Worker], *, robust: bool) -> float:
     return sum(_bounded(known, windows) if robust else windows) / _LONG
 
 
-def _sized(terms: RoundTerms, miners: Sequence[Worker], batch: int) -> tuple[list[int], Limit]:
+def _sized(
+    config: ValidatorConfig,
+    workload: Workload,
+    miners: Sequence[Worker],
+    seq_len: int,
+    batch: int,
+    *,
+    robust: bool,
+    whole_batch: bool,
+) -> tuple[list[int], Limit]:
     """Return for each miner the sequences with which all finish together, and the name of the limit that applied.
 
     The total is bounded by the scheduled batch, and by what is left of `--tokens`, which the last round may slightly
     exceed. Every miner gets at least one sequence, even if the total then exceeds its bound.
     `batch`: a number of sequences that replaces the scheduled batch if it is larger, up to `largest_round`.
+    `plan_round` explains the other arguments.
     """
-    config = terms.config
-    workload = terms.workload
-    seq_len = terms.seq_len
     largest = largest_round(config, workload.tokens) // seq_len
     useful = max(1, round_tokens(config, workload.tokens) // seq_len, min(batch, largest))
     left = -((workload.tokens - config.tokens) // seq_len) if config.tokens else useful
@@ -234,26 +186,26 @@ def _sized(terms: RoundTerms, miners: Sequence[Worker], batch: int) -> tuple[lis
 
     def orders(seconds: float) -> list[int]:
         wanted = [min(each.within(seconds), fair if each.seconds is None else total) for each in miners]
-        return _bounded(miners, wanted) if terms.robust else wanted
+        return _bounded(miners, wanted) if robust else wanted
 
     def in_batch(seconds: float) -> int:
         # beside a host, a newcomer's first orders come on top of the batch, because they may never be answered
         counts = zip(miners, orders(seconds), strict=True)
-        return sum(count for each, count in counts if each.seconds is not None or not terms.whole_batch)
+        return sum(count for each, count in counts if each.seconds is not None or not whole_batch)
 
     known = [each for each in miners if each.seconds is not None] or miners
     transfer = median_high(each.transfer for each in known)
-    # the length of a round in which transfers and pause leave the share `COMPUTING` for computing
-    goal = transfer + (transfer + workload.pause) * COMPUTING / (1 - COMPUTING)
+    # the length of a round in which transfers and pause leave the share `_COMPUTING` for computing
+    goal = transfer + (transfer + workload.pause) * _COMPUTING / (1 - _COMPUTING)
     goal = max(goal, upper_quartile([each.finish(1) for each in known]))
-    if terms.whole_batch:
+    if whole_batch:
         goal = max(goal, min(each.finish(useful) for each in known))
     # the last quarter of the miners must not be late for a round in which the others could get no more text
     longest = min(
         goal, DEADLINE_SHARE * config.round.deadline, upper_quartile([each.finish(each.most) for each in known])
     )
     if in_batch(longest) > total:  # bisect for the length of the round whose orders just fill the batch
-        low = -max(each.head * (each.seconds or 0.0) for each in miners)
+        low = 0.0
         high = longest
         for _ in range(_BISECTIONS):
             middle = (low + high) / 2

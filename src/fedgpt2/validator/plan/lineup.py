@@ -59,13 +59,7 @@ class Lineup:
 
 
 def lineup_for(
-    config: ValidatorConfig,
-    workload: Workload,
-    run: Run,
-    group: Group,
-    *,
-    able: Collection[Hotkey],
-    duplex: bool = True,
+    config: ValidatorConfig, workload: Workload, run: Run, group: Group, *, able: Collection[Hotkey]
 ) -> Lineup | None:
     """Return the miners and the algorithm of the next round; None while no miner's speed is known.
 
@@ -74,15 +68,14 @@ def lineup_for(
     `run`: the sizes of the run.
     `group`: the miners with a slot, and what is known of them.
     `able`: those that could stream in this run.
-    `duplex`: whether the followers can read the record of a duplex round.
     """
     if able and group.may_wait:
         miners = [miner for miner in group.miners if miner.hotkey not in group.may_wait]
         others = replace(group, miners=miners, roster=group.roster.without(group.may_wait), may_wait=())
-        lineup = lineup_for(config, workload, run, others, able=able, duplex=duplex)
+        lineup = lineup_for(config, workload, run, others, able=able)
         if lineup and lineup.estimate.exchange:
             return lineup
-    candidates = candidates_of(config, workload, group, duplex=duplex)
+    candidates = candidates_of(config, workload, group)
     if not candidates:
         return None
     may_stream = all(hotkey in able for hotkey in candidates)  # the others make way only by waiting
@@ -261,7 +254,7 @@ def _algorithm(judge: Forecaster, group: Group, outside: Collection[Hotkey]) -> 
     unmeasured = {key for key in joining if not judge.candidates[key].has_answered}
     if judge.alone and unmeasured and _would_stream_at_home(judge, unmeasured):
         slow |= unmeasured
-    needs_updates = bool(slow) and not group.membership.rules.planned
+    needs_updates = bool(slow) and not group.membership.rules.downloads_outlast
     if judge.streaming != "off" and (needs_updates or (judge.present and is_judging)):
         return "on"
     inside = [hotkey for hotkey in judge.candidates if hotkey not in outside]

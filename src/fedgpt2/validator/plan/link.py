@@ -149,10 +149,10 @@ def with_even_rates(downloads: Mapping[Hotkey, Download]) -> dict[Hotkey, Downlo
 def _received(miner: MinerRecord, update: int) -> int:
     """Return the bytes that a miner downloaded in a round; 0 if it only waited for an upload to the mirror.
 
-    `update`: the bytes of the round's weight update. They are returned for a miner of an older release that seems to
-    have used the mirror, because such a miner does not report its bytes from there.
+    `update`: the bytes of the round's weight update. They are returned for a miner that seems to have read it from
+    the mirror's public folder (`ext.mirror`), because such a miner does not report its bytes from there.
     """
-    if miner.bytes_mirrored is UNSET:  # released miners use a mirror without reporting it
+    if miner.bytes_mirrored is UNSET:  # it was given no URLs
         mirrored = miner.sent is not None and miner.bytes_down < update / 8
         return update if mirrored else miner.bytes_down
     if not miner.bytes_mirrored:  # it has waited for an upload that failed or is still under way

@@ -13,9 +13,8 @@ Orders, quorum, time limit, the change to direct rounds and the screens all read
 These times are sums of the rounds' seconds, and no miner is left out for more than a day at a time. A suspension lasts
 3 rounds again after 62 rounds without one, and always in streaming rounds.
 
-`lineup` decides who is left out. Under `planned` codecs, a miner also goes if even the sparsest does not fit its link,
-or if the complete weights would take it over 63 rounds (`compat/planner/`). Besides the planner, only a host that
-cannot begin checked rounds leaves miners out: all others (`direct/switch.py`).
+`lineup` decides who is left out. Besides the planner, only a host that cannot begin checked rounds leaves miners out:
+all others (`direct/switch.py`).
 
 A miner that cannot stream is not left out for that, but *waits* while the run streams (`waiting`).
 
@@ -129,7 +128,7 @@ class Rules:
     deadline: float | None = None  # seconds of a round; None: no answer is late, as in simulations
     updates: bool = False  # whether the complete weights last, so that a miner can receive them over several rounds
     mirror: bool = False  # whether miners can get them from a mirror
-    planned: bool = False  # whether no round waits for a download; see `downloads_outlast_rounds`
+    downloads_outlast: bool = False  # whether no round waits for a download; see `downloads_outlast_rounds`
     adapts: bool = False  # whether the planner chooses the miners
 
 
@@ -242,7 +241,7 @@ class Membership:
 
     @property
     def _has_updates(self) -> bool:
-        return self.rules.planned or self.is_streaming
+        return self.rules.downloads_outlast or self.is_streaming
 
     @property
     def has_newcomers(self) -> bool:
@@ -323,7 +322,7 @@ class Membership:
     def _after_order(self, member: Member, miner: MinerRecord, record: RoundRecord, limits: "_Limits") -> Member:
         number = record.round
         is_streaming = bool(record.plan and record.plan.streaming)
-        may_download = self.rules.planned or is_streaming or member.status in NEWCOMERS
+        may_download = self.rules.downloads_outlast or is_streaming or member.status in NEWCOMERS
         lacks_weights = may_download and miner.reason == Reason.TIMED_OUT and not miner.sent
         # where rounds wait for a download, it does harm, but brings no suspension while it makes progress
         is_receiving = self.rules.updates and still_receiving(

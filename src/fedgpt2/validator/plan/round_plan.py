@@ -4,7 +4,7 @@ A plan depends on measured times. A restarted validator repeats the rounds after
 other times. So it follows the stored plans, as long as the same miners take part, and trains on the same text again.
 """
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from statistics import median_low
@@ -13,13 +13,10 @@ import msgspec
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.conditions import may_stream
-from fedgpt2.config.training import PLANNED, PLANNED_ANSWERS
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.network.link.base import ConnectedMiner
-from fedgpt2.protocol.following import RoundFeatures
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import ForecastRecord, PlanRecord
-from fedgpt2.registry import Registry
 from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.aggregation.registry import rule_of
@@ -33,7 +30,6 @@ from fedgpt2.validator.plan.forecast import Run, speculation_estimate
 from fedgpt2.validator.plan.gradient_orders import Plan, plan_round
 from fedgpt2.validator.plan.lineup import Lineup, lineup_for
 from fedgpt2.validator.plan.membership import Weights
-from fedgpt2.validator.plan.offers import Bound, Offer
 from fedgpt2.validator.plan.run_size import run_of
 from fedgpt2.validator.plan.schedule import Overheads, round_tokens
 from fedgpt2.validator.plan.speed import Speed
@@ -43,19 +39,16 @@ from fedgpt2.validator.plan.waiting import TRIED, reasons_to_wait
 from fedgpt2.validator.plan.workload import Workload
 
 __all__ = [
-    "OFFERS",
     "Request",
     "encode_plan",
     "fair_orders",
     "forecast_of",
-    "offers_of",
     "plan_for",
     "planned_miners",
     "run_for",
     "stored_plan",
 ]
 
-_ALL_FEATURES = RoundFeatures()
 _SETTLED = TRIED + 2  # rounds after which the miners that can stream have had their chance to
 _UPLINK = (
     "miners receive more slowly than they send, so this validator's uplink seems to be the limit: "
@@ -66,9 +59,6 @@ _CANNOT_STREAM = (
     "them a work log (--gradient.log on) and enough memory"
 )
 
-OFFERS: Registry[Callable[[ValidatorConfig, ConnectedMiner], Offer]] = Registry("source of offers")
-"""Its entry `planned`, which `compat` adds, serves `offers_of`."""
-
 
 @dataclass(frozen=True)
 class Request:
@@ -76,16 +66,14 @@ class Request:
 
     number: int  # of the round
     group: Group | None = None  # without it, all miners work, and none streams
-    timed: bool = True  # this and the next four: see `plan_round`
+    timed: bool = True  # this and the next three: see `plan_round`
     trust: Mapping[Hotkey, Trust] = field(default_factory=dict)
-    offers: Mapping[Hotkey, Offer] = field(default_factory=dict)
-    bounds: Mapping[Hotkey, Bound] = field(default_factory=dict)
+    bounds: Mapping[Hotkey, int] = field(default_factory=dict)
     overheads: Overheads | None = None
     downloading: Collection[Hotkey] = ()  # The last orders of these miners are still open, so they get no new ones.
-    audited: bool = False  # if so, and the data `has_short_answers`, miners neither stream nor compute ahead
+    audited: bool = False  # if so, and the data `has_short_answers`, miners do not stream
     may_close: bool = True  # whether streaming ends with a round that exchanges all fragments
     stops: bool = False  # whether the validator ends after this round
-    features: RoundFeatures = _ALL_FEATURES  # what the round's peers support
 
 
 def plan_for(config: ValidatorConfig, workload: Workload, supply: Supply, request: Request) -> Plan:
@@ -101,8 +89,8 @@ def plan_for(config: ValidatorConfig, workload: Workload, supply: Supply, reques
     corpus = supply.corpus
     group = request.group
     run = run_for(config, workload, corpus)
-    same_weights = request.audited and has_short_answers(corpus)
-    can_stream = may_stream(config) and not same_weights
+    needs_same_weights = request.audited and has_short_answers(corpus)
+    can_stream = may_stream(config) and not needs_same_weights
 
     # who works, and by which algorithm
     lineup = None
@@ -112,7 +100,7 @@ def plan_for(config: ValidatorConfig, workload: Workload, supply: Supply, reques
         able = [
             each.hotkey for each in group.miners if can_stream and each.streams and each.hotkey not in request.bounds
         ]
-        lineup = lineup_for(config, workload, run, group, able=able, duplex=request.features.duplex)
+        lineup = lineup_for(config, workload, run, group, able=able)
     if group and lineup and can_stream and request.may_close:
         closing = closing_lineup(lineup, workload, run, group, stops=request.stops)
     working = closing or lineup
@@ -127,7 +115,19 @@ def plan_for(config: ValidatorConfig, workload: Workload, supply: Supply, reques
         asked = [hotkey for hotkey in supply.slots if not lineup or hotkey in lineup.machines]
         unawaited = {key: Speed(most=run.seq_len) for key in (lineup.outside if lineup else ())}  # as if they were new
         workload = replace(workload, speeds=workload.speeds | unawaited)
-        size_orders = _gradient_orders(config, workload, request, asked, run.seq_len, may_work_ahead=not same_weights)
+        size_orders = partial(
+            plan_round,
+            config,
+            workload,
+            asked,
+            run.seq_len,
+            timed=request.timed,
+            robust=rule_of(config.aggregation.rule).robust,
+            trust=request.trust,
+            bounds=request.bounds,
+            overheads=request.overheads,
+            whole_batch=bool(group and group.gain.alone),
+        )
 
     # how large they can be with the data that is left
     left = -((workload.tokens - config.tokens) // run.seq_len) if config.epochs else None
@@ -155,37 +155,9 @@ def _stream_terms(
         request.number,
         histories if rule_of(config.aggregation.rule).robust else None,
         hosts=hosts,
-        free_rate=request.features.outer_lr,
         may_close=request.may_close,
         behind=request.group.having(Weights.RECENT, Weights.NONE) if request.group else (),
         stops=request.stops,
-    )
-
-
-def _gradient_orders(
-    config: ValidatorConfig,
-    workload: Workload,
-    request: Request,
-    asked: Sequence[Hotkey],
-    seq_len: int,
-    *,
-    may_work_ahead: bool,
-) -> Callable[..., Plan]:
-    """Return `plan_round` for the `asked` miners, with all arguments but `room`."""
-    offers = {key: each for key, each in request.offers.items() if key in asked}
-    return partial(
-        plan_round,
-        config,
-        workload,
-        asked,
-        seq_len,
-        timed=request.timed,
-        robust=rule_of(config.aggregation.rule).robust,
-        trust=request.trust,
-        offers=offers if may_work_ahead else {key: replace(each, ahead=False) for key, each in offers.items()},
-        bounds={key: each for key, each in request.bounds.items() if key in asked},
-        overheads=request.overheads,
-        whole_batch=bool(request.group and request.group.gain.alone),
     )
 
 
@@ -250,24 +222,14 @@ def _with_obstacle(forecast: ForecastRecord, group: Group, plan: Plan, *, audite
     return msgspec.structs.replace(forecast, advice=_CANNOT_STREAM)
 
 
-def fair_orders(config: ValidatorConfig, miners: Collection[ConnectedMiner]) -> dict[Hotkey, Bound]:
-    """Return for each miner without a work log, and each codec, the most tokens of an order that can be audited."""
-    run = config.codec
+def fair_orders(config: ValidatorConfig, miners: Collection[ConnectedMiner]) -> dict[Hotkey, int]:
+    """Return for each miner without a work log the most tokens of an order that can be audited."""
     shape = config.model.shape
-    algorithm = algorithm_of(config)
-    names = PLANNED_ANSWERS if run.gradient == PLANNED else [run.gradient]
-
-    def tokens(miner: ConnectedMiner, name: str) -> int:
-        ordered = run.finest.gradient if name in miner.lacks or miner.substitutes.gradient else name
-        return fair_tokens(shape, manner_for(shape, algorithm, ordered))
-
-    return {miner.hotkey: {name: tokens(miner, name) for name in names} for miner in miners if not miner.writes_log}
-
-
-def offers_of(config: ValidatorConfig, miners: Collection[ConnectedMiner]) -> dict[Hotkey, Offer]:
-    """Return the bytes that each miner would move in each codec; none without `planned` codecs or `--round.ahead`."""
-    planned = config.codec.planned or algorithm_of(config).overlap(config).least
-    return {miner.hotkey: OFFERS[PLANNED](config, miner) for miner in miners} if planned else {}
+    return {
+        miner.hotkey: fair_tokens(shape, manner_for(shape, algorithm_of(config), config.codec.gradient))
+        for miner in miners
+        if not miner.writes_log
+    }
 
 
 def encode_plan(plan: Plan) -> str:
@@ -293,18 +255,13 @@ def _within_next_text(record: PlanRecord, supply: Supply, number: int, left: int
     The record's `limit` becomes "text" if a streaming run lacks data before its end, and "end" if nothing is `left`.
     `left`: the sequences until the end of the run's last epoch; None if epochs do not end the run.
     """
-    seq_len = supply.corpus.manifest.seq_len
-
-    def available(tokens: Mapping[Hotkey, int]) -> dict[Hotkey, int]:
-        found = supply.available(number, {hotkey: count // seq_len for hotkey, count in tokens.items()}, left)
-        return {hotkey: count * seq_len for hotkey, count in found.items() if count}
-
-    if record.streaming and (tokens := available(record.streaming.next_tokens)) != record.streaming.next_tokens:
-        is_last = left is not None and sum(tokens.values()) >= left * seq_len
-        stream = msgspec.structs.replace(record.streaming, next_tokens=tokens)
-        record = msgspec.structs.replace(record, streaming=stream, limit=record.limit if is_last else "text")
-    if record.transfers and left is not None:
-        record = msgspec.structs.replace(
-            record, transfers=replace(record.transfers, ahead=available(record.next_tokens))
-        )
+    if record.streaming:
+        seq_len = supply.corpus.manifest.seq_len
+        announced = record.streaming.next_tokens
+        found = supply.available(number, {hotkey: count // seq_len for hotkey, count in announced.items()}, left)
+        tokens = {hotkey: count * seq_len for hotkey, count in found.items() if count}
+        if tokens != announced:
+            is_last = left is not None and sum(found.values()) >= left
+            stream = msgspec.structs.replace(record.streaming, next_tokens=tokens)
+            record = msgspec.structs.replace(record, streaming=stream, limit=record.limit if is_last else "text")
     return msgspec.structs.replace(record, limit="end") if left is not None and left <= 0 else record

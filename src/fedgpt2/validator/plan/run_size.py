@@ -29,18 +29,18 @@ def run_of(
     `trained`: the tokens so far.
     """
     shape = config.model.shape
-    finest = config.codec.finest
+    codecs = config.codec
     parameters = shape.spec().parameters
     usual = _EPOCHS * text_tokens() if text_tokens and not config.tokens else _TOKENS_PER_PARAMETER * parameters
     tokens = config.tokens or max(usual, 2 * trained)
-    sent: tuple[str, Role] = (finest.update, "update") if finest.sends_updates else (finest.state, "state")
+    sent: tuple[str, Role] = (codecs.update, "update") if codecs.sends_updates else (codecs.state, "state")
     return Run(
         parameters=parameters,
         tokens=tokens,
         batch=round_tokens(config, tokens // 2),
         pause=pause,
         weights_bytes=body_bytes(shape, *sent),
-        gradient_bytes=body_bytes(shape, finest.gradient, "gradient"),
+        gradient_bytes=body_bytes(shape, codecs.gradient, "gradient"),
         seq_len=config.data.seq_len or shape.window,
         is_pretrained=bool(config.model.init),
         has_adapters=bool(shape.lora),

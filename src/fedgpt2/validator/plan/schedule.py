@@ -87,24 +87,24 @@ def round_tokens(config: ValidatorConfig, before: int) -> int:
     Empirical Model of Large-Batch Training", 2018, https://arxiv.org/abs/1812.06162). The critical batch follows the
     tokens trained, and hardly the model (Zhang et al., 2024, https://arxiv.org/abs/2410.21676).
     """
-    full = _full_round(config)
-    first = config.optimizer.first_batch * algorithm_of(config).steps(config) or full // 2
+    full = config.optimizer.batch
+    first = config.optimizer.first_batch or full // 2
     critical = config.optimizer.critical_batch * (max(before, _YOUNG) / _YOUNG) ** _CRITICAL
-    return min(full, first + before // _RAMP, int(critical) * algorithm_of(config).steps(config) or full)
+    return min(full, first + before // _RAMP, int(critical) or full)
 
 
 def largest_round(config: ValidatorConfig, before: int) -> int:
-    """Return the maximum tokens of a round after `before` tokens, to which the planner may grow it on slow links.
+    """Return the maximum tokens of a round after `before` tokens, to which speculation may grow it.
 
-    That is `--optimizer.batch` for each local step, or the scheduled batch in a run with `--optimizer.first_batch`.
+    That is `--optimizer.batch`, or the scheduled batch in a run with `--optimizer.first_batch`.
     """
-    return round_tokens(config, before) if config.optimizer.first_batch else _full_round(config)
+    return round_tokens(config, before) if config.optimizer.first_batch else config.optimizer.batch
 
 
 def max_order_windows(config: ValidatorConfig) -> int:
     """Return the number of windows in the largest possible order."""
     seq_len = config.data.seq_len or config.model.shape.window
-    return config.data.windows or max(1, _full_round(config) // seq_len)
+    return config.data.windows or max(1, config.optimizer.batch // seq_len)
 
 
 def evaluation_due(config: ValidatorConfig, at: Position, first_pass: int = 0, machines: int = 1) -> bool:
@@ -123,7 +123,7 @@ def evaluation_due(config: ValidatorConfig, at: Position, first_pass: int = 0, m
         return at.round % config.run.eval_every == 0
     affordable = round(config.run.eval_windows * _tokens_per_validation(config))
     min_interval = min(first_pass, affordable * machines if at.after < first_pass else affordable)
-    every = _EVALUATE * _full_round(config)
+    every = _EVALUATE * config.optimizer.batch
     if config.run.patience:
         last_doubling = (1 << at.after.bit_length()) // 2  # the largest power of two that the tokens have reached
         by_growth = max(last_doubling // _OFTEN, _OFTEN * round_tokens(config, 0), 1)
@@ -145,7 +145,7 @@ def affordable_sequences(config: ValidatorConfig, epoch: int) -> int:
     seq_len = config.data.seq_len or config.model.shape.window
     first_round = config.data.windows * seq_len or round_tokens(config, 0)
     length = config.tokens or config.rounds * first_round or min(epoch, _OPEN_RUN * seq_len)
-    interval = config.run.eval_every * first_round or _EVALUATE * _full_round(config)
+    interval = config.run.eval_every * first_round or _EVALUATE * config.optimizer.batch
     interval = min(interval, length // _MIN_EVALUATIONS)
     return min(_MAX_VALIDATION, int(interval / _tokens_per_validation(config)))
 
@@ -220,10 +220,9 @@ def server_rate(config: ValidatorConfig, at: Position, plan: PlanRecord | None =
 def instructions(config: ValidatorConfig, at: Position, plan: PlanRecord) -> Instructions:
     """Return the algorithm's part of a round's orders: its name, and any local steps with their learning rate."""
     algorithm = algorithm_of(config, plan)
-    steps = algorithm.round_steps(plan)
-    if plan.streaming:
-        return algorithm.instructions(config, plan, plan.streaming.lr or streaming_rate(config, at, steps))
-    return algorithm.instructions(config, plan, learning_rate(config, replace(at, tokens=at.tokens // steps)))
+    if stream := plan.streaming:
+        return algorithm.instructions(config, plan, stream.lr or streaming_rate(config, at, stream.steps))
+    return algorithm.instructions(config, plan, learning_rate(config, at))
 
 
 def _rate(config: ValidatorConfig, at: Position, warm: float, height: float) -> float:
@@ -258,10 +257,6 @@ def _decayed(config: ValidatorConfig, at: Position) -> float:
 
 def _share(part: int, whole: int) -> float:
     return part / whole if whole > 0 else 0.0
-
-
-def _full_round(config: ValidatorConfig) -> int:
-    return config.optimizer.batch * algorithm_of(config).steps(config)
 
 
 @dataclass(frozen=True)

@@ -6,11 +6,6 @@ single answers mislead: a miner that has just started is slow, and one that gets
 time at once. If a miner did not answer in time, its time is taken as three times the time that the validator waited.
 The time in which an order waited for its turn does not count.
 
-A miner that may compute ahead either did all of that, or computed without a break since its last answer. The true time
-per token is the lower of the two that follow from these. The first depends on the time that the miner needs besides
-computing, which is not known. Orders are sized with a short one, so that no miner is late; the batch is chosen
-with a long one, so that miners that wait are not taken to be busy (`Workload.speedup`).
-
 In streaming rounds a miner has begun all of its order ahead, so its time is that between two answers. Only if it
 answers at once does the clock not show for how long it was idle. Then its own claim counts, down to a quarter of that
 time or to its known pace; a false one gets it a larger order, whose time the clock shows. A miner that was slow or away
@@ -24,9 +19,7 @@ from dataclasses import dataclass, field, replace
 from statistics import median_low
 
 from fedgpt2.errors import Reason
-from fedgpt2.protocol.round_record import (
-    MinerRecord,
-)
+from fedgpt2.protocol.round_record import MinerRecord
 from fedgpt2.validator.plan.link import Link
 
 __all__ = ["GROWTH", "Lead", "Speed", "remembered"]
@@ -34,9 +27,6 @@ __all__ = ["GROWTH", "Lead", "Speed", "remembered"]
 _REMEMBERED = 3  # number of rounds whose times are kept
 _SLOWER = 3.0  # the time of a miner that did not answer in time is multiplied by this
 GROWTH = 2  # an order has at most this many times the tokens of the miner's last one
-_ENCODING = 0.15  # seconds that a miner may need besides computing
-_ENCODING_SHARE = 0.05  # or this share of a round, if that is more
-_LONGEST_ENCODING = 0.2  # share of a round that a miner with a slow host may need
 _AT_ONCE = 0.25  # most share of the time between two answers that follows the order, if the miner was idle
 _JUMP = 1.5  # if an order is so many times as large as before, or a miner as fast, older times no longer count
 _UNFINISHED = frozenset({Reason.LATE, Reason.CANCELLED})  # failures of miners that were not finished in time
@@ -44,7 +34,7 @@ _UNFINISHED = frozenset({Reason.LATE, Reason.CANCELLED})  # failures of miners t
 
 @dataclass(frozen=True)
 class Lead:
-    """A miner's head start: the tokens of its next order that it was told in advance, and its time for them."""
+    """A streaming miner's head start: the announced tokens of its next order, and its time for them."""
 
     tokens: int = 0  # at most
     seconds: float = 0.0  # since its last answer
@@ -59,8 +49,6 @@ class Speed:
     transfers: tuple[float, ...] = ()  # seconds for receiving the weights and sending the answer
     most: int | None = None  # tokens that its next order may have; None before its first
     link: Link = field(default_factory=Link)
-    codecs: tuple[str, ...] = ()  # that the planner chose for its answers
-    speedups: tuple[float, ...] = ()  # how many times as fast as its pace says it may have been
     largest: int = 0  # tokens of its largest admitted order for streaming
     full_pace: float = 0.0  # its pace at that time
     has_recovered: bool = False  # whether its last answer has shown that pace again, after slower ones
@@ -76,14 +64,13 @@ class Speed:
         """Seconds of a round in which the miner receives or sends; 0 if no answer is known."""
         return median_low(self.transfers or [0.0])
 
-    def after(self, miner: MinerRecord, lead: Lead | None = None) -> "Speed":
+    def after(self, miner: MinerRecord) -> "Speed":
         """Return the estimate with the measured times of one more order; `link` is not updated.
 
         The next order may have twice this order's tokens after an admitted answer, and otherwise as many. A miner that
         had the weights but did not finish in time counts as slower. `after_streaming` falls back on this method for
         streaming orders that were missed or not begun ahead.
         `miner`: the miner's record of the round.
-        `lead`: the miner's head start on the order, if it had one.
         """
         now = replace(self, most=miner.tokens * (GROWTH if miner.admitted else 1))
         if miner.sent is None or not miner.tokens:
@@ -91,16 +78,12 @@ class Speed:
         computing = max(0.0, (miner.committed or miner.seconds) - miner.sent)
         pace = computing / miner.tokens
         transfer = max(0.0, miner.seconds - miner.waited - computing)
-        speedup = 1.0
-        if lead is not None and miner.admitted:
-            pace, speedup = _pace_ahead(miner.tokens, miner.sent, computing, lead)
         if miner.admitted:
             # small orders seem slow, because each has some fixed costs
             grown = self.most is not None and GROWTH * miner.tokens > _JUMP * self.most
             earlier = tuple(min(each, pace) for each in self.paces) if grown else self.paces
             paces = (pace,) if self.is_guess else remembered(earlier, pace)
-            now = replace(now, speedups=remembered(self.speedups, speedup), is_guess=False)
-            return replace(now, paces=paces, transfers=remembered(self.transfers, transfer))
+            return replace(now, paces=paces, transfers=remembered(self.transfers, transfer), is_guess=False)
         if miner.reason in _UNFINISHED:
             paces = (max(_SLOWER * pace, self.pace or 0.0),) * _REMEMBERED
             return replace(now, paces=paces, is_guess=self.is_guess or not self.paces)
@@ -133,26 +116,6 @@ class Speed:
         has_recovered = is_small and pace < _JUMP * self.full_pace < (self.pace or 0.0)
         paces = (self.full_pace,) if has_recovered else now.paces
         return replace(now, paces=paces, has_recovered=has_recovered, is_guess=False)
-
-
-def _pace_ahead(tokens: int, sent: float, computing: float, lead: Lead) -> tuple[float, float]:
-    """Estimate the seconds per token of a miner that has computed a part of its gradient before the order.
-
-    Also returns the factor, at least 1, by which it may be faster than that, since its time for encoding is unknown.
-    `tokens`: of the order.
-    `sent`: the seconds from the order until the miner had the weights.
-    `computing`: the seconds from then until its answer.
-    `lead`: the tokens that it was told in advance, and the seconds that it had for them.
-    """
-    since_answer = lead.seconds + sent + computing
-    fresh_tokens = max(1, tokens - lead.tokens)
-    # little is left to compute, so the time for encoding would make a miner that waits look busy
-    usual_seconds = max(computing / 2, computing - max(_ENCODING, _ENCODING_SHARE * since_answer))
-    min_seconds = max(computing / 4, computing - _LONGEST_ENCODING * since_answer)
-    pace = min(since_answer / tokens, usual_seconds / fresh_tokens)
-    if not min_seconds:
-        return pace, 1.0
-    return pace, max(1.0, pace * fresh_tokens / min_seconds)
 
 
 def _after_missed_stream(speed: Speed, miner: MinerRecord) -> Speed:

@@ -45,7 +45,6 @@ class StreamTerms:
     number: int  # of the round
     histories: Mapping[Hotkey, float] | None = None  # see `Trust.history`; None: shares have no bound
     hosts: Collection[Hotkey] = ()  # a miner that has answered may at once get as large an order as these
-    free_rate: bool = True  # whether the followers can read `StreamRecord.outer_lr`
     may_close: bool = True  # whether the last streaming round exchanges all fragments
     closes: bool = False  # whether this round does so, although the run's length is not reached
     goes_on: bool = True  # whether the run streams after this round
@@ -148,7 +147,7 @@ def _steps(
         usual = replace(at, tokens=run.seq_len * sum(orders.values()))
         usual_steps = min(steps, steps_for(orders))
     left = exchanges_left(config, at) * at.tokens / usual.tokens if terms.goes_on else 0.0
-    momentum, outer_lr = LAWS[config.optimizer.outer_step].outer(working or [1], left, may_state_rate=terms.free_rate)
+    momentum, outer_lr = LAWS[config.optimizer.outer_step].outer(working or [1], left, may_state_rate=True)
     update_bytes, _ = exchange.bytes(run.parameters)
     inside = lineup.inside.values()
     # after a closing round, the miners first download all fragments

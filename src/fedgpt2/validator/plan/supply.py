@@ -1,6 +1,6 @@
 """The training data that the miners of a round can get. Blocking; the methods raise CorpusError if it cannot be read.
 
-Miners that know data scheme 4 share the sequences of the epoch. Any other has only the pages of its slot, which may
+Miners that can read epochs share the sequences of the epoch. A minimal miner has only the pages of its slot, which may
 repeat sequences of the others.
 """
 

@@ -7,14 +7,7 @@ from statistics import median_high, median_low
 from fedgpt2.errors import Reason
 from fedgpt2.protocol.deal import Deck
 from fedgpt2.protocol.messages import MAX_UPDATES
-from fedgpt2.protocol.round_record import (
-    MinerRecord,
-    PhaseSeconds,
-    PlanRecord,
-    RoundRecord,
-    StreamRecord,
-    TransferRecord,
-)
+from fedgpt2.protocol.round_record import MinerRecord, PhaseSeconds, PlanRecord, RoundRecord, StreamRecord
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.plan.link import Download, with_even_rates, with_even_shares
 from fedgpt2.validator.plan.speed import Lead, Speed, remembered
@@ -24,7 +17,6 @@ __all__ = ["OVERTIME", "Workload", "got_weights", "late_after", "max_outliers", 
 
 OVERTIME = 1.25  # periods after which a streaming miner's answer keeps the others from computing
 _SHRINK = 4  # if no miner answered in time, their orders are divided by this
-_CHOICES = 8  # number of rounds whose codecs are kept
 
 
 def got_weights(miner: MinerRecord) -> bool:
@@ -65,9 +57,7 @@ class Workload:
     pauses: tuple[float, ...] = ()  # seconds of the last rounds in which all miners waited for the validator
     stated_pause: float | None = None  # replaces the measured one, in a simulation
     current: tuple[Hotkey, ...] = ()  # These miners got the last round's weights, so their next transfer is one update.
-    ahead: dict[Hotkey, Lead] = field(default_factory=dict)
-    updates: tuple[str, ...] = ()  # codecs that the planner chose, oldest first
-    update_bytes: int = 0  # of the last one, at most
+    update_bytes: int = 0  # of the last round's update, at most; 0 unless that round streamed
     stream: StreamRecord | None = None  # of the last round, if streaming goes on after it
     leads: dict[Hotkey, Lead] = field(default_factory=dict)  # the next orders that it has named
     deck: Deck = field(default_factory=Deck)  # the sequences that are still to be given out
@@ -94,10 +84,20 @@ class Workload:
         if record.gate and record.gate.share < 1:
             self.reduced_in = record.round
         self.failed = tuple(miner.hotkey for miner in record.miners if not miner.admitted)
-        if record.deal:
-            trained = {miner.slot for miner in record.miners if miner.admitted and not record.is_void}
-            late = {miner.slot for miner in record.miners if miner.status == "failed" and not miner.at_fault}
-            self.deck = record.deal.deck_after(trained, late if self.stream else ())
+        self._advance_deck(record)
+
+    def add_progress(self, record: RoundRecord) -> None:
+        """Add only the tokens and the sampler state of a round, and none of its measurements."""
+        self.tokens += record.progress
+        self._advance_deck(record)
+
+    def _advance_deck(self, record: RoundRecord) -> None:
+        if not record.deal:
+            return
+        trained = {miner.slot for miner in record.miners if miner.admitted and not record.is_void}
+        late = {miner.slot for miner in record.miners if miner.status == "failed" and not miner.at_fault}
+        goes_on_streaming = record.plan and record.plan.streaming and not record.plan.stops_streaming
+        self.deck = record.deal.deck_after(trained, late if goes_on_streaming else ())
 
     def add_failures(self, hotkeys: Sequence[Hotkey]) -> None:
         """Put `hotkeys` last in the queue for scarce data, after a round in which none of them was admitted."""
@@ -124,7 +124,7 @@ class Workload:
         round, and also updates the failed miners and the sampler state.
         `miners`: the record of each order.
         `seconds`: the validator's time in each phase of the round.
-        `plan`: has the round's codecs and announced orders; the speeds of the miners that it leaves out are forgotten.
+        `plan`: has the announced orders; the speeds of the miners that it leaves out are forgotten.
         """
         self.tokens += sum(miner.tokens for miner in miners if miner.admitted)
         stream = plan.streaming or None if plan else None
@@ -139,12 +139,9 @@ class Workload:
         # Longer streaming rounds would hide no audits: these are rare, and their cost grows with the orders.
         self.pauses = remembered(self.pauses, own if stream else own + seconds.rank_wait)
         self.unchecked_pauses = remembered(self.unchecked_pauses, own - seconds.gate)
-        self.ahead = {}
         pause = own + seconds.rank_wait + seconds.checkpoint_wait if self.stated_pause is None else self.stated_pause
         self.seconds = max((miner.seconds for miner in miners), default=0.0) + pause
         self.update_bytes = stream.update_bytes if stream else 0
-        if plan is not None and plan.transfers:
-            self._add_transfers(miners, plan.transfers, self.seconds)
         self.stream = None if plan and plan.stops_streaming else stream
         self._add_vanished(miners)
         holders = {*self.unsent, *(miner.hotkey for miner in miners if miner.admitted)}
@@ -167,7 +164,7 @@ class Workload:
             return speed.after_streaming(miner, self.leads.get(hotkey), chores)
         if miner.admitted and miner.claimed_seconds:
             return speed.after_speculation(miner.tokens, miner.claimed_seconds)
-        return speed.after(miner, self.ahead.get(hotkey))
+        return speed.after(miner)
 
     def _add_vanished(self, miners: Sequence[MinerRecord]) -> None:
         self.rounds_to_return = max(0, self.rounds_to_return - 1)
@@ -176,16 +173,6 @@ class Workload:
             self.rounds_to_return = MAX_UPDATES
         elif not (self.stream and self.rounds_to_return):
             self.vanished_in = None
-
-    def _add_transfers(self, miners: Sequence[MinerRecord], chosen: TransferRecord, seconds: float) -> None:
-        """Remember the codecs that were `chosen` for a round of `seconds`, and what miners may compute ahead."""
-        for miner in miners:
-            hotkey = miner.hotkey
-            speed = self.speed(miner.hotkey)
-            self.speeds[hotkey] = replace(speed, codecs=(*speed.codecs, chosen.gradients.get(hotkey, ""))[-_CHOICES:])
-        self.ahead = _leads(miners, chosen.ahead, seconds)
-        self.updates = (*self.updates, chosen.update)[-_CHOICES:]
-        self.update_bytes = chosen.update_bytes
 
     def shrink(self, late: Iterable[tuple[Hotkey, int]]) -> None:
         """Limit each late miner's next order to a quarter of its last, and forget all announced streaming orders.
@@ -204,11 +191,6 @@ class Workload:
         """The time that the last round's checks and evaluation cost the host; 0 if its speed is not known."""
         paces = (self.speed(hotkey).pace or 0.0 for hotkey in self.hosts)
         return self.chores[-1] * max(paces, default=0.0)
-
-    @property
-    def speedup(self) -> float:
-        """The median factor, at least 1, by which miners that compute ahead may be faster than they seem."""
-        return median_low([median_low(self.speed(hotkey).speedups or [1.0]) for hotkey in self.asked] or [1.0])
 
     @property
     def pause(self) -> float:

@@ -80,7 +80,7 @@ def read_rounds(config: ValidatorConfig, ledger: Ledger, *, timed: bool = True, 
         deadline=config.round.deadline if timed else None,
         updates=config.codec.sends_updates,
         mirror=bool(config.mirror.store),
-        planned=downloads_outlast_rounds(config),
+        downloads_outlast=downloads_outlast_rounds(config),
         adapts=direct or may_stream(config),
     )
     known = Knowledge(Membership(rules), Workload(), GainMeter(), RankingState())

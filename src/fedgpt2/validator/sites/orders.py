@@ -39,7 +39,7 @@ def site_order(
     answer_codec = MANIFEST_CODEC
     longest = DOCUMENT_BYTES
     if task.request.ask == "gradient":
-        answer_codec = ctx.config.codec.finest.gradient
+        answer_codec = ctx.config.codec.gradient
         _, longest = codec.get(answer_codec, "gradient").size_bounds(shape.schema())
         longest += ctx.config.limits.header_bytes
     ext = {"site": msgspec.to_builtins(task.request)}

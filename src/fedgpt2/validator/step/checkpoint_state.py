@@ -28,7 +28,7 @@ class Best(Struct, frozen=True, kw_only=True):
 
 
 class CheckpointState(Struct, frozen=True, kw_only=True):
-    """The contents of state.json. Checkpoints of earlier versions may lack the fields that have a default."""
+    """The contents of state.json."""
 
     run_id: str
     round: int  # the last one before the checkpoint
@@ -36,11 +36,11 @@ class CheckpointState(Struct, frozen=True, kw_only=True):
     model: Digest  # of the weights that miners have
     updates: tuple[BlobRef, ...] = ()  # the blobs from which miners get these weights, saved beside the checkpoints
     optimizer_steps: int
-    outer_steps: int | UnsetType = UNSET  # those of them that streaming rounds took, if any
+    outer_steps: int = 0  # those of them that streaming rounds took
     aggregates: int  # `Meter.filled`; its vectors are among the optimizer's tensors
     # bf16 or fp32, which a restart keeps; None if not chosen yet
     precision: str | None = None  # of the ranking's gradients
-    optimizer_precision: str | UnsetType | None = UNSET
+    optimizer_precision: str | None = None
     best: Best | UnsetType = UNSET  # describes best.safetensors, if there is one
 
 

@@ -48,7 +48,7 @@ def direct_buffers(config: ValidatorConfig, *, has_average: bool = True, has_sta
     """
     shape = config.model.shape
     body = codec.decoded_bytes(shape.schema())
-    state = state_bytes(algorithm_of(config).server_optimizer(config), shape.spec())
+    state = state_bytes(config.optimizer, shape.spec())
     is_rounded = codec.get(config.codec.state, "state").relative_error > 0
     return {
         "frozen base": Buffer(base_bytes(shape)),

@@ -23,7 +23,6 @@ from torch import Tensor
 from fedgpt2.batch import BatchLike
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.conditions import may_stream, streams_after_updates
-from fedgpt2.config.training import PLANNED, PLANNED_UPDATES
 from fedgpt2.errors import CheckpointError
 from fedgpt2.model.hardware import gradient_precision, supports_bf16
 from fedgpt2.model.network import random_weights
@@ -74,24 +73,20 @@ class Training:
         self.is_direct = direct
         shape = config.model.shape
         weights = (start or random_weights(shape, config.run.seed)).to(device)
-        is_compact = config.codec.update == PLANNED or streams_after_updates(config)
-        if start is None and is_compact:
+        if start is None and streams_after_updates(config):
             round_weights(weights)  # as random as before, and half the bytes for the first miners
         free = math.inf if device.type == "cpu" else free_bytes(device, shape) + weights.flat.nbytes
         buffers = fitting_buffers(config, free, direct=direct)
         places = {name: torch.device("cpu") if each.on_host else device for name, each in buffers.items()}
         needed = {name for name, each in buffers.items() if each.size}
 
-        settings = algorithm_of(config).server_optimizer(config)
-        self.optimizer = ServerOptimizer(settings, weights, shape.spec(), places["optimizer"])
+        self.optimizer = ServerOptimizer(config.optimizer, weights, shape.spec(), places["optimizer"])
         if "direction" in needed:
             self.optimizer.reserve()
         self.average = weights.clone() if "average" in needed else None
-        others = PLANNED_UPDATES if config.codec.update == PLANNED else ()
         self._plan: PlanRecord | None = None  # of the round in progress
         whole = codec.get(config.codec.state, "state")
-        may_be_rounded = is_compact or may_stream(config)
-        self.versions = WeightVersions(weights, whole, self._update_codec(), others, compact=may_be_rounded)
+        self.versions = WeightVersions(weights, whole, self._update_codec(), compact=may_stream(config))
         precision = gradient_precision(device) if device.type == "cuda" else "fp32"
         self.evaluation = Evaluation(self.versions, shape, precision)
         self.best = BestWeights(self.versions, self.average, self.evaluation) if "best" in needed else None
@@ -232,7 +227,7 @@ class Training:
             model=self.versions.digest(),
             updates=tuple(blob.ref for blob in self.versions.kept),
             optimizer_steps=self.optimizer.steps,
-            outer_steps=self.optimizer.outer_steps or msgspec.UNSET,
+            outer_steps=self.optimizer.outer_steps,
             aggregates=self.meter.filled,
             precision=self.evaluation.precision,
             optimizer_precision=self.optimizer.precision,
@@ -277,13 +272,11 @@ class Training:
             self.best.restore(state.best, checkpoint.further["best"])
         moments = {name: checkpoint.optimizer[name] for name in self.optimizer.tensors()}
         self.optimizer.load(moments, state.optimizer_steps)
-        self.optimizer.outer_steps = state.outer_steps or 0
+        self.optimizer.outer_steps = state.outer_steps
         self.meter.restore(checkpoint.optimizer, state.aggregates)
         self.history = {Hotkey(name): values.clone() for name, values in checkpoint.history.items()}
         self.evaluation.precision = _usable(state.precision, self.before.device)
-        earlier = "fp32" if self.weights.device.type == "cpu" else None  # of versions that did not save it
-        precision = state.optimizer_precision
-        self.optimizer.precision = earlier if precision is msgspec.UNSET else _usable(precision, self.weights.device)
+        self.optimizer.precision = _usable(state.optimizer_precision, self.weights.device)
         self.versions.restore(broadcast, kept)
         if self.versions.digest() != state.model:
             self._restore_rounded(state.model)
