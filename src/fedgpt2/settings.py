@@ -1,26 +1,13 @@
 """How settings are declared: fields of frozen dataclasses, whose metadata holds the text of `--help`."""
 
-import inspect
-from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, is_dataclass, replace
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import Any, TypeVar
 
 from fedgpt2.errors import UsageError
 
-__all__ = [
-    "FORMER_FORMS",
-    "LARGEST_SEED",
-    "Auto",
-    "FormerForm",
-    "Settings",
-    "auto",
-    "part_of",
-    "path_of",
-    "plain",
-    "setting",
-]
+__all__ = ["LARGEST_SEED", "Auto", "Settings", "auto", "part_of", "path_of", "plain", "setting"]
 
 LARGEST_SEED = 2**53 - 1  # the largest integer that every JSON reader keeps exactly
 
@@ -95,52 +82,12 @@ def path_of(flag: str, text: str) -> Path:
         raise UsageError(f"{flag} {text}: no such home directory") from error
 
 
-class FormerForm(Protocol):
-    """The arguments and attributes that a group of settings had in a released version."""
-
-    def build(self, make: Callable[..., S], args: Sequence[object], given: Mapping[str, object]) -> S:
-        """Return the group for arguments of either form. `make` takes today's."""
-
-    def attribute(self, group: "Settings", name: str) -> object:
-        """Return the value of a former attribute. Raises AttributeError for any other name."""
-
-
-FORMER_FORMS: dict[type, FormerForm] = {}  # by the class of the group
-
-
-class _Group(type):
-    """Lets a group of settings also take the arguments of its entry in `FORMER_FORMS`."""
-
-    if not TYPE_CHECKING:  # so that type checkers accept only today's form
-
-        def __call__(cls, *args: object, **given: object) -> object:
-            if cls in FORMER_FORMS:
-                return FORMER_FORMS[cls].build(super().__call__, args, given)
-            return super().__call__(*args, **given)
-
-        def __getattr__(cls, name: str) -> object:
-            if cls not in FORMER_FORMS or name.startswith("_"):
-                raise AttributeError(f"type object {cls.__name__!r} has no attribute {name!r}")
-            return FORMER_FORMS[cls].attribute(cls(), name)
-
-        @property
-        def __signature__(cls) -> inspect.Signature:
-            return inspect.signature(cls.__init__.__get__(cls))  # `help` would show that of `__call__`
-
-
 @dataclass(frozen=True)
-class Settings(metaclass=_Group):
+class Settings:
     """Base of all groups of settings. Raises UsageError if a value does not have the type of its default."""
 
     def __deepcopy__(self, _memo: object) -> "Settings":
         return self  # immutable; a copy would lose the marks of its defaults
-
-    if not TYPE_CHECKING:
-
-        def __getattr__(self, name: str) -> object:
-            for kind in FORMER_FORMS.keys() & type(self).__mro__:
-                return FORMER_FORMS[kind].attribute(self, name)
-            return object.__getattribute__(self, name)  # raises Python's own error
 
     def __post_init__(self) -> None:
         for name, kind, default in _declared(type(self)):

@@ -82,15 +82,6 @@ class Adapters(Struct, frozen=True, forbid_unknown_fields=True):
         return "qlora" if self.bits == 4 else "lora"
 
 
-@dataclass(frozen=True)
-class _Sizes:
-    n_layer: int
-    n_head: int
-    n_embd: int
-    block_size: int
-    vocab_size: int = 50257
-
-
 class ModelShape(Struct, frozen=True, forbid_unknown_fields=True):
     """The architecture and the sizes of a model, as orders state them."""
 
@@ -99,13 +90,9 @@ class ModelShape(Struct, frozen=True, forbid_unknown_fields=True):
     n_embd: int
     block_size: int  # context length, in tokens
     vocab_size: int = 50257
-    architecture: str | UnsetType = UNSET  # a name in `ARCHITECTURES`; absent for GPT-2, which released peers assume
+    architecture: str | UnsetType = UNSET  # a name in `ARCHITECTURES`; absent for GPT-2
     options: str | UnsetType = UNSET  # a JSON object with what else the architecture must know
     lora: Adapters | UnsetType = UNSET  # if present, only these are trained; the other fields describe their base
-
-    # It was released as a dataclass, so `dataclasses.asdict`, `fields` and `replace` work on its sizes.
-    __dataclass_fields__ = vars(_Sizes)["__dataclass_fields__"]
-    __dataclass_params__ = vars(_Sizes)["__dataclass_params__"]
 
     @property
     def window(self) -> int:
@@ -148,7 +135,7 @@ ARCHITECTURES.register_lazily("transformers", "fedgpt2.model.families.spec:ARCHI
 ARCHITECTURES.register_lazily("lora", "fedgpt2.model.lora.spec:UNQUANTISED")
 ARCHITECTURES.register_lazily("qlora", "fedgpt2.model.lora.spec:FOUR_BITS")
 for _name in ("llama", "mistral", "ministral", "qwen2", "qwen3", "gemma", "gemma2", "gemma3_text", "phi3", "smollm3"):
-    ARCHITECTURES.register_lazily(_name, "fedgpt2.model.families.known.spec:RELEASED")
+    ARCHITECTURES.register_lazily(_name, "fedgpt2.model.families.known.spec:ARCHITECTURE")
 
 
 def architecture_of(shape: ModelShape) -> Architecture:

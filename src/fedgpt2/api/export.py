@@ -93,7 +93,7 @@ def export(
     `bases`: folders in which to look for that base or the initial model, if it has moved.
     `form`: of a model that also reads images or sound, "published" writes the whole, and "text" its text model. "auto"
     keeps the form of the run's earlier export. Without one, it is the whole, unless `AutoModelForCausalLM` opens only
-    the text model, or the run began before version 0.6.
+    the text model.
     `chat_template_kwargs` override the variables with which the model was trained, such as `enable_thinking`.
     """
     if dtype not in DTYPES:

@@ -30,14 +30,13 @@ __all__ = ["CARD", "Written", "keeping_edited_files", "line_digests", "read_writ
 _LOGGER = logging.getLogger(__name__)
 
 CARD = "README.md"
-_WRITING_SECONDS = 2.0  # by which the small files of one export may follow its run.json
 _WEIGHTS = (SINGLE, ADAPTER_WEIGHTS)
 _SETTINGS = ("config.json", "generation_config.json", ADAPTER_CONFIG, VARIABLES_FILE, "Modelfile")
 _REPLACED = (CARD, *_WEIGHTS, *_SETTINGS, *FILES, *FOREIGN, *TEMPLATE_FILES, *PROCESSOR_FILES)  # or deleted; globs
 
 
 class Written(Struct, frozen=True):
-    """What the program has written into an export. It is empty for other folders, and before version 0.7."""
+    """What the program has written into an export. It is empty for a folder without such a record."""
 
     files: dict[str, str] = {}  # the digest by name; "" for weights, which are too large to be read for this
     card: str = ""  # the `line_digests` of the model card, without its scores
@@ -64,8 +63,6 @@ def keeping_edited_files(folder: Path, earlier: Written) -> Iterator[dict[str, s
     with disk_errors(folder):
         before = _versions(folder)
         backups = {name: _back_up(folder / name) for name in before if _may_be_edited(folder, name, earlier)}
-        # An export before version 0.7 has no digests, so its files are kept as a precaution, which needs no warning.
-        reported = {name for name in backups if earlier.files or _is_later_than_export(folder, name)}
     written: dict[str, str] = {}
     try:
         yield written
@@ -74,7 +71,7 @@ def keeping_edited_files(folder: Path, earlier: Written) -> Iterator[dict[str, s
             for name, backup in backups.items():
                 if (folder / name).is_file() and filecmp.cmp(folder / name, backup, shallow=False):
                     backup.unlink()
-                elif name in reported:
+                else:
                     _LOGGER.warning("%s may have had changes of yours, so it is kept as %s", folder / name, backup.name)
     with disk_errors(folder):
         new = [name for name, version in _versions(folder).items() if version != before.get(name)]
@@ -94,12 +91,6 @@ def _may_be_edited(folder: Path, name: str, earlier: Written) -> bool:
     if name in _WEIGHTS and not earlier.files:
         return False  # replacing them is the purpose of an export
     return earlier.files.get(name) != _digest(folder / name)
-
-
-def _is_later_than_export(folder: Path, name: str) -> bool:
-    """Whether a file has changed since the export in `folder` was written; True if there is none."""
-    facts = folder / "run.json"
-    return not facts.is_file() or (folder / name).stat().st_mtime > facts.stat().st_mtime + _WRITING_SECONDS
 
 
 def _digest(file: Path) -> str:

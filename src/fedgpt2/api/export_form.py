@@ -19,16 +19,13 @@ from fedgpt2.model.pretrained.original import auto_class, is_wrapper
 
 __all__ = ["form_of", "has_form", "misreading", "serving_advice", "usual_form"]
 
-_WHOLE_SINCE = 8  # the first version of the defaults whose release exported more than the text model
-
 
 def usual_form(run: StoredRun, earlier: Iterable[Path], *, adapter: bool) -> str:
     """Return what the form "auto" means for a run. `earlier`: folders that may hold its exports; the first counts."""
     for folder in earlier:
         if is_adapter(folder) == adapter and (form := form_of(folder, run)):
             return form
-    began_with_text = run.facts.get("defaults", 1) < _WHOLE_SINCE
-    return "text" if began_with_text and not adapter else "auto"
+    return "auto"
 
 
 def form_of(folder: Path, run: StoredRun) -> str | None:

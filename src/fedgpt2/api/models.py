@@ -154,7 +154,7 @@ def text_parts(run: StoredRun) -> tuple[Model, Tokenizer, Usage]:
     tokenizer = stored_tokenizer(run.path, settings)
     usage = stored_usage(run.path)
     init = run.facts["identity"].get("init")
-    # Runs of earlier releases and of followers have kept no extras, but their initial model may still be here.
+    # A follower keeps no extras, but the initial model may be on its machine.
     if init and not (run.path / EXTRAS_FILE).exists() and (folder := local_model(init)):
         initial = Model(init=str(folder))
         try:

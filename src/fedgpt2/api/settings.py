@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 from fedgpt2.config import MinerConfig, SimulationConfig, TrainConfig, ValidatorConfig, path_of
 from fedgpt2.config.data import OFF
 from fedgpt2.config.direct import decide_direct, with_typed_checks
-from fedgpt2.config.flags import Flag, flags_of, replace_values, values_of
+from fedgpt2.config.flags import flags_of, replace_values, values_of
 from fedgpt2.config.sources import FILE_VARIABLE, from_environment, from_file, from_table
 from fedgpt2.errors import UsageError
 from fedgpt2.settings import Auto, Settings
@@ -23,7 +23,7 @@ from fedgpt2.terminal import escaped
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
 
-__all__ = ["accepted", "configure", "from_python", "warn"]
+__all__ = ["configure", "from_python", "warn"]
 
 S = TypeVar("S", bound="DataclassInstance")
 
@@ -35,21 +35,16 @@ def warn(line: str) -> None:
     print(escaped(line), file=sys.stderr)
 
 
-def accepted(defaults: "DataclassInstance") -> tuple[Flag, ...]:
-    """Return the settings that a program accepts."""
-    return tuple(flags_of(defaults))
-
-
 def configure(defaults: S, given: Mapping[str, Any], file: str | None = None, sharing: Iterable[Settings] = ()) -> S:
     """Return `defaults`, updated by the TOML file, the environment and `given` (`Flag.key` -> value), in this order.
 
     `sharing`: further programs whose settings the file may have. Raises UsageError.
     """
-    flags = accepted(defaults)
+    flags = flags_of(defaults)
     file = os.environ.get(FILE_VARIABLE) if file is None else file
     others = (key for program in (*_SHARING, *sharing) for key in _keys_of(program))
-    sources = ({} if file is None else from_file(file, flags, set(others)), from_environment(flags), given)
-    typed = {key: value for source in sources for key, value in source.items()}
+    in_file = {} if file is None else from_file(file, flags, set(others))
+    typed = {**in_file, **from_environment(flags), **given}
     return _with_direct(_with_kept(defaults, typed), typed)
 
 
@@ -80,7 +75,7 @@ def _with_typed_end(config: TrainConfig, typed: Mapping[str, Any]) -> TrainConfi
 
 @cache
 def _keys_of(program: Settings) -> frozenset[str]:
-    return frozenset(key for flag in accepted(program) for key in flag.keys)
+    return frozenset(key for flag in flags_of(program) for key in flag.keys)
 
 
 def _with_kept(defaults: S, given: Mapping[str, Any]) -> S:
@@ -123,14 +118,13 @@ def from_python(defaults: S, config: "S | str | os.PathLike[str] | None", keywor
 
 
 def _from_keywords(defaults: S, config: "S | str | os.PathLike[str] | None", keywords: Mapping[str, object]) -> S:
-    given = from_table(keywords, accepted(defaults))
+    given = from_table(keywords, flags_of(defaults))
     if config is None or isinstance(config, str | os.PathLike):
         return configure(defaults, given, None if config is None else os.fspath(config))
     if not isinstance(config, type(defaults)):
         raise UsageError(f"config is a {type(config).__name__}: pass a {type(defaults).__name__} or a TOML file")
     checked = replace_values(config, from_table(values_of(config), flags_of(config)))
     own = {key: value for key, value in values_of(checked).items() if not isinstance(value, Auto)}
-    typed = dict(given)
     usual = values_of(type(config)())
     changed = {key: value for key, value in own.items() if isinstance(usual[key], Auto) or value != usual[key]}
-    return _with_direct(_with_kept(checked, own | typed), changed | typed)
+    return _with_direct(_with_kept(checked, own | given), changed | given)

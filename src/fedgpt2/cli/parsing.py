@@ -9,7 +9,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
 
-from fedgpt2.api.settings import accepted, configure
+from fedgpt2.api.settings import configure
 from fedgpt2.cli.commands import COMMANDS
 from fedgpt2.cli.help import HELP_ALL, HELP_FLAGS, help_text
 from fedgpt2.config.flags import ENV_PREFIX, Flag, flags_of, suggestion, variable
@@ -46,18 +46,18 @@ def parse(
     cannot be read. `--help` and `--help-all` print `about`, `example` and the flags, and raise SystemExit(0).
     `shown` and `tolerated`: see `Command`.
     """
+    flags = flags_of(defaults)
     if HELP_FLAGS.intersection(argv):
         full = HELP_ALL in argv
-        print(help_text(flags_of(defaults), prog=prog, about=about, example=example, everything=full, shown=shown))
+        print(help_text(flags, prog=prog, about=about, example=example, everything=full, shown=shown))
         raise SystemExit(0)
-    flags = accepted(defaults)
     words, unknown = _split(flags, argv)
     if unknown and tolerated:
         idle, unknown = _split(flags_of(tolerated), unknown)
         if not unknown:
             print(f"{prog} does not depend on {', '.join(f'--{key}' for key in idle)}", file=sys.stderr)
     if unknown:
-        raise UsageError(_unknown(unknown, flags_of(defaults)))
+        raise UsageError(_unknown(unknown, flags))
     _check_environment(flags)
     given = {}
     for flag in filter(lambda flag: flag.key in words, flags):
@@ -74,7 +74,7 @@ def take_arguments(defaults: "DataclassInstance", argv: Sequence[str], count: in
     rest = list(argv)
     if not count or not rest or not rest[0].startswith("--"):
         return rest[:count], rest[count:]
-    _, unknown = _split(accepted(defaults), argv)
+    _, unknown = _split(flags_of(defaults), argv)
     if any(word.startswith("-") for word in unknown):
         return [], rest  # `parse` names the unknown flag
     last_first = rest[::-1]  # an earlier equal word is a flag's value
@@ -131,8 +131,8 @@ def _check_environment(flags: Sequence[Flag]) -> None:
     """Raise UsageError for a FEDGPT2_ variable that no command knows."""
     given = {name for name in os.environ if name.startswith(f"{ENV_PREFIX}_")}
     for name in sorted(given - {*_variables(flags)} - _NO_SETTINGS):
-        if not any(name in _variables(accepted(command.settings)) for command in COMMANDS.values()):
-            hint = suggestion(name, _variables([flag for flag in flags if flag.help]))
+        if not any(name in _variables(flags_of(command.settings)) for command in COMMANDS.values()):
+            hint = suggestion(name, _variables(flags))
             raise UsageError(f"environment: unknown setting {name}{hint}")
 
 

@@ -3,7 +3,7 @@
 `sources` reads their values; `defaults` gives values to those that the user has left to the run.
 """
 
-from fedgpt2.config.data import Data, DataSource
+from fedgpt2.config.data import Data, DataSource, MinerSource
 from fedgpt2.config.following import Followers, PromoteSettings, Takeover
 from fedgpt2.config.model import PRESETS, BaseConsent, BaseSharing, Lora, MinerModel, Model, ModelSize
 from fedgpt2.config.network import (
@@ -48,6 +48,7 @@ __all__ = [
     "MinerLimits",
     "MinerModel",
     "MinerRun",
+    "MinerSource",
     "MirrorStore",
     "Model",
     "ModelSize",
@@ -66,5 +67,3 @@ __all__ = [
     "path_of",
     "setting",
 ]
-
-OnlyModel = MinerModel  # its released name

@@ -7,27 +7,20 @@ from fedgpt2.config.model import PRESETS
 from fedgpt2.config.network import is_loopback
 from fedgpt2.config.programs import SimulationConfig, ValidatorConfig
 from fedgpt2.config.table import Condition, RunConfig, is_open
-from fedgpt2.config.training import Ranking
 
 __all__ = [
     "ALWAYS",
-    "BELOW_SMALL",
     "BY_TOKENS",
     "COULD_STREAM",
     "EMULATED",
     "FIXED_ORDERS",
     "FROM_SCRATCH",
-    "GRADIENTS",
     "LARGE",
-    "LOCAL_STEPS",
     "LORA",
     "MOSTLY_EMBEDDING",
-    "NO_STREAMING",
     "ONLY_INVITED",
     "ON_CPU",
     "ON_SUBNET",
-    "PLACES_SET",
-    "PLANNED_CODECS",
     "PLANNED_ORDERS",
     "PUBLISHED",
     "RECIPE",
@@ -66,13 +59,11 @@ def not_given(*keys: str) -> Condition:
 
 def streaming_obstacle(config: RunConfig) -> str | None:
     """Return the flag that keeps a run from streaming local steps, whatever `--round.streaming` says; None if none."""
-    obstacles = {
-        "--data.windows": _has_fixed_orders(config),
-        "--optimizer.local_steps": config.optimizer.local_steps,
-        "--round.ahead": config.round.ahead,
-        "--optimizer.name": config.optimizer.name not in ("muon", "muon_whitened", "adamw"),  # which all miners have
-    }
-    return next((flag for flag, holds in obstacles.items() if holds), None)
+    if _has_fixed_orders(config):
+        return "--data.windows"
+    if config.optimizer.name not in ("muon", "muon_whitened", "adamw"):  # which all miners have
+        return "--optimizer.name"
+    return None
 
 
 def may_share_memory(config: ValidatorConfig) -> bool:
@@ -96,7 +87,7 @@ def streams_after_updates(config: RunConfig) -> bool:
 def downloads_outlast_rounds(config: RunConfig) -> bool:
     """Whether even rounds with gradients go on while a newcomer gets the weights; updates then bring it up to date."""
     has_links = _is_remote(config) or _is_emulated(config)
-    return config.codec.planned or (has_links and config.codec.sends_updates and not _has_fixed_orders(config))
+    return has_links and config.codec.sends_updates and not _has_fixed_orders(config)
 
 
 def _on_subnet(config: RunConfig) -> bool:
@@ -146,12 +137,6 @@ def _is_mostly_embedding(config: RunConfig) -> bool:
     return spec.count("embedding") > 0.75 * spec.parameters
 
 
-def _sets_places(config: RunConfig) -> bool:
-    """Whether a setting is changed that only the rule by places has."""
-    of_places = attrgetter("tau", "clean_rounds", "power")
-    return bool(of_places(config.ranking) != of_places(Ranking()))
-
-
 ALWAYS = Condition("otherwise", lambda _: True)
 
 ON_CPU = Condition("the device is a CPU", lambda config: config.device == "cpu")
@@ -164,7 +149,6 @@ SIMULATED = Condition("the run is a simulation", lambda config: isinstance(confi
 EMULATED = Condition("`--emulate.speed` is set", _is_emulated)
 
 LARGE = Condition("the model is large", lambda config: config.model.shape.n_embd >= PRESETS["small"].n_embd)
-BELOW_SMALL = Condition("the model is not large", lambda config: not LARGE.holds(config))
 MOSTLY_EMBEDDING = Condition("the embedding has over three quarters of the parameters", _is_mostly_embedding)
 FROM_SCRATCH = Condition("the run trains from scratch", lambda config: not config.model.init)
 TUNING = Condition("the run fine-tunes", lambda config: bool(config.model.init))
@@ -175,17 +159,12 @@ UNTUNED = (TUNING & Condition("", lambda config: config.model.shape.architecture
 _SCALE_SHAPE = Condition("the preset is `scale`", lambda config: config.model.shape == PRESETS["scale"])
 SCALE = (FROM_SCRATCH & _SCALE_SHAPE).called(_SCALE_SHAPE.text)
 
-LOCAL_STEPS = Condition("`--optimizer.local_steps` is above 0", lambda config: bool(config.optimizer.local_steps))
-GRADIENTS = Condition("`--optimizer.local_steps` is 0", lambda config: not LOCAL_STEPS.holds(config))
 FIXED_ORDERS = Condition("`--data.windows` is set", _has_fixed_orders)
 PLANNED_ORDERS = Condition("`--data.windows` is not set", lambda config: not _has_fixed_orders(config))
 COULD_STREAM = Condition("no setting rules out streaming", lambda config: streaming_obstacle(config) is None)
-NO_STREAMING = Condition("the run cannot use Streaming DiLoCo", lambda config: not may_stream(config))
 REMOTE_STREAMING = Condition("remote miners may use Streaming DiLoCo", _expects_streaming)
-PLANNED_CODECS = Condition("a codec is `planned`", lambda config: config.codec.planned)
 TOKENS_GIVEN = Condition("`--tokens` or `--epochs` is set", lambda config: bool(config.tokens or config.epochs))
 BY_TOKENS = Condition("schedules count tokens", _counts_tokens)
-PLACES_SET = Condition("`--ranking.tau`, `--ranking.clean_rounds` or `--ranking.power` is changed", _sets_places)
 
-PUBLISHED = LARGE & FROM_SCRATCH & GRADIENTS & equals("optimizer.name", "muon", "adamw")
+PUBLISHED = LARGE & FROM_SCRATCH & equals("optimizer.name", "muon", "adamw")
 RECIPE = PUBLISHED.called("a published recipe applies")  # one for GPT-2 small

@@ -75,7 +75,8 @@ class Data(DataSource):
     )
     span: int = setting(
         0,
-        "only with earlier releases: rounds for which a miner keeps its shards; 0: automatic",
+        "rounds for which a minimal miner keeps its shards; 0: automatic",
+        note="It applies while a miner reads the data by slots. See write-a-miner.md.",
         least=0,
     )
     max_slots: int = setting(
@@ -84,7 +85,8 @@ class Data(DataSource):
     lease: int = setting(100, "rounds after which an absent miner's slot is free for another miner", least=1)
     max_pages: int = setting(
         auto(8),
-        "only with earlier releases: maximum shards per miner and round; auto or 0: as needed",
+        "maximum shards per round of a minimal miner; auto or 0: as needed",
+        note="It applies while a miner reads the data by slots. See write-a-miner.md.",
         least=0,
         most=4096,
     )
@@ -104,7 +106,7 @@ class Data(DataSource):
     loss: str = setting(
         auto("assistant"),
         "tokens of a conversation that count in the loss: assistant (its answers) or all",
-        note="By default `assistant`, unless a listed miner or follower does not support loss masks. See upgrading.md.",
+        note="With `assistant`, a miner that cannot apply loss masks is left out. See conversations.md.",
     )
     sites: int = setting(
         0,

@@ -1,8 +1,8 @@
 """The defaults that depend on other settings: one table, with the cause of each value.
 
 A setting whose default is `auto(value)` gets its value from the first row that fits (`config.table`), unless the user
-has given one. docs/settings.md shows it by setting. A run keeps the version of the defaults with which it began, so a
-change of a value needs a new version, and a frozen copy of the former table in `compat`.
+has given one. docs/settings.md shows it by setting. A run stores the values that it got, and keeps them when it is
+resumed.
 """
 
 from collections.abc import Mapping, Sequence
@@ -12,23 +12,17 @@ from typing import TypeVar
 
 from fedgpt2.config.conditions import (
     ALWAYS,
-    BELOW_SMALL,
     BY_TOKENS,
     COULD_STREAM,
     EMULATED,
     FIXED_ORDERS,
     FROM_SCRATCH,
-    GRADIENTS,
     LARGE,
-    LOCAL_STEPS,
     LORA,
     MOSTLY_EMBEDDING,
-    NO_STREAMING,
     ON_CPU,
     ON_SUBNET,
     ONLY_INVITED,
-    PLACES_SET,
-    PLANNED_CODECS,
     PLANNED_ORDERS,
     RECIPE,
     REMOTE,
@@ -48,7 +42,6 @@ from fedgpt2.config.programs import SimulationConfig, ValidatorConfig
 from fedgpt2.config.table import Condition, Default, Formula, RunConfig, Value, fill, is_open
 from fedgpt2.config.training import CHEAP, EXACT, Optimizer
 from fedgpt2.errors import UsageError
-from fedgpt2.registry import Registry
 from fedgpt2.settings import auto, plain
 
 __all__ = [
@@ -58,7 +51,6 @@ __all__ = [
     "PROFILES",
     "PUBLISHED_BATCH",
     "TABLE",
-    "TABLES",
     "peak_rate",
     "resolve",
     "with_profile",
@@ -75,7 +67,6 @@ PUBLISHED_BATCH = 1 << 19  # tokens per step in the published recipes for GPT-2 
 PROFILES: Mapping[str, Mapping[str, Value]] = {
     "loopback": {},
     "lan": {"codec.gradient": "int4", "codec.update": "int4"},
-    "wan": {"codec.gradient": "top128", "codec.update": "top512", "optimizer.local_steps": 6, "data.windows": 48},
 }
 """For each value of `--codec.profile`, its settings."""
 
@@ -110,13 +101,11 @@ def _warmup(steps: int) -> dict[str, Value | Formula]:
     """Return a warm-up of `steps` half batches. Small batches would need too many rounds, so it also ends by rounds."""
 
     def tokens(config: RunConfig) -> int:
-        return steps * config.optimizer.batch // 2 * max(1, config.optimizer.local_steps)
+        return steps * config.optimizer.batch // 2
 
     return {
         "optimizer.warmup": 2 * steps,
-        "optimizer.warmup_tokens": Formula(
-            f"{steps} * `--optimizer.batch` / 2, times the local steps if there are any", tokens
-        ),
+        "optimizer.warmup_tokens": Formula(f"{steps} * `--optimizer.batch` / 2", tokens),
     }
 
 
@@ -125,9 +114,9 @@ def _miners(config: RunConfig) -> int:
 
 
 def _share_of_batch(config: RunConfig) -> int:
-    """Return the windows of an order if the miners divide the batch, with at least one for each local step."""
+    """Return the windows of an order if the miners divide the batch."""
     windows = config.optimizer.batch // (config.data.seq_len or config.model.shape.window)
-    return max(1, round(windows / _miners(config))) * max(1, config.optimizer.local_steps)
+    return max(1, round(windows / _miners(config)))
 
 
 def _simulated(key: str, cause: str) -> Default:
@@ -178,8 +167,7 @@ _WHITENED = equals("optimizer.name", "muon_whitened")
 _LINKS = (  # these rows need no model, so they are known before it is loaded
     Default({"round.streaming": "planned"}, _NO_CODEC, "a remote miner may join at any time"),
     Default(PROFILES["lan"], equals("codec.profile", "lan"), _FEWER_BYTES),
-    Default(PROFILES["wan"], equals("codec.profile", "wan"), "home connections need few and small transfers"),
-    Default(PROFILES["lan"], EMULATED & _NO_CODEC & GRADIENTS, _FEWER_BYTES),
+    Default(PROFILES["lan"], EMULATED & _NO_CODEC, _FEWER_BYTES),
     Default({"codec.gradient": "int4"}, REMOTE & _NO_PROFILE, _FEWER_BYTES),
     Default({"codec.update": "int4"}, REMOTE & _NO_PROFILE & _EXACT_WEIGHTS, _FEWER_BYTES),
     Default({"codec.gradient": "int4"}, REMOTE_SITES & _NO_PROFILE, _FEWER_BYTES),
@@ -189,7 +177,7 @@ _LINKS = (  # these rows need no model, so they are known before it is loaded
 
 _EXCHANGES = (  # before all rows that set a warm-up or a learning rate
     Default({"optimizer.decay": "level"}, _OWN_RATE, "one machine then has the schedule of a group, and ends no worse"),
-    Default({"optimizer.decay": "cosine"}, ALWAYS, "your learning rate is its peak, and released followers expect it"),
+    Default({"optimizer.decay": "cosine"}, ALWAYS, "the usual schedule, whose peak is the learning rate"),
     Default(
         {"optimizer.warmup_exchanges": 2},
         FROM_SCRATCH & _FREE_WARMUP & MOSTLY_EMBEDDING & _OWN_OPTIMIZER,
@@ -211,7 +199,7 @@ _SCALE_MODEL = (  # studies/optimizers.md has the values that were tried
     Default(
         {"optimizer.warmup": 0, "optimizer.warmup_tokens": 80_000},
         SCALE & _FREE_WARMUP,
-        "a warm-up in tokens also suits local steps",
+        "a warm-up in tokens also suits streaming",
     ),
     Default({"optimizer.warmup": 0}, SCALE, "only the warm-up that you set applies"),
     Default(
@@ -243,7 +231,6 @@ TABLE: Sequence[Default] = (
     Default(
         {"codec.update": "none"}, ALWAYS, "compressed weight updates help only remote miners, and need weights in fp32"
     ),
-    Default({"optimizer.local_steps": 0}, ALWAYS, "synchronising after every step needs the fewest tokens"),
     Default({"axons.wait_seconds": 24 * 3600.0}, ONLY_INVITED, "invited people need time to install the program"),
     Default({"axons.wait_seconds": 60.0}, ALWAYS, "listed miners usually start together with the run"),
     # the text
@@ -251,7 +238,7 @@ TABLE: Sequence[Default] = (
     Default({"data.windows": 0, "data.max_pages": 0}, ALWAYS, "0 lets each miner's batch size follow its speed"),
     Default(
         {"data.seq_len": _TUNING_WINDOW},
-        TUNING & ON_CPU & PLANNED_ORDERS & GRADIENTS,
+        TUNING & ON_CPU & PLANNED_ORDERS,
         "long sequences are slow on a CPU; conversations still get the length that they need",
     ),
     Default(
@@ -264,7 +251,7 @@ TABLE: Sequence[Default] = (
     # the batch
     Default(
         {"optimizer.first_batch": 1024},
-        TUNING & GRADIENTS & not_given("optimizer.batch"),
+        TUNING & not_given("optimizer.batch"),
         "fine-tuning gains most from many small steps",
     ),
     Default({"optimizer.first_batch": 0}, ALWAYS, "0 means that the batch size starts at half of its maximum"),
@@ -281,7 +268,7 @@ TABLE: Sequence[Default] = (
     ),
     Default(
         {"optimizer.critical_batch": 8192, "optimizer.batch": 65_536},
-        LORA & GRADIENTS & not_given("optimizer.batch"),
+        LORA & not_given("optimizer.batch"),
         "LoRA learns less from large batches",
     ),
     Default({"optimizer.critical_batch": 0}, ALWAYS, "the batch size is small, or you have set it"),
@@ -290,7 +277,6 @@ TABLE: Sequence[Default] = (
         {"optimizer.batch": _BATCH}, ALWAYS, "twice GPT-2 small's published batch size; larger batches gain little"
     ),
     # the optimizer
-    Default({"optimizer.name": "muon"}, LOCAL_STEPS, "the optimizer that miners use for local steps by default"),
     Default({"optimizer.name": "muon"}, LORA & _NOTHING_FOR_ADAMW, "adapters learn from fewer tokens with it"),
     Default({"optimizer.name": "adamw"}, LORA, "the values that you have set are taken to be AdamW's"),
     Default({"optimizer.name": "adamw"}, TUNING, "the best optimizer measured for fine-tuning"),
@@ -301,7 +287,7 @@ TABLE: Sequence[Default] = (
     ),
     Default(
         {"optimizer.lr": _LORA_MUON_RATE},
-        LORA & GRADIENTS & equals("optimizer.name", *MUONS),
+        LORA & equals("optimizer.name", *MUONS),
         "Muon tolerates larger steps of the adapters than AdamW",
     ),
     Default({"optimizer.lr": _LORA_RATE}, LORA, "LoRA needs ten times the learning rate of full fine-tuning"),
@@ -316,17 +302,11 @@ TABLE: Sequence[Default] = (
     Default({"optimizer.momentum": 0.9, "optimizer.beta2": 0.95}, RECIPE & _ADAMW, "llm.c's recipe"),
     Default({"optimizer.momentum": 0.9, "optimizer.beta2": 0.99}, RECIPE & REMOTE_STREAMING, "MuLoCo's recipe"),
     Default({"optimizer.momentum": 0.95, "optimizer.beta2": 0.95}, RECIPE, "modded-nanogpt's recipe"),
-    Default(
-        {"optimizer.momentum": 0.5},
-        BELOW_SMALL & FROM_SCRATCH & PLANNED_ORDERS & PLANNED_CODECS & GRADIENTS & NO_STREAMING,
-        "the error feedback of compressed gradients acts as additional momentum",
-    ),
     Default({"optimizer.momentum": 0.8, "optimizer.beta2": 0.99}, ALWAYS, "suits small batches"),
-    Default({"optimizer.outer_step": "tapered"}, ALWAYS, "suits short runs and LoRA as well as long ones"),
     # the schedules
     Default(
         {"optimizer.warmup": 3, "optimizer.warmup_tokens": 0},
-        TUNING & GRADIENTS & _FREE_WARMUP,
+        TUNING & _FREE_WARMUP,
         "fine-tuning needs little warm-up",
     ),
     Default(_warmup(700), BY_TOKENS & _FREE_WARMUP & RECIPE & _ADAMW, "llm.c's recipe"),
@@ -343,33 +323,28 @@ TABLE: Sequence[Default] = (
     Default({"run.eval_windows": 16}, ALWAYS, "enough to show the progress"),
     Default({"checkpoint.every": 0}, ALWAYS, "0 schedules checkpoints by time"),
     # the precision
-    Default({"codec.gradient": "bf16"}, LARGE & GRADIENTS, "miners on GPUs compute in bf16"),
+    Default({"codec.gradient": "bf16"}, LARGE, "miners on GPUs compute in bf16"),
     Default(
         {"codec.state": "bf16"},
-        LARGE & FROM_SCRATCH & GRADIENTS & equals("codec.update", "none"),
+        LARGE & FROM_SCRATCH & equals("codec.update", "none"),
         "miners on GPUs compute in bf16",
     ),
     Default({"codec.gradient": "fp32"}, ALWAYS, "bf16 is only for the gradients of large models"),
-    Default({"codec.state": "fp32"}, ALWAYS, "compressed updates, fine-tuning and local steps need exact weights"),
+    Default({"codec.state": "fp32"}, ALWAYS, "compressed updates, fine-tuning and streaming need exact weights"),
     Default({"lora.bits": 16}, ALWAYS, "but an adapter in --model.init keeps its own"),
     Default({"lora.embeddings": "template"}, ALWAYS, "but a model that is tuned for chat knows these tokens already"),
     # the checks and the ranking
     Default({"run.check_budget": CHECK_BUDGET}, ALWAYS, "checking must not take what the friends add"),
-    Default({"ranking.rule": "contribution"}, PLACES_SET, "only the rule `contribution` has this setting"),
     Default({"ranking.rule": "verified"}, ALWAYS, "pay follows the audited tokens"),
-    Default(
-        {"ranking.audits": 4},
-        equals("ranking.rule", "contribution", "off"),
-        "this rule does not need every miner to be audited",
-    ),
+    Default({"ranking.audits": 4}, equals("ranking.rule", "off"), "nobody is paid, so not every miner needs an audit"),
     Default({"ranking.audits": _ALL_SLOTS}, ALWAYS, "every miner is audited"),
     Default({"ranking.tokens": 0}, ALWAYS, "0 lets the size of audits follow the miners' batch sizes"),
     Default(
         {"ranking.period": 1000},
-        not_given("ranking.memory") & equals("ranking.rule", "verified"),
+        equals("ranking.rule", "verified"),
         "the more unpaid credit a miner has, the rarer its checks can be",
     ),
-    Default({"ranking.period": 0}, ALWAYS, "pay covers the last `--ranking.memory` rounds"),
+    Default({"ranking.period": 0}, ALWAYS, "only the rule `verified` needs periods"),
     Default({"ranking.memory": 20}, ALWAYS, "enough rounds to tell whether a miner harms the model"),
     Default({"ranking.proof": EXACT}, _BY_PERIODS, "strangers are paid for what can be checked exactly"),
     Default({"ranking.proof": CHEAP}, ALWAYS, "rare checks need unpaid credit"),
@@ -383,21 +358,20 @@ TABLE: Sequence[Default] = (
     Default({"ranking.discount": 0.0}, ALWAYS, "the operator has chosen the miners"),
 )
 
-TABLES: Registry[Sequence[Default]] = Registry("version of the defaults")
-TABLES.register(str(DEFAULTS), TABLE)
 
-
-def resolve(config: ValidatorConfig, version: int = DEFAULTS) -> ValidatorConfig:
+def resolve(config: ValidatorConfig) -> ValidatorConfig:
     """Return `config` with a value for each setting that was left to the run; a second call changes nothing.
 
-    `config.model` must name the model's size. `version`: that of the defaults with which the run began; a later one
-    than today's counts as today's. Raises UsageError for an unknown profile.
+    `config.model` must name the model's size. Raises UsageError for an unknown profile, and for the rule
+    `verified` without periods.
 
     Only a sequence length from the table keeps the mark `Auto`, because the data set may need another.
     """
     _check_profile(config)
-    filled, _ = fill(config, TABLES[str(min(max(version, 1), DEFAULTS))])
+    filled, _ = fill(config, TABLE)
     resolved = plain(filled)
+    if resolved.ranking.rule == "verified" and not resolved.ranking.period:
+        raise UsageError("--ranking.period 0: the rule verified pays by periods; give at least 1, or leave it out")
     if is_open(config, "data.seq_len") and resolved.data.seq_len:
         return replace(resolved, data=replace(resolved.data, seq_len=auto(resolved.data.seq_len)))
     return resolved

@@ -16,7 +16,7 @@ V = TypeVar("V", bound=ValidatorConfig)
 # These settings have an effect only in checked rounds, so whoever types one gets such rounds.
 _CHECKS = ("codec.", "aggregation.", "ranking.")
 # The same, but they count only if they are changed: a Python program passes them along with the rest of their group.
-_DETAILS = ("round.ahead", "run.score_windows", "limits.gradient_norm", "gradient.log")
+_DETAILS = ("run.score_windows", "limits.gradient_norm", "gradient.log")
 # A setting that counts rounds was chosen for rounds of one step; see `validator.direct.round.ends_round`.
 _COUNTING_ROUNDS = ("rounds", "optimizer.horizon", "run.eval_every", "checkpoint.every", "data.windows")
 
@@ -97,7 +97,6 @@ def _obstacle(config: TrainConfig) -> str | None:
         "--follow": config.follow,
         "--takeover.validators": config.takeover.validators,
         "--takeover.etcd": config.takeover.etcd,
-        "--optimizer.local_steps": config.optimizer.local_steps,
         "--codec.profile": config.codec.profile,
         "--codec.update": config.codec.sends_updates,
         "--gradient.strategy": config.gradient.strategy != "exact",

@@ -65,7 +65,7 @@ class Flag:
     kind: type  # str, int, float or bool
     many: bool  # whether the value is a tuple of strings
     default: Any
-    help: str  # empty for a setting that is accepted but not shown
+    help: str
     common: bool = False  # whether --help shows it; --help-all shows all
     note: str = ""  # more text for docs/settings.md
     least: float | None = None

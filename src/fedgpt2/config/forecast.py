@@ -92,9 +92,3 @@ class ForecastSettings(Settings):
     sizes: tuple[str, ...] = setting(
         (), "with --data.sites: the size of each site's data, in any unit; empty: all are equal"
     )
-
-    def __post_init__(self) -> None:
-        model: object = self.model
-        if isinstance(model, ModelSize) and not isinstance(model, PlannedModel):  # as released programs pass it
-            object.__setattr__(self, "model", PlannedModel(model.preset))
-        super().__post_init__()

@@ -46,11 +46,6 @@ class MinerConfig(Settings):
     base: BaseConsent = BaseConsent()
     use_relay: bool = setting(True, "use the relay that a link names, if its address cannot be reached")
 
-    def __post_init__(self) -> None:
-        if type(self.data) is DataSource:  # as programs for versions up to 0.6 pass it
-            object.__setattr__(self, "data", MinerSource.of(self.data))
-        super().__post_init__()
-
     @property
     def own_data(self) -> DataSource | None:
         """How to read the data of `--data.own`; None unless the miner is a site."""

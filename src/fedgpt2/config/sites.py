@@ -51,10 +51,6 @@ def _conflicts(config: ValidatorConfig) -> dict[str, tuple[object, str]]:
     has_miners = isinstance(config, TrainConfig) and config.miners > 1
     return {
         "--round.streaming on": (config.round.streaming == "on", _GRADIENTS),
-        "--codec.profile wan": (config.codec.profile == "wan", _GRADIENTS),
-        "--optimizer.local_steps": (config.optimizer.local_steps, _GRADIENTS),
-        "--round.ahead": (config.round.ahead, "each gradient is taken at the newest weights"),
-        "a planned codec": (config.codec.planned, "it would make the steps depend on the links' speed"),
         "--round.quorum": (config.round.quorum < 1, "a step waits for every site"),
         "--data.windows": (config.data.windows and not isinstance(config.data.windows, Auto), "shares follow sizes"),
         "--chain.netuid": (config.chain.netuid, f"{_UNCHECKED} or pay for it"),

@@ -52,8 +52,7 @@ def from_table(
         elif not source and (member := next((each for each in known if each.startswith(f"{key}.")), None)):
             raise UsageError(f"{key} is a group of settings: write {key}={{{member.partition('.')[2]!r}: ...}}")
         elif key not in ignored:
-            shown = [key for key, flag in known.items() if flag.help]
-            raise UsageError(f"{source}unknown setting {key}{_meant(key, [*shown, *ignored], in_file=bool(source))}")
+            raise UsageError(f"{source}unknown setting {key}{_meant(key, [*known, *ignored], in_file=bool(source))}")
     return values
 
 

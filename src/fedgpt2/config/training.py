@@ -146,9 +146,10 @@ class Codec(Settings):
 
     profile: str = setting(
         "",
-        "compression preset: loopback, lan or wan; empty: 4-bit values for remote miners",
+        "compression preset: loopback or lan; empty: 4-bit values for remote miners",
         common=True,
-        note="See upgrading.md.",
+        note="`lan` sends gradients and weight changes in 4 bits, and `loopback` does not compress them. Either turns "
+        "streaming off.",
     )
     state: str = setting(
         auto("fp32"),
@@ -156,12 +157,12 @@ class Codec(Settings):
     )
     update: str = setting(
         auto(NO_UPDATES),
-        "encoding of weight changes: planned, none, int8, int4, signs32..256 or top512..32",
+        "encoding of weight changes: none, int8 or int4",
         note="`none` sends the complete weights; the others need `--codec.state fp32`.",
     )
     gradient: str = setting(
         auto("fp32"),
-        "encoding of gradients: planned, fp32, bf16, int8, int4, sparse16..2048 or top512..32",
+        "encoding of gradients: fp32, bf16, int8 or int4",
     )
 
     @property
@@ -289,17 +290,17 @@ class Ranking(Settings):
 
     rule: str = setting(
         auto("verified"),
-        "pay rule: verified (audited tokens), contribution (ratings), off, or package.module:object",
+        "pay rule: verified (audited tokens), off, or package.module:object",
     )
     tokens: int = setting(
         auto(0), "tokens that the validator recomputes per round for audits; auto: from the batch sizes", least=0
     )
-    audits: int = setting(auto(4), "miners audited per round; auto: all, or 4 under the rule contribution", least=0)
+    audits: int = setting(auto(4), "miners audited per round; auto: all, or 4 under the rule off", least=0)
     tau: float = setting(0.3, "expected change of a miner's quality per round, in units of the rating", least=0)
     memory: int = setting(
         auto(20),
-        "number of recent rounds whose work is paid; auto: pay by periods instead",
-        note="Cheats can outlast so short a memory. See upgrading.md.",
+        "number of recent rounds whose audits and results judge a miner",
+        note="See pay.md.",
         least=1,
     )
     clean_rounds: int = setting(
@@ -309,7 +310,7 @@ class Ranking(Settings):
     _: KW_ONLY
     period: int = setting(
         auto(0),
-        "rounds of a pay period, unless a subnet's epochs set it; 0: pay by --ranking.memory",
+        "rounds of a pay period, unless a subnet's epochs set it; 0: none, only for other rules",
         note="See pay.md.",
         least=0,
     )

@@ -79,7 +79,7 @@ def require_library(architecture: str) -> None:
 
 
 class Family:
-    """An `Architecture` whose models transformers computes. `compat` derives one for the types of released orders."""
+    """An `Architecture` whose models transformers computes. `known` derives one for the types that need no trial."""
 
     can_compile = False  # the trial of the compiler cuts a model to a few layers, which no description allows
 

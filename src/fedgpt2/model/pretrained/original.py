@@ -109,7 +109,7 @@ def auto_class(config: Mapping[str, Any]) -> str | None:
 
 
 def with_original_files(shape: ModelShape, extras: Extras, names: Sequence[str], *, digest: str = "") -> Extras:
-    """Add the configuration and the processor, which followers and runs before version 0.6 have not kept. Blocking.
+    """Add the configuration and the processor, if `extras` lacks them, as a follower's do. Blocking.
 
     `names`: folders or repositories that may have the original. `digest`: the `folder_digest` that it had, if known.
     """
@@ -120,7 +120,7 @@ def with_original_files(shape: ModelShape, extras: Extras, names: Sequence[str],
             if digest and folder_digest(folder) != digest:
                 continue
             current = found
-            if is_wrapper(shape, found.config):  # earlier versions have not downloaded its processor
+            if is_wrapper(shape, found.config):  # a copy in the hub's cache may lack the processor's files
                 current = initial_extras(Model(init=name))
             return structs.replace(
                 extras,
@@ -170,7 +170,7 @@ def _is_unchanged(shape: ModelShape, copy: _Copy, extras: Extras, digest: str) -
         return False
     if extras.untrained:
         return _untrained_digest(shape, copy.stored) == extras.untrained
-    return not digest or folder_digest(copy.folder) == digest  # runs before version 0.7 know no more
+    return not digest or folder_digest(copy.folder) == digest
 
 
 def untrained_digest(model: Model) -> str:

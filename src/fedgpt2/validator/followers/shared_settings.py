@@ -78,7 +78,7 @@ def settings_for(run: RunStatement, own: ValidatorConfig) -> ValidatorConfig:
         values.setdefault("data.loss", "all")  # a released leader knows no other
         config = replace(replace_values(own, values), model=msgspec.convert(run.model, Model))
         chosen = resolve(config)
-        begun = resolve(config, run.defaults)
+        begun = resolve(config)
     except (UsageError, msgspec.ValidationError) as error:
         raise SetupError(printable(f"the leader, fedgpt2 {run.package}, has invalid settings: {error}")) from error
     for key in _IMPORTED:

@@ -229,7 +229,7 @@ def resolve_for_run(config: ValidatorConfig) -> ValidatorConfig:
         codec = replace(codec, state=found.identity.state_codec)
     if isinstance(ranking.rule, Auto) and (rule := _stored(found, path).get("ranking.rule", "off")) != "off":
         ranking = replace(ranking, rule=rule)
-    resolved = resolve(replace(config, model=model, codec=codec, optimizer=optimizer, ranking=ranking), found.defaults)
+    resolved = resolve(replace(config, model=model, codec=codec, optimizer=optimizer, ranking=ranking))
     return replace(resolved, model=config.model)
 
 
@@ -268,4 +268,4 @@ def earlier_schedule(config: ValidatorConfig, found: RunInfo) -> ValidatorConfig
     except msgspec.ValidationError as error:
         raise RunDirectoryError(f"config.json of {config.run.dir} had damaged settings: {error}") from error
     earlier = replace(config, optimizer=stored.optimizer, rounds=stored.rounds, tokens=stored.tokens)
-    return resolve(earlier, found.defaults)
+    return resolve(earlier)

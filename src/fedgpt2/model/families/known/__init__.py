@@ -1,5 +1,6 @@
-"""The ten types of model that released orders and runs name by themselves, such as `llama`.
+"""Ten common types of model, such as `llama`, which orders and runs name by their `model_type`.
 
-New runs of these types keep that form, so that released miners can join them. `options` is the form, `config` reduces a
-config.json to it, and `spec` has the tensors that it implies. They are computed like all other models of transformers.
+Their options are bounded and their tensors are listed here, so they start without a trial and can be compiled.
+`options` says what an order may state of such a model, `config` reduces a config.json to that, and `spec` has the
+tensors that it implies. transformers computes them like all other models, apart from what `computing` has.
 """

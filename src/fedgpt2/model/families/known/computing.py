@@ -1,4 +1,4 @@
-"""What the models of `FAMILIES` compute otherwise than the library, to the bit as in released runs."""
+"""What the models of `FAMILIES` compute otherwise than transformers: LongRoPE and the initial weights."""
 
 from typing import Any
 

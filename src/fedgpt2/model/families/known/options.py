@@ -1,4 +1,4 @@
-"""The released families, and all that a configuration may say of a model beside its sizes. No torch.
+"""The known families, and all that a configuration may say of a model beside its sizes. No torch.
 
 Options come from strangers, in orders. So they are numbers within bounds and names from fixed lists, and nothing else
 reaches transformers, whose configurations can also name code to import or to fetch.

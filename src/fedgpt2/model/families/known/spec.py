@@ -1,4 +1,4 @@
-"""The tensors and the initial weights of the models of `FAMILIES`, as released programs know them. No torch."""
+"""The tensors and the initial weights of the models of `FAMILIES`. No torch."""
 
 from collections.abc import Mapping
 from functools import partial
@@ -16,10 +16,10 @@ if TYPE_CHECKING:
     from fedgpt2.model.network import Network
     from fedgpt2.model.state import FlatState
 
-__all__ = ["RELEASED"]
+__all__ = ["ARCHITECTURE"]
 
 
-class _Released(families.Family):
+class _KnownFamily(families.Family):
     """One object serves all ten types. Their options are bounded and tested, so they need no examination."""
 
     can_compile = True
@@ -120,4 +120,4 @@ def _activation_bytes(shape: ModelShape, family: Family, options: Options) -> in
     return 4 * (3 * normalised + 4 * queries + 4 * options.intermediate_size)
 
 
-RELEASED = _Released()
+ARCHITECTURE = _KnownFamily()

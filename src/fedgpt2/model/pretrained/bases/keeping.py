@@ -53,7 +53,7 @@ def keep_beside(digest: str, adapter: Path) -> None:
 def set_aside(folder: Path) -> None:
     """Keep the model in `folder` under another name if adapters were trained on it. Call it before overwriting that.
 
-    Runs of earlier versions, and adapters outside of a run, have no base of their own. Blocking. Raises SetupError.
+    Adapters may have no base of their own, such as those outside of a run. Blocking. Raises SetupError.
     """
     files = [hashed(file) for file in _weights(folder)]
     if not files:
