@@ -20,7 +20,7 @@ from tests.federation.program import SRC, wait_until
 from tests.support.documents import ROOT, blocks
 
 from fedgpt2.system.launch.local_miners import free_ports
-from tests_integration.test_released_peers import FOURTH, TODAY, Command, peers, sources  # noqa: F401
+from tests_integration.peers import Command, peers  # noqa: F401
 
 (RECIPE,) = (block for block in blocks(ROOT / "docs" / "run-a-validator.md") if "--mirror.store" in block.text)
 VARIABLES = dict(re.findall(r"(AWS_\w+)=(\S+)", RECIPE.text))
@@ -148,18 +148,18 @@ def test_weights_of_many_parts_and_a_wrong_key(federation, environment):
     assert federation.rows()[-1]["miners"][0]["status"] == "admitted"
 
 
-@pytest.mark.parametrize(("version", "bucket"), [(TODAY, "public"), (TODAY, "weights"), (FOURTH, "public")])
-def test_released_peers(peers, environment, version, bucket):  # noqa: F811
+@pytest.mark.parametrize("bucket", ["public", "weights"])
+def test_dialled_and_connecting_miners_get_updates_from_the_mirror_beside_a_follower(peers, environment, bucket):  # noqa: F811
     peers.environment.update(environment)
-    miners = [peers.miner(FOURTH, "old"), peers.miner(TODAY, "new", connects=True)]
+    miners = [peers.miner("dialled"), peers.miner("connecting", connects=True)]
     flags = ["--mirror.store", f"s3://{bucket}/peers", "--codec.update", "int4"]
     if bucket == "public":
         flags += ["--mirror.url", f"{environment['AWS_ENDPOINT']}/public/peers"]
-    follower = peers.follower(FOURTH, miners[:1])
-    peers.train(version, miners, *follower.serving, *flags, rounds=12)
+    follower = peers.follower(miners[:1])
+    peers.train(miners, *follower.serving, *flags, rounds=12)
     follower.ended()
     rows = peers.rows()
     assert {each["status"] for row in rows for each in row["miners"]} == {"admitted"}
     mirrored = {each["hotkey"]: each["bytes_down"] < 50_000 for each in rows[-1]["miners"]}
-    assert [mirrored[miner.hotkey] for miner in miners] == [bucket == "public", True]
+    assert [mirrored[miner.hotkey] for miner in miners] == [True, True]
     assert peers.rows("copy")[-1]["model"] == rows[-1]["model"]

@@ -15,7 +15,7 @@ def installed(tmp_path: Path) -> Path:
     """Build a wheel, and install it without its dependencies; returns the folder for PYTHONPATH."""
     project, site = tmp_path / "project", tmp_path / "site"
     shutil.copytree(ROOT / "src", project / "src", ignore=shutil.ignore_patterns("*.egg-info", "__pycache__"))
-    for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
+    for name in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, project)
     pip = [sys.executable, "-m", "pip", "--quiet"]
     subprocess.run([*pip, "wheel", "--no-deps", "--wheel-dir", tmp_path, project], check=True)
@@ -38,22 +38,3 @@ def test_the_examples_run_from_a_wheel(tmp_path):
     from transformers import GPT2LMHeadModel
 
     assert GPT2LMHeadModel.from_pretrained(home / "my-gpt2").config.n_layer == 2
-
-
-def test_python_and_mypy_find_the_former_paths_in_a_wheel(tmp_path):
-    site = installed(tmp_path)
-    (tmp_path / "former.py").write_text(
-        "from fedgpt2.codec import CODECS\n"
-        "from fedgpt2.data.tokenizer import END_OF_TEXT\n"
-        "from fedgpt2.ledger.ledger import Ledger\n"
-        "from fedgpt2.simulate.scene import Scene\n"
-        "wrong: str = END_OF_TEXT\n"
-        "print(Ledger.__module__, Scene.__name__)\n"
-    )
-    how = {"cwd": tmp_path, "env": os.environ | {"PYTHONPATH": str(site)}, "text": True}
-    printed = subprocess.check_output([sys.executable, "former.py"], **how)
-    assert printed.split() == ["fedgpt2.reporting.ledger.ledger", "RoundView"]
-    checked = subprocess.run([sys.executable, "-m", "mypy", "former.py"], capture_output=True, **how)
-    (error,) = [line for line in checked.stdout.splitlines() if "error:" in line]
-    assert error.startswith("former.py:5:")
-    assert "[assignment]" in error

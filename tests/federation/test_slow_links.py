@@ -1,4 +1,4 @@
-"""Planned codecs with real miners."""
+"""Real miners on slow links: they compute during the transfers, and the slowest holds up nobody."""
 
 import asyncio
 from contextlib import ExitStack
@@ -9,21 +9,22 @@ from fedgpt2.tools.chaos.relay import DOWN, UP, Relay
 
 from .federation import Gate, free_port, write_corpus
 
-PLANNED = ("--codec.gradient", "planned", "--codec.update", "planned", "--run.eval_every", 100)
+PLANNED = ("--data.windows", "auto", "--optimizer.batch", 256, "--run.eval_every", 100)
 
 
 @pytest.mark.slow(ci=False)
-def test_a_miner_computes_ahead_on_text_that_the_validator_sends(federation, tmp_path):
+def test_a_streaming_miner_computes_ahead_on_text_that_the_validator_sends(federation, tmp_path):
     gate, other = Gate(tmp_path / "gate"), write_corpus(tmp_path / "other.txt")
     other.write_text(other.read_text().upper())
     gate.open()
     miner = federation.gated_miner(gate, "S1", "--data.source", f"text:{other}")
-    flags = ("--data.share", "--data.span", 1, "--round.ahead", 0.5, "--ranking.rule", "off")
+    flags = ("--data.share", "--round.streaming", "on", "--ranking.rule", "off")
     federation.validator([miner], *PLANNED, *flags, rounds=4).ended()
-    for row in federation.rows():
-        assert [each["status"] for each in row["miners"]] == ["admitted"]
-        assert row["plan"]["transfers"]["ahead"] == {miner.hotkey: 32}
-    assert gate.calls > 4
+    rows = federation.rows()
+    assert [[each["status"] for each in row["miners"]] for row in rows] == [["admitted"]] * 4
+    assert all(row["plan"]["streaming"]["next_tokens"][miner.hotkey] > 0 for row in rows[:-1])
+    assert miner.lines("getting training data from validator")
+    assert gate.calls >= sum(row["plan"]["streaming"]["steps"] for row in rows)
 
 
 def limited(mbits):
@@ -35,20 +36,19 @@ def limited(mbits):
 
 
 @pytest.mark.slow(ci=False)
-async def test_slow_links_get_sparse_codecs_and_a_much_slower_one_holds_up_no_round(federation):
+async def test_a_much_slower_link_holds_up_no_round(federation):
     miners, ports = [federation.miner(f"M{number}") for number in range(4)], [free_port() for _ in range(4)]
     relays = [Relay(port, miner.port) for port, miner in zip(ports, miners, strict=True)]
     with ExitStack() as stack:
         for relay, down in zip(relays, (8, 8, 8, 0.05), strict=True):
             await relay.listen(True)
             stack.enter_context(relay.altered(limited(down), DOWN))
-            stack.enter_context(relay.altered(limited(1), UP))
-        flags = ("--data.windows", "auto", "--optimizer.batch", 256, "--round.min_miners", 3, "--ranking.rule", "off")
+            stack.enter_context(relay.altered(limited(8), UP))
+        flags = ("--codec.profile", "lan", "--round.min_miners", 3, "--ranking.rule", "off")
         await asyncio.to_thread(federation.validator(ports, *PLANNED, *flags, rounds=6).ended)
         await asyncio.gather(*(relay.close() for relay in relays))
     rows = federation.rows()
     assert all(row["applied"] and row["f"] == 1 for row in rows)
-    assert rows[-1]["plan"]["transfers"]["gradients"][miners[0].hotkey].startswith("sparse")
     for row in rows[1:]:
         others = max(each["seconds"] for each in row["miners"] if each["hotkey"] != miners[3].hotkey)
         assert max(each["seconds"] for each in row["miners"]) < max(1.0, others) + 2.0

@@ -90,35 +90,14 @@ def test_four_miners_are_audited_and_paid(gpus):
 
 @pytest.mark.slow(ci=False)
 @kinds()
-def test_four_miners_are_ranked_by_places(gpus):
-    miners = [gpus.miner(f"M{number}") for number in range(4)]
-    check_copies(gpus.train(miners, "--ranking.rule", "contribution", "--ranking.audits", 1, rounds=5), (2, 3, 4), 4)
-    assert any(row["evidence"]["audits"] for row in gpus.rows()[1:4]), "nobody was audited"
-    assert all(miner["rating"] is not None for miner in gpus.rows()[-1]["miners"])
-
-
-@pytest.mark.slow(ci=False)
-@kinds("mps")
 def test_the_profile_lan_trains_and_resumes(gpus):
-    check_profile(gpus, "lan")
-
-
-@pytest.mark.slow(ci=False)
-@kinds("cuda")
-def test_the_profile_wan_trains_and_resumes(gpus):
-    check_profile(gpus, "wan")
-
-
-def check_profile(gpus, profile):
-    miners, flags = [gpus.miner()], ("--codec.profile", profile, "--data.windows", 6)
-    flags += ("--optimizer.local_steps", 2) if profile == "wan" else ()
+    miners, flags = [gpus.miner()], ("--codec.profile", "lan", "--data.windows", 6)
     check_copies(gpus.train(miners, *flags, rounds=4), (2, 3), 1)
     miners[0].interrupt()
     miners = [gpus.miner(port=miners[0].port)]
     gpus.train(miners, *flags, rounds=5)
     assert gpus.rows()[3]["miners"][0]["bytes_up"] < MODEL / 6
     assert gpus.rows()[0]["evidence"]["checks"]
-    assert bool(list(gpus.folder.glob("M1/*/runs/*/round-000004"))) is (profile == "wan")
 
 
 @pytest.mark.slow(ci=False)
@@ -137,10 +116,8 @@ def test_bf16_both_ways_halves_the_copies(gpus):
     [
         "--codec.state bf16 --codec.gradient bf16 --optimizer.name adamw",
         "--codec.state int8 --codec.gradient int8 --optimizer.name sgd",
-        "--optimizer.local_steps 2 --codec.gradient top512 --codec.update int8",
-        "--optimizer.local_steps 2 --codec.gradient top64 --codec.update top128",
-        "--optimizer.local_steps 2 --codec.gradient top32 --codec.update top64",
-        "--optimizer.local_steps 2 --codec.gradient fp32 --codec.update top32",
+        "--codec.gradient int4 --codec.update int8",
+        "--codec.gradient fp32 --codec.update int4",
     ],
 )
 def test_every_codec_and_optimizer(gpus, flags):
@@ -166,7 +143,7 @@ def test_an_export_starts_another_run(gpus):
     "flags",
     [
         "--byzantine 1 --attack sign_flip",
-        "--codec.profile wan --optimizer.local_steps 2",
+        "--codec.profile lan",
     ],
 )
 def test_a_simulation(gpus, flags):

@@ -69,7 +69,7 @@ def test_ordinary_memory_serves_when_the_driver_pins_no_more():
 @isolated
 def test_updates_are_added_on_the_device():
     workspace, weights = on_gpu(), initialise(ORDER.model, 0)
-    versions = WeightVersions(weights, codec.get("fp32", "state"), codec.get("top64", "update"))
+    versions = WeightVersions(weights, codec.get("fp32", "state"), codec.get("int4", "update"))
     for seed in (1, 2, 3):
         weights.flat.add_(initialise(ORDER.model, seed).flat, alpha=0.01)
         versions.advance()
@@ -77,7 +77,7 @@ def test_updates_are_added_on_the_device():
         with second_device.label(f"round {seed}"):
             found = workspace.weights(versions.digest())
         assert found.flat.cpu().equal(versions.broadcast().flat)
-    assert second_device.counts["round 3"]["h2d_bytes"] < weights.flat.nbytes / 50
+    assert second_device.counts["round 3"]["h2d_bytes"] < weights.flat.nbytes / 7
 
 
 @pytest.mark.slow

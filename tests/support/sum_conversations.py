@@ -1,4 +1,4 @@
-"""A data set of conversations that every release since 38efb05 can read."""
+"""A data set of conversations about sums."""
 
 import json
 
