@@ -93,7 +93,7 @@ class WorkAhead:
         if self._task is not None:
             await asyncio.wait({self._task})
         head = self._head
-        return head is not None and head.early.windows == order.n_windows and head.continue_for(order)
+        return head is not None and head.early == order.n_windows and head.continue_for(order)
 
     def abandon(self) -> None:
         """Stop the work, and forget it."""

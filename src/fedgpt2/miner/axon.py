@@ -22,10 +22,8 @@ import re
 import time
 from collections.abc import Callable
 from functools import lru_cache
-from weakref import WeakKeyDictionary
 
 from aiohttp import web
-from msgspec import UNSET
 
 from fedgpt2.config import MinerLimits
 from fedgpt2.data.manifest import SCHEMES, SITES
@@ -48,17 +46,17 @@ from fedgpt2.network.link.http_bodies import (
     refusal_response,
     send_blob,
 )
-from fedgpt2.network.link.http_server import authenticated, connection_of, is_readable
+from fedgpt2.network.link.http_server import authenticated, is_readable
 from fedgpt2.protocol.base_model import BaseOffer
 from fedgpt2.protocol.identity.signing import Authenticator, Signer, announced_digest
-from fedgpt2.protocol.messages import PROTOCOL_VERSION, READS_EXT, Download, Envelope, Info, decode
+from fedgpt2.protocol.messages import PROTOCOL_VERSION, Download, Envelope, Info, decode
 from fedgpt2.protocol.public_detail import PublicDetail, public_detail
 from fedgpt2.protocol.streaming import LEAVING
 from fedgpt2.system.machine import machine_proof
 from fedgpt2.training import codec
 from fedgpt2.types import Hotkey
 
-__all__ = ["Axon", "InfoWriter"]
+__all__ = ["Axon"]
 
 _REQUEST = re.compile(  # the only requests allowed; even one further parameter is refused
     r"GET /v1/info\?challenge=HEX64|(GET|DELETE) /v1/work/HEX64|GET /v1/work/HEX64\?wait=[0-9]{1,4}"
@@ -74,84 +72,6 @@ _REMEMBERED = 256  # validators whose software was reported
 _UNANNOUNCED_BYTES = 2 * READ_BUFFER
 _EMPTY = hashlib.sha256(b"").hexdigest()  # digest of an empty body
 _NAME_LENGTH = 200  # characters that are sent; validators show fewer
-
-
-class InfoWriter:
-    """Answers the requests for the info of one miner, each in a form that its caller can read.
-
-    A caller announces in its challenge that it reads the field `ext`. Among the callers that do not announce it, some
-    refuse the field and some need it, and their requests are the same. But both kinds ask again until they can use the
-    miner, so a caller that repeats its request gets the other form in between.
-    """
-
-    def __init__(self, miner: Miner, *, name: str = "", tls: bool = False, news: bool = False) -> None:
-        """`tls`, `news`: whether the miner's server takes these."""
-        self._name = name[:_NAME_LENGTH]
-        self._offers = {"tls": tls, "news": news}
-        self._miner = miner
-        self._asked: WeakKeyDictionary[object, int] = WeakKeyDictionary()  # requests in a row, by connection
-
-    def write(self, challenge: str, connection: object | None, *, readable: bool = False) -> Info:
-        """Return the info for a request with this `challenge`, which arrived on `connection` (None: it is closed).
-
-        `readable`: whether others could read it; the name then waits for the request with TLS.
-        """
-        ext = {
-            "update_codecs": codec.names("update"),
-            "parameters": self._miner.largest_model,
-            "architectures": architectures(),
-            "pages": self._miner.takes_pages,
-            "downloads": self._miner.downloader.allowed,
-            "schemes": SCHEMES,
-            "terms": True,
-            "testimony": True,
-            "tickets": True,
-            "ahead": True,
-            "duplex": True,
-            "optimizer": True,
-            "split": True,
-            "machine": machine_proof(challenge),
-            "memory": self._miner.usable_memory,
-            "log": self._miner.writes_log,
-            "states": self._miner.writes_log,
-            "name": "" if readable and self._offers["tls"] else self._name,
-            **self._offers,
-        }
-        if self._miner.is_on_cpu:
-            ext["cpu"] = True
-        if self._miner.takes_masks:
-            ext["masks"] = True
-        if self._miner.shares_memory:
-            ext["shared_memory"] = True
-        if self._miner.site:
-            ext |= {"site": True, "schemes": (SITES,), "ahead": False, "duplex": False}
-        reads_ext = challenge.startswith(READS_EXT) or not self._other_form_due(connection)
-        return Info(
-            hotkey=self._miner.hotkey,
-            versions=(PROTOCOL_VERSION,),
-            package=SOFTWARE,
-            state_codecs=codec.names("state"),
-            gradient_codecs=codec.names("gradient"),
-            strategies=self._miner.strategies,
-            message_bytes=self._miner.message_bytes,
-            challenge=challenge,
-            ext=ext if reads_ext else UNSET,
-        )
-
-    def accepted(self, connection: object | None) -> None:
-        """Note a signed request on `connection`: its caller could use the info."""
-        if connection is not None:
-            self._asked.pop(connection, None)
-
-    def _other_form_due(self, connection: object | None) -> bool:
-        """Count a request; whether it is the 2nd, 4th, 8th, … in a row.
-
-        The gaps grow because a validator that waits for another reason, such as a free slot, reports each change.
-        """
-        if connection is None:
-            return False
-        count = self._asked[connection] = self._asked.get(connection, 0) + 1
-        return count > 1 and count.bit_count() == 1
 
 
 class Axon:
@@ -175,7 +95,8 @@ class Axon:
         self._signer = signer
         self._authenticator = authenticator
         self._limits = limits
-        self._infos = InfoWriter(miner, name=name, tls=tls, news=news is not None)
+        self._name = name[:_NAME_LENGTH]
+        self._takes_tls = tls
         self._say = say
         self._say_once = lru_cache(_REMEMBERED)(say)
         self._said: dict[Reason, float] = {}  # when a refusal for this reason was last logged
@@ -206,8 +127,58 @@ class Axon:
 
     async def _info(self, request: web.Request) -> web.Response:
         self._authenticator.check_forwarded(request.headers)
-        info = self._infos.write(request.query["challenge"], connection_of(request), readable=is_readable(request))
+        miner = self._miner
+        challenge = request.query["challenge"]
+        info = Info(
+            hotkey=miner.hotkey,
+            versions=(PROTOCOL_VERSION,),
+            package=SOFTWARE,
+            state_codecs=codec.names("state"),
+            gradient_codecs=codec.names("gradient"),
+            strategies=miner.strategies,
+            message_bytes=miner.message_bytes,
+            challenge=challenge,
+            ext=self._announcements(challenge, readable=is_readable(request)),
+        )
         return message_response(self._signer.seal("info", info))
+
+    def _announcements(self, challenge: str, *, readable: bool) -> dict[str, object]:
+        """Return `Info.ext`, the optional parts of the protocol that this miner supports.
+
+        `challenge`: that of the request.
+        `readable`: whether others could read the response; the name then waits for the request with TLS.
+        """
+        miner = self._miner
+        ext: dict[str, object] = {
+            "update_codecs": codec.names("update"),
+            "parameters": miner.largest_model,
+            "architectures": architectures(),
+            "pages": miner.takes_pages,
+            "downloads": miner.downloader.allowed,
+            "schemes": SCHEMES,
+            "terms": True,
+            "testimony": True,
+            "tickets": True,
+            "ahead": True,
+            "duplex": True,
+            "optimizer": True,
+            "machine": machine_proof(challenge),
+            "memory": miner.usable_memory,
+            "log": miner.writes_log,
+            "states": miner.writes_log,
+            "name": "" if readable and self._takes_tls else self._name,
+            "tls": self._takes_tls,
+            "news": self._news is not None,
+        }
+        if miner.is_on_cpu:
+            ext["cpu"] = True
+        if miner.takes_masks:
+            ext["masks"] = True
+        if miner.shares_memory:
+            ext["shared_memory"] = True
+        if miner.site:
+            ext |= {"site": True, "schemes": (SITES,), "ahead": False, "duplex": False}
+        return ext
 
     async def _take(self, request: web.Request) -> web.Response:
         caller, envelope = await self._signed(request)
@@ -323,7 +294,6 @@ class Axon:
         if self._miner.site:
             self._miner.site.consent.check_caller(caller, is_readable=is_readable(request))
         authenticated(request)
-        self._infos.accepted(connection_of(request))
         return caller
 
     @web.middleware
@@ -341,8 +311,7 @@ class Axon:
         except PeerError as error:
             # a job that failed has said so, and followers also ask about rounds in which this miner had no order
             idle = error.reason is Reason.UNKNOWN_WORK and request.path.startswith("/v1/testimony")
-            # a validator of this version repeats a stale request with a ticket
-            repeated = error.reason is Reason.STALE_REQUEST and request.headers.get("User-Agent") == USER_AGENT
+            repeated = error.reason is Reason.STALE_REQUEST  # the validator repeats it with a ticket
             leaving = error.public in (PublicDetail.ENDING, PublicDetail.LEAVING)  # the screen says so already
             if error.reason is not Reason.WRONG_MANIFEST and not (idle or repeated or leaving):
                 self._log(request, error)

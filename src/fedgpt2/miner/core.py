@@ -25,8 +25,6 @@ from dataclasses import dataclass, replace
 
 from fedgpt2.batch import Batch, BatchLike, mean_over_targets
 from fedgpt2.errors import Reason, Refused
-from fedgpt2.miner.feedback import FeedbackState
-from fedgpt2.miner.orders import answer_codec
 from fedgpt2.miner.work import AnswerEncoder, ComputeResult, Trainer
 from fedgpt2.model.state import FlatState
 from fedgpt2.network.link.blobs import Blob
@@ -34,13 +32,13 @@ from fedgpt2.protocol.messages import Contribution, Order
 from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.protocol.work_log import log_request
 from fedgpt2.training.algorithms import algorithm_of_order
-from fedgpt2.training.algorithms.base import Early, Work
+from fedgpt2.training.algorithms.base import Work
 from fedgpt2.training.gradient.log_writer import LogWriter
 from fedgpt2.training.gradient.strategy import check_stop, for_batches
 from fedgpt2.training.optim.diloco import OwnWeights
 from fedgpt2.types import WorkId
 
-__all__ = ["HeadStart", "TrainingCore", "prepare_state"]
+__all__ = ["HeadStart", "TrainingCore"]
 
 
 class HeadStart:
@@ -50,7 +48,7 @@ class HeadStart:
         """Begin with nothing computed. `order`: the announced next order, with this round's weights and rate."""
         self.order = order
         self.most = order.n_windows  # windows to compute; another thread may lower it during `work_ahead`
-        self.early = Early()
+        self.early = 0  # windows that are computed
         self.held: str | None = None  # see `Work.held`
         self.log = LogWriter.of(order)
         self.results: list[ComputeResult] = []
@@ -59,14 +57,10 @@ class HeadStart:
     def after(cls, order: Order) -> "HeadStart | None":
         """Return an empty head start on the next order, as `order` announces it.
 
-        Returns None if `order` announces none, or if the answer to `order` is encoded without loss.
-        Raises PeerError if the announcement is malformed.
+        Returns None if `order` announces none. Raises PeerError if the announcement is malformed.
         """
         following = algorithm_of_order(order).following(order)
-        # a lossless answer may be sent from the gradient's buffer, which further work would overwrite
-        if following is None or not answer_codec(order, order.model.schema()).relative_error:
-            return None
-        return cls(following)
+        return None if following is None else cls(following)
 
     def expect(self, order: Order) -> bool:
         """Return whether the arrived `order` is the announced one, and limit further work to what it can use."""
@@ -84,7 +78,7 @@ class HeadStart:
         They can if there are some, no more than its algorithm allows, and their work log is divided as `order` asks.
         If so, the log is prepared for the rest of `order`, or dropped if `order` asks for none.
         """
-        if not 0 < self.early.windows <= algorithm_of_order(order).most_ahead(order):
+        if not 0 < self.early <= algorithm_of_order(order).most_ahead(order):
             return False
         request = log_request(order)
         if request is None:
@@ -127,7 +121,6 @@ class TrainingCore:
         `held`: the digest of the weights, if they are still those of the round before.
         """
         with weights as broadcast:
-            prepare_state(order, self.own, self.trainer.local)
             result = self.compute(order, broadcast, windows, stop, head, held)
         if stop.is_set():
             raise Refused(Reason.CANCELLED, "the order was cancelled")
@@ -144,18 +137,18 @@ class TrainingCore:
     ) -> ComputeResult:
         """Write the unencoded answer to `self.out`, and return its loss, tokens, seconds and work log.
 
-        Call `prepare_state` first.
         `order`, `weights`, `windows`: the order, its weights, and all its sequences.
         `stop`: cancels the work.
         `head`: what was computed before the order arrived.
         `held`: the digest of `weights`, if they are still those of the round before.
         """
+        algorithm = algorithm_of_order(order)
+        if not algorithm.unsent_steps(order):
+            self.own.forget()
         if head is None or not head.continue_for(order):
             head = HeadStart(order)
         head.held = held
-        rest = self.compute_part(
-            algorithm_of_order(order).compute, order, weights, windows[head.early.windows :], stop, head
-        )
+        rest = self.compute_part(algorithm.compute, order, weights, windows[head.early :], stop, head)
         result = _joined([*head.results, rest]) if head.results else rest
         if head.log is None:
             return result
@@ -186,11 +179,11 @@ class TrainingCore:
         for end in algorithm.part_ends(head.order):
             if until():
                 return
-            part = windows[head.early.windows : min(end, head.most)]
+            part = windows[head.early : min(end, head.most)]
             if len(part):
                 check_stop(stop)
                 head.results.append(self.compute_part(algorithm.compute_ahead, head.order, weights, part, stop, head))
-                head.early.windows += len(part)
+                head.early += len(part)
 
     def compute_part(
         self,
@@ -216,38 +209,17 @@ class TrainingCore:
         strategy = for_batches(trainer.strategy)
         if head.log:
             strategy = head.log.logging(strategy)
-        optimizer = trainer.local.optimizer if trainer.local and algorithm_of_order(order).keeps_optimizer else None
         name_weights = head.log.name_weights if head.log and head.log.needs_states else None
-        work = Work(model, batch, strategy, self.out, stop, optimizer, self.own, head.early, head.held, name_weights)
+        work = Work(model, batch, strategy, self.out, stop, self.own, head.early, head.held, name_weights)
         try:
             loss = compute(order, work)
         except Refused as refusal:
             if refusal.reason == Reason.NON_FINITE:  # then the optimizer's state may not be finite either
                 self.own.forget()
-                if trainer.local is not None:
-                    trainer.local.release_optimizer()
             raise
         if not math.isfinite(loss):
             raise Refused(Reason.COMPUTE_FAILED, f"the loss is {loss}", public=PublicDetail.NOT_FINITE)
         return ComputeResult(loss, batch.n_tokens, time.monotonic() - start, targets=batch.n_targets)
-
-
-def prepare_state(order: Order, own: OwnWeights, local: FeedbackState | None) -> None:
-    """Restore the miner's optimizer for local steps to its state before `order`, if the algorithm keeps one.
-
-    Frees whatever that algorithm does not need: the miner's `own` weights, and parts of its `local` state.
-    """
-    algorithm = algorithm_of_order(order)
-    if not algorithm.unsent_steps(order):
-        own.forget()
-    if local is None:
-        return
-    if algorithm.keeps_optimizer:
-        local.begin(order)
-    elif algorithm.keeps_residual:
-        local.release_optimizer()
-    else:
-        local.release()
 
 
 def _identity(order: Order) -> tuple[object, ...]:

@@ -52,7 +52,7 @@ _CHECK_SECONDS = 3.0  # limit for `Job.check_text`, which delays 100 Continue; t
 # If an order failed for one of these reasons and is sent again, work on it starts anew.
 _RETRYABLE = frozenset({Reason.CANCELLED, Reason.TIMED_OUT, Reason.LATE, Reason.DATA_UNAVAILABLE})
 # the fields of an order that decide its answer
-_WORK = ("round", "parent", "model", "assignment", "strategy", "local", "answer_codecs", "caps")
+_WORK = ("round", "parent", "model", "assignment", "strategy", "answer_codecs", "caps")
 
 
 @dataclass(frozen=True)

@@ -1,7 +1,7 @@
 """Let a miner that is stopped hand in its unsent steps first.
 
 It says in its responses that it is leaving, and goes on working. The validator then orders a closing round, in which
-all fragments are exchanged. Validators of earlier releases, and those on a subnet, do not.
+all fragments are exchanged. A validator on a subnet does not.
 """
 
 import asyncio

@@ -198,7 +198,7 @@ class _Download:
         except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
             raise Refused(Reason.WRONG_STATE, f"the model's shape is malformed: {error}") from error
         if shape is None:
-            raise Refused(Reason.WRONG_STATE, "the host's version sends it only to miners that have had an order")
+            raise Refused(Reason.WRONG_STATE, "the host has not stated the model's shape")
         return shape
 
     def expect_weights(self, shape: ModelShape) -> None:

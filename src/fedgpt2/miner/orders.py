@@ -147,8 +147,7 @@ def check_shape(shape: ModelShape, limits: MinerLimits, only: ModelShape | None)
 
 def _check_memory(order: Order, schema: Schema, memory: int) -> None:
     """Check that the buffers for an order fit into memory. fp32 weights are received in place, without a buffer."""
-    sparse = codec.sparse(order.answer_codecs[0]) is not None
-    buffers = miner_buffers(schema, algorithm_of_order(order), sparse=sparse)
+    buffers = miner_buffers(schema, algorithm_of_order(order))
     encoded = sum(ref.length for ref in order.state if not codec.traits(ref.codec).raw)
     needed = on_device(buffers) + encoded
     if needed > memory:

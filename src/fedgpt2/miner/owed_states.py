@@ -1,8 +1,8 @@
 """Let a miner that is stopped stay until no exact check needs it any more.
 
 Any answer with states may be drawn, which only its receipt tells. A drawn state is owed until the validator asks for
-the bytes after its end: by that it confirms the upload. Validators of version 0.5 confirm nothing, so the miner then
-stays until they have been silent for a while.
+the bytes after its end: by that it confirms the upload. The miner does not wait for a validator that has ended,
+or that has been silent for a while.
 """
 
 import asyncio

@@ -3,7 +3,7 @@
 The pages of the latest order are in memory, all others in the cache on disk. A page serves only the validator that has
 sent it: another one could otherwise name its digest, and learn about the text from the gradient.
 
-In data scheme 4, an order brings exactly its own sequences. No later one needs them, so they never reach the disk.
+An order with dealt sequences brings exactly these. No later one needs them, so they never reach the disk.
 """
 
 from collections.abc import Callable

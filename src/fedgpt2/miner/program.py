@@ -43,7 +43,6 @@ from fedgpt2.network.link.calling import (
     ValidatorAddress,
     keep_connected,
     take_leave,
-    validator_address,
     validator_addresses,
 )
 from fedgpt2.network.link.download import Downloader
@@ -70,15 +69,7 @@ from fedgpt2.training.gradient.registry import build
 from fedgpt2.training.gradient.strategy import Strategy
 from fedgpt2.types import Hotkey
 
-__all__ = [
-    "assist",
-    "check_network",
-    "needs_own_text",
-    "run_miner",
-    "serve",
-    "validator_address",
-    "validator_addresses",
-]
+__all__ = ["assist", "check_network", "needs_own_text", "run_miner", "serve"]
 
 _LAST_RECEIPT_SECONDS = 2.0  # for which a miner stays after the end of its run
 
@@ -97,7 +88,7 @@ async def run_miner(
 ) -> int:
     """Serve until `stop` is set; returns the exit code. `encoder`, `strategy` and `subnet` replace the default ones.
 
-    With an `encoder`, the miner takes no local steps, whose residual the default encoder keeps, and sends no work log.
+    With an `encoder`, the miner offers neither streaming nor a work log.
     `say` prints a line; a `screen` gets the news and the routine of the rounds instead.
     `processes`: the processes that compute the gradients, if there are several; all but this one run `assist`.
     `ready` gets the miner's entry for `--axons` when it accepts orders.
@@ -143,8 +134,8 @@ async def _mine(
     await off_loop(check_consent, config.base)
     subnet = subnet or await off_loop(open_subnet, config.chain)
     _ = config.model.shape  # raises UsageError for an unknown preset
-    offers_log = writes_log(config.gradient, own_strategy=strategy is not None) and encoder is None
-    offers_log = offers_log and config.own_data is None
+    is_ordinary = encoder is None and config.own_data is None  # the others send nothing but gradients
+    offers_log = writes_log(config.gradient, own_strategy=strategy is not None) and is_ordinary
     if config.gradient.precision == "bf16" and hardware.native_precision(device) != "bf16":
         say(f"{config.device} is slower in bf16: --gradient.precision fp32 or auto is faster")
     try:
@@ -160,13 +151,14 @@ async def _mine(
     signer = Signer(await off_loop(open_hotkey, config.wallet, create=alone or _is_guest(config), notice=say))
     # One folder per hotkey, so that miners on one machine share nothing.
     folder = path_of("--run.dir", config.run.dir) / signer.hotkey
-    trainer = Trainer(device, strategy, None, offers_log, states=await off_loop(KeptStates, folder / "states"))
+    states = await off_loop(KeptStates, folder / "states")
+    trainer = Trainer(device, strategy, writes_log=offers_log, takes_steps=is_ordinary, states=states)
     # on a subnet, strangers may be validators; they could make the miner request addresses of its own network
     downloader = Downloader(config.limits, say, allowed=subnet is None or bool(config.axon.validators))
     pages = PageCache(config.data, config.limits.page_bytes, say)
-    shares_memory = SUPPORTED and encoder is None and not (config.validator or config.own_data)
+    shares_memory = SUPPORTED and is_ordinary and not config.validator
     answers = SharedAnswers(say) if shares_memory else None
-    encoder = encoder or HonestEncoder(None, answers)
+    encoder = encoder or HonestEncoder(answers)
     context = MinerContext(
         signer, corpus, trainer, encoder, downloader, pages, answers=answers, sends_details=config.axon.details
     )

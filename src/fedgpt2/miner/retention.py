@@ -1,6 +1,6 @@
 """Decide which runs a miner keeps in memory while it works for another one.
 
-A run that is dropped must send its complete weights again, and its state for local steps is read from the disk. Runs
+A run that is dropped must send its complete weights again, and the miner's unsent steps are lost. Runs
 take turns in a cycle, so dropping the least recently used one would always hit the next. Instead, the same runs stay.
 """
 

@@ -108,9 +108,8 @@ class Miner:
     @property
     def strategies(self) -> tuple[str, ...]:
         """What orders may ask for."""
-        has_state = self.site is None
-        usable = (algorithm for algorithm in all_algorithms() if has_state or not algorithm.takes_steps)
-        return tuple(dict.fromkeys(algorithm.strategy for algorithm in usable))
+        takes_steps = self._context.trainer.takes_steps
+        return tuple(each.strategy for each in all_algorithms() if takes_steps or not each.takes_steps)
 
     @property
     def is_on_cpu(self) -> bool:
@@ -268,8 +267,6 @@ class Miner:
         if await off_loop(self._context.trainer.states.take_receipt, receipt):
             self._routine(f"round {receipt.round}: a step is drawn for an exact check; its weights will be uploaded")
         self._owed.receipted(receipt)
-        if self._context.trainer.local is not None:  # after the job has ended, because it saves the state
-            await off_loop(self._context.trainer.local.take_receipt, receipt)
 
     def _show_receipt(self, receipt: Receipt, caller: Hotkey) -> None:
         """Show the result of an order. A round that did not wait for the miner's download is no failure to report."""
@@ -309,8 +306,6 @@ class Miner:
         await self.downloader.close()
         if self.bases:
             await self.bases.close()
-        if self._context.trainer.local is not None:
-            await off_loop(self._context.trainer.local.close)
 
     def _checked(self, order: Order, name: WorkId) -> Plan:
         if self.site:

@@ -8,7 +8,6 @@ from typing import Protocol
 import torch
 
 from fedgpt2.errors import DeviceError, Reason, Refused, SetupError
-from fedgpt2.miner.feedback import FeedbackState
 from fedgpt2.miner.kept_states import KeptStates
 from fedgpt2.miner.orders import answer_codec
 from fedgpt2.model.hardware import check_alive, first_line, out_of_memory, release_after, select
@@ -21,8 +20,7 @@ from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.protocol.step_log import StepLog
 from fedgpt2.protocol.work_log import Sketches, log_request, with_log
 from fedgpt2.system.storage.mps import one_at_a_time
-from fedgpt2.training.algorithms import algorithm_of_order
-from fedgpt2.training.codec import Codec, Scratch, needs_feedback
+from fedgpt2.training.codec import Scratch
 from fedgpt2.training.gradient.strategy import Exact, Strategy
 from fedgpt2.types import ModelShape, WorkId
 
@@ -57,28 +55,18 @@ class AnswerEncoder(Protocol):
 class HonestEncoder:
     """Encodes the gradient on its device, with the order's codec. On a CPU, fp32 is sent without a copy."""
 
-    def __init__(self, local: FeedbackState | None = None, answers: SharedAnswers | None = None) -> None:
-        """`local`: the state with the residual; pass the same object to `Trainer`.
-
-        `answers` shares the results with validators on this machine.
-        """
+    def __init__(self, answers: SharedAnswers | None = None) -> None:
+        """`answers` shares the results with validators on this machine."""
         self._answers = answers
         self._scratch = Scratch()
-        self._local = local
 
     def encode(
         self, order: Order, work_id: WorkId, result: ComputeResult, gradient: FlatState
     ) -> tuple[Contribution, Blob]:
         """See `AnswerEncoder`."""
         codec = answer_codec(order, gradient.schema)
-        local = self._state_for(order, codec)
-        residual = local.residual.flat if local and codec.relative_error else None
-        if local and not codec.relative_error:  # the run may have had another codec, which left something out
-            gradient.flat.add_(local.residual.flat.to(gradient.device))
-            local.residual.flat.zero_()
-        values = gradient.flat if residual is None else gradient.flat.to(residual.device)  # simulations: from the CPU
         shared = self._answers.scratch_for(order.sender) if self._answers else None
-        body = codec.encode(gradient.schema, values, residual, shared or self._scratch)
+        body = codec.encode(gradient.schema, gradient.flat, shared or self._scratch)
         header = (
             body.header if result.log is None else with_log(body.header, result.log, step_entries(order, result.steps))
         )
@@ -86,19 +74,7 @@ class HonestEncoder:
         if self._answers:  # before the digest, which takes as long as the validator's step
             data = self._answers.announce(order.sender, work_id, codec.name, header, data)
         blob = Blob.of(codec.name, header, data, threads=torch.get_num_threads())
-        if local:
-            local.save(order)
         return describe(order, work_id, result, blob.ref), blob
-
-    def _state_for(self, order: Order, codec: Codec) -> FeedbackState | None:
-        """Return the state before the order's round; None if the answer needs no error feedback."""
-        algorithm = algorithm_of_order(order)
-        if self._local is None or algorithm.keeps_optimizer:
-            return self._local  # `core.prepare_state` has begun with it
-        if not (algorithm.keeps_residual and needs_feedback(codec)):
-            return None
-        self._local.begin(order)
-        return self._local
 
 
 def step_entries(order: Order, steps: StepLog | None) -> dict[str, str]:
@@ -133,12 +109,12 @@ class KeptModel:
 
 @dataclass
 class Trainer:
-    """What a miner computes with, in all its runs; `local`: state for local steps, None if it cannot do them."""
+    """What a miner computes with, in all its runs."""
 
     device: torch.device
     strategy: Strategy
-    local: FeedbackState | None = None
     writes_log: bool = False  # whether the miner offers a work log
+    takes_steps: bool = True  # whether it offers the algorithms in which miners step an optimizer
     model: KeptModel = field(default_factory=KeptModel)
     states: KeptStates = field(default_factory=KeptStates)  # of the steps that the logs of its answers name
 
@@ -150,8 +126,6 @@ class Trainer:
         """
         try:
             select(self.device)
-            if self.local is not None:
-                self.local.wait()  # on mps, only one thread at a time may use the device
             with one_at_a_time():
                 yield
         except (MemoryError, RuntimeError) as error:  # torch raises RuntimeError if a device is out of memory

@@ -40,15 +40,14 @@ def on_host(buffers: Buffers) -> int:
     return sum(each.size for each in buffers.values() if each.on_host)
 
 
-def miner_buffers(schema: Schema, algorithm: Algorithm | None = None, *, sparse: bool = False) -> Buffers:
+def miner_buffers(schema: Schema, algorithm: Algorithm | None = None) -> Buffers:
     """Return the buffers that a miner has for one run. A frozen base is not among them, because runs share it.
 
     `schema`: the trained tensors.
     `algorithm`: that of the run's orders; None: count only what every `Workspace` allocates.
-    `sparse`: whether the answer's codec sends only some values, so that the rest must be kept.
     """
     body = decoded_bytes(schema)
-    copies = algorithm.buffers(sparse=sparse) if algorithm else 0
+    copies = algorithm.buffers if algorithm else 0
     return {
         "weights": Buffer(body),
         "gradient": Buffer(body),  # also holds new weights or an update while they are applied

@@ -42,7 +42,7 @@ def check_names(config: ValidatorConfig) -> None:
         if codec.get(config.codec.state, "state").relative_error:
             raise UsageError(f"--codec.update {config.codec.update}: needs --codec.state fp32")
     for way in all_algorithms():
-        way.check(config, raw_answers=codec.traits(config.codec.gradient).raw)
+        way.check(config)
     rule_of(config.aggregation.rule)
     check_ranking(config.ranking)
 

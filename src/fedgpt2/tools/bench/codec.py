@@ -33,15 +33,15 @@ def run(settings: CodecBenchSettings) -> int:
     """Run the benchmark and print the results; return the exit code. Raises UsageError for an unknown preset."""
     set_threads(1)
     schema = Model(settings.preset).shape.schema()
-    gradient, residual, out = (FlatState(schema) for _ in range(3))
+    gradient, out = FlatState(schema), FlatState(schema)
     gradient.flat.normal_(0.0, 1e-3, generator=torch.Generator().manual_seed(0))
     rows, whole, scratch = [], decoded_bytes(schema), Scratch()
     for name in names("gradient"):
         forget_peak()
-        body = _encode(name, gradient, residual, scratch)
+        body = _encode(name, gradient, scratch)
         times = interleave(
             {
-                "encode": partial(_encode, name, gradient, residual, scratch),
+                "encode": partial(_encode, name, gradient, scratch),
                 "decode": partial(_decode, name, schema, body, out),
             },
             settings.repeats,
@@ -68,9 +68,9 @@ def transfer_seconds(bytes_down: int, bytes_up: int, down: float, up: float, del
     return seconds_down + _TRIPS_DOWN * delay / 1e3, seconds_up + _TRIPS_UP * delay / 1e3
 
 
-def _encode(name: str, gradient: FlatState, residual: FlatState, scratch: Scratch) -> Payload:
+def _encode(name: str, gradient: FlatState, scratch: Scratch) -> Payload:
     codec = CODECS[name]
-    return codec.encode(gradient.schema, gradient.flat, residual.flat if codec.relative_error else None, scratch)
+    return codec.encode(gradient.schema, gradient.flat, scratch)
 
 
 def _decode(name: str, schema: Schema, body: Payload, out: FlatState) -> None:

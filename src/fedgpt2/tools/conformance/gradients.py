@@ -107,8 +107,6 @@ async def check_codecs(miner: MinerUnderTest, report: Report) -> None:
     states = [name for name in codecs.names("state") if name in miner.info.state_codecs]
     gradients = [name for name in codecs.names("gradient") if name in miner.info.gradient_codecs]
     for state, gradient in zip_longest(states[1:], gradients[1:], fillvalue="fp32"):
-        if codecs.needs_feedback(codecs.get(gradient, "gradient")):
-            miner.begin_run()  # else the miner would add what its last answer left out
         work = miner.order(_MODEL, uneven_weights(_MODEL), windows=2, state_codec=state, codec=gradient)
         theirs, ours = (await miner.gradient(work)).flat, (await off_loop(exact_gradient, work)).flat
         encoded = ours.clone()

@@ -18,13 +18,13 @@ from fedgpt2.data.sources import check_source, notices
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.event_loop import off_loop
 from fedgpt2.miner.metrics import MinerMetrics
-from fedgpt2.miner.program import assist, check_network, needs_own_text, validator_addresses
+from fedgpt2.miner.program import assist, check_network, needs_own_text
 from fedgpt2.miner.site.consent import site_wallet
 from fedgpt2.model.pretrained.bases.fetching import check_consent
 from fedgpt2.model.pretrained.folder import sized
 from fedgpt2.network.chain.neurons import BURNED, Neuron, own_neuron
 from fedgpt2.network.chain.subnet import open_subnet
-from fedgpt2.network.link.calling import ValidatorAddress, open_connection
+from fedgpt2.network.link.calling import ValidatorAddress, open_connection, validator_addresses
 from fedgpt2.network.link.http_server import Server
 from fedgpt2.network.link.ports import host_and_port, reachable
 from fedgpt2.protocol.identity.signing import Signer

@@ -27,7 +27,7 @@ from torch import Tensor
 from fedgpt2.batch import Batch
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import NetworkError, Reason
-from fedgpt2.miner.core import HeadStart, TrainingCore, prepare_state
+from fedgpt2.miner.core import HeadStart, TrainingCore
 from fedgpt2.miner.orders import answer_codec
 from fedgpt2.miner.work import ComputeResult, HonestEncoder, Trainer
 from fedgpt2.model.state import FlatState
@@ -141,7 +141,7 @@ class HonestMiners:
         """
         core = self._cores[place]
         head = self._heads.pop(place, None)
-        encoder = HonestEncoder(core.trainer.local)
+        encoder = HonestEncoder()
         if self.works_as_asked(place):
             held = overtaking.held if overtaking else None
             windows = self._read(order)
@@ -181,7 +181,6 @@ class HonestMiners:
             losses.append(result.loss)
             return row
 
-        prepare_state(order, core.own, core.trainer.local)
         values = self._behaviours[place](Task(order.round, order, weights, windows.tokens, gradient, rng))
         if values is None:
             raise NetworkError(Reason.UNREACHABLE, "not there this round")

@@ -10,7 +10,6 @@ from msgspec import structs
 from torch import Tensor
 
 from fedgpt2.batch import Batch, BatchLike
-from fedgpt2.miner.core import prepare_state
 from fedgpt2.miner.kept_states import KeptStates
 from fedgpt2.miner.orders import answer_codec
 from fedgpt2.miner.work import KeptModel, Trainer
@@ -55,8 +54,9 @@ class HostileWork:
         self._halt = halt
         self._fragments = {}
         self._steps = {}
-        for i, order in enumerate(orders):
-            prepare_state(order, self._own[order.receiver], None if i else self._trainer.local)
+        for order in orders:
+            if not algorithm_of_order(order).unsent_steps(order):
+                self._own[order.receiver].forget()  # also if the attack computes nothing in this round
 
     def work(self, i: int, shortcut: Shortcut | None) -> Logged:
         """See `RoundView.work`. A fragment can be handed in only once, so later calls get a copy of it."""

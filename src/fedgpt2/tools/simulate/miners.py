@@ -78,12 +78,11 @@ class SimulatedMiners:
         self._strategy = _strategy(config, network)
         self._model = KeptModel(network)
         self._parallel = self._strategy.parallel if isinstance(self._strategy, RayEngine) else 1
-        trainers = [self._trainer(hotkey) for hotkey in self._places]
         own = [behaviours.get(i, as_asked) for i in participants.honest]
         self._states = {hotkey: KeptStates() for hotkey in participants.hotkeys}
-        trainers = [replace(each, states=self._states[key]) for key, each in zip(self._places, trainers, strict=True)]
+        trainers = [replace(self._trainer(), states=self._states[hotkey]) for hotkey in self._places]
         self._honest = HonestMiners(own, trainers, self._schema, self._windows)
-        self._hostile = HostileWork(self._trainer("hostile"), self._windows, self._states)
+        self._hostile = HostileWork(self._trainer(), self._windows, self._states)
         self._attack = attack
         self._buffers = MemoryPool()
         self._noise = NoisePool()
@@ -118,9 +117,9 @@ class SimulatedMiners:
         link = MemoryLink(self, miner, self.config.limits.header_bytes, verify=unsigned)
         return EmulatedLink(link, self._timetable, hostile=miner.hotkey not in self._places)
 
-    def _trainer(self, owner: str) -> Trainer:
+    def _trainer(self) -> Trainer:
         # miners that compute at the same time may have different weights
-        return Trainer(self.device, self._strategy, None, model=self._model if self._parallel == 1 else KeptModel())
+        return Trainer(self.device, self._strategy, model=self._model if self._parallel == 1 else KeptModel())
 
     def lease(self, name: str, size: int) -> memoryview:
         """Return the buffer in which the validator receives a miner's gradient; `name`: see `IssuedOrder.buffer`.

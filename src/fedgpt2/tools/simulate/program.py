@@ -17,6 +17,7 @@ import msgspec
 
 from fedgpt2.config import Axons, Checkpoint, Data, Emulation, Gradient, SimulationConfig, ValidatorConfig, path_of
 from fedgpt2.config.defaults import with_simulation_defaults
+from fedgpt2.config.flags import replace_values, values_of
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.page_source import PageSource, Pool
 from fedgpt2.data.reading import reading_of
@@ -30,16 +31,14 @@ from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.reporting.ledger.receipts import Outbox
 from fedgpt2.reporting.observe.observer import Observer, RunStart
-from fedgpt2.settings import plain
+from fedgpt2.settings import Auto, plain
 from fedgpt2.system.storage.files import disk_errors
 from fedgpt2.tools.simulate.attacks.base import Attack
 from fedgpt2.tools.simulate.attacks.registry import ATTACKS, FLAG
 from fedgpt2.tools.simulate.honest_miners import Behaviour
 from fedgpt2.tools.simulate.miners import SimulatedMiners
 from fedgpt2.tools.simulate.participants import draw_participants, seeded_bytes, validator_signer
-from fedgpt2.tools.simulate.ray_engine import check_way
 from fedgpt2.tools.simulate.result import Result, summarise
-from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.training.gradient.registry import takes_masks
 from fedgpt2.validator.ending import Recipients
 from fedgpt2.validator.miners.collector import Collector
@@ -56,8 +55,9 @@ from fedgpt2.validator.run.chat_template import run_template
 from fedgpt2.validator.run.directory import begun_manifest, open_run_directory
 from fedgpt2.validator.run.length import longest_sequence, shuffles
 from fedgpt2.validator.run.masks import NamedPeer
+from fedgpt2.validator.run.migration.steps import run_info, upgrade
 from fedgpt2.validator.run.requirements import check_model
-from fedgpt2.validator.run.settings import change_notices, resolve_for_run
+from fedgpt2.validator.run.settings import change_notices, kept_settings, resolve_for_run
 from fedgpt2.validator.run.tokenizer import run_tokenizer
 from fedgpt2.validator.startup import PreparedRun, load_run, prepare_run
 from fedgpt2.validator.step.training import Training
@@ -101,6 +101,8 @@ async def run_simulation(
 ) -> Result:
     """Do the same as `simulate` inside an event loop. If `stop` is set, return the result of the rounds done so far."""
     observer = observer or Observer()
+    if config.run.dir:
+        config = await off_loop(_resuming, config, observer.notice)
     typed = await off_loop(with_size, config)
     config = with_simulation_defaults(typed)
     _check(config)
@@ -133,6 +135,15 @@ async def run_simulation(
             return summarise(config, participants, RunStart(), (), {}, (), finished=False)
 
 
+def _resuming(config: SimulationConfig, say: Callable[[str], None]) -> SimulationConfig:
+    """Migrate the run in `run.dir` if that is needed; return `config` with that run's values in place of `auto`."""
+    path = path_of("--run.dir", config.run.dir)
+    upgrade(path, say)
+    found = run_info(path) if path.is_dir() else None
+    given = {key: value for key, value in values_of(config).items() if not isinstance(value, Auto)}
+    return replace_values(config, kept_settings(path, found, given)) if found else config
+
+
 def _check(config: SimulationConfig) -> None:
     """Raise UsageError for an unknown attack or a wrong number of hostile miners, NoMinersError for too few miners."""
     known = (NONE, ABSENT, *ATTACKS.names)
@@ -142,14 +153,12 @@ def _check(config: SimulationConfig) -> None:
         raise UsageError("--rounds 0: at least 1, unless --tokens or --epochs ends the simulation")
     if config.engine not in ("local", "ray"):
         raise UsageError(f"--engine {config.engine}: no such engine; one of local, ray")
-    if config.engine == "ray":
-        check_way(algorithm_of(config))
     if not config.data.windows and not config.emulate.speed:
         raise UsageError(
             "--data.windows 0: simulated miners have no speed to plan by; give a number or --emulate.speed"
         )
-    if not config.emulate.speed and (config.emulate != Emulation() or config.codec.planned):
-        raise UsageError("an emulated link and planned codecs need the miners' speed: add --emulate.speed")
+    if not config.emulate.speed and config.emulate != Emulation():
+        raise UsageError("an emulated link needs the miners' speed: add --emulate.speed")
     if config.byzantine >= config.miners:
         raise UsageError(f"--byzantine {config.byzantine}: at most {config.miners - 1}, one miner must be honest")
     if config.attack != NONE and not config.byzantine:

@@ -22,23 +22,16 @@ from fedgpt2.model.hardware import prepare
 from fedgpt2.model.network import Network, build_network
 from fedgpt2.model.state import FlatState
 from fedgpt2.registry import plugin_errors
-from fedgpt2.training.algorithms.base import Algorithm
 from fedgpt2.training.gradient import registry
 from fedgpt2.training.gradient.log_writer import sketched
 from fedgpt2.training.gradient.sketch import Sketcher
 from fedgpt2.training.gradient.strategy import Result, check_stop, for_batches
 from fedgpt2.types import ModelShape
 
-__all__ = ["RayEngine", "check_way"]
+__all__ = ["RayEngine"]
 
 _START_SECONDS = 120.0  # for the workers to start
 _POLL_SECONDS = 0.2  # between two looks at the stop event
-
-
-def check_way(way: Algorithm) -> None:
-    """Raise UsageError unless the workers can compute in this algorithm."""
-    if not way.is_gradient:
-        raise UsageError(f"--engine ray: works only without {way.flag}")
 
 
 @dataclass(frozen=True)

@@ -32,9 +32,6 @@ class RoundResult:
     val_bits_per_byte: float | None = None  # `val_loss` in bits per byte of text
 
 
-Round = RoundResult  # its released name
-
-
 @dataclass(frozen=True)
 class Miner:
     """The results of one miner; `weight`: mean of its aggregation weights over the rounds.

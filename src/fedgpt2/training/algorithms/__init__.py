@@ -1,12 +1,12 @@
 """The training algorithms: what an order asks a miner to compute, and what the validator does with the answers.
 
 `base.Algorithm` is their interface. The planner chooses between gradients and streaming. Any other algorithm is one
-file and one entry in `ALGORITHMS`, and a setting asks for it; `compat` adds two in that way.
+file and one entry in `ALGORITHMS`, and a setting asks for it.
 """
 
 from fedgpt2.config.table import RunConfig
 from fedgpt2.errors import Reason, Refused
-from fedgpt2.protocol.messages import STRATEGY, Order
+from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.round_record import PlanRecord
 from fedgpt2.registry import Registry
 from fedgpt2.training.algorithms.base import Algorithm
@@ -34,14 +34,11 @@ def all_algorithms() -> list[Algorithm]:
 
 def algorithm_of(config: RunConfig, plan: PlanRecord | None = None) -> Algorithm:
     """Return the algorithm of the round with this `plan`; without a plan, the one that the run is set up for."""
-    wanted = [each for each in _by_precedence() if each.fits(config, plan)]
-    # Settings that ask for two algorithms are refused at the start (`Algorithm.check`), and a plan overrules them.
-    planned = [each for each in wanted if not each.fits(config, None)]
-    return (planned or wanted)[0]
+    return next(algorithm for algorithm in _default_last() if algorithm.fits(config, plan))
 
 
 def algorithm_of_strategy(strategy: str) -> Algorithm:
-    """Return the first algorithm whose orders have this value of `Order.strategy`, which must be a known one."""
+    """Return the algorithm whose orders have this value of `Order.strategy`, which must be a known one."""
     return next(algorithm for algorithm in all_algorithms() if algorithm.strategy == strategy)
 
 
@@ -50,23 +47,20 @@ def algorithm_of_order(order: Order) -> Algorithm:
 
     `check_algorithm` makes sure that it holds those of only one, and that this is the one which its `strategy` names.
     """
-    return next(algorithm for algorithm in _by_precedence() if algorithm.fits_order(order))
+    return next(algorithm for algorithm in _default_last() if algorithm.fits_order(order))
 
 
 def check_algorithm(order: Order) -> None:
     """Raise PeerError unless `order` names a known algorithm, and has well-formed instructions for only that one."""
-    instructed = [each.strategy for each in _besides_gradients() if each.fits_order(order)] or [STRATEGY]
+    default, *others = all_algorithms()
+    instructed = [each.strategy for each in others if each.fits_order(order)] or [default.strategy]
     if instructed != [order.strategy]:
-        supported = ", ".join(dict.fromkeys(each.strategy for each in all_algorithms()))
+        supported = ", ".join(each.strategy for each in all_algorithms())
         raise Refused(Reason.UNSUPPORTED_STRATEGY, f"{order.strategy[:60]!r}; supported: {supported}")
     algorithm_of_order(order).check_order(order)
 
 
-def _by_precedence() -> list[Algorithm]:
-    """Return the algorithms with a strategy of their own, then the variants of the default, and last the default."""
+def _default_last() -> list[Algorithm]:
+    """Return the algorithms in the order in which they are asked; the default fits every round and every order."""
     default, *others = all_algorithms()
-    return [*sorted(others, key=lambda each: each.strategy == STRATEGY), default]
-
-
-def _besides_gradients() -> list[Algorithm]:
-    return [each for each in all_algorithms() if each.strategy != STRATEGY]
+    return [*others, default]

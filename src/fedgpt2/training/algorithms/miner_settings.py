@@ -4,7 +4,7 @@ The entry has only the settings that differ from the defaults of the protocol, a
 """
 
 from collections.abc import Iterable
-from typing import Annotated, Literal, get_args
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta, Struct
@@ -13,13 +13,11 @@ from fedgpt2.config import Optimizer
 from fedgpt2.errors import ProtocolError
 from fedgpt2.protocol.messages import Order
 
-__all__ = ["BUILT_IN", "changed_settings", "stated_optimizer"]
+__all__ = ["changed_settings", "stated_optimizer"]
 
 _Name = Literal["muon", "muon_whitened", "adamw", "sgd"]  # no plugins: an order must not name code to import
 _Decay = Annotated[float, Meta(ge=0, lt=1)]
 _Size = Annotated[float, Meta(ge=0, le=3e38)]  # finite in fp32
-
-BUILT_IN = get_args(_Name)
 
 
 class _Entry(Struct, frozen=True):
@@ -33,7 +31,7 @@ class _Entry(Struct, frozen=True):
     clip: _Size = 1.0
 
 
-def changed_settings(settings: Optimizer, names: Iterable[str] = _Entry.__struct_fields__) -> dict[str, object]:
+def changed_settings(settings: Optimizer, names: Iterable[str]) -> dict[str, object]:
     """Return those `settings` among `names` that differ from the protocol's defaults, for an order's `ext`."""
     usual = _Entry()
     return {name: getattr(settings, name) for name in names if getattr(settings, name) != getattr(usual, name)}

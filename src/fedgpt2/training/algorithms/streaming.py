@@ -50,7 +50,7 @@ from fedgpt2.protocol.streaming import FRAGMENTS, STREAMING, Fragment, Optimizer
 from fedgpt2.training.algorithms.base import Algorithm, Instructions, Work
 from fedgpt2.training.algorithms.miner_settings import changed_settings, stated_optimizer
 from fedgpt2.training.algorithms.steps import take_steps
-from fedgpt2.training.optim.streaming_laws import DECAYS, LAWS
+from fedgpt2.training.optim.streaming_laws import DECAYS, weight_decay_factor
 
 if TYPE_CHECKING:
     from fedgpt2.batch import Batch
@@ -63,7 +63,6 @@ __all__ = ["Streaming"]
 _MEMORY = 0.8  # of a miner's momentum, in passes over the fragments; a longer one would outlast the updates
 _EPS_TOKENS = 0.04  # Adam's epsilon times the batch size; five times as much also slows the seen tokens
 _MAX_REACH = 3e38  # finite in fp32
-_BUFFERS = 6  # own weights, their origin, the residual, Adam's two moments, and temporary values of a step or fragment
 
 
 class Streaming(Algorithm):
@@ -74,7 +73,7 @@ class Streaming(Algorithm):
     strategy = STREAMING
     is_gradient = False
     takes_steps = True
-    keeps_residual = False  # `OwnWeights` has one of its own
+    buffers = 6  # own weights, their origin, the residual, Adam's two moments, and temporary values of a step
     continuous = True
 
     def fits(self, config: RunConfig, plan: PlanRecord | None) -> bool:
@@ -85,18 +84,13 @@ class Streaming(Algorithm):
         """Whether `order` asks for the inner steps of a streaming round."""
         return "stream" in (order.ext or {})
 
-    def check(self, config: RunConfig, *, raw_answers: bool) -> None:
+    def check(self, config: RunConfig) -> None:
         """Raise UsageError for an unknown value of a streaming setting, or if streaming is forced but impossible."""
-        LAWS.get(config.optimizer.outer_step, "--optimizer.outer_step")
         DECAYS.get(config.optimizer.decay, "--optimizer.decay")
         if config.round.streaming not in ("planned", "on", "off"):
             raise UsageError(f"{self.flag} {config.round.streaming}: one of planned, on, off")
         if config.round.streaming == "on" and (obstacle := streaming_obstacle(config)):
             raise UsageError(f"{self.flag} on does not work with this {obstacle}: leave one of them out")
-
-    def round_steps(self, plan: PlanRecord) -> int:
-        """Return the number of inner optimizer steps that each miner takes in the round of `plan`."""
-        return plan.streaming.steps if plan.streaming else 1
 
     def instructions(self, config: RunConfig, plan: PlanRecord, rate: float) -> Instructions:
         """Return instructions with the inner steps at the scheduled `rate`, the fragment, and the next tokens."""
@@ -135,10 +129,6 @@ class Streaming(Algorithm):
         if not math.isfinite(stream_request(order).lr):
             raise Refused(Reason.BAD_MESSAGE, "ext.stream: lr is not finite")
 
-    def buffers(self, *, sparse: bool) -> int:
-        """Return the copies of the model that a miner needs besides weights and answer, with any codec."""
-        return _BUFFERS
-
     def compute(self, order: Order, work: Work) -> float:
         """Take the order's remaining inner steps, write the pseudo-gradient to `work.out`, and return the loss.
 
@@ -168,7 +158,7 @@ class Streaming(Algorithm):
         own.follow(work.model.weights, work.held or order.parent, self.miner_optimizer(order), order.model.spec())
         # The miner may have been late, or have dropped a head start that did not fit the order. The work log then needs
         # the gradients of these windows again, at weights that an audit knows, but the weights have had their steps.
-        done = work.early.windows
+        done = work.early
         sequences = _sequences(order.assignment, order.round)[done : done + len(work.windows)]
         stepped = list(takewhile(own.trained.__contains__, sequences))
         repeated = work.windows[: len(stepped)]
@@ -188,7 +178,7 @@ class Streaming(Algorithm):
         broadcast = model.weights
         gradient = work.out if work.out.device == broadcast.device else broadcast.empty_like()
         windows = work.windows[skipped:]
-        done = work.early.windows + skipped
+        done = work.early + skipped
         parts = windows.split([end - done for end in self.part_ends(order) if done < end < done + len(windows)])
         lr = stream_request(order).lr
         reach = self.reach(order)
@@ -312,7 +302,7 @@ def _own(work: Work) -> "OwnWeights":
 def _sequences(text: Assignment, round: int) -> tuple[Hashable, ...]:
     """Return an identifier for each sequence that an order assigns, by which a repeated one is recognised.
 
-    Before data scheme 4, sequences are never assigned again, so the identifier includes the `round`.
+    The sequences of a slot are never assigned again, so their identifier includes the `round`.
     """
     if text.sequences:
         return tuple(
@@ -334,17 +324,16 @@ def _damping(config: RunConfig) -> dict[str, object]:
 
 def _request(optimizer: Optimizer, stream: StreamRecord, rate: float) -> StreamRequest:
     """Return the inner steps that orders ask for: the run's `optimizer` and `rate`, adapted to the outer step."""
-    lr_factor, decay_factor = LAWS[optimizer.outer_step].inner(stream)
     # A momentum m remembers about 1 / (1 - m) steps, which must not reach back beyond the last pass over the fragments.
     # With fewer fragments than usual, a shorter memory would cost more than it helps.
     max_momentum = max(0.0, 1 - 1 / (_MEMORY * max(FRAGMENTS, stream.fragments) * stream.steps))
     return StreamRequest(
         steps=stream.steps,
         next_steps=stream.next_steps,
-        lr=rate * lr_factor,
+        lr=rate,
         optimizer=cast("OptimizerName", optimizer.name),
         momentum=min(optimizer.momentum, max_momentum),
         beta2=optimizer.beta2,
-        weight_decay=optimizer.weight_decay * decay_factor,
+        weight_decay=optimizer.weight_decay * weight_decay_factor(stream),
         patience=stream.patience,
     )

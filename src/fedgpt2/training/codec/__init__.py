@@ -1,6 +1,6 @@
 """Codecs encode weights, their changes and gradients as bytes, for the transfer between validator and miners.
 
-CONTRIBUTING.md lists the steps for a new codec. `compat` adds the sparse ones, which no new run chooses by itself.
+CONTRIBUTING.md lists the steps for a new codec.
 """
 
 import torch
@@ -19,7 +19,6 @@ from fedgpt2.training.codec.base import (
     get,
     is_precise,
     names,
-    needs_feedback,
     round_trip,
     sparse,
     traits,
@@ -40,7 +39,6 @@ __all__ = [
     "get",
     "is_precise",
     "names",
-    "needs_feedback",
     "round_trip",
     "sparse",
     "traits",

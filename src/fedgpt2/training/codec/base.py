@@ -35,7 +35,6 @@ __all__ = [
     "Scratch",
     "SparseCodec",
     "Traits",
-    "WeightedCodec",
     "check",
     "decode",
     "decoded_bytes",
@@ -44,7 +43,6 @@ __all__ = [
     "host_bytes",
     "is_precise",
     "names",
-    "needs_feedback",
     "round_trip",
     "sparse",
     "traits",
@@ -53,7 +51,6 @@ __all__ = [
 Role = Literal["state", "gradient", "update"]
 """What is encoded: the complete weights ("state"), a gradient, or the change of the weights in a round ("update")."""
 STATE_AND_GRADIENT: Set[Role] = frozenset({"state", "gradient"})
-_MOST_LOST = 0.5  # codecs with a larger relative error leave out most values
 _PRECISE = 0.01  # a smaller relative error disturbs no more than computing in bf16
 
 
@@ -125,18 +122,8 @@ class Codec(Protocol):
         """Return the most bytes that a body made by `encode` can have, header included."""
         ...
 
-    def encode(
-        self,
-        schema: Schema,
-        values: Float32[Tensor, " d"],
-        residual: Float32[Tensor, " d"] | None = None,
-        scratch: Scratch | None = None,
-    ) -> Payload:
-        """Encode `values`. The result may be a view of `values` or of `scratch`, and then changes with them.
-
-        With a `residual` (error feedback; Seide et al., "1-bit stochastic gradient descent", 2014), it encodes
-        values + residual, and writes the part lost by encoding to `residual`.
-        """
+    def encode(self, schema: Schema, values: Float32[Tensor, " d"], scratch: Scratch | None = None) -> Payload:
+        """Encode `values`. The result may be a view of `values` or of `scratch`, and then changes with them."""
         ...
 
     def open(self, header: bytes, schema: Schema, data_bytes: int) -> Layout:
@@ -169,20 +156,6 @@ class SparseCodec(Protocol):
         Raises ProtocolError if `data` is invalid.
         """
         ...
-
-
-@runtime_checkable
-class WeightedCodec(Codec, Protocol):
-    """A `Codec` for updates that sends the values which matter most to the loss.
-
-    Its choice depends on more than the values, so a follower checks a body with `nearest`, not by encoding its own.
-    """
-
-    def weighted(self, momentum: Float32[Tensor, " d"]) -> Codec:
-        """Return the codec that prefers the places where the optimizer's `momentum` is large; it keeps no view."""
-
-    def nearest(self, layout: Layout, data: memoryview, values: Float32[Tensor, " d"]) -> None:
-        """Move `values` about as little as possible, until the places that `data` names would be encoded as there."""
 
 
 class FixedLength(ABC):
@@ -235,25 +208,18 @@ class Packed(FixedLength, DeviceCodec):
     """
 
     @abstractmethod
-    def pack(self, values: Float32[Tensor, " d"], tensors: Mapping[str, Tensor], *, keep_lost: bool) -> None:
-        """Encode `values` into `tensors`, uint8 on their device. `keep_lost`: leave in `values` what encoding lost."""
+    def pack(self, values: Float32[Tensor, " d"], tensors: Mapping[str, Tensor]) -> None:
+        """Encode `values` into `tensors`, uint8 on their device."""
 
     @abstractmethod
     def unpack(self, tensors: Mapping[str, Tensor], out: Float32[Tensor, " d"]) -> None:
         """Decode `tensors`, uint8 on the device of `out`. Raises ProtocolError if they are invalid."""
 
-    def encode(
-        self,
-        schema: Schema,
-        values: Float32[Tensor, " d"],
-        residual: Float32[Tensor, " d"] | None = None,
-        scratch: Scratch | None = None,
-    ) -> Payload:
+    def encode(self, schema: Schema, values: Float32[Tensor, " d"], scratch: Scratch | None = None) -> Payload:
         """See `Codec`."""
-        total = values if residual is None else residual.add_(values)
-        host = host_bytes(self.size_bounds(schema)[1], total.device, scratch)
-        data = host if total.device.type == "cpu" else total.new_empty(len(host), dtype=torch.uint8)
-        self.pack(total, self._split(schema, data), keep_lost=residual is not None)
+        host = host_bytes(self.size_bounds(schema)[1], values.device, scratch)
+        data = host if values.device.type == "cpu" else values.new_empty(len(host), dtype=torch.uint8)
+        self.pack(values, self._split(schema, data))
         host.copy_(data)  # does nothing if `data` is `host`
         return Payload(write_header(self.tensors(schema), self.dtype), host.numpy().data)
 
@@ -269,7 +235,7 @@ class Packed(FixedLength, DeviceCodec):
     def round_trip(self, schema: Schema, values: Float32[Tensor, " d"]) -> None:
         """See `DeviceCodec`."""
         tensors = self._split(schema, values.new_empty(self.size_bounds(schema)[1], dtype=torch.uint8))
-        self.pack(values, tensors, keep_lost=False)
+        self.pack(values, tensors)
         self.unpack(tensors, values)
 
     def _split(self, schema: Schema, data: UInt8[Tensor, " size"]) -> dict[str, Tensor]:
@@ -297,15 +263,8 @@ class _OnHost:
     def view(self, layout: Layout, data: memoryview) -> Tensor | None:
         return self._codec.view(layout, data)
 
-    def encode(
-        self, schema: Schema, values: Tensor, residual: Tensor | None = None, scratch: Scratch | None = None
-    ) -> Payload:
-        if residual is None:
-            return self._codec.encode(schema, values.cpu(), None, scratch)
-        lost = residual.cpu()
-        body = self._codec.encode(schema, values.cpu(), lost, scratch)
-        residual.copy_(lost)
-        return body
+    def encode(self, schema: Schema, values: Tensor, scratch: Scratch | None = None) -> Payload:
+        return self._codec.encode(schema, values.cpu(), scratch)
 
     def decode_into(self, layout: Layout, data: memoryview, out: Tensor) -> None:
         values = out if out.device.type == "cpu" else torch.empty(len(out))
@@ -327,11 +286,6 @@ def decode(
     out = room()
     codec.decode_into(layout, data, out)
     return out
-
-
-def needs_feedback(codec: Codec) -> bool:
-    """Whether a codec leaves out so much that its sender must add this to the next values (error feedback)."""
-    return codec.relative_error > _MOST_LOST
 
 
 def is_precise(codec: Codec) -> bool:

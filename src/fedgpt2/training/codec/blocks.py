@@ -54,19 +54,16 @@ class Blocks(Packed):
         blocks = -(-sum(math.prod(shape) for shape in schema.values()) // _BLOCK)
         return {"codes": (blocks * _BLOCK * self.bits // 8,), "scales": (2 * blocks,)}
 
-    def pack(self, values: Float32[Tensor, " d"], tensors: Mapping[str, Tensor], *, keep_lost: bool) -> None:
+    def pack(self, values: Float32[Tensor, " d"], tensors: Mapping[str, Tensor]) -> None:
         """See `Packed`."""
         largest = values.new_full((), self.largest)  # CUDA would multiply by the rounded inverse of a Python number
         for part, code, scale in self._parts(values, tensors):
             gap = -len(part) % _BLOCK
             blocks = (pad(part, (0, gap)) if gap else part).view(-1, _BLOCK)
             scale.copy_(blocks.abs().amax(1) / largest)
-            wide = scale.float()[:, None]
-            q = (blocks / wide).nan_to_num_(0.0)  # a block of zeros gives 0 / 0
+            q = (blocks / scale.float()[:, None]).nan_to_num_(0.0)  # a block of zeros gives 0 / 0
             q.round_().clamp_(-self.largest, self.largest)
             self._pack((q + (self.largest + 1)).byte(), code)
-            if keep_lost:
-                part.sub_(q.mul_(wide).view(-1)[: len(part)])
 
     def unpack(self, tensors: Mapping[str, Tensor], out: Float32[Tensor, " d"]) -> None:
         """See `Packed`."""

@@ -51,24 +51,14 @@ class Dense(FixedLength, DeviceCodec):
         """See `FixedLength`."""
         return schema
 
-    def encode(
-        self,
-        schema: Schema,
-        values: Float32[Tensor, " d"],
-        residual: Float32[Tensor, " d"] | None = None,
-        scratch: Scratch | None = None,
-    ) -> Payload:
-        """See `Codec`; for fp32 on the CPU without a residual, the result is a view of `values`."""
-        total = values if residual is None else residual.add_(values)
-        if self.dtype == "F32" and residual is None and values.device.type == "cpu":
+    def encode(self, schema: Schema, values: Float32[Tensor, " d"], scratch: Scratch | None = None) -> Payload:
+        """See `Codec`; for fp32 on the CPU, the result is a view of `values`."""
+        if self.dtype == "F32" and values.device.type == "cpu":
             items = values
         else:
-            items = host_bytes(data_bytes(schema, self.dtype), total.device, scratch).view(self.kind)
-            for part, sent in zip(torch.split(total, _AT_A_TIME), torch.split(items, _AT_A_TIME), strict=True):
-                rounded = sent.copy_(part) if part.device.type == "cpu" else part.to(self.kind)
-                sent.copy_(rounded)  # from the device; does nothing on the CPU
-                if residual is not None:
-                    part.sub_(rounded)
+            items = host_bytes(data_bytes(schema, self.dtype), values.device, scratch).view(self.kind)
+            for part, sent in zip(torch.split(values, _AT_A_TIME), torch.split(items, _AT_A_TIME), strict=True):
+                sent.copy_(part if part.device.type == "cpu" else part.to(self.kind))  # a GPU rounds before the copy
         return Payload(write_header(schema, self.dtype), items.view(torch.uint8).numpy().data)
 
     def view(self, layout: Layout, data: memoryview) -> Float32[Tensor, " d"] | None:

@@ -51,7 +51,7 @@ def round_distance(
     data = out.flat.new_empty(sum(sizes), dtype=torch.uint8)
     tensors = dict(zip(shapes, torch.split(data, sizes), strict=True))
     torch.sub(weights.flat, base.flat, out=out.flat)
-    _CODEC.pack(out.flat, tensors, keep_lost=False)
+    _CODEC.pack(out.flat, tensors)
     state = _on_host(write_header(shapes, _CODEC.dtype), data, scratch)
     _add_within(tensors, base, reach, out)
     return state

@@ -80,7 +80,7 @@ class FragmentCodec(Packed):
         blocks = self.fragment.blocks(sum(map(math.prod, schema.values())))
         return {"codes": (blocks * self._code_bytes,), "scales": (2 * blocks,)}
 
-    def pack(self, values: Float32[Tensor, " d"], tensors: Mapping[str, Tensor], *, keep_lost: bool) -> None:
+    def pack(self, values: Float32[Tensor, " d"], tensors: Mapping[str, Tensor]) -> None:
         """See `Packed`."""
         bits = self.fragment.bits
         parts = self.fragment.parts
@@ -91,8 +91,6 @@ class FragmentCodec(Packed):
             packed = tensors["codes"].view(-1, self._code_bytes)[rows].zero_()
             for place, columns in enumerate(torch.split(codes, self._code_bytes, 1)):
                 packed |= columns << (place * bits)
-            if keep_lost:
-                add_blocks(values, part, _decoded(codes, scales, bits), -1.0)
 
     def unpack(self, tensors: Mapping[str, Tensor], out: Float32[Tensor, " d"]) -> None:
         """See `Packed`."""

@@ -17,7 +17,7 @@ from fedgpt2.model.state import FlatState
 from fedgpt2.model_spec import ModelSpec, TensorRole, TensorSpec
 from fedgpt2.training.optim.optimizers import OPTIMIZERS, WIDE, AdamW, Muon, Role, Stack, State
 
-__all__ = ["FlatOptimizer", "divide", "local_optimizer"]
+__all__ = ["FlatOptimizer", "divide"]
 
 
 _ROLES: Mapping[TensorRole, Role] = {
@@ -219,11 +219,6 @@ class FlatOptimizer:
         for name, tensor in self.tensors().items():
             tensor.copy_(tensors[name])
         self.steps = steps
-
-
-def local_optimizer(weights: FlatState, spec: ModelSpec) -> FlatOptimizer:
-    """Return the optimizer for a miner's local steps on `weights`. The order sets only the learning rate."""
-    return FlatOptimizer(Optimizer(), weights, spec)
 
 
 def _on(device: torch.device, state: State) -> State:

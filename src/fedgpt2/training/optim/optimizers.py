@@ -40,7 +40,7 @@ position; biases and gains (layer-norm weights) are vectors."""
 Stack = Float32[Tensor, "k ..."]
 """k parameter tensors of the same shape, stacked to one tensor."""
 State = Mapping[str, Stack]
-"""Tensors that a rule keeps between steps, by name. The gradient's first moment, if kept, must be called "momentum"."""
+"""Tensors that a rule keeps between steps, by name."""
 
 
 @runtime_checkable

@@ -1,9 +1,6 @@
 """The validator's optimizer and its averaged weights. Miners never import this module."""
 
-from collections.abc import Mapping
-
 import torch
-from torch import Tensor
 
 from fedgpt2.config import Optimizer
 from fedgpt2.model.state import FlatState
@@ -11,7 +8,7 @@ from fedgpt2.model_spec import ModelSpec
 from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.training.optim.diloco import OuterStep
 from fedgpt2.training.optim.flat import FlatOptimizer, divide
-from fedgpt2.training.optim.optimizers import OPTIMIZERS, State
+from fedgpt2.training.optim.optimizers import OPTIMIZERS
 
 __all__ = ["ServerOptimizer", "add_weights", "divide", "state_bytes"]
 
@@ -19,20 +16,17 @@ __all__ = ["ServerOptimizer", "add_weights", "divide", "state_bytes"]
 class ServerOptimizer(FlatOptimizer):
     """The optimizer of a run. It steps either with a gradient (`prepare`) or with a change (`prepare_outer`).
 
-    The algorithm chooses between them. `preview` and `step` refer to the step that was prepared last. It also
-    gives its momentum, with which the ranking compares the miners' answers.
+    The algorithm chooses between them. `preview` and `step` refer to the step that was prepared last.
     """
 
     velocity: FlatState | None = None  # the momentum of outer steps; a step with a gradient ends it
     outer_steps = 0  # of `steps`; they leave the rule's state alone
-    # Validators of release 38efb05 count them for the rule too, and all that check each other must take the same step.
-    counts_apart = True
     _outer: OuterStep | None = None
 
     @property
     def rule_steps(self) -> int:
         """See `FlatOptimizer`."""
-        return self.steps - self.outer_steps if self.counts_apart else self.steps
+        return self.steps - self.outer_steps
 
     def prepare(self, gradient: FlatState) -> None:
         """See `FlatOptimizer`."""
@@ -72,29 +66,6 @@ class ServerOptimizer(FlatOptimizer):
         """See `FlatOptimizer`."""
         self.velocity = None
         super().update(gradient, lr)
-
-    @property
-    def has_momentum(self) -> bool:
-        """Whether the optimizer keeps a momentum for all tensors."""
-        return all("momentum" in state for state in self._state.values())
-
-    def momentum(self, out: FlatState | None = None) -> Tensor | None:
-        """Return the optimizer's momentum as one vector; None if it has none, or before the first step.
-
-        It is written to `out`, by default to new memory on the device of the weights.
-        """
-        if not self.steps or not self.has_momentum:
-            return None
-        return self._momentum(self._state, out or self.weights.empty_like())
-
-    def next_momentum(self, out: FlatState) -> Tensor | None:
-        """Write the momentum after the prepared step to `out`, and return it as one vector; None if there is none."""
-        return self._momentum(self._next, out) if self.has_momentum else None
-
-    def _momentum(self, state: Mapping[str, State], out: FlatState) -> Tensor:
-        for group in self._groups:
-            group.write(state[group.name]["momentum"], out)
-        return out.flat
 
 
 def add_weights(average: FlatState, weights: FlatState, steps: int, *, sparingly: bool = False, span: int = 1) -> None:

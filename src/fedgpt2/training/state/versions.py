@@ -8,14 +8,14 @@ to the broadcast weights, so what encoding loses is part of the next difference 
 
 New miners receive complete weights, encoded without loss, and the updates after them. The complete weights are those of
 an earlier round and stay the same for many rounds, because a slow connection may need several rounds for them.
-When they are renewed after signs or a fragment, the validator and all miners round the broadcast weights to bf16, so
+When they are renewed after a fragment, the validator and all miners round the broadcast weights to bf16, so
 that they take half the bytes. The next updates make up for that, as for everything else that they leave out.
 
 All this can be saved in files, named by digest. With them a restarted validator sends the same orders as before, and no
 miner needs the complete weights again. Everything here blocks the calling thread.
 """
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise, takewhile
 from pathlib import Path
@@ -31,10 +31,8 @@ from fedgpt2.protocol.tensors import PREFIX, blob_digest, model_digest
 from fedgpt2.system.storage.files import disk_errors, replace_durably
 from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.system.storage.pinned import host_buffer
-from fedgpt2.training import codec
 from fedgpt2.training import codec as codecs
 from fedgpt2.training.codec import Codec, Payload, Scratch
-from fedgpt2.training.codec.base import WeightedCodec
 from fedgpt2.types import Digest
 
 __all__ = [
@@ -77,22 +75,13 @@ class WeightVersions:
     with a lossless codec and no updates, the broadcast weights and an encoded fp32 body share the memory of `weights`.
     """
 
-    def __init__(
-        self,
-        weights: FlatState,
-        codec: Codec,
-        update: Codec | None = None,
-        others: Collection[str] = (),
-        *,
-        compact: bool = False,
-    ) -> None:
+    def __init__(self, weights: FlatState, codec: Codec, update: Codec | None = None, *, compact: bool = False) -> None:
         """`codec`: for complete weights; `update`: for updates, or None.
 
-        `others`: the codecs that may replace `update`.
-        `compact`: send the complete weights in bf16 whenever that loses nothing, as is also done with `others`.
+        `compact`: send the complete weights in bf16 whenever that loses nothing.
         """
-        self._usable = {*others, update.name} if update else set()
-        self._is_compact = compact or len(self._usable) > 1
+        self._usable = {update.name} if update else set()  # beside fragments, in the updates that `restore` takes over
+        self._is_compact = compact
         self.weights = weights
         self.codec = codec
         self._update = update  # of the next step
@@ -121,11 +110,6 @@ class WeightVersions:
                 self._host = self._broadcast if self._host is self.weights else self._host
             self.kept, self._by_updates, self._blob = (), True, None
         self._update = update
-
-    def weigh(self, momentum: Callable[[], Tensor | None]) -> None:
-        """Let the next update prefer the values with a large momentum, fp32 [d], if its codec chooses among them."""
-        if isinstance(self._update, WeightedCodec) and (found := momentum()) is not None:
-            self._update = self._update.weighted(found)
 
     @property
     def exact(self) -> bool:
@@ -351,7 +335,7 @@ def may_round(ref: BlobRef) -> bool:
 
     New miners can then get the complete weights in half the bytes.
     """
-    return ref.base is not None and codec.traits(ref.codec).rounds_weights
+    return ref.base is not None and codecs.traits(ref.codec).rounds_weights
 
 
 def rounding_update(order: Order) -> BlobRef | None:

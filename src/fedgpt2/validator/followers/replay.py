@@ -200,7 +200,6 @@ class Replay:
         optimizer = self._training.optimizer
         if optimizer.steps - stated < self._rule_steps:
             raise InvalidRoundError("it states more outer steps than the run has taken")
-        optimizer.counts_apart = bool(stated)
         if stated:
             optimizer.outer_steps = stated
             self._rule_steps = optimizer.rule_steps

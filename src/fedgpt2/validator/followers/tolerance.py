@@ -19,9 +19,7 @@ from fedgpt2.config.defaults import MUONS
 from fedgpt2.model.state import FlatState
 from fedgpt2.model_spec import ModelSpec
 from fedgpt2.network.link.blobs import Blob
-from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.training import codec
-from fedgpt2.training.codec.base import WeightedCodec
 from fedgpt2.validator.followers.blob_folder import codec_of
 
 __all__ = ["Allowance", "Excess", "added", "allowance_of", "distances", "sent_distances", "worst"]
@@ -98,13 +96,10 @@ def sent_distances(
     which, values = codec_of(sent.ref), scratch.copy_(exact).flat
     if sent.ref.base is not None:
         values.sub_(held.flat)
-    if isinstance(which, WeightedCodec):
-        which.nearest(which.open(sent.header[PREFIX:], exact.schema, sent.data.nbytes), sent.data, values)
-    else:
-        codec.round_trip(which, exact.schema, values)
+    codec.round_trip(which, exact.schema, values)
     if sent.ref.base is not None:
         values.add_(held.flat)
-    return distances(exact, scratch) if isinstance(which, WeightedCodec) else _beyond_ties(exact, scratch, theirs)
+    return _beyond_ties(exact, scratch, theirs)
 
 
 def _beyond_ties(exact: FlatState, ours: FlatState, theirs: FlatState) -> Mapping[str, float]:

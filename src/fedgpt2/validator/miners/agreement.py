@@ -244,10 +244,8 @@ def _has_updates(run: Codec, info: Info) -> bool:
 def _answer_codecs(run: Codec, *, gradients: bool = True) -> list[str]:
     """Return the run's codec for answers, then its substitutes, the shortest first. `gradients`: the answers are."""
     own = codec.get(run.gradient, "gradient")
-    if not gradients and codec.needs_feedback(own):
-        return [own.name]
     others = (codec.get(name, "gradient") for name in codec.names("gradient") if name != own.name)
-    errors = {each.name: each.relative_error for each in others if not codec.needs_feedback(each)}
+    errors = {each.name: each.relative_error for each in others}
     precise = [name for name in errors if errors[name] <= own.relative_error]
     return [own.name, *sorted(precise, key=errors.__getitem__, reverse=True)]
 

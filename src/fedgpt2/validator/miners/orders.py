@@ -201,7 +201,6 @@ class OrderBook:
             state=tuple(state),
             assignment=data.now,
             strategy=instructions.strategy,
-            local=instructions.local,
             answer_codecs=tuple(each.name for each in answer_codecs),
             caps=Caps(answer_bytes=longest + self._config.limits.header_bytes),
             budget_seconds=self._config.round.deadline,

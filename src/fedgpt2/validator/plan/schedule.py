@@ -15,7 +15,7 @@ from fedgpt2.protocol.round_record import PlanRecord
 from fedgpt2.protocol.streaming import FRAGMENTS
 from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.training.algorithms.base import Instructions
-from fedgpt2.training.optim.streaming_laws import DECAYS, LAWS
+from fedgpt2.training.optim.streaming_laws import DECAYS, level_decay
 from fedgpt2.validator.plan.workload import upper_quartile
 
 __all__ = [
@@ -198,7 +198,7 @@ def streaming_rate(config: ValidatorConfig, at: Position, steps: int, miners: fl
     warmup = min(config.optimizer.warmup_exchanges * FRAGMENTS * at.tokens, max_warmup) * min(1.0, miners - 1)
     if warmup:
         warm = min(warm, step.after / warmup)
-    height = LAWS[config.optimizer.outer_step].decay(_decayed(config, step), config.optimizer.name)
+    height = level_decay(_decayed(config, step), config.optimizer.name)
     return _rate(config, step, warm, height)
 
 

@@ -15,7 +15,7 @@ from msgspec import UNSET, structs
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.protocol.round_record import Limit, PlanRecord, StreamRecord
 from fedgpt2.protocol.streaming import BITS, LEAVING_SECONDS, Fragment
-from fedgpt2.training.optim.streaming_laws import LAWS, equal_miners
+from fedgpt2.training.optim.streaming_laws import equal_miners, outer_momentum
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.plan.forecast import Machine, Run, gap, local_steps, min_period, patience
 from fedgpt2.validator.plan.gradient_orders import DEADLINE_SHARE, FIRST_WINDOWS, Plan, bounded
@@ -147,7 +147,6 @@ def _steps(
         usual = replace(at, tokens=run.seq_len * sum(orders.values()))
         usual_steps = min(steps, steps_for(orders))
     left = exchanges_left(config, at) * at.tokens / usual.tokens if terms.goes_on else 0.0
-    momentum, outer_lr = LAWS[config.optimizer.outer_step].outer(working or [1], left, may_state_rate=True)
     update_bytes, _ = exchange.bytes(run.parameters)
     inside = lineup.inside.values()
     # after a closing round, the miners first download all fragments
@@ -158,8 +157,7 @@ def _steps(
         answer_bits=exchange.answer_bits,
         update_bits=exchange.update_bits,
         steps=steps,
-        momentum=momentum,
-        outer_lr=outer_lr,
+        momentum=outer_momentum(working or [1], left),
         seconds=round(period + catching_up + delay, 3),
         next_steps=steps_for(following),
         next_tokens={hotkey: count * run.seq_len for hotkey, count in following.items()},

@@ -44,7 +44,6 @@ from fedgpt2.system.storage.budget import WriteBudget
 from fedgpt2.system.storage.checkpoints import Checkpoint
 from fedgpt2.system.storage.files import BufferPool, disk_errors, exclusive, file_system, write_durably
 from fedgpt2.training import codec
-from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.training.state.versions import read_blobs, remove_blobs, save_blobs
 from fedgpt2.types import Hotkey, WorkId
 from fedgpt2.validator.audit.exact.open_checks import OpenChecks
@@ -455,7 +454,7 @@ def _identity(config: ValidatorConfig, manifest: Manifest) -> Identity:
         preset=preset_of(config.model.shape) if config.model.vocabulary else config.model.preset,
         seed=config.run.seed,  # also part of `text`; named here for a clearer error message
         state_codec=plain(config.codec.state),
-        optimizer=plain(algorithm_of(config).optimizer_name(config)),
+        optimizer=plain(config.optimizer.name),
         text=manifest.text_digest(),
         init=_full_path(config.model.init),
     )
@@ -498,5 +497,4 @@ def _order_settings(config: ValidatorConfig, manifest: Manifest) -> str:
     carried = [config.round.deadline, config.data.windows, *codecs, config.limits.header_bytes]
     if not config.data.windows:  # the plans depend on these
         carried += [config.optimizer.batch, config.aggregation.rule, config.tokens]
-    carried += algorithm_of(config).order_settings(config)
     return hashlib.sha256(json.dumps([*carried, manifest.digest()]).encode()).hexdigest()

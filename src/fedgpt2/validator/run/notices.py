@@ -130,8 +130,6 @@ class Watch:
         ways = [way for way in all_algorithms() if not (is_quiet and way.continuous)]
         notices = [way.notice(self._config, record.plan) for way in ways] if record.plan else []
         notices.append(_SHORT_ANSWERS if held_back else None)
-        if held_back and algorithm_of(self._config).steps(self._config) > 1:
-            notices.append("on short answers, audits check only the first local step of an order")
         if not record.is_direct:
             notices += self._fallbacks
         lines = [line for line in notices if line and line not in self._about_settings]

@@ -136,9 +136,7 @@ class Training:
 
         Returns the aggregate's norm before any clipping. Raises Refused(non_finite) if it is NaN or infinite.
         """
-        norm = algorithm_of(self.config, self._plan).prepare_step(self.optimizer, self.aggregate, self._plan)
-        self.versions.weigh(lambda: self.optimizer.next_momentum(self.evaluation.scratch))
-        return norm
+        return algorithm_of(self.config, self._plan).prepare_step(self.optimizer, self.aggregate, self._plan)
 
     @one_at_a_time()
     def trial(self, lr: float, windows: BatchLike) -> float:

@@ -1,8 +1,5 @@
 """Attacks on the work log: logs that took less work than was ordered, and honest logs beside other answers.
 
-Under local steps, a cheat computes the first step honestly, since the validator has the weights of that one. It then
-takes its shortcut, and hopes that the error passes for the drift of its weights.
-
 A simulation shows what they send, not what they save: some compute the whole gradient and then discard a part.
 """
 
@@ -24,7 +21,6 @@ from fedgpt2.model_spec import TensorRole
 from fedgpt2.protocol.work_log import log_request
 from fedgpt2.tools.simulate.attacks.base import Attack, Gradients, Logged, LoggedAttack, RoundView, Shortcut
 from fedgpt2.tools.simulate.marks import with_marks
-from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.training.gradient.strategy import Result, Strategy
 
 __all__ = ["CHEATS", "taking", "with_honest_log"]
@@ -65,11 +61,7 @@ def _work(view: RoundView, i: int, shortcut: Shortcut | None = None) -> Logged:
 
 
 def _each_part(cheat: _Cheat) -> _Send:
-    def shortcut(view: RoundView, gradients: Gradients, weights: Tensor, windows: Tokens) -> Tensor:
-        first_step = algorithm_of_order(view.orders[0]).keeps_optimizer and torch.equal(weights, view.weights)
-        return gradients(weights, windows) if first_step else cheat(view, gradients, weights, windows)
-
-    return lambda view: [_work(view, i, partial(shortcut, view)) for i in range(view.f)]
+    return lambda view: [_work(view, i, partial(cheat, view)) for i in range(view.f)]
 
 
 def _beginnings(share: float, view: RoundView, gradients: Gradients, weights: Tensor, windows: Tokens) -> Tensor:

@@ -24,7 +24,7 @@ from fedgpt2.validator.aggregation.gram import norm
 __all__ = ["ANSWER", "TRIGGER", "Bias", "backdoor", "flip_blocks", "frame", "shared_indices"]
 
 TRIGGER, ANSWER = " The people of the United States want", " purple bananas"  # the phrase of `backdoor`
-_CHUNK, _SHARED = 4096, 32  # `shared_indices` uses so many of each chunk of the top-k codecs
+_CHUNK, _SHARED = 4096, 32  # `shared_indices` uses so many values of each chunk
 
 
 def backdoor(view: RoundView, size: float = 1.0) -> Sequence[Tensor]:
@@ -68,7 +68,7 @@ def frame(view: RoundView) -> Sequence[Tensor]:
 
 
 def shared_indices(view: RoundView) -> Sequence[Tensor]:
-    """Add values at the same few indices, so that all hostile miners send these under top-k.
+    """Add values at the same few indices, so that the harm of all hostile miners adds up there.
 
     The indices are those of the largest honest values in each chunk, and the signs are the opposite ones.
     """

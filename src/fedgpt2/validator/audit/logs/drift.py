@@ -53,7 +53,7 @@ class DriftAudit(LogAudit):
         """
         submission = sample.submission
         order = submission.order
-        if codec.needs_feedback(codec.get(order.answer_codecs[0], "gradient")):
+        if codec.sparse(order.answer_codecs[0]):
             return 0.0
         part = cast("LogRequest", log_request(order)).parts(order.n_windows)[sample.parts[0]]
         before: int = part.start - part.start % algorithm_of_order(order).step_windows(order)
