@@ -100,7 +100,7 @@ async def write_sites(world):
 async def write_friendly(world):
     host, _ = start_friendly(world)
     assert await host.until(lambda: [*map(kind_of, host.records)].count("streaming") >= 12, 1000)
-    Path("friendly.link.txt").write_text(host.link.result())
+    Path("friendly.link.txt").write_text(host.link.result())  # noqa: ASYNC240
 
 
 async def write_masked(world):
@@ -127,7 +127,7 @@ async def write_subnet(world):
     assert min(credits) < 0 < max(credits)
     stored = {"block": chain.block, "tempo": TEMPO, "weights": chain.weights}
     stored |= {"epochs": [*map(asdict, chain.epochs)], "neurons": [*map(asdict, chain.neurons)]}
-    Path("subnet.chain.json").write_text(json.dumps(stored, indent=1))
+    Path("subnet.chain.json").write_text(json.dumps(stored, indent=1))  # noqa: ASYNC240
 
 
 async def go_on(start, world):
