@@ -90,11 +90,12 @@ class Settings:
         return self  # immutable; a copy would lose the marks of its defaults
 
     def __post_init__(self) -> None:
-        for name, kind, default in _declared(type(self)):
+        group: type = type(self)
+        for name, kind, default in _declared(group):
             value = getattr(self, name)
             if not isinstance(value, (int, float) if kind is float else kind):
                 wanted = f"not of type {kind.__name__}, such as {default!r}"
-                raise UsageError(f"{type(self).__name__}({name}={value!r}): {wanted}")
+                raise UsageError(f"{group.__name__}({name}={value!r}): {wanted}")
 
 
 @cache

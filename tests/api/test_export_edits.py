@@ -74,7 +74,7 @@ def test_other_files_of_the_user_stay_or_are_kept_under_another_name(run, tmp_pa
 
 
 @pytest.mark.slow
-def test_the_card_of_an_earlier_release_is_kept_once(run):
+def test_the_card_of_an_export_without_digests_is_kept_once(run):
     card = run / "export" / "README.md"
     card.write_text(card.read_text() + "Mine.\n")
     theirs = card.read_bytes()

@@ -207,19 +207,6 @@ def test_a_link_without_the_text_gets_none_even_if_the_run_shares_it(party):
 
 
 @pytest.mark.slow
-def test_an_invitation_of_version_0_2_still_works_and_can_be_withdrawn(party):
-    party.host(share=True)
-    run, home = party.folder / "run", party.folder / "homes" / "Old"
-    hotkey, secret = json.loads((run / "invitations.json").read_text())["hotkey"], (run / "invitation.key").read_text()
-    assert main(["key", "--wallet.path", str(home)]) == 0
-    party.trains_with(party.join("Old", f"{hotkey}@127.0.0.1:{party.port}/{secret}", limits={"encrypt": "never"}))
-    assert party.seen.said("not encrypted")
-    party.invite("--withdraw", "0")
-    until(lambda: party.friends["Old"].said("withdrawn"))
-    assert not party.friends["Old"].said(secret)
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("meddling", "cause"),
     [(lambda: strip, "stripped"), (lambda: answer_with(ordinary_context()), "certificate of its own")],

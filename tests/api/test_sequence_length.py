@@ -41,7 +41,6 @@ def test_conversations_overrule_the_default_length_of_a_cpu_but_not_a_typed_one(
     assert 1500 < config.data.seq_len < 1600
     assert max_order_windows(config) * config.data.seq_len <= config.optimizer.batch
     assert open_text(resolve(replace(given, data=replace(data, seq_len=128)))).manifest.seq_len == 128
-    assert open_text(resolve(given), masks=False).manifest.released().seq_len == 128
 
 
 def test_little_memory_shortens_the_sequences(model):

@@ -106,7 +106,6 @@ def test_any_settings_give_the_same_run_by_every_way(defaults, tmp_path, data):
     deciding = [flag for flag in flags_of(defaults) if flag.key in WORDS]
     chosen = data.draw(st.lists(st.sampled_from(deciding) | st.sampled_from(flags_of(defaults)), max_size=8))
     values = {flag.key: data.draw(values_of(flag), label=flag.key) for flag in chosen}
-    values = {key: value for key, value in values.items() if value != 0 or key not in AMBIGUOUS}
     if any(values.get(flag.key) == flag.default for flag in chosen):
         # a dataclass cannot tell that a default of the checks was typed, which asks for checks in every round
         if isinstance(defaults, TrainConfig):
@@ -127,7 +126,6 @@ def with_values(defaults, values):
 
 
 OF_SITES = ("data.sites", "data.without", "data.accept")
-AMBIGUOUS = ("optimizer.lr", "ranking.tokens")  # their 0 has a test of its own, in tests/released
 
 
 @pytest.mark.slow
@@ -159,8 +157,8 @@ def test_every_setting_arrives_by_every_way(defaults, tmp_path):
 
 
 def test_a_profile_named_in_a_dataclass_applies():
-    config = with_profile(SimulationConfig(codec=Codec(profile="wan", gradient="top64")))
-    assert (config.codec.gradient, config.codec.update, config.optimizer.local_steps) == ("top64", "top512", 6)
+    config = with_profile(SimulationConfig(codec=Codec(profile="lan", gradient="int8")))
+    assert (config.codec.gradient, config.codec.update) == ("int8", "int4")
     assert resolve(ValidatorConfig(codec=Codec(profile="lan"))).codec.gradient == "int4"
 
 

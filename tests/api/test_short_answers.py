@@ -1,6 +1,5 @@
 """The batches of fine-tuning follow the size of a data set of short answers."""
 
-import json
 from contextlib import closing
 from dataclasses import replace
 
@@ -63,14 +62,9 @@ def test_a_typed_batch_size_turns_the_limit_off(model, tmp_path, name):
     assert config.optimizer == usual.optimizer
 
 
-def test_a_run_says_and_keeps_its_batch_and_one_of_version_0_6_gets_no_limit(model, tmp_path):
+def test_a_run_says_and_keeps_its_batch(model, tmp_path):
     source = labels(tmp_path, 600)
-    run, said = trained(tmp_path, model__init=model, lora__rank=2, data__source=source, rounds=1)
+    _, said = trained(tmp_path, model__init=model, lora__rank=2, data__source=source, rounds=1)
     limit = fitted(model, source, tmp_path)[1].optimizer.critical_batch
     assert f"--optimizer.critical_batch {limit} " in said
     assert [record.tokens for record in trained(tmp_path, rounds=4)[0].records()][-1] == limit
-
-    info = json.loads((run.path / "config.json").read_text())
-    (run.path / "config.json").write_text(json.dumps(info | {"defaults": 8}))
-    usual, config, _ = fitted(model, source, tmp_path)
-    assert config.optimizer == usual.optimizer

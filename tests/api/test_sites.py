@@ -122,8 +122,6 @@ def test_doctor_reads_a_sites_file_and_makes_the_key_with_which_it_joins(tmp_pat
     "flags",
     [
         "--round.streaming on",
-        "--optimizer.local_steps 4",
-        "--codec.profile wan",
         "--chain.netuid 7 --chain.network ws://127.0.0.1:{port}",
         "--followers.port {port}",
         "--mirror.url http://127.0.0.1:{port}",

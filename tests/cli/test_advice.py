@@ -108,12 +108,6 @@ def test_a_misspelt_variable(monkeypatch):
     assert parse(ValidatorConfig(), [], prog="").round.deadline == 7
 
 
-def test_a_zero_that_meant_automatic(capsys):
-    parse(ValidatorConfig(), ["--optimizer.lr", "0"], prog="")
-    flags = advice(r"write (\S+ \S+)", capsys.readouterr().err).split()
-    assert parse(ValidatorConfig(), flags, prog="") == parse(ValidatorConfig(), [], prog="")
-
-
 # --- wallets ---
 
 
@@ -395,8 +389,8 @@ def test_slow_transfers(run, monkeypatch):
     [
         ("ranking --run.dir {run}-2", 1, r"such as (\S+)", "ranking --run.dir {}"),
         ("rankng --run.dir {run}", 2, r"did you mean (\w+)", "{} --run.dir {run}"),
-        ("ranking --run.dir {run} --set ranking.tau=1", 2, r"add (\S+)", "{mistake} {}"),
-        ("ranking --run.dir {run} --replay --set ranking.tau", 2, r"as in \S+(=)VALUE", "{mistake}{}1"),
+        ("ranking --run.dir {run} --set ranking.memory=1", 2, r"add (\S+)", "{mistake} {}"),
+        ("ranking --run.dir {run} --replay --set ranking.memory", 2, r"as in \S+(=)VALUE", "{mistake}{}1"),
         ("{simulate} --attack sign_flip", 2, r"set (\S+),", "{mistake} {} 1"),
         ("{simulate} --optimizer.lr 1e30 --aggregation.gate false", 1, r"lower (\S+)", "{mistake} {} 1e-3"),
         ("{simulate} --data.windows 0", 2, r"(\S+) 0: .* give a number", "{mistake} {} 1"),

@@ -9,7 +9,7 @@ import pytest
 
 from fedgpt2.cli.commands import COMMANDS
 from fedgpt2.cli.parsing import parse
-from fedgpt2.config import DataSource, MinerConfig, SimulationConfig, ValidatorConfig
+from fedgpt2.config import MinerConfig, SimulationConfig, ValidatorConfig
 from fedgpt2.config.defaults import PROFILES, with_profile
 from fedgpt2.config.flags import flags_of, variable
 from fedgpt2.errors import UsageError
@@ -81,21 +81,19 @@ def test_flag_beats_environment_beats_file_beats_default(tmp_path: Path, monkeyp
 
 
 @pytest.mark.parametrize(
-    ("line", "codecs", "steps"),
+    ("line", "codecs"),
     [
-        ("--axons 8091 KEY@[::1]:8092", ("fp32", "none"), 0),
-        ("--axons 8091 KEY@192.168.0.7:8092", ("int4", "int4"), 0),
-        ("--codec.profile wan", ("top128", "top512"), 6),
-        ("--codec.profile wan --optimizer.local_steps 3 --codec.gradient top64", ("top64", "top512"), 3),
-        ("--codec.state bf16 --axons KEY@h:8092", ("int4", "none"), 0),
-        ("--codec.state bf16 --codec.profile lan", ("int4", "int4"), 0),  # refused later, with the reason
-        ("--codec.profile loopback --axons KEY@h:8092", ("fp32", "none"), 0),
+        ("--axons 8091 KEY@[::1]:8092", ("fp32", "none")),
+        ("--axons 8091 KEY@192.168.0.7:8092", ("int4", "int4")),
+        ("--codec.profile lan --codec.gradient int8", ("int8", "int4")),
+        ("--codec.state bf16 --axons KEY@h:8092", ("int4", "none")),
+        ("--codec.state bf16 --codec.profile lan", ("int4", "int4")),  # refused later, with the reason
+        ("--codec.profile loopback --axons KEY@h:8092", ("fp32", "none")),
     ],
 )
-def test_the_links_decide_the_defaults_of_the_codecs(line: str, codecs: tuple[str, str], steps: int) -> None:
+def test_the_links_decide_the_defaults_of_the_codecs(line: str, codecs: tuple[str, str]) -> None:
     config = validator(*line.split())
     assert (config.codec.gradient, config.codec.update) == codecs
-    assert config.optimizer.local_steps == steps
 
 
 @pytest.mark.parametrize("name", PROFILES)
@@ -146,7 +144,7 @@ BAD_FLAGS = {
     "--round.deadline nan": "--round.deadline nan: not a finite number",
     "--round.deadline 1e400": "--round.deadline inf: not a finite number",
     f"--round.deadline {'1' * 400}": "--round.deadline inf: not a finite number",
-    "--codec.profile fast": "--codec.profile fast: no such profile; one of loopback, lan, wan",
+    "--codec.profile fast": "--codec.profile fast: no such profile; one of loopback, lan",
     "--axons.accept_new perhaps": "--axons.accept_new perhaps: not true or false",
     "--axons": "--axons: expected at least one argument",
     "--config": "--config: expected one argument",
@@ -273,12 +271,6 @@ def test_help_needs_no_valid_command_line(monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setenv("FEDGPT2_ZZZ", "1")
     with pytest.raises(SystemExit):
         validator("--rounds", "x", "--config", "/no/such/file", "--help")
-
-
-def test_a_miner_that_is_no_site_takes_a_plain_data_source() -> None:
-    config = MinerConfig(data=DataSource(source="sample", column="body"))
-    assert (config.data.source, config.data.column) == ("sample", "body")
-    assert config.own_data is None
 
 
 def test_a_miner_has_no_settings_of_a_validator() -> None:

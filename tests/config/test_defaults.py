@@ -1,8 +1,7 @@
 """The table of defaults, and what a start says about it.
 
-golden/defaults.json was written by the release f459135 and is never rewritten. For each set of settings it has the
-values under versions 1, 2 and 3 of the defaults; the last number is the peak learning rate for 4,096 tokens.
-Where version 2 stated an `optimizer.lr` of 0 for fine-tuning, the file has the 1e-05 that this stood for.
+golden/defaults.json has the automatic values for many sets of typed settings. The last number of each is the peak
+learning rate for 4,096 tokens.
 """
 
 import json
@@ -15,13 +14,12 @@ from fedgpt2.cli.parsing import parse
 from fedgpt2.config import SimulationConfig, ValidatorConfig
 from fedgpt2.config.changes import changed_defaults, describe_changes
 from fedgpt2.config.conditions import ALWAYS
-from fedgpt2.config.defaults import DEFAULTS, TABLE, peak_rate, resolve
+from fedgpt2.config.defaults import TABLE, peak_rate, resolve
 from fedgpt2.config.flags import flags_of, replace_values, values_of
 from fedgpt2.config.table import is_open
-from tests.released.archives import HERE
-from tests.released.make_defaults import resolved
+from fedgpt2.errors import UsageError
 
-RELEASED = json.loads((Path(__file__).parents[1] / "golden" / "defaults.json").read_text())
+GOLDEN = json.loads((Path(__file__).parents[1] / "golden" / "defaults.json").read_text())
 REMOTE_NANO = "--model.preset nano --axons far.example:8091"
 
 
@@ -34,27 +32,25 @@ def changes(line, defaults=None):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", [1, 2, 3])
-def test_each_version_gives_the_values_that_it_was_released_with(version):
+def test_the_automatic_values_are_the_recorded_ones():
     flags = {flag.key: flag for flag in flags_of(ValidatorConfig())}
-    for line, released in RELEASED["cases"].items():
+    for line, recorded in GOLDEN["cases"].items():
         given = {key: flags[key].read(text, key) for key, text in (word.split("=") for word in line.split())}
-        config = resolve(replace_values(ValidatorConfig(), given), version)
+        config = resolve(replace_values(ValidatorConfig(), given))
         values = values_of(config)
-        found = [str(values[key]) for key in RELEASED["columns"].split()]
-        assert [*found, f"{peak_rate(config, 4096):.6g}"] == released[version - 1].split(), line
+        found = [str(values[key]) for key in GOLDEN["columns"].split()]
+        assert [*found, f"{peak_rate(config, 4096):.6g}"] == recorded.split(), line
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("commit", ["38efb05", "8fc1136", "4d680da", "ed2887e", "7f18a07"])
-def test_later_releases_keep_the_values_of_all_their_automatic_settings(commit):
-    released = json.loads((HERE / f"defaults-{commit}.json").read_text())
-    for line, values in released["cases"].items():
-        assert resolved(line, released["version"], released["columns"].split()) == values.split(), line
+def test_pay_always_has_periods():
+    assert resolve(typed("--ranking.memory 30")).ranking.period == resolve(typed("")).ranking.period > 0
+    with pytest.raises(UsageError, match=r"--ranking\.period 0"):
+        typed("--ranking.period 0")
 
 
-def test_a_version_that_only_a_later_leader_knows_counts_as_todays():
-    assert resolve(typed(REMOTE_NANO), DEFAULTS + 1) == resolve(typed(REMOTE_NANO))
+@pytest.mark.parametrize("flag", ["--optimizer.lr", "--optimizer.batch", "--ranking.tokens"])
+def test_a_typed_zero_leaves_the_value_to_the_run(flag):
+    assert resolve(typed(f"--model.init x {flag} 0")) == resolve(typed("--model.init x"))
 
 
 def test_every_automatic_setting_has_a_row_that_always_fits():
@@ -91,8 +87,8 @@ def test_a_typed_value_is_never_reported_as_changed():
 
 
 def test_of_two_settings_with_the_same_effect_the_one_that_the_cause_speaks_of_is_named():
-    found = changes("--model.preset nano --data.windows 4 --optimizer.local_steps 2")
-    assert found["optimizer.name"] == ("muon", "--optimizer.local_steps 2")
+    found = changes("--axons far.example:8091 --codec.profile lan")
+    assert found["codec.gradient"] == ("int4", "--codec.profile lan")
 
 
 def test_settings_that_are_valid_only_together_are_named_by_the_first():

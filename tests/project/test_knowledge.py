@@ -19,7 +19,7 @@ PRECISION = re.compile("precision", re.IGNORECASE)  # of arithmetic, which has t
 
 @pytest.mark.parametrize("pattern", [TENSOR_NAME, BLOCK_SIZE, GPT2_MODULE], ids=["names", "sizes", "imports"])
 def test_no_other_room_knows_the_architecture(pattern):
-    others = sources("model", "compat")
+    others = sources("model")
     assert [str(path) for path in others if re.search(pattern, path.read_text(), re.MULTILINE)] == []
 
 
@@ -55,7 +55,7 @@ def test_nobody_decides_by_the_name_of_a_codec():
     names = "|".join({"none", *(name.rstrip("0123456789") for name in CODECS.names)})
     found = [
         f"{path.name}: {ast.unparse(node)}"
-        for path, tree in trees(sources("compat"), f"[\"']({names})")
+        for path, tree in trees(sources(), f"[\"']({names})")
         for node in ast.walk(tree)
         if decides_by_a_codecs_name(node)
     ]

@@ -11,8 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from fedgpt2.compat.moved import todays_path
-from tests.released.archives import ARCHIVES
 from tests.support.sources import sources, trees
 
 ROOT = Path(__file__).parents[2]
@@ -20,8 +18,7 @@ SOURCES = sorted((ROOT / "src").rglob("*.py"))
 REQUIREMENTS = ("requirements.txt", "requirements-test.txt", "benchmarks/requirements.txt")
 _IMPORT = re.compile(r"^ *(?:import|from(?= \S+ import )) (\w+)", re.MULTILINE)
 OURS = {"benchmarks", "fedgpt2", "tests"}
-LARGE = {"src/fedgpt2/data/assets/sotu.xz", *(f"tests/released/{name}.tar.xz" for name in ARCHIVES.values())}
-LARGE |= {f"tests/released/{commit}-runs.tar.xz" for commit in ("4d680da", "ed2887e", "7f18a07")}
+LARGE = re.compile(r"src/fedgpt2/data/assets/sotu\.xz|tests/released/[\w-]+\.tar\.xz")
 
 
 def tracked() -> list[str]:
@@ -38,7 +35,7 @@ def test_nothing_lies_beside_the_package() -> None:
 
 def test_no_large_file_is_tracked() -> None:
     large = {path for path in tracked() if (ROOT / path).is_file() and (ROOT / path).stat().st_size > 500_000}
-    assert large <= LARGE
+    assert [path for path in large if not LARGE.fullmatch(path)] == []
 
 
 def test_no_machine_path_or_generated_file_is_tracked() -> None:
@@ -166,12 +163,3 @@ def test_the_licence_keeps_its_first_line() -> None:
     text = (ROOT / "LICENSE").read_text()
     assert "Copyright © 2023 Yuma Rao" in text
     assert "Copyright © 2026 The Federated GPT2 contributors" in text
-
-
-def test_only_the_tests_of_releases_use_former_paths() -> None:
-    """A patch of a former module would have no effect."""
-    allowed = ("tests/released/", "tests_integration/test_wheel.py", "src/fedgpt2/compat/moved.py")
-    for path in tracked():
-        if path.endswith(".py") and not path.startswith(allowed):
-            named = re.findall(r"\bfedgpt2(?:\.\w+)+", (ROOT / path).read_text())
-            assert not [*filter(todays_path, named)], path

@@ -37,8 +37,7 @@ def is_whole(folder):
 @pytest.mark.parametrize("name", GEMMA_FLAGS)
 def test_the_released_card_gives_the_runs_logits_from_a_new_export(name, tmp_path):
     run = unpack(name, tmp_path)
-    shutil.rmtree(run / "export")  # so the release that began the run decides
-    export = fedgpt2.export(run, "model", bases=["gemma3-base", "gemma4-base"])
+    export = fedgpt2.export(run, "model")  # in the form of the export that the run has
     theirs = by_its_card(export, tmp_path / f"{name}.card.md")
     assert type(theirs).__name__.endswith("ForCausalLM")
     assert_same_logits(open_any(run).network, theirs)

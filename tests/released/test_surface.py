@@ -1,10 +1,14 @@
-"""Every command, flag and documented Python name of a released commit (`surface-COMMIT.txt`) still exists."""
+"""The documented commands, flags and Python names exist.
+
+`surface.txt` lists them. Whoever removes a line there says in the changelog what to write instead.
+"""
 
 import dataclasses
 import inspect
 import json
 import os
 import pkgutil
+import re
 from pathlib import Path
 
 import pytest
@@ -14,20 +18,18 @@ from fedgpt2.cli.parsing import parse
 from fedgpt2.config.flags import variable
 from fedgpt2.errors import UsageError
 
-SURFACES = sorted(Path(__file__).parent.glob("surface-*.txt"))
+SURFACE = Path(__file__).with_name("surface.txt")
+ROOT = Path(__file__).parents[2]
 
-each_surface = pytest.mark.parametrize("surface", SURFACES, ids=lambda path: path.stem)
 
-
-def entries(surface, kind):
-    found = [words[1:] for words in map(str.split, surface.read_text().splitlines()) if words[0] == kind]
+def entries(kind):
+    found = [words[1:] for words in map(str.split, SURFACE.read_text().splitlines()) if words[0] == kind]
     assert found
     return found
 
 
-@each_surface
-def test_its_commands_exist(surface):
-    for words in entries(surface, "command"):
+def test_the_commands_exist():
+    for words in entries("command"):
         assert any(name.split()[: len(words)] == words for name in COMMANDS), words
 
 
@@ -41,12 +43,11 @@ def unknown(defaults, argv):
 
 
 @pytest.mark.slow
-def test_their_settings_are_accepted_as_flags_variables_and_keys(tmp_path, monkeypatch):
+def test_the_settings_are_accepted_as_flags_variables_and_keys(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for name in [name for name in os.environ if name.startswith("FEDGPT2_")]:
         monkeypatch.delenv(name)
-    flags = {tuple(words) for surface in SURFACES for words in entries(surface, "flag")}
-    for *command, flag in sorted(flags):
+    for *command, flag in entries("flag"):
         defaults, key = COMMANDS[" ".join(command)].settings, flag.removeprefix("--")
         assert not unknown(defaults, [flag, "1"]), (command, flag)
         Path("settings.toml").write_text(f"{key} = {json.dumps('1')}")
@@ -57,9 +58,8 @@ def test_their_settings_are_accepted_as_flags_variables_and_keys(tmp_path, monke
     assert unknown(defaults, ["--never.existed", "1"])
 
 
-@each_surface
-def test_its_python_names_exist(surface):
-    for (entry,) in entries(surface, "python"):
+def test_the_python_names_exist():
+    for (entry,) in entries("python"):
         name, _, argument = entry.removesuffix(")").partition("(")
         owner, _, attribute = name.rpartition(".")
         holder = pkgutil.resolve_name(owner)
@@ -67,3 +67,11 @@ def test_its_python_names_exist(surface):
             continue
         thing = pkgutil.resolve_name(name)
         assert not argument or argument in inspect.signature(thing).parameters, entry
+
+
+def test_the_modules_that_the_manual_and_the_examples_name_exist():
+    files = [ROOT / "README.md", *ROOT.glob("docs/*.md"), *ROOT.glob("examples/*.py"), *ROOT.glob("examples/*.ipynb")]
+    for file in files:
+        for name in re.findall(r"(?:`|from |-m )(fedgpt2(?:\.\w+)+)", file.read_text(encoding="utf-8")):
+            if not name.endswith((".tar.gz", ".toml")):
+                pkgutil.resolve_name(name)

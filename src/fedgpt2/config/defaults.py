@@ -156,7 +156,7 @@ _OWN_RATE = (not_given("optimizer.lr") & COULD_STREAM & UNFOLLOWED).called(
     "`--optimizer.lr` and `--followers.port` are not set, and no setting rules out Streaming DiLoCo"
 )
 _NO_FIRST_BATCH = Condition("`--optimizer.first_batch` is 0", lambda config: not config.optimizer.first_batch)
-_BY_PERIODS = Condition("`--ranking.period` is above 0", lambda config: config.ranking.period > 0)
+_VERIFIED = equals("ranking.rule", "verified")
 _ADAMW = equals("optimizer.name", "adamw")
 _USUAL_EPS = Condition("`--optimizer.eps` is unchanged", lambda config: config.optimizer.eps == Optimizer().eps)
 _NOTHING_FOR_ADAMW = (not_given("optimizer.lr", "optimizer.beta2") & _USUAL_EPS).called(
@@ -339,22 +339,17 @@ TABLE: Sequence[Default] = (
     Default({"ranking.audits": 4}, equals("ranking.rule", "off"), "nobody is paid, so not every miner needs an audit"),
     Default({"ranking.audits": _ALL_SLOTS}, ALWAYS, "every miner is audited"),
     Default({"ranking.tokens": 0}, ALWAYS, "0 lets the size of audits follow the miners' batch sizes"),
-    Default(
-        {"ranking.period": 1000},
-        equals("ranking.rule", "verified"),
-        "the more unpaid credit a miner has, the rarer its checks can be",
-    ),
-    Default({"ranking.period": 0}, ALWAYS, "only the rule `verified` needs periods"),
+    Default({"ranking.period": 1000}, ALWAYS, "the more unpaid credit a miner has, the rarer its checks can be"),
     Default({"ranking.memory": 20}, ALWAYS, "enough rounds to tell whether a miner harms the model"),
-    Default({"ranking.proof": EXACT}, _BY_PERIODS, "strangers are paid for what can be checked exactly"),
+    Default({"ranking.proof": EXACT}, _VERIFIED, "strangers are paid for what can be checked exactly"),
     Default({"ranking.proof": CHEAP}, ALWAYS, "rare checks need unpaid credit"),
     Default(
         {"ranking.no_log_discount": 0.98},
-        _BY_PERIODS & ON_SUBNET & not_given("ranking.discount"),
+        _VERIFIED & ON_SUBNET & not_given("ranking.discount"),
         "the cheapest known imitation of such work needs 2.3 % of the computing",
     ),
     Default({"ranking.no_log_discount": 0.0}, ALWAYS, "`--ranking.discount` then holds for all weaker proofs"),
-    Default({"ranking.discount": 0.5}, _BY_PERIODS & ON_SUBNET, "no known shortcut then earns more than honest work"),
+    Default({"ranking.discount": 0.5}, _VERIFIED & ON_SUBNET, "no known shortcut then earns more than honest work"),
     Default({"ranking.discount": 0.0}, ALWAYS, "the operator has chosen the miners"),
 )
 
@@ -362,16 +357,13 @@ TABLE: Sequence[Default] = (
 def resolve(config: ValidatorConfig) -> ValidatorConfig:
     """Return `config` with a value for each setting that was left to the run; a second call changes nothing.
 
-    `config.model` must name the model's size. Raises UsageError for an unknown profile, and for the rule
-    `verified` without periods.
+    `config.model` must name the model's size. Raises UsageError for an unknown profile.
 
     Only a sequence length from the table keeps the mark `Auto`, because the data set may need another.
     """
     _check_profile(config)
     filled, _ = fill(config, TABLE)
     resolved = plain(filled)
-    if resolved.ranking.rule == "verified" and not resolved.ranking.period:
-        raise UsageError("--ranking.period 0: the rule verified pays by periods; give at least 1, or leave it out")
     if is_open(config, "data.seq_len") and resolved.data.seq_len:
         return replace(resolved, data=replace(resolved.data, seq_len=auto(resolved.data.seq_len)))
     return resolved

@@ -299,7 +299,7 @@ class Ranking(Settings):
     tau: float = setting(0.3, "expected change of a miner's quality per round, in units of the rating", least=0)
     memory: int = setting(
         auto(20),
-        "number of recent rounds whose audits and results judge a miner",
+        "number of recent rounds by which a miner is judged",
         note="See pay.md.",
         least=1,
     )
@@ -309,10 +309,10 @@ class Ranking(Settings):
     power: float = setting(2.0, "exponent p: a miner's pay grows with its score to the power p", least=1, most=8)
     _: KW_ONLY
     period: int = setting(
-        auto(0),
-        "rounds of a pay period, unless a subnet's epochs set it; 0: none, only for other rules",
+        auto(1000),
+        "rounds of a pay period, unless a subnet's epochs set it",
         note="See pay.md.",
-        least=0,
+        least=1,
     )
     proof: str = setting(
         auto(CHEAP),

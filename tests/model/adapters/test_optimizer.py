@@ -6,7 +6,7 @@ import torch
 import fedgpt2
 from fedgpt2.cli.parsing import parse
 from fedgpt2.config import Model, Optimizer, Run, ValidatorConfig
-from fedgpt2.config.defaults import DEFAULTS, resolve
+from fedgpt2.config.defaults import resolve
 from fedgpt2.model.network import random_weights
 from fedgpt2.training.optim.flat import FlatOptimizer
 from fedgpt2.validator.run.settings import resolve_for_run
@@ -18,8 +18,8 @@ from tests.model.families.test_runs import _quick_start, words  # noqa: F401
 ADAPTERS = '--model.init x --model.preset 6x12x768x1024x50257+lora{"rank":16}'
 
 
-def chosen(line, version=DEFAULTS):
-    optimizer = resolve(parse(ValidatorConfig(), line.split(), prog="test"), version).optimizer
+def chosen(line):
+    optimizer = resolve(parse(ValidatorConfig(), line.split(), prog="test")).optimizer
     return optimizer.name, pytest.approx(optimizer.lr)
 
 
@@ -34,7 +34,6 @@ def chosen(line, version=DEFAULTS):
         ("--optimizer.beta2 0.99", ("adamw", 1.2e-3)),
         ("--optimizer.eps 1e-6", ("adamw", 1.2e-3)),
         ("--optimizer.name sgd", ("sgd", 1.2e-3)),
-        ("--optimizer.local_steps 4", ("muon", 1.2e-3)),
     ],
 )
 def test_adapters_get_muon_unless_a_typed_value_would_change_its_meaning(flags, expected):
@@ -46,12 +45,6 @@ def test_adapters_get_muon_unless_a_typed_value_would_change_its_meaning(flags, 
 )
 def test_deep_and_wide_models_get_smaller_steps(sizes, rate):
     assert chosen(ADAPTERS.replace("6x12x768", sizes)) == ("muon", rate)
-
-
-@pytest.mark.parametrize("version", [5, 6, 7])
-def test_released_defaults_keep_their_optimizer_and_rate(version):
-    assert chosen(ADAPTERS, version) == ("adamw", 1.2e-3)
-    assert chosen(f"{ADAPTERS} --optimizer.name muon", version) == ("muon", 1.2e-3)
 
 
 @pytest.mark.slow

@@ -76,12 +76,12 @@ def test_each_document_has_one_begin_and_one_end(model, tmp_path, form):
     assert all(number.isdecimal() for number in whole)
 
 
-def test_released_schemes_keep_their_tokens_in_the_same_cache(model, tmp_path):
+def test_one_cache_holds_the_tokens_with_and_without_a_beginning(model, tmp_path):
     source = open_source(Data(**documents(tmp_path)))
     new = TokenCache(source, tokenizer=model.tokenizer, begin=BEGIN).get(Pool.ASSIGN, 0)
-    released = TokenCache(source, tokenizer=model.tokenizer).get(Pool.ASSIGN, 0)
+    bare = TokenCache(source, tokenizer=model.tokenizer).get(Pool.ASSIGN, 0)
     assert BEGIN in new
-    assert released.tolist() == new[new != BEGIN].tolist()
+    assert bare.tolist() == new[new != BEGIN].tolist()
 
 
 def test_a_token_that_both_ends_and_begins_stands_once(model):

@@ -15,8 +15,6 @@ from fedgpt2.model.pretrained.folder import sized
 from tests.model.families.models import copy_of, in_transformers, save_model, save_tokenizer
 from tests.validator.followers.stage import SMALL, VALIDATORS, follower, leader, models_of, settings
 
-SLOW_LINK = {"speed": 1000.0, "down": 0.5, "up": 0.1, "delay": 40.0, "pause": 0.1}
-
 
 class Records(fedgpt2.Observer):
     def __init__(self):
@@ -74,23 +72,6 @@ def test_a_run_learns_is_resumed_and_its_export_works_in_transformers(simulated,
     assert fedgpt2.sample(run, "tan", tokens=40) == fedgpt2.sample(export, "tan", tokens=40)
     before, after = (fedgpt2.evaluate(model, str(words), windows=4).loss for model in (some_folder, run))
     assert after < before - 0.5
-
-
-@pytest.mark.slow(ci=False)
-def test_the_planner_fits_codecs_to_slow_links(simulated, some_folder):
-    gradients = {"codec": {"gradient": "planned", "update": "planned"}, "optimizer": {"batch": 256}}
-    result, rounds = simulated(some_folder, miners=2, rounds=6, emulate=SLOW_LINK, **gradients)
-    assert all(miner.admitted for record in rounds for miner in record.miners)
-    assert rounds[-1].plan.transfers.update_bytes < rounds[0].plan.transfers.update_bytes
-    assert result.final_val_loss < rounds[0].initial_val_loss - 0.5
-
-
-@pytest.mark.slow(ci=False)
-def test_local_steps_learn_and_are_paid(simulated, some_folder):
-    local = {"codec": {"profile": "wan"}, "data": {"windows": 6}}
-    result, rounds = simulated(some_folder, miners=2, rounds=4, **local)
-    assert result.final_val_loss < rounds[0].initial_val_loss - 0.1
-    assert [miner.pay for miner in result.miners] == pytest.approx([0.5, 0.5], rel=0.05)
 
 
 @pytest.mark.slow(ci=False)
