@@ -13,6 +13,7 @@ from fedgpt2.errors import Culprit, MinerFault, NetworkError, Reason, Refused
 from fedgpt2.model.state import FlatState
 from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, OrderResult, ReceivedContribution, check_contribution
 from fedgpt2.protocol.messages import Assignment, BlobRef, Caps, Contribution, Envelope, Order
+from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.protocol.tensors import read_header, write_header
 from fedgpt2.system.storage.files import MemoryPool
 from fedgpt2.training import codec
@@ -144,12 +145,12 @@ def test_admit_judges_each_and_keeps_the_order() -> None:
     assert verdicts[1].gradient is None
 
 
-def test_a_body_that_cannot_be_decoded_is_proof_against_its_miner() -> None:
-    top = codec.get("top128", "gradient")
-    body = top.encode(SCHEMA, torch.ones(D))
+def test_a_body_with_an_invalid_scale_is_proof_against_its_miner() -> None:
+    int4 = codec.get("int4", "gradient")
+    body = int4.encode(SCHEMA, torch.ones(D))
     data = memoryview(bytearray(b"\xff" * body.data.nbytes))
-    blob = BlobRef(digest="6" * 64, length=LENGTH, codec=top.name)
-    received = ReceivedContribution(contribution(blob=blob), top.open(body.header[8:], SCHEMA, data.nbytes), data)
+    blob = BlobRef(digest="6" * 64, length=LENGTH, codec=int4.name)
+    received = ReceivedContribution(contribution(blob=blob), int4.open(body.header[8:], SCHEMA, data.nbytes), data)
     (verdict,) = admit([replace(result(torch.ones(D)), received=received)], Limits(), MemoryPool().lease)
     assert isinstance(verdict.failure, MinerFault)
 
@@ -201,6 +202,8 @@ def test_an_answer_in_a_substitute_codec_is_rounded_to_that_of_the_run() -> None
 
 WIDE = ModelShape(n_layer=1, n_head=1, n_embd=8, block_size=4, vocab_size=1500)
 WIDE_D = codec.decoded_bytes(WIDE.schema()) // 4
+SIXTH = Fragment(0, 6, 2).name
+HALF = Fragment(1, 2, 4).name
 
 
 def encoded(name, seed, scale=1.0, usual=None):
@@ -218,8 +221,8 @@ def encoded(name, seed, scale=1.0, usual=None):
 
 
 @pytest.mark.parametrize("vectors", [0, 1, 2, 3])
-def test_sparse_gradients_share_the_vectors_of_the_device_and_take_eight_bytes_an_entry_on_the_host(vectors):
-    names = ["top512", "top64", "fp32", "top512", "top512", "top512", "top32"]
+def test_fragments_share_the_vectors_of_the_device_and_take_four_bytes_an_entry_on_the_host(vectors):
+    names = [SIXTH, HALF, "fp32", SIXTH, SIXTH, SIXTH, HALF]
     results, sent = zip(*(encoded(name, seed) for seed, name in enumerate(names)), strict=True)
     rows, pool, leased = dict(enumerate(torch.zeros(vectors, WIDE_D))), MemoryPool(), []
     verdicts = admit(results, Limits(), lambda name, size: leased.append(size) or pool.lease(name, size), rows=rows.get)
@@ -231,26 +234,30 @@ def test_sparse_gradients_share_the_vectors_of_the_device_and_take_eight_bytes_a
         assert all(gradient.tensors[name].equal(view) for name, view in views.items())
         assert gradient.tensors.matrix("wte.weight")[::3].equal(views["wte.weight"][::3])
     entries = [int(values.count_nonzero()) for values in sent]
-    on_host = {0: [0, 1, 3, 4, 5, 6], 1: [5, 6], 2: [5, 6], 3: []}[vectors]
-    assert leased == [8 * entries[i] for i in on_host]
+    on_host = {0: [0, 1, 3, 4, 5, 6], 1: [4, 5, 6], 2: [4, 5, 6], 3: []}[vectors]
+    assert leased == [4 * entries[i] for i in on_host]
 
 
-def test_sparse_gradients_are_refused_for_the_same_reasons():
-    results = [encoded("top64", seed, scale)[0] for seed, scale in ((0, 1.0), (1, math.nan), (2, 1e30), (0, 1.0))]
+def test_fragments_are_refused_for_the_same_reasons():
+    results = [encoded(SIXTH, seed, scale)[0] for seed, scale in ((0, 1.0), (1, math.nan), (2, 1e10), (0, 1.0))]
     verdicts = admit(results, Limits(), MemoryPool().lease)
     assert [reason(verdict) for verdict in verdicts] == [None, "non_finite", "norm_bound", "duplicate"]
-    results[0].received.data[:] = bytes(results[0].received.data.nbytes)
+    results[0].received.data[:] = b"\xff" * results[0].received.data.nbytes
     assert isinstance(admit(results[:1], Limits(), MemoryPool().lease)[0].failure, MinerFault)
 
 
-def test_a_sparse_substitute_is_rounded_too():
-    sent, values = encoded("top512", 0, usual="top32")
-    codec.round_trip(codec.get("top32", "gradient"), WIDE.schema(), values)
+def test_a_compressed_substitute_is_rounded_too():
+    sent, values = encoded("int8", 0, usual="int4")
+    codec.round_trip(codec.get("int4", "gradient"), WIDE.schema(), values)
     assert admit([sent], Limits(), MemoryPool().lease)[0].gradient.values.to_dense().equal(values)
 
 
-def test_a_codec_may_send_no_entry(monkeypatch):
-    sent, _ = encoded("top64", 0)
-    monkeypatch.setattr(type(codec.sparse("top64")), "entries", lambda *_: (torch.arange(0), torch.zeros(0)))
+def test_a_fragment_of_a_small_model_may_have_no_entry():
+    which = codec.get(Fragment(5, 6, 2).name, "gradient")
+    body = which.encode(SCHEMA, torch.ones(D))
+    blob = BlobRef(digest="6" * 64, length=LENGTH, codec=which.name)
+    layout = which.open(body.header[8:], SCHEMA, body.data.nbytes)
+    sent = replace(result(torch.ones(D)), received=ReceivedContribution(contribution(blob=blob), layout, body.data))
+    sent = replace(sent, issued=replace(sent.issued, order=order(answer_codecs=(which.name,))))
     (verdict,) = admit([sent], Limits(), MemoryPool().lease)
     assert (verdict.gradient.norm, verdict.gradient.values.to_dense().any()) == (0.0, False)

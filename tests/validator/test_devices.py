@@ -136,7 +136,7 @@ def test_pinned_memory_for_receiving_grows_with_the_machine_and_not_with_the_min
 def test_the_estimate_covers_what_gpt2_small_takes_on_the_device(codecs):
     FlatState.norm = lambda _self: 1.0  # the tensors have no values
     evaluation.measure_precision = lambda _model, _batch, precision: Finding(precision, precision)
-    config = ValidatorConfig(codec=Codec(**codecs), ranking=Ranking(rule="contribution"))
+    config = ValidatorConfig(codec=Codec(**codecs))
     second_device.install(numbers=False, memory=requirements.device_bytes(config))  # audits would use any more
     windows = np.zeros((16, 1025), np.uint16)
     schema = config.model.shape.schema()

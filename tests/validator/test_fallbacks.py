@@ -12,19 +12,16 @@ from tests.validator.test_complaints import Listener
 LORA = '--model.preset nano+lora{"rank":4}'
 
 
-def notices(flags, **miner):
+def notices(flags, **record):
     config = resolve(parse(ValidatorConfig(), flags.split(), prog="test"))
     listener = Listener()
     watch = Watch(config, listener)
     for number in (1, 2):
-        watch.round_done(round_record(number, [miner_record(**miner)], rule=config.aggregation.rule))
+        watch.round_done(round_record(number, [miner_record()], rule=config.aggregation.rule, **record))
     return listener.lines
 
 
-@pytest.mark.parametrize(
-    "typed",
-    ["--rounds 5", "--data.windows 4", "--optimizer.local_steps 2", "--round.ahead 0.5", "--optimizer.name sgd"],
-)
+@pytest.mark.parametrize("typed", ["--rounds 5", "--data.windows 4", "--optimizer.name sgd"])
 def test_what_rules_out_streaming_is_named_if_other_machines_may_take_part(typed):
     (line,) = notices(f"--validator.port 8089 {typed}")
     assert line.startswith(f"{typed.split()[0]} rules out Streaming DiLoCo")
@@ -48,4 +45,4 @@ def test_what_adapters_turn_off_is_named():
 
 def test_defaults_and_direct_rounds_get_no_notice():
     assert not notices("--axons 8091 --device cuda --validator.port 8089")
-    assert not notices(f"--validator.port 8089 --rounds 5 {LORA}", detail="direct steps 1")
+    assert not notices(f"--validator.port 8089 --rounds 5 {LORA}", kind="direct")

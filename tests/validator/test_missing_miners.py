@@ -35,7 +35,7 @@ async def test_of_four_miners_the_operators_own_count_as_honest(running, config,
             running.links[hotkey].miner = replace(running.links[hotkey].miner, own=True)
         record = await run_whole_round(run, 1)
     assert (record.f, record.applied) == (f, applied)
-    assert terms_of(record, "default").f == f  # the check that followers of all releases make
+    assert terms_of(record, "default").f == f  # the check that followers make
 
 
 @pytest.mark.parametrize(("overdue", "admitted"), [((), True), (MINERS[2:], False)])

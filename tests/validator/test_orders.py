@@ -108,7 +108,7 @@ def mirror_at(address):
 
 
 @pytest.mark.parametrize(("address", "downloads"), [("", True), ("", False), ("http://m", True)])
-def test_a_mirror_changes_an_order_only_if_it_is_public_and_the_miner_released(corpus, config, address, downloads):
+def test_a_mirror_changes_an_order_only_if_it_is_public_and_the_miner_takes_no_urls(corpus, config, address, downloads):
     chosen = [(ConnectedMiner(MINERS[0], "a", downloads=downloads), 0)]
     (plain,) = order_book(corpus, config).write(3, 0, PARENT, STATE, chosen)
     (mirrored,) = order_book(corpus, config).write(3, 0, PARENT, STATE, chosen, mirrors={MINERS[0]: mirror_at(address)})

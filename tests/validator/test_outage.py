@@ -6,14 +6,13 @@ from dataclasses import replace
 from functools import partial
 
 import pytest
-import torch
 
 from fedgpt2.errors import CorpusError, EmptyShareError, NetworkError, NoMinersError, Reason, Refused
 from fedgpt2.network.link.base import OrderResult, Traffic
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.validator import training_loop
+from fedgpt2.validator.audit.measuring import Meter
 from fedgpt2.validator.miners.outage import NoGradientError, Outage
-from fedgpt2.validator.step.training import Training
 from tests.support.records import miner_record, round_record
 
 from .conftest import MINERS, FailingCorpus, answer, gone, nan, noisy, order_book, with_settings
@@ -150,15 +149,15 @@ async def test_a_restored_backup_asks_under_a_higher_attempt(running, config):
 async def test_a_round_that_cannot_be_judged_ends_the_run_and_spoils_no_checkpoint(running, config):
     """The miners compute the next round meanwhile, which must not take the failure for an outage of its own."""
 
-    class Broken(Training):
-        def gradient_before(self, windows):
-            if self.optimizer.steps == 2:
+    class Broken(Meter):
+        def measure(self, measured):
+            if measured.seed.round == 2:
                 raise CorpusError("no page 7")
-            return super().gradient_before(windows)
+            return super().measure(measured)
 
-    config = with_settings(config, rounds=4, checkpoint={"every": 9}, ranking={"rule": "contribution", "audits": 0})
+    config = with_settings(config, rounds=4, checkpoint={"every": 9}, ranking={"audits": 0})
     with running(config, {hotkey: noisy(i) for i, hotkey in enumerate(MINERS[:3])}) as run:
-        run = replace(run, training=Broken(config, torch.device("cpu")))
+        run.training.meter = Broken(config, run.training.weights, run.training.optimizer)
         with pytest.raises(CorpusError, match="no page 7"):
             await run_rounds(run, 0, Notices())
         assert run.directory.ledger.last_round() == 1

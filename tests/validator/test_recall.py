@@ -22,7 +22,7 @@ from tests.support.waiting import FOREVER, TIMEOUT
 
 from .conftest import MINERS, SIGNER, answer, gone, run_row, with_settings, wrong_order
 
-RULES = pytest.mark.parametrize("rule", ["verified", "contribution"])
+RULES = pytest.mark.parametrize("rule", ["verified", "off"])
 
 
 @pytest.mark.slow

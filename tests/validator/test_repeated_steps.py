@@ -6,7 +6,6 @@ from functools import partial
 import pytest
 import torch
 
-from fedgpt2.event_loop import Stop
 from fedgpt2.system.storage.files import MemoryPool
 from fedgpt2.validator.audit.measuring import MeasuredRound
 from fedgpt2.validator.audit.seed import RoundSeed
@@ -14,7 +13,7 @@ from fedgpt2.validator.audit.sequences import draw_scoring
 from fedgpt2.validator.plan.quorum import Quorum
 from fedgpt2.validator.plan.schedule import Position, server_rate
 from fedgpt2.validator.ranking.table import Table, advance, trust_in
-from fedgpt2.validator.round import run_round, run_whole_round
+from fedgpt2.validator.round import run_whole_round
 from fedgpt2.validator.step.admission import admit
 from fedgpt2.validator.step.training import Training
 from fedgpt2.validator.step.update import aggregate, choose_rule, prepare_step, try_step
@@ -82,10 +81,3 @@ async def test_the_same_values_give_the_same_weights_and_evidence(running, confi
         assert own.picks != record.evidence.picks
         assert own.effects.keys() == record.evidence.effects.keys()
         table, _ = advance(table, record)
-
-
-async def test_the_released_function_runs_one_round(running, config):
-    with running(config, {hotkey: noisy(i) for i, hotkey in enumerate(MINERS[:2])}) as context:
-        line = await run_round(context, 1, 0, Stop())
-        assert context.directory.ledger.last_round() == line["round"] == 1
-    assert [miner["status"] for miner in line["miners"]] == ["admitted"] * 2

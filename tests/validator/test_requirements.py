@@ -87,10 +87,6 @@ def test_what_cannot_fit_is_refused_with_the_way_out(changes, way_out):
     assert "\n" not in str(refused.value)
 
 
-def test_sparse_contributions_need_disk_by_their_size():
-    assert needs(TABLE, state=0, gradient=5, sparse=30, **ADAMW).contributions == 4 * (2 * 5 + 30)
-
-
 def test_it_is_stated():
     told = statement(NEEDED, ENOUGH)
     assert told == (

@@ -19,7 +19,7 @@ from tests.support.waiting import TIMEOUT
 
 @pytest.fixture(autouse=True)
 def offers_steps(monkeypatch):
-    monkeypatch.setattr(Miner, "strategies", ("mean_gradient", "local_steps", "streaming"))
+    monkeypatch.setattr(Miner, "strategies", ("mean_gradient", "streaming"))
     monkeypatch.setattr("fedgpt2.miner.service.physical_memory", lambda: 64 * 10**9)
     monkeypatch.setattr(hardware, "usable_memory", lambda _device: 24 * 10**9)
 
@@ -56,20 +56,18 @@ async def test_gpt2_small_streams_only_on_a_device_with_room(rig, signers, monke
     ("settings", "named"),
     [
         ({}, ""),
-        ({"optimizer": Optimizer(local_steps=4)}, ""),
         ({"optimizer": Optimizer(clip=0.5), "round": Round(streaming="off")}, ""),
         ({"optimizer": Optimizer(clip=0.5, weight_decay=0.0)}, "--optimizer.clip"),
-        ({"optimizer": Optimizer(local_steps=4, weight_decay=0.0)}, "--optimizer.weight_decay"),
     ],
 )
-async def test_an_earlier_miner_takes_part_and_what_it_ignores_is_named(rig, settings, named):  # noqa: F811
+async def test_a_miner_that_reads_no_optimizer_settings_takes_part_and_what_it_ignores_is_named(rig, settings, named):  # noqa: F811
     config = resolve(ValidatorConfig(**settings))
     async with rig() as running:
         info = await running.validator().client.introduce()
-    earlier = structs.replace(
+    minimal = structs.replace(
         info, ext={key: each for key, each in info.ext.items() if key not in ("optimizer", "memory")}
     )
-    words = " ".join(limits_of_steps(config, earlier)).split()
+    words = " ".join(limits_of_steps(config, minimal)).split()
     assert [word for word in words if word.startswith("--")] == named.split()
-    assert unsupported(config, earlier) is None
+    assert unsupported(config, minimal) is None
     assert limits_of_steps(config, info) == []

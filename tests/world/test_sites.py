@@ -196,13 +196,13 @@ def test_a_run_does_not_begin_with_an_impossible_size(run, library):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "advice"),
-    [("surplus site", "--data.sites 4"), ("miner without data", "--data.own"), ("released miner", "update")],
+    [("surplus site", "--data.sites 4"), ("miner without data", "--data.own"), ("other software", "update")],
 )
 def test_a_machine_that_is_none_of_the_sites_is_refused_and_pauses_nothing(run, library, kind, advice):
     async def scene(world):
         sites = Sites(world, library).start()
         await rounds(sites.host, 2)
-        if kind == "released miner":
+        if kind == "other software":
             world.patches.enter_context(mock.patch("fedgpt2.miner.axon.SOFTWARE", "fedgpt2 0.5.0"))
         other = sites.machine("Cy", 40)
         sites.join(other) if kind == "surplus site" else other.join(sites.host)

@@ -82,7 +82,7 @@ def test_a_crash_reopens_a_check_whose_state_the_miner_can_no_longer_send(run, r
 def test_a_check_without_usable_files_is_cancelled_at_no_cost(run, rarely_saved, files):
     async def scene(world):
         validator, miner, _ = await stopped_with_a_check(world, rarely_saved)
-        if files == "none":  # as in a run of version 0.5
+        if files == "none":
             shutil.rmtree(validator.folder / "checks")
         for path in validator.folder.glob("checks/" + "?" * 64):
             path.write_bytes(path.read_bytes()[::-1])

@@ -31,7 +31,6 @@ def said(config: ValidatorConfig, plans) -> str:
     ("given", "speeds", "advice", "followed"),
     [
         ("--optimizer.batch 64k", [A100] * 2, "a larger --optimizer.batch", "--optimizer.batch 512k"),
-        ("--optimizer.batch 16k --optimizer.local_steps 2", [A100] * 2, "--optimizer.batch", "--optimizer.batch 64k"),
         ("", [1000, 1000, 32000, 32000, 99000], "use --aggregation.rule mean", "--aggregation.rule mean"),
         ("--round.deadline 3", [A100] * 2, "--round.deadline; raise it", "--round.deadline 30"),
     ],
@@ -54,7 +53,7 @@ def test_a_miner_alone_is_not_said_to_wait_for_slower_ones():
     assert "--aggregation.rule" not in said(flags(""), [Plan({"a": 2}, record)] * 30)
 
 
-def test_fewer_slots_have_more_of_a_small_text_for_a_released_miner(words, tmp_path):
+def test_fewer_slots_have_more_of_a_small_text_for_a_miner_that_reads_no_epochs(words, tmp_path):
     def plan(more):
         config = flags(f"--model.preset tiny --data.source {words} --data.cache {tmp_path} --data.windows 500 {more}")
         corpus = open_text(config)
@@ -77,7 +76,7 @@ def test_the_small_first_steps_of_fine_tuning_get_no_advice():
     ("given", "pay", "notices", "codec"),
     [
         ("--codec.gradient int4", [0.0] * 20, 1, True),
-        ("--codec.profile wan", [0.0] * 20, 1, False),
+        ("--codec.gradient bf16 --data.windows 64", [0.0] * 20, 1, False),
         ("--codec.gradient bf16", [0.0] * 20, 1, False),
         ("--codec.gradient int4", [0.0] * 7 + [1.0] + [0.0] * 7, 0, False),
         ("--codec.gradient int4", [None] * 20, 0, False),  # not audited
@@ -92,7 +91,7 @@ def test_audits_that_verify_nobody_get_one_notice(given, pay, notices, codec):
     for number, own in enumerate(pay, 1):
         evidence = Evidence(revision=1, rule=config.ranking, traces=() if own is None else (trace,))
         watch.round_done(round_record(number, [miner_record("a", pay=own), miner_record("b")], evidence=evidence))
-    size = "--data.windows" if "wan" in given else "--optimizer.batch"  # this profile fixes the size of the orders
+    size = "--data.windows" if "--data.windows" in given else "--optimizer.batch"
     assert sum(f"lower {size}" in line for line in lines) == notices
     assert any("--codec.gradient bf16" in line for line in lines) == codec
 

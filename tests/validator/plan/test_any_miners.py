@@ -6,16 +6,15 @@ from dataclasses import dataclass
 import pytest
 
 from fedgpt2.config import Axons, Codec, Data, Model, Optimizer, Ranking, Round, ValidatorConfig
-from fedgpt2.config.conditions import may_stream
+from fedgpt2.config.conditions import downloads_outlast_rounds, may_stream
 from fedgpt2.config.defaults import resolve
-from fedgpt2.config.training import PLANNED, PLANNED_ANSWERS, PLANNED_UPDATES
 from fedgpt2.network.link.base import ConnectedMiner, Substitutes
 from fedgpt2.validator.plan.candidates import Group
 from fedgpt2.validator.plan.gain import GainMeter
 from fedgpt2.validator.plan.lineup import time_outside
 from fedgpt2.validator.plan.membership import Membership, Rules
 from fedgpt2.validator.plan.roster import Known, select
-from fedgpt2.validator.plan.round_plan import Request, fair_orders, offers_of, plan_for
+from fedgpt2.validator.plan.round_plan import Request, fair_orders, plan_for
 from fedgpt2.validator.plan.supply import Supply
 from fedgpt2.validator.plan.waiting import may_wait, reasons_to_wait, verified_work
 from fedgpt2.validator.plan.workload import Workload
@@ -27,8 +26,7 @@ ROUNDS = 24
 BODY = 50_000  # bytes of each transfer
 CODECS = {
     "default": Codec(),
-    "planned": Codec(gradient=PLANNED, update=PLANNED),
-    "planned answers": Codec(gradient=PLANNED),
+    "complete weights": Codec(state="bf16", gradient="bf16"),
 }
 
 
@@ -58,7 +56,6 @@ def machine(number, draw):
         f"axon{number}",
         substitutes=Substitutes() if mostly() else Substitutes(draw.choice([None, "fp32"]), "bf16"),
         computes_ahead=mostly(),
-        lacks=frozenset() if mostly() else frozenset({*PLANNED_ANSWERS[1:], *PLANNED_UPDATES[1:], "bf16"}),
         writes_log=mostly(),
         streams=mostly(),
         duplex=mostly(),
@@ -93,7 +90,10 @@ def test_any_mix_of_miners_gets_a_plan(corpus, preset, codec, seed):
     config = settings(preset, CODECS[codec], draw)
     machines = {f"miner{number}": machine(number, draw) for number in range(draw.randint(1, 8))}
     adapts = may_stream(config)
-    membership = Membership(Rules(config.round.deadline, updates=True, planned=config.codec.planned, adapts=adapts))
+    outlast = downloads_outlast_rounds(config)
+    membership = Membership(
+        Rules(config.round.deadline, config.codec.sends_updates, downloads_outlast=outlast, adapts=adapts)
+    )
     workload = Workload()
     gain = GainMeter()
     outside = {}
@@ -108,7 +108,6 @@ def test_any_mix_of_miners_gets_a_plan(corpus, preset, codec, seed):
         request = Request(
             number,
             group=Group(miners, roster, membership, gain, may_wait=waiting, outside=outside) if adapts else None,
-            offers=offers_of(config, miners),
             bounds=fair_orders(config, miners),
             audited=True,
         )

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from fedgpt2.config import Optimizer, ValidatorConfig
-from fedgpt2.config.defaults import DEFAULTS, resolve
+from fedgpt2.config.defaults import resolve
 from fedgpt2.validator.plan.gradient_orders import plan_round
 from fedgpt2.validator.plan.schedule import Overheads, fastest_batch, token_factor
 from fedgpt2.validator.plan.speed import Speed
@@ -52,10 +52,7 @@ def test_the_planner_fills_the_validators_cycle():
     assert first_batch(config, Overheads(0.1, 0.6)) == pytest.approx(135_000, abs=2048)
 
 
-@pytest.mark.parametrize(
-    ("typed", "version"),
-    [({name: 40_000}, DEFAULTS) for name in ("batch", "first_batch", "critical_batch")] + [({}, 3), ({}, 4)],
-)
-def test_typed_batches_and_runs_of_earlier_releases_are_left_alone(typed, version):
-    config = resolve(ValidatorConfig(optimizer=Optimizer(**typed)), version)
+@pytest.mark.parametrize("name", ["batch", "first_batch", "critical_batch"])
+def test_typed_batches_are_left_alone(name):
+    config = resolve(ValidatorConfig(optimizer=Optimizer(**{name: 40_000})))
     assert first_batch(config, Overheads(1.0, 9.0)) == first_batch(config, None)

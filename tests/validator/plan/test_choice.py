@@ -35,7 +35,7 @@ def run(preset="small", tokens=2_500_000_000, **more):
 
 def chosen(candidates, what=None, min_miners=1, **more):
     """Return the best lineup. Without a host, a quarter of the miners may be left out."""
-    what = what or run(codec=Codec(gradient="planned", update="planned"))
+    what = what or run(codec=Codec(profile="lan"))
     forecaster = Forecaster(what, dict(enumerate(candidates)), what.tokens, **more)
     remote = [key for key, each in enumerate(candidates) if not each.is_local]
     least = max(min_miners, 1 if LOCAL in candidates else len(candidates) - max_outliers(len(candidates)))
@@ -144,7 +144,7 @@ def test_the_present_exchange_stays_while_it_is_nearly_the_best():
 
 
 def test_a_run_is_told_if_the_validators_uplink_is_the_limit():
-    what = run(tokens=4_300_000_000, codec=Codec(gradient="planned", update="planned"))  # as in the measured run
+    what = run(tokens=4_300_000_000, codec=Codec(profile="lan"))  # as in the measured run
     shared, own = (forecast_of(what, chosen([remote(down)] * 8, what)) for down in (2.5, 100))
     assert "--mirror.store" in shared.advice
     assert not forecast_of(run(), chosen([remote(2.5)] * 8), mirror=True).advice
@@ -155,9 +155,9 @@ def test_a_run_is_told_if_the_validators_uplink_is_the_limit():
 def test_a_host_at_home_sends_one_bit_while_the_answers_come_in():
     estimate = chosen([LOCAL, *[remote(20 / 7, 100 / 7)] * 7]).estimate
     assert (estimate.exchange.update_bits, estimate.exchange.duplex) == (1, True)
-    with_released = chosen([LOCAL, *[remote(20 / 7, 100 / 7, duplex=False)] * 7]).estimate
-    assert not with_released.exchange.duplex
-    assert with_released.period > estimate.period
+    without_duplex = chosen([LOCAL, *[remote(20 / 7, 100 / 7, duplex=False)] * 7]).estimate
+    assert not without_duplex.exchange.duplex
+    assert without_duplex.period > estimate.period
 
 
 def test_a_small_batch_leaves_no_miner_idle():
@@ -183,7 +183,7 @@ def test_equal_miners_are_left_out_only_of_a_run_that_is_too_short_for_them_and_
     assert short.estimate.seconds < 20 * 60
     assert short.estimate.cost < chosen(miners, min_miners=32).estimate.cost
     assert all("a longer run" in why and "device" not in why for why in short.left_out.values())
-    assert not chosen(miners, run(tokens=25_000_000_000, codec=Codec(gradient="planned", update="planned"))).left_out
+    assert not chosen(miners, run(tokens=25_000_000_000, codec=Codec(profile="lan"))).left_out
 
 
 def test_the_host_has_the_first_machines_link_unless_it_is_given():
@@ -199,12 +199,12 @@ def test_a_host_whose_friends_cannot_help_takes_the_time_of_one_machine():
     assert found.hours == found.hours_alone
 
 
-def test_the_batch_follows_the_tokens_unless_it_is_given_or_the_run_is_older():
-    new, old = resolve(ValidatorConfig()), resolve(ValidatorConfig(), 3)
+def test_the_batch_follows_the_tokens_unless_it_is_given():
+    new = resolve(ValidatorConfig())
     typed = resolve(ValidatorConfig(optimizer=Optimizer(batch=1 << 20)))
     assert [round_tokens(new, tokens) for tokens in (0, 10**9, 10**11)] == pytest.approx([48e3, 3e5, 1 << 20], rel=0.02)
-    assert round_tokens(old, 0) == round_tokens(typed, 0) == 1 << 19
-    assert (new.round.streaming, old.round.streaming) == ("planned", "off")
+    assert round_tokens(typed, 0) == 1 << 19
+    assert new.round.streaming == "planned"
 
 
 @pytest.mark.slow

@@ -27,7 +27,7 @@ class Group:
     """A host, and friends that share its uplink and all have the weights."""
 
     def __init__(self, friends, store=""):
-        codec = Codec(gradient="planned", update="planned")
+        codec = Codec(profile="lan")
         self.config = resolve(ValidatorConfig(tokens=6 * 10**9, codec=codec, mirror=MirrorStore(store=store)))
         self.config = replace(self.config, round=replace(self.config.round, streaming="planned"))
         self.run = run_of(self.config, 0.5)
@@ -37,7 +37,7 @@ class Group:
         speeds = dict.fromkeys(self.friends, Speed(paces=(1e-5,), link=link))
         speeds["host"] = Speed(paces=(1e-5,), link=Link(downs=(1e-10,), ups=(1e-10,)))
         self.workload = Workload(speeds=speeds, current=tuple(speeds))
-        self.membership = membership_after([round_record(1, [*map(miner_record, speeds)])], planned=True)
+        self.membership = membership_after([round_record(1, [*map(miner_record, speeds)])], downloads_outlast=True)
         choice = self.choice()
         self.usual = choice.estimate
         chosen = (self.run, choice.machines, self.usual.exchange, self.usual.period)

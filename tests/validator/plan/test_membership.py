@@ -213,7 +213,7 @@ def test_who_receives_the_weights_over_many_rounds_is_not_left_out(received, mir
 
 
 def test_a_download_that_no_round_waits_for_brings_no_suspension_until_it_seems_endless():
-    membership = Membership(Rules(updates=True, planned=True))
+    membership = Membership(Rules(updates=True, downloads_outlast=True))
     statuses = []
     for number in range(1, 131):
         newcomer = miner_record(HERE.hotkey, status="failed", reason="timed_out", fault="NETWORK", bytes_down=3000)

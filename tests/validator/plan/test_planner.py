@@ -7,12 +7,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fedgpt2.config import Aggregation, Data, Model, Optimizer, Round, ValidatorConfig
+from fedgpt2.config import Aggregation, Codec, Data, Model, Optimizer, Round, ValidatorConfig
 from fedgpt2.config.defaults import resolve
+from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.protocol.round_record import PhaseSeconds
 from fedgpt2.types import Trust
 from fedgpt2.validator.aggregation.registry import rule_of
 from fedgpt2.validator.plan.gradient_orders import plan_round
+from fedgpt2.validator.plan.round_plan import fair_orders
 from fedgpt2.validator.plan.workload import Workload
 from tests.support.records import miner_record
 
@@ -29,14 +31,21 @@ def full_batch(config):
     return replace(config, optimizer=replace(config.optimizer, critical_batch=0))
 
 
-def run(config, speeds, rounds, *, room=None, transfers=None, workload=None, trust=None):
+def run(config, speeds, rounds, *, room=None, transfers=None, workload=None, trust=None, bounds=None):
     """Each round's plan, and the share of the round in which each miner computes."""
     names, workload = [f"miner {i}" for i in range(len(speeds))], workload or Workload()
     transfers, found = transfers or [TRANSFER] * len(speeds), []
     rooms, trusts = (dict(zip(names, each or (), strict=False)) for each in (room, trust))
     for _ in range(rounds):
         plan = plan_round(
-            config, workload, names, SEQ_LEN, rooms, robust=rule_of(config.aggregation.rule).robust, trust=trusts
+            config,
+            workload,
+            names,
+            SEQ_LEN,
+            rooms,
+            robust=rule_of(config.aggregation.rule).robust,
+            trust=trusts,
+            bounds=bounds,
         )
         tokens = [plan.windows[name] * SEQ_LEN for name in names]
         computing = [count / speed for count, speed in zip(tokens, speeds, strict=True)]
@@ -73,9 +82,13 @@ def test_fast_miners_get_half_a_million_tokens_a_round_and_later_a_million():
     assert (plans[1].record.limit, plans[-1].record.limit) == ("growth", "batch")
 
 
-def test_local_steps_keep_fast_miners_busy():
-    plan, shares = run(small(optimizer=Optimizer(local_steps=30)), [A100] * 8, 12)[-1]
-    assert (plan.record.limit, min(shares)) == ("time", pytest.approx(0.9, abs=0.01))
+def test_a_miner_without_a_log_gets_an_order_that_audits_can_verify_and_delays_nobody():
+    config = small(codec=Codec(profile="lan"))
+    bounds = fair_orders(config, [ConnectedMiner("miner 0", "8091", writes_log=False)])
+    plan, _ = run(config, [A100] * 4, 30, bounds=bounds)[-1]
+    unlogged, *others = windows(plan)
+    assert unlogged * SEQ_LEN <= bounds["miner 0"] < min(others) * SEQ_LEN
+    assert min(others) >= windows(run(config, [A100] * 4, 30)[-1][0])[1]
 
 
 def test_the_bound_on_a_miners_share_rises_with_its_verified_history():

@@ -24,8 +24,8 @@ from fedgpt2.validator.plan.schedule import (
 BATCH = 1 << 19
 
 
-def flags(line, **how):
-    return resolve(parse(ValidatorConfig(), line.split(), prog="validator"), **how)
+def flags(line):
+    return resolve(parse(ValidatorConfig(), line.split(), prog="validator"))
 
 
 def positions(batch, rounds):
@@ -90,13 +90,6 @@ def test_small_models_get_the_whitened_optimizer_with_planned_orders():
     assert names == ["muon_whitened", "muon", "adamw"]
 
 
-def test_a_run_keeps_the_defaults_that_it_began_with():
-    config = flags("", version=1)
-    assert (config.data.windows, config.codec.state, config.optimizer.momentum) == (8, "fp32", 0.8)
-    assert learning_rate(config, Position(11, 10**5, 8192)) == pytest.approx(2 / 768)
-    assert resolve(config) == config
-
-
 def test_the_rate_follows_tokens_however_many_rounds_they_take():
     config = flags("--tokens 2.5B --optimizer.decay cosine")
     for before in (2 * 10**6, 10**8, 2 * 10**9):
@@ -118,7 +111,7 @@ def test_one_machine_has_the_rates_of_a_group(given):
 
 
 @pytest.mark.parametrize("given", ["--optimizer.lr 0.001", "--followers.port 9000", "--data.windows 4"])
-def test_a_typed_rate_and_a_run_that_released_followers_may_check_keep_the_cosine(given):
+def test_a_typed_rate_followers_and_fixed_orders_keep_the_cosine(given):
     assert flags(given).optimizer.decay == "cosine"
 
 
@@ -163,13 +156,6 @@ def test_what_is_given_for_fine_tuning_keeps_its_meaning():
     assert (round_tokens(config, 0), config.data.seq_len) == (4096, 0)
     assert learning_rate(config, Position(50, 10**6, 8192)) == 1e-5
     assert flags("--model.init x --device cpu --data.windows 8").data.seq_len == 0
-
-
-@pytest.mark.parametrize("version", [1, 2])
-def test_earlier_fine_tuning_keeps_its_defaults(version):
-    config = flags("--model.init x --device cpu", version=version)
-    assert (config.optimizer.name, config.data.seq_len, round_tokens(config, 0)) == ("muon", 0, 16384)
-    assert learning_rate(config, Position(50, 10**6, 8192)) == 1e-5
 
 
 @pytest.mark.parametrize("machines", [2, 3, 4])

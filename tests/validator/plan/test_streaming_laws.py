@@ -8,7 +8,7 @@ import pytest
 from msgspec import UNSET, structs
 
 from fedgpt2.config import Axons, Model, Optimizer, ValidatorConfig
-from fedgpt2.config.defaults import DEFAULTS, resolve
+from fedgpt2.config.defaults import resolve
 from fedgpt2.training.optim.streaming_laws import is_moderate
 from fedgpt2.validator.plan.forecast import Exchange, Machine, estimates, streaming_estimate
 from fedgpt2.validator.plan.run_size import run_of
@@ -20,20 +20,19 @@ from tests.validator.plan.plans import streaming_plan
 TOKENS = 6 * 10**9
 SPEED = 110_000
 EXCHANGE = Exchange(6, 2, 2)
-RELEASED = 5  # the defaults of version 0.3
 
 
-def settings(version=DEFAULTS, init="", **optimizer):
+def settings(init="", **optimizer):
     given = ValidatorConfig(model=Model("small", init), tokens=TOKENS, axons=Axons(("10.0.0.2:8091",)))
-    return resolve(replace(given, optimizer=Optimizer(**optimizer)), version)
+    return resolve(replace(given, optimizer=Optimizer(**optimizer)))
 
 
-def planned(config, shares, trained, **more):
+def planned(config, shares, trained):
     """Return the record of a round of ten seconds, its orders' steps, and their rate as a share of the schedule's."""
     machines = {str(number): Machine(SPEED * share) for number, share in enumerate(shares)}
     workload = Workload(trained, dict.fromkeys(machines, Speed(most=TOKENS)), current=tuple(machines))
     chosen = (run_of(config, 0.5), machines, EXCHANGE, 10.0)
-    plan = streaming_plan(config, workload, *chosen, number=1000, seq_len=1024, **more)
+    plan = streaming_plan(config, workload, *chosen, number=1000, seq_len=1024)
     tokens = 1024 * sum(plan.windows.values())
     steps = instructions(config, Position(1000, trained, tokens), plan.record).ext["stream"]
     scheduled = learning_rate(config, Position(1000, trained, tokens // steps["steps"]))
@@ -71,24 +70,14 @@ def test_only_a_new_model_without_a_typed_warm_up_warms_up_for_longer():
     assert share(warmup_tokens=10**6) == share(warmup=5) == share(init="gpt2") == 1
 
 
-@pytest.mark.parametrize("trained", [10**8, TOKENS - 10**8])
-def test_a_run_of_version_0_3_keeps_its_steps(trained):
-    stream, steps, share = planned(settings(RELEASED), [1, 1], trained)
-    assert (stream.momentum, stream.outer_lr) == (0.75, 0.403)
-    assert (share, steps["weight_decay"], steps["beta2"]) == pytest.approx((0.853, 0.062, 0.95), abs=1e-3)
-    assert is_moderate(stream, 2)
-    for_older_followers, _, _ = planned(settings(RELEASED), [1, 1], trained, free_rate=False)
-    assert (for_older_followers.momentum, for_older_followers.outer_lr) == (0.37, UNSET)
-
-
-def test_followers_of_every_version_accept_the_outer_step_but_no_larger_one():
+def test_followers_accept_the_outer_step_but_no_larger_one():
     draw = random.Random(0)  # noqa: S311
     config = settings()
     for _ in range(50):
         shares = [draw.choice([1, draw.uniform(0.01, 1)]) for _ in range(draw.randint(1, 20))]
         stream, _, _ = planned(config, shares, draw.randrange(TOKENS))
         assert stream.outer_lr is UNSET
-        assert stream.momentum <= round(1 - len(shares) ** (-2 / 3), 3)  # the bound of released followers
+        assert stream.momentum <= round(1 - len(shares) ** (-2 / 3), 3)
         assert is_moderate(stream, len(shares))
         assert not is_moderate(structs.replace(stream, momentum=0.9), len(shares))
     assert not is_moderate(structs.replace(stream, momentum=0.75, outer_lr=1.0), 2)
@@ -103,18 +92,17 @@ def test_small_stays_within_the_published_settings_unless_others_are_typed():
 
 
 @pytest.mark.parametrize(
-    ("preset", "optimizer", "version", "exchanges"),
+    ("preset", "optimizer", "exchanges"),
     [
-        ("nano", {}, DEFAULTS, 2),
-        ("nano", {"name": "muon_whitened"}, DEFAULTS, 2),
-        ("nano", {"name": "adamw"}, DEFAULTS, 9),
-        ("nano", {}, 7, 9),
-        ("scale", {}, DEFAULTS, 9),
-        ("small", {}, DEFAULTS, 9),
+        ("nano", {}, 2),
+        ("nano", {"name": "muon_whitened"}, 2),
+        ("nano", {"name": "adamw"}, 9),
+        ("scale", {}, 9),
+        ("small", {}, 9),
     ],
 )
-def test_only_a_new_model_that_is_mostly_its_embedding_has_a_short_warmup(preset, optimizer, version, exchanges):
-    config = resolve(ValidatorConfig(model=Model(preset), optimizer=Optimizer(**optimizer)), version)
+def test_only_a_new_model_that_is_mostly_its_embedding_has_a_short_warmup(preset, optimizer, exchanges):
+    config = resolve(ValidatorConfig(model=Model(preset), optimizer=Optimizer(**optimizer)))
     assert config.optimizer.warmup_exchanges == exchanges
 
 

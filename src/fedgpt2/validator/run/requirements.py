@@ -30,7 +30,7 @@ from fedgpt2.types import Schema
 from fedgpt2.validator.plan.schedule import decays, max_order_windows
 from fedgpt2.validator.run.directory import scratch_folder
 from fedgpt2.validator.run.lora_advice import memory_advice
-from fedgpt2.validator.step.device_memory import PINNED_BODIES, free_bytes, kept_bytes
+from fedgpt2.validator.step.device_memory import PINNED_BODIES, free_bytes
 from fedgpt2.validator.step.device_needs import (
     checked_buffers,
     device_bytes,
@@ -87,9 +87,7 @@ class Machine:
     scratch_in_memory: bool  # the folder for received gradients is on tmpfs
 
 
-def needs(
-    buffers: Buffers, *, state: int, gradient: int, miners: int, checkpoints: int, on_cpu: bool = True, sparse: int = 0
-) -> Needs:
+def needs(buffers: Buffers, *, state: int, gradient: int, miners: int, checkpoints: int, on_cpu: bool = True) -> Needs:
     """Compute the host's memory and disk for a run with miners, without a frozen base.
 
     `buffers`: the validator's table.
@@ -98,7 +96,6 @@ def needs(
     `miners`: how many send a gradient in a round.
     `checkpoints`: how many are kept.
     `on_cpu`: whether the validator has no GPU.
-    `sparse`: the bytes of an admitted gradient, if it is kept sparse.
     """
     body = buffers["weights"].size
     if on_cpu:
@@ -111,8 +108,8 @@ def needs(
     else:  # with the initial weights, and the buffers in which contributions are received
         memory = on_host(buffers) + (1 + PINNED_BODIES) * body
     encoded = body + state if state or not on_cpu else 0  # the weights sent to miners, decoded and encoded
-    # the bodies of two rounds; sparse ones are decoded beside them, dense ones in their place and through one copy
-    contributions = miners * (2 * gradient + sparse) if sparse else 2 * miners * body + gradient
+    # the bodies of two rounds, which are decoded in their place and through one copy
+    contributions = 2 * miners * body + gradient
     return Needs(
         memory=_PROGRAM + memory + encoded,
         checkpoints=(checkpoints + 1) * saved_bytes(buffers),  # one is written before the oldest is removed
@@ -238,7 +235,6 @@ def _run_needs(config: ValidatorConfig, device: torch.device, miners: int) -> Ne
         miners=miners,
         checkpoints=config.checkpoint.keep,
         on_cpu=device.type == "cpu",
-        sparse=kept_bytes(config.codec.gradient, schema) if codec.sparse(config.codec.gradient) else 0,
     )
     if miners and may_share_memory(config):  # a segment for the weights, and with a GPU one for the candidate
         segment = codec.get(config.codec.state, "state").longest_body(schema)
@@ -263,13 +259,12 @@ def check_device(config: ValidatorConfig, device: torch.device, miners: int) -> 
             f"{'--ranking.rule off, ' if unranked else ''}--device cpu, or for a new run a smaller --model.preset"
             + memory_advice(config, lambda other: fitting_bytes(other, free))
         )
-    each = kept_bytes(config.codec.finest.gradient, config.model.shape.schema())
-    held = min(miners, (free - needed) // body * (body // each))
+    held = min(miners, (free - needed) // body)
     others = f", and has room there for {held} of the contributions (the others are slower)" if held < miners else ""
     if is_lean(config, free):
         aside = "is" if config.model.shape.lora else "and audits are"
         others += f"; with less than {volume(device_bytes(config))}, the optimizer's state {aside} on the CPU"
-    return f"on {device} it needs {volume(needed + -(-held * each // body) * body)} of {volume(free)} free{others}"
+    return f"on {device} it needs {volume(needed + held * body)} of {volume(free)} free{others}"
 
 
 def _encoded(which: Codec, schema: Schema) -> int:

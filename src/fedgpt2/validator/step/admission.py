@@ -32,11 +32,11 @@ from fedgpt2.protocol.work_log import read_log
 from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.training import codec
 from fedgpt2.types import Digest, Hotkey, Schema
-from fedgpt2.validator.admitted import AdmittedGradient, Tensors
+from fedgpt2.validator.admitted import AdmittedGradient
 from fedgpt2.validator.aggregation.sparse import Row, Sparse
 from fedgpt2.validator.step.device_memory import Lease, RoundMemory
 
-__all__ = ["AdmissionResult", "AdmittedGradient", "Lease", "Tensors", "admit", "check_values"]
+__all__ = ["AdmissionResult", "Lease", "admit", "check_values"]
 
 _MOST_SPARSE = 2**31 - 1  # parameters of a model whose positions fit into int32
 

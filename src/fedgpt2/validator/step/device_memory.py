@@ -18,7 +18,7 @@ from fedgpt2.model.lora.frozen import is_loaded
 from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.system.storage.pinned import PinnedPool
 from fedgpt2.training import codec
-from fedgpt2.types import ModelShape, Schema
+from fedgpt2.types import ModelShape
 from fedgpt2.validator.aggregation.sparse import Row, Sparse
 
 __all__ = [
@@ -27,7 +27,6 @@ __all__ = [
     "Lease",
     "RoundMemory",
     "free_bytes",
-    "kept_bytes",
     "leaving",
     "logits_bytes",
     "working_bytes",
@@ -39,7 +38,6 @@ PINNED_BODIES = 4  # host memory for receiving: two rounds of two miners in fp32
 _PINNED_SHARE = 0.2  # of the host's memory, if that is more. Files cost eight miners of `small` seconds in a round.
 
 _WITH_HEADERS = 1.01
-_GROWTH = 10  # bytes of a sparse gradient in memory for each byte received; 5.6 to 9.1 for the codecs topN
 _TEMPORARY = 3  # bodies for the optimizer's temporary values or, at other times, the activations of a gradient
 _LOGITS = 9_950  # bytes per token of the vocabulary
 _LIMITS: dict[torch.device, int] = {}  # most bytes of this process's tensors, see `leaving`
@@ -79,13 +77,6 @@ def working_bytes(shape: ModelShape, seq_len: int = 0) -> int:
     return _TEMPORARY * codec.decoded_bytes(shape.schema()) + logits_bytes(shape) + activations
 
 
-def kept_bytes(name: str, schema: Schema) -> int:
-    """Estimate the bytes that an admitted gradient takes if it was sent in the codec `name`."""
-    if codec.sparse(name) is None:
-        return codec.decoded_bytes(schema)
-    return _GROWTH * codec.get(name, "gradient").size_bounds(schema)[1]
-
-
 class Contributions:
     """Vectors on the device for the decoded contributions of a round, as many as fit. On a CPU there are none.
 
@@ -121,8 +112,8 @@ class Contributions:
 class RoundMemory:
     """Shares out the memory for the gradients of one round: the vectors of the device first, then buffers on the host.
 
-    A dense gradient takes a whole vector. Sparse ones share vectors, and take two values for each entry. Answers
-    for the same fragment also share their positions.
+    A dense gradient takes a whole vector. The values of fragments share vectors, and answers for the same
+    fragment also share their positions.
     """
 
     def __init__(self, rows: Callable[[int], Tensor | None], lease: Lease) -> None:
@@ -143,21 +134,18 @@ class RoundMemory:
         first = self._rows(0)
         return torch.device("cpu") if first is None else first.device
 
-    def keep(self, values: Row, fragment: Fragment | None = None) -> Row:
-        """Return `values` in memory that later gradients leave alone. Dense ones must be in `row`, if there is one."""
-        if not isinstance(values, Sparse):
+    def keep(self, values: Row, fragment: Fragment | None) -> Row:
+        """Return `values` in memory that later gradients leave alone. Dense ones must be in `row`, if there is one.
+
+        `fragment`: the part of the model that sparse `values` cover.
+        """
+        if not (fragment and isinstance(values, Sparse)):
             self._taken += 1
             return values
-        count = len(values.values)
-        if fragment is not None:
-            kept = self._room(count).copy_(values.values)
-            if (fragment, kept.device) not in self._positions:
-                self._positions[fragment, kept.device] = values.positions.to(kept.device)
-            return Sparse(self._positions[fragment, kept.device], kept, len(values))
-        room = self._room(2 * count)
-        return Sparse(
-            room[:count].view(torch.int32).copy_(values.positions), room[count:].copy_(values.values), len(values)
-        )
+        kept = self._room(len(values.values)).copy_(values.values)
+        if (fragment, kept.device) not in self._positions:
+            self._positions[fragment, kept.device] = values.positions.to(kept.device)
+        return Sparse(self._positions[fragment, kept.device], kept, len(values))
 
     def _room(self, size: int) -> Tensor:
         """Take `size` values, fp32."""
