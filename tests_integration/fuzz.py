@@ -16,11 +16,9 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
 CORPUS = ROOT / "tests" / "hostile" / "corpus"
-# A row group may have 512 MiB of text. Atheris never frees the results of comparisons with arrays, of which the `top`
-# codecs make many. The others may take 512 MB.
-MEMORY_MB = dict.fromkeys(
-    ("parquet", "top512", "top128", "top64", "top32", "sparse16", "signs32", "logs", "steps"), 2048
-)
+# A row group may have 512 MiB of text. Atheris never frees the results of comparisons with arrays, of which the parsers
+# of logs make many. The others may take 512 MB.
+MEMORY_MB = dict.fromkeys(("parquet", "logs", "steps"), 2048)
 FLAGS = ("-timeout=10", "-max_len=4096", "-print_final_stats=1", "-use_counters=0", "-len_control=0")
 
 

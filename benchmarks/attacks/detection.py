@@ -8,7 +8,7 @@ records have them; `strategies` draws from it.
 
     gradients   one gradient a round, with a work log
     streaming   Streaming DiLoCo with the exact check. The cheap check of the same orders is kept too
-    cheap       the same without states, as a miner of version 0.4 streams. Its cheats use the broadcast weights
+    cheap       the same without states, as a miner that lacks the memory streams. Its cheats use the broadcast weights
     unlogged    one gradient a round, without a work log
 """
 

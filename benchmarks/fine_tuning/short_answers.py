@@ -4,8 +4,9 @@ FOLDER has train.csv and test.csv of Banking77, which Casanueva, Temčinas, Gerz
 labelled and published under CC BY 4.0: https://github.com/PolyAI-LDN/task-specific-datasets. The task is to write the
 category of a customer's message. It uses 24 categories, each with 20 rows for training and 20 for the test.
 
-Version 0.6.0 and `--commit` each train for three epochs with three seeds. transformers then lets each export answer
-greedily. The claim holds if `--commit` has three points more right answers on average.
+`--commit` and a baseline, which does not limit the batches of short answers, each train for three epochs with three
+seeds. transformers then lets each export answer greedily. The claim holds if `--commit` has three points more right
+answers on average.
 """
 
 import argparse
@@ -30,7 +31,7 @@ from benchmarks import ROOT
 from benchmarks.fine_tuning.conversations import kept
 from fedgpt2.tools.bench.report import hardware
 
-RELEASED = "7f18a074"
+BASELINE = "7f18a074"
 LINE = "train --model.init distilbert/distilgpt2 --lora.rank 16 --epochs 3"
 CATEGORIES = 24
 ROWS = 20  # of each category
@@ -103,7 +104,7 @@ def main() -> int:
     """Train and measure, and print the result as JSON."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("folder", type=Path, metavar="FOLDER")
-    parser.add_argument("--commit", default="HEAD", help="the version to compare with 0.6.0")
+    parser.add_argument("--commit", default="HEAD", help="the version to compare with the baseline")
     parser.add_argument("--keep", type=Path, help="a folder for the runs, which a later start reuses")
     given = parser.parse_args()
     naming = ["git", "rev-parse", "--short=8", given.commit]
@@ -114,10 +115,10 @@ def main() -> int:
         data.parent.mkdir(parents=True, exist_ok=True)
         with data.open("w", encoding="utf-8", newline="") as file:
             csv.writer(file).writerows([("question", "answer"), *chosen_rows(given.folder / "train.csv")])
-        released = row_of("released", RELEASED, data, test)
+        baseline = row_of("baseline", BASELINE, data, test)
         today = row_of("today", commit, data, test)
-    holds = today["mean"] >= released["mean"] + TARGET
-    print(json.dumps({"commit": commit, "hardware": hardware(), "rows": [released, today], "holds": holds}))
+    holds = today["mean"] >= baseline["mean"] + TARGET
+    print(json.dumps({"commit": commit, "hardware": hardware(), "rows": [baseline, today], "holds": holds}))
     return 0 if holds else 1
 
 

@@ -11,7 +11,6 @@ import time
 from collections import Counter
 from collections.abc import Callable, Hashable, Mapping
 from importlib import import_module
-from importlib.util import find_spec
 from typing import Any
 
 import torch
@@ -141,16 +140,13 @@ def install(clock: Callable[[], float] = time.perf_counter) -> None:
 
 
 def _allow_16_bits() -> None:
-    """Make up that a model's gradient is exact enough in any precision, if this checkout measures that."""
-    if find_spec("fedgpt2.model.precision"):
-        module = import_module("fedgpt2.model.precision")
-        module._compare = lambda _model, _tokens, precision: module.Finding(precision, precision)
+    """Make up that a model's gradient is exact enough in any precision."""
+    module = import_module("fedgpt2.model.precision")
+    module._compare = lambda _model, _tokens, precision: module.Finding(precision, precision)
 
 
 def _spread_entries() -> None:
-    """Make up where the entries of sparse gradients are, if this checkout has such."""
-    if not find_spec("fedgpt2.validator.aggregation.sparse"):
-        return
+    """Make up where the entries of sparse gradients are."""
     sparse = import_module("fedgpt2.validator.aggregation.sparse").Sparse
     count = sparse.entries_before
 

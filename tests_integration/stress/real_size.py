@@ -1,8 +1,8 @@
-"""Check work logs at a GPU's size: one order of the published GPT-2 in `sparse256`, audited as for 20 rounds.
+"""Check work logs at a GPU's size: one order of the published GPT-2 in `int4`, audited as for 20 rounds.
 
     .venv/bin/python -m tests_integration.stress.real_size [--model openai-community/gpt2] [--windows 8 64]
 
-Three miners answer the same order with the product's log and codec, without error feedback: an honest one in bf16, one
+Three miners answer the same order with the product's log and codec: an honest one in bf16, one
 that computes every second part and repeats it, and one that computes the first half of each window. The product's audit
 and ranking then run on these answers for 20 rounds, once for each of three secret keys, in fp32. A gradient that was
 recomputed is kept, so 64 windows take 12 GB and about 40 CPU-minutes. Products of bf16 matrices are summed in fp32 and
@@ -41,11 +41,9 @@ from fedgpt2.protocol.work_log import LogRequest, log_bytes, log_request, read_l
 from fedgpt2.tools.bench.report import commit, hardware
 from fedgpt2.tools.simulate.attacks.false_logs import taking
 from fedgpt2.training import codec
-from fedgpt2.training.codec.base import SparseCodec
 from fedgpt2.training.gradient.log_writer import LogWriter
 from fedgpt2.training.gradient.strategy import Exact, Strategy
 from fedgpt2.types import Hotkey, ModelShape, WorkId
-from fedgpt2.validator.aggregation.sparse import Sparse
 from fedgpt2.validator.audit.base import AuditedRound, Findings, Submission
 from fedgpt2.validator.audit.logs.checks import usual_chance
 from fedgpt2.validator.audit.logs.parts import asking_for_log
@@ -53,7 +51,7 @@ from fedgpt2.validator.audit.round import audit_round
 from fedgpt2.validator.ranking.rule import REVISION
 from fedgpt2.validator.ranking.table import Table, advance, doubts_in, ranks
 
-CODEC = "sparse256"
+CODEC = "int4"
 ROUNDS = 20
 KEYS = 3
 MOST_PAY = 0.55
@@ -195,10 +193,10 @@ def answer(name: str, model: Network, order: Order, text: Tokens, strategy: Stra
     body = which.encode(out.schema, out.flat)
     header = with_log(body.header, writer.sketches())
     layout = which.open(header[PREFIX:], out.schema, body.data.nbytes)
-    positions, values = cast("SparseCodec", which).entries(out.schema, layout, body.data, out.device)
-    row = Sparse(positions.int(), values.contiguous(), len(out.flat))
+    which.decode_into(layout, body.data, out.flat)
     tokens = order.n_windows * model.shape.block_size
-    return Submission(Hotkey(name), order, tokens, row, {}, row.norm(), log=read_log(order, header)), body.data.nbytes
+    norm = float(out.flat.norm())
+    return Submission(Hotkey(name), order, tokens, out.flat, {}, norm, log=read_log(order, header)), body.data.nbytes
 
 
 def audit(audited: AuditedRound, key: int) -> Iterator[tuple[Table, Findings]]:
