@@ -5,7 +5,7 @@ import time
 from pathlib import Path
 
 from fedgpt2.cli.main import main as real_main
-from fedgpt2.miner.axon import InfoWriter
+from fedgpt2.miner.axon import Axon
 
 true_time, true_nanoseconds = time.time, time.time_ns
 
@@ -19,12 +19,12 @@ def main(argv):
 
 def without_tickets(argv):
     """The same for a miner that gives out no tickets, as a minimal one."""
-    write = InfoWriter.write
+    announce = Axon._announcements
 
-    def write_without(*arguments, **options):
-        info = write(*arguments, **options)
-        del info.ext["tickets"]
-        return info
+    def announce_without(*arguments, **options):
+        ext = announce(*arguments, **options)
+        del ext["tickets"]
+        return ext
 
-    InfoWriter.write = write_without
+    Axon._announcements = announce_without
     return main(argv)

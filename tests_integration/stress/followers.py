@@ -5,9 +5,9 @@
     .venv/bin/python -m tests_integration.stress.followers honest [--rounds 200]
     .venv/bin/python -m tests_integration.stress.followers memory [--rounds 3] [--model small]
 
-agreement  A leader and two followers on a fake chain, with twelve simulated miners that sign their answers: three run
-           the attack `alie`, and two use half and a quarter of their text. It holds if all end with the same weights,
-           those that they set differ by at most 0.05 in total variation, and Yuma clips less than 5 % from each.
+agreement  A leader and two followers, with twelve simulated miners that sign their answers: three run the attack
+           `alie`, and two use half and a quarter of their text. It holds if all end with the same model, their shares
+           of the pay differ by at most 0.05 in total variation, and Yuma would clip less than 5 % from each.
 cheats     A leader and its miners as processes; the leader keeps pace with its two followers. It holds if each cheat is
            reported within two rounds, and nothing else.
 honest     The same, with a leader that has another precision or more threads. It holds if nothing is reported.
@@ -85,43 +85,27 @@ def clipped(rows: Sequence[Row], stakes: Sequence[float]) -> list[float]:
 
 
 async def agreement(folder: Path, rounds: int = 60, model: str = "2x2x64x64") -> Figures:
-    """Train, and compare the weights that the three validators have set on the chain."""
-    from tests.network.chain.fake_chain import NETUID, FakeChain
+    """Train, and compare the shares of the pay that the three validators compute, as weights for the chain."""
     from tests.validator.followers import stage
 
-    from fedgpt2.config import Chain
-    from fedgpt2.network.chain.subnet import Subnet
     from fedgpt2.tools.simulate.attacks.registry import ATTACKS
-    from fedgpt2.validator.miners.payment import PayWeights
 
-    chain, miners = FakeChain(weights_rate_limit=0), [each.hotkey for each in stage.MINERS]
-    for signer in stage.VALIDATORS:
-        chain.register(signer.hotkey, permit=True, stake=1000)
-    for hotkey in miners:
-        chain.register(hotkey)
-    subnet = Subnet(Chain(netuid=NETUID, network="test", poll_seconds=20.0), chain)
+    miners = [each.hotkey for each in stage.MINERS]
     lazy = {i: lambda task, by=by: task.gradient(task.weights, task.windows[::by]) for i, by in LAZY.items()}
     values = {"model.preset": model, "data.windows": 8, "data.max_slots": 12, "data.max_pages": 2, "rounds": rounds}
-    recent = {"ranking.memory": 20}  # weights after each round, and not by epochs
-    values |= recent
     config, attack = stage.settings(folder / "0", **values, **{"run.eval_every": rounds}), ATTACKS["alie"].build()
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
         lead = await enter(stage.leader(config, miners=12, hostile=HOSTILE, attack=attack, behaviours=lazy))
-        own = [(stage.settings(folder / str(i), **recent), stage.VALIDATORS[i]) for i in (1, 2)]
-        others = [await enter(stage.follower(each, lead.address, signer=key, subnet=subnet)) for each, key in own]
+        own = [(stage.settings(folder / str(i)), stage.VALIDATORS[i]) for i in (1, 2)]
+        others = [await enter(stage.follower(each, lead.address, signer=key)) for each, key in own]
         last = await lead.rounds(rounds, *others)
-        standing = await subnet.standing(stage.VALIDATORS[0].hotkey)
-        await PayWeights(subnet, stage.VALIDATORS[0], lead.ctx.ranking, lead.seen.notice).update(standing)
-        for each in others:
-            await each.says(f"miners after round {rounds}")
         reports = [report.detail for each in others for report in (await each.end()).reports]
-    held = [chain.neuron(signer.hotkey).row for signer in stage.VALIDATORS]
-    rows = [{chain.neurons[uid].hotkey: weight / sum(row.values()) for uid, weight in row.items()} for row in held]
     pays = [
-        [{miner.hotkey: miner.pay for miner in record.miners} for record in records]
+        [{miner.hotkey: miner.pay or 0.0 for miner in record.miners} for record in records]
         for records in zip(*(each.seen.records for each in (lead, *others)), strict=True)
     ]
+    rows = pays[-1]
     by_round = [round(max(variation(*pair) for pair in combinations(each, 2)), 4) for each in pays]
     same = len({tuple(stage.models_of(folder / name)) for name in "012"}) == 1
     apart, cut = max(variation(*pair) for pair in combinations(rows, 2)), clipped(rows, [1.0] * 3)

@@ -1,4 +1,4 @@
-"""The measures of tests_integration/stress/followers.py, and a small run of it: followers set their own weights."""
+"""The measures of tests_integration/stress/followers.py, and a small run of it: followers compute their own pay."""
 
 import pytest
 from tests_integration.stress import followers
@@ -12,8 +12,7 @@ def test_yuma_cuts_each_weight_to_the_median_by_stake():
 
 
 @pytest.mark.slow(ci=False)
-async def test_three_validators_set_their_weights(tmp_path, monkeypatch):
-    monkeypatch.setenv("BTCLI_TOKEN_SYMBOLS_CACHE", str(tmp_path / "symbols.json"))
+async def test_three_validators_compute_their_own_pay(tmp_path):
     found = await followers.agreement(tmp_path, rounds=6)
     assert (found["same_digests"], found["reports"]) == (True, [])
     assert [sum(row) for row in found["weights"]] == pytest.approx([1, 1, 1], abs=1e-3)

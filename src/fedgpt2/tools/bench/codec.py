@@ -1,10 +1,8 @@
 """`fedgpt2 bench codec`: measure how long each codec takes to encode and to decode a gradient, on one core.
 
-The gradient is random numbers. Lossy codecs also store their encoding error, as they do for the validator's updates.
-
-It also calculates what the codec means for a link: the seconds that a miner spends on transfers in a round, if both
-gradients and updates of the weights are sent with this codec, and the share of the round in which it computes. The time
-that the validator needs between two rounds is not included.
+The gradient is random numbers. The command also calculates what the codec means for a link: the seconds that a miner
+spends on transfers in a round, if both gradients and updates of the weights are sent with this codec, and the share of
+the round in which it computes. The time that the validator needs between two rounds is not included.
 """
 
 from functools import partial
