@@ -114,9 +114,8 @@ def _list(folder: Path) -> None:
     with closing(Ledger(folder / "ledger.sqlite", reading=True)) as ledger:
         names = ledger.names()
     for each in invitations.links:
-        if each.miners or not each.plain:
-            print(escaped(_described(invitations, each)))
-        if not (each.withdrawn or each.plain):  # its miners may need it again, with a new address
+        print(escaped(_described(invitations, each)))
+        if not each.withdrawn:  # its miners may need it again, with a new address
             print(f"  {invitations.command(each)}")
         for miner in each.miners:
             print(f"  used by {miner} {names.get(miner, '')}".rstrip())

@@ -5,7 +5,7 @@ that a statement and these blobs prove to anyone what the leader did.
 """
 
 import hashlib
-from typing import Annotated, Literal, NamedTuple
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta, Struct
@@ -15,6 +15,7 @@ from fedgpt2.protocol.messages import PROTOCOL_VERSION, BlobRef, Envelope, Hex64
 from fedgpt2.types import Digest
 
 __all__ = [
+    "FOLLOWER_PROTOCOL",
     "TLS_FAILED",
     "Charge",
     "CheckpointStatement",
@@ -25,7 +26,6 @@ __all__ = [
     "Progress",
     "Report",
     "RoundDetails",
-    "RoundFeatures",
     "RoundStatement",
     "RunStatement",
     "Served",
@@ -35,6 +35,8 @@ __all__ = [
     "statement_digest",
 ]
 
+# Leader and followers need the same number. Raise it if a message changes, or the step that follows from a round.
+FOLLOWER_PROTOCOL = 2
 TLS_FAILED = "tls=failed"  # ends the query of a follower that has tried TLS in vain
 
 Charge = Literal["wrong_step", "two_records", "left_out", "unfair_weights", "wrong_data"]
@@ -48,10 +50,11 @@ class RunStatement(Message, frozen=True, kw_only=True):
     term: Natural
     sender: Word
     package: Word  # version of the leader's software
-    defaults: Natural  # see `RunInfo.defaults`
+    protocol: Natural | msgspec.UnsetType = msgspec.UNSET  # its `FOLLOWER_PROTOCOL`, for whoever checks evidence
+    defaults: Natural = 0  # unused
     settings: dict[str, str | int | float | bool]  # by the keys of their flags, such as "optimizer.lr"
     model: dict[str, object]  # the fields of `config.Model`
-    manifest: BlobRef  # one that released followers read, if there is one; see `shared_settings.manifest_of`
+    manifest: BlobRef
     seq_len: Natural  # as in the manifest
 
 
@@ -82,7 +85,7 @@ class Exchange(Message, frozen=True, kw_only=True):
     order: Envelope
     answer: Envelope | None = None
     received: bool = False  # whether the body that the answer names has arrived; the leader then serves it
-    rounded: BlobRef | None = None  # the admitted values, if the leader has rounded a substitute to an adaptive codec
+    rounded: BlobRef | None = None  # unused
 
 
 class RoundDetails(Message, frozen=True, kw_only=True):
@@ -182,29 +185,6 @@ def decode_details(data: bytes | memoryview) -> RoundDetails:
         return msgspec.json.decode(data, type=RoundDetails)
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
         raise ProtocolError(f"not the details of a round: {str(error)[:200]}") from error
-
-
-class RoundFeatures(NamedTuple):
-    """What a round may use, because all its peers support it. Released followers refuse any field that they lack."""
-
-    streaming: bool = True  # Streaming DiLoCo, the planner's forecasts, and the times that miners claim
-    deals: bool = True  # shuffled epochs, and what came with them: duplex rounds, `outer_lr`, `bytes_mirrored`
-    outer_steps: bool = True  # a bias correction of Adam that leaves out the steps of streaming rounds
-
-    @property
-    def speculation(self) -> bool:
-        """Whether miners may begin before their orders; the record then has the times that they claim."""
-        return self.streaming
-
-    @property
-    def duplex(self) -> bool:
-        """Whether a streaming miner may answer before its update has arrived."""
-        return self.deals
-
-    @property
-    def outer_lr(self) -> bool:
-        """Whether a plan may state the outer learning rate, which otherwise follows from the momentum."""
-        return self.deals
 
 
 class Mandate(Struct, frozen=True):

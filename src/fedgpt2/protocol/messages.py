@@ -16,7 +16,6 @@ from fedgpt2.protocol.terms import NO_TERM, Term
 from fedgpt2.types import ModelShape
 
 __all__ = [
-    "LOCAL_STEPS",
     "MANIFEST_CODEC",
     "MAX_UPDATES",
     "NO_RUN",
@@ -46,15 +45,14 @@ __all__ = [
     "encode",
 ]
 
-NO_WEIGHTS_YET = "the state was not there by the deadline"  # a receipt's detail, which released miners recognise
+NO_WEIGHTS_YET = "the state was not there by the deadline"  # a receipt's detail, which the miner recognises
 PROTOCOL_VERSION = 1
 STRATEGY = "mean_gradient"  # what an order asks for: the mean gradient over the assigned text
-LOCAL_STEPS = "local_steps"  # what an order with `local` asks for: the change of the weights by local training
 MAX_UPDATES = 63  # maximum number of updates of the weights that an order refers to
 REQUIRED_CODEC = "fp32"  # every miner reads weights and writes gradients in it
 ROUNDED_CODEC = "bf16"  # of complete weights between updates, if it loses nothing
-# Beginning of the challenge of a caller that reads `Info.ext`. The miner signs the challenge, so nobody on the way can
-# remove this announcement; TLS 1.3 marks its random value against downgrades in the same way (RFC 8446, 4.1.3).
+# Beginning of a validator's challenge, which obliges a miner to send its `Info.ext`. The miner signs the challenge, so
+# nobody on the way can remove this; TLS 1.3 marks its random value against downgrades alike (RFC 8446, 4.1.3).
 READS_EXT = b"read-ext".hex()
 MANIFEST_CODEC = "json"  # a blob with this codec is a JSON document without a safetensors header
 PAGE_CODEC = "u16"  # a blob with this codec has a page's tokens, as wide as the manifest says, without a header
@@ -130,13 +128,6 @@ class Caps(Message, frozen=True, kw_only=True):
     answer_bytes: Natural  # maximum size of the encoded gradient
 
 
-class LocalSteps(Message, frozen=True, kw_only=True):
-    """How a miner trains on its text: number and learning rate of its optimizer steps."""
-
-    steps: Annotated[int, Meta(ge=1, le=2**53 - 1)]
-    lr: Annotated[float, Meta(gt=0)]
-
-
 class _Ahead(Struct, frozen=True):
     """The entry `ahead` of an order's `ext`."""
 
@@ -150,7 +141,7 @@ class _Ahead(Struct, frozen=True):
 class Order(Message, frozen=True, kw_only=True):
     """A validator's request to one miner: compute the gradient at given weights on assigned text.
 
-    With `local`, it asks for the change of the weights by local training instead.
+    With the strategy `streaming`, it asks for the change of the weights by local steps instead.
     """
 
     v: int = PROTOCOL_VERSION
@@ -164,7 +155,6 @@ class Order(Message, frozen=True, kw_only=True):
     state: Annotated[tuple[BlobRef, ...], Meta(min_length=1, max_length=1 + MAX_UPDATES)]
     assignment: Assignment
     strategy: Word = STRATEGY
-    local: LocalSteps | UnsetType = UNSET
     answer_codecs: Annotated[tuple[Word, ...], Meta(min_length=1, max_length=16)]
     caps: Caps
     budget_seconds: Annotated[float, Meta(gt=0)]
@@ -174,8 +164,6 @@ class Order(Message, frozen=True, kw_only=True):
     def sequence(self) -> tuple[int, int]:
         """Sort key for the orders of a run: the later an order, the larger."""
         return self.attempt, self.round
-
-    age = sequence  # its released name
 
     def needed_state(self, held: str | None) -> tuple[BlobRef, ...]:
         """Return the blobs of `state` that a miner needs if it has the weights `held` (a digest; None: no weights).
@@ -378,7 +366,7 @@ class Info(Message, frozen=True, kw_only=True):
 
     @property
     def computes_ahead(self) -> bool:
-        """Whether the miner reads `ahead` in an order: `ahead` of `ext`."""
+        """Whether the miner reads `ahead` in an order for streaming: `ahead` of `ext`."""
         return _entry(self.ext, "ahead") is True
 
     @property
@@ -400,11 +388,6 @@ class Info(Message, frozen=True, kw_only=True):
     def takes_masks(self) -> bool:
         """Whether the miner obeys loss masks and document boundaries: `masks` of `ext`."""
         return _entry(self.ext, "masks") is True
-
-    @property
-    def knows_split(self) -> bool:
-        """Whether the miner divides its own copy of a data set as `Manifest.split` says: `split` of `ext`."""
-        return _entry(self.ext, "split") is True
 
     @property
     def is_site(self) -> bool:

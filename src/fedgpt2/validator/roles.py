@@ -6,7 +6,6 @@ from typing import Protocol
 from torch import Tensor
 
 from fedgpt2.network.link.base import OrderResult
-from fedgpt2.protocol.following import RoundFeatures
 from fedgpt2.protocol.messages import Receipt
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.ledger.statements import Signed
@@ -53,11 +52,6 @@ class Role(Protocol):
 
 class RoundListener:
     """Is told of the rounds that a validator leads, in the order of these methods. This one does nothing."""
-
-    @property
-    def features(self) -> RoundFeatures:
-        """What all followers can read at this moment."""
-        return RoundFeatures()
 
     def received(self, results: Sequence[OrderResult]) -> None:
         """The answers are in; admission will decode their bodies in place. Called in a thread."""

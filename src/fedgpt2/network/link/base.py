@@ -22,7 +22,7 @@ from fedgpt2.network.link.blobs import Blob, Incoming
 from fedgpt2.network.link.mirror import Mirror
 from fedgpt2.protocol.identity.signing import Verify, open_envelope
 from fedgpt2.protocol.identity.signing import verify as verify_signature
-from fedgpt2.protocol.messages import BlobRef, Contribution, Envelope, Failure, Order
+from fedgpt2.protocol.messages import ROUNDED_CODEC, BlobRef, Contribution, Envelope, Failure, Order
 from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.protocol.tensors import PREFIX, Layout
 from fedgpt2.protocol.work_log import without_log
@@ -75,7 +75,7 @@ class ConnectedMiner:
     takes_pages: bool = field(default=False, compare=False)  # whether it can get its text from the validator
     knows_terms: bool = field(default=False, compare=False)  # whether it refuses a validator that was replaced
     computes_ahead: bool = field(default=False, compare=False)
-    lacks: frozenset[str] = field(default=frozenset(), compare=False)  # of the codecs that a run may change to
+    reads_rounded: bool = field(default=True, compare=False)  # whether it reads weights in `ROUNDED_CODEC`
     writes_log: bool = field(default=False, compare=False)  # whether it sends a work log that this validator can take
     streams: bool = field(default=False, compare=False)  # whether it takes streaming local steps, and reads fragments
     duplex: bool = field(default=False, compare=False)  # whether it follows `StreamRequest.patience`
@@ -96,7 +96,9 @@ class ConnectedMiner:
 
     def reads(self, name: str) -> bool:
         """Whether it knows the codec `name`, if that is one which the run may use."""
-        return name not in self.lacks and (self.streams or Fragment.named(name) is None)
+        if name == ROUNDED_CODEC:
+            return self.reads_rounded
+        return self.streams or Fragment.named(name) is None
 
 
 @dataclass(frozen=True)

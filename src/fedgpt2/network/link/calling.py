@@ -38,7 +38,6 @@ _PAUSES = (1.0, 2.0, 4.0)  # seconds before a miner tries again; the last one is
 _REDIAL_PAUSES = (0.05, 0.1, 0.2, 0.4)  # seconds after the first connections in a row that did not last
 _LEAVE_SECONDS = 2.0
 _NEARBY_SECONDS = 4.0  # for the address of a link that also has a relay
-_OTHER_RUN = "has no link to this run"  # what a released validator says of a link that it does not know
 _DEFAULT_PORTS = {"https": 443, "http": 80}
 _OFFERED_TICKET = re.compile(rf"\r\n{TICKET}: *(\w+)", re.IGNORECASE)
 
@@ -139,7 +138,7 @@ async def _keep_one(
         await server.adopt(opened)
         if loop.time() - began > _PAUSES[0]:
             redial_pauses = iter(_REDIAL_PAUSES)
-        else:  # a released validator lets two miners with one hotkey displace each other without end
+        else:  # a validator or proxy that closes each connection at once must not cause a busy loop
             await asyncio.sleep(next(redial_pauses, _PAUSES[0]))
 
 
@@ -157,7 +156,7 @@ def _final(error: PeerError | OSError, to: ValidatorAddress) -> SetupError | Non
         return None
     if error.reason is Reason.DUPLICATE_HOTKEY:
         return HotkeyInUseError(f"validator {to}: {error.detail}; choose another --wallet.hotkey")
-    if to.secret and error.reason is Reason.UNKNOWN_CALLER and _OTHER_RUN not in error.detail:
+    if to.secret and error.reason is Reason.UNKNOWN_CALLER:
         return SetupError(f"validator {to}: {error.detail}; ask its operator for a new link")
     return None
 

@@ -132,7 +132,7 @@ class DialLink:
         return received
 
     async def _fill_folder(self, mirror: Mirror, order: Order, blobs: Mapping[Digest, Blob]) -> None:
-        """Upload what a released miner will need. It looks into the order's folder at once, and only once."""
+        """Upload what a miner without `ext.downloads` needs. It looks into the order's folder only once, at once."""
         needed = order.needed_state(self._held)
         mirror.upload(blobs[Digest(ref.digest)] for ref in needed)
         with self._liveness.paused():

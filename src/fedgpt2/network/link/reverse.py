@@ -9,7 +9,7 @@ A reverse proxy may stand between the two, if it passes on upgrades. It may also
 because the signature covers only /v1/connect, and use TLS of its own.
 
 A miner whose hotkey the validator does not know may connect if it is invited: a header then proves that it has a link.
-With an invitation of version 0.2, its path is /SECRET/v1/connect instead. A miner that ends sends `DELETE /v1/connect`.
+A miner that ends sends `DELETE /v1/connect`.
 
 This is the validator's side; `link.calling` is the miner's.
 """
@@ -51,11 +51,10 @@ _Handshake = asyncio.Task[Hotkey | None]
 
 
 class Guest(NamedTuple):
-    """An authenticated caller that is not named, and what it shows of an invitation; both may be anything."""
+    """An authenticated caller that is not named, and its proof of having a link, which may be any text."""
 
     hotkey: Hotkey
     proof: str  # see `identity.links`
-    secret: str  # the last part of its path before /v1/connect
 
 
 class ReverseListener:
@@ -189,12 +188,13 @@ class ReverseListener:
 
     async def _caller(self, request: bytes) -> Hotkey | None:
         """Return the hotkey of a named or invited miner that connects; None if one leaves. Raises PeerError."""
-        method, prefix, headers = _parse(request)
-        welcome, proof, secret = self.welcome, headers.get(PROOF.lower(), ""), prefix.rpartition("/")[2]
+        method, headers = _parse(request)
+        welcome = self.welcome
+        proof = headers.get(PROOF.lower(), "")
         instance = headers.get(INSTANCE.lower(), "")
         if proof and not welcome:  # its link may well be valid in a moment, or after a restart
             raise Refused(Reason.BUSY, "the validator takes no invitations at present")
-        self._authenticator.allowed = None if welcome and (proof or secret) else self._named
+        self._authenticator.allowed = None if proof else self._named
         hotkey = self._authenticator.verify(headers, _EMPTY, method, PATH)
         if method == "DELETE":
             if self.serves(hotkey.lower()) and self._instances.holds(hotkey, instance):
@@ -203,7 +203,7 @@ class ReverseListener:
                     self._left(hotkey)
             return None
         if welcome and hotkey not in self._named:
-            await welcome(Guest(hotkey, proof, secret))
+            await welcome(Guest(hotkey, proof))
             self._idle.setdefault(hotkey.lower(), asyncio.Queue())
         await self._instances.claim(hotkey, instance)
         return hotkey
@@ -259,8 +259,8 @@ async def _request(caller: socket.socket) -> bytes:
     return data
 
 
-def _parse(request: bytes) -> tuple[str, str, Mapping[str, str]]:
-    """Return the method, the path before /v1/connect, and the headers by lower-case name. Raises ProtocolError."""
+def _parse(request: bytes) -> tuple[str, Mapping[str, str]]:
+    """Return the method, and the headers by lower-case name. Raises ProtocolError."""
     first, *lines = request.decode("latin-1").split("\r\n")[:-2]
     method, target, *_ = [*first.split(" "), ""]
     if method not in ("GET", "DELETE") or not target.endswith(PATH):
@@ -269,7 +269,7 @@ def _parse(request: bytes) -> tuple[str, str, Mapping[str, str]]:
     signed = [name for name, _ in pairs if name.startswith("x-bittensor-")]
     if len(set(signed)) < len(signed):
         raise ProtocolError("a signed header more than once")
-    return method, target.removesuffix(PATH), dict(pairs)
+    return method, dict(pairs)
 
 
 def _refusal(error: PeerError) -> bytes:

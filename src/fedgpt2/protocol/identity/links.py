@@ -2,8 +2,7 @@
 
 The secret itself is never sent. A proof holds only for one miner at one validator, so whoever reads it gains nothing.
 
-A link with a relay has `/via/ENDPOINT@URL` before the secret. Earlier releases take that for a proxy's path, which the
-validator ignores, so they can still use the link's address.
+A link with a relay has `/via/ENDPOINT@URL` before the secret.
 """
 
 import hmac

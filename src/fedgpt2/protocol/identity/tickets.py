@@ -73,7 +73,7 @@ class TicketHolder:
     def renew(self, offered: str) -> bool:
         """Take the ticket of a refusal; returns whether the request is now worth repeating.
 
-        A refusal without one ends the use of tickets, since an earlier release may have replaced the receiver.
+        A refusal without one ends the use of tickets, since other software may have replaced the receiver.
         """
         before = self.ticket
         self.ticket = offered if TICKET_FORMAT.fullmatch(offered) else ""

@@ -36,7 +36,6 @@ class Invitation(Struct, kw_only=True):
     note: str = ""  # for whom it is
     miners: list[Hotkey] = []
     withdrawn: bool = False
-    plain: bool = False  # the secret is sent as a path, as version 0.2 does; there is no link
 
     @property
     def is_open(self) -> bool:
@@ -63,7 +62,7 @@ class Invitations(Struct, kw_only=True):
     private_text: bool = False  # whether the text is in files of the validator's machine
     text_flags: list[str] = []  # with which a miner reads the text itself
     links: list[Invitation] = []
-    listening: str = ""  # this machine's own HOST:PORT, to which `place` may be forwarded; earlier releases lack it
+    listening: str = ""  # this machine's own HOST:PORT, to which `place` may be forwarded
     relay: Relay | None = None
     listened: list[str] = []  # the earlier values of `listening`, which links may still name
     unused_key: _Key | None = None  # the secret key of a relay that is switched off, which links may still name
@@ -103,11 +102,11 @@ class Invitations(Struct, kw_only=True):
 
     def handed_out(self) -> list[Invitation]:
         """Return the valid links that somebody may have got."""
-        valid = (each for each in self.links if not (each.withdrawn or each.plain))
+        valid = (each for each in self.links if not each.withdrawn)
         return [each for each in valid if each.miners or each.text is not None or self._is_printed(each)]
 
     def _is_printed(self, invitation: Invitation) -> bool:
-        return not invitation.plain and (self.gives_text(invitation) or not self.private_text)
+        return self.gives_text(invitation) or not self.private_text
 
 
 def read_invitations(run_dir: Path) -> Invitations:

@@ -19,7 +19,7 @@ from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.network.link.client import Address, AxonClient, open_session, parse
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.wallet import open_hotkey
-from fedgpt2.protocol.messages import LOCAL_STEPS, PROTOCOL_VERSION, REQUIRED_CODEC, STRATEGY, Info
+from fedgpt2.protocol.messages import PROTOCOL_VERSION, REQUIRED_CODEC, STRATEGY, Info
 from fedgpt2.protocol.streaming import STREAMING
 from fedgpt2.tools.conformance.exchange import MinerUnderTest
 from fedgpt2.tools.conformance.gradients import check_codecs, check_epochs, check_log, check_tensors, check_tokens
@@ -160,6 +160,6 @@ def _optional_parts(info: Info) -> dict[str, bool]:
         "masks": info.takes_masks,
         **{f"data scheme {number}": info.reads_scheme(number) for number in SCHEMES[1:]},
     }
-    training = {"local steps": LOCAL_STEPS in info.strategies, "duplex rounds": info.duplex}
+    training = {"duplex rounds": info.duplex}
     proofs = {"work log": info.writes_log, "streaming": STREAMING in info.strategies, "states": info.logs_states}
     return {**codecs, **proofs, **training, "ext": info.ext is not UNSET, **text}

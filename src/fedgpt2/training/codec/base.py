@@ -67,7 +67,6 @@ class Traits:
     """What is special about a codec. It states this in an attribute `traits`; without one, the defaults hold."""
 
     raw: bool = False  # its data are the fp32 values themselves, so they are sent and received without a buffer
-    repeatable: bool = True  # every machine encodes the same values in the same way
     rounds_weights: bool = False  # after its update, the weights may be rounded to `ROUNDED_CODEC`
 
 

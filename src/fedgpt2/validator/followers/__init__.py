@@ -2,7 +2,6 @@
 
 roles                 starts a validator as leader, as follower, or as both in turn (`switching`, `takeover`)
 publisher, server     the leader signs each round, keeps it for a while, and serves it
-versions              what it gives to followers of earlier releases
 client, joining       a follower fetches the rounds, and brings its ledger to the leader's
 following             its part of the validator's round
 replay, tolerance     it repeats the step; the same code checks evidence

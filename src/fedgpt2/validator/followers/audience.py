@@ -8,17 +8,12 @@ import asyncio
 import math
 import time
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from fedgpt2.protocol.following import (
-    RoundFeatures,
-)
-from fedgpt2.protocol.streaming import STREAMING
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.followers.versions import DEALS, OUTER_STEPS
 
 __all__ = ["Audience", "KnownFollower"]
 
@@ -37,7 +32,6 @@ class KnownFollower:
     has: int | None = None  # the last round in its ledger; None while it joins
     asked: int = -_ASKING_ROUNDS  # the round in which it last asked for a checkpoint
     knows_end: bool = False
-    reads: Collection[str] = (STREAMING, DEALS)  # see `versions`; until it says so, the rounds stay as they are
     slack: float = math.inf  # rounds by which it may lag before the leader waits, if it is a successor
 
     def lag(self, last: int) -> int:
@@ -61,7 +55,7 @@ class _Held(NamedTuple):
 
 
 class Audience:
-    """The followers of one leader. Call its methods on the event loop; `connected` and `features` in any thread."""
+    """The followers of one leader. Call its methods on the event loop; `connected` in any thread."""
 
     def __init__(self, last: int, wait_seconds: float, is_successor: Callable[[str], bool]) -> None:
         """Begin without followers.
@@ -87,17 +81,6 @@ class Audience:
         """Return the followers that have sent a request lately."""
         since = time.monotonic() - max(_SILENT_SECONDS, self._wait_seconds)
         return [each for each in list(self._followers.values()) if each.seen > since]
-
-    def features(self) -> RoundFeatures:
-        """Return what all followers can read."""
-        connected = self.connected()
-        known = list(self._followers.values())
-        return RoundFeatures(
-            streaming=all(STREAMING in each.reads for each in connected),
-            deals=all(DEALS in each.reads for each in connected),
-            # a follower that has not called since this leader began may be of any version
-            outer_steps=bool(known) and all(OUTER_STEPS in each.reads for each in known),
-        )
 
     async def wait_for_successor(self) -> None:
         """Wait until the fastest successor has fetched the last round, so that a takeover repeats only the next one.

@@ -10,19 +10,18 @@ from urllib.parse import quote
 import aiohttp
 
 from fedgpt2.config import PeerLimits
-from fedgpt2.errors import BaseModelError, NetworkError, PeerError, Reason, printable
+from fedgpt2.errors import BaseModelError, NetworkError, PeerError, ProtocolError, Reason, Refused, printable
 from fedgpt2.event_loop import off_loop
 from fedgpt2.network.link.blobs import Blob, Incoming
 from fedgpt2.network.link.client import Address, AxonClient
 from fedgpt2.network.link.tls import NoTlsError, Vouched
 from fedgpt2.protocol.base_model import BaseOffer
-from fedgpt2.protocol.following import TLS_FAILED, PastRounds, RunStatement, Served, Testimony
+from fedgpt2.protocol.following import FOLLOWER_PROTOCOL, TLS_FAILED, PastRounds, RunStatement, Served, Testimony
 from fedgpt2.protocol.identity.signing import Signer, open_envelope
 from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef, Envelope, decode
-from fedgpt2.protocol.streaming import STREAMING
 from fedgpt2.validator.followers.blob_folder import BlobFolder
-from fedgpt2.validator.followers.versions import DEALS, KINDS, LORA, OUTER_STEPS, SPLIT
 from fedgpt2.validator.step.admission import Lease
+from fedgpt2.version import __version__
 
 __all__ = ["DOCUMENT_BYTES", "Leader", "OutOfStepError", "ValidatorClient"]
 
@@ -30,8 +29,7 @@ T = TypeVar("T")
 
 DOCUMENT_BYTES = 1 << 26  # most bytes of a manifest, or of a round's record
 _POLL_SECONDS = 10
-# without these, a leader keeps to rounds that earlier versions read
-_READS = f"reads={STREAMING}&reads={OUTER_STEPS}&reads={DEALS}&reads={LORA}&reads={SPLIT}&reads={KINDS}"
+_SAME_VERSION = f"install the same version of fedgpt2 on both validators (this one has {__version__})"
 _PAUSES = (0.1, 0.2, 0.5)  # seconds before each retry; the last one is repeated
 _QUIET_RETRIES = 4  # before the operator is told
 
@@ -43,8 +41,8 @@ class OutOfStepError(Exception):
 class ValidatorClient(AxonClient):
     """Sends signed requests to a validator's `--followers.port`, or to a miner. Every method raises PeerError.
 
-    A validator has no info, so TLS is tried. If that fails, as with version 0.2, the signed requests say so, and a
-    validator that has TLS refuses them; so nobody on the way can strip it (as in RFC 7507).
+    A validator has no info, so TLS is tried. If that fails, the signed requests say so, and a validator that has TLS
+    refuses them; so nobody on the way can strip it (as in RFC 7507).
     """
 
     def __init__(self, session: aiohttp.ClientSession, signer: Signer, address: Address, limits: PeerLimits) -> None:
@@ -95,10 +93,13 @@ class Leader:
         self._readable = False
 
     async def run(self) -> tuple[Envelope, RunStatement]:
-        """Fetch the leader's settings."""
+        """Fetch the leader's settings. If the leader has another protocol, wait until it is replaced."""
 
         async def fetch() -> tuple[Envelope, RunStatement]:
-            envelope = decode(await self._client.get(f"/v1/run?{_READS}"), Envelope)
+            try:
+                envelope = decode(await self._client.get(f"/v1/run/{FOLLOWER_PROTOCOL}"), Envelope)
+            except ProtocolError as error:  # it does not know the route
+                raise Refused(Reason.UNSUPPORTED_VERSION, error.detail) from error
             return envelope, open_envelope(envelope, "run", RunStatement, signer=self.hotkey)
 
         return await self._retried(fetch)
@@ -126,18 +127,18 @@ class Leader:
         """Fetch up to `most` rounds after round `after`."""
 
         async def fetch() -> PastRounds:
-            envelope = decode(await self._client.get(f"/v1/history?after={after}&most={most}&{_READS}"), Envelope)
+            envelope = decode(await self._client.get(f"/v1/history?after={after}&most={most}"), Envelope)
             return open_envelope(envelope, "history", PastRounds, signer=self.hotkey)
 
         return await self._retried(fetch)
 
     async def checkpoint(self, least: int) -> Served:
         """Wait a few seconds for a checkpoint of round `least` or a later one."""
-        return await self._served(f"/v1/checkpoint?from={least}&wait={_POLL_SECONDS}&{_READS}")
+        return await self._served(f"/v1/checkpoint?from={least}&wait={_POLL_SECONDS}")
 
     async def round(self, number: int) -> Served:
         """Wait a few seconds for a round."""
-        return await self._served(f"/v1/rounds/{number}?wait={_POLL_SECONDS}&{_READS}")
+        return await self._served(f"/v1/rounds/{number}?wait={_POLL_SECONDS}")
 
     async def acknowledge(self, last: tuple[int, str] | None, *, checkpoint: bool) -> None:
         """Name the follower's last round and its head, None while it joins; `checkpoint`: ask for one. No retries."""
@@ -189,6 +190,7 @@ class Leader:
         advice = {
             Reason.UNKNOWN_CALLER: f"refuses this validator; start it with --followers.hotkeys {self._follower}",
             Reason.WRONG_RECEIVER: "has another hotkey than --follow names; `fedgpt2 key` on its machine prints it",
+            Reason.UNSUPPORTED_VERSION: f"has another protocol; {_SAME_VERSION}",
         }
         if error.reason is not self._told:
             self._notice(f"leader {self._client.address}: {advice.get(error.reason, error)}; trying again")

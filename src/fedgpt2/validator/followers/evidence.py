@@ -15,6 +15,7 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.errors import PeerError, ProtocolError, UsageError, printable
 from fedgpt2.protocol.following import (
+    FOLLOWER_PROTOCOL,
     CheckpointStatement,
     Report,
     RoundStatement,
@@ -28,7 +29,7 @@ from fedgpt2.system.storage.files import BufferPool
 from fedgpt2.validator.followers.blob_folder import BlobFolder
 from fedgpt2.validator.followers.contradictions import omission, other_receipt, two_records
 from fedgpt2.validator.followers.replay import Replay
-from fedgpt2.validator.followers.shared_settings import manifest_of, settings_for
+from fedgpt2.validator.followers.shared_settings import settings_for
 from fedgpt2.validator.followers.signed_round import Finding, InvalidRoundError, read_round
 from fedgpt2.validator.parts import check_names
 from fedgpt2.validator.step.training import Training
@@ -118,10 +119,13 @@ def _repeated(
 ) -> Iterator[tuple[int, Finding]]:
     """Set the run up as its leader has described it, and repeat the report's rounds."""
     run = open_envelope(report.messages[0], "run", RunStatement, signer=report.leader)
+    if run.protocol != FOLLOWER_PROTOCOL:  # its steps may differ, and an honest leader would be accused
+        package = printable(run.package)
+        raise UsageError(f"this version cannot repeat the rounds of fedgpt2 {package}; check the folder with that one")
     config = settings_for(run, own)
     check_names(config)
     other = "" if run.package == __version__ else f" (by fedgpt2 {__version__}; the leader ran {run.package})"
-    manifest = manifest_of(run).digest
+    manifest = run.manifest.digest
     is_plain = blobs.has(manifest) and not Manifest.from_bytes(bytes(blobs.data(manifest))).packed
     with TemporaryDirectory(prefix="fedgpt2-evidence-") as scratch:
         replay = Replay(run, Training(config, device), blobs, BufferPool(Path(scratch)).lease)
@@ -155,7 +159,7 @@ def _replayed(
         try:
             results, findings = replay.admit(signed, replay.results(signed))
             gradients = [each.gradient for each in results if each.gradient]
-            # released followers keep no manifest, but their data schemes have neither masks nor ranges
+            # only orders with ranges of sequences can have masks
             may_have_masks = not is_plain and any(each.issued.order.assignment.sequences for each in gradients)
             targets = None if may_have_masks else [each.issued.tokens for each in gradients]
             findings += replay.step(signed, gradients, targets)

@@ -108,7 +108,7 @@ class Fetcher:
             blobs = signed.blobs
         except PeerError as error:
             raise OutOfStepError(f"its round {number} is invalid: {error}") from error
-        max_blobs = 2 * self._slots + 2 + MAX_UPLOADS
+        max_blobs = self._slots + 2 + MAX_UPLOADS
         if any(not 0 <= miner.slot < self._slots for miner in signed.record.miners) or len(blobs) > max_blobs:
             raise OutOfStepError(f"its round {number} has more miners than slots")
         await self._download(number, blobs, self._blob_bytes)

@@ -142,7 +142,7 @@ def check_deal(record: RoundRecord, deck: Deck, corpus: Corpus, ledger: Ledger) 
     """
     if not record.deal:
         return []
-    # A released leader passes on its history without the deals, so after its rounds two validators' decks may differ.
+    # Only a deal states what is left of the epoch, so after a round without one, two validators' decks may differ.
     previous = next(ledger.newest(), None)
     if previous is not None and not previous.deal:
         return []

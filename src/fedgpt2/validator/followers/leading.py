@@ -3,7 +3,6 @@
 import shutil
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from functools import partial
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.event_loop import off_loop
@@ -12,11 +11,9 @@ from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.followers.publisher import Publisher
 from fedgpt2.validator.followers.server import FollowerPort, named_validators, serving
-from fedgpt2.validator.followers.versions import SPLIT, can_follow
 from fedgpt2.validator.roles import RoundListener
-from fedgpt2.validator.run.masks import NamedPeer
 
-__all__ = ["ask_followers", "open_port", "publishing"]
+__all__ = ["open_port", "publishing"]
 
 
 @asynccontextmanager
@@ -31,14 +28,6 @@ async def open_port(
     port = FollowerPort(signer, named, notice, encrypts=config.limits.encrypts())
     async with serving(port, config.followers, subnet, notice):
         yield port
-
-
-async def ask_followers(port: FollowerPort | None, seconds: float) -> list[NamedPeer]:
-    """Return the named validators that have called `port`, after waiting up to `seconds` for the others."""
-    callers = await port.callers(seconds) if port else {}
-    return [
-        NamedPeer(f"follower {hotkey}", partial(can_follow, reads), SPLIT in reads) for hotkey, reads in callers.items()
-    ]
 
 
 @asynccontextmanager

@@ -35,14 +35,13 @@ from fedgpt2.validator.followers.client import DOCUMENT_BYTES, Leader, OutOfStep
 from fedgpt2.validator.followers.follower import Follower
 from fedgpt2.validator.followers.reports import Reporter
 from fedgpt2.validator.followers.server import FollowerPort, named_validators
-from fedgpt2.validator.followers.shared_settings import manifest_of, settings_for
-from fedgpt2.validator.followers.versions import keeping_epochs
+from fedgpt2.validator.followers.shared_settings import settings_for
 from fedgpt2.validator.followers.witnesses import Witnesses
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.epoch_pay import EpochPay, open_epoch_pay, pay_stored_run
 from fedgpt2.validator.miners.payment import PayWeights, miners_on
 from fedgpt2.validator.parts import build_context, check_names, check_sequence, most_miners, run_end, run_start
-from fedgpt2.validator.run.directory import begun_manifest, open_run_directory
+from fedgpt2.validator.run.directory import open_run_directory
 from fedgpt2.validator.run.requirements import check_machine
 from fedgpt2.validator.startup import load_run
 from fedgpt2.validator.step.training import Training
@@ -194,8 +193,7 @@ class _Program:
 
     async def _text(self, config: ValidatorConfig, run: RunStatement) -> Corpus:
         """Open this machine's copy of the text, divided as the leader's is. Raises CorpusError if it is another."""
-        stated = Manifest.from_bytes(await self._document(manifest_of(run), "manifest"))
-        manifest = keeping_epochs(stated, await off_loop(begun_manifest, config))
+        manifest = Manifest.from_bytes(await self._document(run.manifest, "manifest"))
         if manifest.seq_len != run.seq_len:
             raise SetupError("the leader's settings do not agree with the manifest of its data set")
         check_sequence(config, manifest)

@@ -8,7 +8,7 @@ import logging
 import math
 import shutil
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
@@ -23,32 +23,25 @@ from fedgpt2.protocol.following import (
     CheckpointStatement,
     Exchange,
     RoundDetails,
-    RoundFeatures,
     RoundStatement,
     Served,
     statement_digest,
 )
 from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef, Envelope, encode
 from fedgpt2.protocol.round_record import encode_record
-from fedgpt2.protocol.streaming import STREAMING
 from fedgpt2.reporting.ledger.hash_chain import next_head
 from fedgpt2.reporting.ledger.statements import Signed
-from fedgpt2.system.storage.mps import one_at_a_time
-from fedgpt2.training import codec
 from fedgpt2.training.state.versions import StateBlob
 from fedgpt2.types import Digest, Hotkey, WorkId
 from fedgpt2.validator.followers.audience import Audience
 from fedgpt2.validator.followers.blob_folder import BlobFolder
 from fedgpt2.validator.followers.handover import blobs_of, is_due, write_state
 from fedgpt2.validator.followers.shared_settings import describe_run
-from fedgpt2.validator.followers.signed_round import is_rounded_by_search
-from fedgpt2.validator.followers.versions import DEALS, Readable
 from fedgpt2.validator.miners.base_supply import offer_of
 from fedgpt2.validator.miners.orders import OrderBook
 from fedgpt2.validator.roles import RoundListener
 from fedgpt2.validator.round_state import Stepped
 from fedgpt2.validator.run.directory import RunDirectory
-from fedgpt2.validator.step.admission import AdmissionResult
 from fedgpt2.validator.step.training import Training
 
 __all__ = ["Publisher"]
@@ -108,7 +101,6 @@ class Publisher(RoundListener):
     ) -> None:
         """Blocking. `is_successor`: whether the follower with this hotkey could take over."""
         self.ledger = directory.ledger
-        self.manifest = directory.manifest
         self.base = offer_of(config, directory, orders.term)
         self.folder = BlobFolder(directory.path / "published")
         self.folder.clear()
@@ -131,7 +123,6 @@ class Publisher(RoundListener):
         self._bytes = 0  # of the rounds since then
         self._wanted = False  # whether the next round gets a checkpoint
         self._over = False
-        self._readable = Readable(streaming=self._started if training.optimizer.velocity else -1)
 
     @property
     def last(self) -> int:
@@ -139,11 +130,6 @@ class Publisher(RoundListener):
         return self._audience.last
 
     # --- the steps of a round ---
-
-    @property
-    def features(self) -> RoundFeatures:
-        """What all followers can read at this moment; everything, if the round will not be offered."""
-        return self._audience.features() if self._is_followed() else RoundFeatures()
 
     def _is_followed(self) -> bool:
         return self._expected or bool(self._audience.connected()) or self.last < self._started + _ALWAYS_KEPT
@@ -179,7 +165,7 @@ class Publisher(RoundListener):
         details = RoundDetails(
             record=body,
             head_before=self.ledger.head,
-            exchanges=tuple(map(self._exchange, aggregated.results)),
+            exchanges=tuple(_exchange(each.result) for each in aggregated.results),
             weights=sent.ref if sent else None,
             precision="bf16" if self._training.optimizer.precision == "bf16" else "fp32",
             rule_seed=f"{aggregated.seed.for_rule():016x}",
@@ -207,20 +193,13 @@ class Publisher(RoundListener):
     def _outer_steps(self) -> int:
         """Return `RoundDetails.outer_steps` for the step that was just taken; 0 if it is an outer step itself."""
         optimizer = self._training.optimizer
-        return 0 if optimizer.velocity else optimizer.steps - optimizer.rule_steps
+        return 0 if optimizer.velocity else optimizer.outer_steps
 
     async def publish(self, stepped: Stepped, delivered: Sequence[WorkId]) -> Signed:
         """Sign and offer a round, with a checkpoint if one is due. The next step must wait for this."""
         record = stepped.record
         signed = await off_loop(self._sign, stepped, delivered)
         self._newest = record.round, signed
-        if (record.plan and record.plan.forecast) or self._training.optimizer.velocity:
-            self._readable.streaming = record.round
-        if self._outer_steps():
-            self._readable.outer_steps = record.round
-        if record.deal:
-            self._readable.deals = record.round
-            self._wanted |= not self.features.deals  # a follower that came during this round joins after it
         await self._offer(_Offered(record.round, signed.statement), stepped.position.after)
         self._draft.weights = ()  # frees them
         return signed
@@ -257,16 +236,6 @@ class Publisher(RoundListener):
         self._shelf.drop_before(min([self.last - _ALWAYS_KEPT, *(each.needs for each in self._audience.connected())]))
         self._audience.wake()
         await off_loop(self.folder.keep_only, {ref.digest for ref in (*self._documents, *self._shelf.blobs())})
-
-    @one_at_a_time()
-    def _exchange(self, admission: AdmissionResult) -> Exchange:
-        result, gradient, rounded = admission.result, admission.gradient, None
-        if gradient and is_rounded_by_search(result):
-            body = codec.get("fp32", "state").encode(result.issued.order.model.schema(), gradient.values.to_dense())
-            self._store([blob := Blob.of("fp32", body.header, body.data)])
-            rounded = blob.ref
-        answer, received = result.traffic.answer, bool(result.received)
-        return Exchange(order=result.issued.envelope, answer=answer, received=received, rounded=rounded)
 
     def _store(self, blobs: Iterable[Blob]) -> None:
         if self._draft.is_offered:
@@ -307,21 +276,6 @@ class Publisher(RoundListener):
 
     # --- the requests of followers ---
 
-    def announce(self, hotkey: Hotkey, reads: Collection[str]) -> None:
-        """Note what a follower says of its version."""
-        follower = self._audience.heard(hotkey)
-        lacks = {*follower.reads}.difference(reads)
-        if STREAMING in lacks and self._training.config.round.streaming != "off":
-            self._notice(
-                f"follower {hotkey} does not support Streaming DiLoCo, so the run does not use it: update that follower"
-            )
-        if DEALS in lacks and self.manifest.shuffled:
-            self._notice(
-                f"follower {hotkey} lacks shuffled epochs, so while it follows, each miner reads the shards of its "
-                "slot, and sequences may repeat: update it"
-            )
-        follower.reads = reads
-
     async def round(self, hotkey: Hotkey, number: int, seconds: float) -> Served:
         """Return round `number`; if it is the next one, wait up to `seconds` for it."""
         follower = self._audience.heard(hotkey)
@@ -330,10 +284,6 @@ class Publisher(RoundListener):
         await self._audience.until(lambda: number != self.last + 1 or self._over, seconds)
         follower.knows_end = self._over and number >= self.last
         self._audience.wake()
-        if (
-            DEALS not in follower.reads and number <= self._readable.deals
-        ):  # a deal would end it; without the round, it rejoins
-            return Served(last=self.last, over=self._over)
         found = next((each for each in self._shelf.rounds if each.number == number), _Offered(number, None))
         return Served(last=self.last, statement=found.statement, checkpoint=found.checkpoint, over=self._over)
 
@@ -343,8 +293,7 @@ class Publisher(RoundListener):
         follower.has, follower.slack = None, math.inf
 
         def offered() -> list[_Offered]:
-            first = max(least, self._readable.first_checkpoint(follower.reads))
-            return [each for each in self._shelf.rounds if each.checkpoint and each.number >= first]
+            return [each for each in self._shelf.rounds if each.checkpoint and each.number >= least]
 
         def usable() -> list[_Offered]:
             """A follower also needs the ledger up to its checkpoint, so that round must be committed."""
@@ -373,3 +322,7 @@ class Publisher(RoundListener):
     async def _head_after(self, number: int) -> str:
         newest, signed = self._newest  # the ledger may not have it yet
         return signed.head if number == newest else (await off_loop(self.ledger.statements.of, number)).head
+
+
+def _exchange(result: OrderResult) -> Exchange:
+    return Exchange(order=result.issued.envelope, answer=result.traffic.answer, received=bool(result.received))

@@ -19,17 +19,14 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 
-import torch
 from torch import Tensor
 
 from fedgpt2.errors import PeerError, Reason, Refused
-from fedgpt2.model.state import FlatState
 from fedgpt2.network.link.base import OrderResult
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.protocol.following import CheckpointStatement, Exchange, RunStatement
 from fedgpt2.protocol.messages import BlobRef
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
-from fedgpt2.training import codec
 from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.training.optim.server import ServerOptimizer
 from fedgpt2.training.optim.streaming_laws import is_moderate
@@ -41,7 +38,7 @@ from fedgpt2.validator.aggregation.rules import token_weights, weighted_mean
 from fedgpt2.validator.followers import tolerance
 from fedgpt2.validator.followers.blob_folder import BlobFolder
 from fedgpt2.validator.followers.handover import as_state_blob, load_moments, load_state, load_velocity
-from fedgpt2.validator.followers.signed_round import Finding, InvalidRoundError, SignedRound, is_rounded_by_search
+from fedgpt2.validator.followers.signed_round import Finding, InvalidRoundError, SignedRound
 from fedgpt2.validator.plan.schedule import Position, server_rate
 from fedgpt2.validator.step.admission import AdmissionResult, Lease, admit
 from fedgpt2.validator.step.training import Training
@@ -50,8 +47,6 @@ from fedgpt2.validator.step.update import SHARES, common_fragment
 __all__ = ["Replay", "terms_of"]
 
 _ROUNDING = 1e-4  # relative error of a norm or a weight
-_ROUNDED_UP = 1.26  # most that a sparse codec enlarges a value
-_AT_A_TIME = 1 << 22  # values compared at a time
 _BY_VALUES = (Reason.NON_FINITE, Reason.NORM_BOUND, Reason.DUPLICATE)  # refusals for which the leader had the body
 
 
@@ -139,24 +134,8 @@ class Replay:
             elif result.gradient is None:
                 raise InvalidRoundError(f"{miner.hotkey} is admitted without a valid contribution")
             else:
-                results.append(replace(result, gradient=self._as_rounded(result.gradient, result.result, exchange)))
+                results.append(result)
         return results, findings
-
-    def _as_rounded(self, gradient: AdmittedGradient, result: OrderResult, exchange: Exchange) -> AdmittedGradient:
-        """Return the gradient with the leader's rounding, if that cannot be repeated. Raises InvalidRoundError."""
-        if result.received is None or not is_rounded_by_search(result):
-            return gradient
-        schema, sent, values = self.spare.schema, self.spare.flat, gradient.values.to_dense()
-        if exchange.rounded is None:
-            raise InvalidRoundError(f"the rounded values of {gradient.hotkey} are missing")
-        self._read(exchange.rounded, values)
-        body = self._folder.read(result.received.contribution.blob)
-        codec.get(body.ref.codec, "gradient").decode_into(result.received.layout, body.data, sent)
-        for part, exact in zip(torch.split(values, _AT_A_TIME), torch.split(sent, _AT_A_TIME), strict=True):
-            size = part.to(exact.device) * exact.sign()
-            if not ((part == 0).to(exact.device) | ((size > 0) & (size <= _ROUNDED_UP * exact.abs()))).all():
-                raise InvalidRoundError(f"the rounded values of {gradient.hotkey} are not those of its answer")
-        return replace(gradient, values=values, norm=FlatState(schema, values).norm())
 
     def _read(self, ref: BlobRef, out: Tensor) -> Blob:
         """Decode what the leader has encoded. Raises InvalidRoundError; Refused for a missing blob or codec."""
@@ -186,7 +165,8 @@ class Replay:
         training.follow(record.plan)
         blob, rounded = self._decode(signed.details.weights, record)
         findings = list(self._stated_wrongly(record, gradients, position, targets))
-        self._adopt_outer_steps(signed.details.outer_steps or 0)
+        if not (record.plan and record.plan.streaming):
+            self._adopt_outer_steps(signed.details.outer_steps or 0)
         same_rule = self._aggregate(signed, gradients)
         for finding in self._take_step(blob, record, bf16=signed.details.precision == "bf16"):
             # near a tie, the rule may mix other contributions than on the leader's machine
@@ -200,8 +180,8 @@ class Replay:
         optimizer = self._training.optimizer
         if optimizer.steps - stated < self._rule_steps:
             raise InvalidRoundError("it states more outer steps than the run has taken")
+        optimizer.outer_steps = stated
         if stated:
-            optimizer.outer_steps = stated
             self._rule_steps = optimizer.rule_steps
 
     def _decode(self, ref: BlobRef, record: RoundRecord) -> tuple[Blob, bool]:
@@ -299,9 +279,8 @@ def _refused_wrongly(
     miner: MinerRecord, exchange: Exchange, result: AdmissionResult, bound: float
 ) -> Iterator[Finding]:
     """Check why a miner is not admitted; `result`: the follower's own admission; `bound`: of a gradient's norm."""
-    margin = _ROUNDED_UP**-2 if is_rounded_by_search(result.result) else 1 - _ROUNDING
     has_failed = exchange.answer is not None and exchange.answer.kind == "failure"
-    if result.gradient is not None and result.gradient.norm < margin * bound:
+    if result.gradient is not None and result.gradient.norm < (1 - _ROUNDING) * bound:
         yield Finding("left_out", f"it has the valid contribution of {miner.hotkey}, and ignores it")
     elif miner.status == "refused" and miner.reason in _BY_VALUES and not (exchange.received or has_failed):
         yield Finding("left_out", f"it blames the values of {miner.hotkey}, and does not show them")

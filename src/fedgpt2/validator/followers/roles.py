@@ -12,16 +12,13 @@ from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.wallet import open_hotkey
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.followers.leading import ask_followers, open_port, publishing
+from fedgpt2.validator.followers.leading import open_port, publishing
 from fedgpt2.validator.followers.program import follow, leader_of
 from fedgpt2.validator.followers.switching import switch_roles
 from fedgpt2.validator.program import Leadership, lead
 from fedgpt2.validator.roles import RoundListener
-from fedgpt2.validator.run.masks import NamedPeer
 
 __all__ = ["run_validator"]
-
-_CALL_SECONDS = 1.0  # in which a follower that waits for its leader calls again
 
 
 async def run_validator(
@@ -55,15 +52,9 @@ async def _lead(
             open_port(config, ctx.orders.signer, opened, observer.notice) as port,
             publishing(ctx, port, observer.notice) as publisher,
         ):
-            if port and ctx.corpus.manifest.shuffled:  # a released one can check the first round only without a deal
-                await port.callers(_CALL_SECONDS)
             yield publisher
 
-    async def followers(signer: Signer, seconds: float) -> list[NamedPeer]:
-        async with open_port(config, signer, None, observer.notice) as port:
-            return await ask_followers(port, seconds)
-
-    await lead(config, stop, observer, subnet, Leadership(listener=listener, ask_followers=followers, export=export))
+    await lead(config, stop, observer, subnet, Leadership(listener=listener, export=export))
 
 
 async def _follow(config: ValidatorConfig, stop: Stop, observer: Observer, subnet: Subnet | None) -> None:

@@ -1,6 +1,6 @@
 """The port on which a validator serves the other validators of its run. All requests are signed.
 
-GET /v1/run                               the leader's settings
+GET /v1/run/PROTOCOL                      the leader's settings, if both have the same `FOLLOWER_PROTOCOL`
 GET /v1/base?failed=WHY                   where the base of its adapters is; `failed` says why the caller gives up
 GET /v1/base/OFFSET                       a piece of that base, with --base.share
 GET /v1/history?after=N&most=M            rounds of its ledger
@@ -14,8 +14,8 @@ GET /v1/statements/N                      the statement of round N, or of the la
 import asyncio
 import hashlib
 import re
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
-from contextlib import asynccontextmanager, closing, suppress
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from contextlib import asynccontextmanager, closing
 from functools import cache
 
 from aiohttp import web
@@ -40,14 +40,14 @@ from fedgpt2.network.link.client import Address, parse
 from fedgpt2.network.link.http_bodies import Handler, empty_response, message_response, refusal_response, send_blob
 from fedgpt2.network.link.http_server import Server, authenticated, is_readable
 from fedgpt2.network.link.tls import server_context
-from fedgpt2.protocol.following import TLS_FAILED, PastRound, PastRounds, Served
+from fedgpt2.protocol.following import FOLLOWER_PROTOCOL, TLS_FAILED, PastRound, PastRounds, Served
 from fedgpt2.protocol.identity.signing import Authenticator, Signer
 from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef, encode
 from fedgpt2.protocol.round_record import encode_record
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.followers.publisher import Publisher
-from fedgpt2.validator.followers.versions import LORA, can_follow, shared_record
+from fedgpt2.version import __version__
 
 __all__ = ["FollowerPort", "named_validators", "serving"]
 
@@ -82,10 +82,8 @@ class FollowerPort:
         self.port = 0  # once it listens
         self._signer = signer
         self._named = frozenset(named)
-        self._reads: dict[str, Collection[str]] = {}  # what each follower that has called can read
-        self._called = asyncio.Event()
         self._authenticator = Authenticator(signer.hotkey, allowed=self._named, proxies=True)
-        self.app.router.add_get("/v1/run", self._run)
+        self.app.router.add_get("/v1/run{protocol:(?:/[0-9]{1,9})?}", self._run)
         self.app.router.add_get("/v1/base", self._base)
         self.app.router.add_get("/v1/base/{offset}", self._base_piece)
         self.app.router.add_get("/v1/history", self._history)
@@ -98,20 +96,6 @@ class FollowerPort:
     async def permit(self, neurons: Sequence[Neuron]) -> None:
         """Let the hotkeys with a validator permit call, too."""
         self._authenticator.allowed = self._named | {neuron.hotkey for neuron in neurons if neuron.permit}
-
-    @property
-    def expected(self) -> frozenset[str]:
-        """The hotkeys of the other validators that the operator has named."""
-        return self._named - {self._signer.hotkey}
-
-    async def callers(self, seconds: float) -> dict[str, Collection[str]]:
-        """Wait up to `seconds` until all `expected` have called; return what each of those that have can read."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                while not self.expected <= self._reads.keys():
-                    self._called.clear()
-                    await self._called.wait()
-        return {hotkey: reads for hotkey, reads in self._reads.items() if hotkey in self.expected}
 
     def caller(self, request: web.Request) -> Hotkey:
         """Authenticate a request without a body. Raises Refused."""
@@ -132,27 +116,14 @@ class FollowerPort:
         caller = self.caller(request)
         return self._leading(), caller
 
-    def _follower(self, request: web.Request) -> tuple[Publisher, Hotkey]:
-        """Like `_leader`, for the requests in which a follower says what it can read."""
-        caller = self.caller(request)
-        reads = request.query.getall("reads", ())
-        self._reads[caller] = reads
-        self._called.set()
-        publisher = self._leading()
-        if publisher.base and LORA not in reads:
-            why = f"follower {caller} does not support LoRA adapters, which this run trains: update it"
-            self._notice_once(why)
-            raise Refused(Reason.UNSUPPORTED_MODEL, why)
-        if not can_follow(reads, publisher.manifest):
-            scheme = (publisher.manifest.released() or publisher.manifest).scheme
-            why = f"follower {caller} lacks data scheme {scheme}, which this run's data needs: update it"
-            self._notice_once(why)
-            raise Refused(Reason.WRONG_MANIFEST, why)
-        publisher.announce(caller, reads)
-        return publisher, caller
-
     async def _run(self, request: web.Request) -> web.Response:
-        publisher, caller = self._follower(request)
+        caller = self.caller(request)
+        if request.match_info["protocol"] != f"/{FOLLOWER_PROTOCOL}":
+            advice = f"install the same version of fedgpt2 on both; the leader has {__version__}"
+            why = f"follower {caller} has another protocol than its leader: {advice}"
+            self._notice_once(why)
+            raise Refused(Reason.UNSUPPORTED_VERSION, why)
+        publisher = self._leading()
         await publisher.acknowledge(caller, None, "")  # so that the rounds are kept while it opens its text
         return message_response(publisher.run)
 
@@ -178,18 +149,17 @@ class FollowerPort:
     async def _history(self, request: web.Request) -> web.Response:
         publisher, _ = self._leader(request)
         last = publisher.last_committed
-        reads = request.query.getall("reads", ())
-        rounds = await off_loop(_past, publisher.ledger, _number(request, "after"), _number(request, "most"), reads)
+        rounds = await off_loop(_past, publisher.ledger, _number(request, "after"), _number(request, "most"))
         stated = publisher.stated
         history = PastRounds(run_id=stated.run_id, sender=stated.sender, last=last, rounds=rounds)
         return message_response(self._signer.seal("history", history))
 
     async def _checkpoint(self, request: web.Request) -> web.Response:
-        publisher, caller = self._follower(request)
+        publisher, caller = self._leader(request)
         return message_response(await publisher.checkpoint(caller, _number(request, "from"), _wait(request)))
 
     async def _round(self, request: web.Request) -> web.Response:
-        publisher, caller = self._follower(request)
+        publisher, caller = self._leader(request)
         return message_response(await publisher.round(caller, _number(request, "round"), _wait(request)))
 
     async def _blob(self, request: web.Request) -> web.StreamResponse:
@@ -237,7 +207,7 @@ def _wait(request: web.Request) -> int:
     return min(_number(request, "wait"), _MOST_WAIT)
 
 
-def _past(ledger: Ledger, after: int, most: int, reads: Collection[str]) -> tuple[PastRound, ...]:
+def _past(ledger: Ledger, after: int, most: int) -> tuple[PastRound, ...]:
     """Read rounds from a snapshot, so that the leader's own commits never wait. Blocking."""
     rounds: list[PastRound] = []
     size = 0
@@ -245,8 +215,7 @@ def _past(ledger: Ledger, after: int, most: int, reads: Collection[str]) -> tupl
         for record in snapshot.page(after, most):
             signed = snapshot.statements.of(record.round)
             statement = encode(signed.statement) if signed.statement else None
-            body = encode_record(shared_record(record, reads))
-            past = PastRound(record=body, ledger_head=signed.head, statement=statement)
+            past = PastRound(record=encode_record(record), ledger_head=signed.head, statement=statement)
             size += len(past.record) + len(past.statement or b"")
             if rounds and size > _HISTORY_BYTES:
                 break

@@ -11,15 +11,14 @@ from fedgpt2.config import Model, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.config.flags import flags_of, replace_values, values_of
 from fedgpt2.errors import SetupError, UsageError, printable
-from fedgpt2.protocol.following import RunStatement
-from fedgpt2.protocol.messages import BlobRef
+from fedgpt2.protocol.following import FOLLOWER_PROTOCOL, RunStatement
 from fedgpt2.settings import plain
 from fedgpt2.validator.miners.orders import OrderBook
 from fedgpt2.validator.run.directory import RunDirectory
 from fedgpt2.validator.run.settings import is_kept
 from fedgpt2.version import __version__
 
-__all__ = ["describe_run", "manifest_of", "settings_for"]
+__all__ = ["describe_run", "settings_for"]
 
 _OWN = (
     *("model.", "ranking.", "checkpoint."),
@@ -27,9 +26,6 @@ _OWN = (
     "data.sites",
 )
 _IMPORTED = ("optimizer.name", "aggregation.rule")  # these may name a module
-# Released followers refuse further fields of a statement, but ignore settings that they do not know.
-_DIGEST = "manifest.digest"
-_LENGTH = "manifest.length"
 
 
 def _is_shared(key: str) -> bool:
@@ -40,31 +36,17 @@ def describe_run(config: ValidatorConfig, directory: RunDirectory, orders: Order
     """Return what a leader with the resolved settings `config` tells its followers."""
     model = msgspec.to_builtins(config.model)
     settings = {key: plain(value) for key, value in values_of(config).items() if _is_shared(key)}
-    manifest = orders.manifest.ref
-    if manifest != orders.released_manifest.ref:
-        settings |= {_DIGEST: manifest.digest, _LENGTH: manifest.length}
     return RunStatement(
         run_id=directory.run_id,
         term=term,
         sender=orders.signer.hotkey,
         package=__version__,
-        defaults=directory.defaults,
+        protocol=FOLLOWER_PROTOCOL,
         settings=settings,
         model={name: value for name, value in model.items() if value or name not in ("vocabulary", "config")},
-        manifest=orders.released_manifest.ref,
+        manifest=orders.manifest.ref,
         seq_len=directory.manifest.seq_len,
     )
-
-
-def manifest_of(run: RunStatement) -> BlobRef:
-    """Return the reference to the leader's own manifest. Raises SetupError if it is invalid."""
-    if _DIGEST not in run.settings:
-        return run.manifest
-    fields = {"digest": run.settings[_DIGEST], "length": run.settings.get(_LENGTH), "codec": run.manifest.codec}
-    try:
-        return msgspec.convert(fields, BlobRef)
-    except msgspec.ValidationError as error:
-        raise SetupError(printable(f"the leader, fedgpt2 {run.package}, names an invalid manifest: {error}")) from error
 
 
 def settings_for(run: RunStatement, own: ValidatorConfig) -> ValidatorConfig:
@@ -75,16 +57,12 @@ def settings_for(run: RunStatement, own: ValidatorConfig) -> ValidatorConfig:
     flags = {flag.key: flag for flag in flags_of(own) if _is_shared(flag.key) and flag.key in run.settings}
     try:
         values = {key: flag.read(str(run.settings[key]), flag.name) for key, flag in flags.items()}
-        values.setdefault("data.loss", "all")  # a released leader knows no other
         config = replace(replace_values(own, values), model=msgspec.convert(run.model, Model))
         chosen = resolve(config)
-        begun = resolve(config)
     except (UsageError, msgspec.ValidationError) as error:
         raise SetupError(printable(f"the leader, fedgpt2 {run.package}, has invalid settings: {error}")) from error
     for key in _IMPORTED:
         if ":" in values.get(key, "") and values[key] != flags[key].default:
             flag = printable(f"{flags[key].name} {values[key]}")
             raise UsageError(f"the leader trains with code of its own; if you have it and trust it, add {flag}")
-    optimizer = replace(config.optimizer, lr=begun.optimizer.lr)  # a leader may state 0 for that of former defaults
-    ranking = replace(chosen.ranking, no_log_discount=begun.ranking.no_log_discount)  # so that both pay alike
-    return plain(replace(config, optimizer=optimizer, ranking=ranking, checkpoint=chosen.checkpoint))
+    return plain(replace(config, ranking=chosen.ranking, checkpoint=chosen.checkpoint))

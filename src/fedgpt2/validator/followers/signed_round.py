@@ -27,7 +27,7 @@ from fedgpt2.types import ModelShape
 from fedgpt2.validator.followers.blob_folder import BlobFolder
 from fedgpt2.validator.step.admission import Lease
 
-__all__ = ["Finding", "InvalidRoundError", "SignedRound", "is_rounded_by_search", "read_round"]
+__all__ = ["Finding", "InvalidRoundError", "SignedRound", "read_round"]
 
 
 class Finding(NamedTuple):
@@ -64,8 +64,8 @@ class SignedRound:
         """All blobs of the round. Raises ProtocolError for an answer that cannot be read."""
         answers = (each.answer for each in self.details.exchanges if each.received and each.answer)
         bodies = [decode(answer.payload, Contribution).blob for answer in answers]
-        others = [*(each.rounded for each in self.details.exchanges), self.details.weights]
-        return [self.statement.details, *bodies, *filter(None, others), *self.states]
+        weights = [self.details.weights] if self.details.weights else []
+        return [self.statement.details, *bodies, *weights, *self.states]
 
     @property
     def states(self) -> list[BlobRef]:
@@ -113,13 +113,6 @@ class SignedRound:
         if (order.assignment.sequences or ()) != dealt:
             raise InvalidRoundError(f"the order of {miner.hotkey} has other sequences than the record states")
         return _Order(ConnectedMiner(miner.hotkey, miner.axon), order, exchange.order, name, tokens)
-
-
-def is_rounded_by_search(result: OrderResult) -> bool:
-    """Whether admission rounds a contribution in a way that another machine cannot repeat: by a search for the step."""
-    usual = result.issued.order.answer_codecs[0]
-    substitute = result.received is not None and result.received.contribution.blob.codec != usual
-    return substitute and not codec.traits(usual).repeatable
 
 
 def read_round(envelope: Envelope, leader: str, folder: BlobFolder) -> SignedRound:

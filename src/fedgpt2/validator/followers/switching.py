@@ -23,7 +23,7 @@ from fedgpt2.protocol.terms import Term
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.observe.observer import Both, Observer
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.followers.leading import ask_followers, open_port, publishing
+from fedgpt2.validator.followers.leading import open_port, publishing
 from fedgpt2.validator.followers.program import follow
 from fedgpt2.validator.followers.server import FollowerPort
 from fedgpt2.validator.followers.takeover.candidate import Candidate, Group, Role
@@ -33,7 +33,6 @@ from fedgpt2.validator.miners.tenure import Tenure
 from fedgpt2.validator.parts import check_names
 from fedgpt2.validator.program import Leadership, lead
 from fedgpt2.validator.roles import RoundListener
-from fedgpt2.validator.run.masks import NamedPeer
 from fedgpt2.validator.run.settings import has_checkpoint
 
 __all__ = ["switch_roles"]
@@ -125,10 +124,7 @@ class _Player:
         def listener(ctx: RunContext, _subnet: Subnet | None) -> AbstractAsyncContextManager[RoundListener]:
             return publishing(ctx, self.followers_port, self.observer.notice, candidate.is_successor)
 
-        async def followers(_signer: Signer, seconds: float) -> list[NamedPeer]:
-            return await ask_followers(self.followers_port, seconds)
-
-        leadership = Leadership(tenure, self.miners_port, listener, ask_followers=followers, tokenised=self.tokenised)
+        leadership = Leadership(tenure, self.miners_port, listener, tokenised=self.tokenised)
         return await lead(self.leading, ended, self.observer, self.subnet, leadership)
 
     async def _follow(self, number: int, leader: Address, ended: Stop) -> bool:

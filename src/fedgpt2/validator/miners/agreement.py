@@ -3,18 +3,14 @@
 A miner that lacks a codec of the run uses a substitute. Substitutes cost bytes, but change no result:
 
     weights   It gets the complete broadcast weights in fp32 in every round, so it has the same bits as the others.
-    answer    It sends the shortest of its dense codecs that is at least as precise as the run's. `admission` rounds the
+    answer    It sends the shortest of its codecs that is at least as precise as the run's. `admission` rounds the
               values to the run's codec, so that aggregation and ranking compare like with like.
-
-A sparse codec is the exception: what this rounding leaves out is lost, whereas a miner would send it later. That costs
-little with gradients. With local steps it would lose most of the training, so there is no substitute.
 """
 
 from collections.abc import Iterable
 
 from fedgpt2.config import Codec, ValidatorConfig
 from fedgpt2.config.conditions import may_stream
-from fedgpt2.config.training import PLANNED_ANSWERS, PLANNED_UPDATES
 from fedgpt2.data.manifest import ANY_READER, EPOCHS, SITES, Manifest
 from fedgpt2.data.page_source import Pool
 from fedgpt2.errors import printable
@@ -24,7 +20,6 @@ from fedgpt2.network.link.base import SOFTWARE, Substitutes
 from fedgpt2.protocol.messages import (
     PROTOCOL_VERSION,
     REQUIRED_CODEC,
-    ROUNDED_CODEC,
     STRATEGY,
     Info,
 )
@@ -36,17 +31,13 @@ from fedgpt2.training.algorithms import algorithm_of, algorithm_of_strategy, all
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.ranking.table import checks_exactly
 from fedgpt2.validator.step.device_needs import miner_bytes
-from fedgpt2.validator.step.snapshot import state_for, substitute_for
 
 __all__ = [
     "can_log_states",
     "can_stream",
     "differences",
-    "lacking",
     "limits_of_steps",
     "overlap",
-    "state_for",
-    "substitute_for",
     "substitutes",
     "unsupported",
     "weaker_proof",
@@ -95,8 +86,10 @@ def _lacks_for_epochs(info: Info, manifest: Manifest) -> str | None:
 
 
 def overlap(info: Info) -> str | None:
-    """Return the remark on a miner that gets the pages of its slot in a run with shuffled epochs; else None."""
-    return None if info.reads_scheme(EPOCHS) else "lacks shuffled epochs, so its sequences may overlap the others'"
+    """Return the remark on a miner that gets the pages of its slot in place of shuffled epochs; else None."""
+    if info.is_site or info.reads_scheme(EPOCHS):
+        return None
+    return "lacks shuffled epochs, so its sequences may overlap the others'"
 
 
 def unsupported(config: ValidatorConfig, info: Info, scheme: int = 1) -> str | None:
@@ -111,14 +104,11 @@ def unsupported(config: ValidatorConfig, info: Info, scheme: int = 1) -> str | N
         return _lacks(info, what, "for plain text, begin a run with --data.source text:PATH")
     if not info.reads_scheme(scheme):
         return _lacks(info, f"data scheme {scheme}, by which this run's data set is read")
-    way = algorithm_of(config)
-    if way.strategy != STRATEGY and way.strategy not in info.strategies:
-        return _lacks(info, f"{way.name} ({way.flag})", "begin a run without that setting")
     for what, usable, offered in (
         ("protocol version", [str(PROTOCOL_VERSION)], [str(version) for version in info.versions]),
-        ("strategy", [way.strategy], info.strategies),
-        ("weights in", _state_codecs(config.codec.finest, info), info.state_codecs),
-        ("gradients in", _answer_codecs(config.codec.finest, gradients=way.is_gradient), info.gradient_codecs),
+        ("strategy", [STRATEGY], info.strategies),
+        ("weights in", _state_codecs(config.codec, info), info.state_codecs),
+        ("gradients in", _answer_codecs(config.codec), info.gradient_codecs),
     ):
         if _first(usable, offered) is None:
             return _lacks(info, f"{what} {' or '.join(usable)} (it offers {', '.join(offered)[:80] or 'none'})")
@@ -203,22 +193,14 @@ def limits_of_steps(config: ValidatorConfig, info: Info) -> list[str]:
 
 def substitutes(run: Codec, info: Info) -> Substitutes:
     """Return the codecs that a miner uses in place of those of the `run`. `unsupported` must have accepted it."""
-    run = run.finest
     has_state = run.state in info.state_codecs and _has_updates(run, info)
     answer = _first(_answer_codecs(run), info.gradient_codecs)
     return Substitutes(None if has_state else REQUIRED_CODEC, None if answer == run.gradient else answer)
 
 
-def lacking(run: Codec, info: Info) -> frozenset[str]:
-    """Return the codecs to which the `run` may change, and which the miner lacks."""
-    updates = {*PLANNED_UPDATES[1:]}.difference(info.update_codecs, [run.update])
-    answers = {*PLANNED_ANSWERS[1:]}.difference(info.gradient_codecs)
-    return frozenset(updates | answers | {ROUNDED_CODEC}.difference(info.state_codecs))
-
-
 def differences(run: Codec, info: Info) -> str | None:
     """Describe a miner's software and substitutes; None if it has this program, a log and the `run`'s codecs."""
-    used, run = substitutes(run, info), run.finest
+    used = substitutes(run, info)
     lacks_log = not (info.writes_log or info.is_site)
     if info.package == SOFTWARE and used == Substitutes() and not lacks_log:
         return None
@@ -241,8 +223,8 @@ def _has_updates(run: Codec, info: Info) -> bool:
     return not run.sends_updates or run.update in info.update_codecs
 
 
-def _answer_codecs(run: Codec, *, gradients: bool = True) -> list[str]:
-    """Return the run's codec for answers, then its substitutes, the shortest first. `gradients`: the answers are."""
+def _answer_codecs(run: Codec) -> list[str]:
+    """Return the run's codec for answers, then its substitutes, the shortest first."""
     own = codec.get(run.gradient, "gradient")
     others = (codec.get(name, "gradient") for name in codec.names("gradient") if name != own.name)
     errors = {each.name: each.relative_error for each in others}

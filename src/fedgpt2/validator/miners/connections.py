@@ -7,7 +7,6 @@ from functools import partial
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.conditions import may_share_memory
-from fedgpt2.data.manifest import EPOCHS
 from fedgpt2.event_loop import off_loop
 from fedgpt2.network.link.client import Address, open_session, parse
 from fedgpt2.network.link.reverse import ReverseListener
@@ -81,7 +80,6 @@ async def connected_miners(
             gets_text=door.gets_text if door else lambda _hotkey: None,
             shared=shared,
             run=config,
-            shuffled=directory.manifest.scheme == EPOCHS,
             base=BaseSupply(offer, observer.notice) if offer else None,
         )
         discovery.follow(addresses)

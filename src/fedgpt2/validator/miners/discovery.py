@@ -5,7 +5,7 @@ import copy
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
 
 import aiohttp
@@ -22,7 +22,7 @@ from fedgpt2.network.link.dial import DialLink
 from fedgpt2.network.link.shared.client import SharedMemory
 from fedgpt2.protocol.identity.pins import KeyBook
 from fedgpt2.protocol.identity.signing import Signer
-from fedgpt2.protocol.messages import Info
+from fedgpt2.protocol.messages import ROUNDED_CODEC, Info
 from fedgpt2.protocol.names import clean_name
 from fedgpt2.protocol.work_log import MOST_PARTS, log_bytes
 from fedgpt2.reporting.ledger.ledger import Ledger
@@ -32,7 +32,6 @@ from fedgpt2.validator.miners.agreement import (
     can_log_states,
     can_stream,
     differences,
-    lacking,
     limits_of_steps,
     overlap,
     substitutes,
@@ -108,7 +107,6 @@ class Discovery:
         gets_text: Callable[[Hotkey], bool | None] = lambda _hotkey: None,
         shared: SharedMemory | None = None,
         run: ValidatorConfig | None = None,
-        shuffled: bool = False,
         base: BaseSupply | None = None,
     ) -> None:
         """`record` stores the hotkey (public key) of the miner at an axon. It and `check_miner` run in a thread.
@@ -118,12 +116,11 @@ class Discovery:
         `longest_pause`: the pause after a failed attempt to connect a miner doubles each time, up to so many seconds.
         `named` gets the name of each miner that is connected. `gets_text`: see `ConnectedMiner`.
         `shared`: for the miners on this machine that offer it. `run`: its settings; without them no miner streams.
-        `shuffled`: whether it has data scheme 4. `base`: what its miners must have loaded before they are connected.
+        `base`: what its miners must have loaded before they are connected.
         """
         self.shared = shared
         self._run = run
         self._base = base
-        self._shuffled = shuffled
         self._session = session
         self._signer = signer
         self._accept_new = axons.accept_new
@@ -280,7 +277,7 @@ class Discovery:
         axon.reader = copy.copy(client) if info.reads_news else None  # so that news do not count as an order's bytes
         remarks = (
             differences(self._codecs, info),
-            overlap(info) if self._shuffled else None,
+            overlap(info),
             *(limits_of_steps(self._run, info) if self._run else ()),
             weaker_proof(self._run, info) if self._run else None,
             "the connection is not encrypted" if client.is_readable else None,
@@ -288,13 +285,16 @@ class Discovery:
         told, axon.differences = axon.differences, "; ".join(filter(None, remarks))
         if axon.differences not in (told, ""):
             self._notice(f"{axon.name}: {axon.differences}")
-        abilities = info.ext is not UNSET, info.takes_pages, info.knows_terms, info.computes_ahead
-        writes_log = info.writes_log and self._limits.header_bytes >= _HEADER_WITH_LOG
         miner = ConnectedMiner(
-            hotkey, axon.name, substitutes(self._codecs, info), *abilities, lacking(self._codecs, info), writes_log
-        )
-        miner = replace(
-            miner,
+            hotkey,
+            axon.name,
+            substitutes(self._codecs, info),
+            reads_ext=info.ext is not UNSET,
+            takes_pages=info.takes_pages,
+            knows_terms=info.knows_terms,
+            computes_ahead=info.computes_ahead,
+            reads_rounded=ROUNDED_CODEC in info.state_codecs,
+            writes_log=info.writes_log and self._limits.header_bytes >= _HEADER_WITH_LOG,
             streams=self._run is not None and can_stream(self._run, info),
             logs_states=self._run is not None and can_log_states(self._run, info),
             duplex=info.duplex,

@@ -20,11 +20,9 @@ from fedgpt2.network.link.client import Address
 from fedgpt2.network.link.interfaces import interfaces
 from fedgpt2.network.link.ports import host_and_port, reachable
 from fedgpt2.network.link.reverse import Guest
-from fedgpt2.protocol.identity.links import new_secret, proof_of
+from fedgpt2.protocol.identity.links import proof_of
 from fedgpt2.reporting.ledger.invitations import FILE, Invitation, Invitations, Relay, changing, read_invitations
-from fedgpt2.system.storage.files import disk_errors, write_durably
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.miners.link_notices import listening_of
 
 __all__ = [
     "Door",
@@ -36,7 +34,6 @@ __all__ = [
     "public_place",
 ]
 
-_PLAIN_FILE = "invitation.key"  # has the secret with which miners of version 0.2 join
 _OF_MACHINE = ("--data.cache", "--data.cache_gb")
 _POLL_SECONDS = 0.5
 _OTHER_RUN = "the run that listens now does not know this link, which is for another run of the host, or miscopied"
@@ -68,7 +65,6 @@ def open_invitations(run_dir: Path, config: ValidatorConfig, hotkey: Hotkey, rel
         invitations.text_flags = [flag for flag in source if flag.partition("=")[0] not in _OF_MACHINE]
         if not invitations.links:
             invitations.add(data.max_slots)
-        _renew_plain(invitations, _plain_secret(run_dir), data.max_slots)
     return invitations
 
 
@@ -85,7 +81,7 @@ def has_moved(invitations: Invitations, port: ReversePort) -> bool:
 
 
 def _place(invitations: Invitations, port: ReversePort) -> None:
-    last = listening_of(invitations, is_forwarded=bool(port.address))
+    last = invitations.listening
     invitations.listening = _listening(invitations, port)
     if last not in ("", invitations.listening, *invitations.listened):
         invitations.listened.append(last)
@@ -98,29 +94,12 @@ def _listening(invitations: Invitations, port: ReversePort) -> str:
     So links that have moved to a VPN during a gap of the Wi-Fi move back. Without any address, they keep their last.
     """
     host = reachable(port.host)
-    last = listening_of(invitations).rpartition(":")[0]
+    last = invitations.listening.rpartition(":")[0]
     if last and host != port.host:
         named = {last, *(each.rpartition(":")[0] for each in invitations.listened)}
         present = [str(each.address.ip) for each in interfaces()] or [last]
         host = next((each for each in present if each in named), host)
     return host_and_port(host, port.port)
-
-
-def _plain_secret(run_dir: Path) -> str:
-    file = run_dir / _PLAIN_FILE
-    with disk_errors(file):
-        secret = file.read_bytes().strip() if file.exists() else b""
-    if not secret.isalnum():
-        secret = new_secret().encode()
-        write_durably(file, secret, mode=0o600)
-    return secret.decode()
-
-
-def _renew_plain(invitations: Invitations, secret: str, people: int) -> None:
-    """Keep the rules of version 0.2: its file has the only secret, and each start admits `people` anew."""
-    withdrawn = any(each.withdrawn for each in invitations.links if each.plain and each.secret == secret)
-    plain = Invitation(number=0, secret=secret, people=people, note=_PLAIN_FILE, withdrawn=withdrawn, plain=True)
-    invitations.links = [plain, *(each for each in invitations.links if not each.plain)]
 
 
 def invitation_line(invitations: Invitations, invite: str) -> str:
@@ -213,10 +192,8 @@ def _version_of(file: Path) -> object:
 def _shown(invitations: Invitations, guest: Guest) -> Invitation:
     """Return the invitation that a guest shows. Raises Refused unless it lets the guest in."""
     found = next((each for each in invitations.links if _fits(each, invitations.hotkey, guest)), None)
-    if found is None and guest.proof:  # not as an unknown caller, for which a miner would give up its link
+    if found is None:  # not as an unknown caller, for which a miner would give up its link
         raise Refused(Reason.UNKNOWN_WORK, _OTHER_RUN)
-    if found is None:
-        raise Refused(Reason.UNKNOWN_CALLER, f"{guest.hotkey} is not among its miners, and has no link to this run")
     if found.withdrawn:
         raise Refused(Reason.UNKNOWN_CALLER, "this link was withdrawn")
     if not (found.is_open or guest.hotkey in found.miners):
@@ -225,6 +202,4 @@ def _shown(invitations: Invitations, guest: Guest) -> Invitation:
 
 
 def _fits(invitation: Invitation, validator: str, guest: Guest) -> bool:
-    if invitation.plain:
-        return hmac.compare_digest(guest.secret.encode(), invitation.secret.encode())
     return hmac.compare_digest(guest.proof.encode(), proof_of(invitation.secret, validator, guest.hotkey).encode())

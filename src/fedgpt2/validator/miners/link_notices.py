@@ -8,7 +8,7 @@ from fedgpt2.reporting.ledger.invitations import Invitation, Invitations
 from fedgpt2.reporting.observe.text import some_of
 from fedgpt2.terminal import shell_command
 
-__all__ = ["dead_links_line", "invite_command", "listening_of", "reach_line"]
+__all__ = ["dead_links_line", "invite_command", "reach_line"]
 
 
 def invite_command(run_dir: str | Path, *, text: bool = False, own_copy: bool = False) -> str:
@@ -35,17 +35,6 @@ def reach_line(place: str, others: Sequence[Interface], invite: str) -> str | No
     return f"{line}\nfor your other networks, invite takes --address {' or '.join(further)}" if further else line
 
 
-def listening_of(invitations: Invitations, *, is_forwarded: bool = False) -> str:
-    """Return the HOST:PORT at which the run has listened last; empty if that is unknown.
-
-    Releases before 0.5 have stored only the place that the links name. A private one counts as the run's own, unless it
-    `is_forwarded`: `--validator.address` has named it, so it may lead to any other address and port.
-    """
-    host, _, port = invitations.place.rpartition(":")
-    was_own = is_private(host) and port.isdecimal() and not is_forwarded
-    return invitations.listening or (invitations.place if was_own else "")
-
-
 def dead_links_line(before: Invitations, now: Invitations, invite: str) -> str | None:
     """Return which links of `before` no longer work `now`, why, and what helps; None if all do."""
     links = before.handed_out()
@@ -57,9 +46,9 @@ def dead_links_line(before: Invitations, now: Invitations, invite: str) -> str |
         )
     relayed = [each for each in links if before.relay and each.number > before.relay.after]
     has_lost_relay = before.relay and not (now.relay and now.relay.url == before.relay.url)
-    listened = listening_of(before, is_forwarded=now.place != now.listening)
+    listened = before.listening
     stranded = [each for each in links if has_lost_relay or each not in relayed]
-    if stranded and listened not in ("", listening_of(now)):
+    if stranded and listened not in ("", now.listening):
         if now.listening in before.listened:
             back = f"the run is back at {now.listening}, so links with that address work again"
             return f"{back}; if friends have links with {listened}, {resend}"

@@ -2,7 +2,6 @@
 
 import asyncio
 from dataclasses import replace
-from pathlib import Path
 
 from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.errors import SetupError
@@ -14,10 +13,8 @@ from fedgpt2.network.link.reverse import ReverseListener
 from fedgpt2.network.link.wsl import wsl_advice
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.reporting.ledger.invitations import Invitations, read_invitations
-from fedgpt2.reporting.ledger.run_info import read_info
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.settings import Auto, auto
-from fedgpt2.system.storage.files import disk_errors
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.invitation import (
     Door,
@@ -27,7 +24,7 @@ from fedgpt2.validator.miners.invitation import (
     move_invitations,
     open_invitations,
 )
-from fedgpt2.validator.miners.link_notices import dead_links_line, invite_command, listening_of, reach_line
+from fedgpt2.validator.miners.link_notices import dead_links_line, invite_command, reach_line
 from fedgpt2.validator.miners.relay import RelayKeeper, checked_relay, relay_for
 from fedgpt2.validator.run.directory import RunDirectory
 
@@ -46,17 +43,8 @@ def with_port_of_links(config: ValidatorConfig) -> ValidatorConfig:
     if not (port.invite and isinstance(port.port, Auto)):
         return config
     folder = path_of("--run.dir", config.run.dir)
-    is_forwarded = bool(port.address) or _had_address(folder)
-    earlier = listening_of(read_invitations(folder), is_forwarded=is_forwarded).rpartition(":")[2]
+    earlier = read_invitations(folder).listening.rpartition(":")[2]
     return replace(config, validator=replace(port, port=auto(int(earlier)))) if earlier.isdecimal() else config
-
-
-def _had_address(run_dir: Path) -> bool:
-    """Whether the run was last started with `--validator.address`. Blocking."""
-    with disk_errors(run_dir):
-        info = read_info(run_dir)
-    settings = info.settings.get("validator") if info else None
-    return isinstance(settings, dict) and bool(settings.get("address"))
 
 
 async def open_door(config: ValidatorConfig, signer: Signer, directory: RunDirectory, observer: Observer) -> Door:

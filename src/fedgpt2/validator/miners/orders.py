@@ -29,7 +29,6 @@ from fedgpt2.protocol.messages import (
     Caps,
     Order,
 )
-from fedgpt2.protocol.round_record import TransferRecord
 from fedgpt2.protocol.tensors import work_id
 from fedgpt2.protocol.terms import NO_TERM, Term
 from fedgpt2.training import codec
@@ -105,7 +104,6 @@ class OrderBook:
         windows: Mapping[Hotkey, int] | None = None,
         mirrors: Mapping[Hotkey, Mirror] | None = None,
         substitutes: Sequence[BlobRef] = (),
-        transfers: TransferRecord | None = None,
         logs: Mapping[Hotkey, int] | None = None,
         deal: Deal | None = None,
         brief: Mapping[Hotkey, Sequence[BlobRef]] | None = None,
@@ -119,7 +117,6 @@ class OrderBook:
         `windows`: the number of sequences for each miner; None: `--data.windows` for all.
         `mirrors`: for the miners that may download the weights from one.
         `substitutes`: the complete weights for the miners that cannot read `state`.
-        `transfers`: the planned codecs.
         `logs`: the miners that must send a work log, with the tokens that each may have computed ahead.
         `deal`: the sequences of the epoch for the slots that it names; the others get their own shards.
         `brief`: what the orders of some miners name in place of `state`.
@@ -149,12 +146,12 @@ class OrderBook:
             sent = state_for(miner, named, substitutes)
             shares_blobs = {*sent} <= {*named} and not miner.substitutes.state
             mirror = mirrors.get(miner.hotkey) if mirrors and shares_blobs and not miner.is_host else None
-            # Released miners know only public folders. It is named even while the store fails, so that orders repeat.
+            # A miner that takes no URLs gets the public folder, even while the store fails, so that orders repeat.
             copies = mirror.public_folder if mirror and miner.reads_ext and not miner.downloads else ""
             # the checks of the others are compared with those of an unaudited miner, so it keeps their rate
             factor = 1.0 if is_unaudited(self._config, miner) else rate_factor(sizes[miner.hotkey], [*sizes.values()])
             own = instructions.with_rate(factor)
-            order, pages = self._order(number, attempt, parent, sent, miner, data, own, copies, transfers)
+            order, pages = self._order(number, attempt, parent, sent, miner, data, own, copies)
             if logs and miner.hotkey in logs:
                 states = (
                     miner.logs_states and checks_exactly(self._config.ranking) and not is_unaudited(self._config, miner)
@@ -173,10 +170,9 @@ class OrderBook:
         data: OrderData,
         instructions: Instructions,
         mirror: str,
-        transfers: TransferRecord | None,
     ) -> tuple[Order, tuple[Piece, ...]]:
         """Return a miner's order, and the pages that it offers."""
-        names = [instructions.answer_codec] if instructions.answer_codec else self._answer_codecs(miner, transfers)
+        names = [instructions.answer_codec] if instructions.answer_codec else self._answer_codecs(miner)
         answer_codecs = [codec.get(name, "gradient") for name in names]
         longest = max(each.size_bounds(self._shape.schema())[1] for each in answer_codecs)
         offered = self._offered(miner, data.now)
@@ -215,13 +211,10 @@ class OrderBook:
             miner, order, envelope, work_id(envelope.payload), tokens, self._pages.readers(pages), mirror
         )
 
-    def _answer_codecs(self, miner: ConnectedMiner, transfers: TransferRecord | None) -> list[str]:
+    def _answer_codecs(self, miner: ConnectedMiner) -> list[str]:
         """Return the codec that the miner should answer in and, if it lacks that, its substitute."""
-        finest, other = self._config.codec.finest.gradient, miner.substitutes.gradient
-        if other:
-            return [finest, other]
-        planned = transfers.gradients[miner.hotkey] if transfers else finest
-        return [finest if planned in miner.lacks else planned]
+        substitute = miner.substitutes.gradient
+        return [self._config.codec.gradient, *([substitute] if substitute else [])]
 
     def _offered(self, miner: ConnectedMiner, share: Assignment | None) -> tuple[Piece, ...]:
         allowed = self._config.data.share if miner.gets_text is None else miner.gets_text

@@ -18,8 +18,7 @@ _LASTING = frozenset({Reason.WRONG_MANIFEST, Reason.UNKNOWN_CALLER})  # failures
 _ON_SUBNET = _LASTING - {Reason.UNKNOWN_CALLER}  # on a subnet, miners soon learn of a new validator
 _ADVICE = {
     Reason.WRONG_MANIFEST: (
-        "give each miner a copy of this data set and the same --data.source, unless it gets the data by "
-        "--data.share; miners of version 0.1 need an exact copy, or an update"
+        "give each miner a copy of this data set and the same --data.source, unless it gets the data by --data.share"
     ),
     Reason.UNKNOWN_CALLER: "start the miners with --axon.validators {validator}",
     Reason.STALE_REQUEST: "set the clocks of validator and miners",

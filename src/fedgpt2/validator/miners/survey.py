@@ -51,7 +51,6 @@ async def _ask(config: ValidatorConfig, client: AxonClient) -> NamedPeer:
     return NamedPeer(
         f"miner {client.address}",
         lambda manifest: why_left_out(config, info, manifest) is None,
-        knows_split=info.knows_split or (config.data.share and info.takes_pages),
     )
 
 
