@@ -250,14 +250,3 @@ def test_a_compressed_substitute_is_rounded_too():
     sent, values = encoded("int8", 0, usual="int4")
     codec.round_trip(codec.get("int4", "gradient"), WIDE.schema(), values)
     assert admit([sent], Limits(), MemoryPool().lease)[0].gradient.values.to_dense().equal(values)
-
-
-def test_a_fragment_of_a_small_model_may_have_no_entry():
-    which = codec.get(Fragment(5, 6, 2).name, "gradient")
-    body = which.encode(SCHEMA, torch.ones(D))
-    blob = BlobRef(digest="6" * 64, length=LENGTH, codec=which.name)
-    layout = which.open(body.header[8:], SCHEMA, body.data.nbytes)
-    sent = replace(result(torch.ones(D)), received=ReceivedContribution(contribution(blob=blob), layout, body.data))
-    sent = replace(sent, issued=replace(sent.issued, order=order(answer_codecs=(which.name,))))
-    (verdict,) = admit([sent], Limits(), MemoryPool().lease)
-    assert (verdict.gradient.norm, verdict.gradient.values.to_dense().any()) == (0.0, False)

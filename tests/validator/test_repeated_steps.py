@@ -5,6 +5,7 @@ from functools import partial
 
 import pytest
 import torch
+from msgspec import UNSET, structs
 
 from fedgpt2.system.storage.files import MemoryPool
 from fedgpt2.validator.audit.measuring import MeasuredRound
@@ -76,7 +77,7 @@ async def test_the_same_values_give_the_same_weights_and_evidence(running, confi
         theirs = [each for each in received if each.issued.order.round == record.round]
         step, seed, measured = follower.repeat(record.round, theirs, key, table)
         assert (follower.training.versions.digest(), step.lr, step.gate) == (record.model, record.lr, record.gate)
-        assert measured(seed=seed) == record.evidence
+        assert measured(seed=seed) == structs.replace(record.evidence, weak=UNSET)  # the round adds that
         own = measured(seed=RoundSeed(b"a secret of its own", record.round, seed.digests))
         assert own.picks != record.evidence.picks
         assert own.effects.keys() == record.evidence.effects.keys()

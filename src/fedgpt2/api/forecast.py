@@ -3,7 +3,7 @@
 import os
 import tempfile
 from contextlib import closing
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import partial
 from statistics import fmean
 from typing import Any
@@ -65,7 +65,7 @@ class Forecast:
     hours_alone: float  # of the fastest machine
     hours_with_mirror: float
     hours_with_fast_validator: float  # if its link had no limit
-    gpu_bytes: dict[str, int] = field(default_factory=dict, kw_only=True)  # at least, of the "host" and of a "miner"
+    gpu_bytes: dict[str, int]  # at least, of the "host" and of a "miner"
     tokens: int
     group_tokens: int  # that the group needs for the same loss: its `--tokens`
     way: str  # of training

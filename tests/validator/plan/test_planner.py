@@ -83,12 +83,12 @@ def test_fast_miners_get_half_a_million_tokens_a_round_and_later_a_million():
 
 
 def test_a_miner_without_a_log_gets_an_order_that_audits_can_verify_and_delays_nobody():
-    config = small(codec=Codec(profile="lan"))
+    config = small(codec=Codec(gradient="int4"))
     bounds = fair_orders(config, [ConnectedMiner("miner 0", "8091", writes_log=False)])
-    plan, _ = run(config, [A100] * 4, 30, bounds=bounds)[-1]
+    plan, _ = run(config, [A100] * 4, 200, bounds=bounds)[-1]
     unlogged, *others = windows(plan)
     assert unlogged * SEQ_LEN <= bounds["miner 0"] < min(others) * SEQ_LEN
-    assert min(others) >= windows(run(config, [A100] * 4, 30)[-1][0])[1]
+    assert min(others) >= windows(run(config, [A100] * 4, 200)[-1][0])[1]
 
 
 def test_the_bound_on_a_miners_share_rises_with_its_verified_history():

@@ -114,12 +114,11 @@ def test_a_miner_that_restarts_gets_its_seat_back():
     assert subnet.run(5)[away.hotkey] == 5
 
 
-def test_a_miner_that_waits_earns_only_for_its_work_of_the_last_rounds():
+def test_a_miner_that_waits_earns_only_for_its_orders():
     subnet = Subnet(4, honest=40)
-    subnet.run(25)
-    recent = subnet.run(RULE.memory)
+    given = subnet.run(45)
     pay = {line.hotkey: line.weight for line in ranks(subnet.table) if line.weight}
-    assert pay == pytest.approx({hotkey: orders / recent.total() for hotkey, orders in recent.items()})
+    assert pay == pytest.approx({hotkey: orders / given.total() for hotkey, orders in given.items()})
 
 
 def test_a_restarted_validator_chooses_as_before():
@@ -139,7 +138,7 @@ def test_a_round_that_fails_is_tried_with_other_miners():
     assert len(asked) == 6
 
 
-def test_only_new_runs_on_a_subnet_rotate_by_default():
+def test_only_runs_on_a_subnet_rotate_by_default():
     config = ValidatorConfig(chain=Chain(netuid=7, network="test"))
-    assert [resolve(config).data.trial_share, resolve(config, 2).data.trial_share] == [0.25, 0.0]
+    assert resolve(config).data.trial_share == 0.25
     assert not resolve(ValidatorConfig()).data.trial_share

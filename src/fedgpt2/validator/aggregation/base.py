@@ -4,7 +4,7 @@ Letters: n contributions, of which f may be hostile; d parameters.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Protocol, runtime_checkable
 
@@ -94,10 +94,6 @@ class Terms:
         The error of a robust rule grows as f nears half of them, so this is 3 f + 1, less the `absent` miners.
         """
         return max(3 * self.f + 1 - self.absent, self.least)
-
-    def among(self, strangers: int) -> "Terms":
-        """Return the terms if only so many contributions are from others than the operator, who is honest."""
-        return replace(self, f=min(self.f, strangers))
 
 
 @runtime_checkable
