@@ -14,6 +14,7 @@ from fedgpt2.miner.service import Miner
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.network.link.http_server import Server
 from fedgpt2.protocol.messages import encode
+from fedgpt2.protocol.streaming import STREAMING
 from tests.support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.usefixtures("virtual_clock")
@@ -34,9 +35,8 @@ async def test_info_names_what_the_miner_speaks(rig):
         info = await miner.validator().client.introduce()
         assert info.versions == (1,)
         assert info.state_codecs == ("fp32", "bf16", "int8")
-        assert info.gradient_codecs[:8] == ("fp32", "bf16", "int8", "int4", "top512", "top128", "top64", "top32")
-        assert info.gradient_codecs[8:] == tuple(f"sparse{2**power}" for power in range(4, 12))
-        assert info.strategies == ("mean_gradient",)  # this miner has no state for local steps
+        assert info.gradient_codecs == ("fp32", "bf16", "int8", "int4")
+        assert info.strategies == ("mean_gradient", STREAMING)
         assert info.message_bytes == MinerLimits().message_bytes
 
 

@@ -79,7 +79,7 @@ async def open_bucket():
 
 
 async def exchange(validator, mirror, order, traffic=None):
-    """Carry out an order, and return its traffic. If it names a folder, treat the miner as a released one."""
+    """Carry out an order, and return its traffic. If it names a folder, treat the miner as one that takes no URLs."""
     miner = ConnectedMiner(validator.miner.hotkey, "friend", downloads=not order.mirror)
     envelope = validator.signer.seal("order", order)
     issued = IssuedOrder(miner, order, envelope, work_id(envelope.payload), 64, mirror=mirror)
@@ -122,18 +122,19 @@ async def test_an_order_that_names_a_folder_leaves_after_the_upload(rig):
         await bucket.waiting.wait()
         assert validator.client.bytes_sent == 0
         bucket.resume.set()
-        assert (await exchanging).bytes_down < order.state[0].length / 100
+        await exchanging
+    assert bucket.uploads == 1
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("released", [False, True])
-async def test_a_miner_that_waits_for_an_upload_is_not_taken_for_gone(rig, monkeypatch, released):
+@pytest.mark.parametrize("names_folder", [False, True])
+async def test_a_miner_that_waits_for_an_upload_is_not_taken_for_gone(rig, monkeypatch, names_folder):
     monkeypatch.setattr(liveness, "time", SimpleNamespace(monotonic=itertools.count().__next__))
     async with open_bucket() as bucket, rig() as running:
         validator = running.validator()
         mirror = bucket.mirror(public=True)
         await exchange(validator, mirror, validator.order(0))  # from now on, the miner lacks only weights
-        order = validator.order(1, seed=2, ext={"mirror": mirror.public_folder} if released else {})
+        order = validator.order(1, seed=2, ext={"mirror": mirror.public_folder} if names_folder else {})
         bucket.delayed = "PUT"
         traffic = Traffic()
         exchanging = asyncio.create_task(exchange(validator, mirror, order, traffic))

@@ -12,7 +12,7 @@ from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, Traffic
 from fedgpt2.network.link.client import Address
 from fedgpt2.network.link.dial import DialLink
 from fedgpt2.protocol.messages import Contribution
-from fedgpt2.protocol.streaming import STREAMING, StreamRequest
+from fedgpt2.protocol.streaming import StreamRequest
 from fedgpt2.protocol.tensors import work_id
 from tests.support.waiting import FOREVER, TIMEOUT
 
@@ -35,7 +35,7 @@ class DuplexRun(Run):
         """Take a step, and return the order of the next round."""
         if number > 1:
             self.step()
-        order = self.order(number, windows, strategy=STREAMING, answer_codecs=("fragment0of6x1",))
+        order = self.order(number, windows)
         stream = to_builtins(structs.replace(STREAM, patience=patience))
         term = {"number": 1, "validators": [each.hotkey for each in self.running.signers[1:]]}
         return structs.replace(order, ext=order.ext | {"stream": stream, "term": term})

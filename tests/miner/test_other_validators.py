@@ -12,8 +12,6 @@ from fedgpt2.protocol.messages import Info, encode
 
 pytestmark = pytest.mark.usefixtures("virtual_clock")
 
-REQUIRED = set(Info.__struct_fields__) - {"ext"}
-
 
 async def info_fields(session, miner):
     """Ask as a validator that announces nothing."""
@@ -38,21 +36,9 @@ def order_body(miner):
     return encode(validator.signer.seal("order", validator.order()))
 
 
-async def test_a_caller_that_announces_nothing_gets_both_forms_of_the_info(rig):
+async def test_every_request_gets_the_whole_info(rig):
     async with rig() as miner, ClientSession() as session:
-        forms = [await info_fields(session, miner) for _ in range(5)]
-        assert forms == [REQUIRED | {"ext"}, REQUIRED, REQUIRED | {"ext"}, REQUIRED, REQUIRED | {"ext"}]
-        async with ClientSession() as other:
-            assert "ext" in await info_fields(other, miner)
-        body = order_body(miner)
-        assert await post(session, miner, body, unannounced(miner, body)) == 202
-        assert [await info_fields(session, miner) for _ in range(2)] == forms[:2]  # as when it first came
-
-
-async def test_a_caller_that_reads_ext_always_gets_it(rig):
-    async with rig() as miner:
-        client = miner.validator().client
-        assert all([(await client.introduce()).update_codecs for _ in range(4)])
+        assert [await info_fields(session, miner) for _ in range(2)] == [set(Info.__struct_fields__)] * 2
 
 
 async def test_an_order_without_content_digest_is_accepted_once_and_only_with_its_own_body(rig):

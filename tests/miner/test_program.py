@@ -15,12 +15,15 @@ from pathlib import Path
 import pytest
 import torch
 
-from fedgpt2.config import Axon, Gradient, MinerConfig, MinerRun, MinerSource, Wallet
+from fedgpt2.config import Axon, Gradient, Limits, MinerConfig, MinerRun, MinerSource, Wallet
 from fedgpt2.errors import CorpusError, DeviceError, PortInUseError, UsageError
 from fedgpt2.event_loop import Stop
 from fedgpt2.miner import program
 from fedgpt2.miner.program import run_miner
+from fedgpt2.miner.work import HonestEncoder
 from fedgpt2.model import hardware
+from fedgpt2.network.link.client import AxonClient, open_session, parse
+from fedgpt2.protocol.streaming import STREAMING
 from tests.support.waiting import TIMEOUT
 
 ROOT = Path(__file__).parents[2]
@@ -140,3 +143,15 @@ def test_the_program_makes_its_key_listens_and_ends_on_ctrl_c(tmp_path, promised
     assert "secretPhrase" in mnemonics
     assert "phrase" not in made + listening
     assert "is in use by another miner with this hotkey; choose another --wallet.hotkey" in second
+
+
+@pytest.mark.parametrize(("encoder", "streams"), [(None, True), (HonestEncoder(), False)])
+async def test_a_miner_offers_streaming_unless_it_has_its_own_encoder(config, signers, encoder, streams):
+    stop = Stop()
+    address = asyncio.get_running_loop().create_future()
+    mining = asyncio.create_task(run_miner(config, stop, print, encoder=encoder, ready=address.set_result))
+    async with asyncio.timeout(TIMEOUT), open_session(Limits()) as session:
+        info = await AxonClient(session, signers[1], parse(await address), Limits()).introduce()
+    stop.set()
+    assert await mining == 0
+    assert (STREAMING in info.strategies) is streams

@@ -20,27 +20,23 @@ class Settings:
     fragments: int = 6  # the last round exchanges all of them
     steps: int = 2  # of a miner in a round
     outer_momentum: float = 0.6
-    outer_lr: float = 0.8
-    laws: str = "tapered"
     proof: str = "exact"  # then each gradient is taken at rounded weights; `cheap`: at the miner's own
+
+    @property
+    def outer_lr(self):
+        return 1 - self.outer_momentum / 4
 
     @property
     def damping(self):
         return (1 - self.outer_momentum) / self.outer_lr
 
     @property
-    def lr_factor(self):
-        return 1.0 if self.laws == "tapered" else self.damping ** (1 / 3)
-
-    @property
     def decay_factor(self):
-        return self.damping**0.5 if self.laws == "tapered" else self.damping
+        return self.damping**0.5
 
 
-def scheduled_rate(settings, before, tokens, *, warmup, total):
-    """Return the rate of a step on `tokens` tokens after `before`. Tapered laws hold it, and then lower it linearly."""
-    if settings.laws == "constant":
-        return plain.scheduled_rate(before, tokens, warmup=warmup, total=total)
+def scheduled_rate(before, tokens, *, warmup, total):
+    """Return the rate of a step on `tokens` tokens after `before`. It stays level, and then falls linearly."""
     rising = min(1.0, (before + tokens) / warmup)
     falling = min(1.0, 2 * (total - before) / (total - warmup))
     return ADAMW["lr"] * rising * (plain.MIN_LR_FACTOR + (1 - plain.MIN_LR_FACTOR) * falling)
@@ -71,9 +67,8 @@ class Miner:
         self._origin = broadcast.clone()
         self._broadcast = broadcast
 
-    def train(self, sequences, scheduled_lr):
+    def train(self, sequences, lr):
         settings = self._settings
-        lr = scheduled_lr * settings.lr_factor
         for batch in sequences.tensor_split(settings.steps):
             model = (
                 self._rounded(lr * settings.fragments * settings.steps) if settings.proof == "exact" else self._model

@@ -44,25 +44,24 @@ class FixedPlanner:
             next_steps=settings.steps,
             next_tokens={hotkey: count * SEQ_LEN for hotkey, count in windows.items() if self._works_ahead},
             momentum=settings.outer_momentum,
-            outer_lr=settings.outer_lr,
             seconds=60.0,
         )
         return Plan(windows, PlanRecord(limit="fixed", streaming=stream))
 
 
 @pytest.mark.parametrize(
-    ("bits", "works_ahead", "laws", "proof"),
+    ("bits", "works_ahead", "proof"),
     [
-        (1, False, "tapered", "cheap"),
-        (2, False, "tapered", "cheap"),
-        (4, False, "constant", "cheap"),
-        (4, True, "tapered", "cheap"),
-        (2, False, "tapered", "exact"),
-        (4, True, "tapered", "exact"),
+        (1, False, "cheap"),
+        (2, False, "cheap"),
+        (4, False, "cheap"),
+        (4, True, "cheap"),
+        (2, False, "exact"),
+        (4, True, "exact"),
     ],
 )
-def test_it_is_streaming_diloco(flags, base, words, tmp_path, monkeypatch, bits, works_ahead, laws, proof):
-    settings = diloco.Settings(bits, laws=laws, proof=proof)
+def test_it_is_streaming_diloco(flags, base, words, tmp_path, monkeypatch, bits, works_ahead, proof):
+    settings = diloco.Settings(bits, proof=proof)
     planner = FixedPlanner(settings, works_ahead=works_ahead)
     monkeypatch.setattr("fedgpt2.validator.ordering.plan_for", planner)
     data = {"data.source": str(words), "data.seq_len": SEQ_LEN, "tokens": ROUNDS * TOKENS}
@@ -71,7 +70,7 @@ def test_it_is_streaming_diloco(flags, base, words, tmp_path, monkeypatch, bits,
 
     async def scene(world):
         validator = world.machine("validator", 1e6)
-        validator.validate(flags | data | group | {"optimizer.warmup_tokens": WARMUP, "optimizer.outer_step": laws})
+        validator.validate(flags | data | group | {"optimizer.warmup_tokens": WARMUP})
         for number in range(2):  # they are fast enough to finish the next order while a transfer goes on
             world.machine(f"miner{number}", 1e6).join(validator, {"gradient.precision": "fp32"})
         assert await validator.until(lambda: len(validator.records) == ROUNDS)
@@ -83,9 +82,7 @@ def test_it_is_streaming_diloco(flags, base, words, tmp_path, monkeypatch, bits,
     run, texts = play(scene, tmp_path, log=print)
     rounds = []
     for index, orders in enumerate(texts):
-        lr = diloco.scheduled_rate(
-            settings, index * TOKENS, TOKENS // settings.steps, warmup=WARMUP, total=ROUNDS * TOKENS
-        )
+        lr = diloco.scheduled_rate(index * TOKENS, TOKENS // settings.steps, warmup=WARMUP, total=ROUNDS * TOKENS)
         rounds.append((lr, [torch.tensor(order).long() for order in orders]))
     model = AutoModelForCausalLM.from_pretrained(base)
     expected = diloco.train(model, settings, rounds, works_ahead=works_ahead)

@@ -6,12 +6,10 @@ In a duplex round the answer may *overtake* the last update. Receiving then goes
 import asyncio
 from collections.abc import Callable, Sequence
 
-from msgspec import UNSET
-
 from fedgpt2.miner.pages import OrderPages
 from fedgpt2.network.link.blobs import Incoming
 from fedgpt2.network.link.download import Downloader
-from fedgpt2.protocol.messages import MANIFEST_CODEC, Lack, Order
+from fedgpt2.protocol.messages import MANIFEST_CODEC, Lack
 
 __all__ = ["OrderInputs"]
 
@@ -19,24 +17,17 @@ __all__ = ["OrderInputs"]
 class OrderInputs:
     """The blobs of an order on their way to the miner. Call its methods only on the event loop's thread."""
 
-    def __init__(
-        self, order: Order, blobs: Sequence[Incoming], pages: OrderPages | None, downloader: Downloader
-    ) -> None:
+    def __init__(self, blobs: Sequence[Incoming], pages: OrderPages | None, downloader: Downloader) -> None:
         """Begin without a transfer.
 
-        `order`: may name a mirror.
         `blobs`: the receivers of manifest and tokeniser, and then those of the weights or updates.
         `pages`: the data that the validator offers; None: the miner needs its own.
-        `downloader`: gets the weights from the mirror.
+        `downloader`: gets the weights from a mirror, if the validator names one.
         """
         self.documents = [incoming for incoming in blobs if incoming.ref.codec == MANIFEST_CODEC]
         self.states = [incoming for incoming in blobs if incoming not in self.documents]
         self.pages = pages
         self.overtaken: Incoming | None = None  # the last of `states`, if the answer is computed without it
-        self.downloaded = asyncio.get_running_loop().create_future()  # done when the download from the mirror has ended
-        if not downloader.uses(order):
-            self.downloaded.set_result(None)
-        self._order = order
         self._downloader = downloader
         self._receiving: asyncio.Task[None] | None = None
 
@@ -58,14 +49,9 @@ class OrderInputs:
         the validator sends only the rest.
         """
         self._downloader.cancel()
-        mirrored = [] if self.downloaded.done() else self.states
         for incoming in self.blobs:
-            if incoming not in mirrored:
-                incoming.claim()
-        missing = [incoming for incoming in self.blobs if not incoming.verified.is_set()]
-        return tuple(
-            Lack(digest=each.ref.digest, have=each.have, downloading=each in mirrored or UNSET) for each in missing
-        )
+            incoming.claim()
+        return tuple(Lack(digest=each.ref.digest, have=each.have) for each in self.blobs if not each.verified.is_set())
 
     async def receive_documents(self) -> tuple[bytes, memoryview | None]:
         """Wait for the manifest and the tokeniser, and return both; the tokeniser is None if the order names none."""
@@ -73,10 +59,8 @@ class OrderInputs:
         return bytes(manifest), others[0] if others else None
 
     def receive_weights(self) -> asyncio.Task[None]:
-        """Begin any download from the mirror; return a task that ends when the weights have arrived by either route."""
-        download = asyncio.create_task(self._download())
+        """Return a task that ends when the weights have arrived, from the validator or from its mirror."""
         self._receiving = asyncio.create_task(_verified(self.states))
-        self._receiving.add_done_callback(lambda _task: download.cancel())
         return self._receiving
 
     def when_received(self, callback: Callable[[], None]) -> None:
@@ -94,15 +78,6 @@ class OrderInputs:
         if self._receiving is not None and self.is_receiving:
             self._receiving.cancel()
             self._downloader.cancel()
-
-    async def _download(self) -> None:
-        """Get the weights from the order's mirror, if it names one; what fails to arrive, the validator sends."""
-        if self.downloaded.done():
-            return
-        try:
-            await self._downloader.get(self._order, self.states)
-        finally:
-            self.downloaded.set_result(None)
 
 
 async def _verified(blobs: Sequence[Incoming]) -> None:

@@ -111,7 +111,7 @@ class Job:
         """
         self.plan = self._first_plan = plan
         self._handed_over: JobResult | None = None  # the answer, signed again for the validator that has taken over
-        self.inputs = OrderInputs(plan.order, blobs, pages, context.downloader)
+        self.inputs = OrderInputs(blobs, pages, context.downloader)
         self.touched = time.monotonic()  # time of the last request about this order
         self._ordered = time.monotonic()
         self._context = context

@@ -180,8 +180,7 @@ class Miner:
         """Return the answer to order `work`, or "pending" after `seconds`. Raises Refused(unknown_work | cut_off)."""
         job = self._scheduler.job(work, caller)
         with job.used_by(connection):
-            ends = {job.task} if job.inputs.downloaded.done() else {job.task, job.inputs.downloaded}
-            await asyncio.wait(ends, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait({job.task}, timeout=seconds)
         if job.result is None:
             return WorkStatus(state="pending")
         if job.result.blob is None:

@@ -1,12 +1,14 @@
 """Simulations small enough for tests: a tiny model over a short text of its own."""
 
 from dataclasses import replace
+from functools import partial
 
 import pytest
 import torch
 
 from fedgpt2.config import Data, Gradient, Model, Ranking, SimulationConfig
 from fedgpt2.config import Run as RunConfig
+from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.tools.simulate import program
 
 
@@ -42,5 +44,5 @@ def small(text, preset, monkeypatch, short_samples):
 
 @pytest.fixture
 def by_slots(monkeypatch):
-    """Simulations get their data as runs from before data scheme 4 do."""
-    monkeypatch.setattr("fedgpt2.tools.simulate.program.shuffles", lambda config: False)
+    """Simulated miners get their data by slots, as minimal miners do."""
+    monkeypatch.setattr("fedgpt2.tools.simulate.miners.ConnectedMiner", partial(ConnectedMiner, knows_epochs=False))

@@ -12,7 +12,6 @@ import pytest
 import torch
 from bittensor_core import Keypair
 
-from fedgpt2.compat.algorithms.local_state import LocalState
 from fedgpt2.config import Axon, Limits, MinerConfig, MinerLimits
 from fedgpt2.event_loop import Stop
 from fedgpt2.miner.ahead import WorkAhead
@@ -88,7 +87,7 @@ class TimedWorkAhead(WorkAhead):
     async def finish(self, order):
         await self.catch_up(order)
         head = await super().finish(order)
-        self.shares.append(head.early.windows / order.n_windows if head else 0.0)
+        self.shares.append(head.early / order.n_windows if head else 0.0)
         return head
 
 
@@ -150,12 +149,11 @@ class RealMiners(miners.SimulatedMiners):
             self.timetable.begin(len(SIGNERS))
 
     async def start(self, signer, ahead):
-        local = LocalState(None, CPU)
         context = MinerContext(
             signer,
             MinerCorpus(self.source),
-            Trainer(CPU, EXACT, local, writes_log=True),
-            HonestEncoder(local),
+            Trainer(CPU, EXACT, writes_log=True),
+            HonestEncoder(),
             Downloader(MinerLimits(), print),
             ahead=ahead,
         )

@@ -142,14 +142,12 @@ def test_the_factors_of_all_tokens_give_the_gradient_of_each_matrix():
 
 
 @pytest.mark.slow(ci=False)
-def test_it_learns_over_slow_links_with_planned_codecs(simulated):
+def test_it_learns_over_slow_links_by_streaming(simulated):
     link = {"speed": 1000.0, "down": 0.5, "up": 0.1, "delay": 40.0, "pause": 0.1}
-    planned = {"gradient": "planned", "update": "planned"}
-    result, rounds = simulated(miners=3, rounds=8, emulate=link, codec=planned, optimizer={"batch": 1024})
-    first, last = rounds[0].plan.transfers, rounds[-1].plan.transfers
+    streaming = {"streaming": "on", "min_miners": 3}
+    result, rounds = simulated(miners=3, rounds=8, emulate=link, round=streaming, optimizer={"batch": 1024})
+    assert all(record.plan.streaming for record in rounds[1:])
     assert all(miner.admitted for record in rounds for miner in record.miners)
-    assert last.update_bytes < first.update_bytes
-    assert (last.down, last.up) == pytest.approx((0.5, 0.1), rel=0.1)
     assert result.final_val_loss < rounds[0].initial_val_loss - 0.5
 
 

@@ -146,21 +146,6 @@ def test_a_miners_trace_does_not_depend_on_what_others_send(run, monkeypatch):
     assert traces[0] != traces[1]
 
 
-@pytest.mark.slow(ci=False)
-@pytest.mark.parametrize(
-    ("preset", "codec", "data", "rate"),
-    [
-        ("tiny", {}, {}, {"lr": 0.005}),  # its own rate is so high that the second step leaves little trace
-        ("nano", {"profile": "wan"}, {"windows": 6, "seq_len": 128}, {}),
-    ],
-    ids=["fp32", "top-k"],
-)
-def test_local_steps_are_audited(run, preset, codec, data, rate):
-    local = {"model": {"preset": preset}, "codec": codec, "data": data, "optimizer": {"local_steps": 2, **rate}}
-    (hostile,), honest, _ = run(miners=2, byzantine=1, attack="wrong_data", rounds=3, **local)
-    assert [miner.work.paid for miner in (hostile, *honest)] == [0.0, 1.0]
-
-
 @pytest.mark.slow
 def test_zero_denormal_and_huge_contributions_are_audited_like_any(run):
     def filled(value):
@@ -186,14 +171,6 @@ def test_as_many_are_audited_as_asked_and_without_audits_all_are_paid(run, audit
 def test_audits_use_the_tokens_that_they_are_given(run, tokens):
     *_, (record,) = run(miners=2, rounds=1, ranking={"tokens": tokens})
     assert 0.5 * tokens <= sum(trace.spans * trace.span for trace in record.evidence.traces) <= tokens
-
-
-@pytest.mark.slow
-def test_a_setting_of_the_rule_by_places_chooses_it(run):
-    _, miners, (record,) = run(miners=3, rounds=1, ranking={"tau": 0.5})
-    assert (record.evidence.rule.rule, record.evidence.rule.audits) == ("contribution", 4)
-    assert record.evidence.products
-    assert [miner.work for miner in miners] == [None] * 3
 
 
 @pytest.mark.slow

@@ -41,10 +41,10 @@ def test_the_preset_and_its_sizes_get_the_same_defaults():
     assert different == {"model.preset", "model.vocabulary"}
 
 
-@pytest.mark.parametrize(("miners", "steps"), [(1, 0), (8, 0), (8, 6)])
-def test_miners_divide_the_batch(miners, steps):
-    config = defaults(f"--model.preset scale --miners {miners} --optimizer.local_steps {steps}")
-    assert miners * config.data.windows * 64 == config.optimizer.batch * max(1, steps)
+@pytest.mark.parametrize("miners", [1, 8])
+def test_miners_divide_the_batch(miners):
+    config = defaults(f"--model.preset scale --miners {miners}")
+    assert miners * config.data.windows * 64 == config.optimizer.batch
 
 
 def test_typed_windows_and_batches_keep_their_meaning():

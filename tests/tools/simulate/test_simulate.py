@@ -93,9 +93,9 @@ def test_the_document_has_the_names_of_the_design(small):
     document = simulate(config).document()
     assert set(document) == KEYS
     expected = asdict(config)
-    expected["optimizer"] |= {"outer_step": "tapered", "warmup_exchanges": 9}
+    expected["optimizer"] |= {"warmup_exchanges": 9}
     expected["ranking"] |= {"period": 1000, "proof": "exact"}
-    for name, given in expected.items():  # groups also have the keys of released versions
+    for name, given in expected.items():  # groups also have the values that follow from the settings
         stated = document["settings"][name]
         assert stated.items() >= given.items() if isinstance(given, dict) else stated == given
     assert [set(row) for row in document["rounds"]] == [ROUND] * 2
@@ -580,25 +580,13 @@ class Records(Observer):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("changes", "why"),
-    [
-        ({"rounds": 2, "byzantine": 1, "attack": "gaussian"}, "audits find no trace of its assigned text"),
-        pytest.param(
-            {"rounds": 7, "ranking": {"rule": "contribution"}},
-            "new: 1 of 5 rounds with a gradient of its own",
-            marks=pytest.mark.slow(ci=False),
-        ),
-    ],
-    ids=["verified", "contribution"],
-)
-def test_every_weight_and_pay_of_0_says_why(small, changes, why):
+def test_every_weight_and_pay_of_0_says_why(small):
     seen = Records()
-    result = simulate(small(miners=5, **changes), seen)
+    result = simulate(small(miners=5, rounds=2, byzantine=1, attack="gaussian"), seen)
     assert {miner.status for miner in seen.miners} == {"admitted"}
     assert any(miner.weight == 0.0 for miner in seen.miners)
     assert all((miner.weight == 0.0) == bool(miner.detail) for miner in seen.miners)
-    assert why in {miner.unpaid for miner in seen.miners[:5]}
+    assert "audits find no trace of its assigned text" in {miner.unpaid for miner in seen.miners[:5]}
     assert all((miner.pay == 0.0) == bool(miner.unpaid) for miner in [*seen.miners, *result.miners])
 
 

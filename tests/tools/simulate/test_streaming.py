@@ -153,7 +153,7 @@ def test_a_run_goes_on_from_its_checkpoint_with_and_without_streaming(run, tmp_p
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("changes", [{"rounds": 3}, {"codec": {"gradient": "planned"}}])
+@pytest.mark.parametrize("changes", [{"rounds": 3}, {"codec": {"gradient": "int8"}}])
 def test_typed_settings_keep_the_gradients(run, changes):
     assert not any(
         record.plan.streaming or record.plan.forecast for record in run(tokens=400, round={}, **changes).records

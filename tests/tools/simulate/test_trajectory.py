@@ -9,21 +9,10 @@ import pytest
 import fedgpt2
 
 HOME_LINK = {"speed": 100.0, "down": 2.0, "up": 0.5, "delay": 40.0, "pause": 0.2}
-PLANNED = {"emulate": HOME_LINK, "codec": {"gradient": "planned", "update": "planned"}}
 FEW_TOKENS = {"preset": "2x2x16x32x300"}
 RUNS = {
-    "home-links": {"miners": 8, "byzantine": 2, "attack": "sign_flip", "rounds": 8, **PLANNED},
-    "ahead": {"miners": 2, "rounds": 4, "round": {"ahead": 0.5}, "optimizer": {"batch": 512}, **PLANNED},
     "backdoor": {"miners": 5, "byzantine": 1, "attack": "backdoor", "rounds": 5, "model": FEW_TOKENS},
-    "faults": {
-        "miners": 5,
-        "byzantine": 1,
-        "attack": "nan",
-        "rounds": 6,
-        "ranking": {"rule": "contribution"},
-        "model": FEW_TOKENS,
-    },
-    "local-steps": {"miners": 4, "byzantine": 1, "attack": "alie", "rounds": 3, "optimizer": {"local_steps": 2}},
+    "faults": {"miners": 5, "byzantine": 1, "attack": "nan", "rounds": 6, "model": FEW_TOKENS},
     "streaming": {
         "miners": 2,
         "rounds": 9,
@@ -33,7 +22,7 @@ RUNS = {
         "optimizer": {"batch": 192, "lr": 0.01},
     },
 }
-# the others have the order of the data schemes before 4, which stored runs must keep
+# in the others, miners get their data by slots
 RUNS |= {"epochs-streaming": RUNS["streaming"], "epochs-faults": RUNS["faults"] | {"model": RUNS["streaming"]["model"]}}
 
 
@@ -49,13 +38,7 @@ class Trajectory(fedgpt2.Observer):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "name",
-    [
-        pytest.param(name, marks=pytest.mark.slow(ci=False)) if name in ("home-links", "local-steps", "ahead") else name
-        for name in RUNS
-    ],
-)
+@pytest.mark.parametrize("name", RUNS)
 def test_a_run_keeps_its_trajectory(name, words, short_samples, golden, request):
     if not name.startswith("epochs"):
         request.getfixturevalue("by_slots")

@@ -1,4 +1,4 @@
-"""Whole rounds with work logs: honest miners are paid in full in every way of training, and cheats are not."""
+"""Whole rounds with work logs: honest miners are paid in full with any codec, and cheats are not."""
 
 from dataclasses import replace
 
@@ -9,8 +9,6 @@ from fedgpt2.tools.simulate.attacks.base import Logged, LoggedAttack
 from fedgpt2.tools.simulate.program import simulate
 
 ROUNDS = 4
-LOCAL = {"optimizer": {"local_steps": 3, "lr": 0.002}}
-SPARSE = {"codec": {"gradient": "sparse256", "update": "signs32"}}
 
 
 class Records(fedgpt2.Observer):
@@ -42,22 +40,12 @@ def share(miner):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("settings", "drifts"),
-    [
-        ({}, False),
-        pytest.param(SPARSE, False, marks=pytest.mark.slow(ci=False)),
-        (SPARSE | {"round": {"ahead": 0.7}, "optimizer": {"lr": 0.002}}, True),
-        pytest.param(LOCAL, True, marks=pytest.mark.slow(ci=False)),
-        (LOCAL | SPARSE, True),
-    ],
-    ids=["gradients", "sparse", "ahead", "local", "local-sparse"],
-)
-def test_honest_work_is_verified_in_full(run, settings, drifts):
-    honest, _, checks = run(**settings)
+@pytest.mark.parametrize("profile", ["loopback", "lan"])
+def test_honest_work_is_verified_in_full(run, profile):
+    honest, _, checks = run(codec={"profile": profile})
     assert [share(miner) for miner in honest] == [1.0] * 4
     assert len(checks) == 4 * ROUNDS
-    assert any(check.steps for check in checks) is drifts
+    assert not any(check.steps for check in checks)
 
 
 @pytest.mark.slow
@@ -75,25 +63,6 @@ def test_a_false_log_earns_less_than_its_computing(run, attack, most):
     honest, (cheat,), _ = run(attack=attack, byzantine=1)
     assert share(cheat) < most
     assert min(map(share, honest)) == 1.0
-
-
-@pytest.mark.slow
-def test_under_local_steps_the_coverage_shows_half_of_each_window(run):
-    _, (cheat,), checks = run(attack="log_half", byzantine=1, **LOCAL)
-    later = [check for check in checks if check.steps]
-    assert max(check.coverage for check in later if check.hotkey == cheat.hotkey) < 0.8
-    assert min(check.coverage for check in later if check.hotkey != cheat.hotkey) > 0.9
-
-
-@pytest.mark.slow
-def test_under_local_steps_all_miners_are_checked_in_the_same_rounds_and_steps(small):
-    config = small(model={"preset": "1x1x16x16", "vocabulary": 300}, data={"windows": 6}, rounds=8, **LOCAL | SPARSE)
-    seen = Records()
-    simulate(replace(config, ranking=replace(config.ranking, rule="verified", tokens=0)), seen)
-    steps = [[check.steps for check in record.evidence.checks or ()] for record in seen.all]
-    assert {len(each) for each in steps} == {0, config.miners}
-    assert all(len(set(each)) <= 1 for each in steps)
-    assert any(map(any, steps))
 
 
 @pytest.mark.slow

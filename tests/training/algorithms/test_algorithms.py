@@ -6,40 +6,25 @@ import sys
 
 import pytest
 
-from fedgpt2.config import Codec, Optimizer, Round, ValidatorConfig
-from fedgpt2.protocol.round_record import PlanRecord, TransferRecord
+from fedgpt2.config import ValidatorConfig
+from fedgpt2.protocol.messages import STRATEGY
+from fedgpt2.protocol.round_record import PlanRecord
+from fedgpt2.protocol.streaming import STREAMING
 from fedgpt2.training.algorithms import algorithm_of
 from tests.support.sources import sources, trees
 from tests.support.waiting import TIMEOUT
+from tests.training.algorithms.test_streaming_miner import STREAM
 
-MAY_KNOW = ("training/algorithms", "config", "protocol", "compat", "tools/conformance")
-# Attributes that tell the way, with the objects on which the same word means something else: a miner's state and its
-# work between orders, a field that is copied into an order, and the amounts in the planner's records.
-TELLING = {
-    "local_steps": (),
-    "local": ("self", "trainer", "_trainer", "instructions", "given"),  # `given.local` is a flag of `plan`
-    "ahead": ("self", "context", "_context", "chosen", "shared", "workload", "offer", "offers"),
-}
-
-
-@pytest.mark.parametrize(
-    ("settings", "name"),
-    [
-        ({}, "one gradient"),
-        ({"round": Round(ahead=0.5)}, "computing ahead"),
-        ({"codec": Codec(gradient="planned")}, "computing ahead"),
-        ({"optimizer": Optimizer(local_steps=4)}, "local steps"),
-    ],
-)
-def test_the_settings_decide_the_way_of_a_run(settings, name):
-    assert algorithm_of(ValidatorConfig(**settings)).name == name
+MAY_KNOW = ("training/algorithms", "config", "protocol", "tools/conformance")
+# Attributes that tell the way, with the objects on which the same word means something else: a miner's work between
+# orders, and the amounts in the planner's records.
+TELLING = {"ahead": ("self", "context", "_context", "chosen", "shared", "workload")}
 
 
 def test_a_plan_decides_the_way_of_its_round():
-    config = ValidatorConfig(codec=Codec(gradient="planned", update="planned"))
-    transfers = [TransferRecord(update="int4", update_bytes=1, gradients={}, ahead=each) for each in ({}, {"key": 64})]
-    ways = [algorithm_of(config, PlanRecord(limit="time", transfers=each)) for each in transfers]
-    assert [way.name for way in ways] == ["one gradient", "computing ahead"]
+    plans = [None, PlanRecord(limit="time"), PlanRecord(limit="time", streaming=STREAM)]
+    ways = [algorithm_of(ValidatorConfig(), plan) for plan in plans]
+    assert [way.strategy for way in ways] == [STRATEGY, STRATEGY, STREAMING]
 
 
 @pytest.mark.slow
@@ -63,19 +48,17 @@ def tells_the_way(node):
             "fedgpt2.training.algorithms.base",
             "fedgpt2.training.algorithms.steps",
         )
-        return one_way or any(each.name in ("LOCAL_STEPS", "LocalSteps", "ALGORITHMS") for each in node.names)
+        return one_way or any(each.name == "ALGORITHMS" for each in node.names)
     return False
 
 
-@pytest.mark.parametrize(
-    "code", ["config.optimizer.local_steps", "config.round.ahead", "issued.order.local", "orders[0].ahead"]
-)
+@pytest.mark.parametrize("code", ["issued.order.ahead", "orders[0].ahead"])
 def test_a_test_for_the_way_is_recognised(code):
     assert any(tells_the_way(node) for node in ast.walk(ast.parse(code)))
 
 
 @pytest.mark.slow
 def test_no_other_file_tests_for_a_way():
-    words = rf"\.({'|'.join(TELLING)})\b|\.algorithms\.|LOCAL_STEPS|LocalSteps|ALGORITHMS"
+    words = rf"\.({'|'.join(TELLING)})\b|\.algorithms\.|ALGORITHMS"
     nodes = ((path, node) for path, tree in trees(sources(*MAY_KNOW), words) for node in ast.walk(tree))
     assert [f"{path}:{node.lineno}" for path, node in nodes if tells_the_way(node)] == []

@@ -1,4 +1,4 @@
-"""The miner's half of local steps and streaming: it trains each window once, with the settings of the run."""
+"""The miner's half of streaming: it trains each window once, with the settings of the run."""
 
 import threading
 from contextlib import nullcontext
@@ -9,7 +9,6 @@ import pytest
 import torch
 from msgspec import structs
 
-from fedgpt2.compat.algorithms.local_state import LocalState
 from fedgpt2.config import Model, Optimizer, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.errors import ProtocolError
@@ -51,11 +50,11 @@ STREAM = StreamRecord(
 
 @pytest.fixture
 def order(corpus, signers):  # noqa: F811
-    """Write the order of a round as a validator does; it streams unless the settings ask for local steps."""
+    """Write the order of a streaming round as a validator does."""
 
     def written(number, windows=4, early=4, miner=MINER, **settings):
         config = resolve(ValidatorConfig(model=Model("1x1x8x16"), optimizer=Optimizer(**{"name": "muon"} | settings)))
-        plan = PlanRecord(limit="time") if config.optimizer.local_steps else PlanRecord(limit="time", streaming=STREAM)
+        plan = PlanRecord(limit="time", streaming=STREAM)
         instructions = algorithm_of(config, plan).instructions(config, plan, RATE)
         state = [BlobRef(digest="0" * 64, length=99, codec="fp32")]
         book = OrderBook(config, corpus, signers[1], "ab" * 32)
@@ -70,7 +69,7 @@ def order(corpus, signers):  # noqa: F811
 @pytest.fixture
 def core():
     cpu = torch.device("cpu")
-    return TrainingCore(Trainer(cpu, EXACT, LocalState(None, cpu)), OwnWeights(), start().empty_like())
+    return TrainingCore(Trainer(cpu, EXACT), OwnWeights(), start().empty_like())
 
 
 def start():
@@ -146,13 +145,6 @@ def test_streaming_steps_have_the_typed_settings(core, order, settings):
     torch.testing.assert_close(core.own.optimizer.weights.flat, plain_loop([*TEXT[1, :4], *TEXT[2, :4]], **settings))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("settings", [*TYPED, {"name": "sgd"}], ids=str)
-def test_local_steps_have_the_typed_settings(core, order, settings):
-    answer(core, order(1, local_steps=4, **settings))
-    torch.testing.assert_close(start().flat - core.out.flat, plain_loop(TEXT[1, :4], **settings))
-
-
 @pytest.mark.parametrize(
     ("preset", "settings", "eps"),
     [
@@ -174,10 +166,9 @@ def test_only_miners_that_announce_it_get_the_settings(order):
     assert "optimizer" not in order(1, clip=0.5, miner=replace(MINER, reads_optimizer=False)).ext
 
 
-@pytest.mark.parametrize("local_steps", [0, 2])
 @pytest.mark.parametrize("entry", [{"name": "some.module:Rule"}, {"clip": -1}, {"momentum": 1}, {"eps": 1e300}, 3])
-def test_malformed_settings_are_refused(order, local_steps, entry):
-    malformed = order(1, local_steps=local_steps)
+def test_malformed_settings_are_refused(order, entry):
+    malformed = order(1)
     malformed.ext["optimizer"] = entry
     with pytest.raises(ProtocolError, match=r"ext\.optimizer"):
         algorithm_of_order(malformed).check_order(malformed)

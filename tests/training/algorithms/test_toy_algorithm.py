@@ -1,9 +1,8 @@
-"""A way of training that the package does not know: planner, order, miner and step all follow it."""
+"""A way of training that the package does not know: order, miner and step all follow it."""
 
 import pytest
 import torch
 
-from fedgpt2.config import Optimizer
 from fedgpt2.errors import PeerError, Reason
 from fedgpt2.tools.simulate.honest_miners import as_asked
 from fedgpt2.tools.simulate.program import simulate
@@ -14,10 +13,11 @@ from tests.tools.simulate.conftest import small, text  # noqa: F401
 
 BATCH = 64
 RATE = 2**-6
+PLAIN_SGD = {"name": "sgd", "momentum": 0.0, "clip": 0.0}
 
 
 class SignSteps(Algorithm):
-    """Miners send the signs of a gradient over two batches, times the rate. The validator takes half of that step."""
+    """Miners send the signs of their gradient, times the rate. The validator takes half of that step."""
 
     name = "sign steps"
     strategy = "sign_steps"
@@ -29,9 +29,6 @@ class SignSteps(Algorithm):
     def fits_order(self, order):
         return "sign_step" in (order.ext or {})
 
-    def steps(self, config):
-        return 2
-
     def instructions(self, config, plan, rate):
         return Instructions(self.strategy, ext={"sign_step": rate})
 
@@ -39,9 +36,6 @@ class SignSteps(Algorithm):
         result = work.strategy(work.model, work.windows, out=work.out, stop=work.stop)
         work.out.flat.sign_().mul_(order.ext["sign_step"])
         return result.loss
-
-    def server_optimizer(self, config):
-        return Optimizer("sgd", momentum=0.0, clip=0.0, weight_decay=0.0)
 
     def server_rate(self, rate):
         return 0.5
@@ -67,21 +61,20 @@ def two_rounds(config):
 
 
 @pytest.mark.slow
-def test_planner_order_simulated_miner_and_step_ask_it(small, register):  # noqa: F811
+def test_order_simulated_miner_and_step_ask_it(small, register):  # noqa: F811
     config = small(
         miners=1,
         data={"windows": 0},
         emulate={"speed": 1000.0},
         codec={"gradient": "fp32"},
-        optimizer={"lr": RATE, "warmup": 0, "min_lr_factor": 1.0, "batch": BATCH, "first_batch": BATCH},
+        optimizer=PLAIN_SGD | {"lr": RATE, "warmup": 0, "min_lr_factor": 1.0, "batch": BATCH, "first_batch": BATCH},
         aggregation={"rule": "mean", "gate": False},
         ranking={"audits": 0},  # a watched miner sends no log, so audits would limit its orders
     )
-    (usual, _, _), _ = two_rounds(config)
     register()
     (order, before, answer), (_, after, _) = two_rounds(config)
 
-    assert order.n_windows == 2 * usual.n_windows == 2 * BATCH // config.data.seq_len
+    assert order.n_windows == BATCH // config.data.seq_len
     assert (order.strategy, order.ext["sign_step"]) == ("sign_steps", RATE)
     assert answer.abs().unique().tolist() == [0.0, RATE]
     torch.testing.assert_close(after, before - answer / 2)

@@ -33,13 +33,8 @@ class Deflate:
     def longest_body(self, schema: Schema) -> int:
         return self.size_bounds(schema)[1] + 256
 
-    def encode(
-        self, schema: Schema, values: Tensor, residual: Tensor | None = None, scratch: Scratch | None = None
-    ) -> Payload:
-        total = values if residual is None else values + residual
-        if residual is not None:
-            residual.zero_()
-        data = zlib.compress(total.numpy().tobytes(), 1)
+    def encode(self, schema: Schema, values: Tensor, scratch: Scratch | None = None) -> Payload:
+        data = zlib.compress(values.numpy().tobytes(), 1)
         text = (_HEADER % (len(data), len(data))).encode()
         return Payload(struct.pack("<Q", len(text)) + text, memoryview(bytearray(data)))
 

@@ -17,13 +17,11 @@ from fedgpt2.training.codec.dense import Dense
 
 SCHEMA = {"b.bias": (3,), "a.weight": (2, 3), "c": ()}
 D = 10
-# the codecs of these two kinds are all the same for so few values
-NAMES = [name for name in codec.CODECS.names if not name.startswith(("sparse", "signs"))] + ["sparse16", "signs32"]
+NAMES = codec.CODECS.names
 ALL = [codec.CODECS[name] for name in NAMES]
 codecs = pytest.mark.parametrize("which", ALL, ids=NAMES)
 dense = pytest.mark.parametrize("which", [codec.CODECS[name] for name in ("fp32", "bf16")], ids=["fp32", "bf16"])
 values = arrays(np.float32, D, elements=st.floats(-(2.0**100), 2.0**100, width=32, allow_subnormal=False))
-near = arrays(np.float32, D, elements=st.floats(-1e3, 1e3, width=32, allow_subnormal=False))
 
 
 def decoded(which: codec.Codec, body: codec.Payload) -> torch.Tensor:
@@ -58,18 +56,6 @@ def test_scratch_memory_changes_nothing(array: np.ndarray) -> None:
         rounded = flat.clone()
         codec.round_trip(which, SCHEMA, rounded)
         assert rounded.numpy().tobytes() == decoded(which, body).numpy().tobytes(), which.name
-
-
-@given(array=near, error=near)
-def test_the_residual_is_what_decoding_does_not_give_back(array: np.ndarray, error: np.ndarray) -> None:
-    for which in ALL:
-        flat, residual = torch.from_numpy(array.copy()), torch.from_numpy(error.copy())
-        total = flat + residual
-        back = decoded(which, which.encode(SCHEMA, flat, residual))
-        rounding = 1e-6 * float(total.abs().max()) if codec.needs_feedback(which) else 0.0
-        torch.testing.assert_close(back + residual, total, rtol=0, atol=rounding)
-        assert residual.double().norm() <= which.relative_error * total.double().norm() + 1e-36, which.name
-        assert torch.equal(flat, torch.from_numpy(array))
 
 
 @dense
@@ -139,7 +125,7 @@ def test_a_codec_serves_its_roles_only(monkeypatch: pytest.MonkeyPatch) -> None:
         codec.check("--codec.state", "sparse", "state")
 
 
-def test_only_the_sparse_codecs_need_error_feedback():
-    names = codec.names("gradient")
-    needing = [name for name in names if codec.needs_feedback(codec.get(name, "gradient"))]
-    assert needing == [name for name in names if name.startswith(("top", "sparse"))]
+def test_only_fragments_are_sparse_and_only_fp32_is_raw() -> None:
+    names = [*NAMES, "fragment0of6x2", "zip"]
+    assert [name for name in names if codec.sparse(name)] == ["fragment0of6x2"]
+    assert [name for name in names if codec.traits(name).raw] == ["fp32"]

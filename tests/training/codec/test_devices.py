@@ -3,7 +3,6 @@
 import pytest
 import torch
 
-from fedgpt2.compat.codecs import largest
 from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.training import codec
 from fedgpt2.training.codec.base import FixedLength
@@ -29,14 +28,13 @@ def decoded(which, body, out):
 
 
 def compare_with_cpu(which, device):
-    values, residual = drawn(0), drawn(1)
-    there, lost = values.to(device, copy=True), residual.to(device, copy=True)
+    values = drawn(0)
+    there = values.to(device, copy=True)
     body = which.encode(SCHEMA, values)
     assert which.encode(SCHEMA, there) == body
-    assert which.encode(SCHEMA, there, lost, codec.Scratch()) == which.encode(SCHEMA, values, residual)
-    assert lost.cpu().equal(residual)
+    assert which.encode(SCHEMA, there, codec.Scratch()) == body
     wanted = decoded(which, body, torch.empty(D))
-    assert decoded(which, body, lost).cpu().equal(wanted)
+    assert decoded(which, body, drawn(1).to(device)).cpu().equal(wanted)
     codec.round_trip(which, SCHEMA, there)
     assert there.cpu().equal(wanted)
 
@@ -48,7 +46,6 @@ def test_every_codec_gives_the_bytes_and_values_of_the_cpu(kind):
     deflate.register()
     for name in codec.names("gradient"):
         compare_with_cpu(codec.get(name, "gradient"), kind)
-    compare_with_cpu(codec.get("signs256", "update"), kind)
 
 
 @isolated
@@ -63,17 +60,7 @@ def test_only_encoded_bytes_cross_through_one_pinned_buffer():
         counts, size = second_device.counts[name], which.size_bounds(SCHEMA)[1]
         assert (counts["h2d_bytes"], counts["pinned_bytes"]) == (2 * size, size)
         assert counts["d2h_bytes"] - counts["pageable_bytes"] == 2 * size
-        assert counts["pageable_bytes"] <= 6  # whether the positions were valid
-
-
-@isolated
-def test_a_sparse_codec_copies_a_sample_and_its_entries_to_the_host():
-    second_device.install()
-    schema, which = {"a": (4096, 2048)}, codec.get("sparse64", "gradient")
-    values = torch.randn(4096 * 2048, generator=torch.Generator().manual_seed(0)).to("cuda")
-    with second_device.label("encode"):
-        which.encode(schema, values)
-    assert second_device.counts["encode"]["d2h_bytes"] < 4 * len(values) / 4
+        assert counts["pageable_bytes"] == 0
 
 
 def test_a_users_lossy_codec_gets_values_on_the_cpu(monkeypatch):
@@ -85,9 +72,3 @@ def test_a_users_lossy_codec_gets_values_on_the_cpu(monkeypatch):
     own, values = codec.get("own", "gradient"), drawn(0)
     compare_with_cpu(own, "cpu")
     assert own.encode(SCHEMA, values) == codec.CODECS["int8"].encode(SCHEMA, values)
-
-
-@pytest.mark.parametrize("kept", [32, 512])
-def test_both_ways_to_find_the_largest_values_agree(kept):
-    rows = drawn(0)[: 3 * 4096].view(3, 4096)
-    assert largest._top(rows.abs().view(torch.int32), kept).equal(largest._largest(rows, kept))

@@ -23,9 +23,9 @@ def noise(size, seed=0):
     return torch.randn(size, generator=torch.Generator().manual_seed(seed))
 
 
-def received(fragment, values, residual=None):
+def received(fragment, values):
     which, schema = codec.get(fragment.name, "gradient"), {"w": (len(values),)}
-    body, out = which.encode(schema, values, residual), torch.full_like(values, math.nan)
+    body, out = which.encode(schema, values), torch.full_like(values, math.nan)
     assert which.name == fragment.name
     assert body.data.nbytes == fragment.data_bytes(len(values))
     which.decode_into(which.open(body.header[PREFIX:], schema, body.data.nbytes), body.data, out)
@@ -51,12 +51,11 @@ def test_the_fragments_cover_each_value_once(size, count):
 
 
 @given(sizes, fragments, st.integers(0, 99))
-def test_only_the_fragment_arrives_and_the_residual_has_the_rest(size, fragment, seed):
-    values, residual = noise(size, seed), torch.zeros(size)
-    decoded, expected = received(fragment, values, residual), torch.zeros(size)
+def test_only_the_fragment_arrives(size, fragment, seed):
+    values = noise(size, seed)
+    decoded, expected = received(fragment, values), torch.zeros(size)
     add_blocks(expected, fragment, rounded(blocks_of(values, fragment), fragment.bits))
     assert torch.equal(decoded, expected)
-    torch.testing.assert_close(decoded + residual, values)
 
 
 @pytest.mark.parametrize(("bits", "least_possible"), [(1, 0.3634), (2, 0.1188), (4, 0.01154)])

@@ -14,18 +14,16 @@ import numpy as np
 import torch
 
 from fedgpt2.batch import Batch, takes_batch
-from fedgpt2.compat.algorithms.local_steps import train
 from fedgpt2.config import PRESETS, Optimizer
 from fedgpt2.errors import FedGPT2Error
 from fedgpt2.model.gpt2 import GPT2, initialise
-from fedgpt2.protocol.messages import LocalSteps
 from fedgpt2.protocol.work_log import LogRequest
-from fedgpt2.training.algorithms.base import Work
+from fedgpt2.training.algorithms.steps import take_steps
 from fedgpt2.training.gradient.distributed import Distributed, compute_parts
 from fedgpt2.training.gradient.log_writer import LogWriter
 from fedgpt2.training.gradient.processes import connected
 from fedgpt2.training.gradient.strategy import Exact, Result, check_stop
-from fedgpt2.training.optim.server import ServerOptimizer
+from fedgpt2.training.optim.flat import FlatOptimizer
 from tests.support.packed_conversations import unequal
 
 SHAPE = PRESETS["tiny"]
@@ -72,10 +70,13 @@ def gradient(model, windows, strategy, stop=None):
 
 def local_steps(model, windows, strategy):
     """The result of three local steps, and the change of the weights."""
-    out, optimizer = model.weights.empty_like(), ServerOptimizer(Optimizer(), model.weights.clone(), model.shape.spec())
-    plan = LocalSteps(steps=3, lr=0.01)
-    loss = train(plan, Work(model, Batch.of(windows), strategy, out, threading.Event(), optimizer))
-    return Result(loss, windows.size - len(windows)), out
+    optimizer = FlatOptimizer(Optimizer(), model.weights.clone(), model.shape.spec())
+    batches = [(part, 0.01) for part in Batch.of(windows).split(3)]
+    out = model.weights.empty_like()
+    own = GPT2(SHAPE, optimizer.weights)
+    steps = [*take_steps(own, batches, strategy=strategy, optimizer=optimizer, gradient=out, stop=threading.Event())]
+    torch.sub(model.weights.flat, optimizer.weights.flat, out=out.flat)
+    return Result(sum(step.loss for step in steps) / len(steps), sum(step.tokens for step in steps)), out
 
 
 def log(model, windows, strategy):

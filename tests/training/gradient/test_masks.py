@@ -1,6 +1,5 @@
 """However a masked batch is divided, its loss and gradient are the means over all its targets."""
 
-import threading
 from functools import partial
 
 import numpy as np
@@ -11,15 +10,12 @@ from fedgpt2.config import Gradient
 from fedgpt2.errors import Refused
 from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.protocol.work_log import LogRequest
-from fedgpt2.training.algorithms.base import Early, Work
-from fedgpt2.training.algorithms.one_gradient import OneGradient
 from fedgpt2.training.gradient.log_writer import LogWriter
 from fedgpt2.training.gradient.plugin import Plugin
 from fedgpt2.training.gradient.registry import takes_masks
 from fedgpt2.training.gradient.sketch import Sketcher
 from fedgpt2.training.gradient.strategy import Exact, for_batches, obeys_masks
 from fedgpt2.types import ModelShape
-from tests.network.link.orders import issue
 from tests.support.packed_conversations import error, gradient_of, unequal
 
 SHAPE = ModelShape(n_layer=1, n_head=2, n_embd=16, block_size=16, vocab_size=257)
@@ -37,16 +33,16 @@ def test_a_batch_without_targets_has_a_gradient_of_zeros():
 @pytest.mark.slow
 @pytest.mark.parametrize("windows", [1, 4])
 @pytest.mark.parametrize("strategy", [EXACT, partial(EXACT)], ids=["sketching", "piece by piece"])
-def test_work_ahead_and_its_log_count_targets(strategy, windows):
+def test_a_gradient_and_its_log_count_targets(strategy, windows):
     request = LogRequest(SEED, windows)
     writer = LogWriter(request, 1)
-    out = MODEL.weights.empty_like()
-    work = partial(Work, MODEL, strategy=writer.logging(strategy), out=out, stop=threading.Event(), early=Early())
-    OneGradient().compute_ahead(issue().order, work(BATCH[:1]))
-    OneGradient().compute_ahead(issue().order, work(BATCH[1:3]))
-    loss = OneGradient().compute(issue().order, work(BATCH[3:]))
-    assert loss == pytest.approx(gradient_of(EXACT, MODEL, BATCH[3:])[0].loss)
+    result, out = gradient_of(writer.logging(strategy), MODEL, BATCH)
+    assert result.loss == pytest.approx(gradient_of(EXACT, MODEL, BATCH)[0].loss)
     assert error(out.flat, gradient_of(EXACT, MODEL, BATCH)[1].flat) < 1e-5
+    in_steps = LogWriter(request, 1)  # as a miner that takes steps calls it
+    for step in (BATCH[:1], BATCH[1:3], BATCH[3:]):
+        gradient_of(in_steps.logging(strategy), MODEL, step)
+    np.testing.assert_allclose(in_steps.sketches(), writer.sketches(), atol=1e-5)
     parts = [gradient_of(EXACT, MODEL, BATCH[part])[1].flat for part in request.parts(len(BATCH))]
     np.testing.assert_allclose(writer.sketches(), [Sketcher(SEED, 1)(each).numpy() for each in parts], atol=1e-5)
 

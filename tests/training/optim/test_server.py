@@ -84,18 +84,10 @@ def test_without_gradients_a_state_that_is_updated_in_place_decays_to_zero():
     assert not any(tensor.any() for tensor in optimizer.tensors().values())
 
 
-@pytest.mark.parametrize("name", NAMES)
-def test_the_momentum_is_where_the_gradient_was(name):
-    optimizer, gradient = ServerOptimizer(Optimizer(name=name, clip=0.0), normal(1), SPEC), normal(2)
-    assert optimizer.momentum() is None
-    step(optimizer, gradient, 0.1)
-    assert torch.cosine_similarity(optimizer.momentum(), gradient.flat, 0) > 0.9  # its length may differ by group
-
-
-def test_without_momentum_there_is_none():
+def test_without_momentum_there_is_no_state():
     optimizer = ServerOptimizer(Optimizer(name="sgd", momentum=0.0), normal(1), SPEC)
     run(optimizer, range(2))
-    assert (optimizer.momentum(), optimizer.tensors()) == (None, {})
+    assert optimizer.tensors() == {}
 
 
 @pytest.mark.parametrize("bad", [math.nan, math.inf])

@@ -4,25 +4,23 @@ import msgspec
 import pytest
 import torch
 
-from fedgpt2.config.training import PLANNED_UPDATES
 from fedgpt2.miner.orders import Plan
 from fedgpt2.miner.workspace import Workspace
 from fedgpt2.model.state import FlatState
-from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.training import codec
 from fedgpt2.training.state import versions as module
 from fedgpt2.training.state.versions import WeightVersions, round_weights
-from fedgpt2.validator.step.snapshot import state_for, substitute_for
 from tests.miner.test_orders import ORDER
 
 SCHEMA = {"w": (128, 256)}
 FP32, SMALL = 4 * 128 * 256, 498e6  # bytes of this model, and of the preset
+FRAGMENT = "fragment0of6x4"
 
 
 def begun(name):
     weights = FlatState(SCHEMA)
     weights.flat.normal_(generator=torch.Generator().manual_seed(0))
-    return WeightVersions(weights, codec.get("fp32", "state"), codec.get(name, "update"), PLANNED_UPDATES)
+    return WeightVersions(weights, codec.get("fp32", "state"), codec.get(name, "update"), compact=True)
 
 
 def step(versions, seed):
@@ -31,15 +29,15 @@ def step(versions, seed):
     versions.advance()
 
 
-def order_at(versions, state=None):
-    refs = state or [blob.ref for blob in versions.blobs()]
+def order_at(versions):
+    refs = [blob.ref for blob in versions.blobs()]
     return msgspec.structs.replace(ORDER, parent=versions.digest(), state=tuple(refs))
 
 
-def receive(workspace, versions, state=None, others=()):
+def receive(workspace, versions):
     """Bring a miner to the current weights, whose digest it checks; returns the codecs that it was sent."""
-    blobs = {blob.ref: blob for blob in (*versions.blobs(), *others)}
-    _, *lacking = workspace.expect(Plan(order_at(versions, state), "e" * 64, SCHEMA))
+    blobs = {blob.ref: blob for blob in versions.blobs()}
+    _, *lacking = workspace.expect(Plan(order_at(versions), "e" * 64, SCHEMA))
     for incoming in lacking:
         for part in blobs[incoming.ref].parts:
             incoming.feed(part)
@@ -60,13 +58,13 @@ def test_the_vector_of_the_protocol():
 
 @pytest.mark.usefixtures("few_updates")
 def test_steady_miners_stragglers_and_newcomers_have_the_same_bits():
-    versions, steady, straggler, first = begun("signs32"), Workspace(SCHEMA, 1000), Workspace(SCHEMA, 1000), []
+    versions, steady, straggler, first = begun(FRAGMENT), Workspace(SCHEMA, 1000), Workspace(SCHEMA, 1000), []
     receive(steady, versions)
     receive(straggler, versions)
     for number in range(1, 10):
         step(versions, number)
-        assert receive(steady, versions) == ["signs32"]
-        assert number % 3 or receive(straggler, versions) == ["signs32"] * 3
+        assert receive(steady, versions) == [FRAGMENT]
+        assert number % 3 or receive(straggler, versions) == [FRAGMENT] * 3
         first.append(receive(Workspace(SCHEMA, 1000), versions)[0])
     assert first == ["fp32"] * 3 + ["bf16"] * 6
 
@@ -79,24 +77,8 @@ def test_dense_updates_round_nothing():
     assert receive(Workspace(SCHEMA, 1000), versions)[0] == "fp32"
 
 
-@pytest.mark.usefixtures("few_updates")
-def test_a_miner_without_signs_gets_complete_weights_until_the_updates_are_dense_again():
-    versions, workspace, sent = begun("int4"), Workspace(SCHEMA, 1000), []
-    miner = ConnectedMiner("key", "axon", lacks=frozenset(PLANNED_UPDATES[1:]))
-    receive(workspace, versions)
-    for number, name in enumerate(["int4", "signs64", "int4", "signs64", "int4"]):
-        versions.change_codec(codec.get(name, "update"))
-        step(versions, number)
-        refs = [blob.ref for blob in versions.blobs()]
-        others = [versions.complete(codec.get(name, "state")) for name in filter(None, [substitute_for(miner, refs)])]
-        state = state_for(miner, refs, [each.ref for each in others])
-        assert not {ref.codec for ref in state} & miner.lacks
-        sent += receive(workspace, versions, state, others)
-    assert sent == ["int4", "fp32", "int4", "bf16", "int4"]
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "most"), [("signs64", 40), ("signs256", 25)])
+@pytest.mark.parametrize(("name", "most"), [("fragment0of6x2", 40), ("fragment0of6x1", 25)])
 def test_a_newcomer_on_100_mbits_joins_rounds_of_3_seconds_whenever_it_comes(name, most):
     versions, orders = begun(name), []
     round_weights(versions.weights)

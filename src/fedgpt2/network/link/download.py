@@ -8,7 +8,7 @@ import asyncio
 import re
 import ssl
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import cached_property
 
 import truststore
@@ -19,8 +19,7 @@ from fedgpt2.config import PeerLimits
 from fedgpt2.errors import NetworkError, PeerError, ProtocolError, Reason, printable
 from fedgpt2.network.link.blobs import Incoming, progress_timeout, pump
 from fedgpt2.network.link.client import open_session
-from fedgpt2.network.link.mirror import DIRECT_SECONDS
-from fedgpt2.protocol.messages import DownloadStatus, Order
+from fedgpt2.protocol.messages import DownloadStatus
 from fedgpt2.protocol.public_detail import PublicDetail, public_detail
 
 __all__ = ["Downloader"]
@@ -42,7 +41,6 @@ class Downloader:
         self._session: ClientSession | None = None
         self._running: tuple[Incoming, asyncio.Task[str | None]] | None = None
         self._stalled = 0.0  # seconds that cancelled downloads have waited since the last byte
-        self._next = 0.0  # time from which the folders in orders are used (monotonic clock)
 
     async def fetch(self, blob: Incoming, url: str) -> DownloadStatus:
         """Download the rest of `blob` in the background, unless that is under way; report within a second."""
@@ -70,20 +68,6 @@ class Downloader:
         self.cancel()
         if self._session is not None:
             await self._session.close()
-
-    def uses(self, order: Order) -> bool:
-        """Whether to download the weights from a folder that this order names."""
-        return self.allowed and bool(order.mirror) and time.monotonic() >= self._next
-
-    async def get(self, order: Order, blobs: Iterable[Incoming]) -> None:
-        """Download the missing bytes of the blobs from the order's folder, in at most half of the order's time."""
-        try:
-            async with asyncio.timeout(order.budget_seconds / 2):
-                for blob in blobs:
-                    await self._download(f"{order.mirror}/{blob.ref.digest}", blob)
-        except (PeerError, TimeoutError) as error:
-            self._next = time.monotonic() + DIRECT_SECONDS
-            self._report(error)
 
     async def _attempt(self, url: str, blob: Incoming) -> str | None:
         """Download a blob; if that fails, return what the validator is told."""
