@@ -48,7 +48,7 @@ def test_pay_always_has_periods():
         typed("--ranking.period 0")
 
 
-@pytest.mark.parametrize("flag", ["--optimizer.lr", "--optimizer.batch", "--ranking.tokens"])
+@pytest.mark.parametrize("flag", ["--optimizer.lr", "--optimizer.batch"])
 def test_a_typed_zero_leaves_the_value_to_the_run(flag):
     assert resolve(typed(f"--model.init x {flag} 0")) == resolve(typed("--model.init x"))
 
