@@ -300,7 +300,7 @@ def _record(number: int, tokens: Mapping[Hotkey, int], evidence: Row, *, streams
         seconds=PhaseSeconds(),
         bytes=Bytes(),
         miners=tuple(miners),
-        evidence=Evidence(revision=VERIFIED.revision, rule=_RULE, **evidence),
+        evidence=Evidence(rule=_RULE, **evidence),
     )
 
 

@@ -122,7 +122,6 @@ def on_gpu(folder: Path, bits: int, card: float) -> dict[str, Any]:
         training.trial(1e-4, windows)
         training.keep_start()
         training.step(1e-4)
-        training.gradient_along(training.aggregate.flat, 0.5, windows[:1])
     return {
         "card_gb": card,
         "predicted_gb": (host_bytes(config) + CONTEXT) / 1e9,

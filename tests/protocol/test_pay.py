@@ -12,7 +12,7 @@ from fedgpt2.protocol.pay import Draw, Opening, Period
 from fedgpt2.protocol.round_record import Evidence
 
 STATE = BlobRef(digest="5e" * 32, length=260, codec="fragment0of1x4")
-PLAIN = Evidence(revision=1, rule=resolve(ValidatorConfig()).ranking)
+PLAIN = Evidence(rule=resolve(ValidatorConfig()).ranking)
 NEW = {
     "period": Period(number=2, paid_from=0, paid_until=1),
     "weak": ("c",),

@@ -12,7 +12,7 @@ from fedgpt2.types import Hotkey
 from fedgpt2.validator.followers.versions import shared_record
 from tests.support.records import miner_record, round_record
 
-NOTHING = Evidence(revision=1, rule=Ranking())
+NOTHING = Evidence(rule=Ranking())
 A, B = miner_record("a", norm=0.1 + 0.2), miner_record("b", reason="late")
 
 
@@ -33,9 +33,7 @@ def products(*miners: str, gradient: tuple[float, ...] = (1.0,)) -> Products:
 
 
 def test_a_record_reads_back_to_the_same_bits() -> None:
-    record = round_record(
-        3, [A, B], evidence=Evidence(revision=1, rule=Ranking(), products=products("a"), audits=(audit("a"),))
-    )
+    record = round_record(3, [A, B], evidence=Evidence(rule=Ranking(), products=products("a"), audits=(audit("a"),)))
     assert decode_record(encode_record(record)) == record
     assert (A.admitted, A.at_fault, B.admitted, B.at_fault) == (True, False, False, True)
 
@@ -57,7 +55,7 @@ def test_a_record_reads_back_to_the_same_bits() -> None:
             lambda: round_record(1, [A, B], evidence=msgspec.structs.replace(NOTHING, audits=(audit("b"),))),
             "round 1 measures a contribution that was not admitted",
         ),
-        (lambda: decode_record(encode_record(round_record(1, [A])).replace(b'"tau":0.3', b'"tau":"much"')), "float"),
+        (lambda: decode_record(encode_record(round_record(1, [A])).replace(b'"discount":0.0', b'"discount":"much"')), "float"),
     ],
 )
 def test_what_no_round_can_be_is_refused(make, why: str) -> None:

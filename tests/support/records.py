@@ -44,7 +44,7 @@ def round_record(number: int, miners: Sequence[MinerRecord] = (), **changes: obj
         "seconds": PhaseSeconds(total=1.5, send=0.1),
         "bytes": Bytes(down=sum(m.bytes_down for m in miners), up=sum(m.bytes_up for m in miners)),
         "miners": tuple(miners),
-        "evidence": Evidence(revision=1, rule=Ranking()),
+        "evidence": Evidence(rule=Ranking()),
     }
     return RoundRecord(**(values | changes))
 

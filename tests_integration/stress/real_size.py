@@ -48,7 +48,6 @@ from fedgpt2.validator.audit.base import AuditedRound, Findings, Submission
 from fedgpt2.validator.audit.logs.checks import usual_chance
 from fedgpt2.validator.audit.logs.parts import asking_for_log
 from fedgpt2.validator.audit.round import audit_round
-from fedgpt2.validator.ranking.rule import REVISION
 from fedgpt2.validator.ranking.table import Table, advance, doubts_in, ranks
 
 CODEC = "int4"
@@ -218,9 +217,7 @@ def record_of(number: int, submissions: Sequence[Submission], found: Findings) -
         )
         for it in submissions
     )
-    evidence = Evidence(
-        revision=REVISION, rule=Ranking(rule="verified"), checks=found.checks, effects=dict(found.effects)
-    )
+    evidence = Evidence(rule=Ranking(rule="verified"), checks=found.checks, effects=dict(found.effects))
     unread: Row = {
         "attempt": 0,
         "parent": "",

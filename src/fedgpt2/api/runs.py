@@ -26,9 +26,8 @@ from fedgpt2.system.storage import checkpoints
 from fedgpt2.training import codec
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.ranking.rank import Rank
-from fedgpt2.validator.ranking.replay import table_of, without_plugins
-from fedgpt2.validator.ranking.table import ranks
 from fedgpt2.validator.run.migration.steps import readable
+from fedgpt2.validator.run.stored_ranking import last_ranking
 from fedgpt2.validator.step.checkpoint_state import read_state
 
 __all__ = [
@@ -39,7 +38,6 @@ __all__ = [
     "open_run",
     "open_weights",
     "run_folder",
-    "stored_ranking",
 ]
 
 
@@ -76,7 +74,7 @@ class StoredRun:
     def ranking(self) -> list[Rank]:
         """Return the miners, best first, with the fields of `fedgpt2 ranking --json`."""
         with closing(Ledger(self.folder / "ledger.sqlite", reading=True)) as ledger:
-            return stored_ranking(ledger) or list(ranks(table_of(without_plugins(ledger.records()))[0]))
+            return last_ranking(ledger)
 
     def load_model(self, round_: int | None = None) -> tuple[Network, int]:
         """Load the weights after a round to the CPU; returns model and round.
@@ -121,14 +119,6 @@ def _load_weights(run: StoredRun, round_: int | None, bases: Sequence[str]) -> t
     if run.shape.lora:
         restore_base(run.shape.lora.base, run.path, (*bases, run.facts["identity"].get("init") or ""))
     return weights, best.round if best and not best.is_tie else number
-
-
-def stored_ranking(ledger: Ledger) -> list[Rank]:
-    """Return the ranking table stored in the ledger file; empty if there is none. Raises RunDirectoryError."""
-    try:
-        return msgspec.json.decode(ledger.meta("ranking") or "[]", type=list[Rank])
-    except msgspec.DecodeError as error:
-        raise RunDirectoryError(f"the ranking stored beside the ledger is damaged: {error}") from error
 
 
 def find_run(path: str | os.PathLike[str]) -> str:

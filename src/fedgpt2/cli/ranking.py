@@ -11,7 +11,7 @@ from fedgpt2.terminal import escaped
 
 __all__ = ["changes_of", "run"]
 
-_MEASURED = ("rule", "tokens", "audits", "proof", "sample", "audit")  # they decide what a round measures
+_MEASURED = ("rule", "tokens", "audits", "proof")  # they decide what a round measures
 
 
 def run(settings: RankingSettings) -> int:
@@ -28,20 +28,19 @@ def run(settings: RankingSettings) -> int:
 
 
 def changes_of(words: Sequence[str]) -> dict[str, object]:
-    """Parse the words of `--set`, such as `ranking.tau=0.2`; returns the new values: {"tau": 0.2}.
+    """Parse the words of `--set`, such as `ranking.period=200`; returns the new values: {"period": 200}.
 
     Raises UsageError for anything but settings of the group `ranking`, and for those in `_MEASURED`.
     """
-    today = flags_of(Ranking(), "ranking.")
-    flags = {flag.key: flag for flag in today}
+    flags = {flag.key: flag for flag in flags_of(Ranking(), "ranking.")}
     changes: dict[str, object] = {}
     for word in words:
         name, equals, text = word.partition("=")
         if name not in flags:
-            raise UsageError(f"--set {word}: not a setting of ranking{suggestion(name, [flag.key for flag in today])}")
+            raise UsageError(f"--set {word}: not a setting of ranking{suggestion(name, list(flags))}")
         if not equals:
             raise UsageError(f"--set {word}: add a value, as in {name}=VALUE")
         if name.removeprefix("ranking.") in _MEASURED:
             raise UsageError(f"--set {word}: it decides what is measured in a round; a replay cannot measure again")
-        changes[name] = flags[name].read(text, f"--set {name}")
-    return {name.removeprefix("ranking."): value for name, value in changes.items()}
+        changes[name.removeprefix("ranking.")] = flags[name].read(text, f"--set {name}")
+    return changes

@@ -1,8 +1,7 @@
 """Make the output of `fedgpt2 ranking`, as text or JSON: the table, a miner's rounds, the result of a replay."""
 
 import json
-from collections import deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import asdict, dataclass
 from itertools import groupby
@@ -10,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from fedgpt2.api.runs import open_run, stored_ranking
+from fedgpt2.api.runs import open_run
 from fedgpt2.cli.commands import RankingSettings
 from fedgpt2.errors import RunDirectoryError, UsageError
 from fedgpt2.protocol.names import columns as name_columns
@@ -21,19 +20,10 @@ from fedgpt2.reporting.ledger.receipts import ranked
 from fedgpt2.reporting.observe.names import Names, short_key
 from fedgpt2.reporting.observe.text import many
 from fedgpt2.validator.ranking.rank import Rank, by_place
-from fedgpt2.validator.ranking.registry import RULES, ranking_name
-from fedgpt2.validator.ranking.replay import (
-    TOLERANCE,
-    Difference,
-    check_stored,
-    differences,
-    is_current,
-    replay,
-    table_of,
-    without_plugins,
-)
+from fedgpt2.validator.ranking.registry import RULES, rule_named
+from fedgpt2.validator.ranking.replay import TOLERANCE, Difference, differences, stored_differences
 from fedgpt2.validator.ranking.rule import RankingRule, columns
-from fedgpt2.validator.ranking.table import Table, ranking_rule_of, ranks
+from fedgpt2.validator.run.stored_ranking import RankedAgain, last_ranking, stored_ranking
 
 __all__ = ["Replayed", "difference_lines", "report"]
 
@@ -46,7 +36,7 @@ class Replayed:
     """The result of `--replay`: the ranking computed again from the ledger."""
 
     rounds: int
-    other_revision: list[int]  # rounds that another version of the ranking code had ranked
+    kept: int  # the first rounds, for which the opening accounts stand; they are not ranked again
     changes: Mapping[str, object]  # ranking settings changed by --set
     differences: list[Difference]  # larger than rounding errors
     rounding: int = 0  # number of differences that are only rounding errors
@@ -66,12 +56,12 @@ def report(settings: RankingSettings, changes: Mapping[str, object]) -> tuple[st
         discarded, followed = compare(ledger, receipts), of_other_ledgers(ledger, receipts)
         if not ledger.last_round():
             raise RunDirectoryError(f"{run.path} holds no evidence: no round was ranked yet")
-        again = _Again(ledger, changes, settings.rules)
+        again = RankedAgain(ledger, settings.rules, changes)
         replayed = _compare(ledger, again) if settings.replay else None
         if settings.miner:
             text = _miner_text(settings, again, Names(ledger.names()).shown)
         else:
-            text = _table_text(ledger, again, replayed, as_json=settings.json)
+            text = _table_text(settings, ledger, again, replayed)
     if receipts and not settings.json:
         text += f"\n\nThe ledger agrees with {many(len(receipts), 'receipt')} of this run."
         text += f" {discarded} of them are for rounds that were discarded and run again." if discarded else ""
@@ -79,62 +69,41 @@ def report(settings: RankingSettings, changes: Mapping[str, object]) -> tuple[st
     return text, not (replayed and replayed.differences and not changes)
 
 
-class _Again:
-    """Iterates over the rounds of a ledger while ranking them again; only one record is in memory at a time."""
-
-    def __init__(self, ledger: Ledger, changes: Mapping[str, object], plugins: Sequence[str]) -> None:
-        self.changes = changes
-        self._plugins = plugins
-        self._ledger = ledger
-        self._table: Table | None = None
-
-    def __iter__(self) -> Iterator[RoundRecord]:
-        for table, record in replay(self.records(), self.changes):
-            self._table = table
-            yield record
-
-    def records(self) -> Iterator[RoundRecord]:
-        """Yield the rounds as recorded. Raises UsageError at one whose rule is a plugin that the user has not named."""
-        return without_plugins(self._ledger.records(), self._plugins)
-
-    def last_rule(self) -> RankingRule[Any]:
-        """Return the rule that formats the table; for a plugin that the user has not named, one of plain columns."""
-        (record,) = self._ledger.records(self._ledger.last_round() - 1)
-        name = ranking_name(record.evidence.rule, record.evidence.revision)
-        return ranking_rule_of(record.evidence) if name in (*RULES.names, *self._plugins) else RULES["off"]
-
-    def last(self) -> Table:
-        """Return the table after the last round."""
-        if self._table is None:
-            deque(self, maxlen=0)
-        return self._table or Table()
-
-
-def _compare(ledger: Ledger, again: _Again) -> Replayed:
+def _compare(ledger: Ledger, again: RankedAgain) -> Replayed:
     """Compare the ranking in the records and in the stored table with that of `again`."""
-    others = [record.round for record in again.records() if not is_current(record)]
-    found = differences(ledger.records(), again) + check_stored(stored_ranking(ledger), again.last())[1]
+    found = differences(ledger.records(), again)
+    if stored := stored_ranking(ledger):
+        found += stored_differences(ledger.last_round(), stored, again.lines())
     differing = [each for each in found if not each.rounding]
-    return Replayed(ledger.last_round(), others, again.changes, differing, len(found) - len(differing))
+    return Replayed(ledger.last_round(), again.kept, again.changes, differing, len(found) - len(differing))
 
 
-def _table_text(ledger: Ledger, again: _Again, replayed: Replayed | None, *, as_json: bool) -> str:
+def _formatting_rule(record: RoundRecord, plugins: Sequence[str]) -> RankingRule[Any]:
+    """Return the rule of a round if it is built in or among the trusted `plugins`; otherwise one of plain columns."""
+    name = record.evidence.rule.rule
+    return rule_named(name if name in (*RULES.names, *plugins) else "off")
+
+
+def _table_text(settings: RankingSettings, ledger: Ledger, again: RankedAgain, replayed: Replayed | None) -> str:
     """Format the table, that of `again` if there was a replay, and the result of the replay."""
-    number, head, stored = ledger.last_round(), ledger.head, stored_ranking(ledger)
-    lines = stored if stored and not replayed else check_stored(stored, again.last())[0]
+    number = ledger.last_round()
+    head = ledger.head
+    lines = again.lines() if replayed else last_ranking(ledger, settings.rules)
     names = Names(ledger.names()).shown
-    if as_json:
+    if settings.json:
         miners = [asdict(line) | {"name": names.get(line.hotkey, "")} for line in lines]
         answer = {"round": number, "head": head, "miners": miners}
         return json.dumps(answer | ({"replay": asdict(replayed)} if replayed else {}))
-    shown = [f"Ranking after round {number}", "", *_with_names(again.last_rule().table_text(lines), names)]
+    rule = _formatting_rule(next(ledger.newest()), settings.rules)
+    shown = [f"Ranking after round {number}", "", *_with_names(rule.table_text(lines), names)]
     if any(line.shortfall for line in lines):
         shown += ["", _SHORTFALL]
     shown += _place_lines(lines, names)
     if again.changes:
-        shown += ["", *_change_lines(again.changes, ranks(table_of(again.records())[0]), lines)]
-    elif replayed:
-        shown += ["", *difference_lines(replayed)]
+        shown += ["", *_change_lines(again.changes, RankedAgain(ledger, settings.rules).lines(), lines)]
+    if replayed:
+        results = _kept_lines(replayed) + ([] if again.changes else difference_lines(replayed))
+        shown += ["", *results] if results else []
     return "\n".join(shown + ([f"the hash chain is intact; its head is {head}"] if replayed else []))
 
 
@@ -172,7 +141,7 @@ def _miner_text(settings: RankingSettings, history: Iterable[RoundRecord], names
         for miner in record.miners:
             if miner.hotkey.startswith(settings.miner) or miner.hotkey in named:
                 found.setdefault(miner.hotkey, []).append(
-                    _MinerRound(record.round, miner, ranking_rule_of(record.evidence))
+                    _MinerRound(record.round, miner, _formatting_rule(record, settings.rules))
                 )
     # Miners choose their names, so a name must not hide the hotkey that it imitates.
     found = {hotkey: rounds for hotkey, rounds in found.items() if hotkey.startswith(settings.miner)} or found
@@ -203,19 +172,25 @@ class _MinerRound:
         return {"round": self.number, **whys, **msgspec.to_builtins(ranked(miner)), **sentence}
 
 
+def _kept_lines(replayed: Replayed) -> list[str]:
+    """Say which rounds a replay has not ranked again, if there are any."""
+    if not replayed.kept:
+        return []
+    return [f"{many(replayed.kept, 'round')} from before the run's migration: kept as recorded, and not recomputed"]
+
+
 def difference_lines(replayed: Replayed) -> list[str]:
     """Describe the result of a replay with the recorded settings."""
-    again, found = replayed.rounds - len(replayed.other_revision), replayed.differences
-    count = f"{again} rounds recomputed from the evidence"
-    kept = f"{many(replayed.rounds - again, 'round')} ranked by another revision of the rule"
-    lines = [kept + ("" if found else ": kept as recorded")] if replayed.other_revision else []
+    again = replayed.rounds - replayed.kept
+    found = replayed.differences
+    count = f"{many(again, 'round')} recomputed from the evidence"
     if not found and not again:
-        return lines
+        return []
     if not found:
         exact = "score" if replayed.rounding else "score, rating and pay"
         close = f", ratings and pay within {TOLERANCE:g}: another mathematics library" if replayed.rounding else ""
-        return [*lines, f"{count}: every {exact} equals the recorded one, to the bit{close}"]
-    lines += [f"{count}: {many(len(found), 'number')} {'differs' if len(found) == 1 else 'differ'} from the record"]
+        return [f"{count}: every {exact} equals the recorded one, to the bit{close}"]
+    lines = [f"{count}: {many(len(found), 'number')} {'differs' if len(found) == 1 else 'differ'} from the record"]
     lines += [
         f"  round {each.round} {each.hotkey} {each.what}: {each.recorded} recorded, {each.replayed} recomputed"
         for each in found[:_SHOWN]

@@ -296,17 +296,12 @@ class Ranking(Settings):
         auto(0), "tokens that the validator recomputes per round for audits; auto: from the batch sizes", least=0
     )
     audits: int = setting(auto(4), "miners audited per round; auto: all, or 4 under the rule off", least=0)
-    tau: float = setting(0.3, "expected change of a miner's quality per round, in units of the rating", least=0)
     memory: int = setting(
         auto(20),
         "number of recent rounds by which a miner is judged",
         note="See pay.md.",
         least=1,
     )
-    clean_rounds: int = setting(
-        5, "number of original (not copied) gradients that a miner must send before it is paid", least=0
-    )
-    power: float = setting(2.0, "exponent p: a miner's pay grows with its score to the power p", least=1, most=8)
     _: KW_ONLY
     period: int = setting(
         auto(1000),

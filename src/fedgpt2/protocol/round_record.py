@@ -395,12 +395,10 @@ class Check(Record, frozen=True, kw_only=True):
 class Evidence(Record, frozen=True, kw_only=True, forbid_unknown_fields=False):
     """The inputs of a round's ranking, besides the miners' records.
 
-    `rule`: the ranking settings of the round; `revision`: the version of the ranking's code (`RankingRule.revision`),
-    because another version may rank differently with the same settings. rounds.jsonl adds keys here and to `products`
+    `rule`: the ranking settings of the round. rounds.jsonl adds keys here and to `products`
     (`validator.run.round_lines`); decoding ignores them.
     """
 
-    revision: int
     rule: Ranking
     picks: tuple[tuple[int, int], ...] = ()  # scoring windows: (page of the score pool, window in that page)
     products: Products | None = None  # these two: rule `contribution`

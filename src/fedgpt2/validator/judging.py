@@ -79,7 +79,6 @@ def measure_round(ctx: RunContext, decided: Decided) -> Evidence:
         corpus=ctx.corpus,
         gradient=training.gradient_before,
         factors=partial(training.evaluation.factors, training.before),
-        gradient_along=training.gradient_along,
         log_chances=decided.checks.log_chances,
         drawn=decided.checks.drawn,
     )

@@ -89,7 +89,7 @@ def test_audits_that_verify_nobody_get_one_notice(given, pay, notices, codec):
         Trace(hotkey="a", layer=0, spans=8, span=8, share=0, trials=1, sigmas=0),
     )
     for number, own in enumerate(pay, 1):
-        evidence = Evidence(revision=1, rule=config.ranking, traces=() if own is None else (trace,))
+        evidence = Evidence(rule=config.ranking, traces=() if own is None else (trace,))
         watch.round_done(round_record(number, [miner_record("a", pay=own), miner_record("b")], evidence=evidence))
     size = "--data.windows" if "--data.windows" in given else "--optimizer.batch"
     assert sum(f"lower {size}" in line for line in lines) == notices

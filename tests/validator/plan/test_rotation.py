@@ -12,7 +12,6 @@ from fedgpt2.protocol.round_record import Evidence, Trace
 from fedgpt2.validator.aggregation.registry import terms
 from fedgpt2.validator.plan.membership import Membership
 from fedgpt2.validator.plan.roster import Known, select
-from fedgpt2.validator.ranking.rule import REVISION
 from fedgpt2.validator.ranking.table import Table, advance, ranks
 from tests.support.records import membership_after, miner_record, round_record
 
@@ -44,7 +43,7 @@ class Subnet:
             asked = {miner.hotkey for miner in miners}
             assert len({*chosen.values()}) == len(chosen) <= self.config.data.max_slots
             applied = len(admitted) >= terms("default", len(asked | unsteady), 0, len(unsteady - admitted)).least
-            evidence = Evidence(revision=REVISION, rule=RULE, traces=tuple(map(self._trace, sorted(admitted))))
+            evidence = Evidence(rule=RULE, traces=tuple(map(self._trace, sorted(admitted))))
             record = round_record(len(self.records) + 1, miners, applied=applied, evidence=evidence)
             record = replace(record, reason=None if applied else "too_few")
             self.membership.add(record, 1.0)

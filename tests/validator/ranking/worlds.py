@@ -10,7 +10,6 @@ from fedgpt2.config import Ranking
 from fedgpt2.protocol.round_record import BaselineVector, Evidence, MinerRecord, Products, RoundRecord
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.ranking.replay import replay
-from fedgpt2.validator.ranking.rule import REVISION
 from fedgpt2.validator.ranking.table import Table, advance
 from tests.support.records import miner_record, round_record
 
@@ -66,7 +65,6 @@ def round_of(
         for i, (name, x) in enumerate(xs.items())
     ]
     evidence = Evidence(
-        revision=REVISION,
         rule=rule or Ranking(),
         picks=((0, number), (1, number)),
         products=products(xs, g, baseline),

@@ -54,8 +54,6 @@ class AuditedRound:
     gradient: Callable[[Batch], Tensor]  # windows -> the gradient of their loss, fp32 [d]
     factors: Callable[[Batch, Chosen, Sequence[str]], Mapping[str, Factors]]  # see `token_factors`
     signal: float | None = None  # the usual `Trace.signal` of the last rounds; None before the first audit
-    # a change [d], a factor, windows -> like `gradient`, at those weights less so much of the change; may hold NaN
-    gradient_along: Callable[[Tensor, float, Batch], Tensor] | None = None
 
 
 @dataclass(frozen=True)

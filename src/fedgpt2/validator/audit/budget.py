@@ -18,7 +18,7 @@ from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.admitted import AdmittedGradient
-from fedgpt2.validator.audit.logs.checks import check_tokens, needs_amounts, usual_chance
+from fedgpt2.validator.audit.logs.checks import check_tokens, needs_drift_audit, usual_chance
 from fedgpt2.validator.audit.seed import RoundSeed
 from fedgpt2.validator.ranking.rule import Doubts
 from fedgpt2.validator.ranking.table import checks_exactly
@@ -83,9 +83,6 @@ def is_unaudited(config: ValidatorConfig, miner: ConnectedMiner) -> bool:
     return miner.is_host and config.run.check_budget < 1
 
 
-is_host = is_unaudited  # its released name
-
-
 def draw_checks(
     config: ValidatorConfig,
     gradients: Sequence[AdmittedGradient],
@@ -114,7 +111,7 @@ def draw_checks(
     parts = {each.hotkey: len(each.log) for each in audited if each.log is not None}
     tokens = {each.hotkey: each.issued.tokens for each in audited}
     cost = sum(usual_chance(count) * check_tokens(tokens[hotkey], count) for hotkey, count in parts.items())
-    if needs_reference and needs_amounts(config.ranking, gradients):
+    if needs_drift_audit(config.ranking, gradients):
         cost *= 1.5  # the first half of each sequence is recomputed once more
     host_tokens = max(each.issued.tokens for each in hosts)
     budget = config.run.check_budget * host_tokens

@@ -32,7 +32,7 @@ from fedgpt2.types import Hotkey
 from fedgpt2.validator.admitted import AdmittedGradient
 from fedgpt2.validator.aggregation.gram import inner
 from fedgpt2.validator.audit.budget import Checks, gate_tokens, is_unaudited
-from fedgpt2.validator.audit.logs.checks import check_tokens, needs_amounts, usual_chance
+from fedgpt2.validator.audit.logs.checks import check_tokens, usual_chance
 from fedgpt2.validator.audit.seed import RoundSeed
 from fedgpt2.validator.ranking.rule import Doubts
 from fedgpt2.validator.ranking.table import pays_by_period
@@ -68,7 +68,7 @@ def are_friends(config: ValidatorConfig, gradients: Sequence[AdmittedGradient]) 
     n_hosts = sum(is_unaudited(config, each.issued.miner) for each in gradients)
     if not (trusts_friends(config) and 0 < n_hosts < len(gradients)):
         return False
-    return all(each.log is not None for each in gradients) and not needs_amounts(config.ranking, gradients)
+    return all(each.log is not None for each in gradients)
 
 
 def draw_friend_checks(

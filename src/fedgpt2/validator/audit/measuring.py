@@ -36,7 +36,6 @@ class MeasuredRound:
     # These use the weights that the miners had, if the meter has `needs_weights`.
     gradient: Callable[[BatchLike], Tensor]  # windows -> fp32 [d]; a call overwrites the result of the one before
     factors: Callable[[BatchLike, Chosen, Sequence[str]], Mapping[str, Factors]]  # see `token_factors`
-    gradient_along: Callable[[Tensor, float, BatchLike], Tensor] | None = None  # see `Training.gradient_along`
     log_chances: Mapping[Hotkey, float] = field(default_factory=dict)  # see `Checks`
     drawn: Set[Hotkey] = frozenset()  # see `Checks`
 
@@ -45,19 +44,11 @@ class Meter:
     """Measures the `Evidence` of each round of one run. This class measures nothing; derive others from it."""
 
     needs_weights = False  # whether the weights that the miners had are kept until the round is measured
-    audit_vectors = 0  # of its `device_vectors`, those for computing at these weights, which a lean run does on the CPU
-    saved: Sequence[str] = ()  # names of the vectors, each as large as the model, that it keeps in checkpoints
+    audit_vectors = 0  # model-sized vectors for computing at these weights, which a lean run does on the CPU
 
     def __init__(self, config: ValidatorConfig, weights: FlatState, optimizer: ServerOptimizer) -> None:
-        """Begin with no vectors. A subclass allocates its buffers here, so that a lack of memory shows early."""
+        """Begin a run. A subclass allocates its buffers here, so that a lack of memory shows early."""
         self.config = config
-        self.vectors: dict[str, Tensor] = {}  # by the names in `saved`
-        self.filled = 0  # how many of them, from the first, hold a value
-
-    @classmethod
-    def device_vectors(cls, optimizer_has_state: bool) -> int:
-        """Return how many vectors as large as the model this meter needs on a GPU, with any copy of the old weights."""
-        return cls.needs_weights + cls.audit_vectors + len(cls.saved)
 
     def audits(self, miners: Iterable[ConnectedMiner]) -> bool:
         """Whether this meter will audit a round of these `miners`; this base class never does.
@@ -66,19 +57,6 @@ class Meter:
         """
         return False
 
-    def before_step(self) -> None:
-        """Keep a copy of any state that `measure` will need, because the optimizer's step is about to change it."""
-
     def measure(self, measured: MeasuredRound) -> Evidence:
         """Return the measurements for a round's record; none in this base class. It must raise no CorpusError."""
         return no_evidence(self.config.ranking)
-
-    def restore(self, tensors: Mapping[str, Tensor], filled: int) -> None:
-        """Load the meter's vectors from a checkpoint's `tensors`, where the first `filled` of them had a value.
-
-        Missing ones are skipped, because a run under another rule may have written the checkpoint.
-        """
-        present = [name for name in self.saved[:filled] if name in tensors]
-        for name in present:
-            self.vectors[name].copy_(tensors[name])
-        self.filled = len(present)

@@ -18,8 +18,9 @@ from fedgpt2.protocol.round_record import Evidence
 from fedgpt2.registry import Registry, plugin_errors
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.admitted import AdmittedGradient
-from fedgpt2.validator.audit.base import AuditedRound, AuditKind, Submission
-from fedgpt2.validator.audit.logs.checks import needs_amounts
+from fedgpt2.validator.audit.base import AuditedRound, Submission
+from fedgpt2.validator.audit.logs.checks import needs_drift_audit
+from fedgpt2.validator.audit.logs.drift import DriftAudit
 from fedgpt2.validator.audit.measuring import MeasuredRound, Meter
 from fedgpt2.validator.audit.round import KINDS, audit_round
 from fedgpt2.validator.audit.sequences import assigned_batches, draw_held_out
@@ -29,13 +30,9 @@ from fedgpt2.validator.ranking.table import doubts_in, no_evidence, pays_by_peri
 from fedgpt2.validator.ranking.verified.credit import covered_chance
 from fedgpt2.validator.ranking.verified.log_checks import PENALTY
 
-__all__ = ["FORMER_KINDS", "METERS", "AuditMeter", "measure", "meter_of", "saved_names"]
+__all__ = ["METERS", "AuditMeter", "measure", "meter_of"]
 
 _LOGGER = logging.getLogger(__name__)
-
-FORMER_KINDS: Registry[type[AuditKind]] = Registry("audit")
-"""Has the entry `drift`, which checks the work logs of a round that `needs_amounts`."""
-FORMER_KINDS.register_lazily("drift", "fedgpt2.validator.audit.logs.drift:DriftAudit")
 
 
 class AuditMeter(Meter):
@@ -63,7 +60,7 @@ class AuditMeter(Meter):
         evidence = no_evidence(settings)
         if _all_own(self.config, (each.issued.miner for each in measured.gradients)):
             return evidence
-        kinds = (FORMER_KINDS["drift"], *KINDS) if needs_amounts(settings, measured.gradients) else KINDS
+        kinds = (DriftAudit, *KINDS) if needs_drift_audit(settings, measured.gradients) else KINDS
         try:
             found = audit_round(
                 _audited(measured), miners=settings.audits, tokens=settings.tokens, seed=seed.for_audits(), kinds=kinds
@@ -92,7 +89,6 @@ def _audited(measured: MeasuredRound) -> AuditedRound:
         gradient=measured.gradient,
         factors=measured.factors,
         signal=doubts.signal,
-        gradient_along=measured.gradient_along,
     )
 
 
@@ -142,8 +138,3 @@ def measure(meter: Meter, measured: MeasuredRound) -> Evidence:
         return meter.measure(measured)
     with plugin_errors(lambda what: SetupError(f"{FLAG} {rule}: its meter {name}: {what}")):
         return meter.measure(measured)
-
-
-def saved_names(rule: str) -> set[str]:
-    """Return the names of the vectors that a checkpoint may have from the meter of `rule`, or of an earlier rule."""
-    return {name for each in (*RULES.names, rule) for name in meter_of(each).saved}

@@ -23,10 +23,6 @@ class RoundSeed:
         """Return the seed of the aggregation rule's random draws, 64 bits."""
         return int.from_bytes(self._derive(b"aggregate", "".join(sorted(self.digests)).encode("ascii"))[:8], "big")
 
-    def for_sample(self) -> bytes:
-        """Return the seed that decides which miners the older meter in `fedgpt2.compat.places` audits."""
-        return self._derive(b"sample")
-
     def for_audits(self) -> int:
         """Return the seed that decides which miners are audited, and on which parts of their data, 256 bits."""
         return int.from_bytes(self._derive(b"audit"), "big")

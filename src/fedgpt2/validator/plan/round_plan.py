@@ -226,7 +226,7 @@ def fair_orders(config: ValidatorConfig, miners: Collection[ConnectedMiner]) -> 
     """Return for each miner without a work log the most tokens of an order that can be audited."""
     shape = config.model.shape
     return {
-        miner.hotkey: fair_tokens(shape, manner_for(shape, algorithm_of(config), config.codec.gradient))
+        miner.hotkey: fair_tokens(shape, manner_for(algorithm_of(config), config.codec.gradient))
         for miner in miners
         if not miner.writes_log
     }

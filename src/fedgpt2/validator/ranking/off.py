@@ -34,7 +34,6 @@ class Off(RankingRule[Attendance]):
     """The ranking rule that pays nobody, and lists the most reliable miners first."""
 
     account = Attendance
-    revision = 9
 
     def advance(
         self, accounts: Mapping[Hotkey, Attendance], record: RoundRecord
@@ -57,7 +56,7 @@ def _line(line: Rank, account: Attendance, number: int) -> Rank:
     return replace(
         line,
         reliability=account.reliability,
-        presence=account.admitted / number,
+        presence=account.admitted / max(1, number, account.admitted),
         clean_rounds=account.admitted,
         rounds=account.orders,
         refusals=account.refusals,

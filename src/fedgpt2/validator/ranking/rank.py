@@ -10,7 +10,7 @@ import msgspec
 from fedgpt2.protocol.round_record import MinerRanking, MinerRecord, Work
 from fedgpt2.types import Hotkey
 
-__all__ = ["Rank", "Verdict", "by_place", "lines_by_score", "pay_shares", "placed", "plain_verdict", "to_u16"]
+__all__ = ["Rank", "Verdict", "by_place", "lines_by_score", "pay_shares", "placed", "to_u16"]
 
 U16_MAX = 65535
 _UNRATED = (25.0, 25 / 3)  # rating and sigma under a rule without ratings; receipts and JSON must have numbers
@@ -19,37 +19,31 @@ _UNRATED = (25.0, 25 / 3)  # rating and sigma under a rule without ratings; rece
 class Verdict(StrEnum):
     """The ranking's verdict on what a miner sent in a round."""
 
-    OWN = "own"  # the miner's own gradient; gets a place by its score, if it was measured
-    COPY = "copy"  # equal or near-identical to a gradient for which another miner gets the credit; gets no place
-    REPLAY = "replay"  # a combination of baseline vectors, which needs no work; gets the last place
-    FAULT = "fault"  # refused or missing by the miner's own fault; gets the last place
-    EXCUSED = "excused"  # like FAULT, but most miners failed in this round; changes neither rating nor pay
-    UNHEARD = "unheard"  # missing because the connection or the validator failed; only lowers the miner's presence
+    OWN = "own"  # admitted
+    FAULT = "fault"  # refused or missing by the miner's own fault
+    UNHEARD = "unheard"  # missing because the connection or the validator failed
 
 
 @dataclass(frozen=True)
 class Rank:
-    """A line of the table, as `fedgpt2 ranking --json` prints it.
-
-    The comments are for the rule `contribution`; docs/pay.md says what the keys hold under the rule `verified`.
-    """
+    """A line of the table, as `fedgpt2 ranking --json` prints it. The comments are for the rule `verified`."""
 
     rank: int  # 1 is the best
     hotkey: Hotkey
-    rating: float  # mean
-    sigma: float  # standard deviation of the rating
-    ordinal: float  # rating minus 3 sigma
-    score: float  # table score: ordinal x reliability x originality x authenticity, at least 0
+    rating: float  # `verified`, in percent
+    sigma: float  # standard error of the rating
+    ordinal: float  # `low`, in percent
+    score: float  # unpaid credit and last payout, in tokens; at least 0
     weight: float  # share of the payout
     weight_u16: int  # `weight` as an integer up to 65535, as blockchains expect it
-    reliability: float  # average of 1 (admitted) and 0 (refused or failed by its own fault)
-    share: float  # originality: average of 1 (own gradient) and 0 (copy or replay)
-    presence: float  # share of recent rounds in which the miner sent a gradient of its own
-    tier: str  # "shadow" until `clean_rounds` suffice for pay, then "paid", even if the weight is 0
-    clean_rounds: int  # rounds with a gradient of its own
-    rounds: int  # rounds in which the miner was asked for a gradient
-    refusals: int  # rounds in which its gradient was refused or missing by its own fault
-    trusted: float = 1.0  # authenticity: whether its gradients were computed on its assigned text, 0 to 1
+    reliability: float  # share of the recent answers without a fault of the miner
+    share: float  # 1 if audits find any work, otherwise 0
+    presence: float  # share of the recent rounds with an admitted contribution
+    tier: str  # "shadow" before a stranger's first audit, then "paid", even if the weight is 0
+    clean_rounds: int  # rounds with an admitted contribution
+    rounds: int  # rounds in which the miner had an order
+    refusals: int  # rounds in which its contribution was refused or missing by its own fault
+    trusted: float = 1.0  # share of `tokens` that the audits confirm
     unpaid: str | None = None  # why the weight is 0
     tokens: int | None = None  # from here on only under the rule `verified`; see `Work`
     verified: float | None = None
@@ -57,7 +51,7 @@ class Rank:
     high: float | None = None
     total: int | None = None
     shortfall: str | None = None
-    credit: int | None = None  # from here on only if the run pays by periods: tokens that are not paid out yet
+    credit: int | None = None  # tokens that are not paid out yet
     at_stake: int | None = None  # tokens that depend on an open check
     payout: float | None = None  # tokens in the last payout
     proof: str | None = None  # of its last order: "full", or "weaker" if it could not be checked exactly
@@ -133,18 +127,18 @@ def to_u16(shares: Sequence[float]) -> list[int]:
     return [round(share / largest * U16_MAX) if largest > 0.0 else 0 for share in shares]
 
 
-def plain_verdict(miner: MinerRecord) -> Verdict:
+def _verdict(miner: MinerRecord) -> Verdict:
     """Return OWN for an admitted contribution, FAULT if the miner is to blame for its failure, and else UNHEARD."""
     if miner.admitted:
         return Verdict.OWN
     return Verdict.FAULT if miner.at_fault else Verdict.UNHEARD
 
 
-def placed(miner: MinerRecord, line: Rank, score: float | None, verdict: Verdict, ranking: MinerRanking) -> MinerRecord:
+def placed(miner: MinerRecord, line: Rank, score: float | None, ranking: MinerRanking) -> MinerRecord:
     """Return a miner's record of a round with the results of the ranking filled in.
 
     `line`: its line of the table after the round, with rank, rating and pay.
-    `score`, `verdict`: of its contribution to this round.
+    `score`: of its contribution to this round.
     `ranking`: the details for its receipt.
     """
     return msgspec.structs.replace(
@@ -155,7 +149,7 @@ def placed(miner: MinerRecord, line: Rank, score: float | None, verdict: Verdict
         sigma=line.sigma,
         pay=line.weight,
         unpaid=line.unpaid,
-        verdict=verdict.value,
+        verdict=_verdict(miner).value,
         ranking=ranking,
         work=line.work,
         sentence=msgspec.UNSET,  # a follower ranks its leader's record again

@@ -5,31 +5,18 @@ Verdicts and scores are equal to the bit on every machine, ratings and pay withi
 
 import dataclasses
 import math
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import msgspec
 
-from fedgpt2.errors import LINE_LENGTH, UsageError
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.terminal import shell_flags
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.ranking.rank import Rank
-from fedgpt2.validator.ranking.registry import FLAG
-from fedgpt2.validator.ranking.table import Table, advance, ranking_rule_of, ranks, restore
+from fedgpt2.validator.ranking.table import Table, advance
 
-__all__ = [
-    "TOLERANCE",
-    "Difference",
-    "check_stored",
-    "differences",
-    "is_current",
-    "replay",
-    "stored_differences",
-    "table_of",
-    "without_plugins",
-]
+__all__ = ["TOLERANCE", "Difference", "differences", "replay", "stored_differences"]
 
 # Largest difference of ratings and pay that rounding explains; for values above 1, as a fraction of the value. A single
 # rounding error is about 1e-16, and few of them add up.
@@ -66,58 +53,13 @@ def replay(
 
     Each round uses its recorded ranking settings, updated by `changes`. Yields the table after each round, and the
     record with the new ranking. `table`: the table before the first of the `records`; None if that is round 1.
-    Without `changes`, the first rounds of a run keep their recorded ranking if an earlier revision ranked them.
     """
     table = table or Table()
-    if changes and "memory" in changes:  # as on the validator's command line, it replaces the periods
-        changes = {"period": 0, **changes}
     for record in records:
-        if not changes and _is_earlier(record, table):
-            table = restore(table, record)
-            yield table, record
-            continue
         rule = dataclasses.replace(record.evidence.rule, **(changes or {}))
         evidence = msgspec.structs.replace(record.evidence, rule=rule)
         table, ranked = advance(table, msgspec.structs.replace(record, evidence=evidence))
         yield table, ranked
-
-
-def _is_earlier(record: RoundRecord, table: Table) -> bool:
-    """Whether an older version of the rule ranked this round, so that a replay keeps its recorded ranking.
-
-    It is False once `table` has had a newer version, or any round could escape the check by naming an old one.
-    """
-    earlier = table.revision <= record.evidence.revision < ranking_rule_of(record.evidence).revision
-    return earlier and not is_current(record) and all(miner.ranking for miner in record.miners)
-
-
-def is_current(record: RoundRecord) -> bool:
-    """Whether the installed ranking rule ranks this round exactly as the revision that recorded it did."""
-    return ranking_rule_of(record.evidence).reproduces(record.evidence.revision)
-
-
-def without_plugins(records: Iterable[RoundRecord], allowed: Collection[str] = ()) -> Iterator[RoundRecord]:
-    """Yield the records of a run that may be a stranger's, which must not choose the code that a replay imports.
-
-    Raises UsageError at a round whose rule is a plugin other than the `allowed` ones.
-    """
-    for record in records:
-        name = record.evidence.rule.rule
-        if ":" in name and name not in allowed:
-            flag = shell_flags({FLAG: name[:LINE_LENGTH]})
-            advice = f"if you have it and trust it, give `fedgpt2 ranking` the flag {flag}"
-            raise UsageError(f"round {record.round} was ranked by a plugin; {advice}")
-        yield record
-
-
-def table_of(records: Iterable[RoundRecord]) -> tuple[Table, int]:
-    """Replay all rounds; return the last table, and the number of rounds whose revision today's rule does not match."""
-    last = Table()
-    others = 0
-    for table, record in replay(records):
-        last = table
-        others = others + (not is_current(record))
-    return last, others
 
 
 def differences(records: Iterable[RoundRecord], ranked: Iterable[RoundRecord]) -> list[Difference]:
@@ -131,19 +73,6 @@ def differences(records: Iterable[RoundRecord], ranked: Iterable[RoundRecord]) -
         for one, other in zip(record.miners, again.miners, strict=True)
         for each in _compare(record.round, one.hotkey, one, other, _RECORDED)
     ]
-
-
-def check_stored(stored: Sequence[Rank], table: Table) -> tuple[list[Rank], list[Difference]]:
-    """Compare the ranking `stored` in a ledger with a replayed `table`; return the lines to show, and the differences.
-
-    The replayed lines are shown, unless another version of the rule ranked the last round. The stored ones are shown
-    then, and ranks and pay are not compared.
-    """
-    lines = ranks(table)
-    found = stored_differences(table.round, stored, lines) if stored else []
-    if not stored or table.revision == table.ranking_rule.revision:
-        return lines, found
-    return list(stored), [each for each in found if not each.what.endswith(("rank", "weight"))]
 
 
 def stored_differences(number: int, stored: Sequence[Rank], lines: Sequence[Rank]) -> list[Difference]:

@@ -2,7 +2,7 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence, Set
-from dataclasses import InitVar, dataclass, field
+from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
 import msgspec
@@ -11,13 +11,11 @@ from fedgpt2.config import Ranking
 from fedgpt2.protocol.pay import Period
 from fedgpt2.protocol.round_record import MinerRanking, MinerRecord, RoundRecord
 from fedgpt2.types import Hotkey, Trust
-from fedgpt2.validator.ranking.rank import Rank, placed, plain_verdict
+from fedgpt2.validator.ranking.rank import Rank, placed
 
-__all__ = ["REVISION", "Doubts", "RankingRule", "columns"]
+__all__ = ["Doubts", "RankingRule", "columns"]
 
 A = TypeVar("A")
-
-REVISION = 8  # see `RankingRule.revision`
 
 
 @dataclass(frozen=True)
@@ -34,10 +32,7 @@ class Doubts:
     blank: Set[Hotkey] = frozenset()  # their last cheap check has found no work
     passing: Set[Hotkey] = frozenset()  # one of the last two checks of their work log has passed
     agreement_limits: Mapping[Hotkey, float] = field(default_factory=dict)  # see `Account.agreement_limit`
-    required_agreements: InitVar[object] = ()  # each InitVar is ignored; plugins of version 0.6 may pass it
-    just_convicted: InitVar[object] = ()
     suspected: Set[Hotkey] = frozenset()  # invited friends that have lately failed a check, or have no weight
-    cleared: InitVar[object] = ()
 
     @property
     def collateral_of_draws(self) -> Mapping[Hotkey, float]:
@@ -56,7 +51,6 @@ class RankingRule(ABC, Generic[A]):
 
     account: type[A]  # a frozen dataclass that msgspec can store; `account()` is that of a newcomer
     meter = "none"  # what the validator measures for `RoundRecord.evidence`: none, audits, or package.module:Meter
-    revision = REVISION  # raise it if a change ranks the same evidence and settings differently
 
     @abstractmethod
     def advance(self, accounts: Mapping[Hotkey, A], record: RoundRecord) -> tuple[Mapping[Hotkey, A], RoundRecord]:
@@ -65,20 +59,6 @@ class RankingRule(ABC, Generic[A]):
     @abstractmethod
     def lines(self, accounts: Mapping[Hotkey, A], settings: Ranking, number: int) -> list[Rank]:
         """Return a line for each account after round `number`, best first (see `lines_by_score`)."""
-
-    def reproduces(self, revision: int) -> bool:
-        """Whether `advance` gives the recorded results for a round that this `revision` of the rule has ranked.
-
-        If so, a replay ranks such a round again, and compares the results.
-        """
-        return revision == self.revision
-
-    def restore(self, accounts: Mapping[Hotkey, A], record: RoundRecord) -> Mapping[Hotkey, A]:
-        """Return the accounts after a round that an older version of this rule has ranked; by default, as `advance`.
-
-        Override it to take over the results in `record`, by which the miners were paid.
-        """
-        return self.advance(accounts, record)[0]
 
     # --- what a running validator asks ---
 
@@ -127,8 +107,8 @@ class RankingRule(ABC, Generic[A]):
             trusted=line.trusted,
         )
         if not line.weight:
-            return placed(miner, line, None, plain_verdict(miner), ranking)
-        paid = placed(miner, line, line.score, plain_verdict(miner), ranking)
+            return placed(miner, line, None, ranking)
+        paid = placed(miner, line, line.score, ranking)
         return msgspec.structs.replace(paid, sentence=self.sentence(line))
 
     def table_text(self, lines: Sequence[Rank]) -> list[str]:
@@ -137,7 +117,11 @@ class RankingRule(ABC, Generic[A]):
 
     def history_text(self, rounds: Sequence[tuple[int, MinerRecord]]) -> list[str]:
         """Format a miner's records, each with the number of its round, for `fedgpt2 ranking --miner`."""
-        return columns([(str(number), each.reason or "admitted", each.pay_sentence or "") for number, each in rounds])
+        return columns([(str(number), each.reason or "admitted", _pay_text(each)) for number, each in rounds])
+
+
+def _pay_text(miner: MinerRecord) -> str:
+    return miner.pay_sentence or (f"{miner.pay:.1%} of the payout" if miner.pay else "")
 
 
 def _refusals(line: Rank) -> str:

@@ -22,7 +22,7 @@ from fedgpt2.registry import plugin_errors
 from fedgpt2.settings import Auto
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.ranking.rank import Rank
-from fedgpt2.validator.ranking.registry import FLAG, frozen_base, ranking_name, rule_for, rule_named
+from fedgpt2.validator.ranking.registry import FLAG, is_plugin, rule_named
 from fedgpt2.validator.ranking.rule import Doubts, RankingRule
 
 __all__ = [
@@ -37,9 +37,7 @@ __all__ = [
     "no_evidence",
     "payout",
     "pays_by_period",
-    "ranking_rule_of",
     "ranks",
-    "restore",
     "trust_in",
     "with_account_types",
 ]
@@ -53,18 +51,17 @@ class Table:
     # by the name of the rule: a run that changes its rule and goes back to it continues its accounts
     by_rule: Mapping[str, Mapping[Hotkey, Any]] = field(default_factory=dict)
     rule: Ranking = field(default_factory=lambda: Ranking(rule="verified"))  # the ranking settings of `round`
-    revision: int = 0  # of the code that ranked `round`
     period: Period = field(default_factory=Period)  # of the last round that had one from a chain
 
     @property
     def name(self) -> str:
         """The name of the rule that ranked `round`."""
-        return ranking_name(self.rule, self.revision)
+        return str(self.rule.rule)
 
     @property
     def ranking_rule(self) -> RankingRule[Any]:
         """The rule that ranked `round`."""
-        return rule_for(self.name, self.rule, self.revision) if self.revision else rule_named(self.name)
+        return rule_named(self.name)
 
     @property
     def accounts(self) -> Mapping[Hotkey, Any]:
@@ -72,8 +69,8 @@ class Table:
         return self.by_rule.get(self.name, {})
 
     def under(self, settings: Ranking) -> "Table":
-        """Return a copy whose accounts and ranks are those of the rule in `settings`, at its current revision."""
-        return _under(self, no_evidence(settings))
+        """Return a copy whose accounts and ranks are those of the rule in `settings`."""
+        return replace(self, rule=settings)
 
     def at(self, period: Period) -> "Table":
         """Return a copy whose accounts have had all payouts up to `period`."""
@@ -86,18 +83,13 @@ def check_ranking(settings: Ranking) -> None:
     rule_named(settings.rule)
     if settings.proof not in (EXACT, CHEAP):
         raise UsageError(f"--ranking.proof {settings.proof}: one of {EXACT}, {CHEAP}")
-    has_other_rule = not isinstance(settings.rule, Auto) and settings.rule != "verified"
-    has_periods = isinstance(settings.memory, Auto) if isinstance(settings.period, Auto) else settings.period > 0
-    if settings.proof == EXACT and (has_other_rule or not has_periods):
-        raise UsageError(
-            f"--ranking.proof {EXACT} needs pay by periods: leave out --ranking.memory and --ranking.rule, "
-            "or in a run that began with one of them, add --ranking.rule verified --ranking.period 1000"
-        )
+    if settings.proof == EXACT and not (isinstance(settings.rule, Auto) or pays_by_period(settings)):
+        raise UsageError(f"--ranking.proof {EXACT} needs {FLAG} verified: leave out one of the two settings")
 
 
 def pays_by_period(settings: Ranking) -> bool:
     """Whether a run with these resolved `settings` pays each token once, in the payout of its period."""
-    return settings.rule == "verified" and settings.period > 0
+    return settings.rule == "verified"
 
 
 def checks_exactly(settings: Ranking) -> bool:
@@ -115,24 +107,9 @@ def payout(table: Table, period: Period) -> dict[Hotkey, float] | None:
     return {line.hotkey: line.payout for line in ranks(table.at(period)) if line.payout}
 
 
-def ranking_rule_of(evidence: Evidence) -> RankingRule[Any]:
-    """Return the rule that ranks a round."""
-    return rule_for(ranking_name(evidence.rule, evidence.revision), evidence.rule, evidence.revision)
-
-
 def no_evidence(settings: Ranking) -> Evidence:
     """Return the evidence of a round in which nothing was measured."""
-    return Evidence(revision=rule_for(settings.rule, settings).revision, rule=settings)
-
-
-def _under(table: Table, evidence: Evidence) -> Table:
-    """Return `table` under the rule of `evidence`. A rule and its frozen form take over the fields that they share."""
-    table = replace(table, rule=evidence.rule, revision=evidence.revision)
-    if not frozen_base(table.name):
-        return table
-    kind = table.ranking_rule.account
-    accounts = {hotkey: msgspec.convert(each, kind, from_attributes=True) for hotkey, each in table.accounts.items()}
-    return replace(table, by_rule={**table.by_rule, table.name: accounts})
+    return Evidence(rule=settings)
 
 
 @contextmanager
@@ -140,7 +117,7 @@ def _asking(table: Table) -> Iterator[RankingRule[Any]]:
     """Yield the table's rule. If it is a plugin, any exception in the block becomes a SetupError."""
     name = table.name
     rule = table.ranking_rule
-    with plugin_errors(lambda what: SetupError(f"{FLAG} {name}: {what}")) if ":" in name else nullcontext():
+    with plugin_errors(lambda what: SetupError(f"{FLAG} {name}: {what}")) if is_plugin(name) else nullcontext():
         yield rule
 
 
@@ -151,19 +128,11 @@ def advance(table: Table, record: RoundRecord) -> tuple[Table, RoundRecord]:
     """
     if record.round <= table.round:
         raise ValueError(f"round {record.round} after round {table.round}")
-    table = _under(table, record.evidence)
+    table = table.under(record.evidence.rule)
     with _asking(table) as rule:
         accounts, ranked = rule.advance(table.accounts, record)
     period = record.evidence.period or table.period
-    return Table(record.round, {**table.by_rule, table.name: accounts}, table.rule, rule.revision, period), ranked
-
-
-def restore(table: Table, record: RoundRecord) -> Table:
-    """Return the table after a round that an older version of its rule has ranked, without changing its record."""
-    table = _under(table, record.evidence)
-    with _asking(table) as rule:
-        accounts = rule.restore(table.accounts, record)
-    return replace(table, round=record.round, by_rule={**table.by_rule, table.name: accounts})
+    return Table(record.round, {**table.by_rule, table.name: accounts}, table.rule, period), ranked
 
 
 def ranks(table: Table) -> list[Rank]:
@@ -184,7 +153,7 @@ def with_account_types(table: Table) -> Table:
     """
     by_rule = {}
     for name, accounts in table.by_rule.items():
-        kind = rule_for(name, table.rule, table.revision).account
+        kind = rule_named(name).account
         by_rule[name] = {hotkey: msgspec.convert(each, kind) for hotkey, each in accounts.items()}
     return replace(table, by_rule=by_rule)
 

@@ -392,7 +392,7 @@ def _checkpoint_bytes(training: Training) -> int:
     vectors = 1 + sum(
         map(bool, (training.average, training.best, training.optimizer.velocity, training.versions.unsaved()))
     )
-    state = (*training.optimizer.tensors().values(), *training.meter.vectors.values())
+    state = training.optimizer.tensors().values()
     return vectors * training.weights.flat.nbytes + sum(tensor.nbytes for tensor in state)
 
 

@@ -14,7 +14,6 @@ from fedgpt2.protocol.round_record import RoundRecord, decode_record
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.settings import plain
 from fedgpt2.system.storage.files import append_line, disk_errors, end_of, replace_durably
-from fedgpt2.validator.ranking.registry import describe_rule
 
 __all__ = ["append_round", "mend_lines", "round_json"]
 
@@ -32,7 +31,6 @@ def round_json(record: RoundRecord) -> dict[str, Any]:
     line: dict[str, Any] = msgspec.to_builtins(record, enc_hook=plain)
     evidence = line["evidence"]
     evidence |= {
-        "rule": describe_rule(record.evidence.rule, [miner.tokens for miner in record.miners if miner.admitted]),
         "v": 1,
         **{name: line[name] for name in ("round", "applied", "reason")},
         "miners": [{name: miner[name] for name in (*_OF_MINER, "weight")} for miner in line["miners"]],

@@ -19,7 +19,6 @@ from fedgpt2.settings import Auto, part_of, plain
 from fedgpt2.system.storage.files import disk_errors
 from fedgpt2.terminal import shell_command, shell_flags
 from fedgpt2.types import ModelShape
-from fedgpt2.validator.ranking.registry import describe_rule
 from fedgpt2.validator.run.inputs import DATA_PATHS, located_data, without_origin
 
 __all__ = [
@@ -46,7 +45,6 @@ _KEPT = (
     "limits.gradient_norm",
 )
 _NOT_KEPT = ("data.cache", "data.cache_gb", "data.without", "data.accept")
-_FEW_MINERS = 3  # config.json describes the ranking of a round with at least so many
 _ANEW_DEFAULTS = 5  # version of the defaults since which a run without a checkpoint keeps no settings
 _KEPT_END_DEFAULTS = 9  # version of the defaults since which a run keeps its length after it has reached it
 _END = ("rounds", "tokens", "epochs")
@@ -76,11 +74,9 @@ class _Schedule(msgspec.Struct):
 def settings_json(config: ValidatorConfig) -> dict[str, Any]:
     """Return resolved settings as JSON values, with values that follow from them and that readers rely on."""
     config = plain(config)
-    settings, optimizer, rule = asdict(config), config.optimizer, config.ranking
+    settings, optimizer = asdict(config), config.optimizer
     least_rate = optimizer.min_lr_factor * peak_rate(config, optimizer.batch)
     settings["optimizer"] |= {"beta1": optimizer.momentum, "min_lr": least_rate}
-    miners = max(_FEW_MINERS, rule.audits)
-    settings["ranking"] = describe_rule(rule, [optimizer.batch // miners] * miners)  # in a round with a full batch
     settings["run"]["plain"] = config.log.format == "lines"
     return settings
 

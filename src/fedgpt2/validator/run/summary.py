@@ -2,8 +2,8 @@
 
 Every 100 rounds, the ledger also gets a summary of this knowledge. A restarted validator begins with the newest summary
 and reads only the rounds after it, so a restart takes no longer after many rounds than after few. If there is no
-summary, or if another version of the code wrote it, all rounds are read. `fedgpt2 ranking --replay` never uses one, so
-it also finds ratings that follow from a wrong summary.
+usable summary, all rounds are read, and those after any opening accounts are ranked. `fedgpt2 ranking --replay` never
+uses a summary, so it also finds ratings that follow from a wrong one.
 """
 
 import dataclasses
@@ -20,13 +20,13 @@ from fedgpt2.validator.plan.gain import GainMeter
 from fedgpt2.validator.plan.membership import Membership, Rules
 from fedgpt2.validator.plan.workload import Workload
 from fedgpt2.validator.ranking.replay import replay
-from fedgpt2.validator.ranking.rule import REVISION
 from fedgpt2.validator.ranking.table import Table, with_account_types
+from fedgpt2.validator.run.stored_ranking import opening_table
 
 __all__ = ["Knowledge", "RankingState", "read_rounds", "summary_after"]
 
 _EVERY = 100  # rounds between summaries
-_VERSION = (19, REVISION)  # raise the first number if the same rounds give another summary
+_VERSION = 20  # raise it if the same rounds give another summary
 
 
 @dataclasses.dataclass
@@ -56,7 +56,7 @@ class Knowledge(NamedTuple):
 class _Summary(msgspec.Struct, frozen=True):
     """What the rounds up to `table.round` tell about the miners."""
 
-    version: tuple[int, int]
+    version: int
     table: Table
     membership: Membership
     workload: Workload
@@ -83,10 +83,15 @@ def read_rounds(config: ValidatorConfig, ledger: Ledger, *, timed: bool = True, 
         downloads_outlast=downloads_outlast_rounds(config),
         adapts=direct or may_stream(config),
     )
-    known = Knowledge(Membership(rules), Workload(), GainMeter(), RankingState())
     if summary := _decode(ledger.summary()):
         membership = dataclasses.replace(summary.membership, rules=rules)
         known = Knowledge(membership, summary.workload, summary.gain, RankingState(summary.table))
+    else:
+        table = opening_table(ledger)
+        known = Knowledge(Membership(rules), Workload(), GainMeter(), RankingState(table))
+        for record in ledger.page(0, table.round):
+            known.workload.add_progress(record)
+        known.membership.round = table.round
     for table, record in replay(ledger.records(known.ranking.table.round), table=known.ranking.table):
         known.note(record)
         known.ranking.table = table
@@ -94,7 +99,7 @@ def read_rounds(config: ValidatorConfig, ledger: Ledger, *, timed: bool = True, 
 
 
 def _decode(text: str | None) -> _Summary | None:
-    """Return the summary in `text`; None if there is none, or another version of the code wrote it."""
+    """Return the summary in `text`; None if there is none, or it has another form."""
     try:
         summary = msgspec.json.decode(text or "null", type=_Summary | None)
         if summary is None or summary.version != _VERSION:

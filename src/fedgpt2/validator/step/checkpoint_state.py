@@ -37,7 +37,6 @@ class CheckpointState(Struct, frozen=True, kw_only=True):
     updates: tuple[BlobRef, ...] = ()  # the blobs from which miners get these weights, saved beside the checkpoints
     optimizer_steps: int
     outer_steps: int = 0  # those of them that streaming rounds took
-    aggregates: int  # `Meter.filled`; its vectors are among the optimizer's tensors
     # bf16 or fp32, which a restart keeps; None if not chosen yet
     precision: str | None = None  # of the ranking's gradients
     optimizer_precision: str | None = None

@@ -68,7 +68,6 @@ def checked_buffers(config: ValidatorConfig, *, lean: bool = False) -> Buffers:
     state = buffers["optimizer"].size
     meter = meter_of(config.ranking.rule)
     audits_on_host = lean and not config.model.shape.lora  # the CPU would need a base of its own
-    other_vectors = meter.device_vectors(state > 0) - meter.needs_weights - meter.audit_vectors - len(meter.saved)
     if config.codec.sends_updates:
         buffers["broadcast"] = Buffer(body, is_saved=True)
     return buffers | {
@@ -78,8 +77,6 @@ def checked_buffers(config: ValidatorConfig, *, lean: bool = False) -> Buffers:
         "velocity": Buffer(body if streams_after_updates(config) else 0),  # of the outer optimizer
         "audited weights": Buffer(meter.needs_weights * body, on_host=audits_on_host),  # those before the last step
         "audit gradients": Buffer(meter.audit_vectors * body, on_host=audits_on_host),
-        "meter": Buffer(len(meter.saved) * body, is_saved=True),
-        "meter scratch": Buffer(other_vectors * body),
     }
 
 

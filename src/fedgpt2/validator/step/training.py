@@ -7,7 +7,7 @@ A checkpoint has up to eight files:
     best.safetensors       the weights with the lowest held-out loss, if the run has `--run.patience`
     broadcast.safetensors  the weights that miners have, if they receive changes instead of complete weights
     velocity.safetensors   the outer optimizer's momentum, if the last step was one of streaming local steps
-    optimizer.safetensors  the optimizer's state, and the vectors of the ranking's meter
+    optimizer.safetensors  the optimizer's state
     history.safetensors    running means of each miner's gradients, see aggregation.history
     state.json             counters, and the digest of the weights that miners have, see `checkpoint_state`
 """
@@ -43,7 +43,7 @@ from fedgpt2.training.state.versions import StateBlob, WeightVersions, round_wei
 from fedgpt2.types import Digest, Hotkey, Schema
 from fedgpt2.validator.aggregation.history import History
 from fedgpt2.validator.audit.measuring import Meter
-from fedgpt2.validator.audit.meters import meter_of, saved_names
+from fedgpt2.validator.audit.meters import meter_of
 from fedgpt2.validator.step.best import BestWeights
 from fedgpt2.validator.step.checkpoint_state import CheckpointState, read_state
 from fedgpt2.validator.step.device_memory import Contributions, free_bytes
@@ -151,16 +151,10 @@ class Training:
         """Before a step, keep what the ranking needs of the state that the miners had."""
         if self.meter.needs_weights:
             self.before.copy_(self.versions.on_device())
-        self.meter.before_step()
 
     def gradient_before(self, windows: BatchLike) -> Tensor:
         """Compute the gradient on `windows` at the weights that `keep_start` copied; see `Evaluation.gradient`."""
         return self.evaluation.gradient(self.before, windows)
-
-    def gradient_along(self, change: Tensor, factor: float, windows: BatchLike) -> Tensor:
-        """Like `gradient_before`, at those weights less `factor` times a miner's `change`; it need not be finite."""
-        moved = torch.sub(self.before.flat, change.to(self.before.device), alpha=factor)
-        return self.evaluation.gradient_of(FlatState(self.before.schema, moved), windows)
 
     @one_at_a_time()
     def step(self, lr: float) -> None:
@@ -226,12 +220,10 @@ class Training:
             updates=tuple(blob.ref for blob in self.versions.kept),
             optimizer_steps=self.optimizer.steps,
             outer_steps=self.optimizer.outer_steps,
-            aggregates=self.meter.filled,
             precision=self.evaluation.precision,
             optimizer_precision=self.optimizer.precision,
             best=(best and best.state) or msgspec.UNSET,
         )
-        tensors = {**self.optimizer.tensors(), **self.meter.vectors}
         further = {
             "average": self.average,
             "broadcast": self.versions.unsaved(),
@@ -240,17 +232,16 @@ class Training:
         }
         return Checkpoint(
             self.weights.views,
-            tensors,
+            self.optimizer.tensors(),
             msgspec.to_builtins(state),
             {name: each.views for name, each in further.items() if each is not None},
             {str(hotkey): values for hotkey, values in self.history.items()},
         )
 
-    def schemas(self) -> tuple[Schema, Schema, Schema]:
-        """Names and shapes of a checkpoint's tensors: model, optimizer, and a meter's (which may be missing)."""
+    def schemas(self) -> tuple[Schema, Schema]:
+        """Names and shapes of a checkpoint's tensors: those of the model, and those of the optimizer."""
         moments = {name: tuple(tensor.shape) for name, tensor in self.optimizer.tensors().items()}
-        vectors = dict.fromkeys(saved_names(self.config.ranking.rule), tuple(self.aggregate.flat.shape))
-        return dict(self.weights.schema), moments, vectors
+        return dict(self.weights.schema), moments
 
     def restore(self, checkpoint: Checkpoint, kept: Sequence[StateBlob] = ()) -> None:
         """Load the state of a checkpoint; `kept`: what was saved with it for `WeightVersions.restore`.
@@ -271,7 +262,6 @@ class Training:
         moments = {name: checkpoint.optimizer[name] for name in self.optimizer.tensors()}
         self.optimizer.load(moments, state.optimizer_steps)
         self.optimizer.outer_steps = state.outer_steps
-        self.meter.restore(checkpoint.optimizer, state.aggregates)
         self.history = {Hotkey(name): values.clone() for name, values in checkpoint.history.items()}
         self.evaluation.precision = _usable(state.precision, self.before.device)
         self.optimizer.precision = _usable(state.optimizer_precision, self.weights.device)

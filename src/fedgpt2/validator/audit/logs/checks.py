@@ -26,7 +26,7 @@ from fedgpt2.batch import Batch
 from fedgpt2.config import Ranking
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.round_record import Check
-from fedgpt2.protocol.work_log import LogRequest, Sketches, log_request
+from fedgpt2.protocol.work_log import Sketches, log_request
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.training.gradient.sketch import Sketcher
 from fedgpt2.validator.admitted import AdmittedGradient
@@ -37,7 +37,7 @@ from fedgpt2.validator.audit.logs.compare import cosine, most_typical, without
 from fedgpt2.validator.audit.logs.short_answers import varied_rows
 from fedgpt2.validator.ranking.verified.evidence import trusts_streaming
 
-__all__ = ["FACTORS", "LogAudit", "Sample", "check_tokens", "is_exact", "needs_amounts", "usual_chance"]
+__all__ = ["FACTORS", "LogAudit", "Sample", "check_tokens", "is_exact", "needs_drift_audit", "usual_chance"]
 
 _COST = 0.01  # share of a miner's tokens that checks recompute
 _MIN_CHANCE = 0.1  # of a check in a round, however few parts an order has
@@ -86,18 +86,14 @@ def check_tokens(tokens: int, parts: int) -> float:
 def is_exact(gradient: AdmittedGradient) -> bool:
     """Whether the validator can recompute every part of a contribution at the very weights that its miner had."""
     order = gradient.issued.order
-    request = log_request(order)
-    if request is None:
+    if log_request(order) is None:
         return False
-    return gradient.steps is not None or (algorithm_of_order(order).is_gradient and not request.early)
+    return gradient.steps is not None or algorithm_of_order(order).is_gradient
 
 
-def needs_amounts(settings: Ranking, gradients: Iterable[AdmittedGradient]) -> bool:
-    """Whether a round's ranking estimates amounts of work from checks at other weights; see `evidence.Amounts`."""
-    inexact = [each.issued.order for each in gradients if each.log is not None and not is_exact(each)]
-    is_streaming = all(algorithm_of_order(order).unsent_steps(order) for order in inexact)
-    is_trusted = is_streaming and trusts_streaming(settings)
-    return not settings.period or (bool(inexact) and not is_trusted)
+def needs_drift_audit(settings: Ranking, gradients: Iterable[AdmittedGradient]) -> bool:
+    """Whether a round has a miner that streams without states, and whose work is not taken on trust."""
+    return not trusts_streaming(settings) and any(each.log is not None and not is_exact(each) for each in gradients)
 
 
 class LogAudit:
@@ -153,14 +149,14 @@ class LogAudit:
         if text is None:
             return
         parts = request.parts(order.n_windows)
-        steps = [_steps_away(order, request, part) for part in parts]
+        steps = [_steps_away(order, part) for part in parts]
         weights = np.array([text[part].weight for part in parts])
         part_of_row = np.arange(len(text)) // request.windows
         can_be_checked = np.where(np.take(steps, part_of_row), varied_rows(text), text.loss_mask.any(1))
         if not can_be_checked.any():
             return
         usable = part_of_row[can_be_checked]
-        first = usable[self._position(order, len(usable))]
+        first = usable[self._rng.integers(len(usable))]
         pair = self._pair(int(first), usable, steps)
         sample = Sample(
             submission=submission,
@@ -190,10 +186,6 @@ class LogAudit:
         others = [each for each in self._audited.submissions if each is not self._samples[-1].submission]
         others.sort(key=lambda each: each.hotkey)
         return Findings(checks=tuple(checks), effects=cosines(others, gradient))
-
-    def _position(self, order: Order, count: int) -> int:
-        """Draw which of the `count` usable sequences of an `order` lies in the first checked part."""
-        return int(self._rng.integers(count))
 
     def _pair(self, first: int, usable: np.ndarray, steps: Sequence[int]) -> list[int]:
         """Return the indices of the parts of a log to check: `first`, and the one computed at the nearest weights.
@@ -240,9 +232,7 @@ class LogAudit:
         )
 
 
-def _steps_away(order: Order, request: LogRequest, part: slice) -> int:
+def _steps_away(order: Order, part: slice) -> int:
     """Return how many optimizer steps may lie between the order's weights and those at which a part was computed."""
     algorithm = algorithm_of_order(order)
-    if part.start < request.early and algorithm.is_gradient:
-        return 1
     return algorithm.unsent_steps(order) + int(part.stop - 1) // algorithm.step_windows(order)

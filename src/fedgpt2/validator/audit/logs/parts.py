@@ -28,7 +28,7 @@ def asking_for_log(
     """Return `order` with a request for a work log, also for the next round's sequences that it announces.
 
     `seq_len`: the tokens of a sequence.
-    `early_tokens`: its first tokens, which the miner may have computed at the weights of the round before.
+    `early_tokens`: its first tokens, which a streaming miner may have computed before the order arrives.
     `states`: whether the log must name the weights of each step, if the order is for streaming.
     `host_windows`: among friends, the sequences of the host's order and of its next one; see `part_windows`.
     """

@@ -35,7 +35,6 @@ __all__ = [
     "plan_audit",
     "read_trace",
     "refined",
-    "thinned",
 ]
 
 Float64 = NDArray[np.float64]
@@ -53,7 +52,6 @@ _MIN_TOKENS = 32  # of an audit in doubt
 _MAX_TOKENS, _LONGEST = 4096, 256  # of an audit and of a span; their factors are in memory at once
 _NULL_SPANS, _NULL_TOKENS = 24, 64  # fewest held-out spans and tokens
 _CROWDED = 16  # tokens of an order, per unit of the model's width, from which what they share hides their traces
-_WHOLE, _FADING = 48, 0.8  # up to this compression of fp32, a trace stays whole; beyond, it falls with this power
 _FAIR_SPAN = 32  # tokens; pay was measured to follow the work in orders whose spans need not be longer
 _SPANS_AS_ONE = 4  # a miner may skip whole windows, so more spans of one window add no certainty
 
@@ -67,7 +65,6 @@ class Manner:
     damping: float  # of the whitening: compression adds noise, which strong whitening would amplify
     full: float = 0.95  # an interval that reaches this share agrees with full work
     precise: bool = False  # whether the weak directions of a contribution are more than rounding and noise
-    kept: float = 1.0  # share of `signal` that the codec leaves
 
 
 EXACT = Manner(signal=0.25, spread=0.15, damping=0.01, precise=True)  # gradients in fp32 or bf16
@@ -88,11 +85,6 @@ class Audit:
     muted: bool = False  # whether the strong directions of the contribution are left out of the match
 
 
-def thinned(ratio: float) -> Manner:
-    """Return how clearly a text shows in a gradient whose codec compresses fp32 by the factor `ratio`."""
-    return replace(COMPRESSED, kept=min(1.0, _WHOLE / ratio) ** _FADING)
-
-
 def adapted(manner: Manner, signal: float | None) -> Manner:
     """Return `manner` with its expected `signal` lowered to 0.7 of the measured one, but at most eightfold.
 
@@ -107,7 +99,7 @@ def adapted(manner: Manner, signal: float | None) -> Manner:
 def fair_tokens(shape: ModelShape, manner: Manner) -> int:
     """Return the largest order, in tokens, at which an audit without a work log clearly detects honest work."""
     block = shape.spec().count("matrix") / shape.n_layer
-    return int(block * _FAIR_SPAN * (manner.signal * manner.kept / _STRENGTH) ** 2)
+    return int(block * _FAIR_SPAN * (manner.signal / _STRENGTH) ** 2)
 
 
 def plan_audit(shape: ModelShape, manner: Manner, windows: int, seq_len: int, *, doubt: bool, tokens: int = 0) -> Audit:
@@ -122,7 +114,7 @@ def plan_audit(shape: ModelShape, manner: Manner, windows: int, seq_len: int, *,
     spec = shape.spec()
     assigned = windows * seq_len
     block = spec.count("matrix") / shape.n_layer
-    per_token = manner.signal * manner.kept * math.sqrt(block / assigned)
+    per_token = manner.signal * math.sqrt(block / assigned)
     # a trace grows with the square root of its span, so this is the shortest power of two that reaches `_STRENGTH`
     span = min(1 << max(0, math.ceil(2 * math.log2(_STRENGTH / per_token))), max(1, seq_len // 2), _LONGEST)
     matrices = shape.without_lora().spec().count("matrix")  # frozen ones take time too
@@ -137,7 +129,7 @@ def plan_audit(shape: ModelShape, manner: Manner, windows: int, seq_len: int, *,
         spans=spans,
         span=span,
         least=min(_STRENGTH, max(_WEAKEST, 0.7 * strength)),
-        scale=manner.kept * math.sqrt(block * span / assigned),
+        scale=math.sqrt(block * span / assigned),
         held_out=max(_NULL_SPANS, _NULL_TOKENS // span, spans if strength < _STRENGTH else 0),
         muted=manner.precise and assigned >= _CROWDED * shape.n_embd,
     )

@@ -21,10 +21,10 @@ from fedgpt2.protocol.round_record import Trace
 from fedgpt2.training import codec
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.training.algorithms.base import Algorithm
-from fedgpt2.types import ModelShape
 from fedgpt2.validator.audit.base import AuditedRound, Chosen, Findings, Submission
 from fedgpt2.validator.audit.effects import effects
 from fedgpt2.validator.audit.traces.estimate import (
+    COMPRESSED,
     EXACT,
     LOCAL,
     Audit,
@@ -33,7 +33,6 @@ from fedgpt2.validator.audit.traces.estimate import (
     plan_audit,
     read_trace,
     refined,
-    thinned,
 )
 from fedgpt2.validator.audit.traces.matching import Query, token_matches, token_squares, whiten
 
@@ -126,18 +125,14 @@ class TraceAudit:
 
 def manner_of(order: Order) -> Manner:
     """Return how clearly the text of `order` should show in an honest answer, by its algorithm and first codec."""
-    return manner_for(order.model, algorithm_of_order(order), order.answer_codecs[0])
+    return manner_for(algorithm_of_order(order), order.answer_codecs[0])
 
 
-def manner_for(shape: ModelShape, way: Algorithm, answer_codec: str) -> Manner:
-    """Return how clearly the assigned text should show in an honest answer, by model, algorithm (`way`) and codec."""
+def manner_for(way: Algorithm, answer_codec: str) -> Manner:
+    """Return how clearly the assigned text should show in an honest answer, by algorithm (`way`) and codec."""
     if not way.is_gradient:
         return LOCAL
-    which = codec.get(answer_codec, "gradient")
-    schema = shape.schema()
-    if codec.is_precise(which):
-        return EXACT
-    return thinned(codec.decoded_bytes(schema) / which.size_bounds(schema)[1])
+    return EXACT if codec.is_precise(codec.get(answer_codec, "gradient")) else COMPRESSED
 
 
 def _spread(count: int, drawn: int, rng: np.random.Generator) -> NDArray[np.int64]:

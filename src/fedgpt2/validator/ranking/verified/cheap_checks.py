@@ -14,9 +14,9 @@ from fedgpt2.protocol.round_record import Check
 from fedgpt2.validator.ranking.verified.log_checks import ALIGNMENT, KEPT, Judged, after_penalty
 from fedgpt2.validator.ranking.verified.sequential import Finding, Suspicion
 
-__all__ = ["CheapChecks", "is_plainly_blank", "judge"]
+__all__ = ["NOISE", "CheapChecks", "is_plainly_blank", "judge"]
 
-_NOISE = 0.08  # of a cosine: 2.5 standard deviations for two unrelated sketches
+NOISE = 0.08  # of a cosine: 2.5 standard deviations for two unrelated sketches
 _CLEAR = 0.5  # if the other miners have less than this cosine, drift can make honest work look blank
 _FRESH = 0.25  # drift changes ever more slowly, so a check stays comparable for this share of the rounds before it
 
@@ -90,9 +90,9 @@ def judge(check: Check, peers: Sequence[Sequence[Check]]) -> Judged:
     minority cannot move far. A miner that streams alone must only be better than chance.
     """
     if not peers:
-        return Judged(check, float(check.cosine >= _NOISE), useful=check.alignment > 0)
+        return Judged(check, float(check.cosine >= NOISE), useful=check.alignment > 0)
     usual_cosine = median_low(checks[-1].cosine for checks in peers)
-    is_blank = check.cosine < 2 * _NOISE and usual_cosine >= _CLEAR
+    is_blank = check.cosine < 2 * NOISE and usual_cosine >= _CLEAR
 
     usual_alignment = median_low(checks[-1].alignment for checks in peers)
     # A fragment holds the steps of several rounds, so an honest one can oppose the gradient of a single part.
@@ -104,4 +104,4 @@ def judge(check: Check, peers: Sequence[Sequence[Check]]) -> Judged:
 def is_plainly_blank(check: Check, peers: Sequence[Sequence[Check]]) -> bool:
     """Whether a log is no better than noise, although the `peers` (as for `judge`) have shown their text throughout."""
     lowest = [min(each.cosine for each in checks) for checks in peers]
-    return check.cosine < _NOISE and median_low(lowest or [0.0]) >= _CLEAR
+    return check.cosine < NOISE and median_low(lowest or [0.0]) >= _CLEAR

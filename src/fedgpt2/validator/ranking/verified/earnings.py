@@ -20,7 +20,7 @@ from fedgpt2.protocol.round_record import Check, RoundRecord
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.ranking.verified.account import Account, Loss
 from fedgpt2.validator.ranking.verified.credit import period_by_rounds
-from fedgpt2.validator.ranking.verified.evidence import AMOUNTS
+from fedgpt2.validator.ranking.verified.drift import proven_share
 from fedgpt2.validator.ranking.verified.log_checks import PENALTY, exact_share
 from fedgpt2.validator.ranking.verified.sequential import Suspicion
 from fedgpt2.validator.ranking.verified.traces import is_clear
@@ -125,7 +125,7 @@ def _by_audits(account: Account, check: Check | None) -> tuple[Account, float]:
 def _proven_share(account: Account, check: Check | None) -> float:
     """Return the share of its newest order that a miner with a weaker proof has shown, with nothing taken on trust."""
     if account.log:
-        return AMOUNTS["drift"].proven(account, check)
+        return proven_share(account, check)
     trace = account.entries[-1].trace
     if not (trace and is_clear(trace)):
         return 0.0

@@ -4,38 +4,23 @@ import math
 from collections.abc import Mapping
 from dataclasses import replace
 from statistics import median_high
-from typing import Protocol
 
 from msgspec import UNSET
 
 from fedgpt2.config import Ranking
 from fedgpt2.config.training import CHEAP
 from fedgpt2.protocol.round_record import Check, MinerRecord, RoundRecord, Trace
-from fedgpt2.registry import Registry
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.ranking.verified.account import PROBATION, Account, Entry
 from fedgpt2.validator.ranking.verified.cheap_checks import is_plainly_blank, judge
+from fedgpt2.validator.ranking.verified.drift import estimated_share
 from fedgpt2.validator.ranking.verified.log_checks import ALIGNMENT, CheckHistory, Judged, exact_share
 from fedgpt2.validator.ranking.verified.sequential import CONVICTED, Finding
 from fedgpt2.validator.ranking.verified.traces import is_clear
 
-__all__ = ["AMOUNTS", "Amounts", "add_evidence", "trusts_streaming", "usual_signal"]
+__all__ = ["add_evidence", "trusts_streaming", "usual_signal"]
 
 Accounts = Mapping[Hotkey, Account]
-
-
-class Amounts(Protocol):
-    """Estimates work from checks at other weights: for strangers that stream without states, and older algorithms."""
-
-    def share(self, check: Check, accounts: Accounts, record: RoundRecord) -> float:
-        """Return the share of the work, 0 to 1, that a `check` of this round finds; `accounts`: before the round."""
-
-    def proven(self, account: Account, check: Check | None) -> float:
-        """Return the share of its newest order that a miner has shown where work is discounted; it may be negative."""
-
-
-AMOUNTS: Registry[Amounts] = Registry("estimate")
-AMOUNTS.register_lazily("drift", "fedgpt2.validator.ranking.verified.drift.amounts:BY_DRIFT")
 
 
 def trusts_streaming(settings: Ranking) -> bool:
@@ -120,11 +105,8 @@ def _with_check(account: Account, check: Check, before: Accounts, record: RoundR
         of_hosts = [each for each in record.evidence.checks or () if each.hotkey in (record.evidence.hosts or ())]
         alignments = {each.hotkey: each.alignment for each in of_hosts or [check]}
     useful = check.alignment > ALIGNMENT * max(0.0, median_high(alignments.values()))
-    if check.steps:
-        share = AMOUNTS["drift"].share(check, before, record)
-    else:
-        share = exact_share(check.cosine, short_answers=bool(check.short_answers))
-        account = replace(account, exact=share)
+    share = exact_share(check.cosine, short_answers=bool(check.short_answers))
+    account = replace(account, exact=share)
     return _with_history(account, account.checks.after(Judged(check, share, useful)))
 
 
@@ -153,9 +135,9 @@ def _with_cheap_check(account: Account, check: Check, before: Accounts, record: 
         failure = Finding.BLANK
     judged = judge(check, standard)
     if account.is_weak and not trusts_streaming(record.evidence.rule):
-        judged = replace(judged, share=AMOUNTS["drift"].share(check, before, record))
+        judged = replace(judged, share=estimated_share(check, before, record))
     stream = account.stream
-    if account.checks and not account.confirmed and not account.checks.judged[-1].check.steps:
+    if account.checks and not account.confirmed:
         # A check at the miner's own weights is exact, so its verdict holds when the run begins to stream.
         stream = replace(stream, judged=account.checks.judged[-1:], blank=CONVICTED)
     stream = stream.after(record.round, judged, failure)

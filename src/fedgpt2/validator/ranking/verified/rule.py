@@ -10,7 +10,7 @@ from fedgpt2.config.training import EXACT
 from fedgpt2.protocol.pay import SEND_A_LOG, Period
 from fedgpt2.protocol.round_record import MinerRanking, MinerRecord, RoundRecord
 from fedgpt2.types import Hotkey, Trust
-from fedgpt2.validator.ranking.rank import Rank, lines_by_score, placed, plain_verdict
+from fedgpt2.validator.ranking.rank import Rank, lines_by_score, placed
 from fedgpt2.validator.ranking.rule import Doubts, RankingRule
 from fedgpt2.validator.ranking.verified.account import Account, Loss
 from fedgpt2.validator.ranking.verified.earnings import accounts_at, add_earnings, discount_of
@@ -24,13 +24,12 @@ class Verified(RankingRule[Account]):
 
     account = Account
     meter = "audits"
-    revision = 13
 
     def advance(
         self, accounts: Mapping[Hotkey, Account], record: RoundRecord
     ) -> tuple[Mapping[Hotkey, Account], RoundRecord]:
         """Return the accounts with the round's tokens and audits added, and its record with ranks and pay filled in."""
-        after = self._accounts_after(accounts, record)
+        after = add_earnings(accounts, add_evidence(accounts, record), record)
         effects = record.evidence.effects
         lines = {line.hotkey: line for line in self.lines(after, record.evidence.rule, record.round)}
         miners = tuple(
@@ -38,9 +37,6 @@ class Verified(RankingRule[Account]):
             for miner in record.miners
         )
         return after, msgspec.structs.replace(record, miners=miners)
-
-    def _accounts_after(self, accounts: Mapping[Hotkey, Account], record: RoundRecord) -> dict[Hotkey, Account]:
-        return add_earnings(accounts, add_evidence(accounts, record), record)
 
     def lines(self, accounts: Mapping[Hotkey, Account], settings: Ranking, number: int) -> list[Rank]:
         """Return a line of the table for each miner, ordered by paid tokens and then by fewest refusals."""
@@ -135,7 +131,7 @@ def _line(line: Rank, account: Account, settings: Ranking, number: int) -> Rank:
         ordinal=100 * estimate.low,
         reliability=admitted / (admitted + faults) if faults else 1.0,
         share=float(account.confirmed > 0 or account.direct_tokens > 0),
-        presence=admitted / min(number, settings.memory),
+        presence=admitted / max(1, admitted, min(number, settings.memory)),
         tier="paid" if is_credited else "shadow",
         clean_rounds=account.admitted,
         rounds=account.orders,
@@ -165,4 +161,4 @@ def _with_work(miner: MinerRecord, line: Rank, before: Account, effect: float | 
         share=line.share,
         trusted=line.trusted,
     )
-    return placed(miner, line, line.score, plain_verdict(miner), ranking)
+    return placed(miner, line, line.score, ranking)

@@ -46,16 +46,6 @@ class Suspicion:
         """Whether the aggregation should treat the miner like a newcomer."""
         return self.odds >= _PROBATION
 
-    @property
-    def is_strong(self) -> bool:
-        """Whether the odds are at least those after one blank check."""
-        return self.odds >= _FACTORS[Finding.BLANK]
-
-    @property
-    def awaits_surprise(self) -> bool:
-        """Whether the miner is on probation but not convicted, and its next check is one that could clear it."""
-        return self.on_probation and not (self.convicted or self.following_up)
-
     def after(self, finding: Finding) -> "Suspicion":
         """Return the state after one more check, with `convicted` and `following_up` updated.
 
