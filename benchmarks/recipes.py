@@ -112,7 +112,7 @@ def loop_job(folder: Path, model: str) -> dict[str, object]:
         while at.after < TOKENS:
             step = at.round + 1
             count = step_windows(config, corpus.manifest.seq_len, step, at.after)
-            batch, deal = EpochSampler(corpus).next_batch(step, deck, count)
+            batch, deal = EpochSampler(corpus).next_batch(deck, count)
             deck = deal.rest
             at = Position(step, at.after, batch.n_tokens)
             is_due = evaluation_due(config, at, corpus.training_tokens())

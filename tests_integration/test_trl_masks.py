@@ -74,9 +74,7 @@ def of_trl(folder, records):
 def of_pages(folder, path):
     model = Model(config=str(folder))
     data = Data(source=str(path), cache=str(folder / "cache"))
-    corpus = open_corpus(
-        data, 1024, seed=1, tokenizer=initial_tokenizer(model), template=new_template(model, masks=True)
-    )
+    corpus = open_corpus(data, 1024, seed=1, tokenizer=initial_tokenizer(model), template=new_template(model))
     pages = [corpus.tokens(pool, page) for pool in Pool for page in range(corpus.manifest.pools[pool])]
     batch = Batch.from_marked(np.concatenate(pages))
     starts = np.flatnonzero(batch.starts)

@@ -228,9 +228,8 @@ def simple_models(run: StoredRun) -> tuple[float, float]:
 
     Raises CorpusError if the text cannot be read, or has changed since the run.
     """
-    key = bytes.fromhex((run.path / "evaluation.key").read_text())
     corpus = corpus_of(run)
-    windows = report_batch(corpus, run.facts["settings"]["run"]["eval_windows"], key, run.facts.get("defaults", 1))
+    windows = report_batch(corpus, run.facts["settings"]["run"]["eval_windows"])
     return corpus.unigram(windows), corpus.bigram(windows)
 
 

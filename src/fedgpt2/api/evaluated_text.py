@@ -7,7 +7,6 @@ from itertools import accumulate
 
 import numpy as np
 
-from fedgpt2.api.card import REVISED_FACT, is_export
 from fedgpt2.api.models import LanguageModel
 from fedgpt2.api.origin import Origin, origin_of
 from fedgpt2.api.settings import warn
@@ -17,8 +16,9 @@ from fedgpt2.config import Data, DataSource
 from fedgpt2.config.data import NO_FILES, OFF
 from fedgpt2.data.corpus import Corpus, batch_of
 from fedgpt2.data.files import Files
+from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.packed import pack
-from fedgpt2.data.page_source import CONVERSATIONS, DOCUMENTS, Pool, free_header_of
+from fedgpt2.data.page_source import CONVERSATIONS, DOCUMENTS, Pool
 from fedgpt2.data.prepared import RENDERED, PreparedSource
 from fedgpt2.data.sources import divide, open_source
 from fedgpt2.data.tokens import TokenCache
@@ -27,13 +27,11 @@ from fedgpt2.data.whole import PackedRows, Stream, read_whole
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.model.chat.template import PLAIN, ChatTemplate
 from fedgpt2.model.hardware import total_memory
-from fedgpt2.model.pretrained.download import local_model
-from fedgpt2.model.pretrained.json_files import read_json
 from fedgpt2.settings import plain
 from fedgpt2.validator.run.chat_template import with_end_token
 from fedgpt2.validator.run.length import longest_within
 
-__all__ = ["EvaluatedText", "evaluated_text", "split_as_trained", "template_of"]
+__all__ = ["EvaluatedText", "check_held_out", "evaluated_text", "split_as_trained", "template_of"]
 
 _KEY = bytes(32)  # determines the held-out windows, so that every model gets the same ones
 _HELD_OUT_WINDOWS = 16
@@ -73,21 +71,19 @@ def evaluated_text(
         raise UsageError("--system would change which conversations are held out; name a file that is measured whole")
     try:
         if files:
-            if origin.was_trained_on(source) and origin.trained_on_all:
-                advice = "the model was trained on all of it"
-            else:
-                advice = "if the model was trained on it, add --only_held_out"
-            return _whole(model, files, windows, seq_len, system, advice)
+            return _whole(model, files, windows, seq_len, system, _held_out_advice(origin, source))
         chosen = source
         if only_held_out and origin.sites:
             chosen = split_as_site(origin, origin.sites, source, model.tokenizer)
             seq_len = seq_len or origin.sites.seq_len
         elif only_held_out:
             chosen = split_as_trained(origin, source)
-        if only_held_out and not source.held_out and origin.was_trained_on(source):
+        check_held_out(model, origin, source, chosen)
+        is_own = not source.held_out and origin.was_trained_on(plain(chosen))
+        if is_own and only_held_out:
             _check_unchanged(model, origin, chosen)
         config = Data(**vars(plain(chosen)), seq_len=seq_len or 0, max_slots=1, max_pages=1)
-        return _held_out(model, origin, config, windows)
+        return _held_out(model, origin, config, windows, origin.manifest if is_own else None)
     except CorpusError as error:  # its advice must name only flags that this command has
         raise type(error)(_own_flags(str(error))) from error
 
@@ -100,6 +96,27 @@ def split_as_trained(origin: Origin, source: DataSource) -> DataSource:
             "--data.held_out names validation files"
         )
     return origin.split_as_trained(source)
+
+
+def _held_out_advice(origin: Origin, source: DataSource) -> str:
+    if origin.was_trained_on(source) and origin.trained_on_all:
+        return "the model was trained on all of it"
+    if origin.was_trained_on(source) and not origin.knows_split:
+        return "the model was trained on it"
+    return "if the model was trained on it, add --only_held_out"
+
+
+def check_held_out(model: LanguageModel, origin: Origin, typed: DataSource, config: DataSource) -> None:
+    """Raise UsageError if `config` names the data of the model's run, and that run had another split of it.
+
+    `typed`: the user's own settings, which may name the validation files.
+    """
+    is_runs_split = typed.held_out in ("", NO_FILES, OFF) and origin.was_trained_on(plain(config))
+    if is_runs_split and not origin.has_todays_split(config, model.tokenizer):
+        raise UsageError(
+            f"{origin.name} may have been trained on what is now held out of {config.source}; "
+            "name a file of other data with --data.source, and leave out --only_held_out"
+        )
 
 
 def _check_unchanged(model: LanguageModel, origin: Origin, config: DataSource) -> None:
@@ -152,18 +169,7 @@ def _whole(
 
 def template_of(model: LanguageModel) -> ChatTemplate:
     """Return the template in which the model was trained on conversations, or would be."""
-    if model.template == PLAIN:
-        return PLAIN
-    template = with_end_token(model.template or PLAIN, model.tokenizer)
-    return template if model.usage.learnt_template or _has_earlier_rules(model.settings.init) else template.revised()
-
-
-def _has_earlier_rules(name: str) -> bool:
-    """Whether `name` is the export of a run from before version 0.6. Today's rules would hold out other text."""
-    folder = local_model(name)
-    if not (folder and is_export(folder)):
-        return False
-    return REVISED_FACT not in (read_json(folder / "run.json", dict[str, object]) or {})
+    return with_end_token(model.template or PLAIN, model.tokenizer)
 
 
 def _longest(model: LanguageModel) -> int:
@@ -184,13 +190,11 @@ def _tell_reading(source: PreparedSource) -> None:
             warn(f"left out: {count:,} documents {reason}")
 
 
-def _held_out(model: LanguageModel, origin: Origin, config: Data, windows: int | None) -> EvaluatedText:
-    template = (origin.sites and origin.sites.template) or template_of(model)
-    # Earlier versions have held out other conversations.
-    manifest = origin.manifest
-    revised = not (manifest and manifest.packed and not manifest.split)
-    free_headers = not (manifest and origin.was_trained_on(config) and not free_header_of(manifest.files))
-    source = open_source(config, template=template, whole=template != PLAIN, revised=revised, free_headers=free_headers)
+def _held_out(
+    model: LanguageModel, origin: Origin, config: Data, windows: int | None, manifest: Manifest | None
+) -> EvaluatedText:
+    """`manifest`: that of the model's run, if `config` names its data."""
+    source = open_source(config, manifest, template=(origin.sites and origin.sites.template) or template_of(model))
     has_begin = model.tokenizer.begin is not None  # only data scheme 4 knows that token
     usual = model.network.shape.window
     corpus = divide(

@@ -28,15 +28,16 @@ from typing import Any
 
 from msgspec import structs
 
-from fedgpt2.api.card import REVISED_FACT, card, with_scores
+from fedgpt2.api.card import card, with_scores
 from fedgpt2.api.export_edits import CARD, Written, keeping_edited_files, line_digests, read_written, with_edits
 from fedgpt2.api.export_facts import facts_of
 from fedgpt2.api.export_form import form_of, usual_form
 from fedgpt2.api.models import text_parts
-from fedgpt2.api.origin import CHAT_FACT
+from fedgpt2.api.origin import CHAT_FACT, UNKNOWN_SPLIT_FACT
 from fedgpt2.api.runs import StoredRun, open_run, open_weights
 from fedgpt2.config import path_of
 from fedgpt2.config.model import check_form
+from fedgpt2.data.manifest import read_manifest
 from fedgpt2.errors import ChatTemplateError, UsageError
 from fedgpt2.model.chat.modelfile import modelfile
 from fedgpt2.model.pretrained.bases.keeping import KEPT
@@ -116,8 +117,8 @@ def export(
     usage = structs.replace(usage, extras=extras)
     digest = model_digest(weights.schema, weights.memory())
     facts = facts_of(stored, number) | {"dtype": dtype}
-    if usage.template and usage.template.is_revised:
-        facts[REVISED_FACT] = True
+    if (manifest := read_manifest(stored.folder)) and manifest.trained_on_held_out:
+        facts[UNKNOWN_SPLIT_FACT] = True
     if usage.learnt_template:
         facts[CHAT_FACT] = True
     scores = read_scores(stored.path, digest) if DTYPES[dtype] == weights.flat.dtype else []

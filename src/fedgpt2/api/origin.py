@@ -11,11 +11,12 @@ from fedgpt2.api.card import is_export
 from fedgpt2.api.runs import holds_run
 from fedgpt2.config import DataSource
 from fedgpt2.config.data import OFF
-from fedgpt2.data.manifest import SITES, Manifest, read_manifest
+from fedgpt2.data.manifest import SITES, Manifest, has_same_held_out, read_manifest
 from fedgpt2.data.packed import pack
-from fedgpt2.data.page_source import PageSource, Pool
+from fedgpt2.data.page_source import PageSource
 from fedgpt2.data.prepared import RENDERED, PreparedSource
 from fedgpt2.data.reading import NO_SPLIT
+from fedgpt2.data.sources import open_source
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.model.pretrained.download import REPOSITORY
 from fedgpt2.model.pretrained.extras import SITES_FILE
@@ -24,16 +25,19 @@ from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.ref import MOST_BYTES
 from fedgpt2.protocol.sites import Size
 from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.reporting.ledger.run_info import RunInfo
 from fedgpt2.reporting.ledger.site_groups import read_groups
 from fedgpt2.settings import Auto
 from fedgpt2.system.storage.moved import moved_to
 from fedgpt2.terminal import shell_command
+from fedgpt2.validator.run.migration.reading import export_has_todays_split, rules_differ
 from fedgpt2.validator.run.migration.steps import run_info
 from fedgpt2.validator.run.settings import kept_settings
 
-__all__ = ["CHAT_FACT", "Origin", "answers_advice", "origin_of"]
+__all__ = ["CHAT_FACT", "UNKNOWN_SPLIT_FACT", "Origin", "answers_advice", "origin_of"]
 
 CHAT_FACT = "trained_on_conversations"  # in run.json
+UNKNOWN_SPLIT_FACT = "split_unknown"  # there too: see `Origin.knows_split`
 _READING = tuple(each.name for each in fields(DataSource) if not each.name.startswith("cache"))
 
 
@@ -48,6 +52,8 @@ class Origin:
     had_conversations: bool = False
     sites: Manifest | None = None  # by which sites read their files; `data` is then the host's, if its run is here
     hosts_size: Size | None = None  # what the host has declared as a site, if its run is here
+    info: RunInfo | None = None  # the config.json of its run, if that is here
+    knows_split: bool = True  # False if the model may have been trained on what its data now holds out
 
     def was_trained_on(self, source: DataSource) -> bool:
         """Whether `source` names the data of the run. One that the user has left out does, if the run is here."""
@@ -92,10 +98,17 @@ class Origin:
         manifest = self.manifest
         if manifest is None:
             return False
-        if isinstance(source, PreparedSource) and source.name == RENDERED:
+        if isinstance(source, PreparedSource) and source.name == RENDERED and manifest.packed:
             options: dict[str, Any] = {name: getattr(manifest, name) for name in ("seq_len", "seed", "loss", "begin")}
             source = pack(source, tokenizer, **options)
-        return {file for file in manifest.files if file.size and file.path != Pool.ASSIGN.value} <= {*source.files()}
+        return has_same_held_out(manifest, source)
+
+    def has_todays_split(self, config: DataSource, tokenizer: Tokenizer) -> bool:
+        """Whether the run's data `config` is split by the rules by which the run was. Blocking. Raises CorpusError."""
+        if not (self.knows_split and self.manifest and self.info and self.info.reading_unconfirmed):
+            return self.knows_split
+        source = open_source(config, self.manifest)
+        return not rules_differ(self.info, self.manifest, source) or self.holds_out_the_same(source, tokenizer)
 
 
 def origin_of(name: str) -> Origin:
@@ -129,14 +142,16 @@ def _of_export(name: str, folder: Path) -> Origin:
             init = str(model.get("init", ""))  # of a folder, only the last name is left, which many others have
             stated = {key: data[key] for key in _READING if key in data}
             known = init if REPOSITORY.fullmatch(init) else ""
-            return Origin(name, known, DataSource(**stated), had_conversations=CHAT_FACT in facts)
+            knows_split = UNKNOWN_SPLIT_FACT not in facts and export_has_todays_split(facts)
+            chats = CHAT_FACT in facts
+            return Origin(name, known, DataSource(**stated), had_conversations=chats, knows_split=knows_split)
     return Origin(name)
 
 
 def answers_advice(run: Path) -> str | None:
     """Return the line that names `evaluate --answers` for a run, if it has trained on conversations. Blocking."""
     origin = origin_of(str(run))
-    if not (origin.had_conversations and origin.data):
+    if not (origin.had_conversations and origin.data and origin.knows_split):
         return None
     if origin.sites and not (origin.hosts_size and origin.hosts_size.conversations):
         return None
@@ -172,7 +187,15 @@ def _of_run(name: str, run: Path) -> Origin:
         is_site = _has_own_miner(found.settings) and data.source != DataSource().source
         origin = Origin(name, init, had_conversations=bool(manifest.template), sites=manifest)
         return replace(origin, data=data, hosts_size=_hosts_size(run)) if is_site else origin
-    return Origin(name, init, data, manifest, had_conversations=bool(manifest and manifest.packed))
+    return Origin(
+        name,
+        init,
+        data,
+        manifest,
+        had_conversations=bool(manifest and manifest.packed),
+        info=found,
+        knows_split=not (manifest.trained_on_held_out if manifest else found.reading_unconfirmed),
+    )
 
 
 def _has_own_miner(settings: Mapping[str, Any]) -> bool:

@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 
 from msgspec import structs
 
-from fedgpt2.api.evaluated_text import split_as_trained, template_of
+from fedgpt2.api.evaluated_text import check_held_out, split_as_trained, template_of
 from fedgpt2.api.models import LanguageModel
 from fedgpt2.api.origin import Origin, origin_of
 from fedgpt2.api.settings import warn
@@ -14,11 +14,10 @@ from fedgpt2.config import DataSource
 from fedgpt2.config.data import NO_FILES, OFF
 from fedgpt2.data.chats import held_out_chats, read_chats
 from fedgpt2.data.files import Files
-from fedgpt2.data.page_source import free_header_of
 from fedgpt2.data.prepared import RENDERED
 from fedgpt2.data.sources import open_source
 from fedgpt2.errors import CorpusError, UnreadableTextError, UsageError
-from fedgpt2.model.chat.template import PLAIN, Chat, ChatTemplate, Message, Use, plain_template
+from fedgpt2.model.chat.template import Chat, ChatTemplate, Message, Use
 from fedgpt2.model.chat.transcript import Transcript, transcribe
 from fedgpt2.settings import Auto
 
@@ -49,8 +48,6 @@ def read_questions(
     if source.source in ("sample", "refinedweb") and not is_left_out:
         raise UsageError(f"--answers: {source.source} has no conversations; {_NAME_A_FILE}")
     template = template_of(model)
-    if template == PLAIN:  # it knows neither tools nor where its answers end
-        template = plain_template()
 
     if is_left_out or only_held_out or source.held_out not in ("", NO_FILES, OFF):
         chats, place = _held_out(model, origin, source, template)
@@ -100,6 +97,7 @@ def _held_out(
         template = origin.sites.template or template  # it has the run's date, on which the split may depend
     else:
         config = split_as_trained(origin, typed)
+        check_held_out(model, origin, typed, config)
     manifest = origin.manifest
     if manifest and manifest.packed and origin.was_trained_on(typed) and not typed.held_out:
         template = manifest.template or template
@@ -112,13 +110,9 @@ def _held_out(
                 f"{config.source} has changed since {origin.name} was trained on it, so the held-out questions are "
                 f"unknown; name a file of other questions with --data.source, and leave out --only_held_out"
             )
-        files = _files(config, template, revised=bool(manifest.split))
-        if not free_header_of(manifest.files):
-            files = files.without_free_headers()
     else:
         source = open_source(config, template=template)
-        files = _files(config, template)
-    chats = list(held_out_chats(files, source, template)) if source.name == RENDERED else []
+    chats = list(held_out_chats(_files(config, template), source, template)) if source.name == RENDERED else []
     has_own_files = config.held_out not in ("", NO_FILES, OFF)
     if has_own_files:
         return chats, f"held out in {config.held_out}"
@@ -127,8 +121,8 @@ def _held_out(
     return chats, f"held out of {config.source}"
 
 
-def _files(source: DataSource, template: ChatTemplate, *, revised: bool = True) -> Files:
-    files = Files.of(source, lambda _: None, revised=revised)
+def _files(source: DataSource, template: ChatTemplate) -> Files:
+    files = Files.of(source, lambda _: None)
     return files.by(replace(files.rules, template=template))
 
 

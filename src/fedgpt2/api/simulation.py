@@ -5,7 +5,7 @@ import sys
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from fedgpt2.api.run_export import with_exported_init
+from fedgpt2.api.run_export import keep_best_export, with_exported_init
 from fedgpt2.api.running import observing, run
 from fedgpt2.api.settings import from_python, warn
 from fedgpt2.config import SimulationConfig
@@ -45,7 +45,9 @@ def run_simulation(
 
     async def simulate(stop: Stop) -> Result:
         with observing(observer, sys.stderr, format_, chosen.run.scalars) as shown:
-            result = await program.run_simulation(chosen, stop, shown, behaviours=behaviours or {}, attack=build)
+            result = await program.run_simulation(
+                chosen, stop, shown, behaviours=behaviours or {}, attack=build, keep_best=keep_best_export
+            )
             if not result.finished:
                 planned = f" of {result.config.rounds}" if result.config.rounds else ""
                 shown.notice(f"stopped after {len(result.rounds)}{planned} rounds")

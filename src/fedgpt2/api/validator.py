@@ -69,9 +69,10 @@ async def serve_validator(
         if config.data.sites:
             await lead_sites(config, stop, observer, Host(machine, export, partial(keep_best_export, folder)))
         elif machine is None:
-            await roles.run_validator(config, stop, observer, export=export)
+            await roles.run_validator(config, stop, observer, export=export, keep_best=keep_best_export)
         else:
-            await lead(config, stop, observer, leadership=Leadership(machine=machine, export=export))
+            leadership = Leadership(machine=machine, export=export, keep_best=keep_best_export)
+            await lead(config, stop, observer, leadership=leadership)
     if not (stop.is_set() or config.follow):
         await off_loop(_check_learnt, folder, shown)
 

@@ -126,7 +126,6 @@ def open_new(settings: DataSettings) -> tuple[ValidatorConfig, Corpus]:
             max_order_windows(config),
             tokenizer=new_tokenizer(config, source),
             eval_windows=config.run.eval_windows,
-            shuffled=True,
             longest=longest_sequence(config),
             progress=report,
         )

@@ -71,7 +71,7 @@ def _recorded(run_dir: str, number: int, slot: int) -> tuple[Corpus, Ranges]:
     if record is None:
         raise UsageError(f"{run.path} has no round {number}")
     if not record.deal:
-        raise UsageError(f"round {number} of {run.path} has an earlier data scheme, whose records name no sequences")
+        raise UsageError(f"round {number} of {run.path} gave out no shuffled sequences, so its record names none")
     if slot not in record.deal.orders:
         slots = ", ".join(map(str, record.deal.orders))
         raise UsageError(f"round {number} gave no sequences of the epoch to slot {slot}; give one of these: {slots}")

@@ -1,7 +1,7 @@
 """Choose the windows on which the validator measures losses, and those of each miner in data schemes 1 to 3.
 
-New runs give out their training sequences by `data.dealing`; `assign` serves earlier runs, and every miner that
-implements only the baseline of the protocol.
+Runs give out their training sequences by `data.dealing`; `assign` serves the miners that implement only the baseline of
+the protocol.
 
 The text is divided into pages, and a page into windows (training sequences). Each page belongs to one pool: the assign
 pool is for training, the score and report pools are for measurements. A slot is a miner's number in the run. It keeps

@@ -7,9 +7,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from fedgpt2.data.formats.base import Batch, Document, LongDocument, OpenFile
 from fedgpt2.data.relatives import Exchange, exchanges_of
 from fedgpt2.errors import ChatTemplateError, ConversationsError, UnreadableTextError, printable
-from fedgpt2.model.chat.render import OTHER_TEMPLATE, Failure, Rejection, Span, Worker, render_each
+from fedgpt2.model.chat.render import OTHER_TEMPLATE, Failure, Rejection, Span, Worker
 from fedgpt2.model.chat.system import system_of
-from fedgpt2.model.chat.template import Chat, ChatTemplate, Conversation, Use
+from fedgpt2.model.chat.template import Chat, ChatTemplate, Use
 from fedgpt2.model.chat.transcript import Omission, Transcript, transcribe
 from fedgpt2.model.chat.variables import VariableCount
 
@@ -29,7 +29,7 @@ _BAD = "whose answers are marked as bad"
 
 
 class Rendered(str):
-    """The text of a conversation. Under `Rules.whole` it knows where its answers are, in characters."""
+    """The text of a conversation. It knows where its answers are, in characters."""
 
     learnt: tuple[Span, ...] = ()  # start and stop of each answer to learn, with its end token
     unwanted: tuple[Span, ...] = ()  # of the answers that are marked as bad, which no loss may count
@@ -55,7 +55,7 @@ class Renderer:
         """Yield the batches with text for each conversation, without those that the template rejects.
 
         Raises ConversationsError if the rules have no template, ChatTemplateError if it fails, and UnreadableTextError
-        if it rejects most conversations or, under `Rules.whole`, leaves out a message.
+        if it rejects most conversations or leaves out a message.
         """
         waiting: list[Document] = []
         size = 0
@@ -78,7 +78,7 @@ class Renderer:
                 f"{self._file.name}: the model's chat template rejects {self.rejected:,} of {self.conversations:,} "
                 f"conversations ({self.reason})"
             )
-        if self.rejected and self._file.rules.whole:
+        if self.rejected:
             self._file.changes[f"conversations are rejected in {self._file.name} (the first in {self.reason})"] += (
                 self.rejected
             )
@@ -92,11 +92,8 @@ class Renderer:
         wanted = [each for each in documents if not (isinstance(each, Chat) and _is_bad(each))]
         self.left_out += Counter({_BAD: len(documents) - len(wanted)})
         self.conversations += sum(not isinstance(each, str) for each in documents)
-        if self._file.rules.whole:
-            system = self._file.rules.system
-            replies = self._whole(template, [system.added_to(each) for each in wanted if isinstance(each, Chat)])
-        else:
-            replies = self._as_text(template, [each for each in wanted if not isinstance(each, str | Chat)])
+        system = self._file.rules.system
+        replies = self._transcribed(template, [system.added_to(each) for each in wanted if isinstance(each, Chat)])
         texts: list[str] = []
         for document in wanted:
             if isinstance(document, str):
@@ -108,8 +105,8 @@ class Renderer:
                 texts.append(reply)
         return texts
 
-    def _whole(self, template: ChatTemplate, chats: Sequence[Chat]) -> Iterator[Rendered | Rejection]:
-        self._count_unread(template, (chat.messages for chat in chats), _CHECKED)
+    def _transcribed(self, template: ChatTemplate, chats: Sequence[Chat]) -> Iterator[Rendered | Rejection]:
+        self._count_unread(template, chats)
         for chat, result in zip(chats, transcribe(template, chats, self._worker), strict=True):
             where = f"{self._file.name}: {chat.place}"
             if isinstance(result, Failure):
@@ -128,16 +125,10 @@ class Renderer:
                     self.systems.add(without_surrogates(system_of(chat)))
                 yield _rendered(chat, result)
 
-    def _as_text(self, template: ChatTemplate, conversations: Sequence[Conversation]) -> Iterator[Rendered | Rejection]:
-        """Render as scheme 3 does: without tools, spans or a check."""
-        self._count_unread(template, conversations, ())
-        for reply in render_each(template, conversations, worker=self._worker):
-            yield reply if isinstance(reply, Rejection) else Rendered(reply)
-
-    def _count_unread(self, template: ChatTemplate, conversations: Iterable[Conversation], but: Sequence[str]) -> None:
+    def _count_unread(self, template: ChatTemplate, chats: Iterable[Chat]) -> None:
         """Count the further keys of messages, such as `name`, that the template never names."""
-        for conversation in conversations:
-            for key in sorted({key for message in conversation for key in message.further}.difference(but)):
+        for chat in chats:
+            for key in sorted({key for message in chat.messages for key in message.further}.difference(_CHECKED)):
                 if not any(name in template.source for name in (_REASONING if key in _REASONING else [key])):
                     self._file.changes[f"conversations lose the key {key[:40]}, which the template does not read"] += 1
 
@@ -186,7 +177,5 @@ def _remarks(chat: Chat, transcript: Transcript) -> list[str]:
 def _characters(document: Document) -> int:
     if isinstance(document, str):
         return len(document) + 1
-    if isinstance(document, Chat):
-        beside = [document.tools, *(message.further for message in document.messages)]
-        return _characters(document.messages) + len(str(beside))
-    return sum(len(message.content) + _MESSAGE_CHARACTERS for message in document)
+    beside = [document.tools, *(message.further for message in document.messages)]
+    return sum(len(message.content) + _MESSAGE_CHARACTERS for message in document.messages) + len(str(beside))

@@ -1,7 +1,7 @@
 """The text of a run: where it comes from, its manifest, and a cache of tokenised pages, which are fetched in advance.
 
 A page is a group of documents. The manifest states which text a run uses, and how its pages are divided among the
-miners: in shuffled epochs or, for stored runs and released miners, by slots that keep their pages for a span of rounds.
+miners: in shuffled epochs or, for minimal miners, by slots that keep their pages for a span of rounds.
 """
 
 import threading
@@ -10,7 +10,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Siz
 from contextlib import suppress
 from functools import cached_property, partial
 from heapq import heappop, heappush
-from itertools import count
+from itertools import chain, count
 from threading import Event
 from typing import NamedTuple
 
@@ -30,7 +30,7 @@ from fedgpt2.data.assignment import (
 )
 from fedgpt2.data.dealing import deal
 from fedgpt2.data.epochs import Epochs
-from fedgpt2.data.manifest import Manifest, check_manifest
+from fedgpt2.data.manifest import EPOCHS, Manifest, check_manifest
 from fedgpt2.data.page_source import PageSource, Pool, has_row_groups, usual_page_tokens
 from fedgpt2.data.store import Store
 from fedgpt2.data.tokens import TokenCache, Tokens, page_windows, with_begin
@@ -220,12 +220,12 @@ class Corpus:
         """Return the pages that are in memory, for `take_over` of another corpus."""
         return Tokenised(self.manifest, self.cache.in_memory())
 
-    def take_over(self, former: Tokenised) -> None:
-        """Use the pages of a `former` corpus if it had the same manifest; `former` is left empty, to free them."""
-        if former.manifest == self.manifest:
-            for key, tokens in former.pages.items():
+    def take_over(self, other: Tokenised) -> None:
+        """Use the pages of an `other` corpus if it had the same manifest; `other` is left empty, to free them."""
+        if other.manifest == self.manifest:
+            for key, tokens in other.pages.items():
                 self.cache.keep(key, tokens)
-        former.pages.clear()
+        other.pages.clear()
 
     # --- shuffled epochs ---
 
@@ -252,6 +252,13 @@ class Corpus:
         dealt = deal(deck, wanted, ahead, buffers=self.manifest.buffers, size=partial(self.epochs.size, stop=stop))
         self.prefetch_buffers(dealt.rest.unread)
         return dealt
+
+    def usable(self, deck: Deck) -> Deck:
+        """Return the deck of a resumed run; a new one if it names sequences that this data lacks."""
+        if self.manifest.scheme != EPOCHS or has_row_groups(self.manifest.source):  # these would have to be fetched
+            return deck
+        ranges = chain(deck.free, *deck.reserved.values(), *deck.held.values())
+        return deck if all(each.stop <= self.epochs.size(each.buffer) for each in ranges) else Deck()
 
     def sequences(self, ranges: Iterable[Range], stop: Event | None = None) -> Batch:
         """Read sequences. Raises CorpusError, and Refused if one does not exist or `stop` is set."""
@@ -280,7 +287,7 @@ class Corpus:
         for page in pages if has_row_groups(self.manifest.source) else ():
             self.prefetcher.submit(("page", page), partial(self.cache.length, Pool.ASSIGN, page, self._closed))
 
-    # --- slots, for stored runs and released miners ---
+    # --- slots, for minimal miners ---
 
     def slot_page(self, page: int) -> Tokens:
         """Return the tokens of a page for training as data schemes 1 to 3 have them. Raises CorpusError."""

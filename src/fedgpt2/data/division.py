@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from fedgpt2.data.account import COPIES, EMPTY, IN_COPIED_FILE, LAST, Account
 from fedgpt2.data.held_out import HELD_OUT_BYTES, HELD_OUT_PART, Mask, by_hash, by_kind, first_bytes
 from fedgpt2.data.page_source import Pool, pool_of
-from fedgpt2.data.reading import NO_SPLIT, REVISED
+from fedgpt2.data.reading import NO_SPLIT, SPLIT_BY_KIND
 from fedgpt2.data.splits import Split
 from fedgpt2.data.spool import ENTRY, SPANS, START, Entries, Spool
 from fedgpt2.data.text import LEAST_DOCUMENTS, PAGE_DOCUMENTS
@@ -21,8 +21,8 @@ from fedgpt2.errors import TooSmallError
 __all__ = ["Division", "Mask", "in_conversations", "in_groups", "in_one_stream", "in_streams", "trains_on_held_out"]
 
 _LEAST_BYTES = 400  # of a text
-_LEAST_RELEASED = 10_000  # in scheme 3
-_LEAST_FORMERLY = 50_000  # in scheme 2
+_LEAST_IN_SCHEME_3 = 10_000
+_LEAST_IN_SCHEME_2 = 50_000
 _LEAST_MEAN = 1000  # bytes of a document in scheme 1; with shorter ones, most of a page may be in no window
 _SMALL_PART = 6  # in scheme 3, a small text gives at most one in so many bytes
 _FEWEST_HELD_OUT = 1 << 10  # bytes, even so
@@ -58,7 +58,7 @@ _NO_ENDS = _Ends({}, ())
 def in_groups(spool: Spool) -> Division | None:
     """Divide running text as scheme 1 does, into pages of 8 documents; None if that does not suit this text."""
     pages = spool.documents // PAGE_DOCUMENTS
-    if not all(spool.clean_forms) or spool.held_out_files or spool.new_rules:
+    if not all(spool.clean_forms) or spool.held_out_files or spool.needs_scheme_3:
         return None
     if not LEAST_DOCUMENTS <= spool.documents <= spool.size // _LEAST_MEAN:
         return None
@@ -88,7 +88,7 @@ def trains_on_held_out(spool: Spool, is_held_out: Callable[[NDArray[np.int64]], 
 
 def in_one_stream(spool: Spool) -> Division:
     """Put all of a text into the pages of the assign pool, for a model to be measured on."""
-    if spool.has_spans:
+    if spool.rendered:
         pages = _whole_pages(spool, 0, spool.size)
     else:
         pages = _pages(spool, 0, spool.size, max(1, spool.size // _PAGE_BYTES[1]))
@@ -102,9 +102,9 @@ def in_conversations(spool: Spool, name: str) -> Division:
     The index of the spool is then void. Raises TooSmallError if the source `name` has too few conversations.
     """
     hashed = by_hash(spool)
-    chosen = by_kind(spool, hashed) if spool.revised else hashed
+    chosen = by_kind(spool, hashed)
     if not chosen.is_like(hashed):
-        spool.split = spool.split or REVISED
+        spool.split = spool.split or SPLIT_BY_KIND
     ends = _ends_of(spool, chosen.books, lambda size: int(chosen.share * size))
     held = []
     for offset, size, answered in chosen.whole[["offset", "size", "answered"]].tolist():
@@ -148,14 +148,12 @@ def in_streams(spool: Spool, name: str) -> Division:
 
     Raises TooSmallError if the text of the source `name` is too small.
     """
-    spool.new_rules |= spool.size < _LEAST_FORMERLY and not spool.former
-    released = _LEAST_RELEASED if spool.new_rules else _LEAST_FORMERLY
-    least = _LEAST_BYTES if spool.whole else released
-    spool.released = spool.size >= released
-    if spool.size < least:
-        raise TooSmallError(f"{name}: too small: {spool.size:,} bytes of text, at least {least:,} are needed")
+    if spool.size < _LEAST_BYTES:
+        raise TooSmallError(f"{name}: too small: {spool.size:,} bytes of text, at least {_LEAST_BYTES:,} are needed")
+    spool.needs_scheme_3 |= spool.size < _LEAST_IN_SCHEME_2
+    spool.suits_slots = spool.size >= _LEAST_IN_SCHEME_3
     chosen, wanted = _choose_held_out(spool)
-    chosen, ends = _with_ends(spool, chosen, wanted) if spool.new_rules else (chosen, _NO_ENDS)
+    chosen, ends = _with_ends(spool, chosen, wanted) if spool.needs_scheme_3 else (chosen, _NO_ENDS)
     held = b"".join([*(_held_part(spool, entry, wanted) for entry in chosen), *ends.texts])
     end = len(held)
     if end > wanted * 3 // 2 and not ends.texts:  # a long document, such as a book, gives only its beginning
@@ -163,8 +161,9 @@ def in_streams(spool: Spool, name: str) -> Division:
     has_rest = end < len(held) and chosen["split"][-1] == Split.TRAIN and spool.split != NO_SPLIT
     rest = START + held[end:] if has_rest else b""
     size, starts, account = _keep_training(spool, chosen, ends, cut=bool(rest))
-    spool.released &= size + len(rest) >= (released // 2 if spool.new_rules else released - HELD_OUT_BYTES[0] * 3 // 2)
-    if not spool.released and (not spool.whole or size + len(rest) < least // 2):
+    least_trained = _LEAST_IN_SCHEME_3 // 2 if spool.needs_scheme_3 else _LEAST_IN_SCHEME_2 - HELD_OUT_BYTES[0] * 3 // 2
+    spool.suits_slots &= size + len(rest) >= least_trained
+    if size + len(rest) < _LEAST_BYTES // 2:
         raise TooSmallError(
             f"{name}: too small: {size + len(rest):,} bytes are left to train on, beside the held-out text and its "
             "copies; use more text"
@@ -174,7 +173,7 @@ def in_streams(spool: Spool, name: str) -> Division:
     spool.text.flush()
     size += len(rest)
     score, report = _pages(spool, size, size + end, 2)
-    count = max(_PAGES[0] if spool.released else 1, min(_PAGES[1], size // _PAGE_BYTES[0]), size // _PAGE_BYTES[1])
+    count = max(_PAGES[0] if spool.suits_slots else 1, min(_PAGES[1], size // _PAGE_BYTES[0]), size // _PAGE_BYTES[1])
     pages = {Pool.ASSIGN: _pages(spool, 0, size, count)}
     for pool, (start, stop) in ((Pool.SCORE, score), (Pool.REPORT, report)):
         pages[pool] = _pages(spool, start, stop, max(1, (stop - start) // _PAGE_BYTES[1]))
@@ -197,8 +196,8 @@ def _choose_held_out(spool: Spool) -> tuple[Entries, int]:
     split = best["split"][0]
     there = int(best["size"][best["split"] == split].sum())
     least = HELD_OUT_BYTES[0]
-    if spool.new_rules:
-        fewest = _FEWEST_HELD_OUT if spool.released else _LEAST_END
+    if spool.needs_scheme_3:
+        fewest = _FEWEST_HELD_OUT if spool.suits_slots else _LEAST_END
         least = min(least, max(int(best["size"].sum()) // _SMALL_PART, fewest))
     if spool.has_own_validation:
         least = min(least, _FEWEST_HELD_OUT)
@@ -209,7 +208,7 @@ def _choose_held_out(spool: Spool) -> tuple[Entries, int]:
 def _long(spool: Spool) -> int:
     """Return the size above which a document is long beside the whole text; in scheme 3, a conversation seldom is."""
     long = min(spool.size // HELD_OUT_PART, HELD_OUT_BYTES[1]) // 2
-    return max(long, HELD_OUT_BYTES[0]) if spool.new_rules else long
+    return max(long, HELD_OUT_BYTES[0]) if spool.needs_scheme_3 else long
 
 
 def _with_ends(spool: Spool, chosen: Entries, wanted: int) -> tuple[Entries, _Ends]:

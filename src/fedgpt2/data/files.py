@@ -1,6 +1,6 @@
 """Open a user's files as a corpus: by scheme 1 if that reads them rightly, else as streams of documents.
 
-Miners of all releases know scheme 1. It misreads everything but short texts and parquet files with ordinary row groups,
+Minimal miners know only scheme 1. It misreads everything but short texts and parquet files with ordinary row groups,
 and it knows nothing of test files, separators and copies. So no file may be named as held out, no held-out document may
 have a copy in the assign pool, and:
 
@@ -32,10 +32,9 @@ from fedgpt2.config.data import OFF
 from fedgpt2.data.division import Division, in_conversations, in_groups, in_streams, trains_on_held_out
 from fedgpt2.data.formats.base import SEPARATOR
 from fedgpt2.data.formats.columns import USUAL_NAMES
-from fedgpt2.data.formats.delimited import is_named_table
 from fedgpt2.data.formats.parquet import SUFFIXES
 from fedgpt2.data.listing import Listing, list_files
-from fedgpt2.data.page_source import DOCUMENTS, PageSource, Pool, free_header_of, split_of
+from fedgpt2.data.page_source import DOCUMENTS, PageSource, Pool
 from fedgpt2.data.prepared import RENDERED, PreparedSource, finish
 from fedgpt2.data.reading import Rules
 from fedgpt2.data.splits import Split
@@ -52,7 +51,7 @@ __all__ = ["Files"]
 
 _LOGGER = logging.getLogger(__name__)
 
-_VERSION = 2  # of the readers and the prepared file; raise it whenever the same files would give another
+_VERSION = 3  # of the readers and the prepared file; raise it whenever the same files would give another
 _PREPARED, _CHECKED, _PROGRESS = "prepared", "checked", "progress"  # kinds of files in the cache
 _MOST_CHECKED = 256 << 20  # bytes of parquet files whose rows are read only to see whether scheme 1 suits them
 _UNCLEAN = 0.01  # in larger files, this share of the documents may have other line ends or separators
@@ -72,43 +71,23 @@ class Files:
     template: ChatTemplate | None = None
 
     @classmethod
-    def of(
-        cls,
-        config: DataSource,
-        progress: Progress,
-        template: ChatTemplate | None = None,
-        *,
-        whole: bool = True,
-        revised: bool = True,
-    ) -> "Files":
-        """List the files; `progress` is called while they are read. The other arguments: see `Rules`."""
+    def of(cls, config: DataSource, progress: Progress, template: ChatTemplate | None = None) -> "Files":
+        """List the files; `progress` is called while they are read. `template` renders their conversations."""
         store = Store.open(config.cache, config.cache_gb)
         if config.source.startswith("parquet:"):
             config = replace(config, format=config.format or "parquet")
-        rules = Rules(cuts=config.source.startswith("text:"), whole=whole, revised=revised)
+        rules = Rules(cuts=config.source.startswith("text:"))
         return cls(config, store, list_files(config, store), progress, rules, template)
 
     def by(self, rules: Rules) -> "Files":
         """Return the same files, to be read by other rules."""
         return replace(self, rules=rules)
 
-    def without_free_headers(self) -> "Files":
-        """Return the same files, to be read as a manifest without `FREE_HEADER` describes them."""
-        if self._may_have_free_headers:
-            for files in (self, self._rendered, self.by(replace(self._rendered.rules, revised=True))):
-                prepared = self._cached(files._key)
-                if prepared and not free_header_of(prepared.files()):
-                    return self  # the rule makes no difference, so they need not be read again
-        return self.by(replace(self.rules, free_headers=False))
-
     def open(self) -> PageSource:
         """Open them for a new run. Raises ConversationsError if they have conversations, and there is no template."""
         self._check_subsets()
         if self.template and (prepared := self._rendered._cached(self._rendered._key)):
             return prepared
-        revised = self.by(replace(self._rendered.rules, revised=True))
-        if self.template and (prepared := self._cached(revised._key)) and not split_of(prepared.files()):
-            return prepared  # the revised rules have made no difference
         try:
             return self._open()
         except ConversationsError:
@@ -156,7 +135,7 @@ class Files:
 
     def _check_subsets(self) -> None:
         subsets = self.listing.subsets
-        if len(subsets) > 1 and not self.rules.former:
+        if len(subsets) > 1:
             names = ", ".join(subset.rpartition("/")[2] for subset in subsets[:_NAMED_SUBSETS])
             first = shell_flags({"--data.source": subsets[0]})
             raise UnreadableTextError(
@@ -173,21 +152,12 @@ class Files:
         config, rules = self.config, self.rules
         facts = [_VERSION, [(file.path, file.size, file.version) for file in self.listing.files]]
         facts += [config.column, config.format, config.encoding, config.held_out]
-        facts += [rules.former, rules.cuts, rules.template and rules.template.digest()]
-        facts += ["whole"] * rules.whole
-        facts += ["system"] * bool(rules.whole and rules.template)  # before version 0.7, the header lacked it
-        facts += ["revised"] * bool(rules.whole and rules.template and rules.revised)
-        facts += ["free headers"] * self._may_have_free_headers
+        facts += [rules.cuts, rules.template and rules.template.digest()]
         return blake3.blake3(json.dumps(facts).encode()).hexdigest()[:32]
-
-    @property
-    def _may_have_free_headers(self) -> bool:
-        has_tables = any(is_named_table(file.path, self.config) for file in self.listing.files)
-        return has_tables and self.rules.free_headers and not self.rules.former
 
     @cached_property
     def _held_out(self) -> set[str]:
-        splits = splits_in(self.listing, self.config, self.rules)
+        splits = splits_in(self.listing, self.config)
         return {file.path for file, split in zip(self.listing.files, splits, strict=True) if split is not Split.TRAIN}
 
     @property
@@ -295,7 +265,7 @@ class _SharedProgress:
 
 def _divided(spool: Spool, title: str, *, streams: bool) -> tuple[Division, str]:
     """Return the division that suits the text `title`, and the name of such a source. `streams`: never scheme 1's."""
-    if spool.has_spans:
+    if spool.rendered:
         return in_conversations(spool, title), RENDERED
     if not streams and (groups := in_groups(spool)):
         return groups, "text"

@@ -22,7 +22,7 @@ def fitted_length(pages: TokenCache, longest: int, eval_windows: int) -> int:
 
     Raises CorpusError if the text cannot be read.
     """
-    if not reading_of(pages.source).released:  # so small that a page need not hold a sequence
+    if not reading_of(pages.source).suits_slots:  # so small that a page need not hold a sequence
         return min(longest, _short_length(pages))
     if longest < 2 * _SHORTEST:
         return longest
@@ -51,7 +51,7 @@ def check_length(pages: TokenCache, seq_len: int, *, shuffled: bool = False) -> 
     """Raise CorpusError if the text is too small for sequences of `seq_len` tokens. `shuffled`: in data scheme 4."""
     if suits_slots(pages, seq_len):
         return
-    room = _shuffled_room(pages) if shuffled or not reading_of(pages.source).released else _room(pages, seq_len)
+    room = _shuffled_room(pages) if shuffled or not reading_of(pages.source).suits_slots else _room(pages, seq_len)
     if room < seq_len:
         raise TooSmallError(
             f"data set too small for sequences of {seq_len} tokens; use more data, or --data.seq_len {room}"
@@ -59,8 +59,8 @@ def check_length(pages: TokenCache, seq_len: int, *, shuffled: bool = False) -> 
 
 
 def suits_slots(pages: TokenCache, seq_len: int) -> bool:
-    """Whether the text is large enough for the schemes before 4, in which no sequence spans two pages."""
-    return reading_of(pages.source).released and _room(pages, seq_len) >= seq_len
+    """Whether the text is large enough for schemes 1 to 3, in which no sequence spans two pages."""
+    return reading_of(pages.source).suits_slots and _room(pages, seq_len) >= seq_len
 
 
 def _shuffled_room(pages: TokenCache) -> int:

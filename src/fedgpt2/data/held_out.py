@@ -51,7 +51,7 @@ def by_hash(spool: Spool) -> HeldOut:
 def by_kind(spool: Spool, hashed: HeldOut) -> HeldOut:
     """Revise the result of `by_hash`: every kind of data gives its share, and relatives stay on one side.
 
-    Conversations without plain text and without relatives keep their split, which released peers can compute.
+    Conversations without plain text and without relatives keep that split.
     """
     named = hashed.whole[hashed.whole["split"] != Split.TRAIN]
     if len(named):  # the user has chosen them, so the training data gives way

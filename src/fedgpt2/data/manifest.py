@@ -30,6 +30,7 @@ from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.tokenizer.base import Tokenizer, token_dtype
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER, MOST_WITH_ADDED
 from fedgpt2.model.tokenizer.ref import TokenizerRef
+from fedgpt2.system.storage.files import write_durably
 from fedgpt2.types import AddedToken, Digest
 
 __all__ = [
@@ -43,21 +44,30 @@ __all__ = [
     "Manifest",
     "check_manifest",
     "difference",
+    "has_same_held_out",
     "lowest_scheme",
     "read_manifest",
+    "write_manifest",
 ]
 
 VERSION = 1  # version of the manifest's fields
 SCHEMES = (1, 2, 3, 4)  # versions of the rules in docs/data-scheme.md: documents, pages, tokens, assignment, windows
 ANY_READER = 3  # the scheme that adds other tokenisers than GPT-2's, and further rules for reading files
-EPOCHS = 4  # the scheme of new runs: shuffled epochs over the pages of an earlier scheme, or over packed conversations
+EPOCHS = 4  # the scheme of runs: shuffled epochs over the pages of schemes 1 to 3, or over packed conversations
 SITES = 5  # the scheme of runs with sites, whose manifest says how to read data, and lists none; only sites announce it
 
 _SHA256 = re.compile(r"[0-9a-f]{64}")
 MANIFEST_BYTES = 8 << 20  # maximum size of a manifest; a list of RefinedWeb's 5,534 files would take 0.7 MB
 _MOST_PAGES = 1 << 32  # most pages of a pool; limits the memory that a miner allocates for a validator's manifest
 BUFFER_PAGES = (16, 1 << 13)  # the same in pages; a buffer may have twice as many
-_EPOCH_FIELDS: Mapping[str, Any] = {"buffers": 0, "released_scheme": 0, "begin": None, "loss": "all"}  # before scheme 4
+# The values that the fields of scheme 4 have in schemes 1 to 3
+_EPOCH_FIELDS: Mapping[str, Any] = {
+    "buffers": 0,
+    "released_scheme": 0,
+    "begin": None,
+    "loss": "all",
+    "trained_on_held_out": False,
+}
 BOUNDS = {
     "version": (VERSION, VERSION),
     "scheme": (min(SCHEMES), SITES),
@@ -94,9 +104,10 @@ class Manifest:
     template: ChatTemplate | None = None  # a model's, if it has rendered conversations; else not in the bytes
     # only in the bytes of scheme 4, where `max_pages` and `span` serve only `released`
     buffers: int = 0  # shuffle buffers of an epoch
-    released_scheme: int = 0  # the earlier scheme that has the same pages; 0: there is none
+    released_scheme: int = 0  # the scheme, 1 to 3, in which minimal miners get the same pages; 0: there is none
     begin: int | None = None  # the token that begins each document and sequence of plain text (BOS)
     loss: str = "all"  # which tokens of conversations are learnt: "assistant" or "all"
+    trained_on_held_out: bool = False  # whether another split may have trained on these pools; in the bytes if true
 
     def __post_init__(self) -> None:
         for name, (low, high) in BOUNDS.items():
@@ -122,7 +133,7 @@ class Manifest:
 
     @property
     def split(self) -> str:
-        """`REVISED` or `NO_SPLIT` if version 0.3 would divide the same files otherwise; else empty."""
+        """The mark among its files that says how they are split: `SPLIT_BY_KIND`, `NO_SPLIT`, or empty."""
         return split_of(self.files)
 
     @property
@@ -155,7 +166,7 @@ class Manifest:
         return self.scheme >= EPOCHS
 
     def released(self) -> "Manifest | None":
-        """Return the manifest of the same pages for peers that lack scheme 4; None if they cannot take part."""
+        """Return the manifest of the same pages for miners that lack scheme 4; None if they cannot take part."""
         if not self.shuffled:
             return self
         if not self.released_scheme or self.epoch_spans < 1:
@@ -187,13 +198,15 @@ class Manifest:
         text = replace(self, max_slots=1, max_pages=1, span=1)
         if self.scheme == SITES:  # whether a site has conversations may change too
             text = replace(text, template=None)
-        return (text.released() or text).digest()  # a released follower that takes over goes on with the same run
+        return (text.released() or text).digest()
 
     @cached_property
     def _bytes(self) -> bytes:
         fields = {name: value for name, value in asdict(self).items() if name != "added_tokens" or self.scheme > 1}
         if not self.shuffled:
             fields = {name: value for name, value in fields.items() if name not in _EPOCH_FIELDS}
+        elif not self.trained_on_held_out:
+            del fields["trained_on_held_out"]
         if template := fields.pop("template"):
             fields["template"] = msgspec.to_builtins(template)
         text = json.dumps(fields, sort_keys=True, separators=(",", ":"), ensure_ascii=False)
@@ -226,15 +239,22 @@ def read_manifest(run: Path) -> Manifest | None:
         return None
 
 
-def lowest_scheme(source: str, tokenizer: str | TokenizerRef, added: tuple[AddedToken, ...], *, new_rules: bool) -> int:
+def write_manifest(run: Path, manifest: Manifest) -> None:
+    """Write the manifest into a run directory. Raises DiskFullError or RunDirectoryError."""
+    write_durably(run / "manifest.json", msgspec.json.format(manifest.to_bytes(), indent=2) + b"\n")
+
+
+def lowest_scheme(
+    source: str, tokenizer: str | TokenizerRef, added: tuple[AddedToken, ...], *, needs_scheme_3: bool
+) -> int:
     """Return the lowest data scheme, 1 to 3, that can read a data set, so that the most miners can take part.
 
     `source`: the name of its `PageSource`.
     `tokenizer`: the name of its tokeniser.
     `added`: the tokens that this has beside GPT-2's.
-    `new_rules`: whether schemes 1 and 2 would find other documents in its files.
+    `needs_scheme_3`: whether schemes 1 and 2 would find other documents in its files.
     """
-    if isinstance(tokenizer, TokenizerRef) or (new_rules and source == DOCUMENTS):
+    if isinstance(tokenizer, TokenizerRef) or (needs_scheme_3 and source == DOCUMENTS):
         return ANY_READER
     return 2 if source == DOCUMENTS or added else 1
 
@@ -248,7 +268,7 @@ def _has_fields_of_scheme(manifest: Manifest) -> bool:
     if manifest.packed or (manifest.template and (manifest.source, scheme) != (DOCUMENTS, ANY_READER)):
         return False
     return scheme == lowest_scheme(
-        manifest.source, manifest.tokenizer, manifest.added_tokens, new_rules=scheme == ANY_READER
+        manifest.source, manifest.tokenizer, manifest.added_tokens, needs_scheme_3=scheme == ANY_READER
     )
 
 
@@ -269,6 +289,13 @@ def difference(manifest: Manifest, source: PageSource) -> str | None:
         if there != here:
             return f"{fact}: {there} in the manifest, {here} here"
     return None
+
+
+def has_same_held_out(manifest: Manifest, source: PageSource) -> bool:
+    """Whether a source holds out what the manifest describes; the data for training may differ."""
+    if manifest.source not in (DOCUMENTS, CONVERSATIONS):  # any change of the files may move the held-out pages
+        return difference(manifest, source) is None
+    return {file for file in manifest.files if file.size and file.path != Pool.ASSIGN.value} <= {*source.files()}
 
 
 def _facts(source: str, page_documents: int, files: Iterable[SourceFile], pools: Mapping[Pool, int]) -> dict[str, str]:

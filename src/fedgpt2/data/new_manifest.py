@@ -11,6 +11,7 @@ from fedgpt2.data.manifest import (
     EPOCHS,
     MANIFEST_BYTES,
     Manifest,
+    difference,
     lowest_scheme,
 )
 from fedgpt2.data.page_source import (
@@ -46,7 +47,7 @@ def build_manifest(
     begun: Manifest | None = None,
     *,
     shuffled: bool = False,
-    released: bool = True,
+    suits_slots: bool = True,
     begin: int | None = None,
     loss: str = "all",
 ) -> Manifest:
@@ -58,9 +59,9 @@ def build_manifest(
     `windows`: the sequences of the largest order; 0: `config.windows`.
     `tokenizer`: the run's.
     `page_tokens`: the usual tokens of a page; 0: `usual_page_tokens`.
-    `begun`: the manifest of a resumed run, which keeps its scheme.
-    `shuffled`: whether a new run has scheme 4.
-    `released`: whether an earlier scheme can use these pages; if not, the run has scheme 4 in any case.
+    `begun`: the manifest of a resumed run.
+    `shuffled`: True for scheme 4, which every run has; False for the slots of minimal miners.
+    `suits_slots`: whether schemes 1 to 3 can use these pages; if not, the manifest has scheme 4 in any case.
     `begin`, `loss`: the fields of these names, for scheme 4.
 
     Raises CorpusError if there are too many files or, before scheme 4, fewer pages than slots.
@@ -71,17 +72,18 @@ def build_manifest(
     max_pages = _slot_pages(config, pages, page_tokens, windows * seq_len)
 
     reading = reading_of(source)
-    new_rules = begun.reader_scheme == ANY_READER if begun else reading.new_rules
-    new_rules = new_rules or bool(reading.template)
-    scheme = lowest_scheme(source.name, tokenizer.name, tokenizer.added, new_rules=new_rules)
-    released = released and source.name != CONVERSATIONS
+    same = begun if begun and difference(begun, source) is None else None  # the pages may come from another format
+    needs_scheme_3 = same.reader_scheme == ANY_READER if same else reading.needs_scheme_3
+    scheme = lowest_scheme(source.name, tokenizer.name, tokenizer.added, needs_scheme_3=needs_scheme_3)
+    suits_slots = suits_slots and source.name != CONVERSATIONS
     epochs: dict[str, Any] = {}
-    if not released or (begun.shuffled if begun else shuffled):
+    if shuffled or not suits_slots:
         epochs = {
-            "buffers": min(begun.buffers, pages) if begun and begun.shuffled else _buffers(pages, page_tokens),
-            "released_scheme": scheme if released else 0,
+            "buffers": same.buffers if same and same.shuffled else _buffers(pages, page_tokens),
+            "released_scheme": scheme if suits_slots else 0,
             "begin": begun.begin if begun else begin,
             "loss": loss,
+            "trained_on_held_out": bool(begun and begun.trained_on_held_out),
         }
     manifest = Manifest(
         source=source.name,

@@ -133,7 +133,7 @@ def _opened(config: DataSource, run: Manifest, tokenizer: Tokenizer, *, longest:
         return _Undivided.of(source, run, tokenizer, longest)
     settings = Data(**asdict(config), seq_len=auto(run.seq_len) if longest else run.seq_len, loss=run.loss)
     try:
-        corpus = divide(source, settings, run.seq_len, run.seed, tokenizer=tokenizer, shuffled=True, longest=longest)
+        corpus = divide(source, settings, run.seq_len, run.seed, tokenizer=tokenizer, longest=longest)
     except TooSmallError:  # for sequences of this length
         if _names_held_out(config):
             raise

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from enum import StrEnum
 from typing import NamedTuple, Protocol
 
-from fedgpt2.data.reading import FREE_HEADER, NO_SPLIT, REVISED
+from fedgpt2.data.reading import FREE_HEADER, NO_SPLIT, SPLIT_BY_KIND
 from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError
 
@@ -101,7 +101,7 @@ def check_page(source: PageSource, pool: Pool, page: int) -> None:
 
 def split_of(files: Iterable[SourceFile]) -> str:
     """Return `Manifest.split` for the files of a source."""
-    return next((file.path for file in files if file.path in (REVISED, NO_SPLIT) and not file.size), "")
+    return next((file.path for file in files if file.path in (SPLIT_BY_KIND, NO_SPLIT) and not file.size), "")
 
 
 def free_header_of(files: Iterable[SourceFile]) -> str:

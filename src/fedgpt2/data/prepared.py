@@ -27,7 +27,7 @@ from fedgpt2.data.spool import START, Spool, decoded
 from fedgpt2.data.store import Store
 from fedgpt2.data.text import PAGE_DOCUMENTS
 from fedgpt2.errors import CorpusError
-from fedgpt2.model.chat.template import PLAIN, ChatTemplate
+from fedgpt2.model.chat.template import ChatTemplate
 
 __all__ = ["RENDERED", "Header", "PreparedSource", "append_header", "append_table", "finish"]
 
@@ -54,8 +54,8 @@ def finish(spool: Spool, division: Division, name: str, template: ChatTemplate |
     table, streams = append_table(spool.text, division.pages, spool.split, spool.free_header)
     pools = {pool: len(division.pages[pool]) for pool in Pool}
     forms = spool.clean_forms if name == "text" else streams
-    used = template if spool.rendered and template != PLAIN else None
-    reading = Reading(spool.new_rules, used, spool.released, spool.variables.usual(), spool.system)
+    used = template if spool.rendered else None
+    reading = Reading(spool.needs_scheme_3, used, spool.suits_slots, spool.variables.usual(), spool.system)
     append_header(spool.text, Header(name, forms, pools, table, division.starts, division.account, reading))
 
 

@@ -17,7 +17,7 @@ from fedgpt2.model.chat.template import Chat, Message, plain_template
 
 __all__ = ["as_chat", "read_prompts"]
 
-_RULES = Rules(template=plain_template(), whole=True)
+_RULES = Rules(template=plain_template())
 
 
 def as_chat(prompt: str) -> Chat:

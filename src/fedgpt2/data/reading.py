@@ -6,24 +6,20 @@ from typing import Any, Protocol, runtime_checkable
 from fedgpt2.model.chat.system import SystemMessage
 from fedgpt2.model.chat.template import ChatTemplate
 
-__all__ = ["FREE_HEADER", "NO_SPLIT", "REVISED", "Reading", "Rules", "reading_of"]
+__all__ = ["FREE_HEADER", "NO_SPLIT", "SPLIT_BY_KIND", "Reading", "Rules", "reading_of"]
 
-# A manifest lists these as empty files, because released peers refuse further fields.
-REVISED = "split of version 0.4"  # `Rules.revised` has made a difference
+# Marks that a manifest lists as empty files, so that a peer which would read other pages refuses it.
+SPLIT_BY_KIND = "split of version 0.4"  # `held_out.by_kind` or a column of reasoning has made a difference
 NO_SPLIT = "split off"  # all is trained on, and the held-out pools are copies
-FREE_HEADER = "header of version 0.7"  # `Rules.free_headers` has made a difference
+FREE_HEADER = "header of version 0.7"  # the header of a CSV file has more than plain names
 
 
 @dataclass(frozen=True)
 class Rules:
     """What decides, beside the `--data.*` settings, which documents a file has."""
 
-    former: bool = False  # only those of schemes 1 and 2, for a run that began with them
     cuts: bool = False  # whether running text is cut into documents of 2.5 kB, as `text:` asks
     template: ChatTemplate | None = None  # of conversations; None: to meet one raises ConversationsError
-    whole: bool = False  # whether conversations keep their tools and their answers' spans; False: as in scheme 3
-    revised: bool = True  # whether whole ones are split by kind and keep a column of reasoning; False: as in 0.3
-    free_headers: bool = True  # whether the names in a CSV file's header may be any text; False: as before 0.7
     system: SystemMessage = field(default_factory=SystemMessage)  # only to measure a model; no cache's key has it
 
 
@@ -31,9 +27,9 @@ class Rules:
 class Reading:
     """How a text was read."""
 
-    new_rules: bool = False  # whether schemes 1 and 2 read other documents from its files
-    template: ChatTemplate | None = None  # the model's own, if it has rendered any of them
-    released: bool = True  # whether the schemes before 4 accept it
+    needs_scheme_3: bool = False  # whether a rule that schemes 1 and 2 lack has made a difference
+    template: ChatTemplate | None = None  # the one that has rendered its conversations, if it has any
+    suits_slots: bool = True  # whether it is large enough for schemes 1 to 3
     variables: dict[str, Any] = field(default_factory=dict, hash=False)  # of the template, in most conversations
     system: str = ""  # the system message that all conversations for training have
 

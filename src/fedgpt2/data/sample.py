@@ -5,11 +5,10 @@ held out. scripts/build_corpus.py makes the file with the speeches.
 """
 
 import hashlib
-import heapq
 import lzma
 from collections.abc import Mapping
 from dataclasses import dataclass
-from functools import cache, cached_property
+from functools import cache
 from importlib.resources import files
 
 from fedgpt2.data.account import LAST, Account
@@ -17,7 +16,7 @@ from fedgpt2.data.page_source import Pool, SourceFile, check_page, pool_of
 from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError
 
-__all__ = ["SAMPLE_FILE", "DealtSample", "SampleSource"]
+__all__ = ["SAMPLE_FILE", "SampleSource"]
 
 SAMPLE_FILE = SourceFile("sotu.txt", 10_766_592, "df284feca0a0009a6fb753aaf0197dcd7dced331391fa3cc8003a8e14bbbea92")
 
@@ -26,7 +25,7 @@ SAMPLE_FILE = SourceFile("sotu.txt", 10_766_592, "df284feca0a0009a6fb753aaf0197d
 class SampleSource:
     """The embedded corpus in pages of 8 documents. Each purpose (`Pool`), such as training, has its own pages.
 
-    Documents left over are not used. Simulations with many miners lower `page_documents` to get more pages.
+    Documents left over are not used.
     """
 
     texts: Mapping[Pool, tuple[str, ...]]  # documents of each pool
@@ -64,52 +63,6 @@ class SampleSource:
         """Return the documents of a page. Raises CorpusError if there is no such page."""
         check_page(self, pool, page)
         return list(self.texts[pool][page * self.page_documents : (page + 1) * self.page_documents])
-
-
-@dataclass(frozen=True)
-class DealtSample:
-    """The embedded corpus with its training text dealt out to a few pages of equal length, each from all years.
-
-    If each miner keeps one of them for a whole epoch, a run trains on nearly every window once before it repeats one.
-    """
-
-    whole: SampleSource
-    shares: int  # pages for training; at most those of `whole`
-    name: str = "sample"
-    page_documents: int = 0
-    page_tokens: int = 0
-    attribution: str = ""
-    store: Store | None = None
-
-    @property
-    def pools(self) -> Mapping[Pool, int]:
-        """Number of pages for each purpose (`Pool`); the held-out ones are those of `whole`."""
-        return {**self.whole.pools, Pool.ASSIGN: self.shares}
-
-    def files(self) -> list[SourceFile]:
-        """See `SampleSource`."""
-        return self.whole.files()
-
-    def account(self) -> Account:
-        """See `SampleSource`."""
-        return self.whole.account()
-
-    def documents(self, pool: Pool, page: int) -> list[str]:
-        """Return the documents of a page. Raises CorpusError if there is no such page."""
-        check_page(self, pool, page)
-        return list(self._dealt[page]) if pool is Pool.ASSIGN else self.whole.documents(pool, page)
-
-    @cached_property
-    def _dealt(self) -> list[list[str]]:
-        """Give each page of `whole`, in order, to the share with the fewest characters so far."""
-        dealt: list[list[str]] = [[] for _ in range(self.shares)]
-        shortest = [(0, share) for share in range(self.shares)]  # a heap
-        for page in range(self.whole.pools[Pool.ASSIGN]):
-            documents = self.whole.documents(Pool.ASSIGN, page)
-            characters, share = shortest[0]
-            dealt[share] += documents
-            heapq.heapreplace(shortest, (characters + sum(map(len, documents)), share))
-        return dealt
 
 
 def _read() -> str:

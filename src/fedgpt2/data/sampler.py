@@ -1,7 +1,7 @@
 """The order of the training data: which sequences each miner, or each step of a direct round, gets.
 
-New runs shuffle each epoch (data scheme 4). Earlier runs, and miners that know only the protocol's baseline, walk the
-shards of their slot. The methods of both samplers are blocking, and raise CorpusError if the data cannot be read.
+A run shuffles each epoch (data scheme 4). Miners that know only the protocol's baseline walk the shards of their
+slot. The methods of both samplers are blocking, and raise CorpusError if the data cannot be read.
 """
 
 from collections.abc import Mapping
@@ -32,7 +32,6 @@ __all__ = [
     "Sampler",
     "SlotSampler",
     "sampler_class",
-    "sampler_of",
     "within",
 ]
 
@@ -78,15 +77,6 @@ class Sampler(Protocol):
         `ahead`: the sequences of the next round that it should name.
         """
 
-    def next_batch(self, step: int, deck: Deck, count: int, stop: Event | None = None) -> tuple[Batch, Deal | None]:
-        """Read the batch of a direct step. Also returns the deal that records it, if this sampler has a state.
-
-        `step`: counted from 1.
-        `deck`: the sampler's state before the step.
-        `count`: the batch has at most so many sequences.
-        `stop`: ends a download with Refused(cancelled).
-        """
-
     @staticmethod
     def read_order(order: Order, data: MinerData, received: Received, stop: Event) -> Batch:
         """Read the sequences of an order, as its miner does. Raises Refused if it names others than it may.
@@ -101,11 +91,6 @@ class Sampler(Protocol):
 def sampler_class(manifest: Manifest) -> "type[EpochSampler | SlotSampler]":
     """Return the kind of sampler that a manifest names."""
     return EpochSampler if manifest.shuffled else SlotSampler
-
-
-def sampler_of(corpus: Corpus) -> Sampler:
-    """Return the sampler that the manifest of a run names."""
-    return sampler_class(corpus.manifest)(corpus)
 
 
 @dataclass(frozen=True)
@@ -133,8 +118,11 @@ class EpochSampler:
         prefetch = tuple(buffer for buffer in deal.rest.fetched.get(slot, ()) if buffer not in in_use)
         return OrderData(self._assignment(slot, deal.orders[slot]), following, prefetch)
 
-    def next_batch(self, step: int, deck: Deck, count: int, stop: Event | None = None) -> tuple[Batch, Deal]:
-        """Read the next `count` sequences of `deck`, but at most an epoch. They are dealt to the last slot."""
+    def next_batch(self, deck: Deck, count: int, stop: Event | None = None) -> tuple[Batch, Deal]:
+        """Read the next `count` sequences of `deck`, but at most an epoch, for a direct step.
+
+        Also returns the deal that records them for the last slot. `stop` ends a download with Refused(cancelled).
+        """
         corpus = self.corpus
         slot = corpus.manifest.max_slots - 1
         if corpus.manifest.buffers == 1:
@@ -192,28 +180,6 @@ class SlotSampler:
         if now is None:
             return None
         return OrderData(now, self._assignment(number + 1, slot, ahead))
-
-    def next_batch(self, step: int, deck: Deck, count: int, stop: Event | None = None) -> tuple[Batch, None]:
-        """Read the sequences that the last slot has in round `step`; if they are too few, the slots before add theirs.
-
-        Miners get the first slots, so they do not repeat this data when they join.
-        """
-        corpus = self.corpus
-        parts: list[Batch] = []
-        missing = count
-        for slot in reversed(range(corpus.manifest.max_slots)):
-            try:
-                share = corpus.assign(step, slot, missing, stop)
-            except EmptyShareError:
-                if slot == 0 and not parts:
-                    raise
-                continue
-            corpus.prefetch_next(step, [slot], missing)
-            parts.append(corpus.batch(share))
-            missing -= share.n_windows
-            if not missing:
-                break
-        return Batch.join(parts), None
 
     @staticmethod
     def read_order(order: Order, data: MinerData, received: Received, stop: Event) -> Batch:

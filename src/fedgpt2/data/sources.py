@@ -1,8 +1,6 @@
 """Open the text that `--data.source` names."""
 
-import logging
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Protocol, runtime_checkable
@@ -13,19 +11,18 @@ from fedgpt2.data.account import Account
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.files import Files
 from fedgpt2.data.fitting import check_length, fitted_length, occurring, suits_slots
-from fedgpt2.data.manifest import ANY_READER, Manifest, difference
+from fedgpt2.data.manifest import Manifest, difference
 from fedgpt2.data.new_manifest import build_manifest
 from fedgpt2.data.packed import pack
-from fedgpt2.data.page_source import DOCUMENTS, PageSource, Pool, free_header_of, split_of
+from fedgpt2.data.page_source import DOCUMENTS, PageSource, split_of
 from fedgpt2.data.prepared import RENDERED, PreparedSource
 from fedgpt2.data.reading import NO_SPLIT, Rules
-from fedgpt2.data.sample import DealtSample, SampleSource
-from fedgpt2.data.spool import Progress, check_files
+from fedgpt2.data.sample import SampleSource
+from fedgpt2.data.spool import Progress
 from fedgpt2.data.store import Store
-from fedgpt2.data.text import open_text
 from fedgpt2.data.tokens import TokenCache
-from fedgpt2.errors import ConversationsError, CorpusError, UnreadableTextError, UsageError
-from fedgpt2.model.chat.template import PLAIN, ChatTemplate, plain_template
+from fedgpt2.errors import ConversationsError, CorpusError, UsageError
+from fedgpt2.model.chat.template import ChatTemplate, plain_template
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER, GPT2Tokenizer
 from fedgpt2.model.tokenizer.ref import TokenizerRef
@@ -33,7 +30,6 @@ from fedgpt2.settings import Auto, plain
 
 __all__ = ["Progress", "check_source", "corpus_for", "divide", "notices", "open_corpus", "open_source", "split_notice"]
 
-_LOGGER = logging.getLogger(__name__)
 _BUILT_IN = plain_template()
 
 
@@ -49,48 +45,28 @@ def open_source(
     manifest: Manifest | None = None,
     progress: Progress | None = None,
     template: ChatTemplate | None = _BUILT_IN,
-    *,
-    whole: bool = True,
-    revised: bool = True,
-    free_headers: bool = True,
 ) -> PageSource:
     """Open the source that `--data.source` names; `progress` is called while files are read into the cache.
 
-    The files are read as `manifest` describes them, if they can be: a run keeps the reading with which it began.
-    Without one, `template` renders conversations; if it is None, they raise ConversationsError. They stay `whole`, for
-    `divide` to pack; otherwise the files are read as in scheme 3, which released peers know.
-    `revised` and `free_headers`: see `Rules`.
+    The files are read as `manifest` describes them, if they can be: `text:`, the size of the cache and the format of
+    the files may differ between a run's machines. `template` renders conversations, unless the manifest has packed
+    ones; if it is None, they raise ConversationsError.
     Raises UsageError for an unknown source, CorpusError if its text or the cache cannot be read.
     """
     if config.source == "sample":
-        return _sample(manifest)
+        return SampleSource.load()
     if config.source == "refinedweb":
         from fedgpt2.data.parquet import open_refinedweb  # imported here, since importing pyarrow takes 0.5 s
 
         return open_refinedweb(config)
     if manifest:
-        template = manifest.template or PLAIN
-        whole = manifest.packed
-        revised = bool(manifest.split)
-        free_headers = bool(free_header_of(manifest.files))
+        template = manifest.template if manifest.packed else template
         if manifest.split == NO_SPLIT and not config.held_out:  # a peer need not repeat the flag
             config = replace(config, held_out=OFF)
         elif manifest.split != NO_SPLIT and config.held_out == OFF:  # the run keeps a share for the loss gate
             config = replace(config, held_out=NO_FILES)
-    elif template and template.built_in and not whole:
-        template = PLAIN
-    files = Files.of(config, progress or (lambda _: None), template, whole=whole, revised=revised)
-    if not free_headers:
-        files = files.without_free_headers()
+    files = Files.of(config, progress or (lambda _: None), template)
     return files.open() if manifest is None or manifest.packed else _nearest(files, manifest)
-
-
-def _sample(manifest: Manifest | None) -> PageSource:
-    """Return the embedded corpus, in the pages that a simulation has dealt out if `manifest` describes such."""
-    whole = SampleSource.load()
-    if manifest is None or manifest.source != whole.name or manifest.page_documents:
-        return whole
-    return DealtSample(whole, min(manifest.pools[Pool.ASSIGN], whole.pools[Pool.ASSIGN]))
 
 
 def _nearest(files: Files, manifest: Manifest) -> PageSource:
@@ -113,56 +89,25 @@ def _nearest(files: Files, manifest: Manifest) -> PageSource:
 
 def _readings(files: Files, manifest: Manifest) -> Iterator[Callable[[], PageSource]]:
     kind, _, column = manifest.source.partition(":")
-    former = files.by(Rules(former=True))
     if kind == "parquet" and files.config.column in ("", column):
         yield partial(files.row_groups, column)
         yield partial(files.row_groups, column, only_training=True)
-        yield partial(former.row_groups, column, only_training=True)
-    variants = [files] if manifest.reader_scheme == ANY_READER else [files, former]
-    rules = partial(Rules, free_headers=files.rules.free_headers)
-    variants.append(files.by(rules(cuts=not files.rules.cuts)))  # the validator's source has `text:`, or only this one
-    if manifest.shuffled:  # as a new run reads plain text; conversations that are not packed were read as in scheme 3
-        today = replace(files, template=None)
-        variants.insert(0, today.by(rules(cuts=files.rules.cuts, whole=True)))
-        variants.append(today.by(rules(cuts=not files.rules.cuts, whole=True)))
-    for variant in variants:
+    other_cuts = files.by(Rules(cuts=not files.rules.cuts))  # the validator's source has `text:`, or only this one
+    for variant in (files, other_cuts):
         yield variant.open
         if kind == DOCUMENTS and variant.could_be_prepared_otherwise():
             yield variant.as_documents
-    if kind == "text" and [(file.path, file.size) for file in files.listing.files] == [f[:2] for f in manifest.files]:
-        yield lambda: open_text(files.listing.shards(), files.store)
 
 
 def check_source(config: DataSource, progress: Progress | None = None) -> PageSource | None:
     """Open a miner's text before any manifest is known, so that faults show at its start. Raises as `open_source` does.
 
-    Returns None for conversations, whose text depends on the run. Files pass if an earlier scheme takes them, as a run
-    that is under way may do.
+    Returns None for conversations, whose text depends on the run.
     """
     try:
         return open_source(config, progress=progress, template=None)
     except ConversationsError:
         return None
-    except UnreadableTextError as error:
-        if config.source == "refinedweb":
-            raise
-        source = _as_formerly(Files.of(config, progress or (lambda _: None), PLAIN, whole=False))
-        if source is None:
-            raise
-        _LOGGER.warning("%s; as it is, this data set serves only runs that read it as an earlier version did", error)
-        return source
-
-
-def _as_formerly(files: Files) -> PageSource | None:
-    """Open files by the rules of scheme 3 or 2, or if `text:` names them, as plain text; None if none can."""
-    for rules in (files.rules, Rules(former=True)):
-        with suppress(CorpusError):
-            return files.by(rules).open()
-    if files.rules.cuts:
-        with suppress(CorpusError):
-            check_files(files.listing, files.config, files.rules)
-            return open_text(files.listing.shards(), files.store)
-    return None
 
 
 def notices(source: PageSource) -> list[str]:
@@ -221,11 +166,20 @@ def open_corpus(
     begun: Manifest | None = None,
     progress: Progress | None = None,
     template: ChatTemplate = _BUILT_IN,
-    whole: bool = True,
 ) -> Corpus:
-    """Open the text of a run (`open_source`) and `divide` it. Raises as these do."""
-    source = open_source(config, begun, progress, template, whole=whole)
-    return divide(source, config, seq_len, seed, windows, tokenizer=tokenizer, eval_windows=eval_windows, begun=begun)
+    """Open a data set (`open_source`) and `divide` it, for slots unless `begun` is shuffled. Raises as these do."""
+    source = open_source(config, begun, progress, template)
+    return divide(
+        source,
+        config,
+        seq_len,
+        seed,
+        windows,
+        tokenizer=tokenizer,
+        eval_windows=eval_windows,
+        begun=begun,
+        shuffled=bool(begun and begun.shuffled),
+    )
 
 
 def divide(
@@ -238,7 +192,7 @@ def divide(
     tokenizer: Tokenizer = GPT2_TOKENIZER,
     eval_windows: int = 16,
     begun: Manifest | None = None,
-    shuffled: bool = False,
+    shuffled: bool = True,
     longest: int = 0,
     progress: Progress | None = None,
 ) -> Corpus:
@@ -246,8 +200,9 @@ def divide(
 
     `seq_len`: the model's usual length. Unless `--data.seq_len` is typed, a small text gets shorter sequences
     (`fitted_length`), and conversations what they need, up to `longest` (0: `seq_len`). `windows`: those of the largest
-    order, at the usual length; 0: `config.windows`. `begun`: the manifest of the run, if it is resumed. `shuffled`:
-    whether another run has data scheme 4. `progress` is called while packing.
+    order, at the usual length; 0: `config.windows`. `begun`: the manifest of the run, if it is resumed.
+    `shuffled`: False for a manifest of slots, as minimal miners get it, where the data allows one. `progress` is called
+    while packing.
     """
     if isinstance(tokenizer, GPT2Tokenizer):
         tokenizer = GPT2Tokenizer(begun.added_tokens if begun else occurring(source, tokenizer.added))
@@ -255,13 +210,12 @@ def divide(
     length = 0 if isinstance(config.seq_len, Auto) else config.seq_len
     if begun:
         length = length or begun.seq_len
-        shuffled = begun.shuffled
     begin = begun.begin if begun else tokenizer.begin
 
     loss = "all"
     if isinstance(source, PreparedSource) and source.name == RENDERED:
-        loss = plain(config.loss)
-        if begun and loss != begun.loss:
+        loss = begun.loss if begun and isinstance(config.loss, Auto) else plain(config.loss)
+        if begun and begun.packed and loss != begun.loss:
             raise UsageError(f"--data.loss {loss}: the run began with {begun.loss}; choose another --run.dir")
         longest = 0 if length else longest or seq_len
         source = pack(
@@ -292,7 +246,7 @@ def divide(
         pages.usual_tokens,
         begun,
         shuffled=shuffled,
-        released=suits_slots(pages, length),
+        suits_slots=suits_slots(pages, length),
         begin=begin,
         loss=loss,
     )

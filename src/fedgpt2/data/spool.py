@@ -24,18 +24,17 @@ from fedgpt2.data.account import REJECTED
 from fedgpt2.data.advice import with_advice
 from fedgpt2.data.conversations import Rendered, Renderer
 from fedgpt2.data.formats import format_of
-from fedgpt2.data.formats.base import LONGEST, SEPARATOR, Format, LongDocument, OpenFile, too_long, within_limits
+from fedgpt2.data.formats.base import LONGEST, SEPARATOR, Format, LongDocument, OpenFile, within_limits
 from fedgpt2.data.formats.decoding import with_line_feeds
 from fedgpt2.data.formats.plain import separated
 from fedgpt2.data.listing import ListedFile, Listing
 from fedgpt2.data.page_source import SourceFile
-from fedgpt2.data.reading import FREE_HEADER, NO_SPLIT, REVISED, Rules
+from fedgpt2.data.reading import FREE_HEADER, NO_SPLIT, SPLIT_BY_KIND, Rules
 from fedgpt2.data.relatives import Relatives
 from fedgpt2.data.splits import Split, splits_by_words, splits_of
 from fedgpt2.data.text import DOCUMENT_BYTES
 from fedgpt2.errors import UnreadableTextError
 from fedgpt2.model.chat.render import Worker
-from fedgpt2.model.chat.template import PLAIN
 from fedgpt2.model.chat.variables import VariableCount
 from fedgpt2.terminal import shell_flags
 
@@ -53,7 +52,7 @@ __all__ = [
 ]
 
 START = b"\xff"  # stands before each document; UTF-8 has no such byte
-SPANS = b"\xfe"  # nor this one; under `Rules.whole`, a conversation begins with its spans, as JSON between two
+SPANS = b"\xfe"  # nor this one; a conversation begins with its spans, as JSON between two
 _UNANSWERED = SPANS + b"[[],"  # how a conversation without a learnt span begins
 # `size`: bytes in the spool, 0 for a document without text; `hash`: of the text without white space at its ends
 # `answered`: 1 for a conversation with an answer to learn, -1 for another one, 0 for plain text
@@ -79,12 +78,9 @@ class Spool:
     copied: int = 0  # documents of files that repeat another; they are not in the index
     left_out: Counter[str] = field(default_factory=Counter)  # conversations, by reason; nor are they
     rendered: bool = False  # whether it has conversations
-    former: bool = False  # see `Rules`
-    whole: bool = False  # see `Rules`
-    new_rules: bool = False  # see `Reading`
-    released: bool = True  # see `Reading`
+    needs_scheme_3: bool = False  # see `Reading`
+    suits_slots: bool = True  # see `Reading`
     split: str = ""  # see `Manifest.split`
-    revised: bool = False  # see `Rules`
     has_own_validation: bool = False  # see `Listing.validation`
     relatives: Relatives = field(default_factory=Relatives)
     cleaned: bool = False  # whether a record had a separator or other line ends
@@ -102,11 +98,6 @@ class Spool:
     free_header: str = ""  # `FREE_HEADER` if a file has one
 
     @property
-    def has_spans(self) -> bool:
-        """Whether it has conversations that are to stay whole."""
-        return self.whole and self.rendered
-
-    @property
     def system(self) -> str:
         """The system message that all conversations for training have; "" if they differ."""
         return next(iter(self.systems)) if len(self.systems) == 1 else ""
@@ -120,14 +111,11 @@ class Spool:
             done += size
             progress(min(1.0, done / total))
 
-        splits = splits_in(listing, config, rules)
+        splits = splits_in(listing, config)
         by_words = splits_by_words([file.path for file in listing.files])
-        self.former = rules.former
-        self.whole = rules.whole
-        self.revised = rules.revised
         self.split = NO_SPLIT if config.held_out == OFF else ""
         self.has_own_validation = bool(listing.validation)
-        self.new_rules = splits != by_words or bool(self.split)
+        self.needs_scheme_3 = splits != by_words or bool(self.split)
         with closing(Worker()) as worker:
             for listed, split, mentioned in zip(listing.files, splits, by_words, strict=True):
                 with opened_file(listing, listed, config, rules, on_read) as file:
@@ -153,14 +141,14 @@ class Spool:
                 whole.update(self._add_long(batch.parts, split))
             else:
                 whole.update(self._add(self._clean(file, batch), split))
-        self.new_rules |= file.new_rules
+        self.needs_scheme_3 |= file.needs_scheme_3
         if file.has_reasoning:
-            self.split = self.split or REVISED
+            self.split = self.split or SPLIT_BY_KIND
         if file.has_free_header:
             self.free_header = FREE_HEADER
         added = self.documents - before[1]
         # a file of one short document counts as that document, like a record
-        counts = added > 1 or (file.new_rules and self.size - before[0] > DOCUMENT_BYTES)
+        counts = added > 1 or (file.needs_scheme_3 and self.size - before[0] > DOCUMENT_BYTES)
         first = self._files.setdefault((split, whole.digest()), file.name) if counts else file.name
         if first != file.name:
             self._go_back(*before)
@@ -182,17 +170,17 @@ class Spool:
 
     def _clean(self, file: OpenFile, batch: Sequence[str]) -> list[bytes]:
         """Return documents as UTF-8, with LF line ends and divided at separators; b"" for one without text."""
-        if max(map(len, batch), default=0) > LONGEST and not file.new_rule():
-            raise too_long(file.name, "a document")
+        if max(map(len, batch), default=0) > LONGEST:
+            file.needs_scheme_3 = True
         joined = "\0".join(batch)
         if "\r" in joined or "\n\ufeff" in joined or SEPARATOR in joined:
             self.cleaned = True
-            batch = [part for text in batch for part in _parts(file, text)]
+            batch = [part for text in batch for part in _parts(text)]
         try:
             encoded = [text.encode() for text in batch]
         except UnicodeEncodeError:  # half of a surrogate pair, as JSON has where a text was cut within an emoji
             encoded = [text.encode("utf-16", "surrogatepass").decode("utf-16", "replace").encode() for text in batch]
-        if self.whole and file.layouts:
+        if file.layouts:
             for text, raw in zip(batch, encoded, strict=True):
                 if isinstance(text, Rendered):
                     self.relatives.add(int.from_bytes(_hash(raw), "little"), text.exchanges)
@@ -253,9 +241,9 @@ def decoded(document: bytes) -> str:
     return text
 
 
-def _parts(file: OpenFile, text: str) -> list[str]:
-    """Return the documents of a text, with LF line ends. What a model's own template has written stays as it is."""
-    if isinstance(text, Rendered) and (file.rules.whole or file.rules.template != PLAIN):
+def _parts(text: str) -> list[str]:
+    """Return the documents of a text, with LF line ends. What a chat template has written stays as it is."""
+    if isinstance(text, Rendered):
         return [text]
     text = with_line_feeds(text)
     return (separated(text) or [""]) if SEPARATOR in text else [text]
@@ -270,12 +258,12 @@ def _reading(file: OpenFile, kind: Format) -> str:
     return ", ".join(parts)
 
 
-def splits_in(listing: Listing, config: DataSource, rules: Rules) -> list[Split]:
+def splits_in(listing: Listing, config: DataSource) -> list[Split]:
     """Return the split of each file. Raises UsageError for a wrong `--data.held_out`."""
     paths = [file.path for file in listing.files]
     if listing.validation:
         return [Split.VALIDATION if path in listing.validation else Split.TRAIN for path in paths]
-    return splits_by_words(paths) if rules.former else splits_of(paths, config.held_out)
+    return splits_of(paths, config.held_out)
 
 
 @contextmanager

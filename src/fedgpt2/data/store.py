@@ -1,13 +1,11 @@
 """A cache on disk that any number of processes can share.
 
     DIR/KIND/NAME        a file's content, and then its BLAKE3 digest
-    DIR/KIND/NAME.b3     if it exists, NAME is the content alone, and this file has its digest and length
     DIR/prepared/NAME    a large file with digests of its own (`data.prepared`)
     DIR/locks/KIND-NN    lock, held by a process while it fetches a file of this kind
 
 A file is written under a temporary name and then renamed, so killing a process damages no file. After a power cut a
-file may be incomplete: its digest is then wrong, and its content is fetched again. The second form is only read:
-programs of an earlier version write it, and may share the cache.
+file may be incomplete: its digest is then wrong, and its content is fetched again.
 """
 
 import contextlib
@@ -39,7 +37,6 @@ _LONGEST_WAIT = 60.0  # seconds to wait for a lock; its holder may be suspended,
 _POLL_SECONDS = 0.05  # between two attempts to take a lock
 _STALE_SECONDS = 3600.0  # older temporary files are removed: the process that wrote them has died
 _DIGEST_BYTES = 32
-_DIGEST_FILE = ".b3"
 _KEPT_SHARE = 0.9  # fraction of the capacity that stays in use after a clean-up
 _NO_SPACE = (errno.ENOSPC, errno.EDQUOT, errno.EROFS)
 
@@ -70,18 +67,13 @@ class Store:
         return cls(path, int(gigabytes * 1e9))
 
     def get(self, kind: str, name: str) -> bytes | None:
-        """Return the content of a file; None if it is missing or damaged. Raises CorpusError.
-
-        A damaged file is left for `put` to replace: another process may be about to write its digest file.
-        """
+        """Return the content of a file; None if it is missing or damaged. Raises CorpusError."""
         path = self.folder / kind / name
         try:
             raw = path.read_bytes()
             data = raw[:-_DIGEST_BYTES]
             if raw[-_DIGEST_BYTES:] != blake3.blake3(data).digest():
-                if _digest_file(path).read_bytes() != f"{blake3.blake3(raw).hexdigest()} {len(raw)}\n".encode():
-                    return None
-                data = raw
+                return None
         except FileNotFoundError:
             return None
         except OSError as error:
@@ -98,7 +90,6 @@ class Store:
             path.parent.mkdir(parents=True, exist_ok=True)
             try:
                 write_parts(temporary, [data, blake3.blake3(data).digest()], durable=False)
-                _digest_file(path).unlink(missing_ok=True)  # it would make the new file look damaged
                 temporary.replace(path)
             except OSError:
                 temporary.unlink(missing_ok=True)
@@ -137,12 +128,11 @@ class Store:
         """Remove a file, if it exists."""
         path = self.folder / kind / name
         with _ignore_full_disk(path):
-            _digest_file(path).unlink(missing_ok=True)
             path.unlink(missing_ok=True)
 
     def names(self, kind: str) -> list[str]:
         """Names of the files of a kind, sorted."""
-        return sorted(path.name for path in (self.folder / kind).glob("[!.]*") if path.suffix != _DIGEST_FILE)
+        return sorted(path.name for path in (self.folder / kind).glob("[!.]*"))
 
     @contextlib.contextmanager
     def lock(
@@ -188,7 +178,7 @@ class Store:
         """Yield time of last use, size and path of each file; removes old temporary files."""
         for path in self.folder.rglob("*"):
             with contextlib.suppress(FileNotFoundError):  # another process may remove files at the same time
-                if path.parent.name == "locks" or path.suffix == _DIGEST_FILE or not path.is_file():
+                if path.parent.name == "locks" or not path.is_file():
                     continue
                 status = path.stat()
                 if path.suffix != ".tmp":
@@ -209,10 +199,6 @@ def _draft(path: Path, stack: contextlib.ExitStack) -> Draft:
 
 def _temporary(path: Path) -> Path:
     return path.with_name(f".{path.name}.{secrets.token_hex(8)}.tmp")
-
-
-def _digest_file(path: Path) -> Path:
-    return path.with_name(path.name + _DIGEST_FILE)
 
 
 def _wait_for_lock(descriptor: int, stop: Event, advancing: Callable[[], bool]) -> None:

@@ -31,7 +31,7 @@ __all__ = [
     "with_begin",
 ]
 
-TOKENS_VERSION = 1  # of the rules by which a page becomes tokens; programs of all releases share a cache
+TOKENS_VERSION = 1  # of the rules by which a page becomes tokens; it is part of the keys in the cache
 _MEASURED_PAGES = 16  # whose tokens are counted to estimate those of a page
 
 

@@ -33,7 +33,7 @@ def read_whole(files: Files, template: ChatTemplate) -> PreparedSource:
         spool.fill(files.listing, config, rules, files.progress)
         if not spool.size:
             raise UnreadableTextError(f"{files.listing.name}: has no text")
-        finish(spool, in_one_stream(spool), RENDERED if spool.has_spans else DOCUMENTS, template)
+        finish(spool, in_one_stream(spool), RENDERED if spool.rendered else DOCUMENTS, template)
         source = PreparedSource.open(draft.file, files.store.folder / _KIND / _NAME, files.store)
     if source is None:
         raise CorpusError(f"{files.store.folder}: does not keep what is written; --data.cache names another folder")

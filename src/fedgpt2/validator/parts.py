@@ -80,6 +80,7 @@ def build_context(
     with contextlib.closing(directory.ledger.reader()) as ledger:
         known = read_rounds(config, ledger, timed=timed, direct=directory.direct)
     ctx = RunContext(config, directory, training, corpus, orders, collector, report, stop, *known, timed=timed)
+    ctx.workload.deck = corpus.usable(ctx.workload.deck)
     if (config.run.patience or directory.direct) and len(report):
         ctx.first_pass = corpus.training_tokens()
     if pays_by_period(config.ranking):

@@ -4,10 +4,9 @@
 """
 
 import os
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, nullcontext, suppress
 from dataclasses import dataclass, replace
-from functools import partial
 
 import torch
 from msgspec import structs
@@ -44,7 +43,6 @@ from fedgpt2.validator.miners.invitation import public_place
 from fedgpt2.validator.miners.links import with_port_of_links
 from fedgpt2.validator.miners.payment import Payment
 from fedgpt2.validator.miners.ports import addresses_of, forwarding_line, open_listener
-from fedgpt2.validator.miners.survey import ask_miners, grace_seconds
 from fedgpt2.validator.miners.tenure import ALONE, Tenure
 from fedgpt2.validator.news import Newsroom
 from fedgpt2.validator.ordering import await_own_miners
@@ -54,8 +52,8 @@ from fedgpt2.validator.recipients import LeaderRecipients
 from fedgpt2.validator.roles import RoundListener
 from fedgpt2.validator.run.chat_template import run_template
 from fedgpt2.validator.run.directory import RunDirectory, begun_manifest, open_run_directory
-from fedgpt2.validator.run.length import longest_sequence, shuffles
-from fedgpt2.validator.run.masks import NamedPeer
+from fedgpt2.validator.run.length import longest_sequence
+from fedgpt2.validator.run.migration.reading import KeepBest, with_split
 from fedgpt2.validator.run.requirements import check_direct, check_machine, check_model
 from fedgpt2.validator.run.settings import change_notices, resolve_for_run
 from fedgpt2.validator.run.tokenizer import run_tokenizer
@@ -83,26 +81,15 @@ __all__ = [
 ]
 
 
-def open_text(
-    config: ValidatorConfig,
-    progress: Progress | None = None,
-    *,
-    masks: bool = True,
-    revised: bool = True,
-) -> Corpus:
-    """Open the text of a run; `config` must be resolved, and `with_length` then fits it to the text.
-
-    Without `masks`, a new run reads conversations as running text, as released peers do. `revised`: see `Rules`.
-    """
+def open_text(config: ValidatorConfig, progress: Progress | None = None) -> Corpus:
+    """Open the text of a run; `config` must be resolved, and `with_length` then fits it to the text."""
     begun = begun_manifest(config)
     if _is_run_directory(config):
         raise UsageError(
             f"--run.dir {config.run.dir} is the folder of the data set; name another, which may lie inside it"
         )
-    shuffled = shuffles(config)
-    template = run_template(config, masks=masks)
-    source = open_source(data_of(config, begun), begun, progress, template, whole=masks and shuffled, revised=revised)
-    return divide(
+    source = open_source(data_of(config, begun), begun, progress, run_template(config))
+    corpus = divide(
         source,
         config.data,
         config.model.shape.window,
@@ -111,10 +98,10 @@ def open_text(
         tokenizer=run_tokenizer(config, source),
         eval_windows=config.run.eval_windows,
         begun=begun,
-        shuffled=shuffled,
         longest=longest_sequence(config),
         progress=progress,
     )
+    return with_split(config, corpus)
 
 
 def _is_run_directory(config: ValidatorConfig) -> bool:
@@ -136,8 +123,8 @@ class Leadership:
     miners_port: ReverseListener | None = None  # if the caller keeps it open between terms
     listener: Callable[[RunContext, Subnet | None], AbstractAsyncContextManager[RoundListener]] = _unheard
     machine: OwnMachine | None = None  # for direct rounds, which no follower could check
-    ask_followers: Callable[[Signer, float], Awaitable[list[NamedPeer]]] | None = None  # within so many seconds
     export: Callable[[], None] | None = None  # writes the model from the run's directory when the run ends; blocking
+    keep_best: KeepBest | None = None  # see `prepare_run`
     tokenised: Tokenised | None = None  # the text that this validator has read as a follower
 
 
@@ -187,7 +174,7 @@ async def _train(
     *,
     typed: ValidatorConfig,
 ) -> bool:
-    """Open the data set and the wallet, decide on masks, and train. `typed`: `config` before it was resolved."""
+    """Open the data set and the wallet, and train. `typed`: `config` before it was resolved."""
     async with AsyncExitStack() as stack:
         async with announced("reading the data set", observer.waiting) as progress:
             corpus = await until_stopped(stop, off_loop(open_text, config, progress))
@@ -202,29 +189,8 @@ async def _train(
         config = replace(config, validator=typed.validator)  # `open_listener` must see whether the user chose the port
         config = await off_loop(with_port_of_links, config)
         say_addresses(config, addresses, signer, observer)
-
-        # miners that connect themselves can be asked only through this port, and keep their connections for the run
-        if corpus.manifest.packed and not leadership.miners_port and any(each.connects_itself for each in addresses):
-            port = await stack.enter_async_context(open_listener(config, addresses, signer.hotkey, observer.notice))
-            leadership = replace(leadership, miners_port=port)
-        ask = partial(_named_peers, config, addresses, signer, leadership, observer)
-        async with prepare_run(
-            config, typed, corpus, open_data=open_text, ask=ask, stop=stop, observer=observer
-        ) as run:
-            return await _train_on(run, signer, device, addresses, subnet, stop, observer, leadership)
-
-
-async def _named_peers(
-    config: ValidatorConfig, addresses: Sequence[Address], signer: Signer, leadership: Leadership, observer: Observer
-) -> list[NamedPeer]:
-    """Return the miners and followers that the operator has named, and that answer in time."""
-    if leadership.machine:  # direct rounds rule out named miners, plugins and followers
-        return []
-    async with announced("asking the listed miners and followers whether they support loss masks", observer.waiting):
-        peers = await ask_miners(config, addresses, signer, leadership.miners_port)
-        if leadership.ask_followers:
-            peers += await leadership.ask_followers(signer, grace_seconds(config))
-    return peers
+        run = await prepare_run(config, typed, corpus, stop=stop, observer=observer, keep_best=leadership.keep_best)
+        return await _train_on(run, signer, device, addresses, subnet, stop, observer, leadership)
 
 
 async def _train_on(

@@ -18,7 +18,7 @@ def exchanges(*texts):
 
 def result(turn, messages, prompt="<go>assistant: ", **more):
     source = f"{{% for m in messages %}}{turn}{{% endfor %}}{{% if add_generation_prompt %}}{prompt}{{% endif %}}"
-    return transcribe(ChatTemplate(source, (("eos_token", "</s>"),)).revised(), [Chat(messages, **more)])[0]
+    return transcribe(ChatTemplate(source, (("eos_token", "</s>"),)), [Chat(messages, **more)])[0]
 
 
 def answers(transcript):

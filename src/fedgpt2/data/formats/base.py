@@ -17,7 +17,7 @@ from fedgpt2.data.formats.stray_bytes import MixedDecoder, is_single_byte
 from fedgpt2.data.page_source import SourceFile
 from fedgpt2.data.reading import Rules
 from fedgpt2.errors import CorpusError, Remedy, UnreadableTextError
-from fedgpt2.model.chat.template import Chat, Conversation
+from fedgpt2.model.chat.template import Chat
 
 __all__ = [
     "AS_TEXT",
@@ -39,7 +39,7 @@ AS_TEXT = Remedy("format", "text", "{} reads it as plain text")
 _HEAD_BYTES = 1 << 16
 _BLOCK_BYTES = 1 << 20
 _MOST_COLUMNS = 1000  # that are counted; the keys of records may all differ
-_TODAY = Rules()
+_USUAL = Rules()
 
 _Record = TypeVar("_Record")
 
@@ -59,14 +59,14 @@ class Numbered(list[_Record]):
         self.lines = lines
 
 
-Document = str | Chat | Conversation  # "" for a record without text; a Chat under `Rules.whole`
+Document = str | Chat  # "" for a record without text
 Batch = Sequence[Document] | LongDocument
 
 
 class OpenFile:
     """A file that is read once, in parts. All methods raise UnreadableTextError if it is damaged or not text."""
 
-    def __init__(self, name: str, raw: IO[bytes], config: DataSource, rules: Rules = _TODAY) -> None:
+    def __init__(self, name: str, raw: IO[bytes], config: DataSource, rules: Rules = _USUAL) -> None:
         """`name`: its path, for messages; `raw`: its bytes, seekable."""
         self.name = name
         self.raw = raw
@@ -81,14 +81,9 @@ class OpenFile:
         self.unread: Counter[str] = Counter()  # other columns -> records that have a value in them
         self.changes: Counter[str] = Counter()  # other guesses, each as the words after its amount
         self.clean_forms: tuple[SourceFile, ...] = ()  # see `formats.plain`
-        self.new_rules = False
-        self.has_reasoning = False  # whether a column of it is read, which version 0.3 did not
-        self.has_free_header = False  # whether `Rules.free_headers` has made a difference
-
-    def new_rule(self) -> bool:
-        """Ask before a rule is applied that schemes 1 and 2 lack; if it may be, the text needs scheme 3."""
-        self.new_rules = not self.rules.former
-        return self.new_rules
+        self.needs_scheme_3 = False  # see `Reading`
+        self.has_reasoning = False  # whether a column of reasoning is read
+        self.has_free_header = False  # see `FREE_HEADER`
 
     def leave_out(self, record: Mapping[str, object], read: Container[str]) -> None:
         """Count the values of a record that are not `read`."""
@@ -126,7 +121,8 @@ class OpenFile:
         """Yield its text in parts, with LF line ends."""
         mixed = self._mixed_decoder()
         yield from decode(self.name, self.blocks(), self.encoding, mixed)
-        if mixed and (mixed.strays if self.encoding == "utf-8" else mixed.valid) and self.new_rule():
+        if mixed and (mixed.strays if self.encoding == "utf-8" else mixed.valid):
+            self.needs_scheme_3 = True
             self.changes[mixed.treatment] += mixed.strays
 
     def whole_lines(self) -> Iterator[tuple[int, str]]:
@@ -149,7 +145,7 @@ class OpenFile:
     def _mixed_decoder(self) -> MixedDecoder | None:
         given = known_encoding(self.config.encoding)
         other = given if given and is_single_byte(given) else ""
-        return MixedDecoder(other) if self.encoding in ("utf-8", other) and not self.rules.former else None
+        return MixedDecoder(other) if self.encoding in ("utf-8", other) else None
 
     def _read(self, size: int) -> bytes:
         try:

@@ -7,10 +7,9 @@ from statistics import fmean
 from fedgpt2.data.formats import layouts
 from fedgpt2.data.formats.base import AS_TEXT, OpenFile
 from fedgpt2.data.formats.cells import Columns
-from fedgpt2.data.formats.frozen import FROZEN_LAYOUTS, FrozenLayout, FrozenTurns
 from fedgpt2.errors import Remedy, UnreadableTextError
 
-__all__ = ["SAMPLE_ROWS", "USUAL_NAMES", "AnyLayout", "AnyTurns", "choose_column", "find_layout"]
+__all__ = ["SAMPLE_ROWS", "USUAL_NAMES", "choose_column", "find_layout"]
 
 SAMPLE_ROWS = 200  # records by which the column is chosen
 USUAL_NAMES = ("content", "text")
@@ -23,25 +22,22 @@ _ANSWERING = {*layouts.ANSWERS, "a", "answers", "reply", "summary", "antwort", "
 _GOOD = {"chosen", "preferred", "accepted", "good", "better", "best", "correct", "positive", "winner"}
 _BAD = {"rejected", "reject", "dispreferred", "bad", "worse", "worst", "wrong", "incorrect", "negative", "loser"}
 
-AnyLayout = layouts.Layout | FrozenLayout
-AnyTurns = layouts.Turns | FrozenTurns
 
-
-def find_layout(file: OpenFile, columns: Columns) -> AnyLayout | AnyTurns | None:
+def find_layout(file: OpenFile, columns: Columns) -> layouts.Layout | layouts.Turns | None:
     """Return the layout of conversations that `--data.column` names, or that records without a text column have.
 
     It is told to `file`.
     """
-    known = layouts if file.rules.whole else FROZEN_LAYOUTS["3"]
-    layout: AnyLayout | AnyTurns | None
+    layout: layouts.Layout | layouts.Turns | None
     if file.config.column:
-        layout = known.named_layout(file.config.column, columns)
+        layout = layouts.named_layout(file.config.column, columns)
     else:
         has_text = any(name.lower() in USUAL_NAMES and _strings(values) for name, values in columns.items())
-        layout = known.turns_of(columns) or (None if has_text else known.layout_of(columns))
-    if layout is None or not file.new_rule():
+        layout = layouts.turns_of(columns) or (None if has_text else layouts.layout_of(columns))
+    if layout is None:
         return None
-    if isinstance(layout, layouts.Layout) and file.rules.revised:
+    file.needs_scheme_3 = True
+    if isinstance(layout, layouts.Layout):
         layout = layouts.with_reasoning(layout, columns, file.rules.template, is_named=bool(file.config.column))
         file.has_reasoning |= bool(layout.reasoning)
     shown = layout.text_columns if isinstance(layout, layouts.Layout) else layout.columns

@@ -79,7 +79,10 @@ def _recognises(delimiters: str, suffixes: Sequence[str], file: OpenFile) -> boo
     ):
         return True
     tables = [each for each in tables if each.regular and " " not in line]
-    return bool(tables) and not (all(each.is_prose for each in tables) and file.new_rule())
+    if tables and all(each.is_prose for each in tables):
+        file.needs_scheme_3 = True
+        return False
+    return bool(tables)
 
 
 def _table(file: OpenFile, delimiter: str) -> _Table:
@@ -135,7 +138,7 @@ def _best_table(file: OpenFile, delimiters: str) -> _Table:
 
 def _with_free_header(file: OpenFile, tables: Sequence[_Table], best: _Table | None) -> _Table | None:
     """Return the table whose first row is a header although it has more than names; None if `best` is as good."""
-    if not (file.rules.free_headers and is_named_table(file.name, file.config)):
+    if not is_named_table(file.name, file.config):
         return None
     wanted = file.config.column
     if best and best.header and (best.width > 1 or best.names_text(wanted)):  # else that may be a title
@@ -144,7 +147,8 @@ def _with_free_header(file: OpenFile, tables: Sequence[_Table], best: _Table | N
             return None
     for table in sorted(tables, key=lambda each: (each.first, -each.width)):
         first, *others = table.rows[table.first :]
-        if table.regular and not table.header and is_header(first, others, wanted) and file.new_rule():
+        if table.regular and not table.header and is_header(first, others, wanted):
+            file.needs_scheme_3 = True
             file.has_free_header = True
             return table._replace(header=first)
     return None

@@ -9,6 +9,7 @@ from typing import Any
 from fedgpt2.data.formats import layouts
 from fedgpt2.data.formats.base import AS_TEXT, LONGEST, Document, Format, Numbered, OpenFile
 from fedgpt2.data.formats.columns import SAMPLE_ROWS, USUAL_NAMES
+from fedgpt2.data.formats.messages import as_turns
 from fedgpt2.data.formats.records import documents_of
 from fedgpt2.errors import UnreadableTextError
 
@@ -141,7 +142,8 @@ def _table(whole: Any, file: OpenFile) -> Sequence[object]:  # noqa: ANN401
         named = name == column if column else name.lower() in USUAL_NAMES
         if named and (isinstance(value, str) or _holds(value, str)):
             return [whole] if isinstance(value, str) else _chosen(file, whole, [name], _rows({name: value}))
-    if _is_conversation(whole, file) and file.new_rule():
+    if _is_conversation(whole):
+        file.needs_scheme_3 = True
         return [whole]
     if isinstance(whole.get("columns"), list) and _holds(whole.get("data"), list):
         return [dict(zip(map(str, whole["columns"]), row, strict=False)) for row in whole["data"]]
@@ -151,11 +153,21 @@ def _table(whole: Any, file: OpenFile) -> Sequence[object]:  # noqa: ANN401
     return _wrapped(whole, file)
 
 
-def _is_conversation(whole: dict[str, Any], file: OpenFile) -> bool:
+def _is_conversation(whole: dict[str, Any]) -> bool:
     """Whether an object is one conversation; with lists of questions and of answers, it is a table by column."""
-    columns = {name: [value] for name, value in whole.items()}
-    layout = layouts.layout_of(columns) if file.rules.whole else None
-    return layout is not None and any(isinstance(whole[name], str) for name in layout.text_columns if name != "system")
+    layout = layouts.layout_of({name: [value] for name, value in whole.items()})
+    if layout is None:
+        return False
+    values = [whole[name] for name in layout.text_columns if name != "system"]
+    if any(isinstance(value, str) or _are_messages(value) for value in values):
+        return True
+    return not any(isinstance(whole[name], list | dict) for name in (*dict(layout.roles[-1:]), layout.answer) if name)
+
+
+def _are_messages(value: object) -> bool:
+    """Whether a value is a list of messages with text. Gemini's, which have parts, are read as single messages."""
+    turns = as_turns(value, any_role=True) if isinstance(value, list) else None
+    return bool(turns and turns[0].keys() & {"content", "value", "text", "message"})
 
 
 def _wrapped(whole: dict[str, Any], file: OpenFile) -> Sequence[object]:

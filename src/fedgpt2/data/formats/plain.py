@@ -30,8 +30,7 @@ def between_separators(file: OpenFile, parts: Iterable[str], space: str = _SPACE
         complete, _, rest = (rest + part).rpartition(SEPARATOR)
         yield separated(complete, space)
         if len(rest) > LONGEST:
-            if not file.new_rule():
-                raise too_long(file.name, "a document")
+            file.needs_scheme_3 = True
             after: list[str] = []
             yield LongDocument(_to_separator(file, rest, parts, space, after))
             rest = "".join(after)
@@ -65,8 +64,9 @@ def _read(file: OpenFile) -> Iterator[Batch]:
             break
     if len(start) <= LONGEST and len(start.strip(_SPACE)[: _ONE_PIECE + 1].encode()) <= _ONE_PIECE:
         return _running(file, [start])
-    if file.rules.cuts or not file.new_rule():
+    if file.rules.cuts:
         return _counted(file, _running(file, chain([start], parts)))
+    file.needs_scheme_3 = True
     return between_separators(file, chain([start], parts))
 
 

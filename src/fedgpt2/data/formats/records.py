@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from fedgpt2.data.formats.base import Document, Numbered, OpenFile
 from fedgpt2.data.formats.cells import Columns, Record, is_missing
 from fedgpt2.data.formats.chat_exports import with_messages
-from fedgpt2.data.formats.columns import SAMPLE_ROWS, USUAL_NAMES, AnyLayout, AnyTurns, choose_column, find_layout
+from fedgpt2.data.formats.columns import SAMPLE_ROWS, USUAL_NAMES, choose_column, find_layout
 from fedgpt2.data.formats.layouts import Layout, Turns
 from fedgpt2.data.formats.messages import joined
 from fedgpt2.errors import UnreadableTextError
@@ -33,7 +33,7 @@ _Place = tuple[int, int]  # the number of a record and of its line, from 1; the 
 def documents_of(file: OpenFile, batches: Iterable[Sequence[object]]) -> Iterator[list[Document]]:
     """Yield the documents of JSON records: objects, strings or lists of messages. Raises UnreadableTextError."""
     rest = _placed(batches)
-    if file.rules.whole and not file.config.column:
+    if not file.config.column:
         rest = ([(place, with_messages(record)) for place, record in batch] for batch in rest)
     for placed in rest:
         batch = list(placed)
@@ -44,10 +44,10 @@ def documents_of(file: OpenFile, batches: Iterable[Sequence[object]]) -> Iterato
 
 
 def conversations_of(
-    file: OpenFile, layout: AnyLayout | AnyTurns, batches: Iterable[Sequence[Record]]
+    file: OpenFile, layout: Layout | Turns, batches: Iterable[Sequence[Record]]
 ) -> Iterator[list[Document]]:
     """Yield the conversations of a table's rows, which have the columns of `layout`. Raises UnreadableTextError."""
-    if isinstance(layout, AnyTurns):
+    if isinstance(layout, Turns):
         yield from _grouped(file, layout, _placed(batches))
         return
     for batch in _placed(batches):
@@ -76,7 +76,7 @@ def _objects(
     file: OpenFile, columns: Columns, batches: Iterable[Iterable[tuple[_Place, object]]]
 ) -> Iterator[list[Document]]:
     layout = find_layout(file, columns)
-    if isinstance(layout, AnyTurns):
+    if isinstance(layout, Turns):
         yield from _grouped(file, layout, (_turns(file, layout, batch) for batch in batches))
         return
     reader = _Reader(file, layout or choose_column(file, _without_alternative(file, columns)), columns)
@@ -89,19 +89,20 @@ def _without_alternative(file: OpenFile, columns: Columns) -> Columns:
     usual = [name for name in columns if name.lower() in USUAL_NAMES and any(columns[name])]
     if len(usual) != 2 or file.config.column or any(map(all, zip(*(columns[name] for name in usual), strict=True))):
         return columns
-    return {name: values for name, values in columns.items() if name != usual[1]} if file.new_rule() else columns
+    file.needs_scheme_3 = True
+    return {name: values for name, values in columns.items() if name != usual[1]}
 
 
 class _Reader:
     """Reads records as the first ones are read; but one with other keys by its own, as joined files need."""
 
-    def __init__(self, file: OpenFile, first: AnyLayout | str, sample: Columns) -> None:
+    def __init__(self, file: OpenFile, first: Layout | str, sample: Columns) -> None:
         self._file = file
         self._first = first
         self._sample = sample
         # Beside named columns too, tools and marks may first appear in a later record.
-        self._fixed = file.rules.former or (bool(file.config.column) and not isinstance(first, Layout))
-        self._shapes: dict[tuple[str, ...], AnyLayout | str] = {}
+        self._fixed = bool(file.config.column) and not isinstance(first, Layout)
+        self._shapes: dict[tuple[str, ...], Layout | str] = {}
 
     def document(self, place: _Place, record: object) -> Document:
         """Return the document of a record; "" if it has none. Raises UnreadableTextError."""
@@ -113,13 +114,13 @@ class _Reader:
                 self._file.leave_out(record, (how,))
             return text
         how = how if self._fixed else self._own(record)
-        if isinstance(how, AnyLayout):
+        if isinstance(how, Layout):
             self._file.leave_out(record, how.columns)
             return _conversation(self._file, how, place, record)
         self._file.leave_out(record, (how,))
         return _text(self._file, f"{how} of record {place[0]}", record.get(how))
 
-    def _own(self, record: Record) -> AnyLayout | str:
+    def _own(self, record: Record) -> Layout | str:
         """Return the usual column or layout that this record has; else that of the first records."""
         keys = tuple(name for name, value in record.items() if not is_missing(value))
         if isinstance(self._first, str) and self._first in keys:
@@ -130,23 +131,23 @@ class _Reader:
             self._shapes[keys] = self._choose({name: [record[name]] for name in keys})
         return self._shapes[keys]
 
-    def _choose(self, columns: Columns) -> AnyLayout | str:
+    def _choose(self, columns: Columns) -> Layout | str:
         usual = [name for name in columns if name.lower() in USUAL_NAMES and isinstance(columns[name][0], str)]
-        if usual and not self._file.config.column and self._file.new_rule():
+        if usual and not self._file.config.column:
+            self._file.needs_scheme_3 = True
             self._file.columns.setdefault(usual[0])
             return usual[0]
-        if self._file.rules.whole:  # one record cannot show what a column such as `label` means
-            alike = [
-                row for row in zip(*(self._sample.get(name, ()) for name in columns), strict=False) if None not in row
-            ]
-            columns = {name: [*columns[name], *(row[i] for row in alike)] for i, name in enumerate(columns)}
+        # One record cannot show what a column such as `label` means.
+        rows = zip(*(self._sample.get(name, ()) for name in columns), strict=False)
+        alike = [row for row in rows if None not in row]
+        columns = {name: [*columns[name], *(row[i] for row in alike)] for i, name in enumerate(columns)}
         layout = find_layout(self._file, columns)
-        return layout if isinstance(layout, AnyLayout) else self._first
+        return layout if isinstance(layout, Layout) else self._first
 
 
 def _bare(file: OpenFile, place: _Place, value: object) -> Document:
     """Return the document of a record that is no object."""
-    if isinstance(value, list) and isinstance(layout := find_layout(file, {_BARE: [value]}), AnyLayout):
+    if isinstance(value, list) and isinstance(layout := find_layout(file, {_BARE: [value]}), Layout):
         return _conversation(file, layout, place, {_BARE: value})
     return _text(file, f"record {place[0]}", value)
 
@@ -163,11 +164,9 @@ def _text(file: OpenFile, what: str, value: object) -> str:
     )
 
 
-def _conversation(file: OpenFile, layout: AnyLayout, place: _Place, record: Record) -> Document:
+def _conversation(file: OpenFile, layout: Layout, place: _Place, record: Record) -> Document:
     changes: set[str] = set()
     try:
-        if not isinstance(layout, Layout):
-            return layout.conversation(record) or ""
         chat = layout.chat(record, changes)
     except (ValueError, RecursionError) as error:
         raise _refusal(file, place, error) from error
@@ -179,7 +178,7 @@ def _refusal(file: OpenFile, place: _Place, error: Exception) -> UnreadableTextE
     return UnreadableTextError(f"{file.name}: {_named(place)}: {error}; mend or remove it")
 
 
-def _turns(file: OpenFile, layout: AnyTurns, batch: Iterable[tuple[_Place, object]]) -> list[tuple[_Place, Record]]:
+def _turns(file: OpenFile, layout: Turns, batch: Iterable[tuple[_Place, object]]) -> list[tuple[_Place, Record]]:
     records: list[tuple[_Place, Record]] = []
     for place, record in batch:
         if not isinstance(record, dict):
@@ -190,7 +189,7 @@ def _turns(file: OpenFile, layout: AnyTurns, batch: Iterable[tuple[_Place, objec
 
 
 def _grouped(
-    file: OpenFile, layout: AnyTurns, batches: Iterable[Iterable[tuple[_Place, Record]]]
+    file: OpenFile, layout: Turns, batches: Iterable[Iterable[tuple[_Place, Record]]]
 ) -> Iterator[list[Document]]:
     """Join single messages to conversations; `_begins` tells where."""
     rest = iter(batches)
@@ -208,7 +207,7 @@ def _grouped(
     def finished() -> Document:
         file.changes.update(sorted(counted))
         counted.clear()
-        return Chat(joined(current), place=_named(start)) if file.rules.whole else current
+        return Chat(joined(current), place=_named(start))
 
     for batch in chain([first], rest):
         ended: list[Document] = []
@@ -227,11 +226,9 @@ def _grouped(
     yield [finished()] if current else []
 
 
-def _messages(file: OpenFile, layout: AnyTurns, place: _Place, record: Record, changes: set[str]) -> list[Message]:
+def _messages(file: OpenFile, layout: Turns, place: _Place, record: Record, changes: set[str]) -> list[Message]:
     try:
-        if isinstance(layout, Turns):
-            return layout.messages(record, changes)
-        return [message for _, message in layout.messages([record])]
+        return layout.messages(record, changes)
     except (ValueError, RecursionError) as error:
         raise _refusal(file, place, error) from error
 

@@ -33,12 +33,12 @@ def table_documents(
     named = [name for name in wanted if name in strings or kinds.get(name, "").endswith("binary")][:1]
     first = sample(strings + [name for name in kinds if name.endswith("_id")] if named else list(kinds))
     layout = None if named and file.config.column else find_layout(file, first)
-    if layout and named and file.rules.whole:  # single messages, whose calls and weights the sample has left out
+    if layout and named:  # single messages, whose calls and weights the sample has left out
         file.layouts.clear()
         layout = find_layout(file, sample(list(kinds)))
     if layout:
         rows = (batch.to_pylist() for batch in _counted(file, kinds, layout.columns, batches))
-        yield from conversations_of(file, layout, map(_without_nulls, rows) if file.rules.whole else rows)
+        yield from conversations_of(file, layout, map(_without_nulls, rows))
         return
     shown = {name if name in strings else f"{name} ({kinds[name]})": values for name, values in first.items()}
     column = choose_column(file, {named[0]: []} if named else shown, binary=True)

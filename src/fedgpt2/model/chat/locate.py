@@ -74,12 +74,11 @@ class Tagged:
 class Located:
     """Where the messages of a conversation are in its text."""
 
-    extents: dict[int, Span] = field(default_factory=dict)  # message -> from its first piece to its last
     lost: list[Piece] = field(default_factory=list)
     pieces: list[tuple[int, Span]] = field(default_factory=list)  # each with its message
 
     def stretches(self) -> list[tuple[int, Span]]:
-        """Return the `extents` in the order of the text, each cut where another message interrupts it.
+        """Return each message's span in the order of the text, cut where another message interrupts it.
 
         Mistral moves the system message into the last question, and Gemma 4 puts a tool's result into an answer.
         """
@@ -100,8 +99,6 @@ def locate(pieces: Sequence[Piece], text: str, tagged_text: str) -> Located:
             located.lost.append(piece)
             continue
         located.pieces.append((piece.message, span))
-        start, stop = located.extents.get(piece.message, span)
-        located.extents[piece.message] = (min(start, span[0]), max(stop, span[1]))
     return located
 
 

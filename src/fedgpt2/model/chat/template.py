@@ -7,11 +7,21 @@ from typing import Any
 import blake3
 import msgspec
 
-__all__ = ["MOST_BYTES", "PLAIN", "Chat", "ChatTemplate", "Conversation", "Message", "Use", "plain_template"]
+__all__ = [
+    "MOST_BYTES",
+    "PLAIN",
+    "RULES_MARK",
+    "Chat",
+    "ChatTemplate",
+    "Conversation",
+    "Message",
+    "Use",
+    "plain_template",
+]
 
 MOST_BYTES = 1 << 20  # of a template's source; published ones have less than 20 kB
-# It stands among a template's tokens, because released peers refuse further fields in a manifest.
-_REVISED = ("fedgpt2_rules", "0.6")
+# It stands among the tokens of a model's own template in a manifest, and names the rules by which answers are found.
+RULES_MARK = ("fedgpt2_rules", "0.6")
 
 
 class Use(Enum):
@@ -70,23 +80,18 @@ class ChatTemplate(msgspec.Struct, frozen=True):
         """Whether its program is one of this module, which a miner may run whoever names it."""
         return self.source in (PLAIN.source, _TURNS, _BEGIN + _TURNS)
 
-    @property
-    def is_revised(self) -> bool:
-        """Whether answers are found by today's rules. A run from before version 0.6 keeps its text and its masks."""
-        return _REVISED in self.tokens
-
-    def revised(self) -> "ChatTemplate":
-        """Return this template as a new run uses it. For a built-in one, the rules make no difference."""
-        if self.built_in or self.is_revised:
+    def marked(self) -> "ChatTemplate":
+        """Return this template as the manifest of a new run states it."""
+        if self.built_in or RULES_MARK in self.tokens:
             return self
-        return msgspec.structs.replace(self, tokens=(*self.tokens, _REVISED))
+        return msgspec.structs.replace(self, tokens=(*self.tokens, RULES_MARK))
 
     def digest(self) -> str:
         """Return a digest (BLAKE3, hex) that differs between templates, for the keys of caches."""
         return blake3.blake3(msgspec.json.encode(self)).hexdigest()
 
 
-# What scheme 3 gives a model without a template. Stored runs depend on every character of it.
+# Prompts a model that has no template. No token ends its answers, so runs train with `plain_template`.
 PLAIN = ChatTemplate(
     "{% for message in messages %}"
     "{{ ('' if loop.first else '\\n\\n') + (message['role'] | capitalize) + ': ' + message['content'] }}"

@@ -77,11 +77,10 @@ def _transcribe(
         if isinstance(output, Output):
             located = locate(twin.pieces, output.text, _text(tagged_output))
             frame = frames[repr(chat.variables)]
-            if template.is_revised:
-                yield _revised(chat, output, located, frame)
+            if template.built_in:  # it writes each message in one piece, and each answer after its prompt
+                yield _checked(chat, output, located.stretches(), located.lost, frame)
             else:
-                extents = sorted(located.extents.items(), key=lambda item: item[1])
-                yield _checked(chat, output, extents, located.lost, frame)
+                yield _separated(chat, output, located, frame)
         else:
             yield output
 
@@ -90,7 +89,7 @@ def _text(reply: Output | Rejection | Failure) -> str:
     return reply.text if isinstance(reply, Output) else ""
 
 
-def _revised(chat: Chat, output: Output, located: Located, frame: Frame) -> Transcript | Omission:
+def _separated(chat: Chat, output: Output, located: Located, frame: Frame) -> Transcript | Omission:
     """Return a transcript in which no answer includes another message, and each follows the generation prompt."""
     stretches = located.stretches()
     others = [first for number, (first, _) in stretches if chat.messages[number].role != "assistant"]

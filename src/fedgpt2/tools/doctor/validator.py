@@ -49,6 +49,7 @@ from fedgpt2.validator.program import (
 )
 from fedgpt2.validator.run.directory import check_same_run
 from fedgpt2.validator.run.length import with_length
+from fedgpt2.validator.run.migration.reading import replaced_manifest
 from fedgpt2.validator.run.requirements import check_machine
 from fedgpt2.validator.run.settings import has_checkpoint, resolve_for_run
 from fedgpt2.validator.sites.program import check_kind
@@ -83,8 +84,7 @@ async def _check(config: ValidatorConfig, stored: str, stop: Stop, report: Repor
             resumed = await off_loop(resolve_for_run, resumed)
         manifest = await report.check("text", off_loop(_read_text, resumed), _describe_text)
         resumed = with_length(resumed, manifest) if manifest else resumed
-        data = replace(resumed.data, loss=config.data.loss)  # unresolved, because a typed loss must be met
-        config = replace(resumed, data=data, run=replace(resumed.run, dir=config.run.dir))
+        config = replace(resumed, run=replace(resumed.run, dir=config.run.dir))
     in_use = "is in use by another validator; choose another --run.dir"
     usable = await check_folder(report, config.run.dir, "", in_use)
     if device and addresses is not None and model and usable:
@@ -156,7 +156,8 @@ def _read_text(config: ValidatorConfig) -> Manifest:
     corpus = open_text(config)
     try:
         check_sequence(config, corpus.manifest)
-        check_same_run(config, corpus.manifest, started=has_checkpoint(path_of("--run.dir", config.run.dir)))
+        started = has_checkpoint(path_of("--run.dir", config.run.dir))
+        check_same_run(config, replaced_manifest(config, corpus) or corpus.manifest, started=started)
         corpus.tokens(Pool.ASSIGN, 0)
         return corpus.manifest
     finally:

@@ -15,13 +15,11 @@ from types import MappingProxyType
 
 import msgspec
 
-from fedgpt2.config import Axons, Checkpoint, Data, Emulation, Gradient, SimulationConfig, ValidatorConfig, path_of
+from fedgpt2.config import Axons, Checkpoint, Emulation, SimulationConfig, ValidatorConfig, path_of
 from fedgpt2.config.defaults import with_simulation_defaults
 from fedgpt2.config.flags import replace_values, values_of
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.page_source import PageSource, Pool
 from fedgpt2.data.reading import reading_of
-from fedgpt2.data.sample import DealtSample, SampleSource
 from fedgpt2.data.sources import divide, open_source
 from fedgpt2.errors import NoMinersError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
@@ -53,8 +51,8 @@ from fedgpt2.validator.program import (
 from fedgpt2.validator.ranking.table import ranks
 from fedgpt2.validator.run.chat_template import run_template
 from fedgpt2.validator.run.directory import begun_manifest, open_run_directory
-from fedgpt2.validator.run.length import longest_sequence, shuffles
-from fedgpt2.validator.run.masks import NamedPeer
+from fedgpt2.validator.run.length import longest_sequence
+from fedgpt2.validator.run.migration.reading import KeepBest, with_split
 from fedgpt2.validator.run.migration.steps import run_info, upgrade
 from fedgpt2.validator.run.requirements import check_model
 from fedgpt2.validator.run.settings import change_notices, kept_settings, resolve_for_run
@@ -63,7 +61,7 @@ from fedgpt2.validator.startup import PreparedRun, load_run, prepare_run
 from fedgpt2.validator.step.training import Training
 from fedgpt2.validator.training_loop import run_rounds
 
-__all__ = ["ABSENT", "NONE", "limited_miners", "open_text", "run_simulation", "simulate"]
+__all__ = ["ABSENT", "NONE", "open_text", "run_simulation", "simulate"]
 
 NONE, ABSENT = "none", "absent"  # --attack none: all miners are honest; absent: the hostile ones do not take part
 
@@ -98,8 +96,12 @@ async def run_simulation(
     *,
     behaviours: Mapping[int, Behaviour] = _AS_ASKED,
     attack: Callable[[], Attack] | None = None,
+    keep_best: KeepBest | None = None,
 ) -> Result:
-    """Do the same as `simulate` inside an event loop. If `stop` is set, return the result of the rounds done so far."""
+    """Do the same as `simulate` inside an event loop. If `stop` is set, return the result of the rounds done so far.
+
+    `keep_best`: see `prepare_run`.
+    """
     observer = observer or Observer()
     if config.run.dir:
         config = await off_loop(_resuming, config, observer.notice)
@@ -124,7 +126,7 @@ async def run_simulation(
         if settings.model.shape.architecture or settings.model.shape.lora:  # many have billions of parameters
             await off_loop(check_model, settings, device)
         try:
-            async with _prepared(settings, typed, stop, observer) as run:
+            async with _prepared(settings, typed, stop, observer, keep_best) as run:
                 data = replace(config.data, seq_len=run.config.data.seq_len)
                 config = replace(config, model=run.config.model, data=data)
                 made = attack() if attack else None
@@ -170,17 +172,18 @@ def _check(config: SimulationConfig) -> None:
 
 @asynccontextmanager
 async def _prepared(
-    settings: ValidatorConfig, typed: SimulationConfig, stop: Stop, observer: Observer
+    settings: ValidatorConfig, typed: SimulationConfig, stop: Stop, observer: Observer, keep_best: KeepBest | None
 ) -> AsyncIterator[PreparedRun]:
     """Open the data set, and yield the run. Its batch and its validation keep their sizes on any data set."""
     fixed = replace(settings, data=typed.data)
-    ask = partial(limited_miners, typed.gradient)
     corpus = await until_stopped(stop, off_loop(open_text, settings))
     try:
-        async with prepare_run(
-            settings, fixed, corpus, open_data=open_text, ask=ask, stop=stop, observer=observer
-        ) as run:
-            yield run
+        if corpus.manifest.packed and not await off_loop(takes_masks, typed.gradient):
+            raise UsageError(
+                f"{typed.gradient.plugin or typed.gradient.strategy} does not support the loss masks of conversations: "
+                "a gradient plugin needs @fedgpt2.batch.takes_batch"
+            )
+        yield await prepare_run(settings, fixed, corpus, stop=stop, observer=observer, keep_best=keep_best)
     finally:
         await off_loop(corpus.close)
 
@@ -293,42 +296,19 @@ def _settings(config: SimulationConfig, folder: Path) -> ValidatorConfig:
     )
 
 
-def open_text(settings: ValidatorConfig, *, masks: bool = True, revised: bool = True) -> Corpus:
-    """Open the data set for resolved settings. A stored simulation keeps the pages that suited its number of miners.
-
-    Blocking. Raises as `open_source`, `run_tokenizer` and `divide` do.
-    """
-    data, begun = settings.data, begun_manifest(settings)
-    shuffled = begun.shuffled if begun else shuffles(settings)
-    template = run_template(settings, masks=masks)
-    source = open_source(data, begun, template=template, whole=masks and shuffled, revised=revised)
-    divided = partial(
-        divide,
-        seq_len=settings.model.shape.window,
-        seed=settings.run.seed,
-        windows=max_order_windows(settings),
+def open_text(settings: ValidatorConfig) -> Corpus:
+    """Open the data set for resolved settings. Blocking. Raises as `open_source`, `run_tokenizer` and `divide` do."""
+    begun = begun_manifest(settings)
+    source = open_source(settings.data, begun, template=run_template(settings))
+    corpus = divide(
+        source,
+        settings.data,
+        settings.model.shape.window,
+        settings.run.seed,
+        max_order_windows(settings),
         tokenizer=run_tokenizer(settings, source),
         eval_windows=settings.run.eval_windows,
         begun=begun,
-        shuffled=shuffled,
         longest=longest_sequence(settings),
     )
-    if begun and isinstance(source, DealtSample):
-        return divided(source, replace(data, max_pages=data.max_pages or begun.max_pages, span=data.span or begun.span))
-    if shuffled:
-        return divided(source, data)
-    return divided(_enough_pages(source, data.max_slots * (data.max_pages or Data().max_pages)), data)
-
-
-async def limited_miners(gradient: Gradient) -> list[NamedPeer]:
-    """Return one peer that stands for the simulated miners if their gradient plugin takes no masks; otherwise none."""
-    if await off_loop(takes_masks, gradient):
-        return []
-    return [NamedPeer(gradient.plugin or gradient.strategy, lambda data: not data.packed)]
-
-
-def _enough_pages(source: PageSource, pages: int) -> PageSource:
-    """Return the source; if the embedded corpus has fewer than `pages` pages, return it with smaller pages."""
-    while isinstance(source, SampleSource) and source.pools[Pool.ASSIGN] < pages and source.page_documents > 1:
-        source = replace(source, page_documents=source.page_documents // 2)
-    return source
+    return with_split(settings, corpus)

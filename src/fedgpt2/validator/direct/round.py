@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from fedgpt2.batch import Batch, mean_over_targets
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.data.sampler import sampler_of
+from fedgpt2.data.sampler import EpochSampler
 from fedgpt2.errors import CorpusError, Reason, Refused, SetupError
 from fedgpt2.event_loop import Stopped, off_loop
 from fedgpt2.network.link.base import ConnectedMiner
@@ -163,9 +163,8 @@ class DirectRound:
 
     def _read(self, step: int, windows: int, halt: threading.Event) -> Batch:
         deck = self._deals[-1].rest if self._deals else self._ctx.workload.deck
-        batch, deal = sampler_of(self._ctx.corpus).next_batch(step, deck, windows, halt)
-        if deal:
-            self._deals.append(deal)
+        batch, deal = EpochSampler(self._ctx.corpus).next_batch(deck, windows, halt)
+        self._deals.append(deal)
         return batch
 
     def _whole_deal(self, slot: int) -> Deal | None:

@@ -17,6 +17,7 @@ from fedgpt2.validator.followers.program import follow, leader_of
 from fedgpt2.validator.followers.switching import switch_roles
 from fedgpt2.validator.program import Leadership, lead
 from fedgpt2.validator.roles import RoundListener
+from fedgpt2.validator.run.migration.reading import KeepBest
 
 __all__ = ["run_validator"]
 
@@ -28,23 +29,24 @@ async def run_validator(
     *,
     subnet: Subnet | None = None,
     export: Callable[[], None] | None = None,
+    keep_best: KeepBest | None = None,
 ) -> int:
     """Train until the run is over or `stop` is set; returns the exit code.
 
-    `subnet` replaces the one that `config.chain` names. `export`: see `Leadership`.
+    `subnet` replaces the one that `config.chain` names. `export`, `keep_best`: see `Leadership`.
     Raises a FedGPT2Error with a one-line message if the run cannot start or go on.
     """
     if config.takeover.validators or config.takeover.etcd:
-        await switch_roles(config, stop, observer, subnet)
+        await switch_roles(config, stop, observer, subnet, keep_best)
     elif config.follow:
         await _follow(config, stop, observer, subnet)
     else:
-        await _lead(config, stop, observer, subnet, export)
+        await _lead(config, stop, observer, subnet, Leadership(export=export, keep_best=keep_best))
     return 0
 
 
 async def _lead(
-    config: ValidatorConfig, stop: Stop, observer: Observer, subnet: Subnet | None, export: Callable[[], None] | None
+    config: ValidatorConfig, stop: Stop, observer: Observer, subnet: Subnet | None, leadership: Leadership
 ) -> None:
     @asynccontextmanager
     async def listener(ctx: RunContext, opened: Subnet | None) -> AsyncIterator[RoundListener]:
@@ -54,7 +56,7 @@ async def _lead(
         ):
             yield publisher
 
-    await lead(config, stop, observer, subnet, Leadership(listener=listener, export=export))
+    await lead(config, stop, observer, subnet, replace(leadership, listener=listener))
 
 
 async def _follow(config: ValidatorConfig, stop: Stop, observer: Observer, subnet: Subnet | None) -> None:

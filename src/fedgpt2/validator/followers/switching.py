@@ -33,12 +33,15 @@ from fedgpt2.validator.miners.tenure import Tenure
 from fedgpt2.validator.parts import check_names
 from fedgpt2.validator.program import Leadership, lead
 from fedgpt2.validator.roles import RoundListener
+from fedgpt2.validator.run.migration.reading import KeepBest
 from fedgpt2.validator.run.settings import has_checkpoint
 
 __all__ = ["switch_roles"]
 
 
-async def switch_roles(config: ValidatorConfig, stop: Stop, observer: Observer, subnet: Subnet | None) -> None:
+async def switch_roles(
+    config: ValidatorConfig, stop: Stop, observer: Observer, subnet: Subnet | None, keep_best: KeepBest | None = None
+) -> None:
     """Follow or lead until the run is over or `stop` is set. Raises a FedGPT2Error if either cannot go on."""
     _check(config)
     device = prepare(config.device, config.run.threads)
@@ -58,7 +61,9 @@ async def switch_roles(config: ValidatorConfig, stop: Stop, observer: Observer, 
     ):
         say(f"listening on {followers.host}:{group.validators[group.me].port} for the other validators of this run")
         shown = Both(observer, _Tracker(own))
-        player = _Player(config, config, group, own, signer, device, shown, subnet, miners_port, followers_port)
+        player = _Player(
+            config, config, group, own, signer, device, shown, subnet, miners_port, followers_port, keep_best
+        )
         await play_roles(own, player.play, stop)
 
 
@@ -107,6 +112,7 @@ class _Player:
     subnet: Subnet | None
     miners_port: ReverseListener | None
     followers_port: FollowerPort | None
+    keep_best: KeepBest | None
     tokenised: Tokenised | None = None  # the text that it has read as a follower
 
     async def play(self, role: Role, ended: Stop) -> bool:
@@ -124,7 +130,7 @@ class _Player:
         def listener(ctx: RunContext, _subnet: Subnet | None) -> AbstractAsyncContextManager[RoundListener]:
             return publishing(ctx, self.followers_port, self.observer.notice, candidate.is_successor)
 
-        leadership = Leadership(tenure, self.miners_port, listener, tokenised=self.tokenised)
+        leadership = Leadership(tenure, self.miners_port, listener, keep_best=self.keep_best, tokenised=self.tokenised)
         return await lead(self.leading, ended, self.observer, self.subnet, leadership)
 
     async def _follow(self, number: int, leader: Address, ended: Stop) -> bool:

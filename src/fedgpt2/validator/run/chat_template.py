@@ -11,13 +11,14 @@ from fedgpt2.model.chat.template import PLAIN, ChatTemplate, plain_template
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.system.storage.files import disk_errors, write_durably
 from fedgpt2.validator.run.settings import has_checkpoint
+from fedgpt2.validator.run.tokenizer import stored_tokenizer
 
 __all__ = ["new_template", "run_template", "store_template", "stored_template", "with_end_token"]
 
 _FILE = "chat_template.json"
 
 
-def run_template(config: ValidatorConfig, *, masks: bool = True) -> ChatTemplate:
+def run_template(config: ValidatorConfig) -> ChatTemplate:
     """Return the template with which the run in `--run.dir` began, or that of a new run.
 
     Blocking. Raises RunDirectoryError, or UsageError for the files of `--model.init`.
@@ -25,29 +26,31 @@ def run_template(config: ValidatorConfig, *, masks: bool = True) -> ChatTemplate
     path = path_of("--run.dir", config.run.dir)
     with disk_errors(path):
         begun = has_checkpoint(path)
-    return (stored_template(path) or PLAIN) if begun else new_template(config.model, masks=masks)
+    if not begun:
+        return new_template(config.model)
+    template = stored_template(path) or PLAIN
+    return template if _has_end(template) else with_end_token(template, stored_tokenizer(path, config.model))
 
 
-def new_template(model: Model, *, masks: bool = True) -> ChatTemplate:
-    """Return the template of `model.origin`, or the plain one. Blocking. Raises UsageError.
-
-    Without `masks` the plain one is that of scheme 3, which released peers know.
-    """
+def new_template(model: Model) -> ChatTemplate:
+    """Return the template of `model.origin`, or the plain one. Blocking. Raises UsageError."""
     if not model.origin:
-        return plain_template() if masks else PLAIN
+        return plain_template()
     from fedgpt2.model.pretrained import folder  # imports torch, which `fedgpt2 data` seldom needs
 
     template = folder.initial_template(model) or PLAIN
-    if not masks:
-        return template
-    if "eos_token" not in dict(template.tokens):
+    if not _has_end(template):
         template = with_end_token(template, folder.initial_tokenizer(model))
-    return template.revised()
+    return template.marked()
+
+
+def _has_end(template: ChatTemplate) -> bool:
+    return "eos_token" in dict(template.tokens)
 
 
 def with_end_token(template: ChatTemplate, tokenizer: Tokenizer) -> ChatTemplate:
     """Return a model's template as whole conversations need it; for `PLAIN`, the plain one whose answers end."""
-    if "eos_token" in dict(template.tokens):
+    if _has_end(template):
         return template
     end = tokenizer.decode([tokenizer.end_of_text]).decode(errors="replace")
     if template != PLAIN:  # only config.json names the token, which an answer may need
@@ -62,7 +65,7 @@ def store_template(path: Path, template: ChatTemplate) -> None:
 
 
 def stored_template(path: Path) -> ChatTemplate | None:
-    """Return the template of the run in `path`; None for runs up to version 0.2.
+    """Return the template of the run in `path`; None if it has none.
 
     A follower's has only that of its manifest, if the text has conversations. Raises RunDirectoryError.
     """

@@ -21,7 +21,7 @@ from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.config.defaults import DEFAULTS
 from fedgpt2.config.model import preset_of
 from fedgpt2.data.assignment import key_digest
-from fedgpt2.data.manifest import Manifest, read_manifest
+from fedgpt2.data.manifest import Manifest, read_manifest, write_manifest
 from fedgpt2.data.reading import Reading
 from fedgpt2.errors import CheckpointError, DiskFullError, OtherOptimizerError, RunDirectoryError
 from fedgpt2.model.chat.template import ChatTemplate
@@ -139,7 +139,7 @@ class RunDirectory:
     def adopt(self, config: ValidatorConfig, manifest: Manifest) -> None:
         """After `resume`, take the settings and the manifest that follow from what the run's sites have declared."""
         self.manifest = manifest
-        _store_manifest(self.path, manifest)
+        write_manifest(self.path, manifest)
         self._unused = config if self._unused else None
         self.write_info(config)
 
@@ -360,7 +360,7 @@ def open_run_directory(
             if template and not has_checkpoint(path):
                 store_template(path, template)
                 store_extras(path, config.model, reading)
-            _store_manifest(path, manifest)
+            write_manifest(path, manifest)
             directory = RunDirectory(path, config, manifest, ledger, key, found)
             directory.locked = locked
             if adapters := config.model.shape.lora:
@@ -373,10 +373,6 @@ def open_run_directory(
             yield directory
             with contextlib.suppress(DiskFullError):  # harmless: the next start then sends these receipts once more
                 ledger.settle(directory.outbox.delivered())
-
-
-def _store_manifest(path: Path, manifest: Manifest) -> None:
-    write_durably(path / "manifest.json", msgspec.json.format(manifest.to_bytes(), indent=2) + b"\n")
 
 
 def _join_run(path: Path, ledger: Ledger, run_id: str) -> None:

@@ -56,7 +56,7 @@ def _located(value: str, found: RunInfo, run: Path) -> str:
         return reader + str(folder / path) if is_elsewhere else value
     if not (_is_relative(path) or os.path.isabs(path)) or _exists(path):
         return value
-    places = moved_to(path, run, _exists)  # the project has moved, or an earlier version did not note the folder
+    places = moved_to(path, run, _exists)  # the project has moved, or config.json could not note the folder
     return reader + str(places[0]) if places else value
 
 

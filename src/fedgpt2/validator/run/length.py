@@ -1,6 +1,6 @@
 """The lengths of a run that depend on its data set: of a sequence, of a batch, and of the run itself. Blocking.
 
-A sequence is at most as long as the device allows. With shuffled epochs, the end and the batch fit the size of one.
+A sequence is at most as long as the device allows. The end and the batch fit the size of an epoch.
 """
 
 import math
@@ -9,22 +9,17 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from fedgpt2.config import Optimizer, ValidatorConfig, path_of
-from fedgpt2.config.defaults import DEFAULTS
+from fedgpt2.config import Optimizer, ValidatorConfig
 from fedgpt2.config.table import is_open
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.sources import Progress
 from fedgpt2.model.lengths import longest_on, longest_within
-from fedgpt2.reporting.ledger.run_info import read_info
-from fedgpt2.system.storage.files import disk_errors
-from fedgpt2.validator.run.settings import has_checkpoint
 
 __all__ = [
     "Answers",
     "longest_sequence",
     "longest_within",
-    "shuffles",
     "steps_notice",
     "with_batches",
     "with_epochs",
@@ -32,9 +27,7 @@ __all__ = [
     "with_steps",
 ]
 
-_FIRST_DEFAULTS = 5  # version of the defaults since which new runs have data scheme 4
 _LEAST_STEPS = 8  # of an epoch; transformers' Trainer takes about as many for fifty examples
-_SHORT_ANSWER_DEFAULTS = 9  # version of the defaults since which short answers limit the batch
 _SHORT_ANSWER = 16  # short answers have fewer tokens on average, with their end token
 _SHORT_ANSWER_STEPS = 32  # of an epoch
 _MIN_ANSWERS = 8  # of a step; the default batch of transformers' Trainer
@@ -47,23 +40,9 @@ def longest_sequence(config: ValidatorConfig) -> int:
 
 def with_length(config: ValidatorConfig, manifest: Manifest) -> ValidatorConfig:
     """Return resolved settings with the length of the run's sequences, from which batches and memory are computed."""
-    is_usual = manifest.seq_len == config.model.shape.window
-    if not config.data.seq_len and (is_usual or not manifest.shuffled):  # earlier schemes keep their largest order
+    if not config.data.seq_len and manifest.seq_len == config.model.shape.window:
         return config
     return replace(config, data=replace(config.data, seq_len=manifest.seq_len))
-
-
-def shuffles(config: ValidatorConfig) -> bool:
-    """Whether the run in `--run.dir` has data scheme 4, if it is new or has lost its manifest."""
-    return _defaults_of(config) >= _FIRST_DEFAULTS
-
-
-def _defaults_of(config: ValidatorConfig) -> int:
-    """Return the version of the defaults with which the run in `--run.dir` began; today's for a new run."""
-    path = path_of("--run.dir", config.run.dir)
-    with disk_errors(path):
-        found = read_info(path) if has_checkpoint(path) else None
-    return found.defaults if found else DEFAULTS
 
 
 class Answers(NamedTuple):
@@ -88,12 +67,12 @@ def with_batches(
     """Do as `with_steps`. `answers` describes those of the data set if that matters; None stands for plain text."""
     optimizer = config.optimizer
     follows_data = config.model.init and optimizer.first_batch and is_open(typed, "optimizer.first_batch")
-    if not (follows_data and corpus.manifest.shuffled):
+    if not follows_data:
         return config
     eighth = max(corpus.manifest.seq_len, corpus.training_tokens() // _LEAST_STEPS)
     optimizer = replace(optimizer, first_batch=min(optimizer.first_batch, eighth))
 
-    if is_open(typed, "optimizer.critical_batch") and _defaults_of(config) >= _SHORT_ANSWER_DEFAULTS:
+    if is_open(typed, "optimizer.critical_batch"):
         usual = optimizer.critical_batch or optimizer.batch
         limit = _short_answer_batch(corpus, answers, usual)
         if limit < usual:

@@ -1,27 +1,25 @@
 """Decide what a run holds out, and on how many sequences it measures the validation loss. Blocking."""
 
-from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
 from fedgpt2.batch import Batch
-from fedgpt2.config import Data, ValidatorConfig
+from fedgpt2.config import Data, ValidatorConfig, path_of
 from fedgpt2.config.conditions import REMOTE
 from fedgpt2.config.data import NO_FILES, OFF
 from fedgpt2.config.table import is_open
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.manifest import Manifest, read_manifest
 from fedgpt2.data.prepared import PreparedSource
-from fedgpt2.data.reading import NO_SPLIT, REVISED
+from fedgpt2.data.reading import NO_SPLIT
 from fedgpt2.data.validation import validation_batch, validation_size
 from fedgpt2.errors import UsageError
+from fedgpt2.reporting.ledger.run_info import RunInfo, read_info
+from fedgpt2.system.storage.files import disk_errors
 from fedgpt2.validator.plan.schedule import affordable_sequences
-from fedgpt2.validator.run.masks import NamedPeer, begun_run
-from fedgpt2.validator.run.settings import new_run_advice
+from fedgpt2.validator.run.settings import has_checkpoint, new_run_advice
 
-__all__ = ["data_of", "needs_former_split", "overlap_notice", "report_batch", "with_validation"]
-
-_SEEDED_DEFAULTS = 6  # version of the defaults since which the seed, and no secret key, chooses the sequences
+__all__ = ["data_of", "overlap_notice", "report_batch", "with_validation"]
 
 
 def data_of(config: ValidatorConfig, begun: Manifest | None) -> Data:
@@ -38,31 +36,19 @@ def data_of(config: ValidatorConfig, begun: Manifest | None) -> Data:
         )
     if config.data.held_out != OFF:
         return config.data
-    if begun and begun.split != NO_SPLIT and (found := begun_run(config)):
+    if begun and begun.split != NO_SPLIT and (found := _begun_run(config)):
         stored = found.settings.get("data")
         if isinstance(stored, dict) and stored.get("held_out") != OFF:
             raise UsageError(f"--data.held_out {OFF}: {config.run.dir} keeps its split; {new_run_advice(config)}")
     return replace(config.data, held_out=NO_FILES) if has_others else config.data
 
 
-def needs_former_split(
-    config: ValidatorConfig,
-    manifest: Manifest,
-    peers: Sequence[NamedPeer],
-    say: Callable[[str], None],
-) -> bool:
-    """Whether the data of `manifest` must be read as in version 0.3: for the run's earlier rounds, or for `peers`."""
-    if manifest.split != REVISED:
-        return False
-    if begun := begun_run(config):
-        return manifest.text_digest() != begun.identity.text
-    names = ", ".join(peer.name for peer in peers if peer.takes_part(manifest) and not peer.knows_split)
-    if names:
-        say(
-            f"{names} runs an earlier version, so this run reads its data as that does: validation may miss books or "
-            "repeat trained answers, and a column of reasoning is not learnt; to avoid that, update it first"
-        )
-    return bool(names)
+def _begun_run(config: ValidatorConfig) -> RunInfo | None:
+    """Return the config.json of a run that has a round. One that was killed may have rounds and no checkpoint."""
+    path = path_of("--run.dir", config.run.dir)
+    rounds = path / "rounds.jsonl"
+    with disk_errors(path):
+        return read_info(path) if has_checkpoint(path) or (rounds.exists() and rounds.stat().st_size) else None
 
 
 def overlap_notice(config: ValidatorConfig, corpus: Corpus) -> str | None:
@@ -73,7 +59,7 @@ def overlap_notice(config: ValidatorConfig, corpus: Corpus) -> str | None:
     """
     source = corpus.source
     is_drawn = isinstance(source, PreparedSource) and not source.header.account.held_out_files
-    if not (config.model.init and is_drawn) or corpus.manifest.split == NO_SPLIT or begun_run(config):
+    if not (config.model.init and is_drawn) or corpus.manifest.split == NO_SPLIT or _begun_run(config):
         return None
     export = Path(config.model.init).expanduser()
     if not (export / "run.json").is_file():
@@ -100,9 +86,8 @@ def with_validation(config: ValidatorConfig, typed: ValidatorConfig, corpus: Cor
     return replace(config, run=replace(config.run, eval_windows=validation_size(corpus, wanted)))
 
 
-def report_batch(corpus: Corpus, count: int, key: bytes, defaults: int) -> Batch:
-    """Read up to `count` validation sequences of a run. Raises CorpusError.
-
-    `key`: its evaluation key. `defaults`: the version of the defaults with which it began.
-    """
-    return validation_batch(corpus, count) if defaults >= _SEEDED_DEFAULTS else corpus.report_batch(key, count)
+def report_batch(corpus: Corpus, count: int) -> Batch:
+    """Read up to `count` validation sequences of a run; none if it may have trained on them. Raises CorpusError."""
+    if corpus.manifest.trained_on_held_out:
+        return corpus.score_batch(())
+    return validation_batch(corpus, count)

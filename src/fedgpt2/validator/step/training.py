@@ -257,7 +257,7 @@ class Training:
             view.copy_(saved[name])
             if self.average:
                 self.average.views[name].copy_(checkpoint.further.get("average", checkpoint.model)[name])
-        if self.best and state.best is not msgspec.UNSET:
+        if self.best and state.best is not msgspec.UNSET and "best" in checkpoint.further:
             self.best.restore(state.best, checkpoint.further["best"])
         moments = {name: checkpoint.optimizer[name] for name in self.optimizer.tensors()}
         self.optimizer.load(moments, state.optimizer_steps)
