@@ -114,7 +114,7 @@ class RankingSettings:
     receipts: str = setting("", "a miner's receipts.jsonl, to check that the ledger was not rewritten since")
     head: str = setting("", "head of the hash chain that a receipt states, to check that this ledger has it")
     replay: bool = setting(False, "recompute the ranking from the ledger; list differences from the recorded ranking")
-    set: tuple[str, ...] = setting((), "settings to change in a --replay, such as ranking.memory=40")
+    set: tuple[str, ...] = setting((), "settings to change in a --replay, such as ranking.period=200")
     rules: tuple[str, ...] = setting(
         (), "allow importing the run's plugin, given as package.module:object", flag="ranking.rule"
     )
@@ -432,7 +432,7 @@ COMMANDS: Mapping[str, Command] = {
         RankingSettings(),
         "cli.ranking:run",
         "Print the verified work and the pay of a run's miners; --replay recomputes it from the ledger.",
-        "--run.dir runs/default --replay --set ranking.memory=40",
+        "--run.dir runs/default --replay --set ranking.period=200",
     ),
     "dashboard": Command(
         DashboardSettings(),

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Sequence
-from dataclasses import KW_ONLY, dataclass, replace
+from dataclasses import KW_ONLY, dataclass
 
 from fedgpt2.errors import UsageError
 from fedgpt2.settings import Settings, auto, setting
@@ -11,9 +11,6 @@ __all__ = [
     "CHEAP",
     "EXACT",
     "NO_UPDATES",
-    "PLANNED",
-    "PLANNED_ANSWERS",
-    "PLANNED_UPDATES",
     "Aggregation",
     "Codec",
     "Emulation",
@@ -25,12 +22,8 @@ __all__ = [
 ]
 
 NO_UPDATES = "none"  # in place of a codec for updates: miners get the complete weights in every round
-PLANNED = "planned"  # in place of a codec: the planner chooses one of the following for each round
 EXACT = "exact"  # `Ranking.proof`: a streaming miner commits to its own weights, and shows them when it is checked
 CHEAP = "cheap"  # it is checked at the broadcast weights, and compared with the other miners
-_FINEST = "int4"
-PLANNED_ANSWERS = (_FINEST, *(f"sparse{16 << halved}" for halved in range(8)))
-PLANNED_UPDATES = (_FINEST, *(f"signs{32 << halved}" for halved in range(4)))
 
 
 @dataclass(frozen=True)
@@ -56,13 +49,6 @@ class Round(Settings):
         True,
         "rank, evaluate and save while the miners compute the next round",
         note="The weights are the same either way.",
-    )
-    ahead: float = setting(
-        0.0,
-        "maximum fraction of a round's work computed ahead; 0: only with planned codecs",
-        note="See upgrading.md.",
-        least=0,
-        most=0.95,
     )
     streaming: str = setting(
         auto("planned"),
@@ -166,20 +152,9 @@ class Codec(Settings):
     )
 
     @property
-    def planned(self) -> bool:
-        """Whether the planner chooses a codec."""
-        return PLANNED in (self.update, self.gradient)
-
-    @property
     def sends_updates(self) -> bool:
         """Whether miners get the changes of the weights."""
         return self.update != NO_UPDATES
-
-    @property
-    def finest(self) -> "Codec":
-        """These settings with the finest of the planner's codecs, with which a run begins."""
-        planned = [name for name in ("update", "gradient") if getattr(self, name) == PLANNED]
-        return replace(self, **dict.fromkeys(planned, _FINEST))
 
 
 @dataclass(frozen=True)
@@ -218,12 +193,6 @@ class Optimizer(Settings):
         most=0.999999,
     )
     eps: float = setting(1e-8, "Adam's epsilon", least=0)
-    local_steps: int = setting(
-        auto(0),
-        "optimizer steps that each miner takes per round; 0: none, miners send gradients",
-        note="Miners then send pseudo-gradients, and `--optimizer.lr` is their learning rate. See upgrading.md.",
-        least=0,
-    )
     weight_decay: float = setting(0.1, "decoupled weight decay, applied to matrices only", least=0)
     clip: float = setting(1.0, "norm to which the combined gradient is clipped; 0: no clipping", least=0)
     warmup_tokens: int = setting(auto(0), "tokens of linear warm-up", least=0, suffixes=True)
@@ -250,11 +219,6 @@ class Optimizer(Settings):
         auto(1.0),
         "maximum factor by which the batch may grow if local GPUs would otherwise sit idle",
         least=1,
-    )
-    outer_step: str = setting(
-        auto("tapered"),
-        "laws of Streaming DiLoCo's steps: tapered, or constant (those of version 0.3)",
-        note="See streaming.md.",
     )
     warmup_exchanges: int = setting(
         auto(0),

@@ -188,7 +188,7 @@ def learning_rate(config: ValidatorConfig, at: Position) -> float:
 def streaming_rate(config: ValidatorConfig, at: Position, steps: int, miners: float = math.inf) -> float:
     """Return the learning rate of the miners' inner optimizer in a streaming round with `steps` local steps each.
 
-    It may warm up for longer than `learning_rate`, and decays as `--optimizer.outer_step` says.
+    It may warm up for longer than `learning_rate`, and decays as `level_decay` says.
     `miners`: the number of equal ones that the group amounts to; below two, the longer warm-up shrinks to none.
     """
     step = replace(at, tokens=at.tokens // steps)

@@ -142,7 +142,7 @@ class Watch:
         self._unpaid = 0 if any(miner.pay for miner in record.miners) else self._unpaid + 1
         if self._unpaid != _UNPAID:
             return []
-        answers = codec.get(self._config.codec.finest.gradient, "gradient")
+        answers = codec.get(self._config.codec.gradient, "gradient")
         lossy = algorithm_of(self._config, record.plan).is_gradient and not codec.is_precise(answers)
         size = "--data.windows" if self._config.data.windows else "--optimizer.batch"
         return [

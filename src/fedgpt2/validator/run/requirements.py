@@ -120,7 +120,6 @@ def needs(buffers: Buffers, *, state: int, gradient: int, miners: int, checkpoin
 
 def check_machine(config: ValidatorConfig, device: torch.device, miners: int) -> str:
     """Return what the run needs, as one line. Raises SetupError if this machine has less. Blocking."""
-    config = replace(config, codec=config.codec.finest)
     on_device = "" if device.type == "cpu" else f"; {check_device(config, device, miners)}"
     needed = _run_needs(config, device, miners)
     machine = look_at(path_of("--run.dir", config.run.dir), scratch_folder(config))
@@ -200,7 +199,6 @@ def _base_on_host(config: ValidatorConfig, device: torch.device) -> int:
 
 def host_memory(config: ValidatorConfig, device: torch.device, *, direct: bool) -> int:
     """Estimate the bytes of the host's memory for a resolved run. Raises DeviceError if direct rounds do not fit."""
-    config = replace(config, codec=config.codec.finest)
     return (_direct_needs(config, device)[0] if direct else _run_needs(config, device, 0)).memory
 
 
@@ -209,7 +207,6 @@ def check_model(config: ValidatorConfig, device: torch.device, *, direct: bool =
 
     It needs neither the text nor the weights, so it can precede their download. Blocking.
     """
-    config = replace(config, codec=config.codec.finest)
     if is_of_library(config.model.shape):
         require_library(str(config.model.shape.architecture))
     if adapters := config.model.shape.lora:

@@ -40,7 +40,7 @@ __all__ = [
 _KEPT = (
     *("model.preset", "model.vocabulary", "lora."),
     *("data.", "codec.", "optimizer.", "aggregation.", "ranking.", "checkpoint."),
-    *("round.deadline", "round.quorum", "round.ahead", "round.streaming"),
+    *("round.deadline", "round.quorum", "round.streaming"),
     *("run.seed", "run.eval_", "run.score_windows", "run.patience", "run.full_length", "run.check_budget"),
     "limits.gradient_norm",
 )
