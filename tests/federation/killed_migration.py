@@ -12,7 +12,7 @@ from pathlib import Path
 from fedgpt2.system.storage import database
 from fedgpt2.validator.run.migration.steps import upgrade
 
-_EVENTS = ("open", "os.mkdir", "os.rename", "os.link", "os.remove", "os.rmdir", "sqlite3.connect")
+_EVENTS = ("open", "os.mkdir", "os.rename", "os.link", "os.remove", "os.rmdir", "shutil.rmtree", "sqlite3.connect")
 
 
 def main(argv):

@@ -1,4 +1,4 @@
-"""The migration of a run of 0a6a106 loses nothing: not by a kill, a full disk, damage, or a validator on the run."""
+"""The migration of a stored run loses nothing: not by a kill, a full disk, damage, or a validator on the run."""
 
 import fcntl
 import json
@@ -15,8 +15,8 @@ from fedgpt2.api.backup import backup
 from fedgpt2.errors import DiskFullError, RunDirectoryError
 from fedgpt2.reporting.ledger.hash_chain import conversions_digest, pack, unpack
 from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.reporting.ledger.run_info import read_info
 from fedgpt2.system.storage import checkpoints
-from fedgpt2.types import ModelShape
 from fedgpt2.validator.run.migration.steps import readable, upgrade
 from tests.cli.test_stored_runs import read_only  # noqa: F401  (a fixture)
 from tests.released.archives import unpack as unpack_archive
@@ -25,13 +25,16 @@ from tests.support.waiting import TIMEOUT
 
 from .test_full_disk import small_disk  # noqa: F401  (a fixture)
 
-ROUNDS = 9
+KEPT = "before-migration"
+FURTHER = ("wan", "joined", "stopped", "subnet")  # with a new optimizer, a secret to move, an open check, and debts
+
+first = pytest.mark.parametrize("original", ["first"], indirect=True)
 
 
-@pytest.fixture(scope="module")
-def original(tmp_path_factory):
-    """The run as 0a6a106 left it; nobody changes it."""
-    return unpack_archive("first", tmp_path_factory.mktemp("released"))
+@pytest.fixture(scope="module", params=["first", *(pytest.param(name, marks=pytest.mark.slow) for name in FURTHER)])
+def original(request, tmp_path_factory):
+    """A run as its release left it; nobody changes it."""
+    return unpack_archive(request.param, tmp_path_factory.mktemp("released"))
 
 
 @pytest.fixture(scope="module")
@@ -55,6 +58,13 @@ def content(folder):
     }
 
 
+def is_whole_in(folder, original):
+    """Whether `folder` has all files of `original` that a migration or later rounds may change."""
+    changing = ("checkpoints", "updates", "checks")
+    wanted = {name: each for name, each in content(original).items() if "/" not in name or name.startswith(changing)}
+    return wanted.items() <= content(folder).items()
+
+
 def dump(ledger):
     with closing(sqlite3.connect(f"{ledger.as_uri()}?mode=ro", uri=True)) as db:
         return list(db.iterdump())
@@ -63,9 +73,9 @@ def dump(ledger):
 def models(folder):
     with readable(folder, print) as path, closing(Ledger(path / "ledger.sqlite", reading=True)) as ledger:
         ledger.verify()
-        (_, name), shape = *ledger.checkpoints(1), json.loads((path / "config.json").read_text())["model"]
-        weights = checkpoints.load(path / "checkpoints", name, ModelShape(**shape).schema(), None)
-        assert weights.state["model"] == ledger.model_after(ROUNDS)
+        ((number, name),) = ledger.checkpoints(1)
+        weights = checkpoints.load(path / "checkpoints", name, read_info(path).model.schema(), None)
+        assert weights.state["model"] == ledger.model_after(number)
         return [record.model for record in ledger.records()]
 
 
@@ -77,10 +87,10 @@ def written_models(folder):
 def test_the_old_run_is_kept_whole_and_a_second_call_does_nothing(run, original, migrated):
     said = []
     upgrade(run, said.append)
-    assert content(run / "format-1") == content(original)
+    assert is_whole_in(run / KEPT, original)
     assert (run / "rounds.jsonl").read_bytes() == (original / "rounds.jsonl").read_bytes()
-    assert (run / "format-1" / "evaluation.key").stat().st_mode & 0o077 == 0
-    assert str(run / "format-1") in said[-1]
+    assert (run / KEPT / "evaluation.key").stat().st_mode & 0o077 == 0
+    assert str(run / KEPT) in said[0]
     upgrade(run, pytest.fail)
     assert content(run) == migrated
     with readable(run, pytest.fail) as path:
@@ -90,6 +100,7 @@ def test_the_old_run_is_kept_whole_and_a_second_call_does_nothing(run, original,
 @pytest.mark.slow
 def test_other_folders_are_left_alone_without_loading_torch(tmp_path):
     folders = [unpack_archive("wan", tmp_path), tmp_path / "missing", tmp_path / "wan.ranking.json", tmp_path]
+    upgrade(folders[0], print)
     before = content(tmp_path)
     program = (
         "import sys, pathlib, fedgpt2.validator.run.migration.steps as runs\n"
@@ -110,13 +121,14 @@ def test_a_kill_loses_nothing(federation, original, migrated, every_step):
     whole = killed(0)[1]
     whole.ended()
     steps, before = whole.out.splitlines(), content(original)
-    commit = steps.index("COMMIT") + 1
-    turning = (commit, commit + 1, steps.index("os.rename manifest.json.new") + 1)
+    commit = len(steps) - steps[::-1].index("COMMIT")
+    renames = [number for number, step in enumerate(steps, 1) if step.startswith("os.rename")]
+    turning = (commit, commit + 1, *renames)
     for step in range(1, len(steps) + 1) if every_step else turning:
         folder, program = killed(step)
         assert program.exit_code(TIMEOUT) == -signal.SIGKILL
-        if step <= commit:  # 0a6a106 could go on
-            shutil.copytree(folder, folder / "seen", ignore=shutil.ignore_patterns(".format-1.tmp", "seen"))
+        if step <= commit:  # its release could go on
+            shutil.copytree(folder, folder / "seen", ignore=shutil.ignore_patterns(".migration.tmp", "seen"))
             assert before.items() <= content(folder / "seen").items(), steps[step - 1]
             shutil.rmtree(folder / "seen")
         assert models(folder) == written_models(original), steps[step - 1]
@@ -126,6 +138,7 @@ def test_a_kill_loses_nothing(federation, original, migrated, every_step):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("original", ["first", "wan"], indirect=True)
 def test_a_full_disk_loses_nothing(small_disk, original, migrated):  # noqa: F811
     """The disk has room for ever more of the migration, until it has room for all of it."""
     run = shutil.copytree(original, small_disk / "first", ignore=shutil.ignore_patterns("*-shm", "*-wal"))
@@ -139,7 +152,8 @@ def test_a_full_disk_loses_nothing(small_disk, original, migrated):  # noqa: F81
         except DiskFullError as error:
             failures.add(str(error))
         shutil.copytree(run, seen := small_disk.parent / "seen")  # to read a ledger, SQLite needs room
-        assert content(seen / "format-1" if (seen / "format-1").exists() else seen) == content(original)
+        assert is_whole_in(seen / KEPT if (seen / KEPT).exists() else seen, original)
+        assert models(seen) == written_models(original)
         shutil.rmtree(seen)
         with filler.open("r+b") as file:
             file.truncate(filler.stat().st_size - 64_000)
@@ -160,7 +174,7 @@ def test_a_run_in_use_is_read_but_not_migrated(run, original):
         with readable(run, said.append) as path:
             shutil.rmtree(run / "checkpoints")  # as the validator does after later rounds
             assert models(path) == written_models(original)
-        assert f"rounds up to {ROUNDS}" in said[0]
+        assert f"rounds up to {len(written_models(original))}" in said[0]
     assert not path.exists()
 
 
@@ -168,13 +182,14 @@ def test_a_run_that_cannot_be_written_is_read_and_backed_up(run, original, read_
     read_only(run)
     assert models(run) == written_models(original)
     copy = run.with_name("copy")
-    assert backup(run, copy) == ROUNDS
+    assert backup(run, copy) == len(written_models(original))
     upgrade(copy, print)
     assert models(copy) == written_models(original)
     with pytest.raises(RunDirectoryError, match=f"cannot use {run}"):
         upgrade(run, print)
 
 
+@first
 @pytest.mark.parametrize(
     ("damage", "complaint"),
     [
@@ -191,6 +206,7 @@ def test_a_damaged_run_is_refused_and_stays_as_it_is(run, damage, complaint):
     assert content(run) == before
 
 
+@first
 def test_a_damaged_checkpoint_does_not_keep_the_others_from_being_migrated(run, migrated):
     damaged = shutil.copytree(run / "checkpoints" / "round-000009", run / "checkpoints" / "round-000006")
     (damaged / "optimizer.safetensors").write_bytes(b"lost")
@@ -200,11 +216,11 @@ def test_a_damaged_checkpoint_does_not_keep_the_others_from_being_migrated(run, 
     assert migrated.items() <= content(run).items()
 
 
+@first
 @pytest.mark.parametrize("with_digest", [False, True])
 def test_an_edited_conversion_is_found(run, with_digest):
     upgrade(run, print)
     with closing(Ledger(run / "ledger.sqlite")) as ledger, closing(sqlite3.connect(run / "ledger.sqlite")) as db:
-        ledger.commit_resume(ROUNDS, 2)  # as a validator does at its start
         ledger.verify()
         with db:
             ((body,),) = db.execute("SELECT body FROM conversions WHERE seq = 1")
@@ -214,3 +230,15 @@ def test_an_edited_conversion_is_found(run, with_digest):
                 db.execute("UPDATE meta SET value = ? WHERE key = 'conversions'", [digest])
         with pytest.raises(RunDirectoryError, match="was edited"):
             ledger.verify()
+
+
+@pytest.mark.slow
+@first
+def test_a_run_that_was_killed_between_checkpoints_goes_back_with_its_accounts(run):
+    upgrade(run, print)
+    with closing(Ledger(run / "ledger.sqlite")) as ledger:
+        opening = ledger.opening_accounts()
+        assert opening.round == 9
+        ledger.commit_resume(6, ledger.attempt() + 1)
+        assert (ledger.opening_accounts().round, ledger.opening_accounts().accounts) == (6, opening.accounts)
+        ledger.verify()

@@ -1,6 +1,13 @@
-"""The runs of 8fc1136 and later open whole, and are ranked, exported and resumed as their releases did it."""
+"""Every stored run of a release opens whole, is migrated with the same weights, and trains on.
 
+Each expected value is one that the release itself wrote. test_accounts.py has the credit and the debts.
+"""
+
+import json
+import urllib.request
 from contextlib import closing
+from functools import partial
+from pathlib import Path
 
 import msgspec
 import pytest
@@ -8,219 +15,300 @@ import torch
 from safetensors.torch import load_file
 
 import fedgpt2
-from fedgpt2.config import ValidatorConfig
+from fedgpt2.cli.main import main
 from fedgpt2.reporting.ledger.ledger import Ledger
-from fedgpt2.validator.ranking.replay import replay
-from fedgpt2.validator.ranking.table import ranks
-from fedgpt2.validator.run.summary import read_rounds
-from tests.federation.federation import free_port
-from tests.federation.program import start_server
-from tests.federation.test_released_runs import federation, like, ranking, read  # noqa: F401
+from fedgpt2.validator.run.migration.steps import upgrade
+from tests.federation.federation import Federation, free_port, write_corpus
+from tests.federation.program import start_server, wait_until
+from tests.model.families.conftest import examined_here  # noqa: F401
+from tests.released import make_ninth
 from tests.released.archives import (
+    ARCHIVES,
     EIGHTH_ROUNDS,
     FIFTH_ROUNDS,
+    GEMMA_FLAGS,
     HONEST,
+    NINTH_ROUNDS,
     SEVENTH_ROUNDS,
-    SHIRKER,
     SIXTH_ROUNDS,
     unpack,
     write_hotkey,
 )
+from tests.support.platforms import needs_world
+from tests.support.waiting import TIMEOUT
+from tests.world.machines import play
 
-# ruff: noqa: F811  (the imported fixture)
+RECORDED = [*ARCHIVES, *FIFTH_ROUNDS, *SIXTH_ROUNDS, *SEVENTH_ROUNDS, *EIGHTH_ROUNDS, *NINTH_ROUNDS]
+"""The runs beside which the archive has their release's ranking and export."""
 
-ROUNDS = FIFTH_ROUNDS | SIXTH_ROUNDS | SEVENTH_ROUNDS | EIGHTH_ROUNDS
+ALL = [*RECORDED, *GEMMA_FLAGS, "wrapped", "host", "run", "project/whole", "project/adapted"]
+BY_TRAIN = {"trained", "llama", "direct", "lora", "chats", "joined", "invited", "complete", "overfitted", "interrupted"}
+ON_SAMPLE = {"default", "wan", "third", "planned", "leader", "follower"}
+GONE_KEYS = {"tau", "power", "clean_rounds", "revision"}  # of the ranking's settings and code; the entries keep them
+
+pytestmark = pytest.mark.usefixtures("examined_here")
 
 
 @pytest.fixture
-def shared():
-    """Of all that the tests in tests/federation share, these need only the server that starts programs."""
+def federation(tmp_path):
+    """A federation with the keys, the text and the working directory of the stored runs."""
     start_server()
+    own = Federation(tmp_path, write_corpus(tmp_path / "corpus.txt").name)
+    write_hotkey(own.wallets, "validator", "V")
+    for name in HONEST:
+        write_hotkey(own.wallets, "miners", name)
+    yield own
+    own.close()
 
 
-@pytest.fixture(params=ROUNDS)
+@pytest.fixture
 def name(request, federation, monkeypatch):
     """The name of a run, unpacked in the working directory."""
-    unpack(request.param, federation.folder)
+    unpack(request.param.partition("/")[0], federation.folder)
     monkeypatch.chdir(federation.folder)
     return request.param
 
 
-def as_json(value):
-    return msgspec.json.decode(msgspec.json.encode(value))
+def runs(names, quick=()):
+    """Parametrise a test by these runs; only those in `quick` are part of `make test`."""
+    cases = [each if each in quick else pytest.param(each, marks=pytest.mark.slow) for each in names]
+    return pytest.mark.parametrize("name", cases, indirect=True)
 
 
-@pytest.mark.slow
-def test_every_record_is_read_whole_and_the_ledger_stays_unchanged(federation, name):
-    file = federation.folder / name / "ledger.sqlite"
-    stored = file.read_bytes()
-    with closing(Ledger(file, reading=True)) as ledger:
-        ledger.verify(head=read(federation, f"{name}.export.json")["ledger_head"])
-        then = [msgspec.json.decode(line) for line in ledger.lines()]
-    assert len(then) == ROUNDS[name]
-    assert like(as_json(list(fedgpt2.open_run(name).records())), then) == then
-    assert file.read_bytes() == stored
+def read(file):
+    text = Path(file).read_text()
+    return [json.loads(line) for line in text.splitlines()] if file.endswith(".jsonl") else json.loads(text)
 
 
-@pytest.mark.slow
-def test_it_is_ranked_as_before(federation, name):
-    for kind, flags in {"ranking": (), "replay": ("--replay",)}.items():
-        then = read(federation, f"{name}.{kind}.json")
-        assert like(ranking(federation, name, *flags), then) == then
+def like(now, then):
+    """`now` with only the keys that `then` has, at every depth."""
+    if isinstance(then, dict):
+        return {key: like(now[key], value) for key, value in then.items()}
+    return [like(*pair) for pair in zip(now, then, strict=True)] if isinstance(then, list) else now
 
 
-@pytest.mark.slow
-def test_it_is_exported_as_before(federation, name):
-    fedgpt2.export(name, "model", bases=[f"{name}-base"])
-    then = read(federation, f"{name}.export.json")
+def files_of(folder):
+    """Path -> time of the last change and content of everything in a folder."""
+    paths = [Path(folder), *Path(folder).rglob("*")]
+    return {path: (path.stat().st_mtime_ns, path.is_file() and path.read_bytes()) for path in paths}
+
+
+def entries_of(name):
+    """The stored entries of a run's valid rounds."""
+    run = fedgpt2.open_run(name)
+    with closing(Ledger(run.folder / "ledger.sqlite", reading=True)) as ledger:
+        return [json.loads(line) for line in ledger.lines()]
+
+
+def ranking(capsys, name, *flags):
+    capsys.readouterr()
+    assert main(["ranking", "--run.dir", name, *flags]) == 0
+    printed = capsys.readouterr().out
+    return json.loads(printed) if "--json" in flags else printed
+
+
+def base_of(name):
+    return [f"{name}-base", "gemma4-base", "project/whole/export"]
+
+
+# --- reading ---
+
+
+@runs(ALL, quick=["masked"])
+def test_it_is_read_ranked_sampled_evaluated_and_exported_without_a_write(name, capsys):
+    before = files_of(name)
+    run = fedgpt2.open_run(name)
+    records = msgspec.json.decode(msgspec.json.encode(list(run.records())))
+    lines = read(f"{name}/rounds.jsonl")
+    facts = [
+        {key: line[key] for key in ("round", "parent", "model", "tokens", "train_loss", "val_loss")} for line in lines
+    ]
+    assert like(records, facts) == facts
+
+    table = ranking(capsys, name, "--json")
+    assert {line["hotkey"] for line in table["miners"]} == {each["hotkey"] for line in lines for each in line["miners"]}
+    assert ranking(capsys, name, "--json", "--replay")["replay"]["differences"] == []
+    assert ranking(capsys, name, "--miner", table["miners"][0]["hotkey"])
+
+    export = fedgpt2.export(name, "model", bases=base_of(name))
+    assert fedgpt2.sample(name, "a", tokens=3, device="cpu") == fedgpt2.sample(name, "a", tokens=3, device="cpu")
+    Path("other.txt").write_text(Path("corpus.txt").read_text()[:3000])
+    losses = [fedgpt2.evaluate(each, "other.txt", windows=2, seq_len=16, device="cpu") for each in (name, export.path)]
+    assert losses[0].loss == pytest.approx(losses[1].loss, abs=0.02)  # some CPUs hold a frozen base in bf16
+    assert files_of(name) == before
+
+
+@runs(RECORDED)
+def test_its_records_ranking_and_export_are_those_of_its_release(name, capsys):
+    if name != "first":  # its entries have another form
+        stored = entries_of(name)
+        for entry in stored:
+            evidence = entry["evidence"]
+            for values in (evidence, evidence["rule"]):
+                for key in GONE_KEYS & values.keys():
+                    del values[key]
+        records = msgspec.json.decode(msgspec.json.encode(list(fedgpt2.open_run(name).records())))
+        assert like(records, stored) == stored
+
+    then = read(f"{name}.ranking.json")
+    now = ranking(capsys, name, "--json")
+    assert like(now["miners"], then["miners"]) == then["miners"]
+    assert (now["round"], now.get("head")) == (then["round"], then.get("head", now.get("head")))
+
+    fedgpt2.export(name, "model", bases=base_of(name))
+    then = read(f"{name}.export.json")
     del then["package"]
-    assert like(read(federation, "model/run.json"), then) == then
-    tolerance = 1e-6 if name in ("lora", "joined", "complete") else 0  # merging multiplies matrices
+    assert like(read("model/run.json"), then) == then
     weights = load_file("model/model.safetensors")
-    torch.testing.assert_close(weights, load_file(f"{name}.export.safetensors"), rtol=0, atol=tolerance)
+    if Path(f"{name}.export.safetensors").exists():
+        tolerance = 1e-6 if fedgpt2.open_run(name).shape.lora else 0  # merging multiplies matrices
+        torch.testing.assert_close(weights, load_file(f"{name}.export.safetensors"), rtol=0, atol=tolerance)
+    else:
+        (saved,) = Path(name, "checkpoints").iterdir()
+        kind = next(each for each in ("best", "broadcast", "model") if (saved / f"{each}.safetensors").exists())
+        stored = load_file(saved / f"{kind}.safetensors")
+        assert all(tensor.equal(stored[key.removeprefix("transformer.")]) for key, tensor in weights.items())
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", ["streamed", "checked", "staked"], indirect=True)
-def test_a_restart_knows_all_rounds_of_a_ledger_with_a_summary(federation, name):
-    with closing(Ledger(federation.folder / name / "ledger.sqlite")) as ledger:
-        assert ledger.summary()
-        then = msgspec.json.decode(ledger.meta("ranking"))
-        known = read_rounds(ValidatorConfig(), ledger)
-    assert known.workload.tokens == read(federation, f"{name}.export.json")["tokens"]
-    assert like(as_json(ranks(known.ranking.table)), then) == then
+@runs(ALL)
+def test_the_page_shows_its_rounds_and_miners(federation, name, capsys):
+    port, rows, before = free_port(), federation.rows(name), files_of(name)
+    page = federation.start("dashboard", ["dashboard", "--run.dir", name, "--dashboard.port", port])
+    page.wait_for("live page")
+
+    def get(route):
+        with urllib.request.urlopen(f"http://127.0.0.1:{port}/{route}", timeout=TIMEOUT) as response:
+            return json.load(response)
+
+    data = wait_until(lambda: (found := get("run"))["complete"] and found, "all rounds", [page])
+    rounds, miners = (
+        [dict(zip(data["columns"][kind], row, strict=True)) for row in data[kind]] for kind in ("rounds", "miners")
+    )
+    facts = [{key: row[key] for key in ("round", "tokens", "train_loss", "val_loss", "lr")} for row in rows]
+    for fact, row in zip(facts, rows, strict=True):
+        if streaming := (row.get("plan") or {}).get("streaming"):  # the page shows the rate of the miners
+            fact["lr"] *= streaming["lr"]
+    assert like(rounds, facts) == facts
+    assert (data["start"]["run_dir"], data["initial_loss"]) == (name, rows[0]["initial_val_loss"])
+    ratings = {line["hotkey"]: line["rating"] for line in ranking(capsys, name, "--json")["miners"]}
+    assert {miner["hotkey"]: miner["rating"] for miner in miners} == ratings
+    assert get(f"miners/{miners[0]['hotkey']}")["rounds"]
+    assert get("settings")["settings"]["model"]["preset"] == read(f"{name}/config.json")["settings"]["model"]["preset"]
+    assert files_of(name) == before
 
 
-def calling_miners(federation, port):
-    """Start miners that connect themselves to the validator, and so count as remote; returns their hotkeys."""
-    address = f"{write_hotkey(federation.wallets, 'validator', 'V')}@127.0.0.1:{port}"
-    for key in HONEST[:2]:
-        own = ("--wallet.name", "miners", "--wallet.hotkey", key, "--run.dir", key, "--gradient.precision", "fp32")
-        federation.start(key, ["miner", "--validator", address, *own, *federation.common()]).wait_for("--axons")
-    return [write_hotkey(federation.wallets, "miners", key) for key in HONEST[:2]]
+@runs(["first"])
+def test_the_rounds_of_a_miner_agree_with_its_receipts_before_and_after_the_migration(name, capsys):
+    for is_migrated in (False, True):
+        if is_migrated:
+            upgrade(Path(name), print)
+        for then in read("first.rounds.json"):
+            receipts = f"first.miners/{then['hotkey']}/receipts.jsonl"
+            now = ranking(capsys, name, "--json", "--miner", then["hotkey"], "--receipts", receipts)
+            copied = ("round", "status", "score", "rating", "sigma", "pay", "verdict")
+            wanted = [{key: each[key] for key in copied if key in each} for each in then["rounds"]]
+            assert like(now["rounds"], wanted) == wanted
+        assert "agrees with 10 receipts" in ranking(capsys, name, "--receipts", receipts)  # round 4 ran twice
 
 
-def resume(federation, name, rounds):
-    """Go on with a run, without any of its training settings."""
-    federation.source = "corpus.txt"
+# --- migrating and going on ---
+
+
+def tensors_of(name):
+    """(file, name) -> each tensor of a run's checkpoints."""
+    files = Path(name).glob("checkpoints/*/*.safetensors")
+    return {(file.relative_to(name), key): each for file in files for key, each in load_file(file).items()}
+
+
+@runs(ALL)
+def test_the_migration_keeps_the_weights_the_optimizer_and_the_chain(name):
+    before = {key: each.clone() for key, each in tensors_of(name).items()}
+    entries, head = entries_of(name), fedgpt2.open_run(name).head
+    model = fedgpt2.open_run(name).facts["model"]
+    said = []
+    upgrade(Path(name), said.append)
+    assert len([line for line in said if "migrated" in line]) == 1
+
+    after = tensors_of(name)
+    for (file, key), tensor in before.items():
+        if key in ("exp_avg", "exp_avg_sq"):  # the same values, by groups of tensors
+            part = ".momentum" if key == "exp_avg" else ".square"
+            groups = torch.cat([each.flatten() for (_, other), each in after.items() if other.endswith(part)])
+            assert groups.sort().values.equal(tensor.sort().values)
+        elif not key.startswith("aggregate_"):  # these served the ratings
+            assert after[file, key].equal(tensor)
+    assert entries_of(name) == entries
+    with closing(Ledger(Path(name, "ledger.sqlite"), reading=True)) as ledger:
+        ledger.verify(head=head)
+    run = fedgpt2.open_run(name)
+    assert (run.folder, run.facts["model"]) == (Path(name), model)
+    upgrade(Path(name), pytest.fail)
+
+
+def go_on(federation, name, rounds):
+    """Go on with a run up to round `rounds`, without any of its training settings."""
     machine = {
         "wallet": {"name": "validator", "hotkey": "V", "path": "wallets"},
         "device": "cpu",
         "run": {"dir": name, "threads": 1},
     }
-    if name in ("streamed", "checked", "staked", "logged", "stopped"):
-        keys = HONEST[:2] if name in ("streamed", "stopped") else (*HONEST[:2], SHIRKER)
-        ports = [str(federation.miner(key).port) for key in keys]
-        fedgpt2.run_validator(rounds=rounds, axons={"addresses": ports}, round={"min_miners": len(keys)}, **machine)
-    elif name == "sparse":
-        port = free_port()
-        own = {
-            "validator": {"host": "127.0.0.1", "port": port},
-            "axons": {"addresses": calling_miners(federation, port)},
-        }
-        fedgpt2.run_validator(rounds=rounds, round={"min_miners": 2}, **own, **machine)
-    else:
+    if name in ("overfitted", "stalled"):  # they have stopped early
+        machine["run"]["patience"] = 100
+    if name in BY_TRAIN:
         own = {"validator": {"port": 0}, "gradient": {"precision": "fp32"}, "base": {"allow": [f"{name}-base"]}}
         fedgpt2.train(rounds=rounds, **own, **machine)
+        return
+    federation.source = "sample" if name in ON_SAMPLE else read(f"{name}/config.json")["settings"]["data"]["source"]
+    miners = [federation.miner(key, run=f"{name}.miners") for key in HONEST[:2]]  # `first` has their old journals
+    fedgpt2.run_validator(rounds=rounds, axons=[str(each.port) for each in miners], round={"min_miners": 2}, **machine)
 
 
-def further_rounds(federation, name):
-    """Resume a run, and check that it keeps its rounds and settings; returns today's new rounds and its release's."""
-    then = read(federation, f"{name}.resumed.jsonl")
-    begun = read(federation, f"{name}/config.json")
-    done = ROUNDS[name]
-    resume(federation, name, len(then))
+@runs([each for each in RECORDED if each not in NINTH_ROUNDS], quick=["first", "direct"])
+def test_it_trains_on(federation, name, capsys):
+    before = entries_of(name)
+    done = len(before)
+    go_on(federation, name, done + 2)
 
     rows = federation.rows(name)
-    assert rows[:done] == then[:done]
+    assert entries_of(name)[:done] == before
+    assert [row["model"] for row in rows[:done]] == [row["model"] for row in before]
+    assert rows[done]["parent"] == before[-1]["model"]
+    assert len(rows) >= done + 2
+    assert all(miner["status"] == "admitted" for row in rows[done:] for miner in row["miners"])
+    assert rows[-1]["model"] != before[-1]["model"]
+    assert ranking(capsys, name, "--json", "--replay")["replay"]["differences"] == []
+    fedgpt2.export(name, "model", bases=base_of(name))
+
+
+@runs(["direct", "lora", "interrupted"])
+def test_train_alone_takes_the_steps_that_its_release_took(federation, name):
+    then = read(f"{name}.resumed.jsonl")
+    done = len(entries_of(name))
+    go_on(federation, name, len(then))
+    for now, wanted in zip(federation.rows(name)[done:], then[done:], strict=True):
+        assert like(now["deal"], wanted["deal"]) == wanted["deal"]
+        assert (now["tokens"], now["lr"]) == (wanted["tokens"], pytest.approx(wanted["lr"]))
+        tolerance = 0.02 if name == "lora" else 1e-4  # some CPUs hold a frozen base in bf16
+        assert now["train_loss"] == pytest.approx(wanted["train_loss"], abs=tolerance)
+
+
+@needs_world
+@pytest.mark.usefixtures("short_samples")
+@runs(NINTH_ROUNDS)
+def test_a_run_of_the_test_world_goes_on_with_its_sites_friends_or_subnet(federation, name):
+    then = read(f"{name}.resumed.jsonl")
+    done = NINTH_ROUNDS[name]
+    _, start = make_ninth.RUNS[name]
+    play(partial(make_ninth.go_on, start), ".", log=print)
+
+    rows = federation.rows(name)
     assert rows[done]["parent"] == then[done]["parent"]
-    assert len(rows) == len(then)
-
-    info = read(federation, f"{name}/config.json")
-    for key in ("defaults", "direct", "manifest_digest", "model"):
-        assert info.get(key) == begun.get(key)
-    kept = {group: begun["settings"][group] for group in ("lora", "codec", "optimizer", "aggregation", "ranking")}
-    assert like(info["settings"], kept) == kept
-    assert ranking(federation, name, "--replay")["replay"]["differences"] == []
-    return rows[done:], then[done:]
-
-
-@pytest.mark.parametrize("name", [*FIFTH_ROUNDS, "interrupted"], indirect=True)
-def test_it_goes_on_as_its_version_did(federation, name):
-    for now, wanted in zip(*further_rounds(federation, name), strict=True):
-        if name == "streamed":  # its orders follow the speed of the machine
-            assert "streaming" in now["plan"]
-            assert [miner["status"] for miner in now["miners"]] == ["admitted"] * 2
-        else:
-            assert like(now["deal"], wanted["deal"]) == wanted["deal"]
-            assert (now["tokens"], now["lr"]) == (wanted["tokens"], pytest.approx(wanted["lr"]))
-            tolerance = 0.02 if name == "lora" else 1e-4  # some CPUs hold a frozen base in bf16
-            assert now["train_loss"] == pytest.approx(wanted["train_loss"], abs=tolerance)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", ["checked"], indirect=True)
-def test_a_streaming_run_goes_on_and_remembers_who_failed_its_checks(federation, name):
-    shirker = write_hotkey(federation.wallets, "miners", SHIRKER)
-    for now, wanted in zip(*further_rounds(federation, name), strict=True):
-        assert now["plan"]["streaming"]["fragments"] == wanted["plan"]["streaming"]["fragments"]
-        assert [miner["status"] for miner in now["miners"]] == ["admitted"] * 3
-        assert [miner["hotkey"] for miner in now["miners"] if not miner["pay"]] == [shirker]
-        assert now["roster"] == wanted["roster"]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", ["sparse"], indirect=True)
-def test_a_run_with_planned_codecs_keeps_sparse_gradients_and_computing_ahead(federation, name):
-    """The first new round is planned by the slow links and miners in the records, whatever this machine does."""
-    rows, then = further_rounds(federation, name)
-    codec = read(federation, "sparse/config.json")["settings"]["codec"]
-    assert (codec["gradient"], codec["update"]) == ("planned", "planned")
-    now, wanted = (each[0]["plan"]["transfers"] for each in (rows, then))
-    assert list(now["gradients"].values()) == ["sparse16"] * 2
-    assert (now["update"], now["ahead"]) == (wanted["update"], wanted["ahead"])
-    assert len(now["ahead"]) == 2
-    assert all([miner["status"] for miner in row["miners"]] == ["admitted"] * 2 for row in rows)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", ["joined"], indirect=True)
-def test_a_host_goes_on_alone_and_its_friend_keeps_its_verified_tokens(federation, name):
-    friend = write_hotkey(federation.wallets, "miners", HONEST[0])
-    before = {miner["hotkey"]: miner["total"] for miner in read(federation, "joined.ranking.json")["miners"]}
-    rows, _ = further_rounds(federation, name)
-    after = {miner["hotkey"]: miner["total"] for miner in ranking(federation, name)["miners"]}
-    assert all(row["applied"] for row in rows)
-    assert after[friend] == before[friend] > 0
-    assert sum(after.values()) == sum(before.values()) + sum(row["tokens"] for row in rows)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", [*SEVENTH_ROUNDS, "audited", "stalled"], indirect=True)
-def test_each_round_with_pay_by_periods_replays_bit_for_bit(name):
-    records = list(fedgpt2.open_run(name).records())
-    for record, (_, again) in zip(records, replay(records), strict=True):
-        then = as_json(record.miners)
-        assert like(as_json(again.miners), then) == then, record.round
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", SEVENTH_ROUNDS, indirect=True)
-def test_each_miner_keeps_its_credit_or_its_debt_when_the_run_goes_on(federation, name):
-    """No payout falls into the new rounds, and `stopped` was stopped while an honest miner's check was open."""
-    shirker = write_hotkey(federation.wallets, "miners", SHIRKER)
-    before = {miner["hotkey"]: miner for miner in read(federation, f"{name}.ranking.json")["miners"]}
-    assert any(miner["at_stake"] for hotkey, miner in before.items() if hotkey != shirker) == (name == "stopped")
-    rows, _ = further_rounds(federation, name)
-    after = {miner["hotkey"]: miner for miner in ranking(federation, name)["miners"]}
-
-    admitted = [miner for row in rows for miner in row["miners"] if miner["status"] == "admitted"]
-    assert admitted
-    for hotkey, then in before.items():
-        now = after[hotkey]
-        worked = sum(miner["tokens"] for miner in admitted if miner["hotkey"] == hotkey)
-        assert now["payout"] == then["payout"]
-        if hotkey == shirker:
-            assert now["credit"] <= then["credit"] + worked
-        else:
-            assert (now["credit"], now["total"]) == (then["credit"] + worked, then["total"] + worked)
+    assert rows[-1]["model"] != rows[done]["parent"]
+    took_part = [{miner["hotkey"] for row in each[done:] for miner in row["miners"]} for each in (rows, then)]
+    assert took_part[0] == took_part[1]
+    if name in ("sites", "masked"):  # their steps depend on no measured speed
+        for now, wanted in zip(rows[done : done + make_ninth.MORE], then[done:], strict=False):
+            assert (now["tokens"], now["train_loss"]) == (
+                wanted["tokens"],
+                pytest.approx(wanted["train_loss"], abs=1e-4),
+            )

@@ -154,7 +154,7 @@ def run_folder(run_dir: str | os.PathLike[str]) -> Path:
 
 
 def open_run(run_dir: str | os.PathLike[str]) -> StoredRun:
-    """Open a run of any released version without changing it; in a folder of runs, the one that trained last."""
+    """Open a run without changing it; in a folder of runs, the one that trained last."""
     path = run_folder(find_run(run_dir))
     with ExitStack() as stack:
         run = _read(path, stack.enter_context(readable(path, warn)))
@@ -173,9 +173,9 @@ def _read(path: Path, folder: Path) -> StoredRun:
     with closing(Ledger(folder / "ledger.sqlite", reading=True)) as ledger:
         named = {number: name for number, name in ledger.checkpoints() if (folder / "checkpoints" / name).is_dir()}
         end = read_end(ledger)
-        # followers, and versions up to 0.6, store no end; they publish the key when the run is finished
+        # a run without a stored end, such as a follower's, has published its key if it is finished
         finished = end.is_complete if end and end.cause.finishes else "evaluation_key" in facts
-        return StoredRun(path, facts, shape, named, ledger.head, state_codec, folder, finished)
+        return StoredRun(path, facts, shape, named, ledger.history_head, state_codec, folder, finished)
 
 
 def open_model(run: StoredRun, round_: int | None = None) -> tuple[StoredRun, Network, int]:

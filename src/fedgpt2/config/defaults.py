@@ -46,7 +46,6 @@ from fedgpt2.settings import auto, plain
 
 __all__ = [
     "CHECK_BUDGET",
-    "DEFAULTS",
     "MUONS",
     "PROFILES",
     "PUBLISHED_BATCH",
@@ -59,7 +58,6 @@ __all__ = [
 
 C = TypeVar("C", bound=RunConfig)
 
-DEFAULTS = 9  # version of the table; config.json states the one with which a run began
 CHECK_BUDGET = 0.1  # share of the host's time for the loss gate and audits
 MUONS = ("muon", "muon_whitened")  # the optimizers that a run may choose
 PUBLISHED_BATCH = 1 << 19  # tokens per step in the published recipes for GPT-2 small

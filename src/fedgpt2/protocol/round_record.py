@@ -3,13 +3,12 @@
 `validator.round` makes it; the ledger and rounds.jsonl store it; ranking, receipts, console and simulator read it.
 Floats are finite and keep all their bits in JSON, so a later check of the ranking uses the same numbers as the run.
 
-Letters: n is the number of contributions (gradients sent by miners), k the number of baseline vectors (which any miner
-could send without work), g the validator's gradient on the scoring windows (held-out text).
+A field of the type `Retired` is in the stored rounds of some runs. It is kept, but nothing writes or reads it.
 """
 
 import math
 from collections.abc import Iterable
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
@@ -23,8 +22,6 @@ from fedgpt2.settings import Auto, plain
 from fedgpt2.types import Digest, Hotkey, WorkId
 
 __all__ = [
-    "Audit",
-    "BaselineVector",
     "Bytes",
     "Check",
     "Evidence",
@@ -36,13 +33,11 @@ __all__ = [
     "MinerRecord",
     "PhaseSeconds",
     "PlanRecord",
-    "Products",
     "RoundRecord",
     "SiteRecord",
     "Status",
     "StreamRecord",
     "Trace",
-    "TransferRecord",
     "Work",
     "decode_record",
     "encode_record",
@@ -51,6 +46,7 @@ __all__ = [
 Status = Literal["admitted", "refused", "failed"]
 Limit = Literal["time", "growth", "batch", "share", "text", "deadline", "end", "fixed"]
 _Cosine = Annotated[float, Meta(ge=-1, le=1)]
+Retired = Any
 
 
 class Record(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -87,19 +83,6 @@ class PhaseSeconds(Record, frozen=True, kw_only=True):
     checkpoint_wait: float = 0.0
 
 
-class TransferRecord(Record, frozen=True, kw_only=True):
-    """The codecs of a round, what the miners may compute ahead, and what these choices rest on (`plan.transfers`)."""
-
-    update: str  # codec of the update after this round
-    update_bytes: int  # its most bytes
-    gradients: dict[Hotkey, str]  # codec of each miner's answer
-    ahead: dict[Hotkey, int] = {}  # most tokens of the next round that a miner computes at the weights of this one
-    seconds: float = 0.0  # of computing in a round, once the orders have grown; 0 if no link was measured yet
-    down: float | None = None  # Mbit/s of the usual link
-    up: float | None = None
-    left_out: dict[Hotkey, str] = {}  # why these miners get no orders for some rounds
-
-
 class StreamRecord(Record, frozen=True, kw_only=True):
     """What a round of streaming local steps exchanges, and the steps that its orders ask for (`plan.streaming`)."""
 
@@ -114,7 +97,7 @@ class StreamRecord(Record, frozen=True, kw_only=True):
     next_tokens: dict[Hotkey, int] = {}  # of the next round, with which each miner goes on after its answer
     update_bytes: int = 0
     lr: float = 0.0  # of the schedule, from which the miners' rate follows
-    outer_lr: Annotated[float, Meta(gt=0, le=1)] | UnsetType = UNSET  # see `outer_rate`
+    outer_lr: Retired = UNSET
     patience: float | UnsetType = UNSET  # see `StreamRequest`
 
     def __post_init__(self) -> None:
@@ -133,8 +116,8 @@ class StreamRecord(Record, frozen=True, kw_only=True):
 
     @property
     def outer_rate(self) -> float:
-        """The learning rate of the outer optimizer. Unless it is stated, it follows from the momentum."""
-        return self.outer_lr or 1 - self.momentum / 4
+        """The learning rate of the outer optimizer, which follows from the momentum."""
+        return 1 - self.momentum / 4
 
     @property
     def answers(self) -> Fragment:
@@ -162,16 +145,14 @@ class PlanRecord(Record, frozen=True, kw_only=True):
     limit: Limit  # time: none, the miners are busy; fixed: --data.windows; for the others see `plan.planner`
     seconds: float | None = None  # of computing, for most miners; None if no speed was known
     computing: float | None = None  # mean share of the round in which the miners compute
-    transfers: TransferRecord | UnsetType = UNSET  # if the planner chooses codecs, or miners compute ahead
+    transfers: Retired = UNSET
     streaming: StreamRecord | UnsetType = UNSET
     forecast: ForecastRecord | UnsetType = UNSET  # if the planner may choose streaming
 
     @property
     def next_tokens(self) -> dict[Hotkey, int]:
         """The tokens of the next round that each order names."""
-        if self.streaming:
-            return self.streaming.next_tokens
-        return self.transfers.ahead if self.transfers else {}
+        return self.streaming.next_tokens if self.streaming else {}
 
     @property
     def stops_streaming(self) -> bool:
@@ -181,7 +162,7 @@ class PlanRecord(Record, frozen=True, kw_only=True):
     @property
     def left_out(self) -> dict[Hotkey, str]:
         """Why some miners get no orders."""
-        return (self.transfers.left_out if self.transfers else {}) | (self.forecast.left_out if self.forecast else {})
+        return self.forecast.left_out if self.forecast else {}
 
 
 class Gain(Record, frozen=True, kw_only=True):
@@ -207,15 +188,15 @@ class GateRecord(Record, frozen=True, kw_only=True):
 class MinerRanking(Record, frozen=True, kw_only=True):
     """What a miner's rating was computed from in this round; receipts contain the same values.
 
-    x: the miner's gradient; g: the validator's gradient on held-out text; baseline vectors: see `BaselineVector`.
+    x: the miner's gradient; g: the validator's gradient on held-out text. A rule fills in the fields that it uses.
     """
 
     keeper: Hotkey | None = None  # for a copy: the hotkey that gets the credit for this gradient
     raw: float | None = None  # <g, x> / |x|: fall of the loss for a step of length 1 along -x, in nats per token
-    added: float | None = None  # <g, x'> / |x|, where x' is the part of x outside the span of the baseline vectors
-    own: float | None = None  # |x'| / |x|: how much of x is not a mix of baseline vectors
+    added: float | None = None  # <g, x'> / |x|, where x' is the part of x that no miner could send without work
+    own: float | None = None  # |x'| / |x|
     proven: float | None = None  # how much its gradients lowered the loss on average, in units of |g|
-    grounded: float | None = None  # average audit result so far, see `compat.places.audits`
+    grounded: float | None = None  # average audit result so far
     place: int | None = None  # among the miners compared; 1 is the best
     compared: int = 0  # number of miners compared
     rating_before: float
@@ -233,21 +214,17 @@ class Work(Record, frozen=True, kw_only=True):
     low: float  # 95 % interval of that share
     high: float
     paid: float  # share of them that it is paid for
-    total: int | UnsetType = UNSET  # its verified tokens since round 1; version 0.2 did not count them
+    total: int | UnsetType = UNSET  # its verified tokens since round 1, if they are known
     shortfall: str | UnsetType = UNSET  # why some recent tokens are not among them
 
     def sentence(self, pay: float, unpaid: str | None) -> str:
         """Say in one sentence how these give the miner's share `pay` of the payout; `unpaid`: why that is 0."""
-        if self.total is UNSET:
-            return self._sentence_without_total(pay, unpaid)
         why = f" ({self.shortfall})" if self.shortfall else ""
         paid = f"no pay: {unpaid}" if unpaid else f"its recent work earns {pay:.1%} of the payout"
-        return f"{self.total:,} tokens verified since round 1{why}; {paid}"
-
-    def _sentence_without_total(self, pay: float, unpaid: str | None) -> str:
-        verified = f"{self.verified:.0%} verified ({self.low:.0%} to {self.high:.0%})"
-        paid = f"no pay: {unpaid}" if unpaid else f"paid for {self.paid:.0%}: {pay:.1%} of the payout"
-        return f"{self.tokens:,} tokens assigned, {verified}, {paid}"
+        verified = f"{self.verified:.0%} of {self.tokens:,} recent tokens verified"
+        if self.total is not UNSET:
+            verified = f"{self.total:,} tokens verified since round 1"
+        return f"{verified}{why}; {paid}"
 
 
 class MinerRecord(Record, frozen=True, kw_only=True):
@@ -315,52 +292,6 @@ class MinerRecord(Record, frozen=True, kw_only=True):
         return not self.admitted and self.fault == "MINER"
 
 
-class BaselineVector(Record, frozen=True, kw_only=True):
-    """A vector that any miner could send without work.
-
-    Kind `aggregate`: the aggregate of the miners' gradients in an earlier step; `age` is 1 for the last step.
-    Kind `moment`: the optimizer's momentum.
-    """
-
-    kind: str
-    age: int = 0
-
-
-class Products(Record, frozen=True, kw_only=True, forbid_unknown_fields=False):
-    """Inner products of g (gradient on held-out text), n contributions x and k baseline vectors b (BaselineVector)."""
-
-    miners: tuple[Hotkey, ...]  # whose contributions these are, in the order of the rows below
-    baseline: tuple[BaselineVector, ...]
-    gradient_norm: float
-    gradient: tuple[float, ...]  # [n] <g, x_i>
-    gradient_baseline: tuple[float, ...]  # [k] <g, b_k>
-    contributions_baseline: tuple[tuple[float, ...], ...]  # [n, k] <x_i, b_k>
-    baseline_gram: tuple[tuple[float, ...], ...]  # <b_i, b_j> for j ≤ i: rows of 1 to k values
-
-    def __post_init__(self) -> None:
-        n, k = len(self.miners), len(self.baseline)
-        shapes = [len(self.gradient), len(self.gradient_baseline), *map(len, self.contributions_baseline)]
-        if shapes != [n, k, *[k] * n] or [len(row) for row in self.baseline_gram] != [*range(1, k + 1)]:
-            raise ValueError(f"inner products of {n} contributions and {k} baseline vectors have other shapes")
-        if len(set(self.miners)) != n:
-            raise ValueError("a miner has two contributions")
-        rows: list[Iterable[float]] = [[self.gradient_norm], self.gradient, self.gradient_baseline]
-        rows += [*self.contributions_baseline, *self.baseline_gram]
-        _check_finite("inner products", [value for row in rows for value in row])
-
-
-class Audit(Record, frozen=True, kw_only=True):
-    """A check whether a miner's contribution was computed on the text assigned to that miner."""
-
-    hotkey: Hotkey
-    windows: tuple[int, ...]  # indices of the miner's windows on which it was checked
-    start: int = 0  # first token used in each of these windows
-    trace: float  # result: on average about 1 if it was, about 0 if not; see `compat.places.audits`
-
-    def __post_init__(self) -> None:
-        _check_finite(self.hotkey, [self.trace])
-
-
 class Trace(Record, frozen=True, kw_only=True):
     """The result of the audit of a contribution without a work log; see `audit.traces.estimate`."""
 
@@ -392,17 +323,22 @@ class Check(Record, frozen=True, kw_only=True):
     short_answers: bool | UnsetType = UNSET  # whether the parts have only such; never in a run without masks
 
 
-class Evidence(Record, frozen=True, kw_only=True, forbid_unknown_fields=False):
+class Evidence(Record, frozen=True, kw_only=True):
     """The inputs of a round's ranking, besides the miners' records.
 
-    `rule`: the ranking settings of the round. rounds.jsonl adds keys here and to `products`
-    (`validator.run.round_lines`); decoding ignores them.
+    <<<<<<< HEAD
+        `rule`: the ranking settings of the round. rounds.jsonl adds keys here and to `products`
+        (`validator.run.round_lines`); decoding ignores them.
+    =======
+        `rule`: the ranking settings of the round; `revision`: the version of the ranking's code (`RankingRule.revision`),
+        because another version may rank differently with the same settings.
+    >>>>>>> 1d06d4ba (wip)
     """
 
     rule: Ranking
     picks: tuple[tuple[int, int], ...] = ()  # scoring windows: (page of the score pool, window in that page)
-    products: Products | None = None  # these two: rule `contribution`
-    audits: tuple[Audit, ...] = ()
+    products: Retired = UNSET
+    audits: Retired = UNSET
     traces: tuple[Trace, ...] = ()  # these three: rule `verified`
     effects: dict[Hotkey, float] = {}  # cosine of each contribution with the gradient of text that was not its own
     checks: tuple[Check, ...] | UnsetType = UNSET
@@ -414,7 +350,7 @@ class Evidence(Record, frozen=True, kw_only=True, forbid_unknown_fields=False):
     openings: tuple[Opening, ...] | UnsetType = UNSET
 
     def __post_init__(self) -> None:
-        if isinstance(self.rule.no_log_discount, Auto):  # older records lack it, and few encoders know such a mark
+        if isinstance(self.rule.no_log_discount, Auto):  # a record may lack it, and few encoders know such a mark
             msgspec.structs.force_setattr(self, "rule", plain(self.rule))
 
 
@@ -430,7 +366,7 @@ class SiteRecord(Record, frozen=True, kw_only=True):
 
 
 class RoundRecord(Record, frozen=True, kw_only=True):
-    """One committed round; its JSON is the entry of the ledger, and most of a line of rounds.jsonl."""
+    """One committed round; its JSON is the entry of the ledger, and a line of rounds.jsonl."""
 
     round: int
     attempt: int
@@ -452,7 +388,7 @@ class RoundRecord(Record, frozen=True, kw_only=True):
     gate: GateRecord | None = None
     tokens: int  # number of tokens assigned to the admitted miners
     plan: PlanRecord | None = None  # None if the sizes of the orders were not planned
-    deal: Deal | UnsetType = UNSET  # the sequences of the orders in data scheme 4
+    deal: Deal | UnsetType = UNSET  # the sequences of the orders, in a run with shuffled epochs
     seconds: PhaseSeconds
     bytes: Bytes
     miners: tuple[MinerRecord, ...]
@@ -467,14 +403,11 @@ class RoundRecord(Record, frozen=True, kw_only=True):
         admitted = {miner.hotkey for miner in self.miners if miner.admitted}
         if len(names) != len(self.miners):
             raise ValueError(f"round {self.round} names a miner twice")
-        audited = [each.hotkey for each in self.evidence.audits or self.evidence.traces]
+        audited = [each.hotkey for each in self.evidence.traces]
         audited += [each.hotkey for each in self.evidence.checks or ()]
         if len(set(audited)) != len(audited):
             raise ValueError(f"round {self.round} audits a miner twice")
-        if (
-            not {*(self.evidence.products.miners if self.evidence.products else ()), *audited, *self.evidence.effects}
-            <= admitted
-        ):
+        if not {*audited, *self.evidence.effects} <= admitted:
             raise ValueError(f"round {self.round} measures a contribution that was not admitted")
 
     @property
@@ -485,11 +418,7 @@ class RoundRecord(Record, frozen=True, kw_only=True):
     @property
     def is_direct(self) -> bool:
         """Whether `train` took the steps of this round by itself (`validator.direct`), without orders."""
-        if len(self.miners) != 1:
-            return False
-        host = self.miners[0]
-        is_of_release = (host.detail or "").startswith("direct steps ")  # records up to version 0.3 state no kind
-        return host.admitted and (self.kind == "direct" or is_of_release)
+        return self.kind == "direct" and len(self.miners) == 1 and self.miners[0].admitted
 
     @property
     def progress(self) -> int:
@@ -509,7 +438,7 @@ _decoder = msgspec.json.Decoder(RoundRecord)
 def encode_record(record: RoundRecord) -> bytes:
     """Return the JSON of a record, with the fields in the order of the class.
 
-    It is what the ledger hashes and followers get. Released readers refuse `val_bits_per_byte`, so that is left out.
+    It is what the ledger hashes and followers get. It lacks `val_bits_per_byte`, which only restates `val_loss`.
     """
     return _encoder.encode(msgspec.structs.replace(record, val_bits_per_byte=UNSET))
 

@@ -2,8 +2,8 @@
 
 There are three kinds of entries: a round, whose body is the JSON of a RoundRecord; a checkpoint that was written after
 its round was committed; and a resume, which discards the rounds after the checkpoint that was loaded. A round is valid
-unless a later resume discards it. The entries form a hash chain (`ledger.hash_chain`); `ledger.tables` lists what else
-the file holds.
+unless a later resume discards it. A resume may also have the accounts with which the ranking begins anew. The entries
+form a hash chain (`ledger.hash_chain`); `ledger.tables` lists what else the file holds.
 
 Each method that writes does so in one transaction. All methods block on the disk, and may be called from any thread.
 """
@@ -14,7 +14,6 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import starmap, takewhile
 from pathlib import Path
-from types import MappingProxyType
 
 import msgspec
 
@@ -54,13 +53,14 @@ class OpeningAccounts:
 class Ledger:
     """The ledger of one run: an open SQLite file."""
 
-    def __init__(self, path: Path, *, reading: bool = False) -> None:
+    def __init__(self, path: Path, *, reading: bool = False, database: Database | None = None) -> None:
         """Open or create the file; with `reading`, open a snapshot that later writes do not change.
 
+        `database`: the file, if it is open already, so that the ledger takes part in its transaction.
         Raises RunDirectoryError for a file that is no SQLite database; without `reading`, also for another format.
         """
         self._path = path
-        self._db = Database(path, reading=reading)
+        self._db = database or Database(path, reading=reading)
         self.statements = Statements(self._db)
         if not reading:
             with contextlib.ExitStack() as failing:
@@ -199,6 +199,13 @@ class Ledger:
         """The last hash of the hash chain."""
         return self._last()[2]
 
+    @property
+    def history_head(self) -> Digest:
+        """`head`, but without opening accounts that no entry follows: a reader's copy has them, and its run may not."""
+        opening = int(self.meta("opening") or 0)
+        rows = self._db.rows("SELECT head FROM entries WHERE seq != ? ORDER BY seq DESC LIMIT 1", opening)
+        return Digest(rows[0][0]) if rows else self.head
+
     def last_round(self) -> int:
         """Number of the last round that no resume has discarded; 0 before the first."""
         return self._last()[0]
@@ -276,8 +283,8 @@ class Ledger:
             db.execute("DELETE FROM meta WHERE key = 'ranking'")
             db.execute("DELETE FROM summaries WHERE round > ?", (number,))
 
-    def commit_opening(self, accounts: str, meta: Mapping[str, str] = MappingProxyType({})) -> None:
-        """Let the ranking begin anew after the last round, with `accounts` (JSON); `meta`: values to store with it.
+    def commit_opening(self, accounts: str) -> None:
+        """Let the ranking begin anew after the last round, with `accounts` (JSON).
 
         The entry is a resume that discards nothing. Plans and summaries are deleted, since they rest on earlier rounds.
         """
@@ -286,7 +293,7 @@ class Ledger:
         body = self._resume_body(number, attempt, {"opening_accounts": accounts})
         with self._db.transaction() as db:
             seq, _ = self._append(db, "resume", number, attempt, None, body)
-            db.executemany("INSERT OR REPLACE INTO meta VALUES (?, ?)", {**meta, "opening": str(seq)}.items())
+            db.execute("INSERT OR REPLACE INTO meta VALUES ('opening', ?)", (str(seq),))
             for table in ("admissions", "plans", "summaries"):
                 db.execute(f"DELETE FROM {table}")  # noqa: S608
 
@@ -392,20 +399,20 @@ class Ledger:
             raise RunDirectoryError(f"{self._path}: the record of round {number} is damaged: {error}") from error
         if record.round != number:
             raise RunDirectoryError(f"{self._path}: the record of round {number} is of round {record.round}")
-        return self.completed(record)
+        bits = None if record.val_loss is None else self.bits_per_byte(number)
+        return record if bits is None else msgspec.structs.replace(record, val_bits_per_byte=bits)
 
-    def completed(self, record: RoundRecord) -> RoundRecord:
-        """Add to the record of an entry what is stored outside the hash chain: its bits per byte."""
-        bits = None if record.val_loss is None else self.meta(_bits_key(record.round))
-        return record if bits is None else msgspec.structs.replace(record, val_bits_per_byte=float(bits))
+    def bits_per_byte(self, number: int) -> float | None:
+        """Return the `val_bits_per_byte` of round `number`, which is stored beside its entry; None if it has none."""
+        bits = self.meta(_bits_key(number))
+        return None if bits is None else float(bits)
 
     def _decode(self, seq: int) -> RoundRecord:
         """Decode an entry's body, or else its conversion; so a conversion never replaces a readable record."""
         try:
             return decode_record(self._body(seq))
         except msgspec.ValidationError:
-            query = "SELECT body FROM conversions WHERE seq = ?"
-            if not self._db.has_table("conversions") or not (rows := self._db.rows(query, seq)):
+            if not (rows := self._db.rows("SELECT body FROM conversions WHERE seq = ?", seq)):
                 raise
         return decode_record(unpack(rows[0][0]))
 
@@ -473,10 +480,9 @@ class Ledger:
 
         Raises RunDirectoryError, which names the first wrong entry or the first head that is missing.
         """
-        conversions = None
-        if self._db.has_table("conversions"):
-            with self._db.walk("SELECT seq, body FROM conversions ORDER BY seq") as rows:
-                conversions = conversions_digest(rows)
+        self._check_format()
+        with self._db.walk("SELECT seq, body FROM conversions ORDER BY seq") as rows:
+            conversions = conversions_digest(rows)
         if conversions != self.meta("conversions"):
             raise RunDirectoryError(f"{self._path} was edited: its converted rounds are not those of the migration")
         with self._db.walk("SELECT seq, kind, round, body, head FROM entries ORDER BY seq") as rows:

@@ -63,7 +63,7 @@ class Identity(Struct, frozen=True, rename=_FLAGS):
             return True
         if self.init_digest and self.init_digest == other.init_digest:
             return True
-        # Earlier versions have stored no digest, and the export of a run changes when that goes on.
+        # Without a digest, the name decides. So it does for the export of a run, which changes when that goes on.
         former = Path(self.init)
         has_same_name = former.is_absolute() and former.name == Path(other.init or "").name
         if former.name == "export":
@@ -92,6 +92,7 @@ class UsedManifest(Struct, frozen=True):
 class RunInfo(Struct, frozen=True, kw_only=True):
     """The content of config.json."""
 
+    format: str = ""  # of the run directory, see `ledger.tables`; empty until `validator.run.migration` has set it
     run_id: str
     identity: Identity
     seed: int
@@ -103,7 +104,6 @@ class RunInfo(Struct, frozen=True, kw_only=True):
     settings: dict[str, object]
     model: ModelShape
     versions: dict[str, str]
-    defaults: int = 1  # version of the defaults with which the run began, see `config.defaults`
     earlier_keys: tuple[UsedKey, ...] = ()
     earlier_manifests: tuple[UsedManifest, ...] = ()
     tokenizer: TokenizerRef | UnsetType = UNSET  # of tokenizer.json; UNSET: the tokeniser is GPT-2's
@@ -168,7 +168,5 @@ def read_info(folder: Path) -> RunInfo | None:
 
 def write_info(folder: Path, info: RunInfo) -> None:
     """Write config.json, its fields sorted by name. Raises DiskFullError or RunDirectoryError."""
-    fields = msgspec.to_builtins(info)
-    fields["identity"]["manifest"] = info.manifest_digest  # a second name, which readers of the file rely on
-    text = msgspec.json.format(msgspec.json.encode(fields, order="sorted"), indent=2)
+    text = msgspec.json.format(msgspec.json.encode(msgspec.to_builtins(info), order="sorted"), indent=2)
     write_durably(folder / "config.json", text + b"\n")

@@ -69,7 +69,7 @@ def complete_end(ledger: Ledger, end: StoredEnd) -> None:
 
 
 def infer_end(ledger: Ledger, info: RunInfo | None) -> None:
-    """Store the end of a run that only its config.json, `info`, calls finished, as up to version 0.6."""
+    """Store the end of a run that only its config.json, `info`, calls finished, as a follower's does."""
     if info is None or not info.finished or read_end(ledger):
         return
     try:

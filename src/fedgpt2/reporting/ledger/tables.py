@@ -1,7 +1,7 @@
 """The tables of the ledger's SQLite file.
 
 meta          values of the run, such as its id, the names of its miners and the ranking after the last round
-entries       rounds, checkpoints and resumes; see `ledger.ledger` and `ledger.hash_chain`
+entries       rounds, checkpoints, resumes and opening accounts; see `ledger.ledger` and `ledger.hash_chain`
 conversions   for a round that a migration has converted: its RoundRecord. The entry keeps its body, and so its head
 statements    for a round of a run with followers: what its leader has signed, see `ledger.statements`
 published     for such a round, if this validator led it: the record that it has signed, before the audits
@@ -15,14 +15,13 @@ summaries     of all rounds up to some rounds; a restarted validator reads only 
 
 __all__ = ["FORMAT", "TABLES"]
 
-FORMAT = "3"  # raise it with each change that makes stored records unreadable, and write a migration
+FORMAT = "4"  # of a run directory; `validator.run.migration` converts earlier ones
 
 TABLES = (
     "CREATE TABLE IF NOT EXISTS meta (key TEXT PRIMARY KEY, value TEXT NOT NULL) WITHOUT ROWID",
     """CREATE TABLE IF NOT EXISTS entries (
     seq INTEGER PRIMARY KEY, kind TEXT NOT NULL CHECK (kind IN ('round', 'resume', 'checkpoint')),
     round INTEGER NOT NULL, attempt INTEGER NOT NULL, checkpoint TEXT, body TEXT NOT NULL, head TEXT NOT NULL)""",
-    # A stored ledger gets this index when it is opened for writing, so no query may require it.
     "CREATE INDEX IF NOT EXISTS entries_by_round ON entries (round)",
     "CREATE TABLE IF NOT EXISTS conversions (seq INTEGER PRIMARY KEY, body TEXT NOT NULL)",
     """CREATE TABLE IF NOT EXISTS statements (

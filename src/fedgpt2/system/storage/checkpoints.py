@@ -22,6 +22,7 @@ import numpy as np
 import torch
 from blake3 import blake3
 from numpy.typing import NDArray
+from safetensors.torch import load_file
 from torch import Tensor
 
 from fedgpt2.errors import CheckpointError, OtherOptimizerError, ProtocolError, RunDirectoryError
@@ -31,7 +32,17 @@ from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.system.storage.pinned import host_buffer
 from fedgpt2.types import Schema
 
-__all__ = ["Checkpoint", "check_complete", "checkpoint_name", "load", "newest", "prune", "save", "write_tensors"]
+__all__ = [
+    "Checkpoint",
+    "check_complete",
+    "checkpoint_name",
+    "load",
+    "load_optimizer",
+    "newest",
+    "prune",
+    "save",
+    "write_replacements",
+]
 
 _HEADER_LIMIT = 1 << 24  # the history has up to eleven vectors for each miner
 _PART = 1 << 23  # values copied from a device at a time, so that the host never holds the whole state
@@ -91,18 +102,33 @@ def _write(folder: Path, checkpoint: Checkpoint) -> None:
     parts: dict[str, Iterable[bytes | memoryview]] = {
         "model.safetensors": _tensor_parts(checkpoint.model),
         _OPTIMIZER: _tensor_parts(checkpoint.optimizer),
-        "state.json": [json.dumps(checkpoint.state, indent=2, sort_keys=True).encode()],
+        "state.json": [_json(checkpoint.state)],
         **{f"{name}.safetensors": _tensor_parts(weights) for name, weights in checkpoint.further.items()},
         **({_HISTORY: _tensor_parts(checkpoint.history)} if checkpoint.history else {}),
     }
     sums = {name: _write_file(folder / name, content) for name, content in parts.items()}
-    write_parts(folder / "manifest.json", [json.dumps(sums, indent=2, sort_keys=True).encode()])
+    write_parts(folder / "manifest.json", [_json(sums)])
     fsync_folder(folder)
 
 
-def write_tensors(path: Path, tensors: Mapping[str, Tensor]) -> dict[str, object]:
-    """Write one safetensors file of a checkpoint; returns its entry in the manifest. Raises OSError."""
-    return _write_file(path, _tensor_parts(tensors))
+def write_replacements(
+    path: Path, suffix: str, state: Mapping[str, object], optimizer: Mapping[str, Tensor] | None
+) -> None:
+    """Write another state.json, and optimizer state unless it is None, beside those of the checkpoint at `path`.
+
+    Each new file, also the manifest, has `suffix` after its name; the caller renames them. Raises OSError.
+    """
+    parts: dict[str, Iterable[bytes | memoryview]] = {"state.json": [_json(state)]}
+    if optimizer is not None:
+        parts[_OPTIMIZER] = _tensor_parts(optimizer)
+    sums = _read_json(path / "manifest.json")
+    sums |= {name: _write_file(path / f"{name}{suffix}", content) for name, content in parts.items()}
+    write_parts(path / f"manifest.json{suffix}", [_json(sums)])
+    fsync_folder(path)
+
+
+def _json(values: Mapping[str, object]) -> bytes:
+    return json.dumps(values, indent=2, sort_keys=True).encode()
 
 
 def _write_file(path: Path, parts: Iterable[bytes | memoryview]) -> dict[str, object]:
@@ -159,6 +185,16 @@ def load(
         name: _read_tensors(path / f"{name}.safetensors", sums, model) for name in others - {"model", "optimizer"}
     }
     return Checkpoint(weights, moments, state, further, history)
+
+
+def load_optimizer(path: Path) -> tuple[dict[str, Tensor], dict[str, object]]:
+    """Return the optimizer's tensors, whichever they are, and state.json of the checkpoint at `path`.
+
+    Raises as `load` does.
+    """
+    sums = _read_json(path / "manifest.json")
+    _read(path / _OPTIMIZER, sums)
+    return load_file(path / _OPTIMIZER), _read_json(path / "state.json", sums)
 
 
 def check_complete(path: Path) -> None:

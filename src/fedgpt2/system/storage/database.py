@@ -12,7 +12,7 @@ from typing import Any
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.system.storage.files import disk_full, file_system
 
-__all__ = ["Database", "copy_database", "open_database", "snapshot"]
+__all__ = ["Database", "copy_database", "copy_untouched", "open_database", "snapshot"]
 
 # ways to open a file, best first: SQLite's VFS, which decides how the file is locked, and the journal mode
 _WAYS = (("unix", "WAL"), ("unix", "TRUNCATE"), ("unix-none", "TRUNCATE"))
@@ -41,8 +41,14 @@ class Database:
 
     @contextlib.contextmanager
     def transaction(self) -> Iterator[sqlite3.Connection]:
-        """Yield the connection; its writes are committed together, or not at all if the `with` block raises."""
+        """Yield the connection; its writes are committed together, or not at all if the `with` block raises.
+
+        Within another transaction, it is part of that one.
+        """
         with self._exclusive():
+            if self.connection.in_transaction:
+                yield self.connection
+                return
             self.connection.execute("BEGIN IMMEDIATE")
             try:
                 yield self.connection
@@ -131,6 +137,32 @@ def copy_database(source: Path, out: Path) -> None:
         ((page_bytes,),) = now.rows("PRAGMA page_size")
         with _errors(out), contextlib.closing(open_database(out, page_bytes)) as copy:
             now.connection.backup(copy)
+
+
+def copy_untouched(source: Path, out: Path) -> None:
+    """Do as `copy_database`, but write nothing beside `source`, as SQLite does even for a reader. Also raises OSError.
+
+    If a writer changes the files meanwhile, the copy is made through SQLite after all.
+    """
+
+    def versions() -> dict[str, tuple[int, int]]:
+        found = {}
+        for suffix in ("", "-wal", "-journal"):
+            with contextlib.suppress(FileNotFoundError):
+                status = os.stat(f"{source}{suffix}")
+                found[suffix] = (status.st_size, status.st_mtime_ns)
+        return found
+
+    before = versions()
+    with contextlib.suppress(FileNotFoundError):  # a writer has closed the file
+        for suffix in before:
+            shutil.copyfile(f"{source}{suffix}", f"{out}{suffix}")
+    if versions() == before:
+        Database(out).close()  # applies the log, or takes back an unfinished transaction
+        return
+    for suffix in before:
+        Path(f"{out}{suffix}").unlink(missing_ok=True)
+    copy_database(source, out)
 
 
 def snapshot(path: Path) -> sqlite3.Connection:

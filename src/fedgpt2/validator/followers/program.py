@@ -224,8 +224,9 @@ class _Program:
         self, config: ValidatorConfig, corpus: Corpus, run: RunStatement, base: BaseRef | None
     ) -> AsyncIterator[RunContext]:
         """Yield the parts of a validator, whose collector has no miners; afterwards save the last round."""
-        followed = run.run_id, run.defaults
-        opening = open_run_directory(config, corpus.manifest, followed=followed, tokenizer=corpus.tokenizer, base=base)
+        opening = open_run_directory(
+            config, corpus.manifest, followed=run.run_id, tokenizer=corpus.tokenizer, base=base
+        )
         async with entered_off_loop(opening) as directory:
             miners = most_miners(config) or config.data.max_slots
             self.observer.notice(await off_loop(check_machine, config, self.device, miners))

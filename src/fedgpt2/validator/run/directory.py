@@ -18,7 +18,6 @@ from typing import Any
 import msgspec
 
 from fedgpt2.config import ValidatorConfig, path_of
-from fedgpt2.config.defaults import DEFAULTS
 from fedgpt2.config.model import preset_of
 from fedgpt2.data.assignment import key_digest
 from fedgpt2.data.manifest import Manifest, read_manifest, write_manifest
@@ -33,7 +32,7 @@ from fedgpt2.protocol.base_model import BaseRef
 from fedgpt2.protocol.messages import ROUNDED_CODEC, Receipt
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.ledger.hash_chain import next_head
-from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.reporting.ledger.ledger import FORMAT, Ledger
 from fedgpt2.reporting.ledger.receipts import Outbox
 from fedgpt2.reporting.ledger.run_info import Identity, RunInfo, package_versions, read_info, write_info
 from fedgpt2.reporting.ledger.statements import Signed
@@ -96,7 +95,6 @@ class RunDirectory:
         self.direct = False  # see `RunInfo.direct`
         self._found = found
         self._unused: ValidatorConfig | None = None  # the settings of this start, until a round has used them
-        self.defaults = found.defaults if found and has_checkpoint(path) else DEFAULTS  # see `RunInfo.defaults`
         self._budget = WriteBudget(time.monotonic())
 
     @property
@@ -174,6 +172,7 @@ class RunDirectory:
         sha256 = key_digest(self.key)
         digest = self.manifest.digest()
         info = RunInfo(
+            format=FORMAT,
             run_id=self.run_id,
             identity=msgspec.structs.replace(
                 _identity(config, self.manifest), init=_full_path(self.init), init_digest=self._init_digest
@@ -185,7 +184,6 @@ class RunDirectory:
             span=self.manifest.span,
             evaluation_key_sha256=sha256,
             settings=settings_json(config),
-            defaults=self.defaults,
             direct=self.direct or msgspec.UNSET,
             called_from=calling_folder(config.data, self.path) or msgspec.UNSET,
             model=config.model.shape,
@@ -327,7 +325,7 @@ def open_run_directory(
     manifest: Manifest,
     draw: Callable[[int], bytes] = secrets.token_bytes,
     *,
-    followed: tuple[str, int] | None = None,
+    followed: str | None = None,
     tokenizer: Tokenizer = GPT2_TOKENIZER,
     template: ChatTemplate | None = None,
     base: BaseRef | None = None,
@@ -336,7 +334,7 @@ def open_run_directory(
     """Create or open `--run.dir`. Raises RunDirectoryError if it holds another run or is in use.
 
     `draw` (size -> random bytes) gives a new run its id and evaluation key; only simulations use predictable bytes.
-    `followed`: for a follower, the id of the leader's run and the version of its defaults.
+    `followed`: for a follower, the id of the leader's run.
     `tokenizer`: the one that the manifest names.
     `template`: the chat template to keep, unless the run has begun; a follower has none.
     `base`: for a follower, the leader's description of the base model.
@@ -349,7 +347,7 @@ def open_run_directory(
         found = read_info(path)
         with contextlib.closing(_open_ledger(path, found)) as ledger:
             if followed:
-                _join_run(path, ledger, followed[0])
+                _join_run(path, ledger, followed)
             # A first checkpoint counts even without its round: the settings then lack --model.init, which `found` has.
             is_started = ledger.last_round() > 0 or (has_checkpoint(path) and not followed)
             check_same_run(config, manifest, started=is_started)
@@ -367,7 +365,6 @@ def open_run_directory(
                 directory.base = base or (found and read_origin(path, adapters.base)) or describe(adapters.base)
                 write_origin(path, directory.base)
                 keep_in_run(adapters.base, path, again=not has_checkpoint(path))
-            directory.defaults = followed[1] if followed else directory.defaults
             if found is None:  # `resume` rewrites an existing config.json
                 directory.write_info(config)
             yield directory

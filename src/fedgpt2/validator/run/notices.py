@@ -5,7 +5,7 @@ from collections import Counter
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.conditions import REMOTE, downloads_outlast_rounds, may_share_memory
 from fedgpt2.errors import Culprit
-from fedgpt2.protocol.round_record import Limit, PlanRecord, RoundRecord, TransferRecord
+from fedgpt2.protocol.round_record import Limit, PlanRecord, RoundRecord
 from fedgpt2.reporting.observe.audience import is_among_friends
 from fedgpt2.reporting.observe.exclusions import Exclusions
 from fedgpt2.reporting.observe.observer import Observer
@@ -61,7 +61,6 @@ class Watch:
         self._observer = observer
         self._told: set[tuple[str, str]] = set()
         self._limits: Counter[Limit] = Counter()
-        self._choices: str | None = None
         self._streams = False
         self._measured = 0  # rounds in a row whose records have a gain
         self._exclusions = Exclusions()
@@ -82,7 +81,6 @@ class Watch:
         for line in [
             *self._complaints(record),
             *self._small_orders(record),
-            *self._transfers(record),
             *self._forecast(record),
             *self._gain(record),
             *self._settings(record),
@@ -150,20 +148,6 @@ class Watch:
             "their batches are too large for the audits: lower "
             f"{size}{', or use --codec.gradient bf16' if lossy else ''}"
         ]
-
-    def _transfers(self, record: RoundRecord) -> list[str]:
-        chosen = record.plan.transfers if record.plan else None
-        if not chosen or chosen.down is None or chosen.up is None:
-            return []
-        new = [hotkey for hotkey, why in chosen.left_out.items() if self._exclusions.is_news(hotkey, why)]
-        lines = [f"{hotkey}: {chosen.left_out[hotkey]}; it is tried again later" for hotkey in new]
-        before, self._choices = self._choices, _choices(chosen)
-        if self._choices != before:
-            links = f"most links have at least {chosen.down:,.0f} Mbit/s down and {chosen.up:,.0f} up"
-            lines.append(
-                f"round {record.round}: {self._choices}, because {links} and a batch takes {chosen.seconds:.1f} s"
-            )
-        return lines
 
     def _forecast(self, record: RoundRecord) -> list[str]:
         forecast = record.plan.forecast if record.plan else None

@@ -9,7 +9,7 @@ import msgspec
 
 from fedgpt2.config import Model, Optimizer, Ranking, Run, SimulationConfig, ValidatorConfig, path_of
 from fedgpt2.config.changes import changed_defaults, describe_changes
-from fedgpt2.config.defaults import MUONS, PROFILES, peak_rate, resolve, with_profile
+from fedgpt2.config.defaults import MUONS, PROFILES, resolve, with_profile
 from fedgpt2.config.flags import flags_of, values_of
 from fedgpt2.config.model import preset_of
 from fedgpt2.config.training import NO_UPDATES
@@ -45,20 +45,17 @@ _KEPT = (
     "limits.gradient_norm",
 )
 _NOT_KEPT = ("data.cache", "data.cache_gb", "data.without", "data.accept")
-_ANEW_DEFAULTS = 5  # version of the defaults since which a run without a checkpoint keeps no settings
-_KEPT_END_DEFAULTS = 9  # version of the defaults since which a run keeps its length after it has reached it
 _END = ("rounds", "tokens", "epochs")
 # Other lines speak of these, or they cannot change.
 _UNREPORTED = (*_END, *DATA_PATHS, "run.full_length", "model.", "lora.", "data.seq_len", "data.loss", "data.sites")
 # if the user gives one of a pair, the kept value of the other might take its effect away
-_PAIRS = (_END, ("optimizer.warmup", "optimizer.warmup_tokens"), ("ranking.rule", "ranking.tokens"))
+_PAIRS = (_END, ("optimizer.warmup", "optimizer.warmup_tokens"))
 _OF_PERIODS = ("ranking.period", "ranking.proof", "ranking.discount", "ranking.no_log_discount")
 _FOLLOWING = {  # if the user gives one of these, the others get their defaults again
     "followers.port": ("optimizer.decay",),
     "optimizer.batch": ("optimizer.critical_batch",),
     "optimizer.first_batch": ("optimizer.critical_batch",),
     "ranking.discount": ("ranking.no_log_discount",),
-    "ranking.memory": _OF_PERIODS,
     "ranking.rule": _OF_PERIODS,
 }
 
@@ -72,13 +69,8 @@ class _Schedule(msgspec.Struct):
 
 
 def settings_json(config: ValidatorConfig) -> dict[str, Any]:
-    """Return resolved settings as JSON values, with values that follow from them and that readers rely on."""
-    config = plain(config)
-    settings, optimizer = asdict(config), config.optimizer
-    least_rate = optimizer.min_lr_factor * peak_rate(config, optimizer.batch)
-    settings["optimizer"] |= {"beta1": optimizer.momentum, "min_lr": least_rate}
-    settings["run"]["plain"] = config.log.format == "lines"
-    return settings
+    """Return resolved settings as JSON values."""
+    return asdict(plain(config))
 
 
 def kept_settings(path: Path, found: RunInfo, given: Mapping[str, Any]) -> dict[str, Any]:
@@ -87,12 +79,10 @@ def kept_settings(path: Path, found: RunInfo, given: Mapping[str, Any]) -> dict[
     `found`: its config.json. The result also undoes a given initial model that the run no longer needs.
     Raises RunDirectoryError if config.json is damaged.
     """
-    if not has_checkpoint(path) and found.defaults >= _ANEW_DEFAULTS:  # it may have failed because of a setting
+    if not has_checkpoint(path):  # it may have failed because of a setting
         return {}
     stored, changed = _stored(found, path), {*given}
     changed.update(*(keys for keys in _PAIRS if given.keys() & keys))
-    if found.finished and found.defaults < _KEPT_END_DEFAULTS:
-        changed.update(_END)
     if given.get("codec.profile", stored.get("codec.profile")) != stored.get("codec.profile"):
         changed.update(PROFILES.get(given["codec.profile"], ()), ("codec.state", "codec.update", "codec.gradient"))
     if any(key.startswith("codec.") and stored.get(key) != value for key, value in given.items()):
@@ -106,7 +96,7 @@ def kept_settings(path: Path, found: RunInfo, given: Mapping[str, Any]) -> dict[
         changed.add("codec.state")  # updates need fp32
     stored |= located_data(stored, found, path)
     kept = {key: value for key, value in stored.items() if key not in changed}
-    return kept | without_origin(found, given) if has_checkpoint(path) else kept
+    return kept | without_origin(found, given)
 
 
 def former_values(config: ValidatorConfig, found: RunInfo, path: Path) -> dict[str, Any]:
@@ -119,12 +109,7 @@ def former_values(config: ValidatorConfig, found: RunInfo, path: Path) -> dict[s
     # config.json has some automatic values as the numbers that they stand for
     as_written = _stored(msgspec.structs.replace(found, settings=settings_json(config)), path)
     stored = {key: value for key, value in _stored(found, path).items() if not key.startswith(_UNREPORTED)}
-    former = {key: value for key, value in stored.items() if value not in (values[key], as_written.get(key))}
-    if former.get("optimizer.lr") == 0:  # early versions stored an automatic rate as 0, and now resolve it to a number
-        automatic = replace(config, optimizer=replace(config.optimizer, lr=0.0))
-        if peak_rate(automatic, config.optimizer.batch) == config.optimizer.lr:
-            del former["optimizer.lr"]
-    return former
+    return {key: value for key, value in stored.items() if value not in (values[key], as_written.get(key))}
 
 
 def with_former_training(settings: Mapping[str, Any], former: Mapping[str, Any], group: str = "") -> dict[str, Any]:
@@ -217,15 +202,13 @@ def resolve_for_run(config: ValidatorConfig) -> ValidatorConfig:
     elif (begun := stored_model(found.settings, found.model)).config and not config.model.origin:
         config = replace(config, model=replace(begun, preset=config.model.preset))  # with its tokens' roles
     model = replace(config.model, init=found.identity.init or config.model.init)
-    codec, optimizer, ranking = config.codec, config.optimizer, config.ranking
+    codec, optimizer = config.codec, config.optimizer
     automatic = (*MUONS, "adamw") if found.model.lora else MUONS  # the optimizers that other settings may have chosen
     if isinstance(optimizer.name, Auto) and found.identity.optimizer in automatic:
         optimizer = replace(optimizer, name=found.identity.optimizer)
     if isinstance(codec.state, Auto) and not with_profile(config).codec.sends_updates:
         codec = replace(codec, state=found.identity.state_codec)
-    if isinstance(ranking.rule, Auto) and (rule := _stored(found, path).get("ranking.rule", "off")) != "off":
-        ranking = replace(ranking, rule=rule)
-    resolved = resolve(replace(config, model=model, codec=codec, optimizer=optimizer, ranking=ranking))
+    resolved = resolve(replace(config, model=model, codec=codec, optimizer=optimizer))
     return replace(resolved, model=config.model)
 
 

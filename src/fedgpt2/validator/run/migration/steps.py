@@ -1,13 +1,13 @@
-"""Open the run directories of ledger format 1: a validator migrates one, a reader converts a temporary copy.
+"""Migrate a run of an earlier release, once, before it goes on; a reader gets a converted copy instead.
 
-The migration has one commit point, the transaction that converts the ledger:
+A migration has one commit point, the transaction that converts the ledger:
 
-1. It copies the run to `.format-1.tmp/`, and writes the new files of each checkpoint beside the old ones.
-2. It converts the ledger.
-3. It renames all of these to their places, and writes config.json last.
+1. It copies the run to `.migration.tmp/`, and writes the new files of each checkpoint beside the old ones.
+2. It converts the ledger: old entries stay as they are, and a new one has the miners' opening accounts.
+3. It renames the new files to their places, and writes config.json last.
 
-Until step 2 has ended, the directory is a complete run of format 1, and the next start begins again. After it, the
-next start repeats step 3. So the migration is over if and only if config.json has today's form.
+Until step 2 has ended, the directory is a complete run of its release, and the next start begins again. After it, the
+next start repeats step 3. So the migration is over if and only if config.json states today's format.
 """
 
 import os
@@ -17,56 +17,56 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from itertools import count
 from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 from fedgpt2.errors import CheckpointError, RunDirectoryError, SetupError
+from fedgpt2.reporting.ledger.ledger import FORMAT, Ledger
 from fedgpt2.reporting.ledger.run_info import RunInfo, read_info, write_info
-from fedgpt2.system.storage.database import copy_database
+from fedgpt2.reporting.ledger.tables import TABLES
+from fedgpt2.system.storage.database import Database, copy_database, copy_untouched
 from fedgpt2.system.storage.files import disk_errors, exclusive, fsync_folder
+
+if TYPE_CHECKING:
+    from fedgpt2.validator.run.migration.settings import ConvertedInfo
 
 __all__ = ["readable", "run_info", "upgrade"]
 
 Say = Callable[[str], None]
 
-_KEPT, _KEEPING = "format-1", ".format-1.tmp"  # folder with the run as it was; the same until the commit
-_NEW = ".new"  # suffix of a checkpoint's converted files until the commit
-_CONVERTED = ("optimizer.safetensors", "manifest.json")
-_WEIGHTS = ("manifest.json", "state.json", "model.safetensors")  # what a reader needs of a checkpoint
+_KEPT = "before-migration"  # the folder with the run as it was
+_KEEPING = ".migration.tmp"  # the same until the commit
+_NEW = ".migrated"  # suffix of a checkpoint's converted files until the commit
+_LINKED = ("checkpoints", "updates", "checks")  # folders whose files are never changed, but removed as a run goes on
 _LEDGER = "ledger.sqlite"
 
 
 def run_info(directory: Path) -> RunInfo | None:
-    """Read config.json of any released version in today's form; None if there is none that can be read.
+    """Return the config.json with which the run in `directory` would go on; None if there is none that can be read.
 
-    Raises RunDirectoryError for a run of format 1 whose settings or manifest are damaged.
+    It writes nothing. Raises RunDirectoryError for an earlier release's run whose settings or manifest are damaged.
     """
     info = _stored_info(directory)
-    if info is None or info.identity.text:
-        return info
-    from fedgpt2.validator.run.migration.format1.info import converted_info
-
-    return converted_info(directory, info)
+    return info if info is None or info.format else _convert(directory, info).going_on
 
 
 def upgrade(directory: Path, say: Say) -> None:
-    """Migrate the run in `directory` if it has format 1, and keep it as it was in the folder format-1 within it.
+    """Migrate the run in `directory` if an earlier release stored it, and keep it as it was in a folder within it.
 
     Raises RunDirectoryError if a validator uses the run or it is damaged, and DiskFullError. Nothing is lost by an
     error or a kill; call it again.
     """
-    if not _has_format_1(directory):
+    if _earlier_info(directory) is None:
         return
-    from fedgpt2.validator.run.migration.format1.ledger import convert_ledger, is_converted
-
     with exclusive(directory, "is in use by a validator of an earlier version; stop it, then start this one again"):
-        if not _has_format_1(directory) or (info := run_info(directory)) is None:  # another process was faster
+        if (stored := _earlier_info(directory)) is None:  # another process was faster
             return
-        if not is_converted(directory / _LEDGER):
-            say(f"migrating {directory}, which an earlier version wrote")
+        info = _convert(directory, stored)
+        if not _is_converted(directory / _LEDGER):
             try:
                 _prepare(directory, info, say)
-                convert_ledger(directory / _LEDGER)
+                _convert_ledger(directory / _LEDGER)
             except SetupError:
-                if not is_converted(directory / _LEDGER):
+                if not _is_converted(directory / _LEDGER):
                     _discard(directory)
                 raise
         _finish(directory, info, say)
@@ -76,19 +76,20 @@ def upgrade(directory: Path, say: Say) -> None:
 def readable(directory: Path, say: Say) -> Iterator[Path]:
     """Yield a directory in which today's code can read the rounds, settings and weights of the run in `directory`.
 
-    That is `directory` itself, unless its run has format 1. Then it is a temporary folder, so the run may be read-only
-    or in use, and the earlier version can still go on with it. Do not resume or back up that folder: its optimizer
-    state is not converted. Raises RunDirectoryError if the run is damaged, and DiskFullError.
+    That is `directory` itself, unless an earlier release stored the run. Then it is a temporary folder, so the run may
+    be read-only or in use, and that release can still go on with it. Do not resume or back up that folder: its
+    optimizer state is not converted. Raises RunDirectoryError if the run is damaged, and DiskFullError.
     """
-    if not _has_format_1(directory) or (info := run_info(directory)) is None:
+    if (stored := _earlier_info(directory)) is None:
         yield directory
         return
+    info = _convert(directory, stored)
     with disk_errors(Path(tempfile.gettempdir())):
         temporary = tempfile.TemporaryDirectory(prefix="fedgpt2-")
     with temporary as name:
         view = Path(name)
         try:
-            _fill_view(view, directory.absolute(), info, say)
+            _fill_view(view, directory, info.as_trained, say)
             yield view
         except RunDirectoryError as error:
             error.args = (str(error).replace(name, str(directory)),)
@@ -102,41 +103,51 @@ def _stored_info(directory: Path) -> RunInfo | None:
         return None
 
 
-def _has_format_1(directory: Path) -> bool:
-    """Whether there is a run whose migration is not over. Without its ledger, there is nothing to migrate."""
-    info, ledger = _stored_info(directory), directory / _LEDGER
-    return info is not None and not info.identity.text and ledger.is_file() and ledger.stat().st_size > 0
+def _earlier_info(directory: Path) -> RunInfo | None:
+    """Return the config.json of a run whose migration is not over. Without its ledger, there is nothing to migrate."""
+    info = _stored_info(directory)
+    ledger = directory / _LEDGER
+    return info if info and not info.format and ledger.is_file() and ledger.stat().st_size > 0 else None
+
+
+def _convert(directory: Path, info: RunInfo) -> "ConvertedInfo":
+    from fedgpt2.validator.run.migration.settings import convert_info  # a run of today need not import it
+
+    return convert_info(directory, info)
 
 
 def _checkpoints(directory: Path) -> list[Path]:
     return sorted(path for path in directory.glob("checkpoints/round-*") if path.is_dir())
 
 
-def _prepare(directory: Path, info: RunInfo, say: Say) -> None:
-    """Do step 1."""
-    from fedgpt2.validator.run.migration.format1.checkpoints import write_converted
+# --- step 1 ---
 
-    _discard(directory)  # the earlier version may have gone on since an interrupted migration
+
+def _prepare(directory: Path, info: "ConvertedInfo", say: Say) -> None:
+    from fedgpt2.validator.run.migration.checkpoints import write_converted
+
+    _discard(directory)  # the earlier release may have gone on since an interrupted migration
     with disk_errors(directory):
         _copy_run(directory, directory / _KEEPING)
         for checkpoint in _checkpoints(directory):
             try:
-                write_converted(checkpoint, info.model, _NEW)
+                write_converted(checkpoint, info, _NEW)
             except CheckpointError as error:  # an older one may be intact, or this one may not be needed
                 say(f"{error}; this checkpoint is not migrated")
 
 
 def _copy_run(source: Path, out: Path) -> None:
-    """Copy a run durably. The files of checkpoints are never changed, so they are linked."""
-    (out / "checkpoints").mkdir(parents=True)
+    """Copy durably what a migration or later rounds may change."""
+    out.mkdir()
     copy_database(source / _LEDGER, out / _LEDGER)
-    for name in ("config.json", "manifest.json", "evaluation.key", "rounds.jsonl"):
-        if (source / name).exists():
-            shutil.copy2(source / name, out)
-    for checkpoint in _checkpoints(source):
-        (copy := out / "checkpoints" / checkpoint.name).mkdir()
-        for file in filter(Path.is_file, checkpoint.iterdir()):
-            _link_or_copy(file, copy / file.name)
+    for file in source.iterdir():
+        if file.is_file() and not file.name.startswith((_LEDGER, ".", "lock")):
+            shutil.copy2(file, out)
+    for name in _LINKED:
+        for file in filter(Path.is_file, sorted((source / name).rglob("*"))):
+            copy = out / file.relative_to(source)
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            _link_or_copy(file, copy)
     for path in (*out.rglob("*"), out, source):
         fsync_folder(path)  # works for a file, too
 
@@ -157,54 +168,103 @@ def _discard(directory: Path) -> None:
             shutil.rmtree(directory / _KEEPING)
 
 
-def _finish(directory: Path, info: RunInfo, say: Say) -> None:
-    """Do what is left of step 3."""
+# --- step 2 ---
+
+
+def _is_converted(file: Path) -> bool:
+    with closing(Ledger(file, reading=True)) as ledger:
+        return ledger.meta("format") == FORMAT
+
+
+def _convert_ledger(file: Path) -> None:
+    """Convert the ledger. Raises DiskFullError, or RunDirectoryError if it is damaged; it is then unchanged."""
+    from fedgpt2.validator.run.migration.accounts import opening_accounts
+    from fedgpt2.validator.run.migration.first_rounds import convert_rounds
+
+    with closing(Database(file)) as database, database.transaction() as db:
+        for statement in TABLES:
+            db.execute(statement)
+        if database.has_table("ratings"):
+            convert_rounds(db, file)
+        db.execute("INSERT OR REPLACE INTO meta VALUES ('format', ?)", (FORMAT,))
+        ledger = Ledger(file, database=database)
+        if ledger.last_round():
+            ledger.commit_opening(opening_accounts(ledger))
+
+
+# --- step 3 ---
+
+
+def _finish(directory: Path, info: "ConvertedInfo", say: Say) -> None:
+    """Do what is left of step 3, and say in one line what goes on differently."""
+    from fedgpt2.validator.run.migration.links import migrate_links
+
     with disk_errors(directory):
         if (directory / _KEEPING).exists():
             names = (_KEPT if number == 1 else f"{_KEPT}.{number}" for number in count(1))
-            kept = next(directory / name for name in names if not (directory / name).exists())
-            (directory / _KEEPING).rename(kept)
-            say(f"{kept} has the run as it was; delete it when you no longer need the earlier version")
+            (directory / _KEEPING).rename(next(directory / name for name in names if not (directory / name).exists()))
         for checkpoint in _checkpoints(directory):
-            for name in _CONVERTED:
-                with suppress(FileNotFoundError):  # renamed before, or of a damaged checkpoint
-                    (checkpoint / f"{name}{_NEW}").replace(checkpoint / name)
+            for file in sorted(checkpoint.glob(f"*{_NEW}")):
+                file.replace(file.with_suffix(""))
             fsync_folder(checkpoint)
-    write_info(directory, info)
+        if (directory / "checks").exists():  # the opening accounts have no open checks
+            shutil.rmtree(directory / "checks")
+    stored: dict[str, Any] = info.going_on.settings
+    is_forwarded = bool(stored.get("validator", {}).get("address"))
+    about_links = migrate_links(directory, people=stored["data"]["max_slots"], is_forwarded=is_forwarded)
+    write_info(directory, info.going_on)
+
+    changes = "; ".join([*info.changes, "audits begin anew, and credit and debts stay"])
+    say(
+        f"{directory} is migrated from version {info.going_on.versions.get('fedgpt2')}: {changes}. "
+        f"{directory / _KEPT} has the run as it was; delete it when you no longer need that"
+    )
+    if about_links:
+        say(about_links)
+
+
+# --- for readers ---
 
 
 def _fill_view(view: Path, directory: Path, info: RunInfo, say: Say) -> None:
     """Write the converted ledger and config.json to `view`, and link the other files of the run."""
-    from fedgpt2.reporting.ledger.ledger import Ledger
-    from fedgpt2.validator.run.migration.format1.ledger import convert_ledger, is_converted
-
+    log = directory / f"{_LEDGER}-wal"
     with disk_errors(view):
-        log = directory / f"{_LEDGER}-wal"
         in_use = log.exists() and log.stat().st_size > 0  # or its validator was killed
-        copy_database(directory / _LEDGER, view / _LEDGER)
+        copy_untouched(directory / _LEDGER, view / _LEDGER)
         with closing(Ledger(view / _LEDGER, reading=True)) as ledger:
-            last, newest = ledger.last_round(), [name for _, name in ledger.checkpoints(1)]
-        _link_checkpoints(view, directory, newest if in_use else [])
-        for name in ("manifest.json", "evaluation.key", "rounds.jsonl"):
-            (view / name).symlink_to(directory / name)
+            last = ledger.last_round()
+            secured = [name for _, name in ledger.checkpoints(1)] if in_use else []
+        is_committed = _is_converted(view / _LEDGER)
+        for checkpoint in _checkpoints(directory.absolute()):
+            link = view / "checkpoints" / checkpoint.name
+            _link_checkpoint(link, checkpoint, is_committed=is_committed, is_secured=checkpoint.name in secured)
+        (view / "checkpoints").mkdir(exist_ok=True)
+        for path in directory.absolute().iterdir():
+            if not path.name.startswith((_LEDGER, "config.json", "checkpoints", "lock", ".")):
+                (view / path.name).symlink_to(path)
         write_info(view, info)
-        if not is_converted(view / _LEDGER):
-            convert_ledger(view / _LEDGER)
+        if not is_committed:
+            _convert_ledger(view / _LEDGER)
         changed = (directory / _LEDGER).stat().st_mtime  # the live page shows it
         os.utime(view / _LEDGER, (changed, changed))
     if in_use:
         say(f"{directory} is of an earlier version: reading its rounds up to {last}, and no later ones")
 
 
-def _link_checkpoints(view: Path, directory: Path, secured: list[str]) -> None:
-    """Link the run's checkpoints into `view`. The weights of those named in `secured` outlive their removal."""
-    (view / "checkpoints").mkdir()
-    for checkpoint in _checkpoints(directory):
-        link = view / "checkpoints" / checkpoint.name
-        if checkpoint.name not in secured:
-            link.symlink_to(checkpoint)
-            continue
-        link.mkdir()
-        with suppress(FileNotFoundError):  # whoever reads the weights reports it
-            for name in _WEIGHTS:
-                _link_or_copy(checkpoint / name, link / name)
+def _link_checkpoint(link: Path, checkpoint: Path, *, is_committed: bool, is_secured: bool) -> None:
+    """Make the folder `link` with the files of `checkpoint`.
+
+    `is_committed`: whether a migration has ended its step 2, and may have renamed only some of the new files.
+    `is_secured`: whether the weights must outlive the checkpoint's removal by a running validator.
+    """
+    link.mkdir(parents=True)
+    with suppress(FileNotFoundError):  # whoever reads the weights reports it
+        files = {file.name: file for file in checkpoint.iterdir() if file.suffix != _NEW}
+        if is_committed:
+            files |= {file.stem: file for file in checkpoint.glob(f"*{_NEW}")}
+        for name, file in files.items():
+            if is_secured and name != "optimizer.safetensors":
+                _link_or_copy(file, link / name)
+            else:
+                (link / name).symlink_to(file)
