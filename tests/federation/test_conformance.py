@@ -28,7 +28,7 @@ def test_the_miner_of_the_package_passes(federation):
     *checks, summary = checking.out.splitlines()
     assert summary == "all checks passed"
     (offers,) = [line for line in checks if not line.startswith("pass  ")]
-    assert "local steps, duplex rounds, ext, pages" in offers
+    assert "states, duplex rounds, ext, pages" in offers
     assert offers.endswith("pages, masks, data scheme 2, data scheme 3, data scheme 4; lacks none")
     checks.remove(offers)
     assert 0 < sum("(optional)" in line for line in checks) < len(checks) / 4

@@ -249,9 +249,6 @@ async def _port(name: str, stack: AsyncExitStack) -> Callable[[bytes], Coroutine
     return partial(_send, (await stack.enter_async_context(PORTS[name]())).number)
 
 
-_ALIKE = [  # those of a kind have one decoder
-    name for kind in ("sparse", "signs") for name in [each for each in codec.CODECS.names if each.startswith(kind)][1:]
-]
 _FUNCTIONS: dict[str, Callable[[bytes], object]] = {
     "messages": _message,
     "following": _following,
@@ -272,7 +269,7 @@ _FUNCTIONS: dict[str, Callable[[bytes], object]] = {
     "parquet": _parquet,
     "blobs": lambda data: asyncio.run(_blob(data)),
     "shared_memory": _note,
-    **{name: partial(_body, codec.CODECS[name]) for name in codec.CODECS.names if name not in _ALIKE},
+    **{name: partial(_body, codec.CODECS[name]) for name in codec.CODECS.names},
 }
 _COROUTINES = {"responses": _client, **{name: partial(_port, name) for name in PORTS}}
 PARSERS = [*_FUNCTIONS, *_COROUTINES]

@@ -62,16 +62,8 @@ async def test_a_hostile_response_is_refused(case, while_serving):
             await while_serving(port.ask, asyncio.gather(ask(), asyncio.to_thread(answer)))
 
 
-# codecs that differ from top32, sparse16 and signs32 only in sending fewer values
-SPARSER = {name for name in codec.CODECS.names if name.startswith(("top", "sparse", "signs"))}
-SPARSER -= {"top32", "sparse16", "signs32"}
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "name",
-    [pytest.param(name, marks=pytest.mark.slow(ci=False)) if name in SPARSER else name for name in codec.CODECS.names],
-)
+@pytest.mark.parametrize("name", codec.CODECS.names)
 def test_a_body_decodes_to_no_more_than_the_model(name):
     """The receiver takes the sizes from the model; a header with others is refused before memory is allocated."""
     which, schema = codec.CODECS[name], Model("nano").shape.schema()

@@ -75,12 +75,3 @@ def test_only_a_miner_that_says_so_is_asked():
     info = Info(hotkey="m", package="p", message_bytes=1 << 20, challenge="0" * 64, **codecs)
     assert not info.testifies
     assert msgspec.structs.replace(info, ext={"testimony": True}).testifies
-
-
-@pytest.mark.parametrize(
-    ("lacking", "lost"),
-    [("streaming", {"speculation"}), ("deals", {"duplex", "outer_lr"}), ("outer_steps", set())],
-)
-def test_a_feature_that_a_follower_lacks_rules_out_those_that_were_released_with_it(lacking, lost):
-    features = following.RoundFeatures(**{lacking: False})
-    assert {name for name in ("speculation", "duplex", "outer_lr") if not getattr(features, name)} == lost

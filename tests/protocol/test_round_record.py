@@ -9,7 +9,6 @@ from fedgpt2.protocol.round_record import Audit, Evidence, Gain, Products, decod
 from fedgpt2.protocol.tensors import write_header
 from fedgpt2.training.codec import get
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.followers.versions import shared_record
 from tests.support.records import miner_record, round_record
 
 NOTHING = Evidence(rule=Ranking())
@@ -87,7 +86,6 @@ def test_the_speedup_of_a_group_allows_for_the_further_tokens_that_it_needs() ->
     assert decode_record(encode_record(record)).gain.speedup == 2.0
 
 
-def test_a_record_states_its_kind_only_to_followers_that_read_it():
+def test_a_record_states_its_kind():
     record = msgspec.structs.replace(round_record(1, [A]), kind="direct")
-    assert decode_record(encode_record(shared_record(record, ["kinds"]))).is_direct
-    assert b'"kind"' not in encode_record(shared_record(record, ["streaming", "deals"]))
+    assert decode_record(encode_record(record)).is_direct

@@ -7,8 +7,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fedgpt2.compat.places.outcomes import round_outcomes
-from fedgpt2.config import Codec, Optimizer, ValidatorConfig
+from fedgpt2.config import Codec, ValidatorConfig
 from fedgpt2.miner.orders import Plan
 from fedgpt2.miner.work import ComputeResult, describe
 from fedgpt2.miner.workspace import Workspace
@@ -22,7 +21,6 @@ from fedgpt2.validator.round import run_whole_round
 from .conftest import MINERS, with_settings
 
 LAN = Codec(state="fp32", gradient="int4", update="int4")
-WAN = Codec(state="fp32", gradient="top128", update="top512")
 DENSE = ("fp32", "bf16")
 
 
@@ -44,10 +42,9 @@ def info(state=DENSE, gradient=DENSE, updates=None, strategies=("mean_gradient",
     ("run", "miner", "expected"),
     [
         (LAN, info(), Substitutes("fp32", "bf16")),
-        (Codec(gradient="sparse256"), info(gradient=["top512", "fp32", "int4"]), Substitutes(None, "int4")),
-        (Codec(gradient="sparse256", update="signs64"), info(["fp32"], ["fp32"]), Substitutes("fp32", "fp32")),
+        (Codec(gradient="int8"), info(gradient=["int4", "fp32", "bf16"]), Substitutes(None, "bf16")),
         (LAN, info(["fp32"], ["fp32"]), Substitutes("fp32", "fp32")),
-        (LAN, info(gradient=["top64", "fp32", "int8"], updates=["int4"]), Substitutes(None, "int8")),
+        (LAN, info(gradient=["unknown", "fp32", "int8"], updates=["int4"]), Substitutes(None, "int8")),
         (LAN, info(gradient=["int4"], updates=["int8"]), Substitutes("fp32", None)),
         (Codec(state="int8", gradient="bf16"), info(), Substitutes("fp32", None)),
         (Codec(state="bf16", gradient="bf16"), info(["bf16"], ["bf16"]), Substitutes()),
@@ -88,10 +85,10 @@ def test_a_miner_is_asked_only_for_what_it_offers_and_fp32_is_enough(run, miner)
 
 @pytest.mark.parametrize(
     ("miner", "lacks"),
-    [(info(), "local steps (--optimizer.local_steps)"), (info(strategies=("local_steps",)), "gradients in top128")],
+    [(info(strategies=("streaming",)), "strategy mean_gradient"), (info(gradient=["int4"]), "gradients in int8")],
 )
 def test_what_has_no_substitute_is_named(miner, lacks):
-    why = unsupported(ValidatorConfig(codec=WAN, optimizer=Optimizer(local_steps=6)), miner)
+    why = unsupported(ValidatorConfig(codec=Codec(gradient="int8")), miner)
     assert f"other 1, which does not support {lacks}" in why
 
 
@@ -178,5 +175,5 @@ async def test_a_copy_in_another_codec_is_still_a_copy(train, name):
         original, *others, copy = record.miners
         assert copy.cluster is not None
         assert copy.cluster == original.cluster
-        verdicts = [round_outcomes(record)[each.hotkey].verdict for each in (original, copy, *others)]
+        verdicts = [each.verdict for each in (original, copy, *others)]
         assert (sorted(verdicts[:2]), verdicts[2:]) == (["copy", "own"], ["own", "own"])

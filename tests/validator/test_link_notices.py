@@ -11,15 +11,13 @@ from fedgpt2.config.flags import replace_values
 from fedgpt2.config.network import ReversePort
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.network.link.interfaces import Interface
-from fedgpt2.reporting.ledger.invitations import Invitations, Relay, changing, read_invitations
-from fedgpt2.reporting.ledger.run_info import read_info, write_info
+from fedgpt2.reporting.ledger.invitations import Invitations, Relay, changing
 from fedgpt2.settings import auto
 from fedgpt2.validator.miners.invitation import has_moved, move_invitations
-from fedgpt2.validator.miners.link_notices import dead_links_line, listening_of, reach_line
+from fedgpt2.validator.miners.link_notices import dead_links_line, reach_line
 from fedgpt2.validator.miners.links import with_port_of_links
 from fedgpt2.validator.miners.refusals import RefusalLog
 from tests.network.link.test_interfaces import have_cards
-from tests.released.archives import unpack
 
 HERE = "192.168.1.2:8089"
 THERE = "192.168.7.7:8089"
@@ -57,20 +55,14 @@ def test_dead_links_are_named_with_a_remedy(before, change, named, spared):
     [
         ({}, {}),
         ({}, {"relay": RELAY}),
-        ({"listening": ""}, {"relay": RELAY}),  # `invite` on a released run
-        ({"listening": "", "place": FORWARDED}, {"listening": HERE}),  # a released run with --validator.address
+        ({"listening": ""}, {"relay": RELAY}),
+        ({"listening": "", "place": FORWARDED}, {"listening": HERE}),
         ({"relay": RELAY}, {"listening": THERE}),
         ({"shares_text": False, "private_text": True}, {"listening": THERE, "hotkey": "OTHER"}),  # none was printed
     ],
 )
 def test_nothing_is_said_while_all_links_work(before, change):
     assert dead_links_line(run_with(**before), run_with(**before | change), "fedgpt2 invite") is None
-
-
-def test_links_of_a_released_run_keep_their_form_and_port(tmp_path):
-    stored = read_invitations(unpack("joined", tmp_path))
-    assert listening_of(stored) == "127.0.0.1:29727"
-    assert stored.command(stored.usable()).endswith(f"@127.0.0.1:29727/{stored.usable().secret}")
 
 
 def test_links_keep_their_address_for_as_long_as_the_machine_has_it(tmp_path, monkeypatch):
@@ -85,22 +77,15 @@ def test_links_keep_their_address_for_as_long_as_the_machine_has_it(tmp_path, mo
     assert move_invitations(tmp_path, port).place == THERE
 
 
-@pytest.mark.parametrize("is_typed_again", [True, False])
-def test_a_released_run_behind_a_forwarded_port_does_not_move_to_that_port(tmp_path, is_typed_again):
-    folder = unpack("joined", tmp_path)
+def test_a_run_goes_back_to_the_port_at_which_it_has_listened(tmp_path):
+    with changing(tmp_path) as stored:
+        stored.listening = "192.168.1.2:29727"
+        stored.place = FORWARDED
     config = replace_values(
-        ValidatorConfig(), {"run.dir": str(folder), "validator.port": auto(8089), "validator.invite": True}
+        ValidatorConfig(), {"run.dir": str(tmp_path), "validator.port": auto(8089), "validator.invite": True}
     )
     assert with_port_of_links(config).validator.port == 29727
-
-    with changing(folder) as stored:
-        stored.place = FORWARDED
-    info = read_info(folder)
-    info.settings["validator"] |= {"address": FORWARDED, "port": 8089}
-    write_info(folder, info)
-    if is_typed_again:
-        config = replace_values(config, {"validator.address": FORWARDED})
-    assert with_port_of_links(config).validator.port == 8089
+    assert with_port_of_links(replace_values(config, {"validator.port": 8000})).validator.port == 8000
 
 
 def test_links_return_from_a_vpn_after_each_gap_of_the_wifi(tmp_path, monkeypatch):

@@ -10,7 +10,7 @@ from fedgpt2.errors import Culprit, NetworkError, ProtocolError, Reason, Refused
 from fedgpt2.network.link import base, dial
 from fedgpt2.network.link.base import Traffic
 from fedgpt2.network.link.dial import DialLink
-from fedgpt2.protocol.messages import Accepted, Failure, Lack, LocalSteps, WorkStatus
+from fedgpt2.protocol.messages import Accepted, Failure, Lack, WorkStatus
 
 from .orders import CONNECTED, LIMITS, MINER, OTHER, STATE, collect, contribution, gradient, issue
 
@@ -363,6 +363,6 @@ async def test_an_answer_that_names_another_receiver_is_no_sign_of_loss(issued, 
 
 
 async def test_local_training_that_diverges_is_not_the_miners_fault(monkeypatch):
-    issued = issue(strategy="local", local=LocalSteps(steps=2, lr=9.0))
+    issued = issue(strategy="streaming")
     result = await run(issued, ScriptedClient(issued, signed_failure(issued, "non_finite")), monkeypatch)
     assert (result.failure.reason, result.failure.culprit) == (Reason.NON_FINITE, Culprit.NETWORK)

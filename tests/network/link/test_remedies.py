@@ -57,13 +57,13 @@ def test_a_silent_relay_is_told_from_a_silent_run():
     assert "paused" in why_not_relayed(SILENCE, "https://relay", has_relay=True)
 
 
-async def test_a_miner_waits_while_a_released_validator_of_another_run_has_the_port():
-    body = b'{"reason":"unknown_caller","detail":"5M is not among its miners, and has no link to this run"}'
+async def test_a_miner_waits_while_another_run_of_its_validator_has_the_port():
+    body = b'{"reason":"unknown_work","detail":"the run that listens now does not know this link"}'
     called = asyncio.Queue()
 
     async def refuse(reader, writer):
         await reader.readuntil(b"\r\n\r\n")
-        writer.write(b"HTTP/1.1 403 Refused\r\n\r\n" + body)
+        writer.write(b"HTTP/1.1 404 Refused\r\n\r\n" + body)
         writer.close()
 
     async with await asyncio.start_server(refuse, "127.0.0.1", 0) as server:

@@ -203,12 +203,14 @@ async def test_an_unknown_miner_comes_in_only_if_it_is_welcome(listener, address
         await open_connection(STRANGER, replace(address, secret=SECRET))
     listener.welcome = welcome
     with pytest.raises(PeerError, match="no link"):
-        await open_connection(STRANGER, replace(address, prefix="/proxy/old"))
+        await open_connection(STRANGER, replace(address, secret=SECRET[::-1]))
+    with pytest.raises(PeerError, match="unknown_caller"):  # a secret in the path proves nothing
+        await open_connection(STRANGER, replace(address, prefix=f"/{SECRET}"))
     assert not listener.serves(STRANGER.hotkey.lower())
     (await open_connection(STRANGER, replace(address, secret=SECRET))).transport.close()
     assert listener.serves(STRANGER.hotkey.lower())
     await answers(listener, address)
-    assert [(each.hotkey, each.secret) for each in guests] == [(STRANGER.hotkey, "old"), (STRANGER.hotkey, "")]
+    assert [each.hotkey for each in guests] == [STRANGER.hotkey] * 2
 
 
 async def test_only_a_miner_itself_can_take_its_leave(listener, address):

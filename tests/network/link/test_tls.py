@@ -16,6 +16,7 @@ from fedgpt2.network.link.client import Address, AxonClient, InterceptedError, o
 from fedgpt2.network.link.http_server import Server
 from fedgpt2.network.link.reverse import ReverseListener
 from fedgpt2.network.link.tls import begins_tls, server_context
+from fedgpt2.protocol.following import FOLLOWER_PROTOCOL
 from fedgpt2.protocol.identity.signing import Authenticator
 from fedgpt2.validator.followers.client import ValidatorClient
 from fedgpt2.validator.followers.server import FollowerPort
@@ -167,7 +168,7 @@ async def test_an_older_version_of_tls_is_refused():
     ("encrypts", "meddling", "outcome", "readable"),
     [
         (True, lambda: None, "does not lead", False),  # so the request has arrived
-        (False, lambda: None, "does not lead", True),  # as version 0.2
+        (False, lambda: None, "does not lead", True),
         (True, lambda: strip, "strips the encryption", True),
         (True, lambda: answer_with(ordinary_context()), "certificate of its own", False),
     ],
@@ -182,7 +183,7 @@ async def test_a_follower_goes_without_tls_only_if_its_leader_has_none(serving, 
     address = Address("127.0.0.1", await serving(middle.connect), VALIDATOR.hotkey)
     async with open_session(ALWAYS) as session:
         client = ValidatorClient(session, follower, address, ALWAYS)
-        for target in ("/v1/run", "/v1/history?after=0&most=1"):
+        for target in (f"/v1/run/{FOLLOWER_PROTOCOL}", "/v1/history?after=0&most=1"):
             with pytest.raises(PeerError, match=outcome):
                 await client.get(target)
         with pytest.raises(PeerError, match=outcome):

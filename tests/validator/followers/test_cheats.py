@@ -11,16 +11,14 @@ import pytest
 import fedgpt2
 from fedgpt2.cli.main import main
 from fedgpt2.errors import MinerFault, Reason, UsageError
-from fedgpt2.protocol.following import Report
-from fedgpt2.protocol.messages import Envelope, encode
+from fedgpt2.protocol.following import Report, RunStatement
+from fedgpt2.protocol.messages import Envelope, decode, encode
 from fedgpt2.validator import leading
 
 from .stage import SMALL, VALIDATORS, follower, leader, models_of, settings
 
 LONG = pytest.mark.slow(ci=False)
 LAN = {"codec.gradient": "int4", "codec.update": "int4"}
-WAN = {"optimizer.local_steps": 2, "codec.gradient": "top128", "codec.update": "top512"}
-SPARSE = {"codec.gradient": "int4", "codec.update": "signs32"}
 
 
 def longer_step(patch, lead):
@@ -99,9 +97,7 @@ async def cheated(folder, cheat, kind=()):
     ("cheat", "kind", "charge"),
     [
         pytest.param(longer_step, LAN, "wrong_step", marks=LONG),
-        pytest.param(longer_step, SPARSE, "wrong_step", marks=LONG),
         (false_refusal, {}, "left_out"),
-        pytest.param(longer_step, WAN, "wrong_step", marks=LONG),
         pytest.param(longer_step, {"codec.state": "bf16"}, "wrong_step", marks=LONG),
         pytest.param(other_rate, {}, "wrong_step", marks=LONG),
         pytest.param(hidden_moment, {}, "wrong_step", marks=LONG),
@@ -153,6 +149,13 @@ async def test_a_follower_cannot_frame_a_leader(tmp_path, capsys):
     word = changed_report(folder, tmp_path / "word", lambda report: {"messages": report.messages[-1:]})
     assert main(["evidence", str(word), "--json"]) == 1
     assert json.loads(capsys.readouterr().out)["result"] == "suspected"
+
+    def of_another_protocol(report):
+        run = msgspec.structs.replace(decode(report.messages[0].payload, RunStatement), protocol=1, package="0.1.2")
+        return {"messages": (VALIDATORS[0].seal("run", run), *report.messages[1:])}
+
+    with pytest.raises(UsageError, match=r"fedgpt2 0\.1\.2"):
+        fedgpt2.check_evidence(changed_report(folder, tmp_path / "other", of_another_protocol))
 
     largest = max((folder / "blobs").iterdir(), key=lambda path: path.stat().st_size)
     largest.write_bytes(largest.read_bytes()[:-4] + b"\0\0\x80?")

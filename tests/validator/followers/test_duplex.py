@@ -1,4 +1,4 @@
-"""Followers check duplex rounds with updates in one bit. A released one cannot read their records, and gets none."""
+"""Followers check duplex rounds with updates in one bit."""
 
 from functools import partial
 
@@ -6,7 +6,6 @@ import pytest
 from msgspec import UNSET
 
 from fedgpt2.network.link.base import ConnectedMiner
-from fedgpt2.validator.followers import client
 from fedgpt2.validator.plan import algorithm, forecast
 
 from . import stage
@@ -27,10 +26,7 @@ def slow_uplink(monkeypatch):
 
 
 @pytest.mark.slow(ci=False)
-@pytest.mark.parametrize("released", [False, True])
-async def test_a_stored_duplex_plan_is_repeated_unless_a_released_follower_has_come(tmp_path, monkeypatch, released):
-    if released:
-        monkeypatch.setattr(client, "_READS", "reads=streaming")
+async def test_a_stored_duplex_plan_is_repeated_with_a_follower(tmp_path):
     config = settings(tmp_path / "a", **STREAMING | {"checkpoint.every": 100})  # so that rounds are lost
     async with leader(config) as first:
         assert (await first.rounds(3)).plan.streaming.patience is not UNSET
@@ -39,5 +35,5 @@ async def test_a_stored_duplex_plan_is_repeated_unless_a_released_follower_has_c
         followed = await second.end()
     assert (followed.round, followed.reports) == (3, [])
     assert repeated.plan.streaming.update_bits == 1
-    assert (repeated.plan.streaming.patience is UNSET) == released
+    assert repeated.plan.streaming.patience is not UNSET
     assert models_of(tmp_path / "b") == models_of(tmp_path / "a")

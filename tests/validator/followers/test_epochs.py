@@ -1,28 +1,16 @@
-"""Followers check the deals of shuffled epochs and lead them on; those of earlier releases get rounds without."""
-
-import asyncio
+"""Followers check the deals of shuffled epochs and lead them on."""
 
 import pytest
 from msgspec.structs import replace
 
 import fedgpt2
-from fedgpt2.data.manifest import read_manifest
 from fedgpt2.protocol.deal import Deal, Deck, Range, joined
-from fedgpt2.validator.followers import client
 from fedgpt2.validator.followers.following import check_deal
-from fedgpt2.validator.followers.versions import keeping_epochs
-from fedgpt2.validator.leading import Leading
 from tests.support.sum_conversations import write_conversations
 
-from .stage import SMALL, VALIDATORS, follower, leader, ledger_of, models_of, settings
+from .stage import SMALL, VALIDATORS, follower, leader, ledger_of, settings
 
 LONG = pytest.mark.slow(ci=False)
-
-
-@pytest.fixture
-def released(monkeypatch):
-    """Followers announce what those of release 38efb05 do."""
-    monkeypatch.setattr(client, "_READS", "reads=streaming")
 
 
 @pytest.fixture
@@ -65,11 +53,6 @@ async def test_a_leader_that_repeats_sequences_is_suspected_in_that_round(tmp_pa
     assert [(report.round, report.charge, report.proof) for report in reports] == [(2, "wrong_data", False)]
     assert fedgpt2.check_evidence(next((tmp_path / "b" / "evidence").iterdir())).result == "suspected"
 
-    own = read_manifest(tmp_path / "b")
-    assert own.shuffled
-    assert keeping_epochs(own.released(), own) == own
-    assert keeping_epochs(own, own.released()) == own
-
 
 @LONG
 async def test_orders_with_other_sequences_than_the_record_states_are_proof(tmp_path, monkeypatch):
@@ -88,41 +71,3 @@ async def test_orders_with_other_sequences_than_the_record_states_are_proof(tmp_
     checked = fedgpt2.check_evidence(next((tmp_path / "b" / "evidence").iterdir()))
     assert checked.result == "proven"
     assert "other sequences" in checked.detail
-
-
-@pytest.mark.slow
-async def test_a_released_follower_that_comes_during_a_round_never_gets_a_deal(tmp_path, monkeypatch, released):
-    ordered = asyncio.Event()
-    has_joined = asyncio.Event()
-    admit = Leading.admit
-
-    async def admit_later(role, received):
-        ordered.set()
-        await has_joined.wait()
-        return await admit(role, received)
-
-    monkeypatch.setattr(Leading, "admit", admit_later)
-    async with leader(settings(tmp_path / "a", **SMALL)) as first:
-        running = asyncio.create_task(first.rounds(1))
-        await ordered.wait()
-        async with follower(settings(tmp_path / "b"), first.address) as second:
-            has_joined.set()
-            assert (await running).deal
-            await second.says("following", 2)
-            await first.rounds(1, second)
-            assert (await second.end()).reports == []
-    assert first.ctx.listener.stated.manifest.digest == first.ctx.corpus.released.digest()
-    assert sum("lacks shuffled epochs" in line for line in first.seen.lines) == 1
-    assert models_of(tmp_path / "b") == models_of(tmp_path / "a")
-    with ledger_of(tmp_path / "b") as ledger:
-        assert not any(record.deal for record in ledger.records())
-
-
-@LONG
-async def test_a_released_follower_does_not_change_a_run_with_masks(tmp_path, conversations, released):
-    async with (
-        leader(settings(tmp_path / "a", **SMALL | conversations)) as first,
-        follower(settings(tmp_path / "b", **conversations), first.address, joined=False) as second,
-    ):
-        await second.says("lacks data scheme 4")
-        assert (await first.rounds(1)).deal

@@ -10,30 +10,28 @@ import pytest
 import torch
 from msgspec.structs import replace
 
-from fedgpt2.config import Followers
-from fedgpt2.errors import CorpusError, RunDirectoryError, SetupError, UsageError
+from fedgpt2.config import Followers, Limits
+from fedgpt2.errors import CorpusError, Reason, Refused, RunDirectoryError, SetupError, UsageError
 from fedgpt2.network.chain.neurons import Neuron
+from fedgpt2.network.link.client import Address, open_session
+from fedgpt2.protocol.following import FOLLOWER_PROTOCOL
 from fedgpt2.reporting.ledger.receipt_file import compare, of_other_ledgers
-from fedgpt2.training.state import versions
-from fedgpt2.validator import ordering
+from fedgpt2.validator.followers import client
 from fedgpt2.validator.followers.program import leader_of
-from fedgpt2.validator.followers.server import named_validators
+from fedgpt2.validator.followers.server import FollowerPort, named_validators, serving
 from fedgpt2.validator.followers.shared_settings import settings_for
 from fedgpt2.validator.ranking.replay import differences, replay
 
 from .stage import MINERS, SMALL, VALIDATORS, follower, leader, ledger_of, models_of, settings
 
 LONG = pytest.mark.slow(ci=False)
-WAN = {"optimizer.local_steps": 2, "codec.gradient": "top128", "codec.update": "top512"}
 KINDS = [
     pytest.param({"codec.gradient": "int4", "codec.update": "int4"}, id="lan"),
-    pytest.param(WAN, id="wan", marks=LONG),
     pytest.param({"codec.state": "int8", "optimizer.name": "adamw"}, id="int8", marks=LONG),
-    pytest.param({"codec.gradient": "sparse64", "codec.update": "signs64"}, id="sparse", marks=LONG),
     pytest.param({"aggregation.gate": True, "optimizer.name": "muon_whitened"}, id="fp32", marks=LONG),
     pytest.param({"codec.state": "bf16", "codec.gradient": "bf16", "rounds": 9}, id="bf16", marks=LONG),
     pytest.param({"aggregation.rule": "nnm_median", "optimizer.name": "sgd"}, id="median", marks=LONG),
-    pytest.param({"aggregation.rule": "bucketing_geometric_median", "codec.update": "top32"}, id="top", marks=LONG),
+    pytest.param({"aggregation.rule": "bucketing_geometric_median", "codec.update": "int8"}, id="buckets", marks=LONG),
 ]
 
 
@@ -201,6 +199,36 @@ async def test_a_follower_is_told_what_it_lacks(tmp_path, words):
             await stranger.says("following")
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("asked", [FOLLOWER_PROTOCOL + 1, "unknown-route"])
+async def test_a_follower_with_another_protocol_waits_and_is_told_what_to_do(tmp_path, monkeypatch, asked):
+    monkeypatch.setattr(client, "_PAUSES", (0.01,))
+    monkeypatch.setattr(client, "FOLLOWER_PROTOCOL", asked)
+    async with (
+        leader(settings(tmp_path / "a", **SMALL)) as first,
+        follower(settings(tmp_path / "b"), first.address, joined=False) as second,
+    ):
+        await second.says("install the same version")
+        assert (await first.rounds(1)).deal
+        monkeypatch.setattr(client, "FOLLOWER_PROTOCOL", FOLLOWER_PROTOCOL)
+        await second.says("following")
+    assert sum("same version" in line for line in second.seen.lines) == 1
+
+
+@pytest.mark.parametrize("target", ["/v1/run?reads=streaming", f"/v1/run/{FOLLOWER_PROTOCOL + 1}"])
+async def test_a_leader_refuses_another_protocol_and_says_so_once(target):
+    lines = []
+    port = FollowerPort(VALIDATORS[0], [VALIDATORS[1].hotkey], lines.append, encrypts=True)
+    async with serving(port, Followers(host="127.0.0.1"), None, print), open_session(Limits()) as session:
+        address = Address("127.0.0.1", port.port, VALIDATORS[0].hotkey)
+        for _ in range(2):
+            with pytest.raises(Refused, match="install the same version") as refusal:
+                await client.ValidatorClient(session, VALIDATORS[1], address, Limits()).get(target)
+    assert refusal.value.reason is Reason.UNSUPPORTED_VERSION
+    assert lines == [refusal.value.detail]
+    assert VALIDATORS[1].hotkey in lines[0]
+
+
 async def test_the_leader_chooses_neither_code_nor_ranking_of_its_followers(tmp_path):
     rule = {"aggregation.rule": "fedgpt2.validator.aggregation.rules:Mean"}
     async with leader(settings(tmp_path / "a", **SMALL | rule | {"ranking.audits": 0})) as first:
@@ -224,29 +252,3 @@ def test_followers_need_a_hotkey_and_a_port():
         named_validators(Followers(hotkeys=(VALIDATORS[1].hotkey,)))
     with pytest.raises(UsageError, match="HOTKEY@"):
         named_validators(Followers(port=1, hotkeys=("8088",)))
-
-
-@pytest.mark.slow(ci=False)
-async def test_a_follower_learns_of_other_codecs_and_of_rounded_weights_from_the_leader(tmp_path, monkeypatch):
-    monkeypatch.setattr(versions, "MAX_UPDATES", 1)
-    names, plan = iter(["int4", "signs64", "signs256", "signs64"]), ordering.plan_for
-
-    def planning(*args, **more):
-        made = plan(*args, **more)
-        transfers = replace(made.record.transfers, update=next(names))
-        return replace(made, record=replace(made.record, transfers=transfers))
-
-    monkeypatch.setattr(ordering, "plan_for", planning)
-    planned = SMALL | {"codec.gradient": "planned", "codec.update": "planned"}
-    async with (
-        leader(settings(tmp_path / "a", **planned), miners=2) as first,
-        follower(settings(tmp_path / "b"), first.address) as second,
-    ):
-        await first.rounds(4, second)
-        followed = await second.end()
-    assert (followed.round, followed.reports) == (4, [])
-    assert models_of(tmp_path / "b") == models_of(tmp_path / "a")
-    async with leader(followed.config, signer=VALIDATORS[1], term=1, miners=2) as successor:
-        kept = [[blob.ref for blob in each.ctx.training.versions.blobs()] for each in (first, successor)]
-    assert kept[0] == kept[1]
-    assert [ref.codec for ref in kept[0]] == ["signs64", "bf16"]

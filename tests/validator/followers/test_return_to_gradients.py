@@ -2,8 +2,6 @@
 
 import pytest
 
-from fedgpt2.validator.followers import client
-
 from .stage import follower, leader, settings
 from .test_streaming import STREAMING
 
@@ -11,10 +9,7 @@ GRADIENTS = STREAMING | {"round.streaming": "off"}
 
 
 @pytest.mark.slow(ci=False)
-@pytest.mark.parametrize(("reads", "counted"), [(None, 3), ("reads=streaming", 5)], ids=["today", "38efb05"])
-async def test_a_follower_that_joins_after_streaming_takes_the_leaders_steps(tmp_path, monkeypatch, reads, counted):
-    if reads:
-        monkeypatch.setattr(client, "_READS", reads)
+async def test_a_follower_that_joins_after_streaming_takes_the_leaders_steps(tmp_path):
     async with leader(settings(tmp_path / "a", **STREAMING)) as first:
         await first.rounds(3)  # the first one has gradients
         first.ctx.directory.save_last(first.ctx.training, 2)
@@ -25,7 +20,7 @@ async def test_a_follower_that_joins_after_streaming_takes_the_leaders_steps(tmp
         await resumed.rounds(2, second)
         followed = await second.end()
     assert (followed.round, followed.reports) == (5, [])
-    assert resumed.ctx.training.optimizer.rule_steps == counted
+    assert resumed.ctx.training.optimizer.rule_steps == 3
 
 
 @pytest.mark.slow

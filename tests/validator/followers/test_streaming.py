@@ -5,7 +5,6 @@ import torch
 from msgspec.structs import replace
 
 from fedgpt2.training.optim.diloco import OuterStep
-from fedgpt2.validator.followers import client
 from fedgpt2.validator.step.training import Training
 
 from .stage import SMALL, VALIDATORS, follower, leader, models_of, settings
@@ -64,17 +63,14 @@ async def test_a_leader_that_changes_its_outer_momentum_is_reported(tmp_path):
 
 
 @pytest.mark.slow
-async def test_a_follower_of_an_earlier_version_gets_rounds_that_it_can_read(tmp_path, monkeypatch):
-    monkeypatch.setattr(client, "_READS", "")
+async def test_a_follower_that_joins_a_streaming_run_gets_the_leaders_deck(tmp_path):
     async with leader(settings(tmp_path / "a", **STREAMING)) as first:
-        assert (await first.rounds(3)).plan.streaming
-        async with follower(settings(tmp_path / "b"), first.address, joined=False) as second:
-            await first.seen.until(lambda: any("update that follower" in line for line in first.seen.lines))
-            first.ctx.listener.ask_for_checkpoint(VALIDATORS[1].hotkey)
-            await first.rounds(1)
-            await second.says("following")
-            await first.rounds(2, second)
+        await first.rounds(2)
+        first.ctx.listener.ask_for_checkpoint(VALIDATORS[1].hotkey)
+        assert (await first.rounds(1)).plan.streaming
+        async with follower(settings(tmp_path / "b"), first.address) as second:
+            assert (await first.rounds(1, second)).plan.streaming
             followed = await second.end()
-    assert followed.reports == []
-    assert [record.round for record in second.seen.records] == [5, 6]
-    assert not any(record.plan.streaming or record.plan.forecast for record in first.seen.records[3:])
+    assert ([record.round for record in second.seen.records], followed.reports) == ([4], [])
+    async with leader(followed.config, signer=VALIDATORS[1], term=1) as successor:
+        assert successor.ctx.workload.deck == first.ctx.workload.deck

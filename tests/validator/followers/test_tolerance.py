@@ -22,7 +22,6 @@ TENSORS = {
 SPEC = ModelSpec(TENSORS, 0, 0)
 SCHEMA = SPEC.schema
 LR = 0.01
-USUAL = ("int4", "top512", "signs64")
 
 
 def drawn(generator, scale):
@@ -40,10 +39,7 @@ def sent(name, weights, held):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "name",
-    [name if name in USUAL else pytest.param(name, marks=pytest.mark.slow(ci=False)) for name in codec.names("update")],
-)
+@pytest.mark.parametrize("name", codec.names("update"))
 def test_an_honest_leader_in_bf16_passes_until_it_steps_too_far(name):
     generator = torch.Generator().manual_seed(0)
     held, allowed = drawn(generator, 0.02), {}
