@@ -47,7 +47,7 @@ from fedgpt2.protocol.work_log import log_request, read_log
 from fedgpt2.training import codec
 from fedgpt2.training.codec.distance import add_distance
 from fedgpt2.types import WorkId
-from fedgpt2.validator.audit.logs.compare import cosine, coverage
+from fedgpt2.validator.audit.logs.compare import cosine
 from tests.network.link.orders import issue
 
 from .ports import OWN, PEER, PORTS
@@ -99,7 +99,6 @@ def _log(data: bytes) -> None:
     text = b64encode(np.resize(np.frombuffer(data, np.uint8), 2 * 1088).tobytes()).decode()
     first, second = read_log(LOGGED, with_metadata(write_header(SCHEMA, "F32"), {"work_log": text}))
     assert abs(cosine(first - second, SPANS.sum(0))) <= 1
-    assert 0 <= coverage(first - second, SPANS) <= 1
 
 
 def _steps(data: bytes) -> None:

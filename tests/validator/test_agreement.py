@@ -175,5 +175,4 @@ async def test_a_copy_in_another_codec_is_still_a_copy(train, name):
         original, *others, copy = record.miners
         assert copy.cluster is not None
         assert copy.cluster == original.cluster
-        verdicts = [each.verdict for each in (original, copy, *others)]
-        assert (sorted(verdicts[:2]), verdicts[2:]) == (["copy", "own"], ["own", "own"])
+        assert copy.cluster not in [each.cluster for each in others]

@@ -11,6 +11,7 @@ from fedgpt2.network.link import base, dial
 from fedgpt2.network.link.base import Traffic
 from fedgpt2.network.link.dial import DialLink
 from fedgpt2.protocol.messages import Accepted, Failure, Lack, WorkStatus
+from tests.protocol.test_streaming import REQUEST
 
 from .orders import CONNECTED, LIMITS, MINER, OTHER, STATE, collect, contribution, gradient, issue
 
@@ -363,6 +364,6 @@ async def test_an_answer_that_names_another_receiver_is_no_sign_of_loss(issued, 
 
 
 async def test_local_training_that_diverges_is_not_the_miners_fault(monkeypatch):
-    issued = issue(strategy="streaming")
+    issued = issue(strategy="streaming", ext={"stream": REQUEST})
     result = await run(issued, ScriptedClient(issued, signed_failure(issued, "non_finite")), monkeypatch)
     assert (result.failure.reason, result.failure.culprit) == (Reason.NON_FINITE, Culprit.NETWORK)

@@ -2,7 +2,8 @@
 
 import pytest
 
-from tests.validator.followers.test_epochs import SMALL, conversations, follower, leader, models_of, settings  # noqa: F401
+from .stage import SMALL, follower, leader, models_of, settings
+from .test_epochs import conversations  # noqa: F401
 
 
 @pytest.mark.slow(ci=False)

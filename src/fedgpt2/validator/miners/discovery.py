@@ -277,7 +277,7 @@ class Discovery:
         axon.reader = copy.copy(client) if info.reads_news else None  # so that news do not count as an order's bytes
         remarks = (
             differences(self._codecs, info),
-            overlap(info),
+            overlap(info) if self._run else None,
             *(limits_of_steps(self._run, info) if self._run else ()),
             weaker_proof(self._run, info) if self._run else None,
             "the connection is not encrypted" if client.is_readable else None,
