@@ -16,7 +16,6 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from math import prod
 from pathlib import Path
-from types import MappingProxyType
 
 import numpy as np
 import torch
@@ -165,20 +164,17 @@ def _sum(parts: list[bytes | memoryview]) -> dict[str, object]:
     return {"blake3": blob_digest(*parts, threads=2), "bytes": sum(memoryview(part).nbytes for part in parts)}
 
 
-def load(
-    folder: Path, name: str, model: Schema, optimizer: Schema | None, optional: Schema = MappingProxyType({})
-) -> Checkpoint:
+def load(folder: Path, name: str, model: Schema, optimizer: Schema | None) -> Checkpoint:
     """Read a checkpoint, without the optimizer state if `optimizer` is None.
 
-    `model`, `optimizer`: names and shapes of the tensors that each file must have; `optional`: those that the optimizer
-    state may also have. Raises CheckpointError if a file is missing, damaged or of another model; RunDirectoryError if
-    it cannot be read.
+    `model`, `optimizer`: names and shapes of the tensors that each file must have.
+    Raises CheckpointError if a file is missing, damaged or of another model; RunDirectoryError if it cannot be read.
     """
     path = folder / name
     sums = _read_json(path / "manifest.json")
     state = _read_json(path / "state.json", sums)
     weights = _read_tensors(path / "model.safetensors", sums, model)
-    moments = {} if optimizer is None else _read_tensors(path / _OPTIMIZER, sums, optimizer, optional)
+    moments = {} if optimizer is None else _read_tensors(path / _OPTIMIZER, sums, optimizer)
     history = _read_tensors(path / _HISTORY, sums) if _HISTORY in sums else {}
     others = {name.removesuffix(".safetensors") for name in sums if name.endswith(".safetensors") and name != _HISTORY}
     further = {
@@ -229,9 +225,7 @@ def _read_json(path: Path, sums: Mapping[str, object] | None = None) -> dict[str
     return value
 
 
-def _read_tensors(
-    path: Path, sums: Mapping[str, object], schema: Schema | None = None, optional: Schema = MappingProxyType({})
-) -> dict[str, Tensor]:
+def _read_tensors(path: Path, sums: Mapping[str, object], schema: Schema | None = None) -> dict[str, Tensor]:
     """Return the tensors as views of the mapped file, which take no memory until they are changed.
 
     Without `schema`, the file must have vectors of equal length, with any names.
@@ -243,7 +237,6 @@ def _read_tensors(
         found = names(header)
         if schema is None:
             schema = dict.fromkeys(found, ((len(data) - start) // 4 // len(found),))
-        schema = {**schema, **{name: optional[name] for name in found if name in optional}}
         layout = read_header(header, schema, "F32")
     except ProtocolError as error:
         if path.name == _OPTIMIZER:

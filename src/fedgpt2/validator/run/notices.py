@@ -196,13 +196,6 @@ def _way(plan: PlanRecord) -> str:
     return f"Streaming DiLoCo ({Exchange.of(stream)})" if stream else _GRADIENTS
 
 
-def _choices(chosen: TransferRecord) -> str:
-    counts = Counter(sorted(chosen.gradients.values())).most_common()
-    others = "".join(f", for {many(count, 'miner')} in {name}" for name, count in counts[1:])
-    ahead = ", computing ahead" if chosen.ahead else ""
-    return f"updates in {chosen.update}, gradients in {counts[0][0]}{others}{ahead}"
-
-
 def _advice(config: ValidatorConfig, record: RoundRecord, limit: Limit) -> str | None:
     """Explain a limit of the orders and how to lift it; None for one that passes by itself, or that the user set."""
     orders = [miner.tokens for miner in record.miners]
