@@ -45,7 +45,6 @@ nav:
           - Deploy: deploy.md
           - Run a subnet: subnet.md
           - Follow a leader, and take over: followers.md
-          - Work with earlier releases: upgrading.md
       - Program and experiment:
           - Use it from Python: python.md
           - Simulate: simulation.md
