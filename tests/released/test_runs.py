@@ -44,7 +44,7 @@ RECORDED = [*ARCHIVES, *FIFTH_ROUNDS, *SIXTH_ROUNDS, *SEVENTH_ROUNDS, *EIGHTH_RO
 ALL = [*RECORDED, *GEMMA_FLAGS, "wrapped", "host", "run", "project/whole", "project/adapted"]
 BY_TRAIN = {"trained", "llama", "direct", "lora", "chats", "joined", "invited", "complete", "overfitted", "interrupted"}
 ON_SAMPLE = {"default", "wan", "third", "planned", "leader", "follower"}
-GONE_KEYS = {"tau", "power", "clean_rounds", "revision"}  # of the ranking's settings and code; the entries keep them
+GONE_KEYS = {"tau", "power", "clean_rounds"}  # of the ranking's settings; the entries keep them
 
 pytestmark = pytest.mark.usefixtures("examined_here")
 
@@ -143,10 +143,8 @@ def test_its_records_ranking_and_export_are_those_of_its_release(name, capsys):
     if name != "first":  # its entries have another form
         stored = entries_of(name)
         for entry in stored:
-            evidence = entry["evidence"]
-            for values in (evidence, evidence["rule"]):
-                for key in GONE_KEYS & values.keys():
-                    del values[key]
+            for key in GONE_KEYS:
+                del entry["evidence"]["rule"][key]
         records = msgspec.json.decode(msgspec.json.encode(list(fedgpt2.open_run(name).records())))
         assert like(records, stored) == stored
 

@@ -87,7 +87,7 @@ def _formatting_rule(record: RoundRecord, plugins: Sequence[str]) -> RankingRule
 def _table_text(settings: RankingSettings, ledger: Ledger, again: RankedAgain, replayed: Replayed | None) -> str:
     """Format the table, that of `again` if there was a replay, and the result of the replay."""
     number = ledger.last_round()
-    head = ledger.head
+    head = ledger.history_head
     lines = again.lines() if replayed else last_ranking(ledger, settings.rules)
     names = Names(ledger.names()).shown
     if settings.json:

@@ -337,6 +337,7 @@ class Evidence(Record, frozen=True, kw_only=True):
 
     rule: Ranking
     picks: tuple[tuple[int, int], ...] = ()  # scoring windows: (page of the score pool, window in that page)
+    revision: Retired = UNSET
     products: Retired = UNSET
     audits: Retired = UNSET
     traces: tuple[Trace, ...] = ()  # these three: rule `verified`
