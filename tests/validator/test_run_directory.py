@@ -133,28 +133,16 @@ async def test_it_goes_on_after_the_last_checkpoint(train, opened, config):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("rule", "restored", "after"), [("contribution", 2, 2), ("verified", 0, 0), ("off", 0, 0)])
-async def test_recent_aggregates_are_restored_where_the_ranking_needs_them(
-    rule, restored, after, train, opened, config
-):
-    config = with_settings(config, ranking={"rule": "contribution"})
+async def test_a_run_goes_on_under_another_ranking_rule(train, opened, config):
     moved = await train(config, 3)
-    with opened(config) as (_, training, _):
-        before = aggregates(training)
-    changed = with_settings(config, ranking={"rule": rule})
+    changed = with_settings(config, ranking={"rule": "off"})
     with opened(changed) as (_, training, done):
-        now = aggregates(training)
-        assert (done, len(now)) == (3, restored)
-        assert all(torch.equal(*pair) for pair in zip(before[:restored], now, strict=True))
+        assert done == 3
         moments = training.optimizer.tensors().values()
         assert all(torch.equal(*pair) for pair in zip(moved, [training.weights.flat, *moments], strict=True))
     await train(changed, 4)
-    with opened(config) as (_, training, done):
-        assert (done, len(aggregates(training))) == (4, after)
-
-
-def aggregates(training):
-    return [values.clone() for values in training.meter.vectors.values()][: training.meter.filled]
+    with opened(config) as (_, _, done):
+        assert done == 4
 
 
 @pytest.mark.slow

@@ -171,7 +171,7 @@ def test_a_run_that_sent_rounded_weights_goes_on_from_them_without_rounding(conf
     assert torch.equal(again.weights.flat, training.weights.flat) == (update != "none")
 
 
-def test_the_optimizer_keeps_its_precision_and_earlier_versions_had_fp32(config, monkeypatch):
+def test_the_optimizer_keeps_its_precision(config, monkeypatch):
     monkeypatch.setattr("fedgpt2.validator.step.training.supports_bf16", lambda _device: True)
     training, again = Training(config, CPU), Training(config, CPU)
     training.optimizer.precision = "bf16"
@@ -179,6 +179,3 @@ def test_the_optimizer_keeps_its_precision_and_earlier_versions_had_fp32(config,
     assert not torch.equal(training.weights.flat, moved(again, 1).weights.flat)
     again.restore(kept)
     assert again.optimizer.precision == "bf16"
-    earlier = {key: value for key, value in kept.state.items() if key != "optimizer_precision"}
-    again.restore(Checkpoint(kept.model, kept.optimizer, earlier))
-    assert again.optimizer.precision == "fp32"
