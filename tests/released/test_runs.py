@@ -155,7 +155,8 @@ def test_its_records_ranking_and_export_are_those_of_its_release(name, capsys):
 
     fedgpt2.export(name, "model", bases=base_of(name))
     then = read(f"{name}.export.json")
-    del then["package"]
+    for key in ("package", "written"):  # the version, and the digests of files that name it
+        then.pop(key, None)
     assert like(read("model/run.json"), then) == then
     weights = load_file("model/model.safetensors")
     if Path(f"{name}.export.safetensors").exists():
@@ -169,7 +170,7 @@ def test_its_records_ranking_and_export_are_those_of_its_release(name, capsys):
 
 
 @runs(ALL)
-def test_the_page_shows_its_rounds_and_miners(federation, name, capsys):
+def test_the_page_shows_its_rounds_and_miners(federation, name):
     port, rows, before = free_port(), federation.rows(name), files_of(name)
     page = federation.start("dashboard", ["dashboard", "--run.dir", name, "--dashboard.port", port])
     page.wait_for("live page")
@@ -183,12 +184,14 @@ def test_the_page_shows_its_rounds_and_miners(federation, name, capsys):
         [dict(zip(data["columns"][kind], row, strict=True)) for row in data[kind]] for kind in ("rounds", "miners")
     )
     facts = [{key: row[key] for key in ("round", "tokens", "train_loss", "val_loss", "lr")} for row in rows]
+    if facts[-1]["val_loss"] is None:  # a stop may have measured it
+        del facts[-1]["val_loss"]
     for fact, row in zip(facts, rows, strict=True):
         if streaming := (row.get("plan") or {}).get("streaming"):  # the page shows the rate of the miners
             fact["lr"] *= streaming["lr"]
     assert like(rounds, facts) == facts
     assert (data["start"]["run_dir"], data["initial_loss"]) == (name, rows[0]["initial_val_loss"])
-    ratings = {line["hotkey"]: line["rating"] for line in ranking(capsys, name, "--json")["miners"]}
+    ratings = {miner["hotkey"]: miner["rating"] for row in rows for miner in row["miners"]}
     assert {miner["hotkey"]: miner["rating"] for miner in miners} == ratings
     assert get(f"miners/{miners[0]['hotkey']}")["rounds"]
     assert get("settings")["settings"]["model"]["preset"] == read(f"{name}/config.json")["settings"]["model"]["preset"]
@@ -203,8 +206,8 @@ def test_the_rounds_of_a_miner_agree_with_its_receipts_before_and_after_the_migr
         for then in read("first.rounds.json"):
             receipts = f"first.miners/{then['hotkey']}/receipts.jsonl"
             now = ranking(capsys, name, "--json", "--miner", then["hotkey"], "--receipts", receipts)
-            copied = ("round", "status", "score", "rating", "sigma", "pay", "verdict")
-            wanted = [{key: each[key] for key in copied if key in each} for each in then["rounds"]]
+            copied = ("round", "reason", "verdict", "score", "rating_after", "sigma_after", "weight")
+            wanted = [{key: each[key] for key in copied} for each in then["rounds"]]
             assert like(now["rounds"], wanted) == wanted
         assert "agrees with 10 receipts" in ranking(capsys, name, "--receipts", receipts)  # round 4 ran twice
 

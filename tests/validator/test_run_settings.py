@@ -9,6 +9,7 @@ from fedgpt2.config import Optimizer, Run, ValidatorConfig
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.reporting.ledger.run_info import read_info
 from fedgpt2.validator.plan.schedule import Position, learning_rate
+from fedgpt2.validator.run.migration.steps import upgrade
 from fedgpt2.validator.run.settings import former_values, resolve_for_run
 from tests.released.archives import unpack
 
@@ -53,25 +54,40 @@ def test_a_settings_object_leaves_its_automatic_values_to_the_run(run):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["default", "wan"])
 @pytest.mark.parametrize("given", [{}, {"tokens": 512}, {"audits": 2}, {"memory": 30}])
-def test_a_run_that_began_with_the_rule_by_places_keeps_it_until_another_is_named(tmp_path, name, given):
-    run = unpack(name, tmp_path)
-    assert resumed(run, ranking=given).ranking.rule == "contribution"
-    assert resolve_for_run(ValidatorConfig(run=Run(dir=str(run)))).ranking.rule == "contribution"
-    assert resumed(run, ranking={**given, "rule": "verified"}).ranking.rule == "verified"
+def test_a_run_that_paid_by_places_goes_on_with_verified_tokens_and_periods(tmp_path, name, given):
+    ranking = resumed(unpack(name, tmp_path), ranking=given).ranking
+    assert (ranking.rule, ranking.period, ranking.proof) == ("verified", 1000, "exact")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["wan", "planned", "sparse"])
+def test_sparse_codecs_give_way_to_4_bits_and_the_line_says_so(tmp_path, name):
+    said = []
+    upgrade(run := unpack(name, tmp_path), said.append)
+    assert (resumed(run).codec.gradient, resumed(run).codec.update) == ("int4", "int4")
+    assert "--codec.update is int4" in said[0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "lr"), [("default", 1.0), ("streamed", 0.003)])
+def test_a_run_keeps_the_schedule_with_which_it_began(tmp_path, name, lr):
+    optimizer = resumed(unpack(name, tmp_path)).optimizer
+    assert (optimizer.lr, optimizer.decay, optimizer.warmup_exchanges) == (lr, "cosine", 0)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["default", "complete"])
 def test_only_what_is_typed_counts_as_changed_in_a_released_run(tmp_path, name):
     run = unpack(name, tmp_path)
+    upgrade(run, print)
     assert former_values(resumed(run), read_info(run), run) == {}
     assert [*former_values(resumed(run, optimizer={"lr": 0.123}), read_info(run), run)] == ["optimizer.lr"]
 
 
-def test_the_end_of_a_run_before_version_0_7_is_kept_only_until_it_is_reached_or_another_is_given(run):
+def test_the_end_of_a_run_is_kept_until_another_is_given(run):
     assert resumed(run, tokens=10**6).rounds == 0
     edit(run, lambda info: info.update(evaluation_key="00" * 32))
-    assert resumed(run).rounds == 0
+    assert resumed(run).rounds == 12
 
 
 def test_only_a_given_profile_changes_its_codecs(run):

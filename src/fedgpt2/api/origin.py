@@ -9,6 +9,7 @@ from typing import Any
 
 from fedgpt2.api.card import is_export
 from fedgpt2.api.runs import holds_run
+from fedgpt2.api.settings import warn
 from fedgpt2.config import DataSource
 from fedgpt2.config.data import OFF
 from fedgpt2.data.manifest import SITES, Manifest, has_same_held_out, read_manifest
@@ -31,7 +32,7 @@ from fedgpt2.settings import Auto
 from fedgpt2.system.storage.moved import moved_to
 from fedgpt2.terminal import shell_command
 from fedgpt2.validator.run.migration.reading import export_has_todays_split, rules_differ
-from fedgpt2.validator.run.migration.steps import run_info
+from fedgpt2.validator.run.migration.steps import readable, run_info
 from fedgpt2.validator.run.settings import kept_settings
 
 __all__ = ["CHAT_FACT", "UNKNOWN_SPLIT_FACT", "Origin", "answers_advice", "origin_of"]
@@ -165,7 +166,7 @@ def answers_advice(run: Path) -> str | None:
 
 def _hosts_size(run: Path) -> Size | None:
     """Return what the site that `train` runs has declared of its data."""
-    with closing(Ledger(run / "ledger.sqlite", reading=True)) as ledger:
+    with readable(run, warn) as folder, closing(Ledger(folder / "ledger.sqlite", reading=True)) as ledger:
         groups = read_groups(ledger, ledger.last_round())
     sites = groups[-1].sites if groups else ()
     return next((site.size for site in sites if (run / "miners" / site.hotkey).is_dir()), None)

@@ -169,7 +169,11 @@ class _MinerRound:
         miner = self.miner
         whys = {"reason": miner.reason, "detail": miner.detail, "unpaid": miner.unpaid}
         sentence = {"sentence": miner.pay_sentence} if miner.work or miner.sentence else {}
-        return {"round": self.number, **whys, **msgspec.to_builtins(ranked(miner)), **sentence}
+        results = {"verdict": miner.verdict, "score": miner.score, "weight": miner.pay}
+        results |= {"rating_after": miner.rating, "sigma_after": miner.sigma}
+        if in_receipt := ranked(miner):  # also has what the rating was computed from
+            results = msgspec.to_builtins(in_receipt)
+        return {"round": self.number, **whys, **results, **sentence}
 
 
 def _kept_lines(replayed: Replayed) -> list[str]:

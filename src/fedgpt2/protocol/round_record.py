@@ -324,16 +324,7 @@ class Check(Record, frozen=True, kw_only=True):
 
 
 class Evidence(Record, frozen=True, kw_only=True):
-    """The inputs of a round's ranking, besides the miners' records.
-
-    <<<<<<< HEAD
-        `rule`: the ranking settings of the round. rounds.jsonl adds keys here and to `products`
-        (`validator.run.round_lines`); decoding ignores them.
-    =======
-        `rule`: the ranking settings of the round; `revision`: the version of the ranking's code (`RankingRule.revision`),
-        because another version may rank differently with the same settings.
-    >>>>>>> 1d06d4ba (wip)
-    """
+    """The inputs of a round's ranking, besides the miners' records. `rule`: the ranking settings of the round."""
 
     rule: Ranking
     picks: tuple[tuple[int, int], ...] = ()  # scoring windows: (page of the score pool, window in that page)

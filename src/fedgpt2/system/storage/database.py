@@ -46,7 +46,8 @@ class Database:
         Within another transaction, it is part of that one.
         """
         with self._exclusive():
-            if self.connection.in_transaction:
+            is_nested = self.connection.in_transaction
+            if is_nested:
                 yield self.connection
                 return
             self.connection.execute("BEGIN IMMEDIATE")

@@ -43,7 +43,7 @@ def write_converted(path: Path, info: ConvertedInfo, suffix: str) -> None:
 
 def _by_groups(stored: Mapping[str, Tensor], shape: ModelShape) -> dict[str, Tensor]:
     """Return the optimizer's state by today's groups of tensors, without the vectors of the ratings."""
-    tensors = {}
+    tensors: dict[str, Tensor] = {}
     for name, values in stored.items():
         if name in _FIRST_MOMENTS:
             moment = FlatState(shape.schema(), values)
