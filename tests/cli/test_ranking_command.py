@@ -25,18 +25,14 @@ from fedgpt2.validator.ranking.table import ranks
 from tests.cli.conftest import environment
 from tests.support.hostile_names import ADA, NAMES, RIVAL, is_harmless, write_named_run
 from tests.validator.ranking.runs import SENDER, edit, write_run
-from tests.validator.ranking.worlds import noisy_rounds, refused, with_evidence
+from tests.validator.ranking.worlds import checked_rounds, refused
 
 GOOD, POOR, HOSTILE = "5Good", "5Poor", "5Hostile"
 FIELDS = {"hotkey", "rank", "rating", "sigma", "weight", "reliability", "refusals"}
 
 
 def world(rounds: int = 10) -> list[RoundRecord]:
-    quality = {GOOD: 4.0, "5Fair": 2.0, POOR: 1.0}
-    return [
-        msgspec.structs.replace(each, miners=(*each.miners, refused(HOSTILE, "norm_bound")))
-        for each in noisy_rounds(quality, rounds)
-    ]
+    return checked_rounds({GOOD: 1.0, "5Fair": 0.9, POOR: 0.7}, rounds, others=[refused(HOSTILE, "norm_bound")])
 
 
 @pytest.fixture
@@ -54,19 +50,9 @@ def asked(run: Path, capsys: pytest.CaptureFixture[str], *words: str, code: int 
 def test_the_table_is_printed_best_first(run: Path, capsys: pytest.CaptureFixture[str]) -> None:
     lines = asked(run, capsys).splitlines()
     assert lines[0] == "Ranking after round 10"
-    assert [line.split()[1] for line in lines[3:7]] == [GOOD, "5Fair", POOR, HOSTILE]
-    assert all("±" in line for line in lines[3:7])
-    assert lines[6].split()[-1] == "10"
-    assert lines[7:] == ["", "No pay:", f"{HOSTILE}  all its gradients were refused, or it reported a failure"]
-
-
-def test_one_heading_means_one_thing_in_both_tables(run: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    def own_text(lines: list[str], row: int) -> str:
-        at = lines[2].index("own text")
-        return lines[row][at:].split()[0]
-
-    whole, one = (asked(run, capsys, *words).splitlines() for words in ((), ("--miner", GOOD)))
-    assert own_text(whole, 3) == own_text(one, -1) == "1.00"
+    assert [line.split()[1] for line in lines[2:6]] == [GOOD, "5Fair", POOR, HOSTILE]
+    assert "10,000 tokens verified" in lines[2]
+    assert all(words in lines[5] for words in ("no pay", "refused in 10 rounds"))
 
 
 def test_json_has_the_fields_of_the_contract(run: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -80,19 +66,8 @@ def test_json_has_the_fields_of_the_contract(run: Path, capsys: pytest.CaptureFi
 def test_a_replay_is_the_live_table_to_the_bit(run: Path, capsys: pytest.CaptureFixture[str]) -> None:
     live, again = json.loads(asked(run, capsys, "--json")), json.loads(asked(run, capsys, "--json", "--replay"))
     assert again["miners"] == live["miners"]
-    assert again["replay"] == {"rounds": 10, "other_revision": [], "changes": {}, "differences": [], "rounding": 0}
+    assert again["replay"] == {"rounds": 10, "kept": 0, "changes": {}, "differences": [], "rounding": 0}
     assert "every score, rating and pay equals the recorded one, to the bit" in asked(run, capsys, "--replay")
-
-
-def test_a_replay_says_where_another_revision_of_the_rule_ranked(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    rounds = noisy_rounds({GOOD: 4.0, POOR: 1.0}, 3)
-    write_run(tmp_path, [with_evidence(rounds[0], revision=1), *rounds[1:]])
-    with sqlite3.connect(tmp_path / "ledger.sqlite") as db:
-        db.execute("DELETE FROM meta WHERE key = 'ranking'")
-    db.close()
-    assert json.loads(asked(tmp_path, capsys, "--json", "--replay"))["replay"]["other_revision"] == [1]
 
 
 @pytest.mark.parametrize("sql", ["DELETE FROM meta WHERE key = 'ranking'"])
@@ -106,25 +81,28 @@ def test_it_works_without_the_ratings(run: Path, capsys: pytest.CaptureFixture[s
 
 
 def test_other_settings_are_ranked_by_and_compared(run: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    for words in (["--set", "ranking.tau=2", "ranking.memory=9"], ["--set", "ranking.tau=2", "--set=ranking.memory=9"]):
+    for words in (
+        ["--set", "ranking.period=2", "ranking.memory=9"],
+        ["--set", "ranking.period=2", "--set=ranking.memory=9"],
+    ):
         answer = json.loads(asked(run, capsys, "--replay", "--json", *words))
-        assert answer["replay"]["changes"] == {"tau": 2.0, "memory": 9}
+        assert answer["replay"]["changes"] == {"period": 2, "memory": 9}
         assert answer["replay"]["differences"]
-    said = asked(run, capsys, "--replay", "--set", "ranking.tau=2", "--set", "ranking.memory=9")
-    assert "With ranking.tau=2.0, ranking.memory=9 instead of the run's settings:" in said
+    said = asked(run, capsys, "--replay", "--set", "ranking.period=2", "--set", "ranking.memory=9")
+    assert "With ranking.period=2, ranking.memory=9 instead of the run's settings:" in said
     assert asked(run, capsys, "--json") == asked(run, capsys, "--json")  # nothing was written
 
 
 @pytest.mark.parametrize(
     ("word", "complaint"),
     [
-        ("ranking.taw=1", "did you mean ranking.tau"),
-        ("tau=1", "not a setting of ranking"),
-        ("ranking.tau", "as in ranking.tau=VALUE"),
-        ("ranking.tau=x", "ranking.tau x: not a number"),
-        ("ranking.tau=nan", "not a finite number"),
+        ("ranking.periot=1", "did you mean ranking.period"),
+        ("period=1", "not a setting of ranking"),
+        ("ranking.period", "as in ranking.period=VALUE"),
+        ("ranking.discount=x", "ranking.discount x: not a number"),
+        ("ranking.discount=nan", "not a finite number"),
         ("ranking.memory=0", "at least 1"),
-        ("ranking.power=9", "at most 8"),
+        ("ranking.discount=9", "at most 1"),
         ("ranking.tokens=5", "cannot measure again"),
         ("ranking.rule=off", "cannot measure again"),
     ],
@@ -135,14 +113,14 @@ def test_an_unknown_setting_or_a_wrong_value_is_refused(word: str, complaint: st
 
 
 def test_set_needs_replay(run: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert "add --replay" in asked(run, capsys, "--set", "ranking.tau=1", code=2)
+    assert "add --replay" in asked(run, capsys, "--set", "ranking.period=1", code=2)
 
 
 def test_one_miners_rounds(run: Path, capsys: pytest.CaptureFixture[str]) -> None:
     lines = asked(run, capsys, "--miner", "5Ho").splitlines()
     assert lines[0] == f"Rounds of {HOSTILE}"
-    assert len(lines) == 3 + 10
-    assert "fault norm_bound" in lines[-1]
+    assert len(lines) == 2 + 10
+    assert "norm_bound" in lines[-1]
     answer = json.loads(asked(run, capsys, "--miner", GOOD, "--json"))
     assert answer["hotkey"] == GOOD
     assert [row["round"] for row in answer["rounds"]] == list(range(1, 11))
@@ -153,7 +131,7 @@ def test_one_miners_rounds(run: Path, capsys: pytest.CaptureFixture[str]) -> Non
 
 
 def test_an_edited_row_is_found_and_named(run: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    edit(run, 4, lambda row: row["evidence"]["products"]["gradient"].__setitem__(0, 9.0))
+    edit(run, 4, lambda row: row["evidence"]["checks"][0].update(cosine=0.5))
     for words in ([], ["--replay"], ["--json"], ["--miner", GOOD]):
         said = asked(run, capsys, *words, code=1)
         assert "was edited: entry 4 (round 4) does not follow from the hash chain" in said

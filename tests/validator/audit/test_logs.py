@@ -6,7 +6,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fedgpt2.config import PRESETS
-from fedgpt2.config.training import PLANNED_ANSWERS
 from fedgpt2.protocol.work_log import MOST_PARTS, log_bytes
 from fedgpt2.training import codec
 from fedgpt2.validator.audit.logs.checks import usual_chance
@@ -21,13 +20,13 @@ def test_every_order_has_parts_that_a_miner_accepts(windows, length, steps, bits
     assert min(2, windows) <= -(-windows // size) <= MOST_PARTS
 
 
-@given(windows=st.integers(64, 1 << 13), name=st.sampled_from(PLANNED_ANSWERS))
+@given(windows=st.integers(64, 1 << 13), name=st.sampled_from(["fp32", "bf16", "int8", "int4"]))
 def test_for_small_a_log_is_short_and_its_checks_are_cheap(windows, name):
     _, upload = codec.get(name, "gradient").size_bounds(PRESETS["small"].schema())
     size = part_windows(windows, 1024, step=windows, answer_bytes=upload)
     parts = -(-windows // size)
     assert log_bytes(parts) < 0.05 * upload
-    assert usual_chance(parts) * 2 * size / windows <= (0.05 if name == "sparse2048" else 0.025)
+    assert usual_chance(parts) * 2 * size / windows <= 0.025
 
 
 @pytest.mark.slow

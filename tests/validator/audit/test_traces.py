@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 
 from fedgpt2.config import PRESETS
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.audit.traces.estimate import COMPRESSED, EXACT, LOCAL, Audit, plan_audit, read_trace, thinned
+from fedgpt2.validator.audit.traces.estimate import COMPRESSED, EXACT, LOCAL, Audit, plan_audit, read_trace
 
-MANNERS = {"exact": EXACT, "compressed": COMPRESSED, "local": LOCAL, "sparse": thinned(256)}
+MANNERS = {"exact": EXACT, "compressed": COMPRESSED, "local": LOCAL}
 AUDIT = Audit(windows=32, spans=128, span=4, least=2.0)
 LEAK = 0.08  # of the strength, which unused text has because it is from the same documents
 
@@ -44,14 +44,6 @@ def test_the_stated_error_is_about_the_scatter_of_full_work(strength):
     rng, audit = np.random.default_rng(0), Audit(windows=128, spans=128, span=64, least=1.0)
     traces = [read(*matches(rng, 1.0, strength), audit=audit) for _ in range(300)]
     assert fmean(trace.error for trace in traces) == pytest.approx(np.std([trace.share for trace in traces]), rel=0.4)
-
-
-def test_fewer_bytes_get_longer_spans_and_report_a_comparable_signal():
-    ratios = (8, 48, 256)
-    dense, whole, thin = (plan_audit(PRESETS["nano"], thinned(ratio), 8, 128, doubt=True) for ratio in ratios)
-    assert dense == whole
-    assert thin.span >= 8 * whole.span
-    assert thin.scale == pytest.approx(whole.scale * thinned(256).kept * math.sqrt(thin.span / whole.span))
 
 
 def test_without_work_the_sigmas_are_standard_normal_and_the_share_is_none():

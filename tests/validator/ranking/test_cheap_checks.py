@@ -16,7 +16,7 @@ from .test_sequential import BLANK, GOOD, NARROW, THREE_QUARTERS, TRUSTED, WORTH
 
 FRIENDS = {"rule": replace(RULE, proof="cheap"), "weak": tuple("abcd")}
 STRANGERS = {"weak": ()}
-RELEASED = {"weak": ("a",)}  # it streams without states, in a run with exact checks
+STATELESS = {"weak": ("a",)}  # it streams without states, in a run with exact checks
 EXACT = {"cosine": 1.0, "coverage": 1.0}
 
 each_run = pytest.mark.parametrize("run", [FRIENDS, STRANGERS], ids=["friends", "strangers"])
@@ -88,12 +88,6 @@ def test_a_takeover_does_not_free_the_stake_of_a_convicted_miner():
     assert lines(after(table, 0, openings=(Opening("a", 1, "cancelled"),)))["a"].credit == 0
 
 
-@pytest.mark.parametrize(("bad", "share"), [(BLANK, 0), (WORTHLESS, 0), (NARROW, 1)])
-def test_a_resumed_run_keeps_its_verdicts_except_those_on_the_amount(bad, share):
-    stored = streamed(STRANGERS | {"revision": 11}, Table(), 10, a=bad)
-    assert (trust(stored).share, trust(stored.under(RULE)).share) == (0, share)
-
-
 def test_a_miner_cannot_lower_one_suspicion_in_the_follow_ups_of_the_other():
     table = proven(STRANGERS)
     for _ in range(6):
@@ -133,8 +127,8 @@ def test_a_friend_that_has_only_streamed_earns_for_gradients_before_their_first_
 
 
 @pytest.mark.parametrize(("found", "share"), [({}, 1.0), (THREE_QUARTERS, 0.76), (NARROW, 0.0)])
-def test_the_work_of_a_stranger_without_states_is_still_estimated(found, share):
-    convicted = streamed(RELEASED, proven(RELEASED), 6, a=found)
-    later = streamed(RELEASED, convicted, 10, a=found)
+def test_the_work_of_a_stranger_without_states_is_estimated(found, share):
+    convicted = streamed(STATELESS, proven(STATELESS), 6, a=found)
+    later = streamed(STATELESS, convicted, 10, a=found)
     assert trust(later).share == pytest.approx(share)
     assert lines(later)["a"].total - lines(convicted)["a"].total == pytest.approx(1000 * share, abs=1)

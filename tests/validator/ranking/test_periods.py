@@ -27,7 +27,6 @@ from fedgpt2.validator.ranking.verified.credit import Credit, covered_chance, pe
 from tests.support.records import miner_record, round_record
 
 RULE = resolve(ValidatorConfig()).ranking
-TODAY = no_evidence(RULE).revision
 CHAIN = Chain(netuid=1, network="test")
 ON_SUBNET = resolve(ValidatorConfig(chain=CHAIN)).ranking
 STREAMING = PlanRecord(
@@ -73,24 +72,18 @@ def ending(table, outcome, cosine=msgspec.UNSET):
     return after(table, 0, openings=(opening,))
 
 
-def test_a_typed_memory_keeps_its_meaning_and_a_stored_run_its_rule():
-    typed = resolve(ValidatorConfig(ranking=Ranking(memory=3), chain=Chain(netuid=1, network="test"))).ranking
-    assert (typed.period, typed.proof, typed.discount) == (0, "cheap", 0)
-    assert resolve(ValidatorConfig(), 6).ranking.period == 0
-    table = worked(5, rule=typed)
-    assert line(table).score == 300
-    assert payout(table, Period()) is None
-    assert line(worked(5)).score == 500
+def test_a_short_memory_forgets_no_credit():
+    typed = resolve(ValidatorConfig(ranking=Ranking(memory=3))).ranking
+    found = line(worked(5, rule=typed))
+    assert (found.score, found.tokens) == (500, 300)
 
 
-def test_an_unknown_proof_is_refused_and_an_exact_one_needs_periods():
+def test_an_unknown_proof_is_refused_and_an_exact_one_needs_the_rule_verified():
     with pytest.raises(UsageError, match="exact, cheap"):
         check_ranking(replace(RULE, proof="strong"))
-    for settings in (replace(RULE, period=0), Ranking(proof="exact", memory=5), Ranking(proof="exact", rule="off")):
-        with pytest.raises(UsageError, match="memory"):
-            check_ranking(settings)
-    check_ranking(Ranking(proof="exact"))
-    check_ranking(Ranking(proof="exact", memory=20, period=1000))  # as a resumed run has them
+    with pytest.raises(UsageError, match="verified"):
+        check_ranking(Ranking(proof="exact", rule="off"))
+    check_ranking(Ranking(proof="exact", memory=5))
 
 
 @pytest.mark.slow
@@ -258,45 +251,16 @@ def test_on_a_subnet_noise_with_a_weaker_proof_earns_nothing_before_any_verdict(
     [
         (ON_SUBNET, 2, 50),
         (resolve(ValidatorConfig(chain=CHAIN, ranking=Ranking(discount=0.25))).ranking, 75, 75),
-        (resolve(ValidatorConfig(chain=CHAIN), 7).ranking, 50, 50),
         (RULE, 100, 100),
     ],
-    ids=["a new subnet", "a typed discount", "a subnet of 0.5", "no chain"],
+    ids=["a subnet", "a typed discount", "no chain"],
 )
-def test_work_without_a_log_earns_least_on_a_new_subnet_and_is_told_the_remedy(rule, without_log, without_states):
+def test_work_without_a_log_earns_least_on_a_subnet_and_is_told_the_remedy(rule, without_log, without_states):
     trace = Trace(hotkey="a", layer=0, spans=8, span=8, share=1.0, trials=8, sigmas=20.0)
     unlogged = line(after(Table(), rule=rule, weak=("a",), traces=(trace,)))
-    released = line(after(Table(), rule=rule, plan=STREAMING, weak=("a",), checks=check(0.9, steps=6)))
-    assert (unlogged.credit, unlogged.weight, released.credit) == (without_log, 1, without_states)
+    stateless = line(after(Table(), rule=rule, plan=STREAMING, weak=("a",), checks=check(0.9, steps=6)))
+    assert (unlogged.credit, unlogged.weight, stateless.credit) == (without_log, 1, without_states)
     assert ("--gradient.log on" in unlogged.shortfall) == (without_log < 100)
-
-
-def test_a_run_of_the_last_revision_replays_its_penalty_and_goes_on_with_its_credit_and_open_check():
-    stored = after(worked(9, revision=11), plan=STREAMING, draws=DRAW, revision=11)
-    stored = with_account_types(msgspec.json.decode(msgspec.json.encode(stored), type=Table))
-    failed = (Opening("a", 10, "uploaded", cosine=0.0),)
-    assert line(after(stored, 0, openings=failed, revision=11)).credit == -1000
-    assert line(after(stored, 0, openings=failed)).credit == 0
-    assert ranks(stored.under(RULE)) == ranks(stored)
-    assert trust_in(stored.under(RULE), "a") == trust_in(stored, "a")
-
-
-def test_a_memory_that_is_typed_later_keeps_the_recent_work():
-    typed = resolve(ValidatorConfig(ranking=Ranking(memory=3))).ranking
-    found = line(after(worked(9), rule=typed))
-    assert (found.total, found.score) == (1000, 300)
-
-
-@pytest.mark.slow
-@given(st.lists(st.tuples(st.integers(1, 1000), st.floats(0, 1), st.floats(0.1, 1), st.booleans()), max_size=30))
-def test_gradients_earn_what_they_earned_under_the_last_revision(orders):
-    tables = {revision: worked(1, revision=revision) for revision in (11, TODAY)}
-    for tokens, cosine, chance, is_checked in orders:
-        checks = check(cosine, chance) if is_checked else ()
-        tables = {key: after(table, tokens, checks=checks, revision=key) for key, table in tables.items()}
-    assert line(tables[TODAY]).credit == line(tables[11]).credit
-    assert trust_in(tables[TODAY], "a") == trust_in(tables[11], "a")
-    assert doubts_in(tables[TODAY]) == doubts_in(tables[11])
 
 
 def test_the_history_that_a_follower_takes_unchecked_is_not_paid_again():

@@ -11,13 +11,12 @@ from fedgpt2.cli.ranking_report import Replayed, difference_lines
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.validator.ranking.rank import Rank
-from fedgpt2.validator.ranking.replay import Difference, check_stored, differences, replay, stored_differences, table_of
-from fedgpt2.validator.ranking.rule import REVISION
+from fedgpt2.validator.ranking.replay import Difference, differences, replay, stored_differences
 from fedgpt2.validator.ranking.table import ranks
 from tests.validator.ranking.runs import write_run
-from tests.validator.ranking.worlds import noisy_rounds, refused, rule, with_evidence
+from tests.validator.ranking.worlds import changed, checked_rounds, fold, refused, rule
 
-QUALITY = {"a": 4.0, "b": 2.0, "c": 1.0}
+WORK = {"a": 1.0, "b": 0.9, "c": 0.7}
 
 
 def stored(folder: Path) -> list[RoundRecord]:
@@ -26,12 +25,12 @@ def stored(folder: Path) -> list[RoundRecord]:
 
 
 def test_a_replay_from_the_ledger_is_the_live_table_to_the_bit(tmp_path: Path) -> None:
-    rounds = noisy_rounds(QUALITY, 12, rule=rule(tau=0.2))
+    rounds = checked_rounds(WORK, 12, rule(period=4))
     rounds[3] = msgspec.structs.replace(rounds[3], miners=(*rounds[3].miners, refused("mallory")))
     live = write_run(tmp_path, rounds)
     records = stored(tmp_path)
-    table, others = table_of(records)
-    assert (table, others) == (live, 0)
+    table = fold(records).table
+    assert table == live
     assert repr(ranks(table)) == repr(ranks(live))
     assert replayed_differences(records) == []
     with contextlib.closing(Ledger(tmp_path / "ledger.sqlite")) as ledger:
@@ -45,14 +44,8 @@ def replayed_differences(records: list[RoundRecord], changes: dict[str, object] 
     return differences(records, [ranked for _, ranked in replay(records, changes)])
 
 
-def changed(record: RoundRecord, hotkey: str, **fields: object) -> RoundRecord:
-    """The record with other values in the fields of one miner."""
-    miners = (msgspec.structs.replace(m, **fields) if m.hotkey == hotkey else m for m in record.miners)
-    return msgspec.structs.replace(record, miners=tuple(miners))
-
-
 def test_every_number_that_differs_is_named(tmp_path: Path) -> None:
-    write_run(tmp_path, noisy_rounds(QUALITY, 4))
+    write_run(tmp_path, checked_rounds(WORK, 4))
     records = stored(tmp_path)
     score = records[2].miners[1].score
     assert score is not None
@@ -64,7 +57,7 @@ def test_every_number_that_differs_is_named(tmp_path: Path) -> None:
 
 
 def test_another_librarys_last_bit_is_told_from_an_edited_rating(tmp_path: Path) -> None:
-    write_run(tmp_path, noisy_rounds(QUALITY, 4))
+    write_run(tmp_path, checked_rounds(WORK, 4))
     records = stored(tmp_path)
     rating, score = records[1].miners[0].rating, records[1].miners[0].score
     assert rating is not None
@@ -73,42 +66,15 @@ def test_another_librarys_last_bit_is_told_from_an_edited_rating(tmp_path: Path)
         ("rating", math.nextafter(rating, 99), True),
         ("rating", rating + 1e-6, False),
         ("score", math.nextafter(score, 99), False),  # follows from the evidence by exact arithmetic
-        ("verdict", "copy", False),
+        ("verdict", "fault", False),
     ):
         (found,) = replayed_differences([records[0], changed(records[1], "a", **{field: value}), *records[2:]])
         assert (found.what, found.rounding) == (field, rounding)
-    assert difference_lines(Replayed(4, [], {}, [], rounding=7))[0].endswith("1e-09: another mathematics library")
-
-
-def test_rounds_of_another_revision_keep_their_ranking_and_later_ones_go_on_from_it(tmp_path: Path) -> None:
-    live = write_run(tmp_path, noisy_rounds(QUALITY, 4))
-    records = stored(tmp_path)
-    records[:2] = [with_evidence(each, revision=1) for each in records[:2]]
-    assert table_of(records) == (live, 2)
-    records[1] = changed(records[1], "a", rating=40.0)  # as that revision may have rated it
-    assert {each.round for each in replayed_differences(records)} == {3, 4}
-    *_, (_, third) = replay(records[:3])
-    assert [miner.ranking.rating_before for miner in third.miners if miner.hotkey == "a"] == [40.0]
-    assert 2 in {each.round for each in replayed_differences(records, {"tau": 0.3})}  # --set ranks all rounds again
-
-
-def test_a_later_round_cannot_escape_the_replay_by_naming_an_earlier_revision(tmp_path: Path) -> None:
-    write_run(tmp_path, noisy_rounds(QUALITY, 2))
-    first, second = stored(tmp_path)
-    assert replayed_differences([first, with_evidence(changed(second, "a", rating=40.0), revision=1)])
-
-
-def test_order_and_pay_of_another_revision_are_shown_as_they_were_stored(tmp_path: Path) -> None:
-    first, *others = ranks(write_run(tmp_path, noisy_rounds(QUALITY, 2)))
-    table, _ = table_of(with_evidence(each, revision=1) for each in stored(tmp_path))
-    lines = [dataclasses.replace(first, weight=0.5), *others]
-    assert check_stored(lines, table) == (lines, [])
-    assert check_stored(lines, dataclasses.replace(table, revision=REVISION))[1]
-    assert check_stored([dataclasses.replace(first, rating=99.0), *others], table)[1]
+    assert difference_lines(Replayed(4, 0, {}, [], rounding=7))[0].endswith("1e-09: another mathematics library")
 
 
 def test_a_stored_table_with_other_numbers_differs(tmp_path: Path) -> None:
-    lines = ranks(write_run(tmp_path, noisy_rounds(QUALITY, 4)))
+    lines = ranks(write_run(tmp_path, checked_rounds(WORK, 4)))
     forged = [dataclasses.replace(lines[0], rating=99.0), *lines[1:-1]]
     found = stored_differences(4, forged, lines)
     assert [(each.hotkey, each.what) for each in found if each.hotkey == lines[0].hotkey] == [
@@ -118,8 +84,8 @@ def test_a_stored_table_with_other_numbers_differs(tmp_path: Path) -> None:
 
 
 def test_other_settings_rank_otherwise(tmp_path: Path) -> None:
-    write_run(tmp_path, noisy_rounds(QUALITY, 6))
+    write_run(tmp_path, checked_rounds(WORK, 6))
     records = stored(tmp_path)
-    *_, (table, _) = replay(records, {"tau": 1.0})
-    assert table.rule.tau == 1.0
-    assert replayed_differences(records, {"tau": 1.0})
+    *_, (table, _) = replay(records, {"period": 2})
+    assert table.rule.period == 2
+    assert replayed_differences(records, {"period": 2})

@@ -1,7 +1,5 @@
 """The table asks the rule that a round names: `off`, a change of rules within a run, and faulty plugins."""
 
-import subprocess
-import sys
 from dataclasses import dataclass, field, replace
 
 import pytest
@@ -9,10 +7,9 @@ import pytest
 from fedgpt2.config import Ranking, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.errors import SetupError, UsageError
-from fedgpt2.protocol.round_record import Evidence, encode_record
 from fedgpt2.settings import plain
 from fedgpt2.validator.ranking.off import Off
-from fedgpt2.validator.ranking.replay import differences, is_current, replay
+from fedgpt2.validator.ranking.replay import differences, replay
 from fedgpt2.validator.ranking.table import (
     Table,
     advance,
@@ -26,7 +23,6 @@ from fedgpt2.validator.ranking.table import (
 from fedgpt2.validator.ranking.verified.rule import Verified
 from tests.support.records import miner_record, round_record
 from tests.validator.ranking.test_accounts import RULE, after, audited, lines
-from tests.validator.ranking.worlds import noisy_rounds
 
 OFF = plain(Ranking(rule="off"))
 
@@ -39,16 +35,6 @@ def test_off_pays_nobody_and_says_why():
     table, record = advance(Table(), unmeasured(1, no_evidence(OFF)))
     assert [(line.hotkey, line.weight, line.refusals) for line in ranks(table)] == [("b", 0.0, 0), ("a", 0.0, 1)]
     assert all("--ranking.rule off" in miner.pay_sentence for miner in record.miners)
-    assert b"sentence" not in encode_record(record)  # released followers refuse fields that they do not know
-
-
-def test_released_rounds_under_off_are_recomputed_by_the_rule_that_ranked_them():
-    _, released = advance(Table(), unmeasured(1, Evidence(revision=8, rule=OFF)))
-    _, by_places = advance(Table(), unmeasured(1, no_evidence(plain(Ranking(rule="contribution")))))
-    assert released.miners == by_places.miners
-    assert is_current(released)
-    records = [released, advance(Table(), unmeasured(2, no_evidence(OFF)))[1]]
-    assert differences(records, [ranked for _, ranked in replay(records)]) == []
 
 
 def test_a_run_that_goes_back_to_a_rule_continues_its_accounts():
@@ -97,33 +83,13 @@ class Doubling(Verified):
         return [replace(line, score=2 * line.score) for line in super().lines(accounts, settings, number)]
 
 
-@pytest.mark.parametrize(("periods", "paid_rounds"), [({}, RULE.memory), ({"period": 1000}, 30)])
-def test_a_plugin_derived_from_verified_pays_by_the_last_rounds_unless_it_gets_periods(periods, paid_rounds):
-    settings = resolve(ValidatorConfig(ranking=Ranking(rule=f"{__name__}:Doubling", audits=64, **periods))).ranking
+def test_a_plugin_derived_from_verified_pays_by_periods():
+    settings = resolve(ValidatorConfig(ranking=Ranking(rule=f"{__name__}:Doubling", audits=64))).ranking
     table = Table()
     records = []
     for number in range(1, 31):
-        revision = no_evidence(settings).revision
-        table, record = advance(table, audited(number, {"a": 1.0, "b": 0.0}, rule=settings, revision=revision))
+        table, record = advance(table, audited(number, {"a": 1.0, "b": 0.0}, rule=settings))
         records.append(record)
-    assert lines(table)["a"].score == 2 * paid_rounds * 1024
+    assert lines(table)["a"].score == 2 * 30 * 1024
     assert distrusted(table, "ab") == {"b"}
-    assert all(map(is_current, records))
     assert differences(records, [ranked for _, ranked in replay(records)]) == []
-
-
-@pytest.mark.slow
-def test_the_rule_by_places_is_loaded_when_used_and_ranks_without_torch():
-    (record,) = noisy_rounds({"a": 1.0, "b": 2.0, "c": 3.0}, 1, rule=Ranking(rule="contribution"))
-    program = """
-import sys
-from fedgpt2.protocol.round_record import decode_record
-from fedgpt2.validator.ranking.table import Table, advance
-assert "fedgpt2.compat.places" not in sys.modules
-advance(Table(), decode_record(sys.argv[1]))
-assert "fedgpt2.compat.places" in sys.modules
-assert "torch" not in sys.modules
-"""
-    command = [sys.executable, "-c", program, encode_record(record)]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
