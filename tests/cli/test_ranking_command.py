@@ -81,11 +81,8 @@ def test_it_works_without_the_ratings(run: Path, capsys: pytest.CaptureFixture[s
 
 
 def test_other_settings_are_ranked_by_and_compared(run: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    for words in (
-        ["--set", "ranking.period=2", "ranking.memory=9"],
-        ["--set", "ranking.period=2", "--set=ranking.memory=9"],
-    ):
-        answer = json.loads(asked(run, capsys, "--replay", "--json", *words))
+    for second in ("ranking.memory=9", "--set=ranking.memory=9"):
+        answer = json.loads(asked(run, capsys, "--replay", "--json", "--set", "ranking.period=2", second))
         assert answer["replay"]["changes"] == {"period": 2, "memory": 9}
         assert answer["replay"]["differences"]
     said = asked(run, capsys, "--replay", "--set", "ranking.period=2", "--set", "ranking.memory=9")

@@ -14,7 +14,7 @@ def test_a_miner_that_has_slowed_down_loses_its_rank_and_keeps_its_place(tmp_pat
     checks = tuple(
         Check(hotkey=key, parts=(0, 1), chance=1.0, cosine=1.0, alignment=1.0) for key in ("5Early", "5Steady")
     )
-    evidence = replace(no_evidence(Ranking(rule="verified")), checks=checks)
+    evidence = replace(no_evidence(Ranking(rule="verified", period=5)), checks=checks)
     rounds = []
     for number in range(1, 26):
         early = miner_record("5Early", tokens=100_000 if number == 1 else 100)

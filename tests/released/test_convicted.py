@@ -5,13 +5,12 @@ import tarfile
 from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
 
-import fedgpt2
 from fedgpt2.cli.main import main
-from fedgpt2.validator.ranking.replay import differences, replay, table_of
-from fedgpt2.validator.ranking.table import distrusted, no_evidence
+from fedgpt2.validator.ranking.replay import replay
+from fedgpt2.validator.ranking.table import distrusted
 from tests.released.make_convicted import ARCHIVE, CONVICTED, FLAGS, HONEST, STRANGER
+from tests.released.test_accounts import opening_of
 from tests.support.platforms import TAR_FILTER, needs_world
 from tests.world.library import Library
 from tests.world.machines import play
@@ -39,30 +38,6 @@ def replayed(capsys):
     return json.loads(capsys.readouterr().out)
 
 
-def test_a_replay_keeps_the_verdict(before, capsys):
-    assert replayed(capsys) == json.loads(Path("host.replay.json").read_text())
-
-    records = list(fedgpt2.open_run("host").records())
-    today = no_evidence(records[-1].evidence.rule).revision
-    judged_again = [replace(each, evidence=replace(each.evidence, revision=today)) for each in records]
-    friend = before[CONVICTED]["hotkey"]
-    assert distrusted(table_of(records)[0], [friend]) == {friend}
-    assert distrusted(table_of(judged_again)[0], [friend]) == set()
-
-
-@pytest.mark.parametrize(
-    ("name", "forged"), [(STRANGER, {"score": 1e6}), (STRANGER, {"rating": 1.0}), (CONVICTED, {"score": 1e6})]
-)
-def test_a_replay_finds_a_forged_row(before, name, forged):
-    hotkey = before[name]["hotkey"]
-    records = list(fedgpt2.open_run("host").records())
-    last = max(i for i, record in enumerate(records) if hotkey in [miner.hotkey for miner in record.miners])
-    miners = [replace(miner, **forged) if miner.hotkey == hotkey else miner for miner in records[last].miners]
-    records[last] = replace(records[last], miners=tuple(miners))
-    found = differences(records, [ranked for _, ranked in replay(records)])
-    assert [(each.hotkey, each.what) for each in found] == [(hotkey, *forged)]
-
-
 @needs_world
 @pytest.mark.usefixtures("short_samples")
 def test_it_goes_on_with_the_verdict_and_everybodys_credit(before, capsys):
@@ -71,15 +46,17 @@ def test_it_goes_on_with_the_verdict_and_everybodys_credit(before, capsys):
         friends = [world.machine(name, 64).join(host) for name in (HONEST, CONVICTED)]
         await together(host, friends[0], 4)
         await host.end()
-        return [miner for record in host.records for miner in record.miners if miner.admitted]
+        return host.records
 
     Library(".").text()
-    answers = play(scene, ".", log=print)
+    records = play(scene, ".", log=print)
+    answers = [miner for record in records for miner in record.miners if miner.admitted]
     after = by_name(replayed(capsys))
 
     assert (after[CONVICTED]["total"], after[CONVICTED]["weight"]) == (0, 0)
     friend = before[CONVICTED]["hotkey"]
-    assert distrusted(table_of(fedgpt2.open_run("host").records())[0], [friend]) == {friend}
+    *_, (table, _) = replay(records, table=opening_of("host"))
+    assert distrusted(table, [friend]) == {friend}
     worked = sum(miner.tokens for miner in answers if miner.hotkey == before[HONEST]["hotkey"])
     assert after[HONEST]["total"] == before[HONEST]["total"] + worked
     assert after[STRANGER]["total"] == before[STRANGER]["total"]

@@ -8,9 +8,23 @@ from msgspec.structs import replace
 from fedgpt2.config import Ranking
 from fedgpt2.errors import ChainError
 from fedgpt2.validator.miners.payment import PayWeights
+from fedgpt2.validator.ranking.rank import lines_by_score
+from fedgpt2.validator.ranking.rule import RankingRule
 from fedgpt2.validator.ranking.table import advance
 from fedgpt2.validator.run.summary import RankingState
 from tests.support.records import miner_record, round_record
+
+
+class LastRound(RankingRule[float]):
+    """Pays for all tokens of the last round."""
+
+    account = float
+
+    def advance(self, accounts, record):
+        return {miner.hotkey: miner.tokens for miner in record.miners}, record
+
+    def lines(self, accounts, settings, number):
+        return lines_by_score(accounts)
 
 
 class Validator:
@@ -25,7 +39,7 @@ class Validator:
     def round(self, *tokens):
         miners = [miner_record(hotkey, tokens=count) for hotkey, count in zip(self.miners, tokens, strict=False)]
         record = round_record(self._ranking.table.round + 1, miners)
-        evidence = replace(record.evidence, rule=Ranking(rule="verified", audits=0, memory=1))
+        evidence = replace(record.evidence, rule=Ranking(rule=f"{__name__}:LastRound"))
         self._ranking.table, _ = advance(self._ranking.table, replace(record, evidence=evidence))
 
     async def poll(self):

@@ -175,13 +175,13 @@ def chain(tmp_path, keys):
 
 @pytest.fixture
 def config(tmp_path, words, preset):
-    """A validator that knows its miners only from the chain, and pays for the last rounds instead of by epochs."""
+    """A validator that knows its miners only from the chain, and whose rule, as a plugin, does not pay by epochs."""
     return ValidatorConfig(
         wallet=Wallet("validator", path=str(tmp_path / "wallets")),
         chain=Chain(**POLL),
         model=Model(preset=preset),
         data=Data(source=f"text:{words}", cache=str(words.parent), max_slots=12, max_pages=1, windows=2, seq_len=16),
-        ranking=Ranking(tokens=128, memory=20),
+        ranking=Ranking(rule="fedgpt2.validator.ranking.verified.rule:Verified", tokens=128),
         run=Run(dir=str(tmp_path / "run"), eval_every=100, eval_windows=2, score_windows=2),
         device="cpu",
     )

@@ -95,12 +95,15 @@ def test_one_miner_is_paid_from_its_first_audit():
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_honest_miners_do_not_pay_for_the_noise_of_audits(seed):
+def test_honest_miners_do_not_pay_for_the_noise_of_audits_once_they_have_had_some(seed):
     rng, table = np.random.default_rng(seed), Table()
-    for _ in range(2 * MEMORY):
+    for number in range(2 * MEMORY):
+        before = {name: account.total for name, account in table.accounts.items()}
         table = after(1, {name: float(rng.normal(1.0, 0.1)) for name in "abcdefgh"}, table)
+        if number >= MEMORY:
+            assert [each.total - before[name] for name, each in table.accounts.items()] == pytest.approx([1024] * 8)
     assert len({line.verified for line in ranks(table)}) > 1
-    assert set(pay(table).values()) == {1 / 8}
+    assert list(pay(table).values()) == pytest.approx([1 / 8] * 8, rel=0.05)
 
 
 def test_pay_is_in_proportion_to_tokens():

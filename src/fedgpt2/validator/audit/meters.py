@@ -60,7 +60,9 @@ class AuditMeter(Meter):
         evidence = no_evidence(settings)
         if _all_own(self.config, (each.issued.miner for each in measured.gradients)):
             return evidence
-        kinds = (DriftAudit, *KINDS) if needs_drift_audit(settings, measured.gradients) else KINDS
+        kinds = KINDS
+        if needs_drift_audit(settings, measured.gradients):
+            kinds = [DriftAudit, *KINDS]
         try:
             found = audit_round(
                 _audited(measured), miners=settings.audits, tokens=settings.tokens, seed=seed.for_audits(), kinds=kinds
