@@ -5,7 +5,7 @@ from contextlib import closing
 from pathlib import Path
 
 from fedgpt2.config import PRESETS, Ranking
-from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.reporting.ledger.ledger import FORMAT, Ledger
 from fedgpt2.reporting.ledger.run_info import Identity, RunInfo, write_info
 from fedgpt2.types import Digest, Hotkey
 from fedgpt2.validator.ranking.table import no_evidence
@@ -50,6 +50,7 @@ def write_named_run(folder: Path, rounds: int = 3) -> None:
     settings = {"model": {"preset": "tiny"}, "data": {"source": f"text:/{private}"}, "aggregation": {"rule": "mean"}}
     settings |= {"rounds": 0, "axons": {"addresses": [f"{address}:8091"]}}
     info = RunInfo(
+        format=FORMAT,
         run_id=RUN_ID,
         identity=Identity(preset="tiny", seed=0, state_codec="fp32", optimizer="adamw", text="e" * 64),
         seed=0,
