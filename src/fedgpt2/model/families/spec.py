@@ -87,9 +87,10 @@ class Family:
         """See `Architecture`."""
         return _has_library()
 
-    def stated(self, file: Path, config: Mapping[str, Any]) -> ModelShape:
+    def stated(self, file: Path, config: Mapping[str, Any], generation: Mapping[str, Any]) -> ModelShape:
         """Return the model that `config`, the content of `file`, describes. Blocking.
 
+        `generation`: the content of its generation_config.json, whose end tokens a known family keeps in its shape.
         Raises UsageError for one that cannot be trained, and SetupError without transformers.
         """
         require_library(config["model_type"])

@@ -93,7 +93,8 @@ def stated_shape(folder: Path, config: Mapping[str, Any], name: str = "config.js
     """Return the sizes in `config`, the file `name` of `folder`. Raises UsageError for impossible ones."""
     file = folder / name
     if config["model_type"] != "gpt2":
-        return family_named(config["model_type"]).stated(file, config)
+        generation = read_json(file.with_name("generation_config.json"), dict[str, Any]) or {}
+        return family_named(config["model_type"]).stated(file, config, generation)
     sizes = {key: config.get(other, config.get(key, default)) for key, other, default in _SIZES}
     for key, size in sizes.items():
         if type(size) is not int or not 0 < size < (1000 if key == "n_layer" else 1 << 20):

@@ -9,7 +9,6 @@ import msgspec
 from fedgpt2.errors import UsageError, printable
 from fedgpt2.model.families.known.options import FAMILIES, LAYER_TYPES, Options, options_of
 from fedgpt2.model.families.spec import import_library, require_library
-from fedgpt2.model.pretrained.json_files import read_json
 from fedgpt2.types import MOST_LAYERS, MOST_WIDTH, ModelShape
 
 __all__ = ["family_shape"]
@@ -32,16 +31,16 @@ _FIXED: Mapping[str, tuple[object, ...]] = {
 _LETTERS = {name: letter for letter, name in LAYER_TYPES.items()}
 
 
-def family_shape(file: Path, config: Mapping[str, Any]) -> ModelShape:
+def family_shape(file: Path, config: Mapping[str, Any], generation: Mapping[str, Any]) -> ModelShape:
     """Return the model that `config`, the content of `file`, describes. It imports transformers.
 
+    `generation`: the content of its generation_config.json.
     Raises UsageError for one that cannot be built here, and SetupError without transformers.
     """
     kind = config["model_type"]
     _check(file, config)
     require_library(kind)
     import_library()
-    generation = read_json(file.with_name("generation_config.json"), dict[str, Any]) or {}
     read = _completed(file, config)
     try:
         values = _options(read) | {"eos_token_id": _ends(config, generation)}

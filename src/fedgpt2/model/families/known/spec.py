@@ -24,8 +24,8 @@ class _KnownFamily(families.Family):
 
     can_compile = True
 
-    def stated(self, file: Path, config: Mapping[str, Any]) -> ModelShape:
-        return family_shape(file, config)
+    def stated(self, file: Path, config: Mapping[str, Any], generation: Mapping[str, Any]) -> ModelShape:
+        return family_shape(file, config, generation)
 
     def spec(self, shape: ModelShape) -> ModelSpec:
         family, options = FAMILIES[str(shape.architecture)], options_of(shape)
