@@ -11,7 +11,15 @@ from safetensors.torch import load_file
 from fedgpt2.errors import CheckpointError, DiskFullError, RunDirectoryError
 from fedgpt2.system.storage import checkpoints as checkpoints
 from fedgpt2.system.storage import files as files
-from fedgpt2.system.storage.checkpoints import Checkpoint, checkpoint_name, load, prune, save
+from fedgpt2.system.storage.checkpoints import (
+    Checkpoint,
+    checkpoint_name,
+    load,
+    load_optimizer,
+    prune,
+    save,
+    write_replacements,
+)
 
 MODEL = {"a": (2, 3), "b": (4,)}
 OPTIMIZER = {"exp_avg": (10,)}
@@ -65,16 +73,16 @@ def test_damage_to_any_file_is_found(tmp_path: Path, name: str, damage: str) -> 
         load(tmp_path, "round-000001", MODEL, OPTIMIZER)
 
 
-def test_of_what_is_optional_comes_what_is_there(tmp_path: Path) -> None:
-    saved = Checkpoint({}, {"exp_avg": torch.randn(10), "aggregate_1": torch.randn(10)}, {})
-    save(tmp_path, 1, saved)
-    optional = {f"aggregate_{age}": (10,) for age in (1, 2)}
-    back = load(tmp_path, "round-000001", {}, OPTIMIZER, optional).optimizer
-    assert back.keys() == saved.optimizer.keys()
-    assert torch.equal(back["aggregate_1"], saved.optimizer["aggregate_1"])
-    for wrong in ({}, {"aggregate_1": (9,)}):
-        with pytest.raises(CheckpointError, match=r"is of another optimizer: .*aggregate_1"):
-            load(tmp_path, "round-000001", {}, OPTIMIZER, wrong)
+def test_replacements_leave_a_checkpoint_whole_until_they_are_renamed(tmp_path: Path) -> None:
+    path = tmp_path / save(tmp_path, 1, Checkpoint({}, {"old": torch.randn(3)}, {"steps": 1}))
+    write_replacements(path, ".new", {"steps": 2}, {"exp_avg": torch.ones(10)})
+    tensors, state = load_optimizer(path)
+    assert (list(tensors), state) == (["old"], {"steps": 1})
+    for file in path.glob("*.new"):
+        file.replace(file.with_suffix(""))
+    back = load(tmp_path, path.name, {}, OPTIMIZER)
+    assert back.state == {"steps": 2}
+    assert back.optimizer["exp_avg"].equal(torch.ones(10))
 
 
 @pytest.mark.parametrize("model", [{"a": (2, 3)}, {"a": (3, 2), "b": (4,)}, {"a": (2, 3), "c": (4,)}])

@@ -8,6 +8,8 @@ A migration has one commit point, the transaction that converts the ledger:
 
 Until step 2 has ended, the directory is a complete run of its release, and the next start begins again. After it, the
 next start repeats step 3. So the migration is over if and only if config.json states today's format.
+
+Every start of a run calls this module before it has loaded torch, so the conversions are imported only when needed.
 """
 
 import os
@@ -20,9 +22,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedgpt2.errors import CheckpointError, RunDirectoryError, SetupError
-from fedgpt2.reporting.ledger.ledger import FORMAT, Ledger
 from fedgpt2.reporting.ledger.run_info import RunInfo, read_info, write_info
-from fedgpt2.reporting.ledger.tables import TABLES
+from fedgpt2.reporting.ledger.tables import FORMAT, TABLES
 from fedgpt2.system.storage.database import Database, copy_database, copy_untouched
 from fedgpt2.system.storage.files import disk_errors, exclusive, fsync_folder
 
@@ -111,7 +112,7 @@ def _earlier_info(directory: Path) -> RunInfo | None:
 
 
 def _convert(directory: Path, info: RunInfo) -> "ConvertedInfo":
-    from fedgpt2.validator.run.migration.settings import convert_info  # a run of today need not import it
+    from fedgpt2.validator.run.migration.settings import convert_info
 
     return convert_info(directory, info)
 
@@ -172,12 +173,13 @@ def _discard(directory: Path) -> None:
 
 
 def _is_converted(file: Path) -> bool:
-    with closing(Ledger(file, reading=True)) as ledger:
-        return ledger.meta("format") == FORMAT
+    with closing(Database(file, reading=True)) as ledger:
+        return ledger.rows("SELECT value FROM meta WHERE key = 'format'") == [(FORMAT,)]
 
 
 def _convert_ledger(file: Path) -> None:
     """Convert the ledger. Raises DiskFullError, or RunDirectoryError if it is damaged; it is then unchanged."""
+    from fedgpt2.reporting.ledger.ledger import Ledger
     from fedgpt2.validator.run.migration.accounts import opening_accounts
     from fedgpt2.validator.run.migration.first_rounds import convert_rounds
 
@@ -214,7 +216,7 @@ def _finish(directory: Path, info: "ConvertedInfo", say: Say) -> None:
     about_links = migrate_links(directory, people=stored["data"]["max_slots"], is_forwarded=is_forwarded)
     write_info(directory, info.going_on)
 
-    changes = "; ".join([*info.changes, "audits begin anew, and credit and debts stay"])
+    changes = "; ".join([*info.changes, "open checks are cancelled, and credit and debts stay"])
     say(
         f"{directory} is migrated from version {info.going_on.versions.get('fedgpt2')}: {changes}. "
         f"{directory / _KEPT} has the run as it was; delete it when you no longer need that"
@@ -228,6 +230,8 @@ def _finish(directory: Path, info: "ConvertedInfo", say: Say) -> None:
 
 def _fill_view(view: Path, directory: Path, info: RunInfo, say: Say) -> None:
     """Write the converted ledger and config.json to `view`, and link the other files of the run."""
+    from fedgpt2.reporting.ledger.ledger import Ledger
+
     log = directory / f"{_LEDGER}-wal"
     with disk_errors(view):
         in_use = log.exists() and log.stat().st_size > 0  # or its validator was killed
