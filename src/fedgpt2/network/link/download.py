@@ -1,7 +1,6 @@
 """The miner's side of a mirror: download weights and updates from a web address, and check their digests.
 
-The validator names the URL of each blob once it is there (`fetch`). Released validators name a public folder in the
-order instead (`get`). Either way, the validator sends what does not arrive.
+The validator names the URL of each blob once it is there (`fetch`), and itself sends what does not arrive.
 """
 
 import asyncio

@@ -54,8 +54,6 @@ class Statements:
 
     def heads(self) -> set[str]:
         """Return the heads that receipts may quote beside those of the entries. Own ones are computed again."""
-        if not self._db.has_table("published"):
-            return self.foreign_heads()
         ((run_id,),) = self._db.rows("SELECT value FROM meta WHERE key = 'run_id'")
         query = "SELECT head, published.body FROM published LEFT JOIN entries ON entries.seq = published.seq - 1"
         with self._db.walk(query) as rows:
@@ -64,10 +62,5 @@ class Statements:
 
     def foreign_heads(self) -> set[str]:
         """Return the heads of other validators' ledgers after the rounds that they led, discarded ones included."""
-        if not self._db.has_table("statements"):  # a snapshot of an earlier version's ledger may lack these tables
-            return set()
-        if self._db.has_table("published"):
-            query = "SELECT head FROM statements WHERE seq NOT IN (SELECT seq FROM published)"
-        else:
-            query = "SELECT head FROM statements"
+        query = "SELECT head FROM statements WHERE seq NOT IN (SELECT seq FROM published)"
         return {head for (head,) in self._db.rows(f"{query} EXCEPT SELECT head FROM entries")}  # noqa: S608
