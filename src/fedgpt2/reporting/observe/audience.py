@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.config.training import CHEAP
+from fedgpt2.config.training import CHEAP, EXACT
 from fedgpt2.errors import printable
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.pay import NOT_AUDITED
@@ -33,7 +33,7 @@ def was_among_friends(settings: Mapping[str, Any]) -> bool:
     if count_sites(settings):
         return True
     axons, ranking, chain = (settings.get(name, {}) for name in ("axons", "ranking", "chain"))
-    return bool(axons.get("own")) and ranking.get("proof") == CHEAP and not chain.get("netuid")
+    return bool(axons.get("own")) and ranking.get("proof") != EXACT and not chain.get("netuid")
 
 
 def concerns(record: RoundRecord) -> dict[str, str]:
