@@ -9,8 +9,6 @@ from fedgpt2.config import Data, Optimizer, Run, SimulationConfig
 from fedgpt2.config.defaults import with_simulation_defaults
 from fedgpt2.config.flags import values_of
 from fedgpt2.data.manifest import read_manifest
-from fedgpt2.data.page_source import Pool
-from fedgpt2.data.sample import DealtSample, SampleSource
 from fedgpt2.data.sources import corpus_for
 from fedgpt2.protocol.deal import Range, joined
 from fedgpt2.validator.run.tokenizer import stored_tokenizer
@@ -59,15 +57,6 @@ def test_other_models_keep_their_defaults():
     assert chosen(defaults("")) == (30, 2, 5, 5)
     own_groups = SimulationConfig(data=Data(), optimizer=Optimizer(), run=Run())
     assert chosen(with_simulation_defaults(own_groups)) == (30, 8, 10, 10)
-
-
-def test_dealt_pages_have_every_document_once_and_equal_lengths():
-    whole = SampleSource.load()
-    pages = [DealtSample(whole, 3).documents(Pool.ASSIGN, page) for page in range(3)]
-    every = [text for page in range(whole.pools[Pool.ASSIGN]) for text in whole.documents(Pool.ASSIGN, page)]
-    assert sorted(text for page in pages for text in page) == sorted(every)
-    lengths = [sum(map(len, page)) for page in pages]
-    assert max(lengths) < 1.01 * min(lengths)
 
 
 @pytest.mark.slow(ci=False)

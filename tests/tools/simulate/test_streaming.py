@@ -98,6 +98,14 @@ def test_each_miner_is_paid_by_its_speed(run, request, order, seed):
     assert [miner.pay for miner in late] == pytest.approx([1 / 7, 2 / 7, 4 / 7], abs=0.06)
 
 
+def test_the_drift_of_the_fastest_miner_does_not_shrink_its_orders(run, by_slots):
+    """Its cheap checks seem to cover less of the text, which must not put it on probation."""
+    told = run(miners=3, emulate={"speeds": ("0.5", "1", "2")}, ranking=AUDITED, tokens=0, rounds=11, run={"seed": 1})
+    largest = [max(miner.tokens for miner in record.miners) for record in told.records]
+    assert largest == sorted(largest)
+    assert largest[-1] >= 4 * min(miner.tokens for miner in told.records[-1].miners)
+
+
 @pytest.mark.slow
 def test_miners_that_lack_text_for_a_whole_round_are_not_taken_to_be_faster(run, by_slots, monkeypatch):
     assign = Corpus.assign

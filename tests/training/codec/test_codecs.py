@@ -125,7 +125,6 @@ def test_a_codec_serves_its_roles_only(monkeypatch: pytest.MonkeyPatch) -> None:
         codec.check("--codec.state", "sparse", "state")
 
 
-def test_only_fragments_are_sparse_and_only_fp32_is_raw() -> None:
+def test_only_fp32_is_raw() -> None:
     names = [*NAMES, "fragment0of6x2", "zip"]
-    assert [name for name in names if codec.sparse(name)] == ["fragment0of6x2"]
     assert [name for name in names if codec.traits(name).raw] == ["fp32"]

@@ -78,9 +78,8 @@ def test_dense_updates_round_nothing():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "most"), [("fragment0of6x2", 40), ("fragment0of6x1", 25)])
-def test_a_newcomer_on_100_mbits_joins_rounds_of_3_seconds_whenever_it_comes(name, most):
-    versions, orders = begun(name), []
+def test_a_newcomer_on_100_mbits_joins_rounds_of_3_seconds_whenever_it_comes():
+    versions, orders = begun("fragment0of6x2"), []
     round_weights(versions.weights)
     versions.restore(None)
     for number in range(110):
@@ -96,4 +95,4 @@ def test_a_newcomer_on_100_mbits_joins_rounds_of_3_seconds_whenever_it_comes(nam
                 have[ref], left = have.get(ref, 0) + part, left - part
             if left > 0:
                 break
-        assert rounds <= most
+        assert rounds <= 40

@@ -138,12 +138,16 @@ async def run_simulation(
 
 
 def _resuming(config: SimulationConfig, say: Callable[[str], None]) -> SimulationConfig:
-    """Migrate the run in `run.dir` if that is needed; return `config` with that run's values in place of `auto`."""
+    """Return `config` with the values of the run in `run.dir` in place of `auto`; migrate that run if it is resumed."""
     path = path_of("--run.dir", config.run.dir)
-    upgrade(path, say)
     found = run_info(path) if path.is_dir() else None
+    if found is None:
+        return config
     given = {key: value for key, value in values_of(config).items() if not isinstance(value, Auto)}
-    return replace_values(config, kept_settings(path, found, given)) if found else config
+    config = replace_values(config, kept_settings(path, found, given))
+    if _resumable(path, config):  # any other run is refused later, and must stay as it is
+        upgrade(path, say)
+    return config
 
 
 def _check(config: SimulationConfig) -> None:

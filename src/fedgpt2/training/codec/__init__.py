@@ -20,7 +20,6 @@ from fedgpt2.training.codec.base import (
     is_precise,
     names,
     round_trip,
-    sparse,
     traits,
 )
 from fedgpt2.training.codec.blocks import Blocks
@@ -40,7 +39,6 @@ __all__ = [
     "is_precise",
     "names",
     "round_trip",
-    "sparse",
     "traits",
 ]
 

@@ -3,16 +3,16 @@
 An encoded body has the safetensors layout (`protocol.tensors`): a header, then the data. Its length may depend on the
 values; receivers limit it by `Codec.size_bounds`.
 
-Letters: d is the number of parameters, k the number of values in a sparse body.
+Letters: d is the number of parameters.
 """
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Set
 from dataclasses import dataclass
-from typing import Literal, Protocol, runtime_checkable
+from typing import Literal, Protocol
 
 import torch
-from jaxtyping import Float32, Int, UInt8
+from jaxtyping import Float32, UInt8
 from torch import Tensor
 
 from fedgpt2.errors import ProtocolError, Reason, Refused, UsageError
@@ -27,13 +27,11 @@ __all__ = [
     "STATE_AND_GRADIENT",
     "Codec",
     "DeviceCodec",
-    "Entries",
     "FixedLength",
     "Packed",
     "Payload",
     "Role",
     "Scratch",
-    "SparseCodec",
     "Traits",
     "check",
     "decode",
@@ -44,7 +42,6 @@ __all__ = [
     "is_precise",
     "names",
     "round_trip",
-    "sparse",
     "traits",
 ]
 
@@ -138,22 +135,6 @@ class Codec(Protocol):
 
     def decode_into(self, layout: Layout, data: memoryview, out: Float32[Tensor, " d"]) -> None:
         """Decode `data` into `out`. Raises ProtocolError if `data` is invalid."""
-        ...
-
-
-Entries = tuple[Int[Tensor, " k"], Float32[Tensor, " k"]]
-"""Positions, int32 or int64, strictly ascending and below d; and the values there. All other values are zero."""
-
-
-@runtime_checkable
-class SparseCodec(Protocol):
-    """The further method of a `Codec` that sends few of the values. With it, a validator never forms all d of them."""
-
-    def entries(self, schema: Schema, layout: Layout, data: memoryview, device: torch.device) -> Entries:
-        """Return what `decode_into` would write, on `device` or on the CPU; the number k may vary, and may be 0.
-
-        Raises ProtocolError if `data` is invalid.
-        """
         ...
 
 
@@ -331,12 +312,6 @@ def get(name: str, role: Role) -> Codec:
     if found is None or role not in found.roles:
         raise Refused(Reason.UNSUPPORTED_CODEC, f"{role} codec {name[:40]!r}; known here: {', '.join(names(role))}")
     return found if isinstance(found, DeviceCodec) else _OnHost(found)
-
-
-def sparse(name: str) -> SparseCodec | None:
-    """Return the codec `name` if it can list the entries of a body, otherwise None."""
-    found = find(name)
-    return found if isinstance(found, SparseCodec) else None
 
 
 def traits(name: str) -> Traits:

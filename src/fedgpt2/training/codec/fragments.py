@@ -8,7 +8,7 @@ code q decodes to s (q + 1/2 - 2^(bits - 1)). A block's codes take k = 8 bits by
 from bit (i div k) bits on. The encoder takes for s the spacing that is best for a Gaussian with the block's root mean
 square (Max, "Quantizing for Minimum Distortion", 1960, table 2).
 
-Letters: d parameters, b blocks of the fragment.
+Letters: d parameters, b blocks of the fragment, n its values.
 """
 
 import math
@@ -16,12 +16,12 @@ from collections.abc import Mapping, Set
 from dataclasses import dataclass
 
 import torch
-from jaxtyping import Float32
+from jaxtyping import Float32, Int32
 from torch import Tensor
 
 from fedgpt2.protocol.streaming import BLOCK, Fragment
 from fedgpt2.protocol.tensors import Layout
-from fedgpt2.training.codec.base import Entries, Packed, Role, Traits
+from fedgpt2.training.codec.base import Packed, Role, Traits
 from fedgpt2.types import Schema
 
 __all__ = ["FragmentCodec", "add_blocks", "blocks_of", "rounded"]
@@ -96,8 +96,13 @@ class FragmentCodec(Packed):
         """See `Packed`."""
         add_blocks(out.zero_(), self.fragment, self._blocks(tensors))
 
-    def entries(self, schema: Schema, layout: Layout, data: memoryview, device: torch.device) -> Entries:
-        """See `SparseCodec`. All bodies of this codec have the same positions."""
+    def entries(
+        self, schema: Schema, layout: Layout, data: memoryview, device: torch.device
+    ) -> tuple[Int32[Tensor, " n"], Float32[Tensor, " n"]]:
+        """Decode only the fragment: return its ascending positions among all d values, and the values there.
+
+        The results are on `device`. All bodies of this codec have the same positions.
+        """
         size = sum(map(math.prod, schema.values()))
         starts = range(self.fragment.index * BLOCK, size, self.fragment.count * BLOCK)
         padding = max(0, starts[-1] + BLOCK - size) if starts else 0

@@ -31,6 +31,7 @@ from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.protocol.work_log import read_log
 from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.training import codec
+from fedgpt2.training.codec.fragments import FragmentCodec
 from fedgpt2.types import Digest, Hotkey, Schema
 from fedgpt2.validator.admitted import AdmittedGradient
 from fedgpt2.validator.aggregation.sparse import Row, Sparse
@@ -119,7 +120,7 @@ def _checked(
     """Decode a gradient and return it with its norm. Raises PeerError if the body is invalid or `check_values` does."""
     schema, name, usual = issued.order.model.schema(), received.contribution.blob.codec, issued.order.answer_codecs[0]
     size = codec.decoded_bytes(schema) // 4
-    if name == usual and size <= _MOST_SPARSE and (which := codec.sparse(name)):
+    if name == usual and size <= _MOST_SPARSE and (which := FragmentCodec.named(name)):
         positions, sent = which.entries(schema, received.layout, received.data, memory.device())
         sparse = Sparse(positions.int(), sent.contiguous(), size)
         return sparse, check_values(sparse, largest_norm)
