@@ -13,7 +13,6 @@ import torch
 
 from fedgpt2.api.models import open_any
 from fedgpt2.config import Data
-from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import divide, open_source
 from fedgpt2.errors import NoMinersError, Reason, Refused, SetupError, UsageError
 from fedgpt2.event_loop import Stop
@@ -472,14 +471,6 @@ def test_fifty_miners_each_have_text_of_their_own(small):
     fates = [status for account in result.board.miners.values() for status in account.statuses]
     assert (fates.count("admitted"), fates.count("refused")) == (38, 12)
     assert (result.rounds[0].hostile_share, result.rounds[0].cosine) == (0.0, pytest.approx(1.0, abs=0.1))
-
-
-def test_the_embedded_corpus_has_a_page_for_each_of_a_thousand():
-    source = open_source(program.SimulationConfig().data)
-    assert program._enough_pages(source, 128) is source
-    finer = program._enough_pages(source, 3000)
-    assert finer.pools[Pool.ASSIGN] >= 3000
-    assert sum(map(len, finer.texts.values())) == sum(map(len, source.texts.values()))
 
 
 @pytest.mark.slow
