@@ -8,14 +8,14 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from fedgpt2.data.chats import read_chats
+from fedgpt2.data.files import Files
 from fedgpt2.data.manifest import Manifest
-from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import check_source, corpus_for, notices, open_corpus
 from fedgpt2.errors import CorpusError
 from fedgpt2.model.chat.template import ChatTemplate
-from fedgpt2.model.tokenizer.gpt2 import load
 
-from .writers import config_of, documents_of, has_tokens_of, lines, opened, save, texts, tokens_of
+from .writers import config_of, documents_of, has_tokens_of, lines, opened, save
 
 PAIRS = [*zip(documents_of(0, 300, (3, 6)), documents_of(1, 300, (1, 4)), strict=True)]  # 24 kB
 DOCUMENTS = [f"User: {question}\n\nAssistant: {answer}" for question, answer in PAIRS]
@@ -69,8 +69,7 @@ LAYOUTS = {
 @pytest.mark.slow
 @pytest.mark.parametrize("name", LAYOUTS)
 def test_a_question_and_its_answer_are_one_document(tmp_path, name):
-    for whole in (True, False):
-        assert has_tokens_of(opened(save(tmp_path / name, LAYOUTS[name]), tmp_path, whole=whole), DOCUMENTS)
+    assert has_tokens_of(opened(save(tmp_path / name, LAYOUTS[name]), tmp_path), DOCUMENTS)
 
 
 @pytest.mark.slow
@@ -98,43 +97,47 @@ def test_where_single_messages_are_joined_is_told(tmp_path):
     assert any("6 files" in line and "conversation_id" in line for line in notices(corpus.source))
 
 
-def test_in_scheme_3_a_few_hundred_short_ones_are_enough_and_most_are_trained_on(tmp_path):
-    config = config_of(save(tmp_path / "a.jsonl", lines(MESSAGES)), tmp_path)
-    corpus = open_corpus(config, 1024, seed=1, whole=False)
-    assert len(texts(corpus.source, Pool.ASSIGN)) > 240
-    assert corpus.manifest.seq_len >= 128
-    assert all(corpus.assign(0, slot, 1).n_windows for slot in range(corpus.manifest.max_slots))
-    assert len(corpus.report(bytes(32), 16)) > 1 < len(corpus.score_picks(bytes(32), 1, [], 16))
+def test_a_miner_starts_before_it_knows_the_template_and_then_reads_the_same(tmp_path):
+    config = config_of(path := save(tmp_path / "a.jsonl", lines(MESSAGES)), tmp_path)
     assert check_source(config) is None
-    assert has_tokens_of(corpus_for(config, Manifest.from_bytes(corpus.manifest.to_bytes())), DOCUMENTS)
+    manifest = Manifest.from_bytes(opened(path, tmp_path).manifest.to_bytes())
+    assert has_tokens_of(corpus_for(config, manifest), DOCUMENTS)
+
+
+ONE_OBJECT = {
+    "messages": ({"messages": turns(("Hi", "Yes"))}, [["Hi", "Yes"]]),
+    "sharegpt": ({"id": 1, "conversations": turns(("Hi", "Yes"), "from", "value", ("human", "gpt"))}, [["Hi", "Yes"]]),
+    "any name": ({"data": turns(("Hi", "Yes"))}, [["Hi", "Yes"]]),
+    "trl": ({"prompt": turns(("Hi", "Yes"))[:1], "completion": turns(("Hi", "Yes"))[1:]}, [["Hi", "Yes"]]),
+    "strings": ({"question": "Hi", "answer": "Yes"}, [["Hi", "Yes"]]),
+    "numbers": ({"question": 1, "answer": 2}, [["1", "2"]]),
+    "lists": ({"question": ["Hi", "Ho"], "answer": ["Yes", "No"]}, [["Hi", "Yes"], ["Ho", "No"]]),
+    "pandas": ({"question": {"0": "Hi", "1": "Ho"}, "answer": {"0": "Yes", "1": "No"}}, [["Hi", "Yes"], ["Ho", "No"]]),
+    "column": ({"messages": [turns(("Hi", "Yes")), turns(("Ho", "No"))]}, [["Hi", "Yes"], ["Ho", "No"]]),
+}
+
+
+@pytest.mark.parametrize("name", ONE_OBJECT)
+def test_a_file_of_one_object_is_a_conversation_or_a_table_by_column(tmp_path, name):
+    value, expected = ONE_OBJECT[name]
+    config = config_of(save(tmp_path / "a.json", json.dumps(value, indent=1)), tmp_path)
+    chats = read_chats(Files.of(config, lambda _: None))
+    assert [[message.content for message in chat.messages] for chat in chats] == expected
 
 
 def template(body):
     return ChatTemplate(f"{{% for m in messages %}}{body}{{% endfor %}}", (("eos_token", "<|endoftext|>"),))
 
 
-def test_in_scheme_3_a_models_template_gives_its_own_tokens_and_no_second_end(tmp_path):
-    own = template("[{{ m.role }}] {{ m.content }}{{ eos_token }}")
-    config = config_of(save(tmp_path / "a.jsonl", lines(MESSAGES)), tmp_path)
-    corpus = open_corpus(config, 32, seed=1, template=own, whole=False)
-    rendered = [f"[user] {question}<|endoftext|>[assistant] {answer}<|endoftext|>" for question, answer in PAIRS]
-    trained = texts(corpus.source, Pool.ASSIGN)
-    assert {*trained} < {*rendered}
-    expected = load().encode("".join(["<|endoftext|>", *trained]), allowed_special="all")
-    assert tokens_of(corpus, [Pool.ASSIGN]).tolist() == expected
-    follower = corpus_for(config, Manifest.from_bytes(corpus.manifest.to_bytes()))
-    assert tokens_of(follower, [Pool.ASSIGN]).tolist() == expected
-
-
 @pytest.mark.slow
-def test_in_scheme_3_what_a_template_rejects_or_ignores_is_counted(tmp_path):
+def test_what_a_template_rejects_or_ignores_is_counted(tmp_path):
     own = template("{{ raise_exception('no system') if m.role == 'system' }}{{ m.role }}: {{ m.content }}\n")
     system = {"messages": turns(PAIRS[0], roles=("system", "user"))}
-    calling = {"messages": [{"role": "assistant", "content": "", "tool_calls": [{"name": "add"}]}]}
-    config = config_of(save(tmp_path / "a.jsonl", lines([*MESSAGES, *[system] * 7, calling])), tmp_path)
-    said = "\n".join(notices(open_corpus(config, 32, seed=1, template=own, whole=False).source))
+    named = {"messages": [turn | {"name": "Ann"} for turn in turns(("Hi", "Yes"))]}
+    config = config_of(save(tmp_path / "a.jsonl", lines([*MESSAGES, *[system] * 7, named])), tmp_path)
+    said = "\n".join(notices(open_corpus(config, 32, seed=1, template=own).source))
     assert "7 that the chat template rejects" in said
-    assert "1 conversations lose the key tool_calls" in said
+    assert "1 conversations lose the key name" in said
     save(tmp_path / "a.jsonl", lines([*MESSAGES, *[system] * 400]))
     with pytest.raises(CorpusError, match=r"400 of 700 .*no system"):
-        open_corpus(config, 32, seed=1, template=own, whole=False)
+        open_corpus(config, 32, seed=1, template=own)

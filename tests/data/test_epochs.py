@@ -147,10 +147,10 @@ def test_a_sequence_that_does_not_exist_and_a_cancelled_reading_are_refused(numb
     assert (beyond.value.reason, stopped.value.reason) == (Reason.WRONG_ASSIGNMENT, Reason.CANCELLED)
 
 
-def test_the_manifest_has_a_twin_for_released_miners_unless_their_slots_lack_pages(numbered):
+def test_the_manifest_has_a_twin_for_minimal_miners_unless_their_slots_lack_pages(numbered):
     manifest = numbered.manifest
     assert Manifest.from_bytes(manifest.to_bytes()) == manifest
-    assert manifest.released() == divide(numbered.source, Data(seq_len=32), 32, 1).manifest
+    assert manifest.released() == divide(numbered.source, Data(seq_len=32), 32, 1, shuffled=False).manifest
     assert replace(manifest, max_slots=5000).released() is None
 
 

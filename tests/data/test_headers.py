@@ -6,8 +6,6 @@ import io
 import pytest
 
 from fedgpt2.config import Data
-from fedgpt2.data.files import Files
-from fedgpt2.data.reading import Rules
 from fedgpt2.data.sources import corpus_for, divide, open_source
 from fedgpt2.data.spool import Spool
 
@@ -78,18 +76,15 @@ def test_numbers_still_name_the_columns_of_a_table_that_had_no_header():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cache", ["same", "other"])
-def test_a_run_from_before_the_rule_and_a_new_one_each_find_their_data(tmp_path, cache):
+def test_a_free_header_marks_the_manifest_and_a_peer_finds_the_same_data(tmp_path, cache):
     (tmp_path / "a.csv").write_text(table(["question", "answer", "Was it helpful?"], question, label, label))
     config = Data(source=str(tmp_path / "a.csv"), cache=str(tmp_path / "same"))
-    earlier = Files.of(config, lambda _: None).by(Rules(whole=True, free_headers=False)).open()
-    before = divide(earlier, config, 32, seed=0, shuffled=True).manifest
     now = divide(open_source(config), config, 32, seed=0, shuffled=True).manifest
     assert now.packed
-    assert not before.packed
+    assert any("header" in file.path for file in now.files)
 
     later = Data(source=config.source, cache=str(tmp_path / cache))
-    for manifest in (before, now):
-        assert corpus_for(later, manifest).manifest == manifest
+    assert corpus_for(later, now).manifest == now
 
 
 @pytest.mark.slow

@@ -161,8 +161,7 @@ def test_many_full_stops_in_a_value_are_no_key(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("whole", [True, False])
-def test_the_files_of_a_folder_share_one_process_which_then_ends(tmp_path, monkeypatch, whole):
+def test_the_files_of_a_folder_share_one_process_which_then_ends(tmp_path, monkeypatch):
     started = []
 
     def start(*arguments, **options):
@@ -175,7 +174,7 @@ def test_the_files_of_a_folder_share_one_process_which_then_ends(tmp_path, monke
         question = say("user", f"{number} {tmp_path.name} {LONG[:2000]}")
         (tmp_path / "chats" / f"{number}.jsonl").write_text(json.dumps(chat(question, GOOD)) + "\n")
 
-    source = open_source(DataSource(source=str(tmp_path / "chats"), cache=str(tmp_path / "cache")), whole=whole)
+    source = open_source(DataSource(source=str(tmp_path / "chats"), cache=str(tmp_path / "cache")))
 
     assert sum(source.header.account.readings.values()) == 30
     assert [child.process.returncode is not None for child in started] == [True]

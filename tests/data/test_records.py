@@ -12,12 +12,12 @@ from fedgpt2.data.formats import format_of
 from fedgpt2.data.formats.base import OpenFile
 from fedgpt2.data.reading import Rules
 from fedgpt2.errors import UnreadableTextError
-from fedgpt2.model.chat.template import PLAIN, ChatTemplate, plain_template
+from fedgpt2.model.chat.template import ChatTemplate, plain_template
 
 from .test_conversations import LAYOUTS, PAIRS, as_csv, as_parquet
 from .writers import lines
 
-RULES = Rules(template=plain_template("</s>"), whole=True)
+RULES = Rules(template=plain_template("</s>"))
 
 
 def say(role, content, **more):
@@ -187,7 +187,7 @@ LOSING = [chat(Q, GOOD), chat(Q, say("critic", "hm"), GOOD)]
 def test_a_message_that_the_template_skips_is_refused_by_line_and_role(name, content, place):
     template = ChatTemplate("{% for m in messages if m.role != 'critic' %}{{ m.content }}</s>{% endfor %}")
     with pytest.raises(UnreadableTextError, match=f"{name}: {place}: .*message 2 .*critic"):
-        shown(file_of(content, name, Rules(template=template, whole=True)))
+        shown(file_of(content, name, Rules(template=template)))
 
 
 @pytest.mark.parametrize(
@@ -224,8 +224,3 @@ def test_columns_are_advised_only_if_they_make_sound_conversations(names, advise
     advice = str(with_advice(refusal.value, file, lambda: io.BytesIO(content.encode()), 0)).partition(";")[2]
     assert advice.split("answer with --data.column ")[1:] == advised
     assert "rejected" not in advice
-
-
-def test_a_stored_run_reads_as_it_did():
-    file = file_of(lines([RECORDS["glaive"][0]]), rules=Rules(template=PLAIN))
-    assert shown(file) == [f"User: Q\n\nFunction_call: {json.dumps(CALL)}\n\nObservation: rung\n\nAssistant: good"]

@@ -14,12 +14,11 @@ import pytest
 
 from fedgpt2.data.account import COPIES
 from fedgpt2.data.assignment import verify
-from fedgpt2.data.files import Files
 from fedgpt2.data.manifest import Manifest
-from fedgpt2.data.page_source import Pool
-from fedgpt2.data.sources import check_source, corpus_for, divide, open_corpus, open_source
+from fedgpt2.data.page_source import Pool, pool_of
+from fedgpt2.data.sources import check_source, corpus_for, open_corpus, open_source
 from fedgpt2.data.splits import Split, splits_of
-from fedgpt2.data.text import open_text
+from fedgpt2.data.text import document_spans
 from fedgpt2.errors import CorpusError, Refused
 from fedgpt2.model.tokenizer.gpt2 import EOT, GPT2Tokenizer, load
 from fedgpt2.types import AddedToken
@@ -42,10 +41,13 @@ def in_pieces(path, cache):
     return opened(f"text:{path}", cache)
 
 
-def as_released(path, cache, seq_len=32):
-    """The corpus of a run that reads the bytes of its files as text, as the releases of scheme 1 do."""
-    files = Files.of(config := config_of(path, cache), print)
-    return divide(open_text(files.listing.shards(), files.store), config, seq_len, seed=1)
+def in_scheme_1(path):
+    """The entry in the manifest and the pages of a text file, as a minimal miner computes them from its bytes."""
+    raw = path.read_bytes()
+    text = raw.removeprefix("\ufeff".encode())
+    documents = [text[start:end].decode() for start, end in document_spans(text)]
+    numbers = [number for pool in Pool for number in range(len(documents) // 8) if pool_of(number) is pool]
+    return (path.name, len(raw), hashlib.sha256(raw).hexdigest()), [documents[8 * each :][:8] for each in numbers]
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow(ci=False)) for seed in range(1, 20))])
@@ -53,44 +55,29 @@ def test_text_that_is_cut_on_request_keeps_scheme_1_and_its_variants_have_its_ma
     draw = random.Random(seed)  # noqa: S311
     monkeypatch.setattr("fedgpt2.data.formats.base._BLOCK_BYTES", draw.randrange(500, 20_000))
     text = draw.choice(["\n\n", " ", " \n" * 9]).join(documents_of(seed, 1100)) + " \n" * draw.randrange(3000)
-    released = as_released(path := save(tmp_path / "a.txt", text), tmp_path)
+    entry, expected = in_scheme_1(path := save(tmp_path / "a.txt", text))
+    manifest = in_pieces(path, tmp_path).manifest
+    assert manifest.files == (entry,)
     variants = [("\n", "utf-8", ""), ("\r\n", "utf-8-sig", ""), ("\r", "utf-16", ".gz")]
     for corpus in [in_pieces(save(tmp_path / "v" / path.name, text, *variant), tmp_path) for variant in variants]:
-        assert corpus.manifest.to_bytes() == released.manifest.to_bytes()
-        assert pages(corpus.source) == pages(released.source)
-    assert b'"scheme":1' in released.manifest.to_bytes()
-    assert b"added_tokens" not in released.manifest.to_bytes()
+        assert corpus.manifest.to_bytes() == manifest.to_bytes()
+        assert pages(corpus.source) == expected
+    assert b'"scheme":1' in manifest.to_bytes()
+    assert b"added_tokens" not in manifest.to_bytes()
 
 
 def test_a_miner_reads_any_copy_of_the_text_and_no_other(tmp_path):
     marked = save(tmp_path / "marked.txt", RUNNING, encoding="utf-8-sig")
     validator = in_pieces(marked, tmp_path)
-    assert validator.manifest == as_released(marked, tmp_path).manifest
+    assert (*validator.manifest.files, pages(validator.source)) == in_scheme_1(marked)
     miner = corpus_for(config_of(save(tmp_path / "copy.txt", RUNNING, "\r\n"), tmp_path), validator.manifest)
     assert pages(miner.source) == pages(validator.source)
     with pytest.raises(Refused, match="bytes with sha256"):
         corpus_for(config_of(save(tmp_path / "marked.txt", RUNNING + "!"), tmp_path), validator.manifest)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("name", "text"), [("a.txt", RUNNING), ("a.jsonl", json_lines(documents_of(3, 1000)))], ids=["text", "json"]
-)
-def test_a_run_that_began_with_a_misreading_goes_on_with_it(tmp_path, name, text):
-    began = as_released(path := save(tmp_path / name, text, "\r\n"), tmp_path, seq_len=1024)
-    config = config_of(f"text:{path}", tmp_path, column="content")  # as its config.json has it
-    for corpus in (open_corpus(config, 1024, seed=1, begun=began.manifest), corpus_for(config, began.manifest)):
-        assert corpus.manifest == began.manifest
-        assert pages(corpus.source) == pages(began.source)
-    assert opened(path, tmp_path).manifest.files != began.manifest.files
-
-
-@pytest.mark.slow
-def test_a_miner_starts_on_files_that_only_such_a_run_can_use(tmp_path, caplog):
+def test_a_miner_does_not_start_on_files_that_no_run_can_read(tmp_path):
     path = save(tmp_path / "a.csv", "abstract,article\n" + "".join(f"{line},{line}\n" for line in LINES))
-    check_source(config := config_of(f"text:{path}", tmp_path))
-    assert "choose one with --data.column" in caplog.text
-    assert corpus_for(config, as_released(path, tmp_path).manifest).source.name == "text"
     with pytest.raises(CorpusError, match=r"choose one with --data\.column"):
         check_source(config_of(path, tmp_path))
 

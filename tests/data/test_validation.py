@@ -8,7 +8,7 @@ import pytest
 
 from fedgpt2.config import Data
 from fedgpt2.data.page_source import Pool
-from fedgpt2.data.sources import corpus_for, divide, open_corpus, open_source, split_notice
+from fedgpt2.data.sources import corpus_for, open_corpus, open_source, split_notice
 from fedgpt2.data.validation import validation_batch, validation_size
 from fedgpt2.errors import UnreadableTextError, UsageError
 from fedgpt2.model.chat.template import ChatTemplate, plain_template
@@ -46,11 +46,10 @@ def test_each_book_and_a_rare_kind_are_validated(tmp_path, chats):
     assert measured(corpus_for(replace(config, cache=str(tmp_path / "peer")), corpus.manifest), 32) == text
 
 
-def test_ordinary_conversations_keep_the_split_of_released_peers_and_few_are_validated_whole(tmp_path):
+def test_ordinary_conversations_are_split_by_hash_alone_and_few_are_validated_whole(tmp_path):
     config = settings(tmp_path, [["Hi", "Hello", *pair] for pair in PAIRS])
-    former = divide(open_source(config, revised=False), config, 1024, 1)
     corpus = open_corpus(config, 1024, 1)
-    assert corpus.manifest == former.manifest
+    assert not corpus.manifest.split
     assert measured(corpus, validation_size(corpus, 1)).count("What follows") == 5
 
 

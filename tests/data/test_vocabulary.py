@@ -61,7 +61,9 @@ def test_a_small_text_gives_fewer_tokens_and_says_so(source, store, caplog):
 
 def test_the_manifest_names_the_tokeniser(source, store, tmp_path):
     tokenizer = trained_tokenizer(source, 500, store)
-    manifest = divide(source, Data(cache=str(tmp_path), max_slots=2), 16, seed=0, tokenizer=tokenizer).manifest
+    manifest = divide(
+        source, Data(cache=str(tmp_path), max_slots=2), 16, seed=0, tokenizer=tokenizer, shuffled=False
+    ).manifest
     assert (manifest.scheme, manifest.tokenizer) == (3, tokenizer.name)
     assert Manifest.from_bytes(manifest.to_bytes()) == manifest
     for other in (None, trained_tokenizer(source, 400, store)):

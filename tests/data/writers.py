@@ -135,9 +135,9 @@ def config_of(path, cache, **settings):
     return Data(source=str(path), cache=str(cache / ".cache"), **settings)
 
 
-def opened(path, cache, seq_len=32, template=PLAIN, whole=True, **settings):
+def opened(path, cache, seq_len=32, template=PLAIN, **settings):
     config = config_of(path, cache, **settings)
-    return divide(open_source(config, template=template, whole=whole), config, seq_len, seed=1, longest=4096)
+    return divide(open_source(config, template=template), config, seq_len, seed=1, shuffled=False, longest=4096)
 
 
 def texts(source, *pools):

@@ -155,7 +155,7 @@ def corpora():
     few_tokens = CustomTokenizer(train_bpe(source.documents(Pool.ASSIGN, 0), 300), END_OF_TEXT)
     with (
         closing(open_corpus(data, 64, 1337)) as usual,
-        closing(divide(source, data, 64, 1337, tokenizer=few_tokens)) as small,
+        closing(divide(source, data, 64, 1337, tokenizer=few_tokens, shuffled=False)) as small,
     ):
         yield {corpus.tokenizer.size: corpus for corpus in (usual, small)}
 

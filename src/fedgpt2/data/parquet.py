@@ -318,8 +318,6 @@ class ParquetSource:
         with self.store.lock("footers", name):
             cached = self.store.get("footers", name)
             raw = self._fetch_footer(file) if cached is None else cached
-            if not raw.endswith(_MAGIC):  # cached without the last 8 bytes of the file, see `data.store`
-                raw += len(raw).to_bytes(4, "little") + _MAGIC
             footer = parse_footer(file.path, file.size, self.column, raw)
             if cached is None:
                 self.store.put("footers", name, raw)

@@ -1,0 +1,53 @@
+"""Which miners a data set admits."""
+
+from contextlib import closing
+
+import pytest
+from msgspec.structs import replace
+
+from fedgpt2.config import ValidatorConfig
+from fedgpt2.config.flags import replace_values
+from fedgpt2.validator.miners.agreement import why_left_out
+from fedgpt2.validator.program import open_text
+from fedgpt2.validator.run.settings import resolve_for_run
+from tests.support.sum_conversations import write_conversations
+
+from .test_compatibility import INFO
+
+MINERS = {
+    "new": replace(INFO, ext={"schemes": [1, 2, 3, 4], "masks": True}),
+    "plugin": replace(INFO, ext={"schemes": [1, 2, 3, 4]}),
+    "fourth": replace(INFO, ext={"schemes": [1, 2, 3]}),
+    "first": INFO,
+}
+
+
+@pytest.fixture
+def config(tmp_path):
+    source = write_conversations(tmp_path / "chat.jsonl")
+    values = {"data.source": str(source), "run.dir": str(tmp_path / "run"), "model.preset": "tiny", "device": "cpu"}
+    return replace_values(ValidatorConfig(), values)
+
+
+def manifest_of(config):
+    with closing(open_text(resolve_for_run(config))) as corpus:
+        return corpus.manifest
+
+
+def test_a_miner_is_told_what_the_data_set_needs(config, tmp_path):
+    def why(name, **values):
+        changed = replace_values(config, values)
+        return why_left_out(resolve_for_run(changed), MINERS[name], manifest_of(changed))
+
+    assert "masks" in why("fourth")
+    assert "takes_batch" in why("plugin")
+
+    crowded = {"data.source": "sample", "data.max_slots": 100_000}
+    assert why("plugin", **crowded) is None
+    advised = int(why("first", **crowded).rpartition("--data.max_slots ")[2])
+    assert why("first", **crowded | {"data.max_slots": advised}) is None
+
+    note = tmp_path / "note.txt"
+    note.write_text("".join(f"This is line {number} of a note.\n" for number in range(60)))
+    assert "more data" in why("fourth", **{"data.source": str(note)})
+    assert why("plugin", **{"data.source": str(note)}) is None
