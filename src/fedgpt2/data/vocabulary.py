@@ -17,7 +17,7 @@ __all__ = ["trained_tokenizer", "training_sample"]
 
 _LOGGER = logging.getLogger(__name__)
 _KIND = "tokenizers"
-_VERSION = 1  # of the sample and the training; programs of all releases share a cache
+_VERSION = 1  # of the sample and the training; it is part of the keys in the cache
 _CHARACTERS_PER_TOKEN = 1000  # of the sample, so that the last merges still rest on dozens of occurrences
 _LEAST_CHARACTERS = 2_000_000
 _MOST_BYTES = 16_000_000  # training on text without spaces, such as Chinese, needs about 130 times its size in memory

@@ -34,7 +34,7 @@ _UNPAID = 8  # audited rounds in a row without pay for anybody that get a notice
 _GRADIENTS = "synchronous data parallelism (a gradient a round)"
 _SHORT_ANSWERS = (
     "many answers in this data set are too short to audit when a miner's weights differ from the validator's, so "
-    "miners neither stream nor compute ahead, and those without a work log may go unpaid; if you trust all miners, "
+    "miners do not stream, and those without a work log may go unpaid; if you trust all miners, "
     "--ranking.audits 0 lifts both limits"
 )
 _MEASURED = 12  # rounds with a gain, after which it is reported
@@ -46,7 +46,7 @@ class Watch:
 
     A notice says that the aggregation rule has changed, why a miner's work failed (each reason once for each miner),
     what keeps the orders too small (each limit once), that transfers are slow (once), that nobody is paid, or why the
-    planner has chosen other codecs, another algorithm or fewer miners.
+    planner has chosen another algorithm or fewer miners.
     """
 
     def __init__(self, config: ValidatorConfig, observer: Observer, *, short_answers: bool = False) -> None:
