@@ -158,3 +158,9 @@ def test_the_manifest_has_a_twin_for_minimal_miners_unless_their_slots_lack_page
 def test_a_manifest_with_impossible_epochs_is_refused(numbered, change):
     with pytest.raises(CorpusError, match="manifest"):
         replace(numbered.manifest, **change)
+
+
+def test_a_deck_of_other_data_is_replaced(numbered):
+    size = numbered.epochs.size(0)
+    fitting, longer = (Deck(1, free=(Range(0, 1, stop),)) for stop in (size, size + 1))
+    assert (numbered.usable(fitting), numbered.usable(longer)) == (fitting, Deck())

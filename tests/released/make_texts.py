@@ -9,7 +9,6 @@ import tempfile
 from pathlib import Path
 
 from fedgpt2.config import Data
-from fedgpt2.data.pages import Pool
 from fedgpt2.data.sources import open_corpus
 from tests.data.writers import documents_of, json_lines, lines, parquet, save, table
 from tests.released.archives import HERE
@@ -48,7 +47,8 @@ def settings_of(folder, cache):
 
 
 def tokens_digest(corpus):
-    pages = (corpus.tokens(pool, page) for pool in Pool for page in range(corpus.manifest.pools[pool]))
+    pools = sorted(corpus.manifest.pools, key=("assign", "score", "report").index)
+    pages = (corpus.tokens(pool, page) for pool in pools for page in range(corpus.manifest.pools[pool]))
     return hashlib.sha256(b"".join(page.tobytes() for page in pages)).hexdigest()
 
 

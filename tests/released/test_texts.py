@@ -1,17 +1,26 @@
-"""Texts that f459135 read: its runs keep their tokens, and a new run has its manifest where it read them rightly."""
+"""Texts that f459135 read: a run on one goes on with today's reading, and validates only on what it never trained."""
 
 import tarfile
+from contextlib import closing
 
 import pytest
 
-from fedgpt2.data.manifest import Manifest
-from fedgpt2.data.sources import check_source, corpus_for, open_corpus
+from fedgpt2.config import ValidatorConfig
+from fedgpt2.config.flags import replace_values
+from fedgpt2.data.manifest import Manifest, write_manifest
+from fedgpt2.data.sources import corpus_for, open_corpus
+from fedgpt2.validator.program import open_text
+from fedgpt2.validator.run.migration.steps import upgrade
+from fedgpt2.validator.run.settings import resolve_for_run
+from fedgpt2.validator.run.validation import report_batch
 from tests.support.platforms import TAR_FILTER
 
+from .archives import unpack
 from .make_texts import ARCHIVE, SEED, SEQ_LEN, settings_of, tokens_digest
 
 RIGHT = {"records": 2, "table": 2, "separated": 2, "groups": 1, "splits": 2, "notes": 1}  # name -> scheme
-WRONG = {"book": 1, "story": 2, "prompts": 2, "joined": 2, "turns": 2, "titles": 2, "mixed": 2}
+# name -> whether today's rules can hold out the same; `text:` still cuts a book into pieces
+WRONG = {"book": True, "story": True, "prompts": False, "joined": False, "turns": False, "titles": False}
 
 
 @pytest.fixture(scope="module")
@@ -30,7 +39,7 @@ def released(folder):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", RIGHT)
-def test_a_text_that_was_read_rightly_keeps_its_scheme_in_a_new_run(texts, name):
+def test_minimal_miners_get_the_same_manifest_of_a_text_that_was_read_rightly(texts, name):
     config, manifest, digest = released(texts / "right" / name)
     corpus = open_corpus(config, SEQ_LEN, SEED)
     assert (corpus.manifest, tokens_digest(corpus), manifest.scheme) == (manifest, digest, RIGHT[name])
@@ -38,13 +47,17 @@ def test_a_text_that_was_read_rightly_keeps_its_scheme_in_a_new_run(texts, name)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", WRONG)
-def test_a_run_that_began_with_a_misreading_keeps_it_and_a_new_one_has_scheme_3(texts, name):
-    config, manifest, digest = released(texts / "wrong" / name)
-    check_source(config)  # a miner starts
-    for corpus in (open_corpus(config, SEQ_LEN, SEED, begun=manifest), corpus_for(config, manifest)):
-        assert (corpus.manifest, tokens_digest(corpus), manifest.scheme) == (manifest, digest, WRONG[name])
-    new = open_corpus(config, SEQ_LEN, SEED, whole=False)
-    assert new.manifest.scheme == 3
-    assert (
-        tokens_digest(corpus_for(config, Manifest.from_bytes(new.manifest.to_bytes()))) == tokens_digest(new) != digest
-    )
+def test_a_run_that_began_with_a_misreading_validates_only_on_the_same_held_out_data(texts, tmp_path, name):
+    data, manifest, digest = released(texts / "wrong" / name)
+    run = unpack("third", tmp_path)  # of the same release; it gets this text in place of the sample
+    (run / "config.json").write_text((run / "config.json").read_text().replace('"sample"', f'"{name}"'))
+    upgrade(run, print)
+    write_manifest(run, manifest)
+    values = {"data.source": data.source, "data.cache": data.cache, "run.dir": str(run), "run.seed": SEED}
+    config = resolve_for_run(replace_values(ValidatorConfig(), values | {"model.preset": "1x1x2x16", "device": "cpu"}))
+
+    with closing(open_text(config)) as corpus:
+        assert corpus.manifest.shuffled
+        assert (tokens_digest(corpus) == digest, len(report_batch(corpus, 4)) > 0) == (WRONG[name], WRONG[name])
+        peer = corpus_for(data, Manifest.from_bytes(corpus.manifest.to_bytes()))
+        assert (peer.manifest, tokens_digest(peer)) == (corpus.manifest, tokens_digest(corpus))

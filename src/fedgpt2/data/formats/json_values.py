@@ -161,7 +161,8 @@ def _is_conversation(whole: dict[str, Any]) -> bool:
     values = [whole[name] for name in layout.text_columns if name != "system"]
     if any(isinstance(value, str) or _are_messages(value) for value in values):
         return True
-    return not any(isinstance(whole[name], list | dict) for name in (*dict(layout.roles[-1:]), layout.answer) if name)
+    question = next((name for name, role in layout.roles if role != "system"), "")
+    return not any(isinstance(whole[name], list | dict) for name in (question, layout.answer) if name)
 
 
 def _are_messages(value: object) -> bool:
