@@ -9,6 +9,7 @@ from fedgpt2.data.manifest import read_manifest
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.validator.run.migration import reading
 from tests.api.test_validation import trained
+from tests.federation.federation import write_corpus
 from tests.released.archives import unpack
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("short_samples")]
@@ -17,6 +18,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("short_samples")]
 @pytest.fixture(autouse=True)
 def inside(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    write_corpus(tmp_path / "corpus.txt")
 
 
 def rounds_of(export):

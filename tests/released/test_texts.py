@@ -55,6 +55,8 @@ def test_a_run_that_began_with_a_misreading_validates_only_on_the_same_held_out_
     write_manifest(run, manifest)
     values = {"data.source": data.source, "data.cache": data.cache, "run.dir": str(run), "run.seed": SEED}
     config = resolve_for_run(replace_values(ValidatorConfig(), values | {"model.preset": "1x1x2x16", "device": "cpu"}))
+    if name in ("prompts", "turns"):  # the run has cut these conversations, which are longer than its sequences
+        config = replace_values(config, {"data.seq_len": 256})
 
     with closing(open_text(config)) as corpus:
         assert corpus.manifest.shuffled

@@ -208,7 +208,7 @@ def divide(
         tokenizer = GPT2Tokenizer(begun.added_tokens if begun else occurring(source, tokenizer.added))
     usual = int(config.seq_len) or seq_len
     length = 0 if isinstance(config.seq_len, Auto) else config.seq_len
-    if begun:
+    if begun and begun.packed == (source.name == RENDERED):
         length = length or begun.seq_len
     begin = begun.begin if begun else tokenizer.begin
 

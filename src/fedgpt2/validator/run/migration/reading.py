@@ -70,7 +70,9 @@ def replaced_manifest(config: ValidatorConfig, corpus: Corpus) -> Manifest | Non
         return None
     if stored.text_digest() == today.text_digest():
         return None if stored.shuffled else stored
-    if (stored.seed, stored.seq_len, stored.tokenizer) != (today.seed, today.seq_len, today.tokenizer):
+    if (stored.seed, stored.tokenizer) != (today.seed, today.tokenizer):
+        return None
+    if stored.seq_len != today.seq_len and stored.packed == today.packed:  # whole conversations may need longer ones
         return None
     # Today's rules may ask for a subset of the data, but another data set is no other reading.
     begun_with = PurePath(_place(_data_settings(info).get("source", ""))).name
