@@ -11,7 +11,7 @@ import pytest
 from tests.support.records import miner_record, round_record
 
 from fedgpt2.config import Model, ValidatorConfig
-from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.reporting.ledger.ledger import FORMAT, Ledger
 from fedgpt2.reporting.ledger.run_info import Identity, RunInfo, write_info
 from fedgpt2.types import Digest, Hotkey
 
@@ -57,6 +57,7 @@ def run(tmp_path_factory):
     ledger.close()
     assert time.monotonic() - began < 600
     info = RunInfo(
+        format=FORMAT,
         run_id="a" * 64,
         identity=Identity("small", 1, "fp32", "muon", text="d" * 64),
         seed=1,

@@ -65,7 +65,7 @@ def test_the_peak_exceeds_that_of_a_gradient_by_at_most_the_stated_buffers(optim
     gradient = structs.replace(order, strategy="mean_gradient", answer_codecs=("fp32",), ext={"log": order.ext["log"]})
     before = peak_after(gradient)
     further = peak_after(order) - before
-    stated = algorithm_of_order(order).buffers(sparse=False)
+    stated = algorithm_of_order(order).buffers
     assert stated - 2 < further <= stated, further
 
 
