@@ -1,1 +1,1 @@
-"""Tests with what `make test` does not install: a browser, servers, other libraries, releases and published models."""
+"""Tests with what `make test` does not install: a browser, servers, other libraries and published models."""
