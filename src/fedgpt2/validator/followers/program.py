@@ -42,6 +42,7 @@ from fedgpt2.validator.miners.epoch_pay import EpochPay, open_epoch_pay, pay_sto
 from fedgpt2.validator.miners.payment import PayWeights, miners_on
 from fedgpt2.validator.parts import build_context, check_names, check_sequence, most_miners, run_end, run_start
 from fedgpt2.validator.run.directory import open_run_directory
+from fedgpt2.validator.run.migration.reading import adopt_leaders_reading
 from fedgpt2.validator.run.requirements import check_machine
 from fedgpt2.validator.startup import load_run
 from fedgpt2.validator.step.training import Training
@@ -224,6 +225,8 @@ class _Program:
         self, config: ValidatorConfig, corpus: Corpus, run: RunStatement, base: BaseRef | None
     ) -> AsyncIterator[RunContext]:
         """Yield the parts of a validator, whose collector has no miners; afterwards save the last round."""
+        if line := await off_loop(adopt_leaders_reading, config, corpus, run.run_id):
+            self.observer.announce(line)
         opening = open_run_directory(
             config, corpus.manifest, followed=run.run_id, tokenizer=corpus.tokenizer, base=base
         )

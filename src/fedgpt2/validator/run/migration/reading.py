@@ -30,7 +30,15 @@ from fedgpt2.system.storage.files import disk_errors, exclusive, write_durably
 from fedgpt2.validator.run.chat_template import store_template
 from fedgpt2.validator.run.settings import has_checkpoint
 
-__all__ = ["KeepBest", "adopt_reading", "export_has_todays_split", "replaced_manifest", "rules_differ", "with_split"]
+__all__ = [
+    "KeepBest",
+    "adopt_leaders_reading",
+    "adopt_reading",
+    "export_has_todays_split",
+    "replaced_manifest",
+    "rules_differ",
+    "with_split",
+]
 
 KeepBest = Callable[[Path], Path | None]
 """Exports the best weights of the run in a folder, and returns the export's folder; None if the run has none."""
@@ -117,6 +125,17 @@ def adopt_reading(config: ValidatorConfig, today: Manifest, keep_best: KeepBest 
     elif config.run.patience:
         line += "; early stopping begins anew"
     return line + (f"; its best weights so far stay in {kept}" if kept else "")
+
+
+def adopt_leaders_reading(config: ValidatorConfig, corpus: Corpus, run_id: str) -> str | None:
+    """Let a follower's migrated run go on with `corpus`, the data of its leader's run `run_id`.
+
+    Returns a line on what changes; None if nothing does, or if `--run.dir` holds another run.
+    """
+    if replaced_manifest(config, corpus) is None:
+        return None
+    info = read_info(path_of("--run.dir", config.run.dir))
+    return adopt_reading(config, corpus.manifest, None) if info and info.run_id == run_id else None
 
 
 def export_has_todays_split(facts: Mapping[str, Any]) -> bool:
