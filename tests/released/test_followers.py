@@ -14,6 +14,7 @@ from fedgpt2.validator.run.migration.reading import adopt_reading, replaced_mani
 from fedgpt2.validator.run.migration.steps import upgrade
 from fedgpt2.validator.run.settings import resolve_for_run
 from fedgpt2.validator.run.stored_ranking import opening_table
+from tests.federation.federation import write_corpus
 from tests.released.archives import unpack
 from tests.validator.followers.stage import VALIDATORS, follower, leader, ledger_of, models_of, settings
 
@@ -83,6 +84,7 @@ async def test_a_stored_follower_keeps_its_rounds_and_accounts(tmp_path):
 )
 async def test_a_new_follower_takes_the_stored_rounds_as_history(tmp_path, monkeypatch, name, source):
     monkeypatch.chdir(tmp_path)
+    write_corpus(tmp_path / "corpus.txt")  # an archive that has its own replaces it
     config = migrated_leader(unpack(name, tmp_path), source)
     lines = await follow_and_lead_on(config, tmp_path / "new", source)
     assert any("unchecked" in line for line in lines)
@@ -91,7 +93,7 @@ async def test_a_new_follower_takes_the_stored_rounds_as_history(tmp_path, monke
 @pytest.mark.slow
 async def test_a_stored_directory_takes_another_reading_only_from_the_leader_of_its_run(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    source = "text:corpus.txt"
+    source = f"text:{write_corpus(tmp_path / 'corpus.txt').name}"
     folder = shutil.copytree(unpack("first", tmp_path), tmp_path / "second")
     upgrade(folder, print)
     stored = (folder / "manifest.json").read_bytes()

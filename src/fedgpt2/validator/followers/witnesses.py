@@ -28,7 +28,7 @@ __all__ = ["Witnesses"]
 
 _UNLISTED = 8  # miners without an order in the record that are asked in a round, beside those that had one before
 _RECEIPTS = 2  # miners that are asked for their receipt of the round before
-_REST_SECONDS = 30.0  # before a miner is asked again that was unreachable, or is too old to testify
+_REST_SECONDS = 30.0  # before a miner is asked again that was unreachable, or does not testify
 _QUIET_ROUNDS = 20  # after a suspicion, before the same miner raises another
 _MOST_QUESTIONS = 256  # open at a time
 _CLOSING_SECONDS = 10.0  # for the open questions at the end of the run
