@@ -9,6 +9,7 @@ from bittensor_core import Keypair
 from fedgpt2.config.flags import replace_values
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.protocol.identity.signing import Signer
+from fedgpt2.reporting.ledger.run_info import read_info
 from fedgpt2.validator.program import open_text
 from fedgpt2.validator.run.migration.reading import adopt_reading, replaced_manifest
 from fedgpt2.validator.run.migration.steps import upgrade
@@ -27,6 +28,8 @@ def migrated_leader(folder, source):
     """Do what a validator does before its first round, and return its settings."""
     upgrade(folder, print)
     own = {"data.source": source, "rounds": 1000, "round.min_miners": 1, "run.eval_windows": 1}
+    own["model.preset"] = read_info(folder).settings["model"]["preset"]
+    own["model.vocabulary"] = read_info(folder).settings["model"].get("vocabulary", 0)
     config = resolve_for_run(settings(folder, **own))
     with closing(open_text(config)) as corpus:
         if replaced_manifest(config, corpus):
