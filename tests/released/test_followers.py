@@ -28,8 +28,10 @@ def migrated_leader(folder, source):
     """Do what a validator does before its first round, and return its settings."""
     upgrade(folder, print)
     own = {"data.source": source, "rounds": 1000, "round.min_miners": 1, "run.eval_windows": 1}
-    own["model.preset"] = read_info(folder).settings["model"]["preset"]
-    own["model.vocabulary"] = read_info(folder).settings["model"].get("vocabulary", 0)
+    stored = read_info(folder).settings
+    own["model.preset"] = stored["model"]["preset"]
+    own["model.vocabulary"] = stored["model"].get("vocabulary", 0)
+    own["optimizer.name"] = stored["optimizer"]["name"]
     config = resolve_for_run(settings(folder, **own))
     with closing(open_text(config)) as corpus:
         if replaced_manifest(config, corpus):
