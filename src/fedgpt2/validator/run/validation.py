@@ -65,7 +65,7 @@ def overlap_notice(config: ValidatorConfig, corpus: Corpus) -> str | None:
     if not (export / "run.json").is_file():
         return None
     trained = read_manifest(export.parent)  # of the run, if the export is still in its directory
-    if trained and trained.files == corpus.manifest.files:
+    if trained and trained.files == corpus.manifest.files and not trained.trained_on_held_out:
         return None
     return (
         "the validation set is drawn anew: if this data set has rows on which the initial model was trained, some may "
