@@ -14,7 +14,7 @@ from fedgpt2.config.conditions import may_stream
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sample import SampleSource
-from fedgpt2.data.sources import divide, open_corpus
+from fedgpt2.data.sources import divide
 from fedgpt2.errors import MinerFault, NetworkError, Reason
 from fedgpt2.model.tokenizer.base import END_OF_TEXT
 from fedgpt2.model.tokenizer.bpe import train_bpe
@@ -136,10 +136,10 @@ class ScriptedLink:
         self.receipts.append(decode(receipt.payload, Receipt))
 
 
-def connected(collector, behaviours):
-    """Links to miners by {hotkey: behaviour}."""
+def connected(collector, behaviours, **abilities):
+    """Links to miners by {hotkey: behaviour}; `abilities`: further fields of `ConnectedMiner`."""
     links = [
-        ScriptedLink(ConnectedMiner(hotkey, f"127.0.0.1:{9000 + i}"), behaviour)
+        ScriptedLink(ConnectedMiner(hotkey, f"127.0.0.1:{9000 + i}", **abilities), behaviour)
         for i, (hotkey, behaviour) in enumerate(behaviours.items())
     ]
     for link in links:
@@ -154,8 +154,8 @@ def corpora():
     source = SampleSource.load()
     few_tokens = CustomTokenizer(train_bpe(source.documents(Pool.ASSIGN, 0), 300), END_OF_TEXT)
     with (
-        closing(open_corpus(data, 64, 1337)) as usual,
-        closing(divide(source, data, 64, 1337, tokenizer=few_tokens, shuffled=False)) as small,
+        closing(divide(source, data, 64, 1337)) as usual,
+        closing(divide(source, data, 64, 1337, tokenizer=few_tokens)) as small,
     ):
         yield {corpus.tokenizer.size: corpus for corpus in (usual, small)}
 
@@ -219,10 +219,10 @@ def running(opened, corpus, short_samples):
     """`with running(config, {hotkey: behaviour}) as run`: everything a round works with; `.links` by hotkey."""
 
     @contextmanager
-    def start(config, behaviours):
+    def start(config, behaviours, **abilities):
         with opened(config) as (directory, training, _):
             collector = Collector(SIGNER, directory.outbox, MemoryPool().lease, start.notices.append)
-            start.links = {link.miner.hotkey: link for link in connected(collector, behaviours)}
+            start.links = {link.miner.hotkey: link for link in connected(collector, behaviours, **abilities)}
             orders = order_book(corpus, config, directory.run_id)
             report = corpus.report_batch(directory.key, config.run.eval_windows)
             membership = Membership(Rules(deadline=config.round.deadline, adapts=may_stream(config)))

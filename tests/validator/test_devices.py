@@ -220,9 +220,10 @@ def test_a_device_with_too_little_memory_is_refused_in_one_line(kind):
         DeviceError, match=rf"^this run needs .* on {device}, .* are free: .*with more, --device cpu.*$"
     ):
         requirements.check_device(config, device, 1)
-    second_device.state.memory += 1
+    adapted = replace(config, model=Model('tiny+lora{"rank":4}'))  # its audits stay on the device
+    second_device.state.memory = requirements.device_bytes(adapted, lean=True) - 1
     with pytest.raises(DeviceError, match=r"--ranking\.rule off"):
-        requirements.check_device(replace(config, ranking=Ranking(rule="contribution")), device, 1)
+        requirements.check_device(adapted, device, 1)
 
 
 @kinds

@@ -233,7 +233,10 @@ async def test_text_that_has_run_out_ends_the_run(running, config, corpus):
         raise EmptyShareError("no windows")
 
     text = FailingCorpus(corpus, empty)
-    with running(config, {MINERS[0]: answer}) as run, pytest.raises(EmptyShareError, match=r"lower --data\.span"):
+    with (
+        running(config, {MINERS[0]: answer}, knows_epochs=False) as run,
+        pytest.raises(EmptyShareError, match=r"lower --data\.span"),
+    ):
         await run_rounds(replace(run, corpus=text, orders=order_book(text, config)), 0, Notices())
 
 

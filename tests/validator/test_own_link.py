@@ -45,7 +45,7 @@ class PostboxLink:
     """The miner fetches its orders and brings the answers: nothing calls it."""
 
     def __init__(self):
-        self.miner = ConnectedMiner(Hotkey(POSTED.hotkey), "postbox")
+        self.miner = ConnectedMiner(Hotkey(POSTED.hotkey), "postbox", knows_epochs=False)
         self.orders, self.answers, self.receipts = asyncio.Queue(), {}, []
 
     async def offer(self, issued, blobs, traffic, lease):

@@ -2,6 +2,7 @@
 
 import time
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -112,7 +113,8 @@ async def test_tokens_end_a_run_and_a_longer_one_announces_its_learning_rate(run
 
 
 async def test_an_order_that_the_text_cannot_fill_gets_a_notice(running, config):
-    records, lines = await train(running, with_settings(config, rounds=2, data={"windows": 5000}), two(0.0, 0.0))
+    by_slots = partial(running, knows_epochs=False)
+    records, lines = await train(by_slots, with_settings(config, rounds=2, data={"windows": 5000}), two(0.0, 0.0))
     assert max(orders(records)[0]) < 5000
     assert sum("5000 sequences" in line and "--data.max_slots" in line for line in lines) == 1
 

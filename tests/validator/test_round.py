@@ -27,7 +27,7 @@ from .conftest import MINERS, FailingCorpus, answer, gone, nan, run_row, with_se
 # DESIGN §2, and what this version adds.
 ROW = {"round", "parent", "model", "applied", "reason", "train_loss", "val_loss", "lr", "tokens", "seconds", "bytes"}
 ROW |= {"miners"} | {"norm", "rule", "f", "gate", "evidence", "attempt", "initial_val_loss", "sample", "plan"}
-ROW |= {"roster"}
+ROW |= {"roster", "deal"}
 SECONDS = {"total", "send", "wait", "receive", "admit", "rank", "aggregate", "step", "checkpoint"}
 SECONDS |= {"snapshot", "gate", "evaluate", "rank_wait", "checkpoint_wait"}
 MINER = {"hotkey", "axon", "status", "fault", "reason", "claimed_loss", "tokens", "seconds", "bytes_down", "bytes_up"}

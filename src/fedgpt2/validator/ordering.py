@@ -179,9 +179,8 @@ class Selection:
         )
 
     def _supply(self) -> Supply:
-        corpus = self.ctx.corpus
-        dealt_to = {miner.hotkey for miner in self.miners if miner.knows_epochs and corpus.manifest.shuffled}
-        return Supply(corpus, self.roster.slots, dealt_to, self.ctx.workload.failed)
+        dealt_to = {miner.hotkey for miner in self.miners if miner.knows_epochs}
+        return Supply(self.ctx.corpus, self.roster.slots, dealt_to, self.ctx.workload.failed)
 
     def deal(self, deck: Deck, plan: Plan) -> Deal | None:
         """Take the sequences of the planned orders from `deck`. Blocking."""
