@@ -15,7 +15,6 @@ from fedgpt2.protocol.round_record import (
     PlanRecord,
     RoundRecord,
     StreamRecord,
-    TransferRecord,
     decode_record,
     encode_record,
 )
@@ -108,12 +107,10 @@ def test_a_round_with_too_few_answers_does_not_advance_an_epoch(reason, progress
 
 
 def test_a_plan_names_the_next_tokens_of_its_way_of_training():
-    transfers = TransferRecord(update="int4", update_bytes=1, gradients={}, ahead={"m": 8})
     stream = StreamRecord(
         fragment=0, fragments=2, answer_bits=2, update_bits=4, steps=1, momentum=0.5, seconds=1.0, next_tokens={"m": 16}
     )
     assert PlanRecord(limit="time").next_tokens == {}
-    assert PlanRecord(limit="time", transfers=transfers).next_tokens == {"m": 8}
     assert PlanRecord(limit="time", streaming=stream).next_tokens == {"m": 16}
 
 

@@ -13,7 +13,7 @@ from fedgpt2.reporting.ledger.run_info import read_info
 from fedgpt2.validator.program import open_text
 from fedgpt2.validator.run.migration.reading import adopt_reading, replaced_manifest
 from fedgpt2.validator.run.migration.steps import upgrade
-from fedgpt2.validator.run.settings import resolve_for_run
+from fedgpt2.validator.run.settings import kept_settings, resolve_for_run
 from fedgpt2.validator.run.stored_ranking import opening_table
 from tests.federation.federation import write_corpus
 from tests.released.archives import unpack
@@ -28,11 +28,7 @@ def migrated_leader(folder, source):
     """Do what a validator does before its first round, and return its settings."""
     upgrade(folder, print)
     own = {"data.source": source, "rounds": 1000, "round.min_miners": 1, "run.eval_windows": 1}
-    stored = read_info(folder).settings
-    own["model.preset"] = stored["model"]["preset"]
-    own["model.vocabulary"] = stored["model"].get("vocabulary", 0)
-    own["optimizer.name"] = stored["optimizer"]["name"]
-    config = resolve_for_run(settings(folder, **own))
+    config = resolve_for_run(settings(folder, **kept_settings(folder, read_info(folder), own) | own))
     with closing(open_text(config)) as corpus:
         if replaced_manifest(config, corpus):
             adopt_reading(config, corpus.manifest, None)
