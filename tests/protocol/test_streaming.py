@@ -56,10 +56,15 @@ def test_the_rate_to_show_is_the_miners_times_the_share_that_the_gate_allowed():
     assert round_record(1, lr=0.5).learning_rate == 0.5
 
 
-def test_a_record_without_an_outer_rate_has_that_of_the_releases():
-    released = STREAM | {"momentum": 0.6}
-    assert msgspec.convert(released, StreamRecord).outer_rate == pytest.approx(0.85)
-    assert msgspec.convert(released | {"outer_lr": 0.4}, StreamRecord).outer_rate == 0.4
+def test_the_outer_rate_follows_from_the_momentum():
+    assert msgspec.convert(STREAM | {"momentum": 0.6}, StreamRecord).outer_rate == pytest.approx(0.85)
+
+
+def test_the_whole_model_is_copied_in_parts_and_a_fragment_at_once():
+    whole, one = Fragment(0, 1, 4), Fragment(2, 6, 4)
+    assert one.parts == [one]
+    assert one in whole.parts
+    assert sum(part.data_bytes(1000) for part in whole.parts) == whole.data_bytes(1000)
 
 
 @pytest.mark.parametrize(("fragments", "limit", "stops"), [(6, "time", False), (1, "time", True), (1, "end", False)])

@@ -28,6 +28,7 @@ def migrated_leader(folder, source):
     """Do what a validator does before its first round, and return its settings."""
     upgrade(folder, print)
     own = {"data.source": source, "rounds": 1000, "round.min_miners": 1, "run.eval_windows": 1}
+    own["data.max_slots"] = 8  # the stored miners still hold theirs
     config = resolve_for_run(settings(folder, **kept_settings(folder, read_info(folder), own) | own))
     with closing(open_text(config)) as corpus:
         if replaced_manifest(config, corpus):
