@@ -18,7 +18,9 @@ def test_a_follower_ends_with_the_run_and_its_folder_leads_on(federation, miners
     follower = federation.start("follower", [*own, "--follow", f"{leading}@127.0.0.1:{port}"])
     follower.wait_for("trying again")
     serving = ["--followers.port", port, "--followers.host", "127.0.0.1", "--followers.hotkeys", following]
-    leader = federation.validator(miners, *serving, "--codec.profile", "lan", rounds=4)
+    # an honest leader that waits for its follower, or so short a run could end between two of that one's calls
+    waiting = {"program": "cheating_leader:main", "environment": {"CHEATS": "{}", "FOLLOWERS": "1"}}
+    leader = federation.validator(miners, *serving, "--codec.profile", "lan", rounds=4, **waiting)
     leader.wait_for(f"--follow {leading}@127.0.0.1:{port}")
     leader.ended()
     follower.ended()
