@@ -30,9 +30,9 @@ from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.orders import OrderBook
 from fedgpt2.validator.plan.membership import Membership, Rules
-from fedgpt2.validator.round import run_whole_round
 from fedgpt2.validator.run.directory import open_run_directory
 from fedgpt2.validator.step.training import Training
+from tests.validator.rounds import run_whole_round
 
 SIGNER = Signer(Keypair.create_from_uri("//Validator"))
 MINERS = [Hotkey(Keypair.create_from_uri(f"//Miner{number}").ss58_address) for number in range(5)]

@@ -16,7 +16,7 @@ from fedgpt2.network.link.blobs import Blob
 from fedgpt2.protocol.messages import Envelope, Info, encode
 from fedgpt2.training import codec
 from fedgpt2.validator.miners.agreement import differences, substitutes, unsupported
-from fedgpt2.validator.round import run_whole_round
+from tests.validator.rounds import run_whole_round
 
 from .conftest import MINERS, with_settings
 

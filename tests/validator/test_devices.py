@@ -27,6 +27,7 @@ from fedgpt2.validator.audit.traces.matching import Query, token_matches, whiten
 from fedgpt2.validator.run import requirements
 from fedgpt2.validator.step import device_memory, evaluation
 from fedgpt2.validator.step.device_memory import PINNED_BODIES, Contributions, working_bytes
+from fedgpt2.validator.step.device_needs import checked_buffers
 from fedgpt2.validator.step.training import Training
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated
@@ -137,18 +138,19 @@ def test_the_estimate_covers_what_gpt2_small_takes_on_the_device(codecs):
     FlatState.norm = lambda _self: 1.0  # the tensors have no values
     evaluation.measure_precision = lambda _model, _batch, precision: Finding(precision, precision)
     config = ValidatorConfig(codec=Codec(**codecs))
+    estimate = requirements.device_bytes(config) - checked_buffers(config)["audit gradients"].size  # see the next test
     second_device.install(numbers=False, memory=requirements.device_bytes(config))  # audits would use any more
     windows = np.zeros((16, 1025), np.uint16)
     schema = config.model.shape.schema()
     start = FlatState(schema, torch.empty(sum(map(math.prod, schema.values())), device="cuda:0"))
     training = Training(config, start.device, start)
-    assert second_device.state.live <= requirements.device_bytes(config) - working_bytes(config.model.shape) / 2
+    assert second_device.state.live <= estimate - working_bytes(config.model.shape) / 2
     if config.codec.sends_updates:  # such a run may begin to stream
         training.stream_from(start.empty_like())
     training.optimizer.prepare(training.aggregate)
     training.trial(0.1, windows)
     training.evaluation.gradient(training.before, windows[:2])
-    share = second_device.state.peak / requirements.device_bytes(config)
+    share = second_device.state.peak / estimate
     assert 0.85 < share <= 0.95, share  # leaves room for fragmentation
 
 

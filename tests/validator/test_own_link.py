@@ -30,7 +30,7 @@ from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.discovery import Discovery
-from fedgpt2.validator.round import run_whole_round
+from tests.validator.rounds import run_whole_round
 
 from .conftest import SIGNER, order_book, with_settings
 

@@ -14,10 +14,10 @@ from fedgpt2.validator.audit.sequences import draw_scoring
 from fedgpt2.validator.plan.quorum import Quorum
 from fedgpt2.validator.plan.schedule import Position, server_rate
 from fedgpt2.validator.ranking.table import Table, advance, trust_in
-from fedgpt2.validator.round import run_whole_round
 from fedgpt2.validator.step.admission import admit
 from fedgpt2.validator.step.training import Training
 from fedgpt2.validator.step.update import aggregate, choose_rule, prepare_step, try_step
+from tests.validator.rounds import run_whole_round
 
 from .conftest import MINERS, nan, noisy, with_settings
 

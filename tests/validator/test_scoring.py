@@ -8,8 +8,9 @@ from fedgpt2.data.assignment import Pick
 from fedgpt2.errors import CorpusError
 from fedgpt2.validator.audit.seed import RoundSeed
 from fedgpt2.validator.audit.sequences import draw_scoring
-from fedgpt2.validator.round import judge_round, lead_round, run_whole_round, take_step
+from fedgpt2.validator.round import judge_round, lead_round, take_step
 from fedgpt2.validator.round_state import RoundState
+from tests.validator.rounds import run_whole_round
 
 from .conftest import MINERS, FailingCorpus, answer, with_settings
 

@@ -15,7 +15,7 @@ from functools import partial
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from fedgpt2.event_loop import off_loop, until_stopped
+from fedgpt2.event_loop import off_loop
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.validator.audit.seed import RoundSeed
 from fedgpt2.validator.context import RunContext
@@ -27,14 +27,7 @@ from fedgpt2.validator.roles import Role
 from fedgpt2.validator.round_state import Aggregated, Decided, RoundState, Stepped, admitted_in
 from fedgpt2.validator.step.update import aggregate
 
-__all__ = ["judge_round", "lead_round", "run_whole_round", "take_step", "train_round"]
-
-
-async def run_whole_round(ctx: RunContext, number: int, attempt: int = 0) -> RoundRecord:
-    """Lead and commit one round, without overlap or retries. Raises Stopped if `ctx.stop` is set before its step."""
-    role, decided = await until_stopped(ctx.stop, lead_round(ctx, RoundState(number, attempt)))
-    stepped = await take_step(ctx, role, decided)
-    return await judge_round(ctx, role, stepped)
+__all__ = ["judge_round", "lead_round", "take_step", "train_round"]
 
 
 async def lead_round(

@@ -28,10 +28,10 @@ from fedgpt2.validator.followers.server import FollowerPort, serving
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.orders import OrderBook
 from fedgpt2.validator.program import build_context, open_text
-from fedgpt2.validator.round import run_whole_round
 from fedgpt2.validator.run.directory import open_run_directory
 from fedgpt2.validator.run.settings import resolve_for_run
 from fedgpt2.validator.step.training import Training
+from tests.validator.rounds import run_whole_round
 
 CPU = torch.device("cpu")
 VALIDATORS = [Signer(Keypair.create_from_uri(f"//Validator{number}")) for number in range(3)]
