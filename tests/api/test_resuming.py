@@ -107,7 +107,7 @@ def test_a_run_finds_its_data_from_any_folder(train, project, tmp_path, monkeypa
     begun = (run.path / "config.json").read_text()
     assert max(trained(project / "runs", model__init="model", rounds=2)[0].checkpoints) == 2
 
-    # Version 0.6 did not note the folder.
+    # A run may lack the note of its folder.
     info = json.loads(begun)
     del info["called_from"]
     (run.path / "config.json").write_text(json.dumps(info))

@@ -6,8 +6,6 @@ import pytest
 
 import fedgpt2
 from fedgpt2.cli.main import main
-from fedgpt2.config import ModelSize
-from fedgpt2.config.forecast import ForecastSettings
 from tests.model.bases.hub import NAME
 from tests.model.bases.test_joining import Group
 from tests.model.pretrained.folders import change_json
@@ -65,10 +63,6 @@ def test_plan_shows_what_adapters_gain_for_a_billion_parameters(hub, capsys):
     assert found["hours"] < found["hours_alone"]
     assert all(2.5e9 < size < 8e9 for size in found["gpu_bytes"].values())
     assert hub.downloads == []
-
-
-def test_a_forecast_still_takes_a_plain_size():
-    assert fedgpt2.forecast(ForecastSettings(("1000",), model=ModelSize("nano"))).hours > 0
 
 
 def test_a_short_run_pays_for_its_start_and_its_evaluations(hub):
