@@ -150,8 +150,8 @@ def test_a_sequence_that_does_not_exist_and_a_cancelled_reading_are_refused(numb
 def test_the_manifest_has_a_twin_for_minimal_miners_unless_their_slots_lack_pages(numbered):
     manifest = numbered.manifest
     assert Manifest.from_bytes(manifest.to_bytes()) == manifest
-    assert manifest.released() == divide(numbered.source, Data(seq_len=32), 32, 1, shuffled=False).manifest
-    assert replace(manifest, max_slots=5000).released() is None
+    assert manifest.by_slots() == divide(numbered.source, Data(seq_len=32), 32, 1, shuffled=False).manifest
+    assert replace(manifest, max_slots=5000).by_slots() is None
 
 
 @pytest.mark.parametrize("change", [{"buffers": 0}, {"buffers": 10**6}, {"released_scheme": 1}, {"begin": -1}])

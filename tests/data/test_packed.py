@@ -192,14 +192,14 @@ def test_fifty_short_examples_are_enough(tmp_path, kind):
     assert corpus.source.header.account.trained >= 40
     assert corpus.report_batch(bytes(32), 4).n_targets
     assert corpus.score_batch(corpus.score_picks(bytes(32), 1, [], 4)).n_targets
-    assert corpus.manifest.released() is None
+    assert corpus.manifest.by_slots() is None
     assert corpus_for(config, corpus.manifest).count_epoch() == corpus.count_epoch()
 
 
 def test_in_shuffled_epochs_a_sequence_may_be_longer_than_a_page_but_not_than_the_held_out_text(tmp_path):
     config = settings(tmp_path, [], *({"text": " ".join(pair * 9)} for pair in PAIRS), seq_len=256)
     corpus = divide(open_source(config), config, 1024, 1, shuffled=True)
-    assert corpus.manifest.released() is None
+    assert corpus.manifest.by_slots() is None
     assert corpus.report_batch(bytes(32), 1).seq_len == 256
     with pytest.raises(CorpusError, match=r"--data\.seq_len"):
         divide(open_source(config), replace(config, seq_len=1024), 1024, 1, shuffled=True)

@@ -104,7 +104,7 @@ def test_an_epoch_trains_on_all_that_is_fetched(federation, serve, tmp_path):  #
     assert all(miner["status"] == "admitted" for row in rows for miner in row["miners"])
     assert rows[-1]["val_loss"] < rows[0]["initial_val_loss"]
     assert "Open Data Commons Attribution License" in validator.out
-    assert read_manifest(federation.folder / "runs/default").released() == corpus.manifest
+    assert read_manifest(federation.folder / "runs/default").by_slots() == corpus.manifest
 
     cost_what_they_hold(asked, sent, requests, corpus, range(corpus.manifest.pools[Pool.ASSIGN]))
     trained = sum(row["tokens"] for row in rows)

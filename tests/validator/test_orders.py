@@ -69,7 +69,7 @@ def test_an_order_says_what_its_miner_needs(corpus, config):
     assert order == issued.order
     assert (order.round, order.attempt, order.parent, order.state) == (3, 2, PARENT, STATE)
     assert (order.receiver, order.model, order.answer_codecs) == (MINERS[0], config.model.shape, ("fp32",))
-    assert order.assignment.manifest == corpus.released.digest()
+    assert order.assignment.manifest == corpus.slot_manifest.digest()
     assert order.budget_seconds == config.round.deadline
     assert issued.tokens == order.n_windows * 16 == 4 * 16
     share = corpus.assign(3, 0, 4)

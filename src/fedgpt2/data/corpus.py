@@ -204,7 +204,7 @@ class Corpus:
         check_manifest(manifest, source, self.tokenizer)
         self.manifest = manifest
         self.source = source
-        self.released = manifest.released()  # that of the orders for miners that lack data scheme 4
+        self.slot_manifest = manifest.by_slots()  # that of the orders for miners that lack data scheme 4
         self.cache = TokenCache(source, tokenizer=self.tokenizer, spare_store=store, begin=manifest.begin)
         self._without_begin = TokenCache(source, tokenizer=self.tokenizer, spare_store=store)
         self.make_room(1)
@@ -303,9 +303,9 @@ class Corpus:
         def length(page: int) -> Sized:
             return range(self._slot_cache.length(Pool.ASSIGN, page, stop))
 
-        if self.released is None:
+        if self.slot_manifest is None:
             raise UsageError("this data set needs data scheme 4, in which a slot has no shards of its own")
-        return assign(self.released, length, round, slot, n)
+        return assign(self.slot_manifest, length, round, slot, n)
 
     def prefetch(self, round: int, slots: Iterable[int], n: int, delay: float = 0.0) -> None:
         """Fetch the pages that `assign` needs for these slots, in the background, if the source has a disk cache.

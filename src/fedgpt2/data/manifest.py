@@ -102,7 +102,7 @@ class Manifest:
     scheme: int = 1  # the lowest that has what the run needs, so that the most miners can take part
     added_tokens: tuple[AddedToken, ...] = ()  # that the tokeniser has beside GPT-2's; not in the bytes of scheme 1
     template: ChatTemplate | None = None  # a model's, if it has rendered conversations; else not in the bytes
-    # only in the bytes of scheme 4, where `max_pages` and `span` serve only `released`
+    # only in the bytes of scheme 4, where `max_pages` and `span` serve only `by_slots`
     buffers: int = 0  # shuffle buffers of an epoch
     released_scheme: int = 0  # the scheme, 1 to 3, in which minimal miners get the same pages; 0: there is none
     begin: int | None = None  # the token that begins each document and sequence of plain text (BOS)
@@ -165,8 +165,8 @@ class Manifest:
         """Whether sequences are given out in shuffled epochs; otherwise each slot walks its own pages."""
         return self.scheme >= EPOCHS
 
-    def released(self) -> "Manifest | None":
-        """Return the manifest of the same pages for miners that lack scheme 4; None if they cannot take part."""
+    def by_slots(self) -> "Manifest | None":
+        """Return the manifest that gives minimal miners the same pages by slots; None if they cannot take part."""
         if not self.shuffled:
             return self
         if not self.released_scheme or self.epoch_spans < 1:
@@ -198,7 +198,7 @@ class Manifest:
         text = replace(self, max_slots=1, max_pages=1, span=1)
         if self.scheme == SITES:  # whether a site has conversations may change too
             text = replace(text, template=None)
-        return (text.released() or text).digest()
+        return (text.by_slots() or text).digest()
 
     @cached_property
     def _bytes(self) -> bytes:

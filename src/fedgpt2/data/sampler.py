@@ -7,7 +7,7 @@ slot. The methods of both samplers are blocking, and raise CorpusError if the da
 from collections.abc import Mapping
 from dataclasses import dataclass
 from threading import Event
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, TypeVar
 
 import numpy as np
 from msgspec.structs import replace
@@ -29,7 +29,6 @@ __all__ = [
     "MinerData",
     "OrderData",
     "Received",
-    "Sampler",
     "SlotSampler",
     "sampler_class",
     "within",
@@ -58,36 +57,6 @@ class MinerData(NamedTuple):
     own: Corpus | None  # its own copy; None if the validator sends the data with each order
 
 
-class Sampler(Protocol):
-    """One order of a data set's sequences."""
-
-    def available(self, number: int, wanted: Mapping[int, int], left: int | None) -> dict[int, int]:
-        """Return the number of sequences that each slot can get in round `number`.
-
-        `wanted`: slot -> sequences. If there are too few for all, the first slots are served.
-        `left`: the sequences until the end of the run's last epoch; None if epochs do not end the run.
-        """
-
-    def order_data(self, number: int, slot: int, count: int, ahead: int) -> OrderData | None:
-        """Return the data of an order; None if there is none.
-
-        `number`: the order's round.
-        `slot`: its miner's.
-        `count`: the sequences that are planned for it.
-        `ahead`: the sequences of the next round that it should name.
-        """
-
-    @staticmethod
-    def read_order(order: Order, data: MinerData, received: Received, stop: Event) -> Batch:
-        """Read the sequences of an order, as its miner does. Raises Refused if it names others than it may.
-
-        `order`: comes from another machine, and may be wrong.
-        `data`: the manifest that it names, and the miner's copy.
-        `received`: what the validator has sent for a miner without a copy.
-        `stop`: ends the reading with Refused(cancelled).
-        """
-
-
 def sampler_class(manifest: Manifest) -> "type[EpochSampler | SlotSampler]":
     """Return the kind of sampler that a manifest names."""
     return EpochSampler if manifest.shuffled else SlotSampler
@@ -95,20 +64,24 @@ def sampler_class(manifest: Manifest) -> "type[EpochSampler | SlotSampler]":
 
 @dataclass(frozen=True)
 class EpochSampler:
-    """The `Sampler` that uses each sequence once an epoch. `deal`: the round's sequences, once they are drawn."""
+    """Gives out each sequence once an epoch. `deal`: the round's sequences, once they are drawn."""
 
     corpus: Corpus
     deal: Deal | None = None
 
-    def available(self, number: int, wanted: Mapping[int, int], left: int | None) -> dict[int, int]:
-        """Scale the `wanted` sequences of the slots down to one epoch, and to those that are `left`."""
+    def available(self, wanted: Mapping[int, int], left: int | None) -> dict[int, int]:
+        """Return the number of sequences that each slot can get: all together at most one epoch.
+
+        `wanted`: slot -> sequences. If there are too few for all, the first slots are served.
+        `left`: the sequences until the end of the run's last epoch; None if epochs do not end the run.
+        """
         found = dict(wanted)
         if found and self.corpus.manifest.buffers == 1:  # more than an epoch would give two miners the same data
             found = within(found, max(1, self.corpus.epochs.size(0)))
         return found if left is None else within(found, left)
 
-    def order_data(self, number: int, slot: int, count: int, ahead: int) -> OrderData | None:
-        """Return the sequences that the deal has for `slot`, whatever the counts; None if it has none."""
+    def order_data(self, slot: int) -> OrderData | None:
+        """Return the sequences that the deal has for `slot`; None if it has none."""
         deal = self.deal
         if deal is None or slot not in deal.orders:
             return None
@@ -132,7 +105,13 @@ class EpochSampler:
 
     @staticmethod
     def read_order(order: Order, data: MinerData, received: Received, stop: Event) -> Batch:
-        """Read the sequences of an order in data scheme 4."""
+        """Read the sequences of an order in data scheme 4. Raises Refused if it names others than it may.
+
+        `order`: comes from another machine, and may be wrong.
+        `data`: the manifest that it names, and the miner's copy.
+        `received`: what the validator has sent for a miner without a copy.
+        `stop`: ends the reading with Refused(cancelled).
+        """
         manifest = data.manifest
         ranges = order.assignment.sequences
         if not ranges or order.n_windows * manifest.seq_len > _MAX_TOKENS:
@@ -158,11 +137,11 @@ class EpochSampler:
 
 @dataclass(frozen=True)
 class SlotSampler:
-    """The `Sampler` of data schemes 1 to 3. It has no state: the round and the slot decide the sequences."""
+    """Gives a minimal miner the shards of its slot. It has no state: the round and the slot decide the sequences."""
 
     corpus: Corpus
 
-    def available(self, number: int, wanted: Mapping[int, int], left: int | None) -> dict[int, int]:
+    def available(self, number: int, wanted: Mapping[int, int]) -> dict[int, int]:
         """Cut the `wanted` sequences of each slot to those that its shards hold in round `number`."""
         for slot, count in wanted.items():
             self.corpus.prefetch(number, [slot], count)
@@ -170,7 +149,7 @@ class SlotSampler:
         return {slot: sum(map(len, each.windows)) if each else 0 for slot, each in found.items()}
 
     def order_data(self, number: int, slot: int, count: int, ahead: int) -> OrderData | None:
-        """Return up to `count` sequences from the shards of `slot`, and prefetch its next shards."""
+        """Return up to `count` sequences of `slot` in round `number`, and `ahead` of the next; None if it has none."""
         if not count:
             return None
         now = self._assignment(number, slot, count)
@@ -183,7 +162,7 @@ class SlotSampler:
 
     @staticmethod
     def read_order(order: Order, data: MinerData, received: Received, stop: Event) -> Batch:
-        """Read the windows of an order in data schemes 1 to 3, which must be those of its slot and round."""
+        """As `EpochSampler.read_order`, in data schemes 1 to 3: the windows must be those of the slot and round."""
         manifest = data.manifest
         stated = order.assignment
 
@@ -208,7 +187,7 @@ class SlotSampler:
             share = self.corpus.assign(number, slot, count)
         except EmptyShareError:
             return None
-        manifest = self.corpus.released or self.corpus.manifest
+        manifest = self.corpus.slot_manifest or self.corpus.manifest
         return replace(_empty_assignment(manifest, slot), pages=share.pages, windows=share.windows)
 
 

@@ -317,7 +317,7 @@ async def send_model(client: AxonClient, news: Envelope, blobs: Mapping[str, Blo
         try:
             lacks = [lack for lack in (await client.post_news(news)).lacks if lack.digest in blobs]
             if not lacks:
-                return None if has_asked else "it has this one already, has no --keep folder, or runs an older version"
+                return None if has_asked else "it has this one already, or has no --keep folder"
             has_asked = True
             for lack in lacks[: len(blobs)]:
                 await client.put_blob(blobs[lack.digest], lack.have)

@@ -55,8 +55,8 @@ def why_left_out(config: ValidatorConfig, info: Info, manifest: Manifest | None)
         return unsupported(config, info, SITES)
     if manifest is None:
         return unsupported(config, info)
-    if released := manifest.released():
-        return unsupported(config, info, released.scheme)
+    if by_slots := manifest.by_slots():
+        return unsupported(config, info, by_slots.scheme)
     return _lacks_for_epochs(info, manifest) or unsupported(config, info, EPOCHS)
 
 

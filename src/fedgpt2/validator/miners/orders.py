@@ -79,11 +79,11 @@ class OrderBook:
         self.signer = signer
         self.term = term
         self.manifest = Blob.of(MANIFEST_CODEC, b"", memoryview(corpus.manifest.to_bytes()))
-        released = corpus.released or corpus.manifest
-        self.released_manifest = Blob.of(MANIFEST_CODEC, b"", memoryview(released.to_bytes()))
+        by_slots = corpus.slot_manifest or corpus.manifest
+        self.slot_manifest = Blob.of(MANIFEST_CODEC, b"", memoryview(by_slots.to_bytes()))
         own = corpus.tokenizer.file if isinstance(corpus.tokenizer, CustomTokenizer) else None
         self.tokenizer = None if own is None else Blob.of(MANIFEST_CODEC, b"", memoryview(own))
-        named = {blob.ref: blob for blob in (self.manifest, self.released_manifest, self.tokenizer) if blob}
+        named = {blob.ref: blob for blob in (self.manifest, self.slot_manifest, self.tokenizer) if blob}
         self.documents = tuple(named.values())  # the blobs that orders name beside the weights
         self._config = config
         self._corpus = corpus
@@ -126,10 +126,13 @@ class OrderBook:
         corpus = self._corpus
         dealt = []
         for miner, slot in chosen:
-            sampler = EpochSampler(corpus, deal) if deal and slot in deal.orders else SlotSampler(corpus)
-            count = self._config.data.windows if windows is None else windows[miner.hotkey]
-            next_tokens = instructions.next_tokens.get(miner.hotkey, 0) if miner.computes_ahead else 0
-            if data := sampler.order_data(number, slot, count, next_tokens // corpus.manifest.seq_len):
+            if deal and slot in deal.orders:
+                data = EpochSampler(corpus, deal).order_data(slot)
+            else:
+                count = self._config.data.windows if windows is None else windows[miner.hotkey]
+                next_tokens = instructions.next_tokens.get(miner.hotkey, 0) if miner.computes_ahead else 0
+                data = SlotSampler(corpus).order_data(number, slot, count, next_tokens // corpus.manifest.seq_len)
+            if data:
                 dealt.append((miner, data))
         if chosen and not dealt:
             raise EmptyShareError(f"round {number}: none of the slots' shards holds text; lower --data.span")

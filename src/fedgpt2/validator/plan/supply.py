@@ -34,8 +34,8 @@ class Supply:
         queue = sorted(wanted, key=lambda hotkey: (places.get(hotkey, -1), self.slots[hotkey]))
         by_slot = {self.slots[hotkey]: count for hotkey, count in wanted.items() if hotkey not in self.dealt_to}
         by_epoch = {self.slots[hotkey]: wanted[hotkey] for hotkey in queue if hotkey in self.dealt_to}
-        found = SlotSampler(self.corpus).available(number, by_slot, left)
-        found |= EpochSampler(self.corpus).available(number, by_epoch, left)
+        found = SlotSampler(self.corpus).available(number, by_slot)
+        found |= EpochSampler(self.corpus).available(by_epoch, left)
         return {hotkey: found[self.slots[hotkey]] for hotkey in wanted}
 
     def deal(self, deck: Deck, windows: Mapping[Hotkey, int], ahead: Mapping[Hotkey, int]) -> Deal | None:
