@@ -3,7 +3,6 @@
 import pytest
 import torch
 
-from fedgpt2.compat.algorithms.local_state import LocalState
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.miner.axon import Axon
 from fedgpt2.miner.kept_states import KeptStates
@@ -27,7 +26,7 @@ def checks(rig):  # noqa: F811
     """Test a miner of this package; return the checks."""
 
     async def made(precision="fp32"):
-        trainer = Trainer(CPU, Exact(8, precision), LocalState(None, CPU), writes_log=True)
+        trainer = Trainer(CPU, Exact(8, precision), writes_log=True)
         report = Report(as_json=False)
         async with rig(trainer=trainer) as running:
             validator = running.validator()

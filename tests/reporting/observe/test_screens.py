@@ -143,7 +143,7 @@ def test_direct_rounds_wait_for_nobody():
     lines = []
     observer = Lines(lines.append)
     own = miner_record(detail="direct steps 1 to 9")
-    observer.round_done(round_record(1, [own], seconds=PhaseSeconds(total=5, wait=4, snapshot=1)))
+    observer.round_done(round_record(1, [own], kind="direct", seconds=PhaseSeconds(total=5, wait=4, snapshot=1)))
     observer.finished(RunEnd())
     assert "training 4.00" in lines[-1]
     assert "encoding" not in lines[-1]
