@@ -126,6 +126,9 @@ class SocketLink:
     async def deliver(self, receipt):
         await self.link.deliver(receipt)
 
+    async def read_state(self, digest, start, length):
+        return await self.link.read_state(digest, start, length)
+
 
 class RealMiners(miners.SimulatedMiners):
     """Takes the place of the simulated miners; none of these gets an order."""
