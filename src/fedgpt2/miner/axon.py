@@ -311,7 +311,9 @@ class Axon:
         except PeerError as error:
             # a job that failed has said so, and followers also ask about rounds in which this miner had no order
             idle = error.reason is Reason.UNKNOWN_WORK and request.path.startswith("/v1/testimony")
-            repeated = error.reason is Reason.STALE_REQUEST  # the validator repeats it with a ticket
+            # our validators repeat a stale request with a ticket; from any other caller it may be a replay
+            is_ours = request.headers.get("User-Agent", "").startswith("fedgpt2/")
+            repeated = error.reason is Reason.STALE_REQUEST and is_ours
             leaving = error.public in (PublicDetail.ENDING, PublicDetail.LEAVING)  # the screen says so already
             if error.reason is not Reason.WRONG_MANIFEST and not (idle or repeated or leaving):
                 self._log(request, error)
