@@ -126,6 +126,7 @@ class MinerRow(Struct, kw_only=True, array_like=True):
     verified_tokens: int | None = None  # since round 1
     percent: bool = False  # whether its rating is the verified share of its work, in percent
     concern: str | None = None  # what was wrong with its work in its last round; see `observe.audience`
+    has_audits: bool = True  # whether the run had any in its last round; if not, its credit is taken on trust
 
     def add(self, number: int, record: MinerRecord) -> None:
         """Add the miner's record of round `number`."""
@@ -140,7 +141,8 @@ class MinerRow(Struct, kw_only=True, array_like=True):
 
 
 _TOTALS = {"hotkey", "round", "admitted", "refused", "failed", "tokens", "bytes_down", "bytes_up", "roster"}
-_LATEST = tuple(name for name in MinerRow.__struct_fields__ if name not in {*_TOTALS, "percent", "concern"})
+_DERIVED = {"percent", "concern", "has_audits"}
+_LATEST = tuple(name for name in MinerRow.__struct_fields__ if name not in _TOTALS | _DERIVED)
 
 
 @dataclass(frozen=True)
@@ -230,6 +232,7 @@ class History:
             known = self.miners.setdefault(miner.hotkey, MinerRow(hotkey=miner.hotkey, axon=miner.axon))
             known.add(record.round, miner)
             known.concern = found.get(miner.hotkey)
+            known.has_audits = bool(record.evidence.rule.audits)
             self.series.setdefault(miner.hotkey, MinerSeries()).add(record.round, miner)
         changed = dict.fromkeys([*(miner.hotkey for miner in record.miners), *self._set_statuses(record)])
         return Update(row, [self.miners[hotkey] for hotkey in changed], self.pace, self.sites)

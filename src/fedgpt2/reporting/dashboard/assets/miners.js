@@ -7,7 +7,7 @@ import { fetchJson, judged, result } from "./run.js";
 const SHOWN = 50; // miners listed at a time
 
 /** Whether a miner's credit is its verified tokens; in a run without audits, it is the admitted ones. */
-export const audited = (rows) => rows.some((row) => row.verified_tokens);
+export const audited = (rows) => rows.some((row) => row.has_audits && row.verified_tokens);
 
 export const creditTitle = (verified, calm) => (calm ? "Tokens contributed" : verified ? "Tokens verified" : "Tokens admitted");
 export const credit = (row, verified) => (verified ? row.verified_tokens ?? 0 : row.tokens);
