@@ -75,3 +75,22 @@ def test_a_friend_that_stalls_like_its_host_is_not_convicted():
     for of_host in (0.025, 0.003, -0.008) * 4:
         table = streamed(run, table, 1, a={"alignment": -0.005}, b=None, c=None, d={"alignment": of_host})
     assert (trust(table).share, lines(table)["a"].total) == (1, 4200)
+
+
+@pytest.mark.parametrize(("usual", "fails"), [(0.5, True), (0.05, False)])
+def test_a_weak_alignment_fails_only_a_friend_whose_agreement_has_collapsed(usual, fails):
+    run = FRIENDS | {"hosts": ("d",), "agreements": {"a": 0.0}}
+    table = streamed(run, hosted(Table(), usual, 20), 1, a={"alignment": 0.012}, b=None, c=None, d={"alignment": 0.06})
+    assert ("a" in doubts_in(table).suspected) == fails
+
+
+@pytest.mark.parametrize(
+    ("alignments", "serves"), [((0.06, 0.04, 0.08), True), ((0.06, 0.04), False), ((0.06, 0.01, 0.08), False)]
+)
+def test_only_several_recent_checks_of_a_host_that_learns_spare_it_further_ones(alignments, serves):
+    run = FRIENDS | {"hosts": ("d",), "agreements": {"a": 0.0}}
+    table = hosted(Table(), 0.5, rounds=200)
+    for alignment in alignments:
+        table = streamed(run, table, 1, a=WORTHLESS, b=None, c=None, d={"alignment": alignment})
+    until = doubts_in(table).standard_until["d"]
+    assert (203 < until < 210) if serves else not until

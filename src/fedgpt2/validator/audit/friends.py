@@ -101,7 +101,10 @@ def draw_friend_checks(
     drawn = at_once | _one_of(chances, seed.for_log(""))
     chances |= dict.fromkeys(at_once, 1.0)
     chances |= {each.hotkey: 0.0 for each in hosts}
-    if at_once or (drawn and reference):
+    # A friend that keeps failing is audited in a series, whose rounds take half as long again with the host's check.
+    keeps_failing = at_once <= doubts.suspected - doubts.passing
+    has_standard = reference and at_once and keeps_failing and seed.round <= doubts.standard_until.get(host.hotkey, 0)
+    if (at_once or (drawn and reference)) and not has_standard:
         chances[host.hotkey] = min(1.0, sum(chances.values()))
         drawn.add(host.hotkey)
 

@@ -33,6 +33,7 @@ class Doubts:
     passing: Set[Hotkey] = frozenset()  # one of the last two checks of their work log has passed
     agreement_limits: Mapping[Hotkey, float] = field(default_factory=dict)  # see `Account.agreement_limit`
     suspected: Set[Hotkey] = frozenset()  # invited friends that have lately failed a check, or have no weight
+    standard_until: Mapping[Hotkey, int] = field(default_factory=dict)  # see `CheapChecks.standard_until`
 
     @property
     def collateral_of_draws(self) -> Mapping[Hotkey, float]:

@@ -136,6 +136,12 @@ class Account:
         return min(self._low_agreement, usual - CLEAR_AGREEMENT)
 
     @property
+    def has_fallen(self) -> bool:
+        """Whether the miner is a friend that has long agreed clearly with the host, but not in its last round."""
+        *earlier, last = self._agreements or [0.0]
+        return len(earlier) >= PROBATION and last < CLEAR_AGREEMENT <= median(earlier) / 3
+
+    @property
     def is_suspected(self) -> bool:
         """Whether the miner is an invited friend that has failed one of its last two checks."""
         return self.is_friend and not all(each.passed for each in self.log.judged[-2:])

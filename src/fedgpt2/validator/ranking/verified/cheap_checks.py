@@ -19,6 +19,10 @@ __all__ = ["NOISE", "CheapChecks", "is_plainly_blank", "judge"]
 NOISE = 0.08  # of a cosine: 2.5 standard deviations for two unrelated sketches
 _CLEAR = 0.5  # if the other miners have less than this cosine, drift can make honest work look blank
 _FRESH = 0.25  # drift changes ever more slowly, so a check stays comparable for this share of the rounds before it
+# Honest friends of a model that has just stalled fail beside older checks of their host, and need its fresh ones.
+_STANDARD_CHECKS = 3
+_STANDARD_ROUNDS = 8
+_LEARNING = 0.025  # an alignment that a stalled model seldom reaches several times in a row
 
 
 @dataclass(frozen=True)
@@ -30,6 +34,7 @@ class CheapChecks:
     useless: Suspicion = field(default_factory=Suspicion)  # that its answers do not lower the loss
     rounds: int = 0  # in which it has streamed
     fresh_until: int = 0  # the last round whose checks are compared with its newest
+    checked_in: tuple[int, ...] = ()  # the rounds of its last checks
 
     def __bool__(self) -> bool:
         """Whether at least one check is remembered."""
@@ -65,6 +70,13 @@ class CheapChecks:
         """Whether the newest check has found a blank log, and no exact check has cleared the miner since."""
         return self.blank.odds > 1 and bool(self.judged) and not self.judged[-1].share
 
+    @property
+    def standard_until(self) -> int:
+        """The last round in which these checks of a host can judge a friend without a new one; 0 if there is none."""
+        is_learning = all(each.check.alignment > _LEARNING for each in self.judged)
+        is_enough = min(len(self.checked_in), len(self.judged)) >= _STANDARD_CHECKS
+        return self.checked_in[0] + _STANDARD_ROUNDS - 1 if is_learning and is_enough else 0
+
     def after(self, number: int, judged: Judged, failure: Finding) -> "CheapChecks":
         """Return the history with the check of round `number` added.
 
@@ -80,14 +92,16 @@ class CheapChecks:
             blank=blank.after(Finding.PASSED if judged.share == 1 else failure),
             useless=useless.after(Finding.PASSED if judged.useful else failure),
             fresh_until=number + int(_FRESH * self.rounds),
+            checked_in=(*self.checked_in, number)[-_STANDARD_CHECKS:],
         )
 
 
-def judge(check: Check, peers: Sequence[Sequence[Check]]) -> Judged:
+def judge(check: Check, peers: Sequence[Sequence[Check]], *, has_fallen: bool = False) -> Judged:
     """Return a cheap `check` with the share 0 if its log is blank, otherwise 1, and with whether its answer is useful.
 
     `peers`: the remembered checks of each other miner, oldest first. The standard is their median, which a hostile
     minority cannot move far. A miner that streams alone must only be better than chance.
+    `has_fallen`: see `Account.has_fallen`. While the peers learn, the bar is then higher, which noise cannot reach.
     """
     if not peers:
         return Judged(check, float(check.cosine >= NOISE), useful=check.alignment > 0)
@@ -98,6 +112,8 @@ def judge(check: Check, peers: Sequence[Sequence[Check]]) -> Judged:
     # A fragment holds the steps of several rounds, so an honest one can oppose the gradient of a single part.
     lowest = median_low(min(each.alignment for each in checks) for checks in peers)
     enough = min(ALIGNMENT * usual_alignment, lowest - abs(lowest) / 2)
+    if has_fallen and lowest > _LEARNING:
+        enough = median_low(each.alignment for checks in peers for each in checks) / 2
     return Judged(check, float(not is_blank), useful=check.alignment > enough)
 
 

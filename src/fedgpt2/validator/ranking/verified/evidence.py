@@ -133,7 +133,7 @@ def _with_cheap_check(account: Account, check: Check, before: Accounts, record: 
         failure = Finding.UNCLEAR
     elif account.is_weak and is_plainly_blank(check, standard):  # other miners get the time for an exact check
         failure = Finding.BLANK
-    judged = judge(check, standard)
+    judged = judge(check, standard, has_fallen=account.has_fallen)
     if account.is_weak and not trusts_streaming(record.evidence.rule):
         judged = replace(judged, share=estimated_share(check, before, record))
     stream = account.stream

@@ -75,6 +75,7 @@ class Verified(RankingRule[Account]):
             passing={hotkey for hotkey, each in accounts.items() if any(one.passed for one in each.log.judged[-2:])},
             agreement_limits={hotkey: account.agreement_limit for hotkey, account in friends.items()},
             suspected={hotkey for hotkey, each in friends.items() if each.is_suspected or not each.trust.share},
+            standard_until={hotkey: account.stream.standard_until for hotkey, account in accounts.items()},
         )
 
     def sentence(self, line: Rank) -> str:
