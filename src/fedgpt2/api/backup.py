@@ -46,7 +46,7 @@ def _beside(out: Path) -> Iterator[Path]:
     """Yield a new folder beside `out`, so that an interrupted copy never looks complete; it is removed at the end."""
     out.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=f".{out.name}-", dir=out.parent) as folder:
-        (copy := Path(folder, "copy")).mkdir()
+        (copy := Path(folder, "copy")).mkdir(mode=0o700)
         yield copy
 
 

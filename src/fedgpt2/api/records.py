@@ -16,7 +16,7 @@ from typing import Any
 from blake3 import blake3
 
 from fedgpt2.errors import UsageError
-from fedgpt2.system.storage.files import disk_errors
+from fedgpt2.system.storage.files import disk_errors, make_private
 
 __all__ = ["is_in_memory", "store_records"]
 
@@ -30,7 +30,8 @@ def is_in_memory(data: object) -> bool:
 def store_records(data: object, folder: Path) -> Path:
     """Write records into a new folder within `folder`, and return that. Blocking. Raises UsageError or SetupError."""
     with disk_errors(folder):
-        folder.mkdir(parents=True, exist_ok=True)
+        make_private(folder.parent)  # it may be a run directory that has not begun
+        make_private(folder)
         with tempfile.TemporaryDirectory(prefix=".", dir=folder) as temporary:
             draft = Path(temporary, "records")
             draft.mkdir()

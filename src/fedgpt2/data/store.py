@@ -28,7 +28,7 @@ import blake3
 
 from fedgpt2.config import path_of
 from fedgpt2.errors import CorpusError, Reason, Refused
-from fedgpt2.system.storage.files import write_parts
+from fedgpt2.system.storage.files import write_parts, keep_to_owner
 
 __all__ = ["Draft", "Store"]
 
@@ -64,6 +64,7 @@ class Store:
         path = path_of("--data.cache", folder) / "text"
         with _ignore_full_disk(path):
             (path / "locks").mkdir(parents=True, exist_ok=True)
+            keep_to_owner(path)  # it has the text of files that others may not read
         return cls(path, int(gigabytes * 1e9))
 
     def get(self, kind: str, name: str) -> bytes | None:

@@ -9,6 +9,7 @@ import errno
 import fcntl
 import mmap
 import os
+import stat
 import sys
 import tempfile
 import threading
@@ -31,6 +32,8 @@ __all__ = [
     "file_system",
     "fsync_folder",
     "in_turn",
+    "keep_to_owner",
+    "make_private",
     "memory_backed",
     "replace_durably",
     "write_durably",
@@ -56,6 +59,25 @@ def disk_full(path: Path) -> DiskFullError:
     )
 
 
+def make_private(folder: Path) -> None:
+    """Create `folder` for its owner only. An empty one is closed to others too; any other stays. Raises OSError."""
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    if not any(folder.iterdir()):
+        keep_to_owner(folder)
+
+
+def keep_to_owner(folder: Path) -> None:
+    """Close a folder to other users, unless one of them owns it, or its file system cannot. Raises OSError."""
+    status = folder.stat()
+    if status.st_uid != os.geteuid() or status.st_mode & stat.S_ISVTX:  # a sticky one, as /tmp, is meant for all
+        return
+    try:
+        folder.chmod(0o700)
+    except OSError as error:
+        if error.errno not in (errno.EPERM, errno.EROFS, errno.ENOTSUP):
+            raise
+
+
 @contextmanager
 def exclusive(folder: Path, refusal: str) -> Iterator[bool]:
     """Lock `folder` against other processes that call this function; yields False on a file system without locks.
@@ -63,7 +85,7 @@ def exclusive(folder: Path, refusal: str) -> Iterator[bool]:
     Raises RunDirectoryError if another process has the lock; its message is the folder's name and `refusal`.
     """
     with disk_errors(folder):
-        folder.mkdir(parents=True, exist_ok=True)
+        make_private(folder)
         file = (folder / "lock").open("w")
     with file:
         for lock in (fcntl.flock, fcntl.lockf):

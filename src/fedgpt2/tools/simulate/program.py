@@ -30,7 +30,7 @@ from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.reporting.ledger.receipts import Outbox
 from fedgpt2.reporting.observe.observer import Observer, RunStart
 from fedgpt2.settings import Auto, plain
-from fedgpt2.system.storage.files import disk_errors
+from fedgpt2.system.storage.files import disk_errors, make_private
 from fedgpt2.tools.simulate.attacks.base import Attack
 from fedgpt2.tools.simulate.attacks.registry import ATTACKS, FLAG
 from fedgpt2.tools.simulate.honest_miners import Behaviour
@@ -268,7 +268,7 @@ def _folder(config: SimulationConfig) -> Iterator[Path]:
                 f"--run.dir {folder}: not empty, and no simulation of --run.seed {config.run.seed} to resume; "
                 "choose a new folder"
             )
-        folder.mkdir(parents=True, exist_ok=True)
+        make_private(folder)
     yield folder
 
 

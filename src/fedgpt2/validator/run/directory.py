@@ -41,7 +41,7 @@ from fedgpt2.system.storage import checkpoints
 from fedgpt2.system.storage.bases import folder_digest
 from fedgpt2.system.storage.budget import WriteBudget
 from fedgpt2.system.storage.checkpoints import Checkpoint
-from fedgpt2.system.storage.files import BufferPool, disk_errors, exclusive, file_system, write_durably
+from fedgpt2.system.storage.files import BufferPool, disk_errors, exclusive, file_system, write_durably, make_private
 from fedgpt2.training import codec
 from fedgpt2.training.state.versions import read_blobs, remove_blobs, save_blobs
 from fedgpt2.types import Hotkey, WorkId
@@ -342,7 +342,8 @@ def open_run_directory(
     """
     path = path_of("--run.dir", config.run.dir)
     with disk_errors(path):
-        (path / "checkpoints").mkdir(parents=True, exist_ok=True)
+        make_private(path)  # samples, logs and weights can all show the data
+        (path / "checkpoints").mkdir(exist_ok=True)
     with exclusive(path, "is in use by another validator; choose another --run.dir") as locked:
         found = read_info(path)
         with contextlib.closing(_open_ledger(path, found)) as ledger:

@@ -25,7 +25,7 @@ from fedgpt2.errors import CheckpointError, RunDirectoryError, SetupError
 from fedgpt2.reporting.ledger.run_info import RunInfo, read_info, write_info
 from fedgpt2.reporting.ledger.tables import FORMAT, TABLES
 from fedgpt2.system.storage.database import Database, copy_database, copy_untouched
-from fedgpt2.system.storage.files import disk_errors, exclusive, fsync_folder
+from fedgpt2.system.storage.files import disk_errors, exclusive, fsync_folder, keep_to_owner
 
 if TYPE_CHECKING:
     from fedgpt2.validator.run.migration.settings import ConvertedInfo
@@ -202,6 +202,7 @@ def _finish(directory: Path, info: "ConvertedInfo", say: Say) -> None:
     from fedgpt2.validator.run.migration.links import migrate_links
 
     with disk_errors(directory):
+        keep_to_owner(directory)
         if (directory / _KEEPING).exists():
             names = (_KEPT if number == 1 else f"{_KEPT}.{number}" for number in count(1))
             (directory / _KEEPING).rename(next(directory / name for name in names if not (directory / name).exists()))
