@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
+from fedgpt2.reporting.ledger.samples import SAMPLES_FILE
 from fedgpt2.api.runs import run_folder
 from fedgpt2.config import path_of
 from fedgpt2.errors import CheckpointError, UsageError
@@ -20,7 +21,7 @@ __all__ = ["backup"]
 
 _FILES = (
     *("config.json", "manifest.json", "tokenizer.json", "chat_template.json", "model_extras.json"),
-    *("evaluation.key", "scores.json", "invitations.json", "base.json"),
+    *("evaluation.key", "scores.json", "invitations.json", "base.json", SAMPLES_FILE),
 )
 _FOLDERS = ("base", "records")  # a base that this program has written, and data that came from memory
 _ATTEMPTS = 5  # a validator may remove the checkpoint before it is secured

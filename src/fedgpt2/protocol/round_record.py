@@ -372,7 +372,7 @@ class RoundRecord(Record, frozen=True, kw_only=True):
     val_loss: float | None = None
     val_bits_per_byte: float | UnsetType = UNSET  # `val_loss` in bits per byte of text; see `encode_record`
     initial_val_loss: float | None = None  # before the first step
-    sample: str | None = None  # text that the model wrote after the round, if it was evaluated
+    sample: str | None = None  # text that the model wrote after an evaluated round; see `encode_record`
     lr: float
     norm: float | None = None  # of the aggregate, before clipping
     rule: str  # aggregation rule
@@ -430,9 +430,10 @@ _decoder = msgspec.json.Decoder(RoundRecord)
 def encode_record(record: RoundRecord) -> bytes:
     """Return the JSON of a record, with the fields in the order of the class.
 
-    It is what the ledger hashes and followers get. It lacks `val_bits_per_byte`, which only restates `val_loss`.
+    It is what the ledger hashes and followers get. It lacks `val_bits_per_byte`, which only restates `val_loss`, and
+    the `sample`, which can quote the data.
     """
-    return _encoder.encode(msgspec.structs.replace(record, val_bits_per_byte=UNSET))
+    return _encoder.encode(msgspec.structs.replace(record, val_bits_per_byte=UNSET, sample=None))
 
 
 def decode_record(body: bytes | str) -> RoundRecord:

@@ -17,6 +17,7 @@ from pathlib import Path
 
 import msgspec
 
+from fedgpt2.reporting.ledger.samples import Samples
 from fedgpt2.errors import ProtocolError, RunDirectoryError
 from fedgpt2.protocol.messages import Receipt, decode, encode
 from fedgpt2.protocol.names import clean_name
@@ -62,6 +63,7 @@ class Ledger:
         self._path = path
         self._db = database or Database(path, reading=reading)
         self.statements = Statements(self._db)
+        self.samples = Samples(path.parent)
         if not reading:
             with contextlib.ExitStack() as failing:
                 failing.callback(self.close)
@@ -249,6 +251,7 @@ class Ledger:
         """
         if record.round != (last := self.last_round()) + 1:
             raise RunDirectoryError(f"{self._path}: round {record.round} after round {last}")
+        self.samples.add(record)
         body = encode_record(record).decode()
         with self._db.transaction() as db:
             seq, head = self._append(db, "round", record.round, record.attempt, checkpoint, body)
@@ -399,13 +402,15 @@ class Ledger:
             raise RunDirectoryError(f"{self._path}: the record of round {number} is damaged: {error}") from error
         if record.round != number:
             raise RunDirectoryError(f"{self._path}: the record of round {number} is of round {record.round}")
-        bits = None if record.val_loss is None else self.bits_per_byte(number)
-        return record if bits is None else msgspec.structs.replace(record, val_bits_per_byte=bits)
+        if record.val_loss is None:
+            return record
+        return msgspec.structs.replace(record, **self.beside_entry(number, record.model))
 
-    def bits_per_byte(self, number: int) -> float | None:
-        """Return the `val_bits_per_byte` of round `number`, which is stored beside its entry; None if it has none."""
+    def beside_entry(self, number: int, model: Digest) -> dict[str, float | str]:
+        """Return the fields of round `number` that `encode_record` leaves out; `model`: that of its record."""
         bits = self.meta(_bits_key(number))
-        return None if bits is None else float(bits)
+        found = {"val_bits_per_byte": bits and float(bits), "sample": self.samples.after(number, model)}
+        return {name: value for name, value in found.items() if value is not None}
 
     def _decode(self, seq: int) -> RoundRecord:
         """Decode an entry's body, or else its conversion; so a conversion never replaces a readable record."""

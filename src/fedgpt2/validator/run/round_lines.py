@@ -13,15 +13,13 @@ from fedgpt2.system.storage.files import append_line, disk_errors, end_of, repla
 
 __all__ = ["append_round", "mend_lines", "round_json"]
 
-_BITS = "val_bits_per_byte"  # the ledger has it beside the entry
-
 
 def round_json(record: RoundRecord) -> dict[str, Any]:
     """Return the line of a round as JSON values."""
     line: dict[str, Any] = msgspec.json.decode(encode_record(record))
     if record.val_bits_per_byte is not msgspec.UNSET:
-        line[_BITS] = record.val_bits_per_byte
-    return line
+        line["val_bits_per_byte"] = record.val_bits_per_byte
+    return line | {"sample": record.sample}
 
 
 def append_round(path: Path, record: RoundRecord) -> None:
@@ -48,8 +46,8 @@ def mend_lines(path: Path, ledger: Ledger) -> None:
 
 
 def _lines(ledger: Ledger, after: int) -> Iterator[bytes]:
-    """Yield the line of each round after round `after`: its entry as it was committed, and its bits per byte."""
+    """Yield the line of each round after round `after`: its entry as it was committed, and what lies beside that."""
     for number, body in enumerate(ledger.lines(after), after + 1):
-        bits = ledger.bits_per_byte(number)
-        line = body if bits is None else f'{body.removesuffix("}")},"{_BITS}":{msgspec.json.encode(bits).decode()}}}'
-        yield f"{line}\n".encode()
+        entry = msgspec.json.decode(body)
+        beside = ledger.beside_entry(number, entry["model"])
+        yield (msgspec.json.encode(entry | beside) if beside else body.encode()) + b"\n"
