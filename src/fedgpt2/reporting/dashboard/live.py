@@ -6,7 +6,7 @@ again whenever the connection was interrupted.
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Collection, Mapping
 from pathlib import Path
 
 import msgspec
@@ -27,6 +27,8 @@ __all__ = ["LiveRun", "PageData"]
 _WAITING = 64  # events that a slow page may be behind before it is disconnected; it then connects again
 _SILENCE = 15.0  # seconds after which a line without meaning is sent, so that proxies keep the connection
 _NOTICES = 50
+_TRUSTED = (True,)  # readers, by their `shows_all`
+_OTHERS = (False,)
 
 
 class PageData(Struct, frozen=True, kw_only=True):
@@ -89,7 +91,7 @@ class LiveRun(Observer):
         self._awaited: list[str] = []
         self._loop = asyncio.get_running_loop()
         self._notices = Notices(_NOTICES)
-        self._streams: set[asyncio.Queue[bytes]] = set()
+        self._streams: dict[asyncio.Queue[bytes], bool] = {}  # of each page; whether it `shows_all`
         self._later: list[RoundRecord] | None = None  # rounds that came while earlier ones are read; else None
 
     # --- events of the run ---
@@ -115,7 +117,9 @@ class LiveRun(Observer):
         self.updated = time.time()
         self.names.locate(record.miners)
         if self._later is None:
-            self._send("round", self.history.add(record))
+            update = self.history.add(record)
+            self._send("round", update, _TRUSTED)
+            self._send("round", replace(update, round=replace(update.round, sample=None)), _OTHERS)
         else:
             self._later.append(record)
         if self.state != self._usual and not outlasts(self.state, record):
@@ -134,13 +138,13 @@ class LiveRun(Observer):
         """Add a notice. Any thread may call this."""
         line = self.names.within(line)
         self._notices.append(line)
-        self._loop.call_soon_threadsafe(self._send, "notice", line)
+        self._loop.call_soon_threadsafe(self._send, "notice", line, _TRUSTED)
 
     def explain(self, line: str) -> None:
         """Add the line as a notice, unless the run is among friends."""
         line = self.names.within(line)
         if self._notices.explain(line):
-            self._loop.call_soon_threadsafe(self._send, "notice", line)
+            self._loop.call_soon_threadsafe(self._send, "notice", line, _TRUSTED)
 
     def announce(self, line: str) -> None:
         """Leave the line out: it is for the operator, and may hold a secret."""
@@ -191,7 +195,7 @@ class LiveRun(Observer):
         return bool(self.history.start.run_dir) and self._later is None
 
     def data(self, *, shows_all: bool = True) -> bytes:
-        """Return a `PageData` as JSON; without `shows_all`, it lacks the notices and the name of the data set."""
+        """Return a `PageData` as JSON; without `shows_all`, it lacks samples, notices and the data set's name."""
         data = PageData.of(self.history, self.names, state=self.state, updated=self.updated)
         now = None if self._folder else time.time()
         data = replace(
@@ -203,16 +207,17 @@ class LiveRun(Observer):
             notices=list(self._notices),
         )
         if not shows_all:
-            data = replace(data, start=replace(data.start, source=""), notices=[])
+            rounds = [msgspec.Raw(msgspec.json.encode(replace(row, sample=None))) for row in self.history.rounds]
+            data = replace(data, start=replace(data.start, source=""), notices=[], rounds=rounds)
         return msgspec.json.encode(data)
 
     async def events(self, *, shows_all: bool = True) -> AsyncIterator[bytes]:
         """Yield the events from now on, encoded as server-sent events, until the page is too far behind.
 
-        Without `shows_all`, notices are left out.
+        Without `shows_all`, samples and notices are left out.
         """
         queue: asyncio.Queue[bytes] = asyncio.Queue(_WAITING)
-        self._streams.add(queue)
+        self._streams[queue] = shows_all
         try:
             yield b"retry: 2000\n\n"
             while queue in self._streams or not queue.empty():
@@ -221,17 +226,16 @@ class LiveRun(Observer):
                         event = await queue.get()
                 except TimeoutError:
                     event = b": nothing new\n\n"
-                if not shows_all and event.startswith(b"event: notice\n"):
-                    continue
                 yield event  # outside the time limit, which would cancel a reader that is slow to send the event
         finally:
-            self._streams.discard(queue)
+            self._streams.pop(queue, None)
 
-    def _send(self, name: str, value: object) -> None:
-        if self._streams:
+    def _send(self, name: str, value: object, readers: Collection[bool] = _TRUSTED + _OTHERS) -> None:
+        """Send an event to the pages whose `shows_all` is among `readers`."""
+        if queues := [queue for queue, shows_all in self._streams.items() if shows_all in readers]:
             event = b"event: %s\ndata: %s\n\n" % (name.encode(), msgspec.json.encode(value))
-            for queue in [*self._streams]:
+            for queue in queues:
                 if queue.full():
-                    self._streams.discard(queue)
+                    del self._streams[queue]
                 else:
                     queue.put_nowait(event)

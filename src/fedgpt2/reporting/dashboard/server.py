@@ -12,7 +12,8 @@
 
 On loopback, everybody on this machine may read the page. On other addresses, the page asks for a token: it is part of
 the address that the program prints, and then kept in a cookie. Prometheus sends it as a bearer token.
-In a run with sites, only the operator gets the notices and the name of the data set, and nobody the settings of a file.
+Samples, notices and the settings of the data can show the operator's files. So only the operator and readers with the
+token get them, unless the data set is built in. With sites, the token does not suffice, and no file's settings are shown.
 """
 
 import hmac
@@ -46,12 +47,13 @@ from fedgpt2.reporting.ledger.run_info import read_info, without_site_data
 from fedgpt2.reporting.observe.reasons import EXPLANATIONS
 from fedgpt2.system.storage.files import disk_errors, write_durably
 
-__all__ = ["LAST_ROUNDS", "POLICY", "assets", "explanations", "is_operator", "names_loopback", "serve"]
+__all__ = ["LAST_ROUNDS", "POLICY", "PUBLIC_TEXTS", "assets", "explanations", "is_operator", "names_loopback", "serve"]
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 LAST_ROUNDS = 50  # of a miner that its page lists
 POLICY = "default-src 'self'; style-src 'self' 'unsafe-inline'"  # the page loads and runs only its own files
+PUBLIC_TEXTS = ("sample", "refinedweb")  # values of `--data.source`
 
 _TYPES = {".html": "text/html", ".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
 _HEADERS = {
@@ -176,7 +178,8 @@ class _Pages:
 
     async def _shows_all(self, request: web.Request) -> bool:
         """Whether the reader of `request` may see what can name or quote the host's files."""
-        return not self._run.has_sites or await is_operator(request)
+        is_open = self._token or self._run.history.start.source in PUBLIC_TEXTS
+        return bool(is_open and not self._run.has_sites) or await is_operator(request)
 
     async def _data(self, request: web.Request) -> web.Response:
         self._run.requested()
@@ -203,10 +206,12 @@ class _Pages:
         rounds = await off_loop(_rounds_of, self._run.folder, hotkey)
         return _json(msgspec.json.encode(MinerData(history.series.get(hotkey, MinerSeries()).columns(), rounds)))
 
-    async def _settings(self, _request: web.Request) -> web.Response:
+    async def _settings(self, request: web.Request) -> web.Response:
         info = await off_loop(read_info, self._run.folder) if self._run.history.start.run_dir else None
         groups = without_site_data(info.settings) if info else {}
         groups.pop("wallet", None)
+        if not await self._shows_all(request):
+            groups.pop("data", None)
         return _json(msgspec.json.encode({"settings": groups, **explanations()}))
 
     async def _invitation(self, request: web.Request) -> web.Response:

@@ -20,7 +20,7 @@ from fedgpt2.errors import UsageError
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
 from fedgpt2.reporting.dashboard.history import History
 from fedgpt2.reporting.dashboard.live import PageData
-from fedgpt2.reporting.dashboard.server import LAST_ROUNDS, POLICY, assets, explanations
+from fedgpt2.reporting.dashboard.server import LAST_ROUNDS, POLICY, assets, explanations, PUBLIC_TEXTS
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.ledger.stop_losses import records_with_stop_losses
 from fedgpt2.reporting.observe.names import Names
@@ -30,7 +30,6 @@ from fedgpt2.system.storage.files import disk_errors, write_durably
 __all__ = ["write_page"]
 
 _MARK = b'<meta name="fedgpt2" content="static">'  # tells the scripts that there is no server
-_PUBLIC_TEXTS = ("sample", "refinedweb")
 _OF_RESULT = ("status", "fault", "reason", "verdict", "unpaid")
 _OF_WORK = ("claimed_loss", "sent", "committed", "rating", "sigma", "pay", "weight")
 
@@ -82,7 +81,7 @@ def _data_files(folder: Path, start: RunStart) -> dict[str, bytes]:
 def _public_start(start: RunStart, text_tokens: int) -> RunStart:
     return RunStart(
         model=start.model,
-        source=start.source if start.source in _PUBLIC_TEXTS else "",
+        source=start.source if start.source in PUBLIC_TEXTS else "",
         rounds=start.rounds,
         tokens=start.tokens,
         unigram_loss=start.unigram_loss,
