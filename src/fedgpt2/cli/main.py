@@ -2,17 +2,19 @@
 
 import contextlib
 import importlib
+import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from typing import NoReturn
 
+from fedgpt2.protocol.identity.links import without_secret, SCHEME
 from fedgpt2.cli.commands import COMMANDS, SECTIONS
 from fedgpt2.cli.help import HELP_ALL, HELP_FLAGS, command_lines
 from fedgpt2.config.flags import suggestion
 from fedgpt2.errors import FedGPT2Error, UsageError
 from fedgpt2.system.launch.process import exit_process, importing, limit_spinning, prepare_streams
 from fedgpt2.system.launch.system import check_system
-from fedgpt2.terminal import one_line
+from fedgpt2.terminal import one_line, escaped
 from fedgpt2.version import __version__
 
 __all__ = ["console", "main", "reported"]
@@ -24,6 +26,7 @@ _GROUPS = {name.partition(" ")[0] for name in COMMANDS if " " in name}  # first 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run a command and return its exit code: 0 done, 2 bad usage, 1 any other failure, 130 interrupted."""
     words = list(sys.argv[1:] if argv is None else argv)
+    _hide_links()
     group = words.pop(0) if words and words[0] in _GROUPS else ""
     name = f"{group} {words[0]}".strip() if words else ""
     if name in COMMANDS:
@@ -52,6 +55,18 @@ def reported(prog: str, work: Callable[[], int]) -> int:
 def console() -> NoReturn:
     """Entry point of the program `fedgpt2`: run its command, then end the process with the exit code."""
     exit_process(main())
+
+
+def _hide_links() -> None:
+    """Take the secrets of links out of this process's arguments, which every user of the machine can list."""
+    if not any(SCHEME in word for word in sys.orig_argv):
+        return
+    os.environ.setdefault("SPT_NOENV", "1")  # the title is shorter, so it needs none of the environment's memory
+    import setproctitle
+
+    name = setproctitle.getthreadtitle()  # by which `top` and `pkill` know the process
+    setproctitle.setproctitle(escaped(" ".join(map(without_secret, sys.orig_argv))))
+    setproctitle.setthreadtitle(name)
 
 
 def _run(name: str, argv: Sequence[str]) -> int:

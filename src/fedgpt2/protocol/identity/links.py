@@ -27,6 +27,7 @@ __all__ = [
 SCHEME = "fedgpt2://"
 _SECRET_BYTES = 16
 _SECRET = re.compile(r"/([0-9a-f]{32})/?\Z")
+_ANY_SECRET = re.compile(r"/[0-9a-f]{32}(?![0-9a-f])/?")
 _RELAY_URL = re.compile(r"https?://(?:[a-z0-9.-]+|\[[0-9a-f:]+\])(?::[0-9]{1,5})?")
 _VIA = re.compile(rf"/via/([0-9a-f]{{64}})@({_RELAY_URL.pattern})\Z")
 _AROUND = "<>()\"'`.,; \t\r\n"  # what mail and chat programs put around a link
@@ -82,8 +83,8 @@ def relay_url(text: str, flag: str) -> str:
 
 
 def without_secret(address: str) -> str:
-    """Return an address or a link as a log may show it."""
-    return _SECRET.sub("/…", address)
+    """Return an address or a link as a log may show it, also within quotes or before a full stop."""
+    return _ANY_SECRET.sub("/…", address)
 
 
 def proof_of(secret: str, validator: str, miner: str) -> str:
