@@ -115,7 +115,7 @@ def _list(folder: Path) -> None:
         names = ledger.names()
     for each in invitations.links:
         print(escaped(_described(invitations, each)))
-        if not each.withdrawn:  # its miners may need it again, with a new address
+        if each in invitations.handed_out():  # its miners may need it again, with a new address
             print(f"  {invitations.command(each)}")
         for miner in each.miners:
             print(f"  used by {miner} {names.get(miner, '')}".rstrip())

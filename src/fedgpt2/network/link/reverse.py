@@ -64,6 +64,7 @@ class ReverseListener:
         """`receiver`: the validator's hotkey; `miners`: hotkeys that may connect; `proxies`: as in `Authenticator`."""
         self.welcome: Callable[[Guest], Awaitable[None]] | None = None  # raises Refused unless the guest is invited
         self.refused: Callable[[str, Refused], None] = lambda _address, _error: None  # gets each refused caller
+        self.host = ""
         self.port = 0  # until it has started
         self._left: Callable[[Hotkey], None] | None = None
         self._named = allowed = frozenset(miners)
@@ -74,19 +75,35 @@ class ReverseListener:
         self._handshakes: dict[_Handshake, tuple[socket.socket, str]] = {}  # with the address; the oldest first
         self._instances = Instances(self._challenge)
         self._most = max_strangers()  # maximum number of handshakes at a time
+        self._listening: socket.socket | None = None
         self._accepting: asyncio.Task[None] | None = None
 
     async def start(self, host: str, port: int) -> int:
         """Start to listen; return the port. Raises PortInUseError or SetupError."""
         listening = listen(host, port, "--validator.port")
         listening.setblocking(False)
+        self._listening = listening
         self._accepting = asyncio.create_task(self._accept(listening))
+        self.host = host
         self.port = int(listening.getsockname()[1])
         return self.port
 
+    async def move(self, host: str) -> None:
+        """Listen on the same port of `host` instead. Open connections stay. Raises as `start`, and is then deaf."""
+        if host != self.host:
+            await self._stop_accepting()
+            await self.start(host, self.port)
+
+    async def _stop_accepting(self) -> None:
+        if self._accepting and self._listening:
+            self._accepting.cancel()
+            await asyncio.wait([self._accepting])
+            self._listening.close()
+
     async def close(self) -> None:
         """Stop to listen, and close all idle connections."""
-        tasks = [*self._handshakes, *filter(None, [self._accepting])]
+        await self._stop_accepting()
+        tasks = [*self._handshakes]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -150,14 +167,13 @@ class ReverseListener:
         return False
 
     async def _accept(self, listening: socket.socket) -> None:
-        with listening:
-            while True:
-                try:
-                    caller, address = await accept(listening)
-                except OSError:  # too many open files, or the caller is gone
-                    await asyncio.sleep(_ACCEPT_PAUSE)
-                    continue
-                await self.take(caller, address[0])
+        while True:
+            try:
+                caller, address = await accept(listening)
+            except OSError:  # too many open files, or the caller is gone
+                await asyncio.sleep(_ACCEPT_PAUSE)
+                continue
+            await self.take(caller, address[0])
 
     def _end_handshake(self, task: _Handshake) -> None:
         caller, _ = self._handshakes.pop(task)

@@ -3,6 +3,8 @@
 import asyncio
 from dataclasses import replace
 
+from fedgpt2.validator.miners.ports import addresses_of
+from fedgpt2.config.network import is_loopback
 from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.errors import SetupError
 from fedgpt2.event_loop import off_loop
@@ -31,6 +33,7 @@ from fedgpt2.validator.run.directory import RunDirectory
 __all__ = ["keep_links", "open_door", "with_port_of_links"]
 
 _ADDRESS_SECONDS = 10.0  # between two looks at this machine's addresses
+_LINK_SECONDS = 0.25  # between two looks for a first link
 _LOCAL_BASE = (
     "the base model is not on the hub, so friends without a copy cannot help; to send it to them, press Ctrl-C and "
     "repeat your command with --base.share"
@@ -88,7 +91,20 @@ def keep_links(
     keeper.use(door.invitations.relay)
     door.reread = follow_relay
     collector.spawn(door.watch())
+    if not any(address.connects_itself for address in addresses_of(config)):
+        collector.spawn(_listen_when_invited(config.validator.host, door, listener, observer))
     collector.spawn(_follow_address(config, directory, door, observer))
+
+
+async def _listen_when_invited(host: str, door: Door, listener: ReverseListener, observer: Observer) -> None:
+    """Keep the port to this machine until somebody may have got a link, and then open it on `host`."""
+    try:
+        while not (is_loopback(host) or door.invitations.handed_out()):
+            await listener.move("127.0.0.1")  # which keeps other programs from taking the port
+            await asyncio.sleep(_LINK_SECONDS)
+        await listener.move(host)
+    except SetupError as error:
+        observer.announce(f"no other machine can join: {error}")
 
 
 async def _follow_address(config: ValidatorConfig, directory: RunDirectory, door: Door, observer: Observer) -> None:
