@@ -159,6 +159,18 @@ class _TensorBoard:
         self._writer.close()
 
 
+# By default, W&B also uploads the console, the command line, the machine's name and the state of the repository.
+_WITHHELD: dict[str, Any] = {
+    "console": "off",
+    "host": "fedgpt2",
+    "disable_git": True,
+    "disable_code": True,
+    "x_disable_meta": True,
+    "x_disable_machine_info": True,
+    "x_save_requirements": False,
+}
+
+
 class _Wandb:
     """A run of Weights & Biases: the one that the calling program has opened, or else the run directory's own."""
 
@@ -172,7 +184,7 @@ class _Wandb:
             name=os.environ.get("WANDB_NAME") or run.folder.resolve().name,
             dir=str(run.folder),
             resume="allow",
-            settings=wandb.Settings(reinit="return_previous"),  # in a notebook, it would end the caller's run
+            settings=wandb.Settings(reinit="return_previous", **_WITHHELD),  # or a notebook's own run would end
         )
         self._is_ours = self._run is not callers
         # The caller's run keeps its own settings and steps.
