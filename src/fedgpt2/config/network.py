@@ -188,6 +188,11 @@ class MinerLimits(PeerLimits):
     page_bytes: int = setting(
         1 << 30, "maximum bytes of training data to accept from a validator per round; 0: accept none", least=0
     )
+    mirror_hosts: tuple[str, ...] = setting(
+        (),
+        "hosts in your own network from which a validator may have you download weights",
+        note="Write each as the mirror's URL has it. Public addresses and the validator's own need no entry.",
+    )
     turn_seconds: float = setting(
         600.0, "seconds after which an order fails as late if another validator waits", least=0.1
     )

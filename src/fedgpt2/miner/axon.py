@@ -216,7 +216,7 @@ class Axon:
         download = decode(body, Download)
         await self._miner.check_text(caller)
         incoming = self._miner.incoming(download.digest, caller)
-        return message_response(await self._miner.downloader.fetch(incoming, download.url))
+        return message_response(await self._miner.downloader.fetch(incoming, download.url, request.remote or ""))
 
     async def _offer_base(self, request: web.Request) -> web.Response:
         caller, body = await self._signed_body(request)

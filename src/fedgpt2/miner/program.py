@@ -153,7 +153,7 @@ async def _mine(
     folder = path_of("--run.dir", config.run.dir) / signer.hotkey
     states = await off_loop(KeptStates, folder / "states")
     trainer = Trainer(device, strategy, writes_log=offers_log, takes_steps=is_ordinary, states=states)
-    # on a subnet, strangers may be validators; they could make the miner request addresses of its own network
+    # on a subnet, strangers may be validators; they could make many miners request any public address
     downloader = Downloader(config.limits, say, allowed=subnet is None or bool(config.axon.validators))
     pages = PageCache(config.data, config.limits.page_bytes, say)
     shares_memory = SUPPORTED and is_ordinary and not config.validator

@@ -65,8 +65,8 @@ class Connector(aiohttp.TCPConnector):
     A request whose argument `ssl` is `Vouched` gets an encrypted connection, whoever has opened it.
     """
 
-    def __init__(self, reverse: _Opened | None) -> None:
-        super().__init__(limit=0, keepalive_timeout=10.0)
+    def __init__(self, reverse: _Opened | None, sockets: aiohttp.SocketFactoryType | None = None) -> None:
+        super().__init__(limit=0, keepalive_timeout=10.0, socket_factory=sockets)
         self._factory = cast("partial[ResponseHandler]", partial(_ClientProtocol, loop=asyncio.get_running_loop()))
         self._reverse = reverse
         # by the host name of a miner that opens the connections itself

@@ -119,14 +119,17 @@ def require_pins(addresses: Iterable[Address]) -> None:
             raise UsageError(f"--axons {address}: not on this machine, so name the miner's key: HOTKEY@{address}")
 
 
-def open_session(limits: PeerLimits, reverse: ReverseListener | None = None) -> aiohttp.ClientSession:
+def open_session(
+    limits: PeerLimits, reverse: ReverseListener | None = None, sockets: aiohttp.SocketFactoryType | None = None
+) -> aiohttp.ClientSession:
     """Open an HTTP session for any number of axons, to be closed by `async with` or `await session.close()`.
 
     `reverse`: has the connections of miners that connect themselves.
+    `sockets`: makes the socket for each address, or refuses it by an OSError.
     It uses no cookies, no proxies from the environment, no decompression and no total timeout.
     """
     return aiohttp.ClientSession(
-        connector=Connector(reverse),
+        connector=Connector(reverse, sockets),
         request_class=Request,
         timeout=aiohttp.ClientTimeout(total=None, sock_connect=min(5.0, limits.request_seconds)),
         cookie_jar=aiohttp.DummyCookieJar(),

@@ -1,20 +1,25 @@
 """The miner's side of a mirror: download weights and updates from a web address, and check their digests.
 
 The validator names the URL of each blob once it is there (`fetch`), and itself sends what does not arrive.
+It could name any address, so a miner connects only to public ones, to the validator's own, and to those that its owner
+has allowed.
 """
 
 import asyncio
+import errno
 import re
+import socket
 import ssl
 import time
 from collections.abc import Callable
 from functools import cached_property
+from ipaddress import IPv4Address, IPv6Address, ip_address
 
 import truststore
-from aiohttp import ClientError, ClientSession
+from aiohttp import AddrInfoType, ClientError, ClientSession
 from yarl import URL
 
-from fedgpt2.config import PeerLimits
+from fedgpt2.config import MinerLimits
 from fedgpt2.errors import NetworkError, PeerError, ProtocolError, Reason, printable
 from fedgpt2.network.link.blobs import Incoming, progress_timeout, pump
 from fedgpt2.network.link.client import open_session
@@ -32,21 +37,27 @@ _QUERY = re.compile(r"\?\S*")  # of a URL; its signature must stay out of logs
 class Downloader:
     """Gets one blob at a time from a mirror, over a connection that stays open between the rounds."""
 
-    def __init__(self, limits: PeerLimits, say: Callable[[str], None], *, allowed: bool = True) -> None:
+    def __init__(self, limits: MinerLimits, say: Callable[[str], None], *, allowed: bool = True) -> None:
         """`allowed`: whether to use mirrors at all."""
         self.allowed = allowed
         self._limits = limits
         self._say = say
         self._session: ClientSession | None = None
         self._running: tuple[Incoming, asyncio.Task[str | None]] | None = None
+        self._named_by = ""  # the address of the validator whose download this is
+        self._is_vouched_for = False  # whether the miner's owner has allowed its host
         self._stalled = 0.0  # seconds that cancelled downloads have waited since the last byte
 
-    async def fetch(self, blob: Incoming, url: str) -> DownloadStatus:
-        """Download the rest of `blob` in the background, unless that is under way; report within a second."""
+    async def fetch(self, blob: Incoming, url: str, validator: str) -> DownloadStatus:
+        """Download the rest of `blob` in the background, unless that is under way; report within a second.
+
+        `validator`: the IP address from which the `url` has come; empty if it has none, as behind a relay.
+        """
         if not self.allowed:
             return DownloadStatus(state="failed", have=blob.have, detail="this miner uses no mirrors")
         if self._running is None or self._running[0] is not blob:
             self.cancel()
+            self._named_by = validator
             self._running = (blob, asyncio.create_task(self._attempt(url, blob)))
         _, task = self._running
         await asyncio.wait({task}, timeout=_REPORT_SECONDS)
@@ -102,8 +113,17 @@ class Downloader:
         """Trusts the system's certificates; the Python of python.org has none of its own on a Mac."""
         return truststore.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 
+    def _socket_to(self, found: AddrInfoType) -> socket.socket:
+        """Return a socket for a resolved address, which a name thus cannot disguise. Raises PermissionError."""
+        family, kind, protocol, _, (host, *_) = found
+        address = _ip(str(host))
+        is_validators = bool(self._named_by) and address == _ip(self._named_by)
+        if not (address.is_global or is_validators or self._is_vouched_for):
+            raise PermissionError(errno.EACCES, "a private address, which needs --limits.mirror_hosts")
+        return socket.socket(family, kind, protocol)
+
     async def _request(self, url: str, blob: Incoming) -> None:
-        self._session = self._session or open_session(self._limits)
+        self._session = self._session or open_session(self._limits, sockets=self._socket_to)
         headers = {"Range": f"bytes={blob.have}-"} if blob.have else {}
         # Rounds may be shorter than the time limit. So it spans them, or a silent mirror would never count as failed.
         seconds = self._limits.progress_seconds
@@ -113,6 +133,7 @@ class Downloader:
         self._stalled = 0.0
         try:
             target = URL(url, encoded="?" in url)  # a signature covers the exact spelling
+            self._is_vouched_for = target.host in self._limits.mirror_hosts
             async with (
                 progress_timeout(seconds, left) as progress,
                 self._session.get(
@@ -130,3 +151,8 @@ class Downloader:
             raise
         except (ClientError, OSError, ValueError) as error:  # ValueError: an address that is none
             raise NetworkError(Reason.UNREACHABLE, str(error) or type(error).__name__) from error
+
+
+def _ip(text: str) -> IPv4Address | IPv6Address:
+    address = ip_address(text)
+    return getattr(address, "ipv4_mapped", None) or address
