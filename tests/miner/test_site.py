@@ -60,7 +60,7 @@ def site(tmp_path, signers):
     file.write_text("\n".join(map(json.dumps, rows)), encoding="utf-8")
     settings = {
         "wallet": {"path": str(tmp_path / "keys")},
-        "axon": {"port": 0},
+        "axon": {"port": 0, "validators": [signers[1].hotkey, signers[2].hotkey]},
         "data": {"own": str(file), "cache": str(tmp_path / "cache")},
         "run": {"dir": str(tmp_path / "miner"), "threads": 1},
         "device": "cpu",

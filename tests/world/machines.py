@@ -322,7 +322,7 @@ class Machine(Observer):
         export = partial(export_at_end, self.folder) if exports else None
 
         async def checked(stop):
-            async with own.mining(validator):
+            async with own.mining(validator, self.hotkey):
                 await serve_validator(validator, stop, self, export=export)
 
         direct = partial(serve_validator, validator, shown=self, machine=own, export=export)

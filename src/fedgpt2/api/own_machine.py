@@ -13,6 +13,7 @@ from pathlib import Path
 
 import torch
 
+from fedgpt2.types import Hotkey
 from fedgpt2.api.miner_thread import MinerThread
 from fedgpt2.api.shared_gpu import share_gpu
 from fedgpt2.config import MinerConfig, ValidatorConfig
@@ -80,10 +81,10 @@ class LocalMachine:
             self._children = None  # they end as soon as this process disconnects
 
     @asynccontextmanager
-    async def mining(self, config: ValidatorConfig) -> AsyncIterator[torch.device]:
-        """Run a miner on all devices; yields the validator's device. Raises SetupError if there is no room for both."""
+    async def mining(self, config: ValidatorConfig, validator: Hotkey) -> AsyncIterator[torch.device]:
+        """See `OwnMachine`."""
         device = resolve(self._miner.device)
-        miner = self._miner
+        miner = replace(self._miner, axon=replace(self._miner.axon, validators=(validator,)))
         with ExitStack() as shares:
             self._is_starting = True
             shares.callback(setattr, self, "_is_starting", False)

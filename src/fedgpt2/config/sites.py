@@ -81,3 +81,8 @@ def check_site(config: MinerConfig) -> None:
     for flag, (is_set, why) in conflicts.items():
         if is_set:
             raise UsageError(f"{flag} does not work with --data.own: {why}; leave it out")
+    if not (config.validator or config.axon.validators):
+        raise UsageError(
+            "--data.own: any user of this machine could ask for gradients of your rows; name the one validator that "
+            "may with --axon.validators HOTKEY, which `fedgpt2 key` prints there"
+        )

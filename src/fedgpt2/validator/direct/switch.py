@@ -13,6 +13,7 @@ from typing import Protocol
 
 import torch
 
+from fedgpt2.types import Hotkey
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import CorpusError, SetupError
 from fedgpt2.event_loop import Stopped, off_loop, until_stopped
@@ -45,8 +46,8 @@ class OwnMachine(Protocol):
     def computing(self) -> AbstractAsyncContextManager[OwnDevice]:
         """Let them compute for this process."""
 
-    def mining(self, config: ValidatorConfig) -> AbstractAsyncContextManager[torch.device]:
-        """Run them as a miner; yields the validator's device. Raises SetupError if there is no room for both."""
+    def mining(self, config: ValidatorConfig, validator: Hotkey) -> AbstractAsyncContextManager[torch.device]:
+        """Run them as a miner for `validator` only; yields its device. Raises SetupError if both do not fit."""
 
     async def started(self, connecting: Awaitable[None]) -> None:
         """Wait until their miner is connected. Raises SetupError if it ends before that."""
@@ -148,7 +149,7 @@ class Switch:
         """Start the own miner, and return the validator's device; if that fails, tell everybody and return None."""
         ctx = self._ctx
         try:
-            place = await self._working.enter_async_context(self._machine.mining(ctx.config))
+            place = await self._working.enter_async_context(self._machine.mining(ctx.config, ctx.orders.signer.hotkey))
             with suppress(Stopped):  # the caller needs the buffers again, also in order to stop
                 await until_stopped(ctx.stop, self._machine.started(ctx.collector.wait_for(self._machine.axon)))
         except SetupError as error:

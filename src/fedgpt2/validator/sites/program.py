@@ -174,7 +174,7 @@ class _Start:
         opened = open_run_directory(config, manifest, tokenizer=corpus.tokenizer, template=template, reading=reading)
         directory = await self.stack.enter_async_context(entered_off_loop(opened))
         if machine:
-            device = await self.stack.enter_async_context(machine.mining(config))
+            device = await self.stack.enter_async_context(machine.mining(config, signer.hotkey))
         else:
             observer.notice(await off_loop(check_machine, config, device, config.data.sites))
         config, training, done, report = await load_run(
