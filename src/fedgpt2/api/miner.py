@@ -5,6 +5,7 @@ import sys
 from concurrent.futures import Future
 from typing import Any, Self
 
+from fedgpt2.protocol.identity.links import SCHEME
 from fedgpt2.api.running import Background, run
 from fedgpt2.api.settings import from_python
 from fedgpt2.config import MinerConfig
@@ -28,7 +29,7 @@ def run_miner(
 
     If torchrun has started several processes, the first one runs the miner, and the others help it to compute.
     """
-    chosen = from_python(MinerConfig(), config, settings)
+    chosen = _chosen(config, settings)
     say = (observer or lines_for(sys.stdout, chosen.log.format)).notice
     screen = observer if isinstance(observer, MinerScreen) else None
     with connected(chosen.device) as processes:
@@ -39,6 +40,12 @@ def run_miner(
                 lambda stop: program.run_miner(chosen, stop, say, processes=processes, screen=screen),
                 handle_signals=handle_signals,
             )
+
+
+def _chosen(config: MinerConfig | str | os.PathLike[str] | None, settings: dict[str, Any]) -> MinerConfig:
+    """Return the settings of a call. With a link, the device is `auto` by default, as for `fedgpt2 join`."""
+    has_link = SCHEME in str(settings.get("validator", ""))
+    return from_python(MinerConfig(device="auto") if has_link else MinerConfig(), config, settings)
 
 
 class RunningMiner:
@@ -77,7 +84,7 @@ def start_miner(
 
     It computes gradients or takes local steps, as each order asks. Miners in one process need a hotkey each.
     """
-    chosen = from_python(MinerConfig(), config, settings)
+    chosen = _chosen(config, settings)
     say = (observer or lines_for(sys.stdout, chosen.log.format)).notice
     address: Future[Any] = Future()
 

@@ -118,7 +118,7 @@ def resolve(device: str) -> torch.device:
     kind, colon, index = device.partition(":")
     if device == "cpu":
         return torch.device("cpu")
-    if device == "mps":
+    if device in ("mps", "mps:0"):  # torch writes the second
         if not torch.backends.mps.is_available():
             raise DeviceError("--device mps: this machine has no Apple GPU that PyTorch can use; use --device cpu")
         return torch.device("mps", 0)  # as tensors name it
