@@ -32,6 +32,14 @@ class _Stored(Struct, frozen=True):
     key: Annotated[str, Meta(pattern="^[0-9a-f]{64}\\Z")]  # of the fingerprint; it never leaves this machine
 
 
+def _read(file: Path) -> _Stored:
+    try:
+        with disk_errors(file):
+            return msgspec.json.decode(file.read_bytes(), type=_Stored)
+    except (msgspec.DecodeError, UnicodeError) as error:
+        raise RunDirectoryError(f"{file} is damaged ({error}); delete it, and start again") from error
+
+
 def site_wallet(wallet: Wallet, source: str) -> Wallet:
     """Return the wallet of a site that joins by a link with the data at `source`, unless the user has chosen a hotkey.
 
@@ -50,13 +58,9 @@ class Consent:
         """Read an earlier consent from the miner's `folder`. Blocking. Raises RunDirectoryError."""
         name = f"consent-{hashlib.sha256(link_secret.encode()).hexdigest()[:8]}" if link_secret else "consent"
         self._file = folder / f"{name}.json"
-        self._stored: _Stored | None = None
-        try:
-            with disk_errors(self._file):
-                if self._file.exists():
-                    self._stored = msgspec.json.decode(self._file.read_bytes(), type=_Stored)
-        except (msgspec.DecodeError, UnicodeError) as error:
-            raise RunDirectoryError(f"{self._file} is damaged ({error}); delete it, and start again") from error
+        found = {file: _read(file) for file in folder.glob("consent*.json")}
+        self._stored = found.get(self._file)
+        self._keys = {(each.validator, each.run_id): each.key for each in found.values()}
 
     def check_caller(self, caller: str, *, is_readable: bool) -> None:
         """Raise Refused for another validator than the agreed one, and for a connection that others could read."""
@@ -84,7 +88,9 @@ class Consent:
         guess of it. Also raises DiskFullError or RunDirectoryError.
         """
         if self._stored is None:
-            stored = _Stored(order.sender, order.run_id, secrets.token_hex(32))
+            # with a new link to the same run, the same data must have the same fingerprint
+            key = self._keys.get((order.sender, order.run_id)) or secrets.token_hex(32)
+            stored = _Stored(order.sender, order.run_id, key)
             write_durably(self._file, msgspec.json.encode(stored), mode=0o600)
             self._stored = stored
         if (order.sender, order.run_id) != (self._stored.validator, self._stored.run_id):

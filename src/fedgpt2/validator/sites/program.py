@@ -25,7 +25,7 @@ from fedgpt2.reporting.ledger.site_groups import Group, read_groups, store_group
 from fedgpt2.reporting.observe.names import Names
 from fedgpt2.reporting.observe.observer import Both, Observer
 from fedgpt2.reporting.observe.text import announced
-from fedgpt2.settings import part_of
+from fedgpt2.settings import part_of, Auto
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.direct.switch import OwnMachine
 from fedgpt2.validator.miners.connections import connected_miners
@@ -73,13 +73,19 @@ _NO_HOST = Host()
 def check_kind(config: ValidatorConfig) -> None:
     """Raise UsageError if `--data.sites` would give a begun run sites, or take them all away. Blocking.
 
-    So it does for a new run with sites whose preset has no tokeniser.
+    So it does for a new run with sites whose preset has no tokeniser, and for a begun one with another sequence length.
     """
     begun = begun_manifest(config)
     if begun and (begun.scheme == SITES) != bool(config.data.sites):
         kind = "with" if begun.scheme == SITES else "without"
         raise UsageError(
             f"--data.sites {config.data.sites}: {config.run.dir} holds a run {kind} sites; {new_run_advice(config)}"
+        )
+    typed = 0 if isinstance(config.data.seq_len, Auto) else config.data.seq_len
+    if config.data.sites and begun and typed not in (0, begun.seq_len):
+        raise UsageError(
+            f"--data.seq_len {typed}: {config.run.dir} holds a run with sequences of {begun.seq_len:,} tokens; "
+            f"leave it out, or {new_run_advice(config)}"
         )
     if config.data.sites and not begun and config.model.trained_vocabulary:
         raise UsageError(

@@ -4,12 +4,17 @@ Steps and evaluations follow from the tokens that are trained, and never from th
 restarts, a run with exact codecs ends with the same weights.
 """
 
+import asyncio
+import math
+import time
 from contextlib import suppress
 from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
+from fedgpt2.validator.sites.asking import POLL_SECONDS
+from fedgpt2.errors import SetupError
+from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped, cancel_all
 from fedgpt2.model.hardware import trim_heap_if_due
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.ledger.site_groups import read_site_losses
@@ -42,7 +47,40 @@ class SiteRounds:
     gains: dict[Hotkey, tuple[float, float]] = field(default_factory=dict)  # at the end; see `News.own_losses`
 
     async def run(self, recipients: Recipients) -> bool:
-        """Train, and do the duties of the end; return whether the run is finished. A signal waits for no site."""
+        """Train, and do the duties of the end; return whether the run is finished. A signal waits for no site.
+
+        If sites hold the run up for `--run.give_up_seconds`, it ends as after a signal, and raises SetupError.
+        """
+        giving_up = asyncio.create_task(self._stop_if_held_up())
+        try:
+            cause = await self._train()
+            has_given_up = giving_up.done()
+        finally:
+            await cancel_all([giving_up])
+        if cause is EndCause.SIGNAL:
+            self.observer.announce("stopping: saving the last finished round, please wait")
+        self.is_over = cause is EndCause.LENGTH
+        is_finished = await end_run(self.ctx, cause, self, recipients, self.observer)
+        if has_given_up and not is_finished:
+            raise SetupError(
+                f"no round has ended within --run.give_up_seconds {self.ctx.config.run.give_up_seconds:g}; "
+                "repeat this command when all sites are back, or with more seconds"
+            )
+        return is_finished
+
+    async def _stop_if_held_up(self) -> None:
+        """Stop the run, and return, once it has taken a step and then none for `--run.give_up_seconds`."""
+        limit = self.ctx.config.run.give_up_seconds or math.inf
+        since = time.monotonic()
+        done = self._done
+        while time.monotonic() - since < limit:
+            await asyncio.sleep(POLL_SECONDS)
+            if not done or done != self._done:
+                since = time.monotonic()
+                done = self._done
+        self.ctx.stop.set()
+
+    async def _train(self) -> EndCause:
         ctx = self.ctx
         cause: EndCause | None = EndCause.SIGNAL
         with suppress(Stopped):
@@ -52,10 +90,7 @@ class SiteRounds:
         watch = Watch(ctx.config, self.observer)
         while cause is None:
             cause = await self._play(watch)
-        if cause is EndCause.SIGNAL:
-            self.observer.announce("stopping: saving the last finished round, please wait")
-        self.is_over = cause is EndCause.LENGTH
-        return await end_run(ctx, cause, self, recipients, self.observer)
+        return cause
 
     @property
     def _done(self) -> int:
@@ -81,6 +116,9 @@ class SiteRounds:
                 await off_loop(ctx.directory.save_last, ctx.training, ctx.config.checkpoint.keep, again=True)
                 await off_loop(store_stop_loss, ledger, at.round, evaluated.loss)
                 self.observer.evaluated_at_stop(at.round, evaluated.loss)
+        elif sites.validation.replaces_best and ctx.training.best:  # nothing can be compared with them any more
+            ctx.training.best.state = None
+            await off_loop(ctx.directory.save_last, ctx.training, ctx.config.checkpoint.keep, again=True)
         sites.initial_losses = await off_loop(sites.validation.initial_losses)
 
     def _cause_at_start(self) -> EndCause | None:

@@ -32,10 +32,14 @@ class Seats:
             return "the host has chosen to go on without this site"
         if len(self.members.union(connected) - {info.hotkey}) < self.count:
             return None
-        return (
+        line = (
             f"the run has its {many(self.count, 'site')}; one of these returns with the same path to its data as "
             f"before, and a new one needs the host to repeat the command with --data.sites {self.count + 1}"
         )
+        if away := sorted(self.trained.difference(connected)):
+            flags = f"--data.sites {self.count} --data.without {_codes([*self.dismissed, away[0]])}"
+            line += f", or in place of the missing site with {flags}"
+        return line
 
 
 def seats_for(data: Data, groups: Sequence[Group]) -> Seats:
