@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
+from fedgpt2.validator.run.usage import OWN_READING_FILE
 from fedgpt2.reporting.ledger.samples import SAMPLES_FILE
 from fedgpt2.api.runs import run_folder
 from fedgpt2.config import path_of
@@ -21,7 +22,7 @@ __all__ = ["backup"]
 
 _FILES = (
     *("config.json", "manifest.json", "tokenizer.json", "chat_template.json", "model_extras.json"),
-    *("evaluation.key", "scores.json", "invitations.json", "base.json", SAMPLES_FILE),
+    *("evaluation.key", "scores.json", "invitations.json", "base.json", SAMPLES_FILE, OWN_READING_FILE),
 )
 _FOLDERS = ("base", "records")  # a base that this program has written, and data that came from memory
 _ATTEMPTS = 5  # a validator may remove the checkpoint before it is secured

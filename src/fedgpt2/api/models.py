@@ -39,7 +39,7 @@ from fedgpt2.types import Digest, ModelShape
 from fedgpt2.units import volume
 from fedgpt2.validator.run.settings import stored_model
 from fedgpt2.validator.run.tokenizer import stored_tokenizer
-from fedgpt2.validator.run.usage import EXTRAS_FILE, stored_usage
+from fedgpt2.validator.run.usage import EXTRAS_FILE, stored_usage, with_own_reading
 
 __all__ = ["LanguageModel", "model_of", "open_any", "text_parts"]
 
@@ -145,7 +145,8 @@ def _network(shape: ModelShape, weights: FlatState | None, device: torch.device)
 
 def model_of(run: StoredRun, network: Network) -> LanguageModel:
     """Return weights of a run together with its tokeniser and chat template."""
-    return LanguageModel(network, *text_parts(run), read_manifest(run.path))
+    settings, tokenizer, usage = text_parts(run)
+    return LanguageModel(network, settings, tokenizer, with_own_reading(usage, run.path), read_manifest(run.path))
 
 
 def text_parts(run: StoredRun) -> tuple[Model, Tokenizer, Usage]:

@@ -1,15 +1,20 @@
-"""Check early that the final model can be kept, so that nobody learns of a full disk after days of work. Blocking."""
+"""Keep the final model: check early that there is room, and lose no earlier model to it. Blocking."""
 
+import filecmp
 import shutil
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import count
 from pathlib import Path
 
+from fedgpt2.model.pretrained.bases.keeping import copy_model
 from fedgpt2.config import path_of
 from fedgpt2.errors import UsageError
-from fedgpt2.system.storage.files import existing
+from fedgpt2.system.storage.files import existing, disk_errors
 from fedgpt2.units import volume
 
-__all__ = ["check_kept", "lack_of_space"]
+__all__ = ["check_kept", "keeping_earlier_model", "lack_of_space"]
 
 _VALUE_BYTES = 4
 
@@ -38,3 +43,31 @@ def lack_of_space(folder: Path, parameters: int) -> str | None:
         f"the final model needs up to {volume(needed)}, and {folder} has {volume(free)} free; "
         "make room before the run ends, or start again with another --keep"
     )
+
+
+@contextmanager
+def keeping_earlier_model(folder: Path) -> Iterator[list[str]]:
+    """Keep the model in `folder` in the folder `earlier` beside it, if the `with` block gives it other weights.
+
+    It yields a list, which after the block has a line that says so. Raises SetupError.
+    """
+    lines: list[str] = []
+    weights = [file.name for file in folder.glob("*.safetensors")]
+    if not weights:
+        yield lines
+        return
+    places = (folder.parent / "earlier" / f"{folder.name}-{number}" for number in count(1))
+    kept = next(place for place in places if not place.exists())
+    copy_model(folder, kept)
+    try:
+        yield lines
+    finally:
+        with disk_errors(kept):
+            filecmp.clear_cache()  # it knows a file only by its size and time
+            same, _, _ = filecmp.cmpfiles(folder, kept, weights, shallow=False)
+            if same == weights:
+                shutil.rmtree(kept)
+                if not any(kept.parent.iterdir()):
+                    kept.parent.rmdir()
+            else:
+                lines.append(f"these weights replace those that were in {folder}, which are now in {kept}")

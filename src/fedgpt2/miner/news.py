@@ -10,11 +10,12 @@ from pathlib import Path
 
 import msgspec
 
+from fedgpt2.data.reading import Reading
 from fedgpt2.config import Model
 from fedgpt2.config.model import preset_of
 from fedgpt2.errors import FedGPT2Error, Reason, Refused, printable
 from fedgpt2.event_loop import off_loop
-from fedgpt2.miner.keeping import lack_of_space
+from fedgpt2.miner.keeping import lack_of_space, keeping_earlier_model
 from fedgpt2.miner.service import Miner
 from fedgpt2.model.families.description import harmless
 from fedgpt2.model.pretrained.bases.keeping import KEPT, keep_beside
@@ -55,11 +56,15 @@ class NewsReader:
         screen: MinerScreen,
         ended: Callable[[Hotkey], None],
         further_lines: Callable[[News, Path], list[str]] = lambda _news, _model: [],
+        own_reading: Reading | None = None,
     ) -> None:
         """`folder`: for final models, None: take none. `ended` gets the validator whose run is over for this miner.
 
         `further_lines` returns what else to say when a model has been written to a folder.
+        `own_reading`: that of a site's files, whose system message and template variables its copy of a model gets.
         """
+        self.failure = ""  # why the last model that was offered could not be kept
+        self._own_reading = own_reading
         self._further_lines = further_lines
         self.closing: set[Hotkey] = set()  # validators whose last word was that their run is stopped or over
         self._miner = miner
@@ -90,8 +95,10 @@ class NewsReader:
         lacks: tuple[Lack, ...] = ()
         try:
             lacks = await self._take_model(news)
+            self.failure = ""
         except Refused as refusal:
-            self._say(f"the model cannot be kept: {printable(refusal.detail)}")
+            self.failure = printable(refusal.detail)
+            self._say(f"the model cannot be kept: {self.failure}")
             refusal.public = PublicDetail.CANNOT_KEEP
             raise
         finally:
@@ -159,11 +166,9 @@ class NewsReader:
     async def _write(self, download: "_Download", folder: Path) -> None:
         """Write a complete model, and say how to use it. Raises Refused."""
         try:
-            lines = await off_loop(download.write, folder)
+            lines = await off_loop(download.write, folder, self._own_reading)
         except (FedGPT2Error, msgspec.DecodeError, UnicodeError, RecursionError) as error:
-            if not self._said:
-                self._screen.notice(printable(str(error)))
-            raise Refused(Reason.WRONG_STATE, "the miner could not write its files") from error
+            raise Refused(Reason.WRONG_STATE, str(error)) from error
         self._saved = download.news.run_id, download.model
         self._download = None
         for line in [*lines, *self._further_lines(download.news, folder)]:
@@ -219,14 +224,19 @@ class _Download:
         missing = (each for each in self.blobs.values() if not each.verified.is_set())
         return tuple(Lack(digest=each.ref.digest, have=each.have) for each in missing)
 
-    def write(self, folder: Path) -> list[str]:
+    def write(self, folder: Path, own_reading: Reading | None) -> list[str]:
         """Write the model for transformers, or an adapter for peft; returns lines on how to use it. Blocking."""
-        with in_turn(folder.parent):  # miners that share a computer get the model at the same time
-            return self._write(folder)
-
-    def _write(self, folder: Path) -> list[str]:
-        lora = self._settings.shape.lora
         usage = self._usage()
+        if own_reading and own_reading.template:  # the host knows neither
+            extras = msgspec.structs.replace(usage.extras, system=own_reading.system, variables=own_reading.variables)
+            usage = msgspec.structs.replace(usage, extras=extras)
+        # miners that share a computer get the model at the same time
+        with in_turn(folder.parent), keeping_earlier_model(folder) as kept:
+            lines = self._write(folder, usage)
+        return [*kept, *lines]
+
+    def _write(self, folder: Path, usage: Usage) -> list[str]:
+        lora = self._settings.shape.lora
         if lora and not describe(lora.base).repository:  # peft gets that from the hub again
             is_new = not (folder / KEPT).exists()
             keep_beside(lora.base, folder)

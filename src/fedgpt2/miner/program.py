@@ -10,12 +10,13 @@ from pathlib import Path
 
 import torch
 
+from fedgpt2.data.reading import reading_of
 from fedgpt2.config import DataSource, MinerConfig, Wallet, path_of
 from fedgpt2.config.network import is_loopback
 from fedgpt2.config.sites import check_site
 from fedgpt2.data.own import read_own
 from fedgpt2.data.sources import check_source, corpus_for
-from fedgpt2.errors import CorpusError, UsageError
+from fedgpt2.errors import CorpusError, UsageError, SetupError
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.miner.axon import Axon
 from fedgpt2.miner.bases import Bases
@@ -174,7 +175,7 @@ async def _mine(
 def _open_site(config: MinerConfig, own: DataSource, folder: Path, screen: MinerScreen) -> Site:
     """Build the parts of a site in the miner's `folder`, and say what it agrees to. Blocking."""
     consent = Consent(folder, "".join(each.secret for each in _called(config)))
-    site = Site(consent, SiteCorpus(own, consent, screen.notice), folder / "sent.log")
+    site = Site(consent, SiteCorpus(own, consent, screen.notice), folder / "sent.log", reading_of(read_own(own)))
     for line in first_lines(own, site.log):
         screen.notice(line)
     return site
@@ -331,13 +332,22 @@ def _news_reader(config: MinerConfig, miner: Miner, stop: Stop, screen: MinerScr
         miner.unsent.forget()
         if _is_guest(config):
             screen.run_ended()
-            asyncio.get_running_loop().call_later(_LAST_RECEIPT_SECONDS, stop.set)
+            asyncio.get_running_loop().call_later(_LAST_RECEIPT_SECONDS, leave)
+
+    def leave() -> None:
+        if reader.failure:  # only now, because the validator tries several times
+            advice = "mend that, start this command again, and ask the host to repeat theirs"
+            miner.fail(SetupError(f"the run has ended, but its model was not kept: {reader.failure}; {advice}"))
+        else:
+            stop.set()
 
     def further_lines(news: News, model: Path) -> list[str]:
         own = config.own_data
         return last_lines(own, news, model, miner.site.corpus.declared) if own and miner.site else []
 
-    return NewsReader(miner, path_of("--keep", config.keep) if config.keep else None, screen, ended, further_lines)
+    folder = path_of("--keep", config.keep) if config.keep else None
+    reader = NewsReader(miner, folder, screen, ended, further_lines, miner.site.reading if miner.site else None)
+    return reader
 
 
 async def _leave(server: Server, signer: Signer, called: Mapping[ValidatorAddress, Dialler | None]) -> None:

@@ -323,4 +323,4 @@ async def send_model(client: AxonClient, news: Envelope, blobs: Mapping[str, Blo
                 await client.put_blob(blobs[lack.digest], lack.have)
         except PeerError as error:
             failure = str(error)
-    return failure
+    return f"{failure}; to send it, {_RESEND}"

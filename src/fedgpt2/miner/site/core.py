@@ -11,6 +11,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from fedgpt2.data.reading import Reading
 from fedgpt2.batch import Batch, BatchLike
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.miner.core import HeadStart, TrainingCore
@@ -43,6 +44,7 @@ class Site:
     consent: Consent
     corpus: SiteCorpus
     log: Path  # has a line for each answer
+    reading: Reading  # of its files; it never leaves this machine
 
     def note(self, order: Order, what: str) -> None:
         """Write the line for an answer, before that can leave. Raises DiskFullError or RunDirectoryError."""

@@ -14,9 +14,10 @@ from fedgpt2.model.pretrained.original import untrained_digest
 from fedgpt2.system.storage.files import disk_errors, write_durably
 from fedgpt2.validator.run.chat_template import stored_template
 
-__all__ = ["EXTRAS_FILE", "note_untrained", "store_extras", "stored_usage"]
+__all__ = ["EXTRAS_FILE", "OWN_READING_FILE", "note_untrained", "store_extras", "store_own_reading", "stored_usage", "with_own_reading"]
 
 EXTRAS_FILE = "model_extras.json"
+OWN_READING_FILE = "own_reading.json"  # in a run with sites, what no export and no other site gets
 
 
 def store_extras(path: Path, model: Model, reading: Reading | None = None) -> None:
@@ -47,12 +48,7 @@ def note_untrained(path: Path, model: Model) -> None:
 
 def stored_usage(path: Path) -> Usage:
     """Return how the model of the run in `path` is to be used. Raises RunDirectoryError."""
-    file = path / EXTRAS_FILE
-    try:
-        with disk_errors(file):
-            extras = msgspec.json.decode(file.read_bytes(), type=Extras) if file.exists() else Extras()
-    except (msgspec.DecodeError, UnicodeError) as error:
-        raise RunDirectoryError(f"{file} is damaged: {error}; restore it from a backup, or delete it") from error
+    extras = _read_extras(path / EXTRAS_FILE)
     manifest = read_manifest(path)
     return Usage(
         extras,
@@ -60,3 +56,26 @@ def stored_usage(path: Path) -> Usage:
         learnt_template=bool(manifest and manifest.template),
         sites_manifest=manifest.to_bytes().decode() if manifest and manifest.scheme == SITES else "",
     )
+
+
+def store_own_reading(path: Path, reading: Reading) -> None:
+    """Keep the system message and variables of a host's files at home. Raises DiskFullError or RunDirectoryError."""
+    extras = Extras(variables=reading.variables, system=reading.system)
+    write_durably(path / OWN_READING_FILE, msgspec.json.encode(extras), mode=0o600)
+
+
+def with_own_reading(usage: Usage, path: Path) -> Usage:
+    """Return `usage` with what `store_own_reading` has kept in the run `path`, if anything. Raises RunDirectoryError."""
+    if not (path / OWN_READING_FILE).exists():
+        return usage
+    own = _read_extras(path / OWN_READING_FILE)
+    extras = msgspec.structs.replace(usage.extras, variables=own.variables, system=own.system)
+    return msgspec.structs.replace(usage, extras=extras)
+
+
+def _read_extras(file: Path) -> Extras:
+    try:
+        with disk_errors(file):
+            return msgspec.json.decode(file.read_bytes(), type=Extras) if file.exists() else Extras()
+    except (msgspec.DecodeError, UnicodeError) as error:
+        raise RunDirectoryError(f"{file} is damaged: {error}; restore it from a backup, or delete it") from error

@@ -9,11 +9,12 @@ from pathlib import Path
 import torch
 from msgspec.structs import replace
 
+from fedgpt2.validator.run.usage import store_own_reading
 from fedgpt2.config import DataSource, ValidatorConfig
 from fedgpt2.config.defaults import with_profile
 from fedgpt2.data.manifest import SITES
 from fedgpt2.data.own import EXPOSURE, open_own, read_own, report_on
-from fedgpt2.data.reading import Reading
+from fedgpt2.data.reading import Reading, reading_of
 from fedgpt2.errors import UsageError
 from fedgpt2.event_loop import Stop, Stopped, entered_off_loop, off_loop, until_stopped
 from fedgpt2.model.hardware import device_errors, prepare
@@ -220,7 +221,7 @@ class _Start:
         await off_loop(ctx.directory.adopt, ctx.config, stored_manifest(corpus.manifest, group))
 
         if self.host.machine:
-            for line in await off_loop(self._own_report, ctx):
+            for line in await off_loop(self._note_own_data, ctx):
                 self.observer.announce(line)  # the console keeps only a few notices
         lines = group_lines(ctx.config, group, corpus.manifest.seq_len)
         if is_new and trained.group:
@@ -231,8 +232,10 @@ class _Start:
             self.observer.explain(steps)
         return group
 
-    def _own_report(self, ctx: RunContext) -> list[str]:
+    def _note_own_data(self, ctx: RunContext) -> list[str]:
+        """Store how the host's own files are read, and return the report on them. Blocking."""
         data = part_of(ctx.config.data, DataSource)
+        store_own_reading(ctx.directory.path, reading_of(read_own(data, ctx.corpus.manifest.template)))
         with closing(open_own(data, ctx.corpus.manifest, ctx.corpus.tokenizer)) as own:
             return report_on(own)
 

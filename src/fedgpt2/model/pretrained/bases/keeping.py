@@ -15,7 +15,7 @@ from fedgpt2.protocol.base_model import base_digest
 from fedgpt2.system.storage.bases import base_folder, copies, hashed, locate, register
 from fedgpt2.system.storage.files import disk_errors
 
-__all__ = ["KEPT", "keep_beside", "keep_in_run", "link_file", "new_folder", "set_aside", "set_aside_as"]
+__all__ = ["KEPT", "copy_model", "keep_beside", "keep_in_run", "link_file", "new_folder", "set_aside", "set_aside_as"]
 
 _LOGGER = logging.getLogger(__name__)
 
@@ -95,13 +95,18 @@ def link_file(file: Path, folder: Path) -> None:
 
 
 def _link_model(source: Path, target: Path) -> None:
+    copy_model(source, target)
+    _register(target)
+
+
+def copy_model(source: Path, target: Path) -> None:
+    """Make the new folder `target` with the files of `source`; weights are linked, if possible. Raises SetupError."""
     with new_folder(target) as draft:
         for file in filter(Path.is_file, source.iterdir()):
             if file.suffix == ".safetensors":
                 link_file(file, draft)
             else:  # an editor may change these in place
                 shutil.copy2(file, draft)
-    _register(target)
 
 
 def _register(folder: Path) -> str | None:
