@@ -8,15 +8,15 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
-from fedgpt2.validator.run.usage import OWN_READING_FILE
-from fedgpt2.reporting.ledger.samples import SAMPLES_FILE
 from fedgpt2.api.runs import run_folder
 from fedgpt2.config import path_of
 from fedgpt2.errors import CheckpointError, UsageError
 from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.reporting.ledger.samples import SAMPLES_FILE
 from fedgpt2.system.storage.checkpoints import check_complete
 from fedgpt2.system.storage.database import copy_database
 from fedgpt2.system.storage.files import disk_errors
+from fedgpt2.validator.run.usage import OWN_READING_FILE
 
 __all__ = ["backup"]
 

@@ -33,24 +33,38 @@ from fedgpt2.api.export_edits import CARD, Written, keeping_edited_files, line_d
 from fedgpt2.api.export_facts import facts_of
 from fedgpt2.api.export_form import form_of, usual_form
 from fedgpt2.api.models import text_parts
-from fedgpt2.api.origin import CHAT_FACT, UNKNOWN_SPLIT_FACT
+from fedgpt2.api.origin import CHAT_FACT, UNKNOWN_SPLIT_FACT, origin_of
 from fedgpt2.api.runs import StoredRun, open_run, open_weights
-from fedgpt2.config import path_of
+from fedgpt2.config import Model, path_of
 from fedgpt2.config.model import check_form
 from fedgpt2.data.manifest import read_manifest
 from fedgpt2.errors import ChatTemplateError, UsageError
 from fedgpt2.model.chat.modelfile import modelfile
+from fedgpt2.model.pretrained.adapter_config import is_adapter
+from fedgpt2.model.pretrained.adapter_weights import trained_on
 from fedgpt2.model.pretrained.bases.keeping import KEPT
+from fedgpt2.model.pretrained.bases.origin import holds_base
 from fedgpt2.model.pretrained.extras import Extras, Usage
+from fedgpt2.model.pretrained.folder import (
+    initial_extras,
+    initial_template,
+    initial_tokenizer,
+    initial_weights,
+    sized,
+    stated_lora,
+    with_base,
+)
 from fedgpt2.model.pretrained.json_files import to_json
 from fedgpt2.model.pretrained.original import Original, find_original, is_wrapper, with_original_files
 from fedgpt2.model.pretrained.weights import DTYPES
 from fedgpt2.model.pretrained.writing import check_exportable, with_end_of_turn, write_model
 from fedgpt2.model.scores.score import Score, add_scores, read_scores
+from fedgpt2.model.state import FlatState
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.protocol.tensors import model_digest
 from fedgpt2.system.storage.bases import copies
 from fedgpt2.system.storage.files import disk_errors, write_durably
+from fedgpt2.types import ModelShape
 
 __all__ = ["Export", "export"]
 
@@ -64,9 +78,9 @@ class Export:
     path: Path
     """The folder."""
     run: Path
-    """The run directory that it was made from."""
+    """The run directory that it was made from, or the folder of a model."""
     round: int
-    """The round after which the run had these weights."""
+    """The round after which the run had these weights; 0 without a run."""
 
     def __fspath__(self) -> str:
         return str(self.path)
@@ -88,6 +102,7 @@ def export(
 ) -> Export:
     """Write a run's model, tokenizer and model card to the folder `out`, as `fedgpt2 export` does.
 
+    `run` may also be the folder of a model or an adapter, such as a friend or a site has got.
     `round`: that of the checkpoint; None: the newest. `overwrite`: write into a folder that is not empty.
     `dtype`: fp32, or bf16 for half the size; the run's scores are not those of rounded weights, and are then left out.
     `adapter`: write the adapters of a LoRA run as peft reads them, instead of merging them into their base.
@@ -103,13 +118,16 @@ def export(
     out = path_of("--out", os.fspath(out))
     if out.exists() and (not out.is_dir() or any(out.iterdir())) and not overwrite:
         raise UsageError(f"--out {out}: exists and is not empty; --overwrite writes into it")
+    if any((folder := path_of("--run.dir", os.fspath(run))).glob("*.safetensors")):
+        if round or adapter:
+            raise UsageError(f"--{'round' if round else 'adapter'}: {folder} is a model, and no run; leave it out")
+        return _export_model(folder, out, dtype, bases, chat_template_kwargs, form)
     stored, weights, number = open_weights(open_run(run), round, bases)
     check_exportable(stored.shape)
     lora = stored.shape.lora
     if adapter and not lora:
         raise UsageError(f"--adapter: {stored.path} has trained all weights, without --lora.rank; leave --adapter out")
-    if lora and any(Path(copy[0].path).parent.resolve() == out.resolve() for copy in copies(lora.base)):
-        raise UsageError(f"--out {out} holds the run's base model, which it still needs; name another folder")
+    _check_not_base(stored.shape, out)
 
     settings, tokenizer, usage = text_parts(stored)
     init = stored.facts["identity"].get("init") or settings.init
@@ -149,6 +167,39 @@ def export(
     facts["written"] = structs.asdict(Written(files, line_digests(readme)))
     write_durably(out / "run.json", to_json(facts).encode())  # last, since it marks the export as complete
     return Export(out, stored.path, number)
+
+
+def _export_model(
+    folder: Path, out: Path, dtype: str, bases: Sequence[str], variables: Mapping[str, Any] | None, form: str
+) -> Export:
+    """Write the model or the merged adapter in `folder`, as a site has got it, with a Modelfile. It has no card."""
+    if out.resolve() == folder.resolve():
+        raise UsageError(f"--out {out} is the model itself; name another folder")
+    digest = trained_on(folder).digest if is_adapter(folder) else ""
+    for base in bases if digest else ():
+        holds_base(base, digest)  # which makes it known on this machine
+    settings = with_base(sized(Model(init=str(folder)), stated_lora(str(folder))))
+    _check_not_base(settings.shape, out)
+    tokenizer = initial_tokenizer(settings)
+    weights = initial_weights(settings) or FlatState(settings.shape.schema())
+    origin = origin_of(str(folder))
+    usage = Usage(
+        initial_extras(settings),
+        initial_template(settings),
+        learnt_template=origin.had_conversations,
+        sites_manifest=origin.sites.to_bytes().decode() if origin.sites else "",
+    )
+    usage = with_end_of_turn(usage.with_variables(variables), tokenizer)
+    original = find_original(settings.shape, usage.extras, form, [str(folder)])
+    with keeping_edited_files(out, read_written(out)):
+        write_model(out, settings, tokenizer, weights, usage, dtype, original=original, form=form)
+        _write_modelfile(out, usage, tokenizer)
+    return Export(out, folder, 0)
+
+
+def _check_not_base(shape: ModelShape, out: Path) -> None:
+    if shape.lora and any(Path(copy[0].path).parent.resolve() == out.resolve() for copy in copies(shape.lora.base)):
+        raise UsageError(f"--out {out} holds the run's base model, which it still needs; name another folder")
 
 
 def _in_form(

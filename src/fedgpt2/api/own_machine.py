@@ -13,7 +13,6 @@ from pathlib import Path
 
 import torch
 
-from fedgpt2.types import Hotkey
 from fedgpt2.api.miner_thread import MinerThread
 from fedgpt2.api.shared_gpu import share_gpu
 from fedgpt2.config import MinerConfig, ValidatorConfig
@@ -30,6 +29,7 @@ from fedgpt2.system.launch.process_group import ProcessGroup
 from fedgpt2.training.gradient.distributed import Distributed
 from fedgpt2.training.gradient.processes import LocalRank, connected_locally
 from fedgpt2.training.gradient.registry import build
+from fedgpt2.types import Hotkey
 from fedgpt2.validator.direct.round import OwnDevice
 from fedgpt2.validator.run.requirements import check_machine
 from fedgpt2.validator.step.device_memory import leaving

@@ -45,7 +45,7 @@ from fedgpt2.reporting.observe.text import many
 from fedgpt2.settings import Auto, part_of
 from fedgpt2.system.launch.local_miners import free_ports, is_free
 from fedgpt2.system.launch.process_group import ProcessGroup
-from fedgpt2.system.storage.files import exclusive, disk_errors, make_private
+from fedgpt2.system.storage.files import disk_errors, exclusive, make_private
 from fedgpt2.terminal import shell_command
 from fedgpt2.validator.program import open_text
 from fedgpt2.validator.run.length import longest_sequence, with_length

@@ -237,7 +237,7 @@ class BackupSettings:
 class ExportSettings:
     """Settings of `fedgpt2 export`."""
 
-    run_dir: str = setting("runs", _RUN_HELP, flag="run.dir")
+    run_dir: str = setting("runs", "run directory, a folder of runs, or a model's or adapter's folder", flag="run.dir")
     out: str = setting("", "folder for the model (required)")
     round: int = setting(0, "round of the checkpoint to export; 0: the best or newest", least=0)
     overwrite: bool = setting(False, "write into a folder that is not empty")

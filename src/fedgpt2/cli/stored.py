@@ -63,8 +63,11 @@ def run_export(settings: ExportSettings) -> int:
         form=settings.form,
         chat_template_kwargs=typed_variables(settings.chat_template_kwargs),
     )
-    remark = misreading(found.path, "--form text --overwrite") or serving_advice(found.path, open_run(found.run))
-    print(escaped(f"{found.path}: round {found.round} of {found.run}{remark}", keep="\n"))
+    remark = misreading(found.path, "--form text --overwrite")
+    if settings.adapter:
+        remark = remark or serving_advice(found.path, open_run(found.run))
+    source = f"round {found.round} of {found.run}" if found.round else f"the model in {found.run}"
+    print(escaped(f"{found.path}: {source}{remark}", keep="\n"))
     return 0
 
 

@@ -28,7 +28,7 @@ import blake3
 
 from fedgpt2.config import path_of
 from fedgpt2.errors import CorpusError, Reason, Refused
-from fedgpt2.system.storage.files import write_parts, keep_to_owner
+from fedgpt2.system.storage.files import keep_to_owner, write_parts
 
 __all__ = ["Draft", "Store"]
 

@@ -8,10 +8,10 @@ from contextlib import contextmanager
 from itertools import count
 from pathlib import Path
 
-from fedgpt2.model.pretrained.bases.keeping import copy_model
 from fedgpt2.config import path_of
 from fedgpt2.errors import UsageError
-from fedgpt2.system.storage.files import existing, disk_errors
+from fedgpt2.model.pretrained.bases.keeping import copy_model
+from fedgpt2.system.storage.files import disk_errors, existing
 from fedgpt2.units import volume
 
 __all__ = ["check_kept", "keeping_earlier_model", "lack_of_space"]

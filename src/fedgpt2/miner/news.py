@@ -10,12 +10,12 @@ from pathlib import Path
 
 import msgspec
 
-from fedgpt2.data.reading import Reading
 from fedgpt2.config import Model
 from fedgpt2.config.model import preset_of
+from fedgpt2.data.reading import Reading
 from fedgpt2.errors import FedGPT2Error, Reason, Refused, printable
 from fedgpt2.event_loop import off_loop
-from fedgpt2.miner.keeping import lack_of_space, keeping_earlier_model
+from fedgpt2.miner.keeping import keeping_earlier_model, lack_of_space
 from fedgpt2.miner.service import Miner
 from fedgpt2.model.families.description import harmless
 from fedgpt2.model.pretrained.bases.keeping import KEPT, keep_beside

@@ -10,13 +10,13 @@ from pathlib import Path
 
 import torch
 
-from fedgpt2.data.reading import reading_of
 from fedgpt2.config import DataSource, MinerConfig, Wallet, path_of
 from fedgpt2.config.network import is_loopback
 from fedgpt2.config.sites import check_site
 from fedgpt2.data.own import read_own
+from fedgpt2.data.reading import reading_of
 from fedgpt2.data.sources import check_source, corpus_for
-from fedgpt2.errors import CorpusError, UsageError, SetupError
+from fedgpt2.errors import CorpusError, SetupError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.miner.axon import Axon
 from fedgpt2.miner.bases import Bases

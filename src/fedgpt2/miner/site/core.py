@@ -11,8 +11,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from fedgpt2.data.reading import Reading
 from fedgpt2.batch import Batch, BatchLike
+from fedgpt2.data.reading import Reading
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.miner.core import HeadStart, TrainingCore
 from fedgpt2.miner.site.consent import Consent

@@ -13,7 +13,7 @@
 On loopback, everybody on this machine may read the page. On other addresses, the page asks for a token: it is part of
 the address that the program prints, and then kept in a cookie. Prometheus sends it as a bearer token.
 Samples, notices and the settings of the data can show the operator's files. So only the operator and readers with the
-token get them, unless the data set is built in. With sites, the token does not suffice, and no file's settings are shown.
+token get them, unless the data set is built in. With sites, the token does not suffice.
 """
 
 import hmac

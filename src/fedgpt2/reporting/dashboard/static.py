@@ -20,7 +20,7 @@ from fedgpt2.errors import UsageError
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
 from fedgpt2.reporting.dashboard.history import History
 from fedgpt2.reporting.dashboard.live import PageData
-from fedgpt2.reporting.dashboard.server import LAST_ROUNDS, POLICY, assets, explanations, PUBLIC_TEXTS
+from fedgpt2.reporting.dashboard.server import LAST_ROUNDS, POLICY, PUBLIC_TEXTS, assets, explanations
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.ledger.stop_losses import records_with_stop_losses
 from fedgpt2.reporting.observe.names import Names

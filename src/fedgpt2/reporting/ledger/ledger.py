@@ -17,13 +17,13 @@ from pathlib import Path
 
 import msgspec
 
-from fedgpt2.reporting.ledger.samples import Samples
 from fedgpt2.errors import ProtocolError, RunDirectoryError
 from fedgpt2.protocol.messages import Receipt, decode, encode
 from fedgpt2.protocol.names import clean_name
 from fedgpt2.protocol.round_record import RoundRecord, decode_record, encode_record
 from fedgpt2.reporting.ledger.hash_chain import Entry, conversions_digest, first_broken, next_head, pack, unpack
 from fedgpt2.reporting.ledger.receipts import receipts_of
+from fedgpt2.reporting.ledger.samples import Samples
 from fedgpt2.reporting.ledger.slots import Lease, give_slots
 from fedgpt2.reporting.ledger.statements import Signed, Statements
 from fedgpt2.reporting.ledger.tables import FORMAT, TABLES

@@ -13,7 +13,6 @@ from typing import Protocol
 
 import torch
 
-from fedgpt2.types import Hotkey
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import CorpusError, SetupError
 from fedgpt2.event_loop import Stopped, off_loop, until_stopped
@@ -24,6 +23,7 @@ from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.system.storage.mps import one_at_a_time
+from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.direct.round import DirectRound, OwnDevice
 from fedgpt2.validator.leading import Judged

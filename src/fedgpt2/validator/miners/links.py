@@ -3,9 +3,8 @@
 import asyncio
 from dataclasses import replace
 
-from fedgpt2.validator.miners.ports import addresses_of
-from fedgpt2.config.network import is_loopback
 from fedgpt2.config import ValidatorConfig, path_of
+from fedgpt2.config.network import is_loopback
 from fedgpt2.errors import SetupError
 from fedgpt2.event_loop import off_loop
 from fedgpt2.network.link.client import parse
@@ -27,6 +26,7 @@ from fedgpt2.validator.miners.invitation import (
     open_invitations,
 )
 from fedgpt2.validator.miners.link_notices import dead_links_line, invite_command, reach_line
+from fedgpt2.validator.miners.ports import addresses_of
 from fedgpt2.validator.miners.relay import RelayKeeper, checked_relay, relay_for
 from fedgpt2.validator.run.directory import RunDirectory
 

@@ -41,7 +41,7 @@ from fedgpt2.system.storage import checkpoints
 from fedgpt2.system.storage.bases import folder_digest
 from fedgpt2.system.storage.budget import WriteBudget
 from fedgpt2.system.storage.checkpoints import Checkpoint
-from fedgpt2.system.storage.files import BufferPool, disk_errors, exclusive, file_system, write_durably, make_private
+from fedgpt2.system.storage.files import BufferPool, disk_errors, exclusive, file_system, make_private, write_durably
 from fedgpt2.training import codec
 from fedgpt2.training.state.versions import read_blobs, remove_blobs, save_blobs
 from fedgpt2.types import Hotkey, WorkId

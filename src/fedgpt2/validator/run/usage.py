@@ -14,7 +14,15 @@ from fedgpt2.model.pretrained.original import untrained_digest
 from fedgpt2.system.storage.files import disk_errors, write_durably
 from fedgpt2.validator.run.chat_template import stored_template
 
-__all__ = ["EXTRAS_FILE", "OWN_READING_FILE", "note_untrained", "store_extras", "store_own_reading", "stored_usage", "with_own_reading"]
+__all__ = [
+    "EXTRAS_FILE",
+    "OWN_READING_FILE",
+    "note_untrained",
+    "store_extras",
+    "store_own_reading",
+    "stored_usage",
+    "with_own_reading",
+]
 
 EXTRAS_FILE = "model_extras.json"
 OWN_READING_FILE = "own_reading.json"  # in a run with sites, what no export and no other site gets
@@ -65,7 +73,7 @@ def store_own_reading(path: Path, reading: Reading) -> None:
 
 
 def with_own_reading(usage: Usage, path: Path) -> Usage:
-    """Return `usage` with what `store_own_reading` has kept in the run `path`, if anything. Raises RunDirectoryError."""
+    """Return `usage` with what `store_own_reading` may have kept in `path`. Raises RunDirectoryError."""
     if not (path / OWN_READING_FILE).exists():
         return usage
     own = _read_extras(path / OWN_READING_FILE)

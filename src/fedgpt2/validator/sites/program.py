@@ -9,7 +9,6 @@ from pathlib import Path
 import torch
 from msgspec.structs import replace
 
-from fedgpt2.validator.run.usage import store_own_reading
 from fedgpt2.config import DataSource, ValidatorConfig
 from fedgpt2.config.defaults import with_profile
 from fedgpt2.data.manifest import SITES
@@ -26,7 +25,7 @@ from fedgpt2.reporting.ledger.site_groups import Group, read_groups, store_group
 from fedgpt2.reporting.observe.names import Names
 from fedgpt2.reporting.observe.observer import Both, Observer
 from fedgpt2.reporting.observe.text import announced
-from fedgpt2.settings import part_of, Auto
+from fedgpt2.settings import Auto, part_of
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.direct.switch import OwnMachine
 from fedgpt2.validator.miners.connections import connected_miners
@@ -43,6 +42,7 @@ from fedgpt2.validator.run.length import steps_notice
 from fedgpt2.validator.run.requirements import check_machine, check_model
 from fedgpt2.validator.run.settings import change_notices, new_run_advice, resolve_for_run
 from fedgpt2.validator.run.tokenizer import run_tokenizer
+from fedgpt2.validator.run.usage import store_own_reading
 from fedgpt2.validator.sites.asking import Asker
 from fedgpt2.validator.sites.gathering import Gathering, Trained
 from fedgpt2.validator.sites.leading import Sites

@@ -12,9 +12,8 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from fedgpt2.validator.sites.asking import POLL_SECONDS
 from fedgpt2.errors import SetupError
-from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped, cancel_all
+from fedgpt2.event_loop import Stop, Stopped, cancel_all, off_loop, until_stopped
 from fedgpt2.model.hardware import trim_heap_if_due
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.ledger.site_groups import read_site_losses
@@ -27,6 +26,7 @@ from fedgpt2.validator.ending import Recipients, end_run
 from fedgpt2.validator.plan.schedule import Position, is_over, stops_early
 from fedgpt2.validator.round import judge_round, take_step, train_round
 from fedgpt2.validator.run.notices import Watch, stalled_notice
+from fedgpt2.validator.sites.asking import POLL_SECONDS
 from fedgpt2.validator.sites.leading import LeadingSites, Sites
 from fedgpt2.validator.step.best import has_stalled
 from fedgpt2.validator.training_loop import announce_start
