@@ -1,5 +1,7 @@
 """Weights & Biases gets the losses of a run, here without a connection."""
 
+import sys
+
 import pytest
 import wandb
 from tests.reporting.observe.test_scalars import write_rounds
@@ -35,3 +37,20 @@ def test_the_callers_run_gets_the_losses_and_goes_on(tmp_path):
         assert run.summary["tokens"] == 700
         assert run.config["optimizer"] == "theirs"
         assert run.config["fedgpt2"] == {"optimizer": {"lr": 0.25}}
+
+
+def test_it_gets_no_console_command_or_name_of_the_machine(tmp_path, monkeypatch):
+    monkeypatch.setattr("sys.argv", ["fedgpt2", "train", "--data.source", "private-rows.csv"])
+    monkeypatch.setattr("socket.gethostname", lambda: "private-machine")
+    log = wandb.Run.log
+
+    def printing(run, *arguments, **options):
+        sys.stdout.write("private-site has a validation loss\n")
+        log(run, *arguments, **options)
+
+    monkeypatch.setattr(wandb.Run, "log", printing)
+    write_rounds("wandb", tmp_path)
+    files = [*tmp_path.glob("wandb/offline-run-*/run-*.wandb"), *tmp_path.glob("wandb/offline-run-*/files/*")]
+    written = b"".join(file.read_bytes() for file in files)
+    assert b"loss/held-out" in written
+    assert b"private-" not in written

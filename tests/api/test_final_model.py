@@ -12,6 +12,7 @@ from fedgpt2.api.settings import from_python
 from fedgpt2.api.validator import serve_validator
 from fedgpt2.cli.main import main
 from fedgpt2.config import ValidatorConfig
+from fedgpt2.errors import SetupError
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.reporting.dashboard.program import read_rounds
 from fedgpt2.reporting.ledger.ledger import Ledger
@@ -68,6 +69,7 @@ def announced(group, *words):
 @pytest.mark.slow
 def test_each_stop_gives_the_friend_the_export_and_the_charts_its_loss(group):
     ada = None
+    exports = []
     for stops in (1, 2):
         command = host(group, share_model=True)
         ada = ada or group.join("Ada", command)
@@ -75,6 +77,9 @@ def test_each_stop_gives_the_friend_the_export_and_the_charts_its_loss(group):
         group.running.stop()
         assert kept(group, "Ada") == [exported(group)]
         assert announced(group, "Ada", "got the model")
+        earlier = group.folder.glob("homes/Ada/models/earlier/*/model.safetensors")
+        assert [file.read_bytes() for file in earlier] == [each for each in exports if each != exported(group)]
+        exports.append(exported(group))
 
         with closing(Ledger(group.folder / "run" / "ledger.sqlite", reading=True)) as ledger:
             losses = set(read_stop_losses(ledger).items())
@@ -109,7 +114,7 @@ def test_both_sides_learn_that_a_friend_cannot_write_the_model(group):
     until(lambda: group.seen.rounds)
     (group.folder / "secret-name").touch()  # at the start, `join` would have refused it
     group.running.stop()
-    assert announced(group, "Ada", "did not get", "cannot keep")
+    assert announced(group, "Ada", "did not get", "cannot keep", "again")
     assert not announced(group, "secret-name")
     assert sum("cannot be kept" in line for line in group.friends["Ada"].lines) == 1
 
@@ -134,8 +139,10 @@ def test_a_friend_without_an_order_checks_the_shape_that_the_host_states(group, 
     ada = group.join("Ada", host(group, rounds=1))
     group.running.wait()
     ada.stop()
-    group.join("Ada", host(group, rounds=1, share_model=True))
+    ada = group.join("Ada", host(group, rounds=1, share_model=True))
     group.running.wait()
+    with pytest.raises(SetupError, match="not kept"):
+        ada.wait()
     assert announced(group, "did not get", "cannot keep")
     assert group.friends["Ada"].said(why)
     assert not kept(group, "Ada")

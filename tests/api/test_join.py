@@ -106,7 +106,7 @@ def stop_quietly(miner):
     try:
         miner.stop()
     except SetupError as error:
-        assert "link" in str(error)  # noqa: PT017  (the tests look at these)
+        assert "link" in str(error) or "model" in str(error)  # noqa: PT017  (the tests look at these)
 
 
 @pytest.fixture

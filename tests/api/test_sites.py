@@ -3,14 +3,18 @@
 import json
 import re
 import shutil
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 import fedgpt2
+from fedgpt2.api.models import open_any
 from fedgpt2.cli.main import main
-from fedgpt2.config import DataSource
+from fedgpt2.config import DataSource, Wallet
 from fedgpt2.errors import UsageError
+from fedgpt2.protocol.identity.wallet import open_hotkey
 from fedgpt2.system.launch.local_miners import free_ports
+from tests.api.test_join import Seen, until
 from tests.support.pasting import pasted
 
 QUIET = {"device": "cpu", "observer": fedgpt2.Observer()}
@@ -30,10 +34,12 @@ def write(file, count):
 def run(tmp_path_factory):
     """A validator's run with two sites: one has 40 rows in a file, and the other 5 in memory."""
     folder = tmp_path_factory.mktemp("sites")
+    validator = open_hotkey(Wallet(path=str(folder / "wallets")), create=True, notice=print)
 
     def site(name, own):
         wallet = {"path": folder / "wallets", "hotkey": name}
-        return fedgpt2.start_miner(data={"own": own}, wallet=wallet, axon={"port": 0}, run={"dir": folder}, **QUIET)
+        axon = {"port": 0, "validators": [validator.ss58_address]}
+        return fedgpt2.start_miner(data={"own": own}, wallet=wallet, axon=axon, run={"dir": folder}, **QUIET)
 
     with site("large", write(folder / "large.jsonl", 40)) as large, site("small", records(5)) as small:
         return fedgpt2.run_validator(
@@ -181,3 +187,39 @@ def test_a_host_with_few_records_trains_from_python_and_goes_on_from_a_backup(tm
     first, second = fedgpt2.train(rounds=2, run={"dir": tmp_path / "copy"}, **common).records()
     assert [site.hotkey for site in second.sites] == [site.hotkey for site in first.sites]
     assert second.sites[0].dealt > first.sites[0].dealt
+
+
+def test_a_site_that_names_no_validator_is_refused(tmp_path, capsys):
+    own = write(tmp_path / "own.jsonl", 5)
+    assert "--axon.validators" in refusal(capsys, "miner", "--device", "cpu", "--data.own", own)
+
+
+def test_a_begun_run_refuses_another_sequence_length(run, capsys):
+    line = refusal(capsys, "validator", "--run.dir", run.path, "--axons", 1, "--device", "cpu", "--data.seq_len", 5)
+    assert "--data.seq_len 5" in line
+    assert "--model.init" in line
+
+
+@pytest.mark.slow
+def test_each_site_prompts_the_model_with_its_own_system_message_which_the_export_lacks(tmp_path, monkeypatch):
+    def rows(system):
+        return [{"system": system, **record} for record in records(5)]
+
+    def settings(name):
+        return {"wallet": {"path": tmp_path / name}, "run": {"dir": tmp_path / name / "run", "threads": 1}}
+
+    monkeypatch.chdir(tmp_path)
+    seen = Seen()
+    host = settings("host") | {"device": "cpu", "observer": seen, "model": {"preset": MODEL}, "rounds": 1}
+    host |= {"validator": {"host": "127.0.0.1", "port": free_ports(1)[0]}, "dashboard": {"port": 0}}
+    with ThreadPoolExecutor(1) as threads:
+        training = threads.submit(fedgpt2.train, data={"source": rows("Be a host."), "sites": 2}, **host)
+        link = until(lambda: re.search(r"fedgpt2://\S+", " ".join(seen.announced)))[0]
+        fedgpt2.run_miner(validator=link, data={"own": rows("Be a guest.")}, keep="models", **settings("guest"))
+        run = training.result()
+
+    (received,) = tmp_path.glob("models/run-*")
+    merged = fedgpt2.export(received, "merged")
+    systems = [open_any(each).usage.extras.system for each in (run, run.path / "export", received, merged)]
+    assert systems == ["Be a host.", "", "Be a guest.", "Be a guest."]
+    assert "Be a guest." in (merged.path / "Modelfile").read_text()

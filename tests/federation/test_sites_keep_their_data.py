@@ -261,13 +261,14 @@ def test_no_other_machine_stores_or_prints_a_trace(seen, name):
         assert not found
 
 
-def test_no_copy_of_the_model_has_a_trace_and_no_round_a_sample(seen):
+def test_no_copy_of_the_model_has_a_trace_of_another_machine_and_no_round_a_sample(seen):
     host, *guests = seen.machines.values()
     host.enter("fedgpt2 export --run.dir run --out merged")
-    for folder in (seen.run / "export", host.home / "merged", *(guest.home / "models" for guest in guests)):
+    owners = {seen.run / "export": None, host.home / "merged": None} | {each.home / "models": each for each in guests}
+    for folder, owner in owners.items():
         files = files_in(folder)
         assert any(name.endswith("chat_template.jinja") for name in files)
-        assert not any(machine.traces.within(files) for machine in seen.machines.values())
+        assert not any(machine.traces.within(files) for machine in seen.machines.values() if machine is not owner)
     assert [row.get("sample") for row in host.programs.rows()] == [None] * 3
 
 

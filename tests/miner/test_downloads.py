@@ -169,7 +169,7 @@ async def test_only_the_miner_sees_the_text_of_a_failed_download(monkeypatch):
     ref = blob_of(b"weights").ref
     incoming = Incoming(ref, header_limit=0, open_data=lambda _header: memoryview(bytearray(ref.length)))
     downloader = Downloader(MinerLimits(), said.append)
-    status = await downloader.fetch(incoming, f"http://127.0.0.1/{ref.digest}")
+    status = await downloader.fetch(incoming, f"http://127.0.0.1/{ref.digest}", "127.0.0.1")
     await downloader.close()
     assert status.state == "failed"
     assert "marker-5e1f" in said[0]
@@ -223,7 +223,9 @@ async def test_a_miner_gives_up_a_silent_mirror_although_each_order_ends_before_
     async with open_bucket() as bucket:
         bucket.delayed = bucket.refused = "GET"
         while not said:
-            fetching = asyncio.create_task(downloader.fetch(incoming, f"{bucket.address}/{blob.ref.digest}"))
+            fetching = asyncio.create_task(
+                downloader.fetch(incoming, f"{bucket.address}/{blob.ref.digest}", "127.0.0.1")
+            )
             await asyncio.sleep(0.03)
             downloader.cancel()
             status = await fetching
@@ -236,9 +238,37 @@ async def test_a_miner_requests_only_blobs_and_only_if_it_uses_mirrors(path, all
     blob = blob_of(b"weights")
     downloader = Downloader(MinerLimits(), print, allowed=allowed)
     async with open_bucket() as bucket:
-        status = await downloader.fetch(incoming_for(blob), f"{bucket.address}/{path.format(blob.ref.digest)}")
+        url = f"{bucket.address}/{path.format(blob.ref.digest)}"
+        status = await downloader.fetch(incoming_for(blob), url, "127.0.0.1")
     assert status.state == "failed"
     assert not bucket.downloads
+
+
+@pytest.mark.parametrize(
+    ("host", "validator", "allowed", "state"),
+    [
+        ("127.0.0.1", "127.0.0.1", (), "done"),
+        ("localhost", "::ffff:127.0.0.1", (), "done"),
+        ("localhost", "192.0.2.1", ("localhost",), "done"),
+        ("127.0.0.1", "192.0.2.1", (), "failed"),
+        ("localhost", "192.0.2.1", ("store.example",), "failed"),
+        ("127.0.0.1", "", (), "failed"),
+    ],
+)
+async def test_a_private_address_is_requested_only_if_it_is_the_validators_or_allowed(host, validator, allowed, state):
+    blob = blob_of(b"weights")
+    said = []
+    downloader = Downloader(MinerLimits(mirror_hosts=allowed), said.append)
+    async with open_bucket() as bucket:
+        bucket.objects[blob.ref.digest] = b"weights"
+        url = f"{bucket.address.replace('127.0.0.1', host)}/bucket/{blob.ref.digest}"
+        incoming = incoming_for(blob)
+        while (status := await downloader.fetch(incoming, url, validator)).state == "pending":
+            pass
+        await downloader.close()
+    assert status.state == state
+    assert bool(bucket.downloads) == (state == "done")
+    assert any("--limits.mirror_hosts" in line for line in said) == (state == "failed")
 
 
 async def test_only_the_sender_of_an_order_may_name_a_url(rig):

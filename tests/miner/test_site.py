@@ -191,3 +191,11 @@ async def test_it_answers_another_machine_only_over_tls(site, tmp_path, monkeypa
             await plain.size()
         assert not sent(tmp_path)
         assert (await (await host(encrypt="always")).size()).sequences > 0
+
+
+async def test_a_new_link_to_the_same_run_keeps_the_fingerprint(site, tmp_path):
+    async with site() as host:
+        order = (await host()).request("size")
+    first = Consent(tmp_path, "first link").bind(order)
+    assert Consent(tmp_path, "second link").bind(order) == first
+    assert Consent(tmp_path, "third link").bind(replace(order, run_id=HEX)) != first

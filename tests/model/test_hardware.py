@@ -134,6 +134,7 @@ def test_mps_resolves_on_a_mac_and_is_advised_there(monkeypatch):
         hardware.resolve("mps")
     monkeypatch.setattr(torch.backends.mps, "is_available", lambda: True)
     assert hardware.resolve("mps") == torch.device("mps:0")
+    assert hardware.resolve(str(hardware.resolve("mps"))) == torch.device("mps:0")
     assert hardware.native_precision(hardware.resolve("mps")) == "fp32"
     with pytest.raises(DeviceError, match="use --device cpu or --device mps"):
         hardware.resolve("cuda:0")

@@ -7,6 +7,7 @@ import random
 import re
 import time
 from contextlib import ExitStack, asynccontextmanager
+from dataclasses import replace
 from functools import partial, partialmethod
 from pathlib import Path
 from types import SimpleNamespace
@@ -462,12 +463,13 @@ class _OwnMachine(LocalMachine):
         self._config = miner
 
     @asynccontextmanager
-    async def mining(self, config):
+    async def mining(self, config, validator):
         stop = Stop()
+        miner = replace(self._config, axon=replace(self._config.axon, validators=(validator,)))
 
         async def mine():
             await asyncio.sleep(START_SECONDS)
-            await run_miner(self._config, stop, lambda _line: None)
+            await run_miner(miner, stop, lambda _line: None)
 
         task = asyncio.create_task(mine())
         try:

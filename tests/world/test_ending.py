@@ -75,7 +75,9 @@ def has_said(machine, words):
 
 
 def weights_in(folder):
-    return [file.read_bytes() for file in sorted(folder.glob("**/model.safetensors"))]
+    """Return the weights of an export, or of the models in a friend's folder, without those that were replaced."""
+    files = [*folder.glob("model.safetensors"), *folder.glob("*/model.safetensors")]
+    return [file.read_bytes() for file in sorted(files)]
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 import fedgpt2
-from fedgpt2.errors import UsageError
+from fedgpt2.errors import SetupError, UsageError
 from fedgpt2.miner.site.corpus import SiteCorpus
 from tests.support.platforms import needs_world
 from tests.world import invariants
@@ -404,3 +404,56 @@ def test_a_run_goes_on_without_a_flag_when_a_changed_file_is_restored(run, libra
         return sites.stored()
 
     assert not [*invariants.sites_safety(run(scene), epochs=None)]
+
+
+@pytest.mark.slow
+def test_the_printed_flags_replace_a_site_that_has_lost_its_key(run, library):
+    async def scene(world):
+        sites = Sites(world, library).start()
+        await rounds(sites.host, 2)
+        await sites.ada.end()
+        again = sites.join(sites.machine("Ada again", 60))
+        assert await sites.stands_still()
+        await sites.repeat(advised(said(again, "--data.without")))
+        await rounds(sites.host, 2)
+        assert members(sites.host.records[-1]) == hotkeys(sites, again, sites.bob)
+
+    run(scene)
+
+
+@pytest.mark.slow
+def test_once_no_site_holds_rows_out_the_export_has_the_last_weights(run, library):
+    async def scene(world):
+        sites = Sites(world, library, rows=(5, 60, 5)).start()
+        await rounds(sites.host, 2)
+        await sites.host.end()
+        best = weights_in(sites.host.folder / "export")
+        await sites.repeat({"data.sites": 2, "data.without": [sites.ada.hotkey[:8]]})
+        await rounds(sites.host, 2)
+        await sites.host.end()
+        assert sites.kept_round() == sites.stored()[-1].round
+        assert weights_in(sites.host.folder / "export-best") == best != weights_in(sites.host.folder / "export")
+
+    run(scene)
+
+
+@pytest.mark.slow
+def test_a_run_with_a_limit_waits_for_its_first_sites_but_gives_up_on_one_that_has_died(run, library):
+    async def scene(world):
+        sites = Sites(world, library, {"run.give_up_seconds": LONG_WAIT / 2})
+        sites.host.train(sites.flags, exports=True)
+        assert await sites.stands_still()
+        sites.join(sites.ada)
+        sites.join(sites.bob)
+        await rounds(sites.host, 2)
+        await sites.ada.kill()
+        with pytest.raises(SetupError, match=r"--run\.give_up_seconds"):
+            await sites.host.wait(2 * LONG_WAIT)
+        world.failures.clear()
+        assert weights_in(sites.host.folder / "export")
+
+        sites.host.train(sites.flags)
+        sites.join(sites.ada)
+        await rounds(sites.host, 2)
+
+    run(scene)

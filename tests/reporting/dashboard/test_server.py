@@ -272,3 +272,24 @@ async def test_another_user_of_the_machine_is_not_the_operator(user, shown, tmp_
     ends = {"peername": ("127.0.0.1", 0xC000), "sockname": ("127.0.0.1", 0x1F9A)}
     request = make_mocked_request("GET", "/", {"Host": "localhost"}, transport=Mock(get_extra_info=ends.get))
     assert await is_operator(request) == shown
+
+
+@pytest.mark.parametrize(
+    ("source", "headers", "shown"),
+    [("rows.csv", {}, True), ("rows.csv", {"Via": "other"}, False), ("sample", {"Via": "other"}, True)],
+)
+async def test_only_the_operator_sees_the_samples_and_notices_of_private_data(client, port, source, headers, shown):
+    run = LiveRun()
+    run.started(RunStart(source=source))
+    run.round_done(round_record(1, sample="first secret"))
+    async with serve(run, Dashboard(port)) as address, client.get(f"{address}events", headers=headers) as events:
+        await events.content.readuntil(b"\n\n")
+        run.notice("second secret")
+        await asyncio.sleep(0)
+        run.round_done(round_record(2, sample="third secret"))
+        run.waiting("the end")
+        streamed = await events.content.readuntil(b"the end")
+        _, body = await get(client, f"{address}run", headers=headers)
+    assert b"event: round" in streamed
+    assert len(json.loads(body)["rounds"]) == 2
+    assert (streamed.count(b"secret"), body.count(b"secret")) == ((2, 3) if shown else (0, 0))
