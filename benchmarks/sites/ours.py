@@ -7,19 +7,27 @@ from pathlib import Path
 from benchmarks.race.rivals.recipes import LORA_RANK
 from benchmarks.sites.machines import Group
 from benchmarks.sites.runs import EPOCHS, Run
+from fedgpt2.config import Privacy
 
+_PROTECTED_RANK = 64
 _PROGRAM = (sys.executable, "-m", "fedgpt2")
 _LINK = re.compile(rb"fedgpt2://\S+(?=\s)")
 
 
 def train_flags(run: Run, base: str) -> list[str]:
     """Return the flags of the host."""
-    flags = ["--data.source", f"{run.tables[0]}.csv", "--model.init", base, "--lora.rank", str(LORA_RANK)]
+    is_protected = run.epsilon != "off"
+    rank = _PROTECTED_RANK if is_protected else LORA_RANK
+    flags = ["--data.source", f"{run.tables[0]}.csv", "--model.init", base, "--lora.rank", str(rank)]
     if len(run.tables) > 1:
-        flags += ["--data.sites", str(len(run.tables))]
-    if run.has_length:
+        flags += ["--data.sites", str(len(run.tables)), *_privacy_flags(run)]
+    if run.has_length and not is_protected:
         flags += ["--epochs", str(EPOCHS)]
     return [*flags, "--run.dir", "run", "--run.seed", str(run.seed)]
+
+
+def _privacy_flags(run: Run) -> list[str]:
+    return [] if run.epsilon == Privacy().epsilon else ["--privacy.epsilon", run.epsilon]
 
 
 def run_ours(run: Run, group: Group, base: str) -> Path:
@@ -30,6 +38,6 @@ def run_ours(run: Run, group: Group, base: str) -> Path:
     for machine, table in zip(others, run.tables[1:], strict=True):
         group.wait(lambda: _LINK.search(training.log.read_bytes()))
         link = _LINK.findall(training.log.read_bytes())[0].decode()
-        group.start(machine, [*_PROGRAM, "join", link, "--data.own", f"{table}.csv"], consent)
+        group.start(machine, [*_PROGRAM, "join", link, "--data.own", f"{table}.csv", *_privacy_flags(run)], consent)
     group.wait(lambda: all(command.has_ended() for command in group.commands))
     return host.home / "run" / "export"

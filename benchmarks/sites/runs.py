@@ -14,15 +14,17 @@ class Run:
     """One training of one contestant."""
 
     way: str  # pooled, alone, sites, flower, or a recipe of FedAvg, which is then tried in one process
-    size: str  # all or small
-    split: str  # unlike, like or long
+    size: str  # all, small, or one of `splits.THIRDS`
+    split: str  # unlike, like, long or unequal
     seed: int = 1
     has_length: bool = True  # or it trains until its early stop
+    epsilon: str = "off"  # of sites; a protected run has the default length
 
     @property
     def name(self) -> str:
         """The name on the command line, in the record, and of the run's folder."""
         length = "" if self.has_length else "-open"
+        length = length if self.epsilon == "off" else f"-eps{self.epsilon}"
         return f"{self.size}-{self.split}-{self.way}{length}-{self.seed}"
 
     @property
@@ -45,4 +47,8 @@ RUNS = [
     *(Run(way, "small", "unlike") for way in ("pooled", "sites")),
     *(Run(way, "small", "unlike", has_length=False) for way in ("pooled", "sites")),
     *(Run(way, "small", "long") for way in ("pooled", "sites")),
+    *(Run("sites", size, "unlike", seed, epsilon="8") for seed in (1, 2) for size in ("first", "second")),
+    Run("sites", "first", "unlike", epsilon="3"),
+    Run("sites", "first", "unequal", epsilon="8"),
+    Run("sites", "tuning", "unlike", epsilon="8"),
 ]

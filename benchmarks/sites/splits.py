@@ -8,7 +8,13 @@ from pathlib import Path
 
 SITES = 3
 _SMALL_CATEGORIES = 24
-_ROWS = {"all": (30, 40), "small": (20, 20)}  # of a category, for training and for the test
+THIRDS = {"second": 0, "tuning": 1, "first": 2}  # sets with every third category, from this one on, and all their rows
+_ROWS = {
+    "all": (30, 40),
+    "small": (20, 20),
+    **dict.fromkeys(THIRDS, (200, 40)),
+}  # of a category, for training and for the test
+_UNEQUAL = (0, 14, 21, 24)  # the first category of each site, and the end
 _LONG_ROWS = 2  # of a category
 _JOINED = 20  # messages in a long row, which then has about ten times the tokens of another
 
@@ -16,7 +22,7 @@ Row = tuple[str, str]
 
 
 def categories(file: Path, size: str) -> list[list[Row]]:
-    """Return the shuffled rows of each category. The size `small` has only every third one in the alphabet."""
+    """Return the shuffled rows of each category. Only the size `all` has more than every third one."""
     with file.open(encoding="utf-8", newline="") as opened:
         records = list(csv.DictReader(opened))
     random.Random(0).shuffle(records)  # noqa: S311  (a sample, not a secret)
@@ -25,7 +31,7 @@ def categories(file: Path, size: str) -> list[list[Row]]:
         name = record["category"]
         rows.setdefault(name, []).append((record["text"].strip(), name.replace("_", " ")))
     names = sorted(rows)
-    chosen = names if size == "all" else names[2::3][:_SMALL_CATEGORIES]
+    chosen = names if size == "all" else names[THIRDS.get(size, 2) :: 3][:_SMALL_CATEGORIES]
     return [rows[name] for name in chosen]
 
 
@@ -33,19 +39,21 @@ def tables(folder: Path, size: str) -> dict[str, list[Row]]:
     """Return the rows of each file by its name, for a folder with train.csv and test.csv.
 
     The sites of the split `like` have all categories, and those of `unlike` a third each. The split `long` is `unlike`
-    with long rows at the second site, and `pooled-long` has those too.
+    with long rows at the second site, and `pooled-long` has those too. Those of `unequal` have 14, 7 and 3 of 24
+    categories.
     """
     for_training, for_test = _ROWS[size]
     whole = categories(folder / "train.csv", size)
     training = [rows[:for_training] for rows in whole]
     pooled = _flat(training)
-    long = _flat(_long_rows(rows[for_training:]) for rows in whole[1::SITES])
+    long = _flat(_long_rows(rows[for_training:]) for rows in whole[1::SITES] if rows[for_training:])
     test = _flat(rows[:for_test] for rows in categories(folder / "test.csv", size))
     found = {"pooled": pooled, "pooled-long": pooled + long, "test": test}
     for site in range(SITES):
         own = _flat(training[site::SITES])
         found[f"like-{site}"] = pooled[site::SITES]
         found[f"unlike-{site}"] = own
+        found[f"unequal-{site}"] = _flat(training[_UNEQUAL[site] : _UNEQUAL[site + 1]])
         found[f"long-{site}"] = own + long if site == 1 else own
     return found
 

@@ -58,7 +58,8 @@ def setting(default: Any, text: str, *, common: bool = False, note: str = "", **
 
     `--help` shows the `common` settings, `--help-all` all of them; `note` appears in docs/settings.md only. The command
     line checks the bounds (`least`, `most`); `flag` is the name of the flag, if it differs from the field's; with
-    `suffixes`, a whole number may be written as 2.5B; with `paths`, the items of a list are never split.
+    `suffixes`, a whole number may be written as 2.5B; with `paths`, the items of a list are never split;
+    with `numeric`, a text may be given as a number.
     """
     return field(default=default, metadata={"help": text, "common": common, "note": note, **more})
 

@@ -8,6 +8,7 @@ import pytest
 import fedgpt2
 from fedgpt2.cli.main import main
 from fedgpt2.errors import UsageError
+from tests.model.families.models import save_model
 
 RUN = {"data": {"sites": 3}, "tokens": 100_000_000, "step_tokens": 0}
 PARAMETERS = 124e6  # of the default model
@@ -62,3 +63,20 @@ def test_the_hosts_file_stands_for_those_of_the_others(tmp_path: Path, capsys: p
 def test_wrong_input_is_named(settings: dict[str, object], cause: str) -> None:
     with pytest.raises(UsageError, match=cause):
         fedgpt2.forecast(**{"speeds": ["1000"], **RUN, **settings})
+
+
+def test_a_protected_run_has_few_rounds_and_several_epochs(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    file = tmp_path / "rows.csv"
+    file.write_text("question,answer\n" + "".join(f"{number:03}?,yes\n" for number in range(100)))
+    flags = ["--model.init", str(save_model(tmp_path / "base")), "--data.source", str(file), "--data.sites", "3"]
+
+    def planned(*further: str) -> dict[str, int]:
+        assert main(["plan", "--speeds", "500", "--lora.rank", "4", "--json", *flags, *further]) == 0
+        return json.loads(capsys.readouterr().out)
+
+    assert planned()["rounds"] == planned("--epochs", "3")["rounds"] == 54
+    assert planned()["tokens"] == pytest.approx(3 * planned("--epochs", "3")["tokens"], abs=3)
+    assert main(["data", "verify", *flags]) == 0
+    assert "need at least 728" in capsys.readouterr().out
+    assert main(["doctor", "train", *flags, "--device", "cpu", "--run.dir", str(tmp_path / "run")]) == 1
+    assert "--lora.rank 64" in capsys.readouterr().out

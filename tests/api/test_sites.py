@@ -21,6 +21,13 @@ QUIET = {"device": "cpu", "observer": fedgpt2.Observer()}
 MODEL = "1x2x8x32"
 
 
+@pytest.fixture(autouse=True, scope="module")
+def _unprotected():
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("FEDGPT2_PRIVACY__EPSILON", "off")
+        yield
+
+
 def records(count):
     return [{"question": f"What follows {number}?", "answer": str(number + 1)} for number in range(count)]
 

@@ -1,8 +1,8 @@
 """Nothing of a site's file reaches another machine, outside gradients and weights; and each site can score the model.
 
-One run of three sites serves all tests. Each site is a process with a home of its own, and has markers in its file's
-name, columns, text, system message, template variables and malformed records. On the way, the files of two sites cannot
-be read, and one site crashes. A run with `--data.share` shows that the search finds what is there.
+One unprotected run of three sites serves all tests. Each site is a process with a home of its own, and has markers in
+its file's name, columns, text, system message, template variables and malformed records. On the way, the files of two
+sites cannot be read, and one site crashes. A run with `--data.share` shows that the search finds what is there.
 """
 
 import csv
@@ -81,7 +81,7 @@ class Machine:
 
     def start(self, *argv):
         """Start `train` or `join`, encrypted as between two computers."""
-        flags = ["--device", "cpu", "--run.threads", 1, "--limits.encrypt", "always"]
+        flags = ["--device", "cpu", "--run.threads", 1, "--limits.encrypt", "always", "--privacy.epsilon", "off"]
         return self.programs.start(argv[0], [*argv, *flags], environment=self._environment, program="tapped:main")
 
     def enter(self, command):

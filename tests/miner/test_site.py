@@ -32,7 +32,7 @@ class Host(Validator):
     """Writes the orders of a run with sites."""
 
     def request(self, ask, round=1, ext=None, sequences=(), **entry):
-        order = self.order(round, ext={"site": {"ask": ask, **entry}} | (ext or {}))
+        order = self.order(round, ext={"site": {"ask": ask, "terms": {}, **entry}} | (ext or {}))
         assignment = replace(order.assignment, sequences=sequences)
         return replace(order, assignment=assignment, answer_codecs=("fp32" if sequences else MANIFEST_CODEC,))
 
@@ -64,6 +64,7 @@ def site(tmp_path, signers):
         "data": {"own": str(file), "cache": str(tmp_path / "cache")},
         "run": {"dir": str(tmp_path / "miner"), "threads": 1},
         "device": "cpu",
+        "privacy": {"epsilon": "off"},
     }
     config = from_python(MinerConfig(), None, settings)
     tokenizer = GPT2Tokenizer()
@@ -138,6 +139,14 @@ async def test_each_link_is_a_consent_of_its_own(site, tmp_path):
         Consent(tmp_path, "first link").bind(other_run)
 
 
+async def test_only_a_site_that_has_turned_protection_off_takes_an_order_without_it(site, tmp_path):
+    async with site() as host:
+        order = (await host()).request("size")
+    Consent(tmp_path, needs_protection=False).check_order(order)
+    with pytest.raises(PeerError, match=r"--privacy\.epsilon off"):
+        Consent(tmp_path).check_order(order)
+
+
 async def test_it_sends_a_gradient_but_no_work_log_no_states_and_no_local_steps(site, tmp_path):
     log = {"seed": HEX, "windows": 1}
     further = [
@@ -172,12 +181,14 @@ async def test_it_refuses_orders_that_do_not_fit_its_data_and_those_of_a_run_wit
         host = await connect()
         size = await host.size()
         known = {"fingerprint": size.fingerprint}
-        too_many = {"ask": "losses", "sequences": size.held_out + 1, **known}
+        too_many = {"ask": "losses", "terms": {}, "sequences": size.held_out + 1, **known}
         for order in (
             host.request("gradient", 2, sequences=(Range(0, 0, 1),), fingerprint=HEX),
             host.request("gradient", 3, sequences=(Range(0, 0, size.sequences + 1),), **known),
             replace(host.request("size", 4), ext={"site": too_many}),
             replace(host.gradient(size), round=5, ext={}),
+            replace(host.request("size", 6), ext={"site": {"ask": "size"}}),
+            host.request("size", 7, terms={"epsilon": 8}),
         ):
             assert await is_refused(host, order)
     assert len(sent(tmp_path)) == 1

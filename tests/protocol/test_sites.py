@@ -14,6 +14,7 @@ from fedgpt2.protocol.sites import (
     MOST_HELD_OUT,
     Lengths,
     Losses,
+    Schedule,
     SiteRequest,
     Size,
     check_targets,
@@ -136,3 +137,21 @@ def test_each_sequence_has_a_target_and_at_most_one_for_each_token():
 
 def test_the_mean_loss_weighs_each_target_alike():
     assert LOSSES.mean == 7 / 4
+
+
+SCHEDULE = Schedule(steps_per_epoch=2, fresh=(1.0,) * 6, tied=(0.5,) * 6, batch=10.0)
+
+
+def test_a_protected_order_states_its_terms_and_its_schedule():
+    entry = {"ask": "gradient", "terms": {"epsilon": 8, "epochs": 9}, "schedule": msgspec.to_builtins(SCHEDULE)}
+    request = site_request(order(site=entry))
+    assert (request.terms.epsilon, request.schedule.steps, request.schedule.epochs) == (8, 6, 3)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [{"steps_per_epoch": 4}, {"fresh": [1, 0, 1, 1, 1, 1]}, {"tied": [0.5]}, {"tied": [-1] * 6}, {"batch": 0}],
+)
+def test_a_schedule_without_whole_epochs_or_without_noise_in_a_step_is_refused(change):
+    with pytest.raises(ProtocolError):
+        site_request(order(site={"ask": "gradient", "schedule": msgspec.to_builtins(SCHEDULE) | change}))

@@ -34,7 +34,7 @@ def rows_of(site, count, answer):
 def flags(flags):
     del flags["data.share"]
     batch = {"optimizer.batch": BATCH, "optimizer.first_batch": BATCH, "optimizer.warmup_tokens": WARMUP}
-    return flags | batch | EXACT | PRECISE | {"data.sites": 3, "data.seq_len": plain.SEQ_LEN}
+    return flags | batch | EXACT | PRECISE | {"data.sites": 3, "privacy.epsilon": "off", "data.seq_len": plain.SEQ_LEN}
 
 
 @pytest.fixture
@@ -58,7 +58,7 @@ def trained_by(sites, flags, folder):
     files = [folder / f"{number}.jsonl" for number in range(len(sites))]
     for file, rows in zip(files, sites, strict=True):
         plain.save_conversations(file, rows)
-    own = PRECISE | {"data.held_out": "off", "data.cache": flags["data.cache"]}
+    own = PRECISE | {"privacy.epsilon": "off", "data.held_out": "off", "data.cache": flags["data.cache"]}
 
     async def scene(world):
         host = world.machine("host", 1e4, link=100)

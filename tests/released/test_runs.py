@@ -16,6 +16,7 @@ from safetensors.torch import load_file
 
 import fedgpt2
 from fedgpt2.cli.main import main
+from fedgpt2.errors import UsageError
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.validator.run.migration.steps import upgrade
 from tests.federation.federation import Federation, free_port, write_corpus
@@ -296,10 +297,14 @@ def test_train_alone_takes_the_steps_that_its_release_took(federation, name):
 @needs_world
 @pytest.mark.usefixtures("short_samples")
 @runs(NINTH_ROUNDS)
-def test_a_run_of_the_test_world_goes_on_with_its_sites_friends_or_subnet(federation, name):
+def test_a_run_of_the_test_world_goes_on_with_its_sites_friends_or_subnet(federation, name, monkeypatch):
     then = read(f"{name}.resumed.jsonl")
     done = NINTH_ROUNDS[name]
     _, start = make_ninth.RUNS[name]
+    if name == "sites":  # they did not protect their rows, and must now say so
+        with pytest.raises(UsageError, match=r"--privacy\.epsilon off"):
+            fedgpt2.run_validator(run={"dir": name}, device="cpu", observer=fedgpt2.Observer())
+        monkeypatch.setenv("FEDGPT2_PRIVACY__EPSILON", "off")
     play(partial(make_ninth.go_on, start), ".", log=print)
 
     rows = federation.rows(name)

@@ -12,7 +12,8 @@ import fedgpt2
 from tests.world import invariants
 from tests.world.machines import Costs, play
 
-EXACT = {"codec.gradient": "fp32", "codec.state": "fp32", "codec.update": "none"}
+OFF = {"privacy.epsilon": "off"}
+EXACT = {"codec.gradient": "fp32", "codec.state": "fp32", "codec.update": "none", **OFF}
 HOST = 0  # the number of the host's machine; the other sites follow
 ALL = -1  # in place of a machine's number
 FAULTS = ("kill", "kill", "ctrl-c", "outage", "sleep")
@@ -191,6 +192,7 @@ class _Stage:
         host, *sites = self.machines
         file = self._files[self.machines.index(machine)]
         own = {"data.own": file, "base.allow": [self._flags["model.init"]]}
+        own["privacy.epsilon"] = self._flags["privacy.epsilon"]
         if machine is not host and self._recipe.is_listed:
             machine.mine(own | {"axon.validators": [host.hotkey]})
         elif machine is not host:

@@ -10,7 +10,7 @@ import fedgpt2
 from fedgpt2.errors import DiskFullError
 from fedgpt2.reporting.ledger.ledger import Ledger
 from tests.support.platforms import needs_world
-from tests.world.sites import base_of
+from tests.world.sites import OFF, base_of
 from tests.world.test_groups import together, works
 
 pytestmark = needs_world
@@ -68,7 +68,7 @@ def test_ctrl_c_in_the_middle_of_a_step_changes_no_weight(run, flags):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("more", [{}, {"lora.rank": 4}, {"data.sites": 1}], ids=["all weights", "LoRA", "sites"])
+@pytest.mark.parametrize("more", [{}, {"lora.rank": 4}, {"data.sites": 1, **OFF}], ids=["all weights", "LoRA", "sites"])
 def test_a_run_that_ends_between_its_first_checkpoint_and_the_commit_keeps_its_initial_model(run, library, more):
     flags = {"model.init": base_of(library), "data.source": library.text(), "rounds": 2, "checkpoint.every": 1} | more
 

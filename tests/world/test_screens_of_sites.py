@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.platforms import needs_world
 from tests.world.machines import play
-from tests.world.sites import base_of
+from tests.world.sites import OFF, base_of
 
 pytestmark = [needs_world, pytest.mark.slow]
 
@@ -18,8 +18,8 @@ LIMIT = 300  # seconds
 def test_screens_name_the_site_that_holds_the_run_up_until_it_is_back(library, tmp_path, changes_data, awaited, relief):
     first, second, third, other = (library.own_data(site, 40, 24) for site in range(4))
     file = shutil.copy(third, tmp_path / "bob.jsonl")
-    flags = {"data.source": first, "data.sites": 3, "model.init": base_of(library), "epochs": 3}
-    own = {"base.allow": [flags["model.init"]]}
+    flags = {"data.source": first, "data.sites": 3, "model.init": base_of(library), "epochs": 3, **OFF}
+    own = {"base.allow": [flags["model.init"]], **OFF}
 
     async def scene(world):
         host = world.machine("host", 2000, 4)

@@ -16,7 +16,7 @@ from tests.support.platforms import needs_world
 from tests.world import invariants
 from tests.world.checked import rounds
 from tests.world.machines import present_machine
-from tests.world.sites import EXACT, base_of, weights_in
+from tests.world.sites import EXACT, OFF, base_of, weights_in
 
 pytestmark = needs_world
 
@@ -49,7 +49,7 @@ class Sites:
         shutil.copy(self.library.own_data(self.world.machines.index(machine), rows, 24), self.files[machine])
 
     def join(self, machine):
-        return machine.join(self.host, {"data.own": self.files[machine]})
+        return machine.join(self.host, {"data.own": self.files[machine], **OFF})
 
     def start(self):
         self.host.train(self.flags, exports=True)
@@ -265,7 +265,7 @@ def test_sites_that_share_a_computer_keep_their_seats_in_whatever_order_they_res
         host = sites.host.train(sites.flags)
         for order in ([sites.ada, sites.bob], [sites.bob, sites.ada]):
             for site in order:
-                site.join(host, home | {"data.own": sites.files[site]})
+                site.join(host, home | OFF | {"data.own": sites.files[site]})
                 await host.wait(10)
             await rounds(host, 2)
             await asyncio.gather(*(site.kill() for site in order))

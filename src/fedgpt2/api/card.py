@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 
 from fedgpt2.config.model import ModelSize
+from fedgpt2.data.rows import PIECE_BYTES
 from fedgpt2.model.chat.template import PLAIN, ChatTemplate
 from fedgpt2.model.pretrained.config import model_config
 from fedgpt2.model.pretrained.extras import SYSTEM_FILE, VARIABLES_FILE
@@ -27,6 +28,7 @@ _TEXTS: Mapping[str, str] = {
     "refinedweb": "Falcon RefinedWeb (`tiiuae/falcon-refinedweb`, Technology Innovation Institute, "
     "arXiv:2306.01116), under ODC-By 1.0; its use is also subject to the terms of Common Crawl",
 }
+_AT_HOME = "known only to each site"
 _BEGIN, _END = "<!-- scores: fedgpt2 evaluate rewrites this part -->", "<!-- end of scores -->"
 
 _CARD = """\
@@ -46,7 +48,7 @@ and a validator combined them.{start}{lora}
 | | |
 |---|---|
 | rounds | {rounds} ({rounds_that_kept_the_weights} without an optimizer step) |
-| tokens | {tokens:,} |
+| tokens | {counted} |
 | validation loss, nats per token | {losses} |
 | bytes to miners, from miners | {bytes_down:,}, {bytes_up:,} |
 | run | `{run_id}` |
@@ -87,6 +89,23 @@ Nobody else had a site's data, so nobody has checked its work. Sites choose thei
 
 | name | hotkey | rounds | tokens |
 |---|---|---|---|
+{table}"""
+_OF_PROTECTED_SITES = """\
+Each site trained on data of its own; ask the sites for its licence. This folder says nothing of their files.
+
+## Privacy
+
+The training was differentially private with **ε = {epsilon:g} and δ = {delta:g}**, for adding or removing any one row
+of any site. A row is a conversation, or up to {piece:,} bytes of plain text. Each site enforced this itself, so it
+covers all that the sites sent, and not only these weights. It does not hide what many rows have in common, and it is
+weaker for a person with several rows. It says nothing of the data of the model from which the run began.
+
+## Sites
+
+Nobody else had a site's data, so nobody has checked its work. Sites choose their names; only the hotkey is proven.
+
+| name | hotkey | rounds |
+|---|---|---|
 {table}"""
 _MODEL = """\
     from transformers import AutoTokenizer, {model_class}
@@ -149,7 +168,8 @@ def card(
         preset=preset,
         model_type=config["model_type"],
         family=family,
-        losses=" → ".join(losses[:1] + losses[1:][-1:]) or "not measured",
+        counted=_AT_HOME if "privacy" in facts else f"{facts['tokens']:,}",
+        losses=_AT_HOME if "privacy" in facts else " → ".join(losses[:1] + losses[1:][-1:]) or "not measured",
         scores=_scores(scores),
         stopping=_STOPPING if template == PLAIN else "",
         training=_training(facts),
@@ -159,6 +179,9 @@ def card(
 
 def _training(facts: Mapping[str, Any]) -> str:
     """Return the part of the card that says on which data the model was trained, and by whom."""
+    if "privacy" in facts:
+        table = "\n".join(f"| {_who(site)} | {site['admitted']} |" for site in facts["miners"])
+        return _OF_PROTECTED_SITES.format(**facts["privacy"], piece=PIECE_BYTES, table=table)
     if count_sites(facts["settings"]):
         return _OF_SITES.format(table="\n".join(map(_site_row, facts["miners"])))
     source = facts["settings"]["data"].get("source", "unknown")

@@ -10,22 +10,24 @@ import numpy as np
 from fedgpt2.api.models import LanguageModel
 from fedgpt2.api.origin import Origin, origin_of
 from fedgpt2.api.settings import warn
-from fedgpt2.api.site_split import split_as_site
+from fedgpt2.api.site_split import held_out_rows, split_as_site
 from fedgpt2.batch import Batch
 from fedgpt2.config import Data, DataSource
 from fedgpt2.config.data import NO_FILES, OFF
 from fedgpt2.data.corpus import Corpus, batch_of
+from fedgpt2.data.examples import padded
 from fedgpt2.data.files import Files
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.packed import pack
 from fedgpt2.data.page_source import CONVERSATIONS, DOCUMENTS, Pool
 from fedgpt2.data.prepared import RENDERED, PreparedSource
+from fedgpt2.data.rows import fitted, tokenised
 from fedgpt2.data.sources import divide, open_source
 from fedgpt2.data.tokens import TokenCache
 from fedgpt2.data.validation import validation_batch, validation_size
-from fedgpt2.data.whole import PackedRows, Stream, read_whole
+from fedgpt2.data.whole import PackedRows, Stream, crossed_losses, read_whole
 from fedgpt2.errors import CorpusError, UsageError
-from fedgpt2.model.chat.template import PLAIN, ChatTemplate
+from fedgpt2.model.chat.template import PLAIN, Chat, ChatTemplate
 from fedgpt2.model.hardware import total_memory
 from fedgpt2.settings import plain
 from fedgpt2.validator.run.chat_template import with_end_token
@@ -72,6 +74,8 @@ def evaluated_text(
     try:
         if files:
             return _whole(model, files, windows, seq_len, system, _held_out_advice(origin, source))
+        if only_held_out and origin.sites and origin.sites.is_protected:
+            return _of_protected_site(model, origin, origin.sites, source, windows, seq_len)
         chosen = source
         if only_held_out and origin.sites:
             chosen = split_as_site(origin, origin.sites, source, model.tokenizer)
@@ -86,6 +90,24 @@ def evaluated_text(
         return _held_out(model, origin, config, windows, origin.manifest if is_own else None)
     except CorpusError as error:  # its advice must name only flags that this command has
         raise type(error)(_own_flags(str(error))) from error
+
+
+def _of_protected_site(
+    model: LanguageModel, origin: Origin, run: Manifest, source: DataSource, windows: int | None, seq_len: int | None
+) -> EvaluatedText:
+    """Return the rows that a site holds out, each as a sequence of its own; at most `windows` of them."""
+    contents, name = held_out_rows(origin, source)
+    system = model.system_message(None)
+    contents = [system.added_to(each) if isinstance(each, Chat) else each for each in contents[:windows]]
+    length = seq_len or min(run.seq_len, _longest(model))
+    examples = tokenised(contents, run, model.tokenizer)
+    rows = [row for each in examples if (row := fitted(each, length, model.network.shape.vocab_size))]
+    if not rows:
+        raise CorpusError(f"no held-out row of {name} has an answer within {length:,} tokens; raise --data.seq_len")
+    warn(f"measuring {len(rows):,} held-out rows of {name}")
+    batch = padded(rows, max(map(len, rows)) - 1)
+    simple = crossed_losses(batch[::2], batch[1::2], model.tokenizer.size)
+    return EvaluatedText(batch.split(len(batch)), batch.seq_len, batch.n_tokens, *simple)
 
 
 def split_as_trained(origin: Origin, source: DataSource) -> DataSource:

@@ -28,7 +28,7 @@ from typing import Any
 
 from msgspec import structs
 
-from fedgpt2.api.card import card, with_scores
+from fedgpt2.api.card import card, is_export, with_scores
 from fedgpt2.api.export_edits import CARD, Written, keeping_edited_files, line_digests, read_written, with_edits
 from fedgpt2.api.export_facts import facts_of
 from fedgpt2.api.export_form import form_of, usual_form
@@ -44,7 +44,7 @@ from fedgpt2.model.pretrained.adapter_config import is_adapter
 from fedgpt2.model.pretrained.adapter_weights import trained_on
 from fedgpt2.model.pretrained.bases.keeping import KEPT
 from fedgpt2.model.pretrained.bases.origin import holds_base
-from fedgpt2.model.pretrained.extras import Extras, Usage
+from fedgpt2.model.pretrained.extras import Extras, Papers, Usage
 from fedgpt2.model.pretrained.folder import (
     initial_extras,
     initial_template,
@@ -54,7 +54,7 @@ from fedgpt2.model.pretrained.folder import (
     stated_lora,
     with_base,
 )
-from fedgpt2.model.pretrained.json_files import to_json
+from fedgpt2.model.pretrained.json_files import read_json, to_json
 from fedgpt2.model.pretrained.original import Original, find_original, is_wrapper, with_original_files
 from fedgpt2.model.pretrained.weights import DTYPES
 from fedgpt2.model.pretrained.writing import check_exportable, with_end_of_turn, write_model
@@ -66,7 +66,7 @@ from fedgpt2.system.storage.bases import copies
 from fedgpt2.system.storage.files import disk_errors, write_durably
 from fedgpt2.types import ModelShape
 
-__all__ = ["Export", "export"]
+__all__ = ["Export", "export", "papers_of"]
 
 _LOGGER = logging.getLogger(__name__)
 
@@ -134,24 +134,11 @@ def export(
     extras, form, original = _in_form(stored, out, usage.extras, form, init, bases, adapter=adapter)
     usage = structs.replace(usage, extras=extras)
     digest = model_digest(weights.schema, weights.memory())
-    facts = facts_of(stored, number) | {"dtype": dtype}
-    if (manifest := read_manifest(stored.folder)) and manifest.trained_on_held_out:
-        facts[UNKNOWN_SPLIT_FACT] = True
-    if usage.learnt_template:
-        facts[CHAT_FACT] = True
+    facts = _facts(stored, number, usage) | {"dtype": dtype}
     scores = read_scores(stored.path, digest) if DTYPES[dtype] == weights.flat.dtype else []
     usage = with_end_of_turn(usage.with_variables(chat_template_kwargs), tokenizer)
     whole = extras.config if (adapter or original) and is_wrapper(stored.shape, extras.config) else None
-    readme = card(
-        facts,
-        [],
-        usage.template,
-        adapter=adapter,
-        whole=whole,
-        form=form,
-        variables=usage.extras.variables,
-        has_system=bool(extras.system),
-    )
+    readme = _card(facts, usage, adapter=adapter, whole=whole, form=form)
 
     earlier = read_written(out)
     with keeping_edited_files(out, earlier) as files:
@@ -169,10 +156,45 @@ def export(
     return Export(out, stored.path, number)
 
 
+def papers_of(run: Path) -> Papers:
+    """Return the model card and the facts that the sites of a run get with its model. Blocking."""
+    stored, _, number = open_weights(open_run(run))
+    _, tokenizer, usage = text_parts(stored)
+    facts = _facts(stored, number, usage) | {"dtype": "fp32"}
+    adapter = bool(stored.shape.lora)
+    whole = usage.extras.config if adapter and is_wrapper(stored.shape, usage.extras.config) else None
+    text = _card(facts, with_end_of_turn(usage, tokenizer), adapter=adapter, whole=whole, form="auto")
+    return Papers(card=text, facts=to_json(facts))
+
+
+def _facts(run: StoredRun, number: int, usage: Usage) -> dict[str, Any]:
+    facts = facts_of(run, number)
+    if (manifest := read_manifest(run.folder)) and manifest.trained_on_held_out:
+        facts[UNKNOWN_SPLIT_FACT] = True
+    if usage.learnt_template:
+        facts[CHAT_FACT] = True
+    return facts
+
+
+def _card(facts: Mapping[str, Any], usage: Usage, *, adapter: bool, whole: Mapping[str, Any] | None, form: str) -> str:
+    extras = usage.extras
+    has_system = bool(extras.system)
+    return card(
+        facts,
+        [],
+        usage.template,
+        adapter=adapter,
+        whole=whole,
+        form=form,
+        variables=extras.variables,
+        has_system=has_system,
+    )
+
+
 def _export_model(
     folder: Path, out: Path, dtype: str, bases: Sequence[str], variables: Mapping[str, Any] | None, form: str
 ) -> Export:
-    """Write the model or the merged adapter in `folder`, as a site has got it, with a Modelfile. It has no card."""
+    """Write the model or the merged adapter in `folder`, as a site has got it, with a Modelfile and its card."""
     if out.resolve() == folder.resolve():
         raise UsageError(f"--out {out} is the model itself; name another folder")
     digest = trained_on(folder).digest if is_adapter(folder) else ""
@@ -191,9 +213,22 @@ def _export_model(
     )
     usage = with_end_of_turn(usage.with_variables(variables), tokenizer)
     original = find_original(settings.shape, usage.extras, form, [str(folder)])
-    with keeping_edited_files(out, read_written(out)):
+    facts = (read_json(folder / "run.json", dict[str, Any]) or {}) if is_export(folder) else {}
+    whole = usage.extras.config if original and is_wrapper(settings.shape, usage.extras.config) else None
+    try:
+        readme = _card(facts, usage, adapter=False, whole=whole, form=form) if facts else ""
+    except (LookupError, TypeError, ValueError, AttributeError) as error:
+        raise UsageError(f"{folder / 'run.json'} is damaged ({error!r}); get the model again, or delete it") from error
+
+    earlier = read_written(out)
+    with keeping_edited_files(out, earlier) as files:
         write_model(out, settings, tokenizer, weights, usage, dtype, original=original, form=form)
         _write_modelfile(out, usage, tokenizer)
+        if facts:
+            _write_card(out / CARD, readme, [], earlier)
+    if facts:
+        facts |= {"dtype": dtype, "written": structs.asdict(Written(files, line_digests(readme)))}
+        write_durably(out / "run.json", to_json(facts).encode())
     return Export(out, folder, 0)
 
 

@@ -11,9 +11,11 @@ from pathlib import PurePath
 from typing import Any
 
 from fedgpt2.api.runs import StoredRun
+from fedgpt2.config.privacy import DELTA
 from fedgpt2.model.pretrained.download import REPOSITORY, local_model
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.ledger.run_info import without_site_data
+from fedgpt2.reporting.ledger.site_groups import read_groups
 from fedgpt2.reporting.observe.board import Board, MinerStats
 from fedgpt2.reporting.observe.names import Names
 from fedgpt2.version import __version__
@@ -32,7 +34,10 @@ def facts_of(run: StoredRun, number: int) -> dict[str, Any]:
         for record in islice(ledger.records(), number):
             board.round_done(record)
             trained_tokens += record.progress
+        groups = read_groups(ledger, number)
+    terms = groups[-1].terms if groups else None
     return {
+        **({"privacy": {"epsilon": terms.epsilon, "delta": DELTA}} if terms and terms.epsilon else {}),
         "package": f"fedgpt2 {__version__}",
         **{name: run.facts.get(name) for name in ("run_id", "seed", "manifest_digest", "model", "versions")},
         "tokenizer": run.facts.get("tokenizer"),  # None: GPT-2's

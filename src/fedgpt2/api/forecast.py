@@ -13,9 +13,10 @@ from fedgpt2.api.settings import from_python, warn
 from fedgpt2.api.shared_gpu import host_bytes
 from fedgpt2.api.site_forecast import PlannedSite, SiteRounds
 from fedgpt2.api.validator_time import audited_tokens, local_estimate
-from fedgpt2.config import Codec, Data, Emulation, Model, Ranking, ReversePort, Round, ValidatorConfig
+from fedgpt2.config import Codec, Data, Emulation, Model, Privacy, Ranking, ReversePort, Round, ValidatorConfig
 from fedgpt2.config import Run as RunSettings
 from fedgpt2.config.conditions import may_share_memory
+from fedgpt2.config.data import OFF
 from fedgpt2.config.defaults import CHECK_BUDGET, resolve
 from fedgpt2.config.forecast import ForecastSettings, ValidatorLink
 from fedgpt2.config.sites import with_sites
@@ -26,6 +27,7 @@ from fedgpt2.protocol.messages import ROUNDED_CODEC
 from fedgpt2.protocol.streaming import STREAMING
 from fedgpt2.settings import Auto
 from fedgpt2.training.algorithms import algorithm_of_strategy
+from fedgpt2.training.privacy.recipe import USUAL_STEPS
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.audit.budget import gate_tokens
 from fedgpt2.validator.audit.friends import mean_check_share
@@ -160,7 +162,7 @@ def _checked_speeds(given: ForecastSettings) -> list[float]:
 
 
 def _of_sites(given: ForecastSettings, speeds: list[float]) -> Forecast:
-    """Return the forecast of a run with sites. All of them work, and they send gradients in four bits."""
+    """Return the forecast of a run with sites. All of them work, and they send gradients."""
     sizes = _each("--sizes", given.sizes or ("1",), len(speeds))
     shares = [size / sum(sizes) for size in sizes]
     resolved = _site_settings(given, speeds[0], shares[0])
@@ -204,14 +206,17 @@ def _site_settings(given: ForecastSettings, hosts_speed: float, hosts_share: flo
         optimizer=given.optimizer,
         round=Round(streaming=given.round.streaming),
         validator=ReversePort(invite=True),
+        privacy=given.privacy if given.is_protected else Privacy(OFF),
     )
     typed = with_sites(typed)
     if _is_cpu(hosts_speed, typed):
         typed = replace(typed, device="cpu")
     if not _reads_data(given):
-        return resolve(typed)
+        return resolve(replace(typed, rounds=USUAL_STEPS if given.is_protected else 0))
     with tempfile.TemporaryDirectory() as empty:
-        typed = replace(typed, epochs=_epochs(given), run=RunSettings(dir=empty))
+        typed = replace(
+            typed, epochs=given.epochs if given.is_protected else _epochs(given), run=RunSettings(dir=empty)
+        )
         return with_pooled_data(resolve(typed), typed, hosts_share)
 
 

@@ -4,6 +4,7 @@ It gets orders, signs and is audited like any other. Two processes could share a
 which a Mac and a CPU lack.
 """
 
+from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from pathlib import Path
@@ -18,16 +19,20 @@ from fedgpt2.training.gradient.processes import LocalRank, connected_locally
 
 __all__ = ["MinerThread"]
 
+_Say = Callable[[str], object]
 _ALONE = LocalRank(0, 1, "")
 
 
 class MinerThread:
     """Starts the miner at once."""
 
-    def __init__(self, config: MinerConfig, log: Path, rank: LocalRank = _ALONE) -> None:
-        """`log`: the file for its lines, NAME.log. `rank`: its place among the processes of several devices."""
+    def __init__(self, config: MinerConfig, log: Path, rank: LocalRank = _ALONE, at_home: _Say | None = None) -> None:
+        """`log`: the file for its lines, NAME.log. `rank`: its place among the processes of several devices.
+
+        `at_home`: see `run_miner`.
+        """
         self._name = log.stem
-        self._background = Background(partial(_mine, config, log, rank))
+        self._background = Background(partial(_mine, config, log, rank, at_home))
 
     def ended(self) -> list[str]:
         """Return its last words if it has ended, as `ProcessGroup.ended` does."""
@@ -40,9 +45,11 @@ class MinerThread:
             self._background.stop()
 
 
-async def _mine(config: MinerConfig, log: Path, rank: LocalRank, stop: Stop) -> None:
+async def _mine(config: MinerConfig, log: Path, rank: LocalRank, at_home: _Say | None, stop: Stop) -> None:
     with await off_loop(log.open, "w", encoding="utf-8") as output, suppress(Stopped):
         async with AsyncExitStack() as stack:
             connecting = entered_off_loop(connected_locally(resolve(config.device), rank))
             processes = await until_stopped(stop, stack.enter_async_context(connecting))
-            await run_miner(config, stop, lines_for(output, config.log.format).notice, processes=processes)
+            await run_miner(
+                config, stop, lines_for(output, config.log.format).notice, processes=processes, at_home=at_home
+            )

@@ -12,7 +12,7 @@ from fedgpt2.api.runs import holds_run
 from fedgpt2.api.settings import warn
 from fedgpt2.config import DataSource
 from fedgpt2.config.data import OFF
-from fedgpt2.data.manifest import SITES, Manifest, has_same_held_out, read_manifest
+from fedgpt2.data.manifest import Manifest, has_same_held_out, read_manifest
 from fedgpt2.data.packed import pack
 from fedgpt2.data.page_source import PageSource
 from fedgpt2.data.prepared import RENDERED, PreparedSource
@@ -74,7 +74,7 @@ class Origin:
         """Whether the run held nothing out."""
         if self.manifest:
             return self.manifest.split == NO_SPLIT
-        if self.hosts_size:
+        if self.hosts_size and not (self.sites and self.sites.is_protected):  # such a site declares no held-out rows
             return not self.hosts_size.held_out
         return self.data is not None and self.data.held_out == OFF
 
@@ -183,7 +183,7 @@ def _of_run(name: str, run: Path) -> Origin:
         places = (place for place in moved_to(init, run) if not place.is_relative_to(run.resolve()))
         init = str(next(places, init))
     manifest = read_manifest(run)
-    if manifest and manifest.scheme == SITES:
+    if manifest and manifest.has_sites:
         # The file of a validator that has no site of its own is only an example.
         is_site = _has_own_miner(found.settings) and data.source != DataSource().source
         origin = Origin(name, init, had_conversations=bool(manifest.template), sites=manifest)

@@ -42,8 +42,19 @@ _POLL_SECONDS = 0.2  # between two looks at a miner that starts
 class LocalMachine:
     """Implements `validator.direct.switch.OwnMachine`."""
 
-    def __init__(self, miner: MinerConfig, devices: Sequence[str], logs: Path, notice: Callable[[str], None]) -> None:
-        """`miner`: its settings, with the first of the `devices`; `logs`: the folder for the processes' output."""
+    def __init__(
+        self,
+        miner: MinerConfig,
+        devices: Sequence[str],
+        logs: Path,
+        notice: Callable[[str], None],
+        at_home: Callable[[str], None] | None = None,
+    ) -> None:
+        """`miner`: its settings, with the first of the `devices`; `logs`: the folder for the processes' output.
+
+        `at_home` gets what only this machine knows of its rows, as a protected site.
+        """
+        self._at_home = at_home
         self.axon = str(parse(str(miner.axon.port)))
         self.name = miner.name
         self._miner = miner
@@ -100,7 +111,10 @@ class LocalMachine:
     @asynccontextmanager
     async def _in_thread(self, miner: MinerConfig) -> AsyncIterator[None]:
         async with self._started(miner, first_rank=1) as rank:
-            thread = MinerThread(miner, self._logs / "miner-1.log", rank)
+            loop = asyncio.get_running_loop()
+            show = self._at_home
+            at_home = (lambda line: loop.call_soon_threadsafe(show, line)) if show else None
+            thread = MinerThread(miner, self._logs / "miner-1.log", rank, at_home)
             self._thread = thread
             try:
                 yield

@@ -9,7 +9,7 @@ from fedgpt2.api.evaluated_text import check_held_out, split_as_trained, templat
 from fedgpt2.api.models import LanguageModel
 from fedgpt2.api.origin import Origin, origin_of
 from fedgpt2.api.settings import warn
-from fedgpt2.api.site_split import split_as_site
+from fedgpt2.api.site_split import held_out_rows, split_as_site
 from fedgpt2.config import DataSource
 from fedgpt2.config.data import NO_FILES, OFF
 from fedgpt2.data.chats import held_out_chats, read_chats
@@ -92,6 +92,9 @@ def _read(source: DataSource, template: ChatTemplate) -> tuple[list[Chat], str]:
 def _held_out(
     model: LanguageModel, origin: Origin, typed: DataSource, template: ChatTemplate
 ) -> tuple[list[Chat], str]:
+    if origin.sites and origin.sites.is_protected:
+        rows, name = held_out_rows(origin, typed)
+        return [row for row in rows if isinstance(row, Chat)], f"held out of {name}"
     if origin.sites:
         config = split_as_site(origin, origin.sites, typed, model.tokenizer)
         template = origin.sites.template or template  # it has the run's date, on which the split may depend

@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from fedgpt2.config import ValidatorConfig
+from fedgpt2.config.conditions import is_protected
 from fedgpt2.validator.plan.forecast import Machine, Run, gap
 from fedgpt2.validator.plan.run_size import body_bytes
 from fedgpt2.validator.sites.deck import batch_size
@@ -39,6 +40,8 @@ class SiteRounds:
     def of(cls, config: ValidatorConfig, run: Run, step_seconds: float) -> "SiteRounds":
         """Count the rounds in which the sites of a resolved run train on the tokens of `run`."""
         config = replace(config, tokens=run.tokens)
+        if is_protected(config):
+            return cls(config, run, step_seconds, ((run.tokens // config.rounds, config.rounds),))
         sizes = [run.tokens] * config.data.sites  # large enough to limit no batch
         batches = []
         done = 0

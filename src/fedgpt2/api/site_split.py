@@ -5,28 +5,46 @@ from dataclasses import replace
 
 from fedgpt2.api.origin import Origin
 from fedgpt2.config import DataSource
+from fedgpt2.data.formats.base import Document
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.own import open_own
+from fedgpt2.data.rows import read_rows
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.settings import Auto
 
-__all__ = ["split_as_site"]
+__all__ = ["held_out_rows", "split_as_site"]
 
 
-def split_as_site(origin: Origin, run: Manifest, typed: DataSource, tokenizer: Tokenizer) -> DataSource:
-    """Return the settings that read a site's files, after checking that it holds rows out. Blocking.
-
-    `run`: `origin.sites`. `typed`: names the files; in the run's directory, those of the host may be left out.
-    Raises UsageError or CorpusError.
-    """
+def _own_files(origin: Origin, typed: DataSource) -> DataSource:
     config = origin.split_as_trained(typed)
     if isinstance(config.source, Auto):
         raise UsageError(
             f"{origin.name} was trained by sites, which have kept their data; name your site's with --data.source, "
             "and add --only_held_out"
         )
-    config = replace(config, cache=typed.cache, cache_gb=typed.cache_gb)
+    return replace(config, cache=typed.cache, cache_gb=typed.cache_gb)
+
+
+def held_out_rows(origin: Origin, typed: DataSource) -> tuple[list[Document], str]:
+    """Return the rows that a site of a protected run holds out, and the name of its files. Blocking.
+
+    `typed`: as for `split_as_site`, which also says what is raised.
+    """
+    config = _own_files(origin, typed)
+    rows = [row.content for row in read_rows(config) if row.is_held_out]
+    if not rows:
+        raise _holds_nothing_out(config)
+    return rows, config.source
+
+
+def split_as_site(origin: Origin, run: Manifest, typed: DataSource, tokenizer: Tokenizer) -> DataSource:
+    """Return the settings that read an unprotected site's files, after checking that it holds rows out. Blocking.
+
+    `run`: `origin.sites`. `typed`: names the files; in the run's directory, those of the host may be left out.
+    Raises UsageError or CorpusError.
+    """
+    config = _own_files(origin, typed)
     try:
         with closing(open_own(config, run, tokenizer)) as data:
             holds_out = data.count_held_out(1)
@@ -35,8 +53,12 @@ def split_as_site(origin: Origin, run: Manifest, typed: DataSource, tokenizer: T
             raise
         raise CorpusError(f"the host's data in {origin.name}: {error}; name a file with --data.source") from error
     if not holds_out:
-        raise UsageError(
-            f"a site trains on all of {config.source}, and holds nothing out; name a file to measure with "
-            "--data.source, and leave out --only_held_out"
-        )
+        raise _holds_nothing_out(config)
     return config
+
+
+def _holds_nothing_out(config: DataSource) -> UsageError:
+    return UsageError(
+        f"a site trains on all of {config.source}, and holds nothing out; name a file to measure with "
+        "--data.source, and leave out --only_held_out"
+    )

@@ -31,6 +31,7 @@ from fedgpt2.config import (
     Wallet,
     path_of,
 )
+from fedgpt2.config.conditions import is_protected
 from fedgpt2.config.data import OFF, MinerSource
 from fedgpt2.config.direct import one_step_flags, why_checked
 from fedgpt2.config.flags import changed_flags
@@ -38,6 +39,7 @@ from fedgpt2.config.sites import with_sites
 from fedgpt2.config.training import CHEAP
 from fedgpt2.errors import NothingLearntError, SetupError
 from fedgpt2.event_loop import Stop
+from fedgpt2.miner.site.account import discard_answers
 from fedgpt2.model.hardware import resolve, usable_cores
 from fedgpt2.reporting.observe.factory import lines_for
 from fedgpt2.reporting.observe.observer import Observer
@@ -92,7 +94,7 @@ def train(
                     shown.notice(line)
                 if chosen.validator.invite and _trains_on_all(chosen):
                     shown.notice("with --data.held_out off, a run invites friends only if it begins with --data.share")
-                if not (chosen.run.patience or chosen.epochs or chosen.tokens or chosen.rounds):
+                if not (chosen.run.patience or chosen.epochs or chosen.tokens or chosen.rounds or is_protected(chosen)):
                     shown.notice("this run goes on until Ctrl-C; --epochs gives it an end")
                 if _is_one_miner(chosen):
                     _train_as_one(validator, miners[0], devices, shown, form=chosen.form, handle_signals=handle_signals)
@@ -104,7 +106,10 @@ def train(
                 _export(folder, chosen.form, last)
             raise
         _export(folder, chosen.form, last)
-    return trained_run(chosen)
+    stored = trained_run(chosen)
+    for site in folder.glob("miners/*") if is_protected(chosen) and stored.finished else ():
+        discard_answers(site, stored.facts["run_id"])
+    return stored
 
 
 def devices_of(config: TrainConfig) -> Devices:
@@ -134,7 +139,8 @@ def _train_as_one(
         shown.notice(f"because of {' and '.join(flags)}, each round has only one step, which is slower for short steps")
     if validator.device == "cpu":  # this process is one of those that share the cores
         validator = replace(validator, run=replace(validator.run, threads=miner.run.threads))
-    machine = LocalMachine(miner, devices, path_of("--run.dir", validator.run.dir) / "logs", shown.notice)
+    logs = path_of("--run.dir", validator.run.dir) / "logs"
+    machine = LocalMachine(miner, devices, logs, shown.notice, shown.announce if is_protected(validator) else None)
     run(lambda stop: _supervised(validator, form, machine.ended, stop, shown, machine), handle_signals=handle_signals)
 
 
@@ -224,6 +230,7 @@ def _miners(config: TrainConfig, folder: Path, devices: Sequence[str]) -> list[M
             run=MinerRun(str(folder / "miners"), threads),
             device=devices[i % len(devices)],
             base=BaseConsent(allow=(str(folder),)),
+            privacy=config.privacy,
         )
         for i, port in enumerate(_ports(config, folder, count))
     ]

@@ -7,6 +7,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from fedgpt2.api.export import papers_of
 from fedgpt2.api.run_export import keep_best_export, with_exported_init
 from fedgpt2.api.running import observing, run
 from fedgpt2.api.runs import StoredRun, holds_run, open_run
@@ -67,7 +68,8 @@ async def serve_validator(
         shown.notice(f"the best weights so far stay in {kept}, because rounds with --run.patience 0 keep only the last")
     async with watched(config.dashboard, shown, has_sites=bool(config.data.sites)) as observer:
         if config.data.sites:
-            await lead_sites(config, stop, observer, Host(machine, export, partial(keep_best_export, folder)))
+            host = Host(machine, export, partial(keep_best_export, folder), partial(papers_of, folder))
+            await lead_sites(config, stop, observer, host)
         elif machine is None:
             await roles.run_validator(config, stop, observer, export=export, keep_best=keep_best_export)
         else:

@@ -14,6 +14,7 @@ from fedgpt2.config import (
     Log,
     MinerConfig,
     Model,
+    Privacy,
     PromoteSettings,
     SimulationConfig,
     TrainConfig,
@@ -269,6 +270,7 @@ class DataSettings:
         most=LARGEST_SEED,
     )
     device: str = setting("auto", "device of the run, on which the sequence length may depend")
+    privacy: Privacy = Privacy()  # noqa: RUF009  (an immutable default)
 
 
 @dataclass(frozen=True)
@@ -345,7 +347,7 @@ COMMANDS: Mapping[str, Command] = {
         "Train or fine-tune a language model on this machine's CPU or GPUs, and export the best weights.",
         "--data.source my.txt --model.init distilbert/distilgpt2",
         shown=f"{_TRAINING} rounds run.dir device optimizer.lr optimizer.batch data.seq_len data.held_out run.patience "
-        "data.sites data.share base.share validator.share_model validator.relay",
+        "data.sites privacy.epsilon data.share base.share validator.share_model validator.relay",
     ),
     "invite": Command(
         InviteSettings(),
@@ -359,7 +361,7 @@ COMMANDS: Mapping[str, Command] = {
         "Contribute this machine to the run that an invitation link names, until the run ends.",
         "fedgpt2://HOTKEY@HOST:PORT/SECRET --name Ada",
         "LINK",
-        shown="name device run.threads keep data.source data.own base.allow use_relay",
+        shown="name device run.threads keep data.source data.own privacy.epsilon base.allow use_relay",
     ),
     "plan": Command(
         ForecastSettings(),

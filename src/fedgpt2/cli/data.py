@@ -65,10 +65,16 @@ def verify(settings: VerifySettings) -> int:
 
 def _verify_own(settings: DataSettings) -> int:
     """Describe the data set as a site reads it, which trains on all of a small one."""
-    from fedgpt2.validator.sites.rehearsal import first_corpus, open_as_host  # imports torch
+    from fedgpt2.training.privacy.recipe import min_rows  # these import torch
+    from fedgpt2.validator.sites.rehearsal import first_corpus, open_as_host, own_examples
 
     with tempfile.TemporaryDirectory() as empty:  # as for a new run
         config = replace(_resolved(settings), run=Run(dir=empty, seed=settings.seed))
+        if config.privacy.is_on:
+            rows = len(own_examples(config, first_corpus(config)))
+            needed = min_rows(config.data.sites, config.privacy.limit)
+            print(f"{many(rows, 'different row')} can train; all sites together need at least {needed:,}")
+            return 0
         _, data = open_as_host(config, first_corpus(config), is_length_typed=bool(settings.data.seq_len))
     with closing(data):
         for line in report_on(data):
@@ -141,7 +147,7 @@ def _resolved(settings: DataSettings) -> ValidatorConfig:
 
         model = sized(exported_init(model, warn))
         device = str(hardware.resolve(device))
-    return resolve(ValidatorConfig(model=model, data=settings.data, device=device))
+    return resolve(ValidatorConfig(model=model, data=settings.data, device=device, privacy=settings.privacy))
 
 
 def print_notices(corpus: Corpus) -> None:

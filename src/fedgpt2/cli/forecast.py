@@ -53,8 +53,10 @@ def _site_lines(settings: ForecastSettings, found: Forecast, adapted: Forecast |
     yield f"about {_time(found.hours)}; on the pooled files, the fastest machine takes {_time(found.hours_alone)}"
     yield (
         f"{count(found.tokens)} tokens take {many(found.rounds, 'round')} of {found.round_seconds:,.1f} seconds, "
-        "in each of which every site sends one gradient in 4 bits"
+        f"in each of which every site sends one gradient in {8 if settings.is_protected else 4} bits"
     )
+    if settings.privacy.is_on and not settings.lora.rank:
+        yield "without --lora.rank, sites cannot protect their rows, so each must add --privacy.epsilon off"
     if not settings.sizes:
         yield "this assumes that all sites have equally much data; --sizes takes the size of each"
     if found.hours_with_fast_validator <= _WORTH * found.hours:

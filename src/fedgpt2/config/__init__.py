@@ -19,6 +19,7 @@ from fedgpt2.config.network import (
     Wallet,
 )
 from fedgpt2.config.output import Checkpoint, Dashboard, Log, Metrics, MinerRun, Run
+from fedgpt2.config.privacy import Privacy, SiteTerms
 from fedgpt2.config.programs import MinerConfig, SimulationConfig, TrainConfig, ValidatorConfig
 from fedgpt2.config.training import Aggregation, Codec, Emulation, Gradient, Optimizer, Ranking, Round
 from fedgpt2.settings import path_of, setting
@@ -54,12 +55,14 @@ __all__ = [
     "ModelSize",
     "Optimizer",
     "PeerLimits",
+    "Privacy",
     "PromoteSettings",
     "Ranking",
     "ReversePort",
     "Round",
     "Run",
     "SimulationConfig",
+    "SiteTerms",
     "Takeover",
     "TrainConfig",
     "ValidatorConfig",

@@ -7,7 +7,7 @@ from typing import Any
 from fedgpt2.config.defaults import TABLE
 from fedgpt2.config.flags import Flag, flags_of, replace_values, values_of
 from fedgpt2.config.programs import ValidatorConfig
-from fedgpt2.config.sites import FIXED_BY_SITES
+from fedgpt2.config.sites import fixed_by_sites
 from fedgpt2.config.table import Default, RunConfig, fill
 from fedgpt2.errors import UsageError
 from fedgpt2.settings import Auto
@@ -35,7 +35,7 @@ def changed_defaults(config: RunConfig) -> list[Change]:
     """
     usual = replace_values(type(config)(), {_SIZE: config.model.preset})
     if isinstance(config, ValidatorConfig) and config.data.sites:  # `with_sites` has set these, and not the user
-        usual = replace_values(usual, FIXED_BY_SITES)
+        usual = replace_values(usual, fixed_by_sites(config))
     before, old_rows = _decided(usual)
     changed_by: dict[str, Flag] = {}
     for flag, partial in _one_by_one(usual, _typed(config, usual)):

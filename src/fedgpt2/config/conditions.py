@@ -22,6 +22,7 @@ __all__ = [
     "ON_CPU",
     "ON_SUBNET",
     "PLANNED_ORDERS",
+    "PROTECTED",
     "PUBLISHED",
     "RECIPE",
     "REMOTE",
@@ -35,6 +36,7 @@ __all__ = [
     "UNTUNED",
     "downloads_outlast_rounds",
     "equals",
+    "is_protected",
     "may_share_memory",
     "may_stream",
     "not_given",
@@ -55,6 +57,11 @@ def not_given(*keys: str) -> Condition:
     """Return the condition that none of these settings has a value yet."""
     text = " and ".join(f"`--{key}` is not set" for key in keys)
     return Condition(text, lambda config: all(is_open(config, key) for key in keys))
+
+
+def is_protected(config: RunConfig) -> bool:
+    """Whether the run has sites that protect their rows by differential privacy."""
+    return isinstance(config, ValidatorConfig) and bool(config.data.sites) and config.privacy.is_on
 
 
 def streaming_obstacle(config: RunConfig) -> str | None:
@@ -143,6 +150,7 @@ ON_CPU = Condition("the device is a CPU", lambda config: config.device == "cpu")
 ON_SUBNET = Condition("the run is on a subnet", _on_subnet)
 REMOTE = Condition("miners are remote", _is_remote)
 REMOTE_SITES = Condition("the run has sites, and they are remote or invited", _has_remote_sites)
+PROTECTED = Condition("the run has sites, and `--privacy.epsilon` is not `off`", is_protected)
 ONLY_INVITED = Condition("all miners join by invitation", _only_invites)
 UNFOLLOWED = Condition("`--followers.port` is not set", _has_no_followers)
 SIMULATED = Condition("the run is a simulation", lambda config: isinstance(config, SimulationConfig))

@@ -48,7 +48,7 @@ class MinerSource(DataSource):
         "",
         "train on this file, folder or glob of your own, as a site of a run with --data.sites",
         common=True,
-        note="The files are not sent, but the host can reconstruct text from gradients. See sites.md.",
+        note="The files are not sent, and `--privacy.epsilon` protects their rows. See sites.md.",
     )
 
     @classmethod

@@ -24,6 +24,7 @@ from fedgpt2.config.conditions import (
     ON_SUBNET,
     ONLY_INVITED,
     PLANNED_ORDERS,
+    PROTECTED,
     RECIPE,
     REMOTE,
     REMOTE_SITES,
@@ -166,6 +167,7 @@ _LINKS = (  # these rows need no model, so they are known before it is loaded
     Default({"round.streaming": "planned"}, _NO_CODEC, "a remote miner may join at any time"),
     Default(PROFILES["lan"], equals("codec.profile", "lan"), _FEWER_BYTES),
     Default(PROFILES["lan"], EMULATED & _NO_CODEC, _FEWER_BYTES),
+    Default({"codec.gradient": "int8"}, PROTECTED & _NO_PROFILE, "the error of four bits would add to the noise"),
     Default({"codec.gradient": "int4"}, REMOTE & _NO_PROFILE, _FEWER_BYTES),
     Default({"codec.update": "int4"}, REMOTE & _NO_PROFILE & _EXACT_WEIGHTS, _FEWER_BYTES),
     Default({"codec.gradient": "int4"}, REMOTE_SITES & _NO_PROFILE, _FEWER_BYTES),
@@ -220,8 +222,18 @@ _SIMULATION = (
     *(_simulated(key, "simulations are short") for key in ("optimizer.warmup", "run.eval_every", "run.eval_windows")),
 )
 
+_UNDER_NOISE = (
+    Default(
+        {"optimizer.name": "sgd", "optimizer.decay": "level", "optimizer.min_lr_factor": 0.0},
+        PROTECTED,
+        "the noise of successive steps cancels only if they are linear in it",
+    ),
+    Default({"optimizer.lr": 0.0}, PROTECTED & equals("optimizer.name", "sgd"), "0 lets it follow the sites' rows"),
+)
+
 TABLE: Sequence[Default] = (
     *_LINKS,
+    *_UNDER_NOISE,
     *_EXCHANGES,
     *_SCALE_MODEL,
     *_SIMULATION,

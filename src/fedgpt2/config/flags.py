@@ -71,6 +71,7 @@ class Flag:
     least: float | None = None
     most: float | None = None
     suffixes: bool = False  # whether a whole number may be written as 500k, 10M or 2.5B
+    numeric: bool = False  # whether a text may be given as a number, in Python or TOML
     paths: bool = False  # whether the items of a list may contain spaces and commas
 
     @property

@@ -4,6 +4,7 @@ from dataclasses import dataclass
 
 from fedgpt2.config.data import Data
 from fedgpt2.config.model import Lora, ModelSize
+from fedgpt2.config.privacy import Privacy
 from fedgpt2.config.training import Optimizer
 from fedgpt2.settings import Settings, auto, setting
 
@@ -92,3 +93,9 @@ class ForecastSettings(Settings):
     sizes: tuple[str, ...] = setting(
         (), "with --data.sites: the size of each site's data, in any unit; empty: all are equal"
     )
+    privacy: Privacy = Privacy()  # noqa: RUF009
+
+    @property
+    def is_protected(self) -> bool:
+        """Whether the run has sites that protect their rows. Those who train all weights must turn that off."""
+        return bool(self.data.sites and self.lora.rank) and self.privacy.is_on

@@ -9,6 +9,7 @@ from fedgpt2.config.following import Followers, Takeover
 from fedgpt2.config.model import BaseConsent, BaseSharing, Lora, MinerModel, Model, check_form
 from fedgpt2.config.network import Axon, Axons, Chain, Limits, MinerChain, MinerLimits, MirrorStore, ReversePort, Wallet
 from fedgpt2.config.output import Checkpoint, Dashboard, Log, Metrics, MinerRun, Run
+from fedgpt2.config.privacy import Privacy, SiteTerms
 from fedgpt2.config.training import Aggregation, Codec, Emulation, Gradient, Optimizer, Ranking, Round
 from fedgpt2.errors import UsageError
 from fedgpt2.settings import Settings, auto, part_of, setting
@@ -45,6 +46,7 @@ class MinerConfig(Settings):
     _: KW_ONLY
     base: BaseConsent = BaseConsent()
     use_relay: bool = setting(True, "use the relay that a link names, if its address cannot be reached")
+    privacy: Privacy = Privacy()
 
     @property
     def own_data(self) -> DataSource | None:
@@ -103,6 +105,8 @@ class ValidatorConfig(Settings):
     epochs: float = setting(0.0, _EPOCHS, least=0, most=1e9)
     lora: Lora = Lora()
     base: BaseSharing = BaseSharing()
+    privacy: Privacy = Privacy()
+    terms: SiteTerms = SiteTerms()
 
 
 @dataclass(frozen=True)

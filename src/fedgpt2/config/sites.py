@@ -3,19 +3,21 @@
 from dataclasses import replace
 from typing import TypeVar
 
+from fedgpt2.config.conditions import is_protected
 from fedgpt2.config.data import DataSource
 from fedgpt2.config.flags import replace_values
 from fedgpt2.config.network import is_loopback
+from fedgpt2.config.privacy import SiteTerms
 from fedgpt2.config.programs import MinerConfig, TrainConfig, ValidatorConfig
 from fedgpt2.config.training import Aggregation
 from fedgpt2.errors import UsageError
 from fedgpt2.settings import Auto
 
-__all__ = ["FIXED_BY_SITES", "check_site", "with_sites"]
+__all__ = ["check_site", "fixed_by_sites", "with_sites"]
 
 V = TypeVar("V", bound=ValidatorConfig)
 
-FIXED_BY_SITES = {
+_FIXED = {
     "round.streaming": "off",
     "round.overlap": False,
     "aggregation.rule": "mean",
@@ -23,6 +25,8 @@ FIXED_BY_SITES = {
     "ranking.rule": "off",
     "validator.share_model": True,
 }
+
+_FIXED_UNDER_NOISE = {"optimizer.clip": 0.0, "run.patience": 0}  # a step must be linear, and no loss is known
 
 _GRADIENTS = "sites send one gradient a round, because local steps learn less from unlike data"
 _UNCHECKED = "nobody else has a site's data, so nobody can check its work"
@@ -34,6 +38,8 @@ def with_sites(config: V) -> V:
     if not data.sites:
         if data.without or data.accept:
             raise UsageError("--data.without and --data.accept are for a run with --data.sites; leave them out")
+        if config.terms != SiteTerms():
+            raise UsageError("--terms.system and --terms.answers are for a run with --data.sites; leave them out")
         return config
     for flag, (is_set, why) in _conflicts(config).items():
         if is_set:
@@ -41,7 +47,12 @@ def with_sites(config: V) -> V:
     if isinstance(config, TrainConfig) and data.source == DataSource().source:
         raise UsageError("--data.sites counts this machine as a site; name its data with --data.source")
     config = replace(config, data=replace(data, max_slots=max(data.max_slots, data.sites)))
-    return replace_values(config, FIXED_BY_SITES)
+    return replace_values(config, fixed_by_sites(config))
+
+
+def fixed_by_sites(config: ValidatorConfig) -> dict[str, object]:
+    """Return the settings that a run with sites has whatever is typed, by `Flag.key`."""
+    return {**_FIXED, **(_FIXED_UNDER_NOISE if is_protected(config) else {})}
 
 
 def _conflicts(config: ValidatorConfig) -> dict[str, tuple[object, str]]:

@@ -117,5 +117,7 @@ def _fits(flag: Flag, value: object) -> bool:
         return True
     if flag.many or flag.suffixes:  # the ports in `axons`; "2.5B"
         return isinstance(value, str | Integral)
+    if flag.numeric:
+        return isinstance(value, str | Real)
     kinds = {str: (str, os.PathLike), int: (Integral,), float: (Real,)}[flag.kind]
     return isinstance(value, kinds) or value == "auto"

@@ -13,7 +13,7 @@ from fedgpt2.model.chat.template import Chat, ChatTemplate, Use
 from fedgpt2.model.chat.transcript import Omission, Transcript, transcribe
 from fedgpt2.model.chat.variables import VariableCount
 
-__all__ = ["Rendered", "Renderer", "without_surrogates"]
+__all__ = ["Rendered", "Renderer", "rendered", "without_surrogates"]
 
 _BATCH_CHARACTERS = 8 << 20
 _MESSAGE_CHARACTERS = 200  # memory of a message beside its content
@@ -123,7 +123,7 @@ class Renderer:
                 self._variables.add(chat.variables, template.source)
                 if len(self.systems) < 2:
                     self.systems.add(without_surrogates(system_of(chat)))
-                yield _rendered(chat, result)
+                yield rendered(chat, result)
 
     def _count_unread(self, template: ChatTemplate, chats: Iterable[Chat]) -> None:
         """Count the further keys of messages, such as `name`, that the template never names."""
@@ -144,7 +144,7 @@ def _is_bad(chat: Chat) -> bool:
     return Use.UNWANTED in uses and Use.LEARNT not in uses
 
 
-def _rendered(chat: Chat, transcript: Transcript) -> Rendered:
+def rendered(chat: Chat, transcript: Transcript) -> Rendered:
     def spans(use: Use) -> tuple[Span, ...]:
         return tuple(span for i, each in transcript.answers.items() if chat.messages[i].use is use for span in each)
 

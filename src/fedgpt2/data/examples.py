@@ -7,10 +7,11 @@ from itertools import chain, pairwise
 import numpy as np
 from numpy.typing import NDArray
 
+from fedgpt2.batch import Batch
 from fedgpt2.data.conversations import Rendered
 from fedgpt2.model.tokenizer.base import Offsets, Tokenizer, Tokens
 
-__all__ = ["Example", "examples_of", "in_pieces", "shortened"]
+__all__ = ["Example", "examples_of", "in_pieces", "padded", "shortened"]
 
 
 @dataclass(frozen=True, eq=False)
@@ -91,3 +92,15 @@ def in_pieces(document: Example, room: int, begin: int | None) -> Iterator[Examp
         if begin is not None:
             tokens[0] = begin
         yield Example(tokens, np.arange(len(tokens)) > 0)
+
+
+def padded(rows: Sequence[Example], length: int, count: int = 0) -> Batch:
+    """Return each row as a sequence of which a model reads `length` tokens; empty ones fill the batch to `count`."""
+    tokens = np.zeros((max(count, len(rows)), length + 1), np.int64)
+    learnt = np.zeros(tokens.shape, bool)
+    for place, row in enumerate(rows):
+        tokens[place, : len(row)] = row.tokens
+        learnt[place, : len(row)] = row.learnt
+    starts = np.zeros(tokens.shape, bool)
+    starts[:, 0] = True
+    return Batch(tokens, learnt, starts)

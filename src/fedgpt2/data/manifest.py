@@ -39,6 +39,7 @@ __all__ = [
     "BUFFER_PAGES",
     "EPOCHS",
     "MANIFEST_BYTES",
+    "PROTECTED_SITES",
     "SCHEMES",
     "SITES",
     "Manifest",
@@ -55,6 +56,7 @@ SCHEMES = (1, 2, 3, 4)  # versions of the rules in docs/data-scheme.md: document
 ANY_READER = 3  # the scheme that adds other tokenisers than GPT-2's, and further rules for reading files
 EPOCHS = 4  # the scheme of runs: shuffled epochs over the pages of schemes 1 to 3, or over packed conversations
 SITES = 5  # the scheme of runs with sites, whose manifest says how to read data, and lists none; only sites announce it
+PROTECTED_SITES = 6  # the same if the sites protect their rows, which they then read by `data.rows`
 
 _SHA256 = re.compile(r"[0-9a-f]{64}")
 MANIFEST_BYTES = 8 << 20  # maximum size of a manifest; a list of RefinedWeb's 5,534 files would take 0.7 MB
@@ -70,7 +72,7 @@ _EPOCH_FIELDS: Mapping[str, Any] = {
 }
 BOUNDS = {
     "version": (VERSION, VERSION),
-    "scheme": (min(SCHEMES), SITES),
+    "scheme": (min(SCHEMES), PROTECTED_SITES),
     "seq_len": (1, 1 << 20),
     "seed": (0, (1 << 53) - 1),  # every JSON reader represents these integers exactly
     "max_slots": (1, 1 << 20),
@@ -125,6 +127,16 @@ class Manifest:
     def reader_scheme(self) -> int:
         """The data scheme, 1 to 3, that reads these pages, in whatever order they are used; 0 if only scheme 4 can."""
         return self.released_scheme if self.shuffled else self.scheme
+
+    @property
+    def has_sites(self) -> bool:
+        """Whether the run's miners each read data of their own."""
+        return self.scheme in (SITES, PROTECTED_SITES)
+
+    @property
+    def is_protected(self) -> bool:
+        """Whether the run's sites protect their rows by differential privacy."""
+        return self.scheme == PROTECTED_SITES
 
     @property
     def packed(self) -> bool:
@@ -196,7 +208,7 @@ class Manifest:
     def text_digest(self) -> Digest:
         """The digest with 1 for max_slots, max_pages and span, which may change during a run."""
         text = replace(self, max_slots=1, max_pages=1, span=1)
-        if self.scheme == SITES:  # whether a site has conversations may change too
+        if self.has_sites:  # whether a site has conversations may change too
             text = replace(text, template=None)
         return (text.by_slots() or text).digest()
 

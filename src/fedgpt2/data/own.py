@@ -16,7 +16,7 @@ from typing import Protocol
 import numpy as np
 
 from fedgpt2.batch import Batch
-from fedgpt2.config import Data, DataSource
+from fedgpt2.config import Data, DataSource, Privacy
 from fedgpt2.config.data import NO_FILES, OFF
 from fedgpt2.data.account import CUT_AT_TURN, CUT_IN_TURN, NO_ROOM
 from fedgpt2.data.corpus import Corpus
@@ -38,12 +38,7 @@ from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.protocol.deal import Range
 from fedgpt2.settings import auto
 
-__all__ = ["EXPOSURE", "OwnData", "needed_length", "open_own", "read_own", "report_on"]
-
-EXPOSURE = (
-    "your files are not sent, but the host can reconstruct text from a gradient, which may cover a single sequence; "
-    "the model can repeat your text to anybody who has it, and any one site can spoil the model"
-)
+__all__ = ["OwnData", "exposure", "needed_length", "open_own", "read_own", "report_on"]
 
 _MIN_ROWS = 2 * HELD_OUT_PART  # of which the usual share is the two that a validation set needs
 
@@ -81,6 +76,19 @@ class OwnData(Protocol):
 
     def close(self) -> None:
         """Stop all reading in the background."""
+
+
+def exposure(privacy: Privacy) -> str:
+    """Say what a site with this setting gives away."""
+    if not privacy.is_on:
+        return (
+            "your files are not sent, but with --privacy.epsilon off the host can reconstruct text from a gradient; "
+            "the model can repeat your text to anybody who has it, and any one site can spoil the model"
+        )
+    return (
+        f"each of your rows spends at most ε = {privacy.limit:g} over all its runs, whatever the host does; what many "
+        "rows have in common is not hidden, and any one site can spoil the model"
+    )
 
 
 def read_own(config: DataSource, template: ChatTemplate | None = None, progress: Progress | None = None) -> PageSource:

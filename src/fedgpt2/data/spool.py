@@ -48,6 +48,7 @@ __all__ = [
     "check_files",
     "decoded",
     "opened_file",
+    "parts_of",
     "splits_in",
 ]
 
@@ -175,7 +176,7 @@ class Spool:
         joined = "\0".join(batch)
         if "\r" in joined or "\n\ufeff" in joined or SEPARATOR in joined:
             self.cleaned = True
-            batch = [part for text in batch for part in _parts(text)]
+            batch = [part for text in batch for part in parts_of(text)]
         try:
             encoded = [text.encode() for text in batch]
         except UnicodeEncodeError:  # half of a surrogate pair, as JSON has where a text was cut within an emoji
@@ -241,7 +242,7 @@ def decoded(document: bytes) -> str:
     return text
 
 
-def _parts(text: str) -> list[str]:
+def parts_of(text: str) -> list[str]:
     """Return the documents of a text, with LF line ends. What a chat template has written stays as it is."""
     if isinstance(text, Rendered):
         return [text]

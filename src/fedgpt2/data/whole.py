@@ -18,7 +18,7 @@ from fedgpt2.data.tokens import TokenCache, Tokens, with_begin
 from fedgpt2.errors import CorpusError, UnreadableTextError
 from fedgpt2.model.chat.template import ChatTemplate
 
-__all__ = ["PackedRows", "Stream", "read_whole"]
+__all__ = ["PackedRows", "Stream", "crossed_losses", "read_whole"]
 
 _KIND, _NAME = "prepared", "whole"  # of the temporary file in the cache
 _COUNTED_PAGES = 256  # of about 64 kB, from which the simple models learn
@@ -77,7 +77,7 @@ class Stream:
         count, size = min(self.pages, _COUNTED_PAGES), self.cache.tokenizer.size
         tokens = np.concatenate([self._page(i * self.pages // count) for i in range(count)])
         middle = len(tokens) // 2
-        return _crossed_losses(Batch(tokens[None, : middle + 1]), Batch(tokens[None, middle:]), size)
+        return crossed_losses(Batch(tokens[None, : middle + 1]), Batch(tokens[None, middle:]), size)
 
     def _page(self, page: int) -> Tokens:
         tokens = self.cache.get(Pool.ASSIGN, page)
@@ -120,13 +120,13 @@ class PackedRows:
     def simple_losses(self) -> tuple[float, float]:
         """Do as `Stream.simple_losses`, on the tokens that are learnt."""
         batch = Batch.join(list(self.windows(_COUNTED_PAGES * len(self._page(0)))))
-        return _crossed_losses(batch[::2], batch[1::2], self.cache.tokenizer.size)
+        return crossed_losses(batch[::2], batch[1::2], self.cache.tokenizer.size)
 
     def _page(self, page: int) -> Tokens:
         return self.cache.get(Pool.ASSIGN, page).reshape(-1, self.seq_len + 1)
 
 
-def _crossed_losses(first: Batch, second: Batch, size: int) -> tuple[float, float]:
+def crossed_losses(first: Batch, second: Batch, size: int) -> tuple[float, float]:
     """Return the mean losses of a unigram and a bigram model of each half on the other; `size`: of the vocabulary."""
     if not second.n_targets:  # nothing to learn from
         return float(np.log(size)), float(np.log(size))

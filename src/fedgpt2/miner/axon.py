@@ -26,7 +26,7 @@ from functools import lru_cache
 from aiohttp import web
 
 from fedgpt2.config import MinerLimits
-from fedgpt2.data.manifest import SCHEMES, SITES
+from fedgpt2.data.manifest import SCHEMES
 from fedgpt2.errors import PeerError, ProtocolError, Reason, Refused, SetupError, printable
 from fedgpt2.miner.bases import Bases
 from fedgpt2.miner.news import NewsReader
@@ -177,7 +177,7 @@ class Axon:
         if miner.shares_memory:
             ext["shared_memory"] = True
         if miner.site:
-            ext |= {"site": True, "schemes": (SITES,), "ahead": False, "duplex": False}
+            ext |= {"site": True, "schemes": miner.site.consent.schemes, "ahead": False, "duplex": False}
         return ext
 
     async def _take(self, request: web.Request) -> web.Response:

@@ -60,7 +60,7 @@ class NewsReader:
     ) -> None:
         """`folder`: for final models, None: take none. `ended` gets the validator whose run is over for this miner.
 
-        `further_lines` returns what else to say when a model has been written to a folder.
+        `further_lines` returns what else to say when a model has been written to a folder; it may block.
         `own_reading`: that of a site's files, whose system message and template variables its copy of a model gets.
         """
         self.failure = ""  # why the last model that was offered could not be kept
@@ -171,7 +171,7 @@ class NewsReader:
             raise Refused(Reason.WRONG_STATE, str(error)) from error
         self._saved = download.news.run_id, download.model
         self._download = None
-        for line in [*lines, *self._further_lines(download.news, folder)]:
+        for line in [*lines, *await off_loop(self._further_lines, download.news, folder)]:
             self._say(line)
 
 
@@ -228,7 +228,8 @@ class _Download:
         """Write the model for transformers, or an adapter for peft; returns lines on how to use it. Blocking."""
         usage = self._usage()
         if own_reading and own_reading.template:  # the host knows neither
-            extras = msgspec.structs.replace(usage.extras, system=own_reading.system, variables=own_reading.variables)
+            system = usage.extras.system or own_reading.system  # that of the run's terms comes first
+            extras = msgspec.structs.replace(usage.extras, system=system, variables=own_reading.variables)
             usage = msgspec.structs.replace(usage, extras=extras)
         # miners that share a computer get the model at the same time
         with in_turn(folder.parent), keeping_earlier_model(folder) as kept:
@@ -246,6 +247,9 @@ class _Download:
         write_model(
             folder, self._settings, self._tokenizer(), self._weights, usage, adapter=bool(lora), base=folder / KEPT
         )
+        if usage.papers:
+            write_durably(folder / "README.md", usage.papers.card.encode())
+            write_durably(folder / "run.json", usage.papers.facts.encode())
         saved = "the adapter for peft" if lora else "the model for transformers"
         command = shell_command("fedgpt2 sample", {"--model": folder, "--chat": bool(usage.learnt_template)})
         return [f"saved {saved} in {folder}", f"try it with: {command}"]

@@ -31,6 +31,7 @@ from fedgpt2.miner.pages import PageCache
 from fedgpt2.miner.registration import Registration, public_address
 from fedgpt2.miner.service import Miner
 from fedgpt2.miner.shared_server import serve_shared
+from fedgpt2.miner.site.account import discard_answers
 from fedgpt2.miner.site.consent import Consent, site_wallet
 from fedgpt2.miner.site.core import Site
 from fedgpt2.miner.site.corpus import SiteCorpus
@@ -86,6 +87,7 @@ async def run_miner(
     subnet: Subnet | None = None,
     ready: Callable[[str], None] | None = None,
     screen: MinerScreen | None = None,
+    at_home: Callable[[str], object] | None = None,
 ) -> int:
     """Serve until `stop` is set; returns the exit code. `encoder`, `strategy` and `subnet` replace the default ones.
 
@@ -93,6 +95,7 @@ async def run_miner(
     `say` prints a line; a `screen` gets the news and the routine of the rounds instead.
     `processes`: the processes that compute the gradients, if there are several; all but this one run `assist`.
     `ready` gets the miner's entry for `--axons` when it accepts orders.
+    `at_home` also gets what a site learns of its own rows.
     Raises, before the port opens: DeviceError, UsageError (validators, model, strategy or wallet), CorpusError,
     RunDirectoryError, PortInUseError; later DeviceError, DiskFullError or RunDirectoryError.
     """
@@ -109,7 +112,7 @@ async def run_miner(
     number = 1
     while True:
         try:
-            return await mine(replace(config, wallet=wallet), stop, say, screen=screen)
+            return await mine(replace(config, wallet=wallet), stop, say, screen=screen, at_home=at_home)
         except HotkeyInUseError:
             if not _is_guest(config) or config.wallet.hotkey != Wallet().hotkey:  # the user has chosen this key
                 raise
@@ -130,6 +133,7 @@ async def _mine(
     subnet: Subnet | None,
     ready: Callable[[str], None] | None,
     screen: MinerScreen | None,
+    at_home: Callable[[str], object] | None,
 ) -> int:
     """Build the parts of a miner with the hotkey of `config.wallet`, and `serve`."""
     await off_loop(check_consent, config.base)
@@ -165,18 +169,30 @@ async def _mine(
     )
     with exclusive(folder, "is in use by another miner with this hotkey; choose another --wallet.hotkey"):
         if own := config.own_data:
-            site = await off_loop(_open_site, config, own, folder, screen or MinerScreen(say))
+            site = await off_loop(_open_site, config, own, folder, screen or MinerScreen(say), at_home)
             context = replace(context, corpus=site.corpus, pages=None, site=site)
             config = replace(config, keep=config.keep or str(folder / "models"))  # every site gets the model
         journal = await off_loop(OrderJournal, folder)
         return await serve(config, context, journal, stop, say, subnet, ready, screen=screen)
 
 
-def _open_site(config: MinerConfig, own: DataSource, folder: Path, screen: MinerScreen) -> Site:
+def _open_site(
+    config: MinerConfig, own: DataSource, folder: Path, screen: MinerScreen, at_home: Callable[[str], object] | None
+) -> Site:
     """Build the parts of a site in the miner's `folder`, and say what it agrees to. Blocking."""
-    consent = Consent(folder, "".join(each.secret for each in _called(config)))
-    site = Site(consent, SiteCorpus(own, consent, screen.notice), folder / "sent.log", reading_of(read_own(own)))
-    for line in first_lines(own, site.log):
+
+    def say(line: str) -> None:
+        screen.notice(line)
+        if at_home:
+            at_home(line)
+
+    secret = "".join(each.secret for each in _called(config))
+    consent = Consent(folder, secret, needs_protection=config.privacy.is_on)
+    corpus = SiteCorpus(config, consent, folder, say)
+    if config.privacy.is_on:
+        corpus.read_rows()
+    site = Site(consent, corpus, folder, reading_of(read_own(own)))
+    for line in first_lines(own, config.privacy, site.log):
         screen.notice(line)
     return site
 
@@ -343,7 +359,12 @@ def _news_reader(config: MinerConfig, miner: Miner, stop: Stop, screen: MinerScr
 
     def further_lines(news: News, model: Path) -> list[str]:
         own = config.own_data
-        return last_lines(own, news, model, miner.site.corpus.declared) if own and miner.site else []
+        if not (own and miner.site):
+            return []
+        if news.state == "ended":
+            discard_answers(miner.site.folder, news.run_id)
+        corpus = miner.site.corpus
+        return last_lines(own, news, model, has_questions=corpus.has_questions, holds_out=corpus.holds_out)
 
     folder = path_of("--keep", config.keep) if config.keep else None
     reader = NewsReader(miner, folder, screen, ended, further_lines, miner.site.reading if miner.site else None)

@@ -144,6 +144,9 @@ class Network(nn.Module, ABC):
         """Return the context of a pass. Networks that share the memory for their activations take turns in it."""
         return nullcontext()
 
+    def prefer(self, dtype: torch.dtype) -> None:
+        """Prepare for many short passes in `dtype`. A network may then keep a copy of frozen weights in that type."""
+
     def fit(self, length: int, most: int) -> tuple[int, bool]:
         """Return how many of `most` windows a gradient should try at once, and whether with `Kernels.recomputing`."""
         return most, False

@@ -41,6 +41,11 @@ class PublicDetail(StrEnum):
     UNENCRYPTED = "a site takes no unencrypted connections; start the validator without --limits.encrypt never"
     OWN_DATA_UNUSABLE = "the site cannot use its data, and its screen says why"
     OWN_DATA_CHANGED = "the site's data has changed"
+    PROTECTS_ROWS = "this run lets its host read the sites' rows; a site that agrees adds --privacy.epsilon off"
+    OTHER_TERMS = "the site has begun this run on other terms; restore the settings, or choose another --run.dir"
+    STEP_PASSED = "the site has gone past this step without answering it; go on without the site, or begin a new run"
+    RECORD_LOST = "the site has lost its record of this run, so it answers no more; go on without it"
+    BREAKS_TERMS = "the site's rows do not follow the run's --terms, and its screen says where"
     # the model and the computation
     OTHER_MODEL = "the miner does not accept this model; see its screen, --model.preset and --limits.model_parameters"
     CANNOT_BUILD = "the miner cannot build this model; update fedgpt2 and transformers there, or see its screen"

@@ -368,7 +368,7 @@ class RoundRecord(Record, frozen=True, kw_only=True):
     model: Digest  # digest of the weights after the round
     applied: bool
     reason: str | None = None  # why the step was skipped or reduced
-    train_loss: float
+    train_loss: float | None  # None if the run's sites keep their losses at home
     val_loss: float | None = None
     val_bits_per_byte: float | UnsetType = UNSET  # `val_loss` in bits per byte of text; see `encode_record`
     initial_val_loss: float | None = None  # before the first step

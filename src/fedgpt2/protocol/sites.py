@@ -3,6 +3,9 @@
 Each order has the entry `site` in its `ext`, a `SiteRequest`. An order for a gradient is answered as any other, but the
 contribution's `tokens` count only the targets of the loss. Any other request is a *question*: its order assigns no
 sequences, and the body of its answer is one of the JSON documents here. These have only numbers and a keyed hash.
+
+If the `Terms` have an ε, the run is *protected*, and a site gives only three answers: `Count` to "size", `Done` to
+"losses", which it measures for itself, and to "gradient" the noised step `Order.round` with no loss and no tokens.
 """
 
 from typing import Annotated, Literal
@@ -11,27 +14,71 @@ import msgspec
 from msgspec import UNSET, Meta, Struct
 
 from fedgpt2.errors import MinerFault, ProtocolError, Reason
-from fedgpt2.protocol.messages import Hex64, Message, Order
+from fedgpt2.protocol.messages import Hex64, Line, Message, Natural, Order, Word
 
 __all__ = [
     "DOCUMENT_BYTES",
+    "MAX_STEPS",
     "MOST_HELD_OUT",
     "Ask",
+    "Count",
+    "Done",
     "Lengths",
     "Losses",
+    "Schedule",
     "SiteRequest",
     "Size",
+    "Terms",
     "check_targets",
     "site_request",
 ]
 
 DOCUMENT_BYTES = 4096  # most of the answer to a question
 MOST_HELD_OUT = 4096  # sequences that a site offers for validation
+MAX_STEPS = 1024  # of a protected run
 
 Ask = Literal["lengths", "size", "losses", "gradient"]
 
 _MOST_PARTS = 16
 _Count = Annotated[int, Meta(ge=1, le=2**53 - 1)]
+_Factors = Annotated[tuple[Annotated[float, Meta(ge=0, le=1e3)], ...], Meta(min_length=1, max_length=MAX_STEPS)]
+
+
+class Terms(Struct, frozen=True, omit_defaults=True, kw_only=True):
+    """What a site is shown before it sends anything, beside the model of the order and the manifest."""
+
+    title: Line = ""  # the model's name, as the host states it
+    members: tuple[tuple[Word, Line], ...] = ()  # the hotkey and the name of each site; they may change
+    epsilon: Annotated[float, Meta(ge=0.01, le=400)] | None = None  # None: the rows are not protected
+    # The run ends by the first of these that is not 0. A protected one has only epochs, and may take fewer.
+    epochs: Annotated[float, Meta(ge=0, le=1e9)] = 0.0
+    tokens: Natural = 0
+    rounds: Natural = 0
+    system: str = ""  # the system message of all conversations; empty: each has its own
+    answers: tuple[str, ...] = ()  # those that rows may have; empty: any
+
+
+class Schedule(Struct, frozen=True, kw_only=True):
+    """The steps of a protected run. Whatever they are, the site scales the noise to the ε of the terms."""
+
+    steps_per_epoch: _Count  # each row has one of them, the same in every epoch
+    fresh: _Factors  # for each step, the factor of its own noise
+    tied: _Factors  # the factor with which it takes back that of the step before; see `training.privacy.noise`
+    batch: Annotated[float, Meta(ge=1, le=1e12)]  # by which every site divides its sum: the mean rows of a site's step
+
+    def __post_init__(self) -> None:
+        if len(self.fresh) != len(self.tied) or self.steps % self.steps_per_epoch or min(self.fresh) < 1e-3:
+            raise ValueError("a schedule has whole epochs, and fresh noise in each step")
+
+    @property
+    def steps(self) -> int:
+        """The number of all steps."""
+        return len(self.fresh)
+
+    @property
+    def epochs(self) -> int:
+        """How often each row is used."""
+        return self.steps // self.steps_per_epoch
 
 
 class SiteRequest(Struct, frozen=True, omit_defaults=True):
@@ -40,6 +87,19 @@ class SiteRequest(Struct, frozen=True, omit_defaults=True):
     ask: Ask
     fingerprint: str = ""  # for losses and gradients: the site refuses unless its data still has this one
     sequences: Annotated[int, Meta(ge=0, le=MOST_HELD_OUT)] = 0  # for losses: how many held-out ones to measure
+    terms: Terms | None = None  # a site refuses an order without them
+    schedule: Schedule | None = None  # for the gradients of a protected run
+
+
+class Count(Message, frozen=True, kw_only=True):
+    """All that a validator knows of a protected site's data. Both fields follow from counts with noise."""
+
+    rows: Annotated[int, Meta(ge=0, le=10**10)]  # that train; one that has spent a part of its budget counts less
+    conversations: bool  # whether any of them are
+
+
+class Done(Message, frozen=True, kw_only=True):
+    """The answer of a protected site that has measured its validation loss at home."""
 
 
 class Lengths(Message, frozen=True, kw_only=True):
@@ -50,7 +110,10 @@ class Lengths(Message, frozen=True, kw_only=True):
 
 
 class Size(Message, frozen=True, kw_only=True):
-    """All that a validator knows of a site's data, at the run's sequence length."""
+    """All that a validator knows of a site's data, at the run's sequence length.
+
+    For a protected site, the validator stores its `Count` in this form, with a sequence for each row.
+    """
 
     fingerprint: Hex64  # a hash of the data, with a key that only the site has
     sequences: _Count  # for training

@@ -10,6 +10,7 @@ import msgspec
 
 from fedgpt2.errors import PeerError, RunDirectoryError, printable
 from fedgpt2.event_loop import Stopped, off_loop, until_stopped
+from fedgpt2.model.pretrained.extras import Papers
 from fedgpt2.model.pretrained.writing import with_end_of_turn
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.network.link.client import AxonClient
@@ -92,10 +93,17 @@ class Newsroom(Observer):
         """Return the news for one miner as it is sent; a subclass may add to it. It is called in a thread."""
         return news
 
+    def papers(self) -> Papers | None:
+        """Return the card and the facts that go with the model, if a subclass has any. It is called in a thread."""
+        return None
+
+    def _final_model(self) -> tuple[FinalModel, dict[str, Blob]]:
+        return final_model(self._ctx, self.papers())
+
     async def keep_model(self) -> None:
         """Take the weights that `close` will send, if any, so that the run's other buffers can be freed before."""
         if self._ctx.config.validator.share_model and self._round:
-            self._model = await off_loop(final_model, self._ctx)
+            self._model = await off_loop(self._final_model)
 
     async def close(self, state: RunState, say: Callable[[str], None]) -> None:
         """Tell the miners that the run has stopped or ended, and with `--validator.share_model` send them the model.
@@ -162,7 +170,7 @@ class Newsroom(Observer):
         own = {miner.hotkey for miner in ctx.collector.miners if miner.own}
         kept = self._model
         if kept is None:
-            kept = await off_loop(final_model, ctx)
+            kept = await off_loop(self._final_model)
         model, blobs = kept
         news = await self._sealed([*readers], state, model)
         turns = asyncio.Semaphore(DOWNLOADS)
@@ -285,7 +293,7 @@ async def _tell(client: AxonClient, news: Envelope, pause: float = 0.0) -> None:
 _ATTEMPTS = 5  # each goes on where the one before has stopped; a miner that has had no order needs three
 
 
-def final_model(ctx: RunContext) -> tuple[FinalModel, dict[str, Blob]]:
+def final_model(ctx: RunContext, papers: Papers | None = None) -> tuple[FinalModel, dict[str, Blob]]:
     """Return the model that an export of the run has, and its blobs by digest. Blocking."""
     training = ctx.training
     tokenizer = ctx.orders.tokenizer
@@ -293,6 +301,7 @@ def final_model(ctx: RunContext) -> tuple[FinalModel, dict[str, Blob]]:
     chosen = best or training.average or training.versions.on_device()
     weights = Blob.of(MANIFEST_CODEC, b"", chosen.to("cpu").memory())
     stated = msgspec.structs.asdict(with_end_of_turn(stored_usage(ctx.directory.path), ctx.corpus.tokenizer))
+    stated["papers"] = papers
     stated["shape"] = ctx.config.model.shape  # for miners that have had no order
     usage = Blob.of(MANIFEST_CODEC, b"", memoryview(msgspec.json.encode(stated)))
     model = FinalModel(

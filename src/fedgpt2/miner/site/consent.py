@@ -1,4 +1,4 @@
-"""A site's consent: it works for one run of one validator, and sends that only gradients, counts and losses.
+"""A site's consent: it works for one run of one validator, and only with the protection that it has chosen.
 
 The first order binds the consent, and a file keeps it across restarts. Each link has a file of its own, because a new
 link is a new consent.
@@ -15,6 +15,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from fedgpt2.config import Wallet
+from fedgpt2.data.manifest import PROTECTED_SITES, SITES
 from fedgpt2.errors import Reason, Refused, RunDirectoryError
 from fedgpt2.protocol.messages import STRATEGY, Order
 from fedgpt2.protocol.public_detail import PublicDetail
@@ -54,8 +55,12 @@ def site_wallet(wallet: Wallet, source: str) -> Wallet:
 class Consent:
     """Decides whom a site answers, and with what. Only `bind` waits for the disk."""
 
-    def __init__(self, folder: Path, link_secret: str = "") -> None:
-        """Read an earlier consent from the miner's `folder`. Blocking. Raises RunDirectoryError."""
+    def __init__(self, folder: Path, link_secret: str = "", *, needs_protection: bool = True) -> None:
+        """Read an earlier consent from the miner's `folder`. Blocking. Raises RunDirectoryError.
+
+        `needs_protection`: False if the site has typed `--privacy.epsilon off`.
+        """
+        self.schemes = (PROTECTED_SITES,) if needs_protection else (SITES, PROTECTED_SITES)  # of runs that it joins
         name = f"consent-{hashlib.sha256(link_secret.encode()).hexdigest()[:8]}" if link_secret else "consent"
         self._file = folder / f"{name}.json"
         found = {file: _read(file) for file in folder.glob("consent*.json")}
@@ -76,6 +81,10 @@ class Consent:
         if request is None:
             detail = "this run has no sites, so --data.own is not used; ask its host for a run with --data.sites"
             raise Refused(Reason.WRONG_MANIFEST, detail, public=PublicDetail.ONLY_OWN_DATA)
+        if request.terms is None:
+            raise Refused(Reason.BAD_MESSAGE, "the order does not state the run's terms")
+        if request.terms.epsilon is None and SITES not in self.schemes:
+            raise Refused(Reason.UNSUPPORTED_STRATEGY, PublicDetail.PROTECTS_ROWS, public=PublicDetail.PROTECTS_ROWS)
         names_more_text = len(order.parts) > 1
         if order.strategy != STRATEGY or names_more_text or order.pages or log_request(order):
             detail = "a site sends neither work logs nor the results of local steps, and takes no data"

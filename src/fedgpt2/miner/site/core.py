@@ -1,4 +1,4 @@
-"""Compute all that a site sends of its data: gradients, counts and losses. Each gets a line in its log. Blocking."""
+"""Compute all that a site sends of its data. Each answer gets a line in its log. Blocking."""
 
 import math
 import threading
@@ -25,7 +25,7 @@ from fedgpt2.model.precision import measure_precision
 from fedgpt2.model.state import FlatState
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.protocol.messages import MANIFEST_CODEC, Contribution, Message, Order, encode
-from fedgpt2.protocol.sites import Lengths, Losses, site_request
+from fedgpt2.protocol.sites import Done, Lengths, Losses, SiteRequest, site_request
 from fedgpt2.reporting.observe.text import loss, many
 from fedgpt2.system.storage.files import append_line, disk_errors
 from fedgpt2.training.gradient.strategy import check_stop
@@ -43,8 +43,13 @@ class Site:
 
     consent: Consent
     corpus: SiteCorpus
-    log: Path  # has a line for each answer
+    folder: Path  # the miner's
     reading: Reading  # of its files; it never leaves this machine
+
+    @property
+    def log(self) -> Path:
+        """The file with a line for each answer."""
+        return self.folder / "sent.log"
 
     def note(self, order: Order, what: str) -> None:
         """Write the line for an answer, before that can leave. Raises DiskFullError or RunDirectoryError."""
@@ -72,6 +77,10 @@ class SiteCore(TrainingCore):
         held: str | None = None,
     ) -> tuple[Contribution, Blob]:
         """See `TrainingCore`."""
+        request = site_request(order)
+        if request and request.terms and request.terms.epsilon is not None:
+            with weights as broadcast:
+                return self._protected_answer(order, request, work_id, broadcast, encoder, stop)
         batch = Batch.of(windows)
         if not order.is_question:
             answer, blob = super().answer(order, work_id, weights, batch, encoder, stop, head, held)
@@ -86,6 +95,40 @@ class SiteCore(TrainingCore):
         blob = Blob.of(MANIFEST_CODEC, b"", memoryview(encode(document)))
         self.site.note(order, what)
         return describe(order, work_id, ComputeResult(0.0, 0, time.monotonic() - began), blob.ref), blob
+
+    def _protected_answer(
+        self,
+        order: Order,
+        request: SiteRequest,
+        work_id: WorkId,
+        weights: FlatState,
+        encoder: AnswerEncoder,
+        stop: threading.Event,
+    ) -> tuple[Contribution, Blob]:
+        run = self.site.corpus.protected(order, self.trainer.device)
+        model = self.trainer.model_with(order.model, weights)
+        check = partial(check_stop, stop)
+        nothing = ComputeResult(loss=0.0, tokens=0, seconds=0.0)
+        if request.ask == "gradient" and request.schedule:
+            run.step(order.round, request.schedule, model, self.out, check)
+            answer, blob = encoder.encode(order, work_id, nothing, self.out)
+            self.site.note(order, f"a sum of clipped gradients with noise ({volume(blob.ref.length)})")
+            return answer, blob
+
+        document: Message
+        if request.ask == "size":
+            run.clipper.try_out(model)
+            document = count = run.count()
+            kind = "with" if count.conversations else "without"
+            self.site.note(order, f"a count with noise: about {count.rows:,} rows, {kind} conversations")
+        elif request.ask == "losses":
+            run.measure(model, check)
+            document = Done()
+            self.site.note(order, "word that the validation loss is measured, but not that loss")
+        else:
+            raise Refused(Reason.BAD_MESSAGE, f"a protected run has no such request for {request.ask}")
+        blob = Blob.of(MANIFEST_CODEC, b"", memoryview(encode(document)))
+        return describe(order, work_id, nothing, blob.ref), blob
 
     def _document(self, order: Order, weights: FlatState, batch: Batch, stop: threading.Event) -> tuple[Message, str]:
         """Return the answer to a question, and what it says in words."""

@@ -5,24 +5,35 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
+from pathlib import Path
 
 import blake3
+import msgspec
 import numpy as np
+import torch
+from msgspec.structs import replace
 
 from fedgpt2.batch import Batch
-from fedgpt2.config import DataSource
-from fedgpt2.data.manifest import SITES, Manifest
+from fedgpt2.config import DataSource, MinerConfig
+from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.own import OwnData, needed_length, open_own, report_on
 from fedgpt2.data.page_source import CONVERSATIONS
+from fedgpt2.data.rows import Row, read_rows
 from fedgpt2.data.sampler import Received
 from fedgpt2.errors import CorpusError, Reason, Refused, UsageError
+from fedgpt2.miner.site.account import Account, account_file
 from fedgpt2.miner.site.consent import Consent
+from fedgpt2.miner.site.protected import ProtectedRun, prepared
+from fedgpt2.miner.site.terms import conform, members_line, terms_lines
+from fedgpt2.model.lengths import longest_on
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.public_detail import PublicDetail
-from fedgpt2.protocol.sites import MOST_HELD_OUT, SiteRequest, Size, site_request
+from fedgpt2.protocol.sites import MOST_HELD_OUT, SiteRequest, Size, Terms, site_request
+from fedgpt2.training.privacy.accounting import cost_of
+from fedgpt2.training.privacy.clipping import Clipper
 
 __all__ = ["SiteCorpus"]
 
@@ -67,33 +78,103 @@ class _Reading:
 class SiteCorpus:
     """Takes the place of `MinerCorpus` at a site. Its methods raise Refused, whose text stays on this machine."""
 
-    def __init__(self, config: DataSource, consent: Consent, say: Callable[[str], None]) -> None:
-        """`config`: names the site's data. `say` prints the report on it."""
-        self._config = config
+    def __init__(self, config: MinerConfig, consent: Consent, folder: Path, say: Callable[[str], None]) -> None:
+        """`config`: names the site's data and its budget. `folder`: the miner's. `say` prints a line at home."""
+        self._settings = config
+        self._config = config.own_data or config.data
         self._consent = consent
+        self._folder = folder
         self._say = say
+        self._terms: Terms | None = None  # that were last shown
+        self._followed: Terms | None = None  # that unprotected rows are known to follow
+        self._account: Account | None = None
+        self._protected: tuple[str, ProtectedRun] | None = None  # with the digest of its terms
         self._reading: _Reading | None = None
         self._lock = threading.Lock()
 
     @property
-    def declared(self) -> Size | None:
-        """The size of the data, if an order has had it counted."""
+    def has_questions(self) -> bool:
+        """Whether the run has had conversations read."""
+        if self._protected:
+            return bool(self._protected[1].examples.conversations)
+        return bool(self._counted and self._counted.conversations)
+
+    @property
+    def holds_out(self) -> bool:
+        """Whether the run has had rows held out."""
+        if self._protected:
+            return bool(self._protected[1].examples.held_out)
+        return bool(self._counted and self._counted.held_out)
+
+    @property
+    def _counted(self) -> Size | None:
         reading = self._reading
         return reading.size if reading and "size" in vars(reading) else None
 
     def check(
         self, order: Order, manifest: bytes, *, tokenizer: memoryview | None = None, offered: bool = False
     ) -> bool:
-        """Take the `manifest` and `tokenizer` that an order names; return True, because the site has the data."""
+        """Take the `manifest` and `tokenizer` of an order, and show its terms; return True: the site has the data."""
         del offered
         with self._using():
             key = self._consent.bind(order)
             if self._reading is None or self._reading.manifest.to_bytes() != manifest:
                 run = _parse(manifest, order)
                 reading = _Reading(self._config, run, _tokenizer(run, tokenizer), key, self._say)
-                self.close()
+                if self._reading:
+                    self._reading.close()
                 self._reading = reading
+            self._take_terms(order, self._reading.manifest)
         return True
+
+    def protected(self, order: Order, device: torch.device) -> ProtectedRun:
+        """Return the site's part in the protected run of `order`, which computes on `device`. Call `check` first."""
+        with self._using():
+            reading = self._checked()
+            terms = replace(_terms_of(order), members=(), title="")
+            digest = blake3.blake3(msgspec.json.encode([order.model, reading.manifest.digest(), terms])).hexdigest()
+            if self._protected and self._protected[0] == digest:
+                return self._protected[1]
+            self._account = self._account or Account(account_file(), cost_of(self._settings.privacy.limit))
+            record = self._account.record(self._folder, order.run_id + order.sender + order.receiver, digest)
+            examples = prepared(
+                self._rows,
+                terms,
+                reading.manifest,
+                reading.tokenizer,
+                seq_len=min(reading.manifest.seq_len, longest_on(order.model, str(device))),
+                vocab_size=order.model.vocab_size,
+                say=self._say,
+            )
+            clipper = Clipper.on(device, self._settings.gradient.precision)
+            self._protected = digest, ProtectedRun(terms, examples, record, clipper, self._say)
+            return self._protected[1]
+
+    def read_rows(self) -> None:
+        """Read the rows now, so that the faults of the files show before any run. Raises CorpusError or UsageError."""
+        _ = self._rows
+
+    @cached_property
+    def _rows(self) -> list[Row]:
+        return read_rows(self._config)
+
+    def _take_terms(self, order: Order, run: Manifest) -> None:
+        """Show terms that are new. Raises Refused if they do not fit the manifest, or the unprotected rows."""
+        terms = _terms_of(order)
+        if run.is_protected != (terms.epsilon is not None) or (run.is_protected and not order.model.lora):
+            raise Refused(Reason.BAD_MESSAGE, "the run's terms do not fit its manifest or its model")
+        if self._terms and replace(self._terms, members=terms.members) == terms:
+            if dict(self._terms.members).keys() != dict(terms.members).keys():
+                self._say(members_line(terms))
+        else:
+            for line in terms_lines(order, run, terms):
+                self._say(line)
+        self._terms = terms
+        if not run.is_protected and (terms.system or terms.answers) and terms != self._followed:
+            if differences := conform([row.content for row in self._rows], terms).differences():
+                detail = f"{next(iter(differences))}; mend them, and start this command again"
+                raise Refused(Reason.WRONG_MANIFEST, detail, public=PublicDetail.BREAKS_TERMS)
+            self._followed = terms
 
     def windows(
         self,
@@ -104,11 +185,11 @@ class SiteCorpus:
         *,
         tokenizer: memoryview | None = None,
     ) -> Batch:
-        """Return the sequences on which `order` asks for a gradient or for losses; none for another question."""
+        """Return the sequences on which `order` asks for a gradient or for losses; none if it is protected."""
         del received
         self.check(order, manifest, tokenizer=tokenizer)
         request = site_request(order)
-        if request is None or request.ask not in ("losses", "gradient"):
+        if request is None or request.ask not in ("losses", "gradient") or _terms_of(order).epsilon is not None:
             return _NO_SEQUENCES
         with self._using():
             batch = _asked_for(self._checked(), order, request, stop)
@@ -129,9 +210,11 @@ class SiteCorpus:
             return self._checked().size
 
     def close(self) -> None:
-        """Stop all reading in the background."""
+        """Stop all reading in the background, and close the account."""
         if self._reading:
             self._reading.close()
+        if self._account:
+            self._account.close()
 
     def _checked(self) -> _Reading:
         if self._reading is None:
@@ -162,12 +245,19 @@ def _asked_for(reading: _Reading, order: Order, request: SiteRequest, stop: thre
     return Batch.join([reading.data.read(each, stop) for each in ranges])
 
 
+def _terms_of(order: Order) -> Terms:
+    request = site_request(order)
+    if request is None or request.terms is None:
+        raise Refused(Reason.BAD_MESSAGE, "the order does not state the run's terms")
+    return request.terms
+
+
 def _parse(manifest: bytes, order: Order) -> Manifest:
     try:
         run = Manifest.from_bytes(manifest)
     except CorpusError as error:
         raise Refused(Reason.BAD_MESSAGE, str(error)) from error
-    if run.scheme != SITES or run.seq_len > order.model.block_size:
+    if not run.has_sites or run.seq_len > order.model.block_size:
         raise Refused(Reason.BAD_MESSAGE, "the manifest is not one for sites and this model")
     return run
 

@@ -5,6 +5,7 @@ Letters in shapes: b windows of t tokens, c width, v vocabulary.
 
 import math
 from contextlib import AbstractContextManager
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -26,6 +27,7 @@ __all__ = ["LoraNetwork", "fit_on_cpu", "initialise", "logit_tokens", "peft_conf
 # A CPU rearranges a matrix for each product, which takes as long as multiplying it with about 50 tokens.
 _CPU_TOKENS = 1024  # of a pass; longer ones mostly cost memory
 _CPU_LOGITS = 1 << 26  # in memory at once, if that is more than on a GPU
+_COPIED_PART = 8  # a base is copied only if it takes less than this part of the memory
 _SPARE_BYTES = 32  # for each trained value, that a pass leaves to the other threads: eight vectors in fp32
 
 
@@ -87,6 +89,17 @@ class LoraNetwork(Network):
             else:
                 owner.register_parameter(name.rpartition(".")[2], nn.Parameter(base.others[name], requires_grad=False))
         self.move_constants(base.device)
+
+    def prefer(self, dtype: torch.dtype) -> None:
+        """See `Network`. A CPU converts fp16 to bf16 about as fast as it multiplies the matrix with 200 tokens."""
+        base = self._base
+        has_room = base_bytes(self.shape, dtype.itemsize) < physical_memory() // _COPIED_PART
+        if base.device.type != "cpu" or self.head.dtype in (dtype, torch.float32) or not has_room:
+            return
+        matrices = {name: each.to(dtype) if isinstance(each, Tensor) else each for name, each in base.matrices.items()}
+        head = self.shape.spec().head
+        self._original = base  # which other networks of this process would otherwise load again
+        self._use(replace(base, matrices=matrices, others=base.others | {head: base.others[head].to(dtype)}))
 
     def turn(self) -> AbstractContextManager[object]:
         """See `Network`; so a validator and its own miner need room for only one pass."""

@@ -14,7 +14,7 @@ from fedgpt2.model.pretrained.generation import known_settings
 from fedgpt2.model.pretrained.json_files import read_bytes, read_json, read_text, with_named_floats
 from fedgpt2.model.tokenizer.ref import MOST_BYTES
 
-__all__ = ["PROCESSOR_FILES", "SITES_FILE", "SYSTEM_FILE", "VARIABLES_FILE", "Extras", "Usage", "read_extras"]
+__all__ = ["PROCESSOR_FILES", "SITES_FILE", "SYSTEM_FILE", "VARIABLES_FILE", "Extras", "Papers", "Usage", "read_extras"]
 
 SITES_FILE = "sites_manifest.json"
 SYSTEM_FILE = "system_message.txt"
@@ -60,6 +60,13 @@ class Extras(Struct, frozen=True):
     system: str = ""  # the system message of all conversations on which it was last trained
 
 
+class Papers(Struct, frozen=True):
+    """What the host of sites says of its run, as the texts of two files."""
+
+    card: str  # README.md
+    facts: str  # run.json
+
+
 class Usage(Struct, frozen=True):
     """How a model is to be used, which its folder states beside the weights and the tokeniser."""
 
@@ -68,6 +75,7 @@ class Usage(Struct, frozen=True):
     learnt_template: bool = False  # whether the run has trained on conversations in this template
     end_of_turn: str | None = None  # the token that closes an answer; `writing.with_end_of_turn` finds it
     sites_manifest: str = ""  # JSON: how the sites of the run read their files, and so which rows each holds out
+    papers: Papers | None = None  # only in the model that a site gets
 
     def with_variables(self, variables: Mapping[str, Any] | None) -> "Usage":
         """Return the same with other values for some variables of the template."""

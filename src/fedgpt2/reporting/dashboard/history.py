@@ -30,7 +30,7 @@ class RoundRow(Struct, frozen=True, kw_only=True, array_like=True):
     """A round: its losses (nats per token), step, times, bytes, and how many miners had which result."""
 
     round: int
-    train_loss: float
+    train_loss: float | None
     val_loss: float | None
     lr: float
     applied: bool

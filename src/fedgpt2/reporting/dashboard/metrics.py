@@ -52,7 +52,8 @@ class _Metrics(Collector):
 
     def _last_round(self) -> Iterator[Metric]:
         last = self._history.rounds[-1]
-        yield _gauge("train_loss", "Loss before the last step, in nats per token", {"": last.train_loss})
+        if last.train_loss is not None:
+            yield _gauge("train_loss", "Loss before the last step, in nats per token", {"": last.train_loss})
         if (held_out := self._history.held_out_loss) is not None:
             yield _gauge("held_out_loss", "Latest validation loss, in nats per token", {"": held_out})
         yield _gauge("round_seconds", "Duration of the last round", {"": last.seconds})

@@ -9,7 +9,7 @@ import msgspec
 from msgspec import Struct
 
 from fedgpt2.errors import RunDirectoryError
-from fedgpt2.protocol.sites import Size
+from fedgpt2.protocol.sites import Schedule, Size, Terms
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.types import Hotkey
 
@@ -36,6 +36,8 @@ class Group(Struct, frozen=True, kw_only=True):
     tokens: int = 0  # trained by then
     epochs: int = 0  # that earlier groups have completed, and that this one need not repeat
     length: int = 0  # the tokens at which `--epochs` ended the run at its last start; 0 without that setting
+    terms: Terms | None = None  # without the members; None in a run of a release that had none
+    schedule: Schedule | None = None  # of a protected run
 
     @property
     def sequences(self) -> int:

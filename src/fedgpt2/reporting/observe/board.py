@@ -120,7 +120,8 @@ class Board(Observer):
         """Add a round to the totals."""
         self.last = record
         self.concerns = concerns(record)
-        self.train.append((record.round, record.train_loss))
+        if record.train_loss is not None:
+            self.train.append((record.round, record.train_loss))
         if record.initial_val_loss is not None:
             self.initial = record.initial_val_loss
         if record.val_loss is not None:

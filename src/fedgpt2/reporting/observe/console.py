@@ -217,7 +217,7 @@ def _progress(board: Board, seconds: float, width: int) -> RenderableType:
     cells: list[RenderableType] = [Text(title, style="bold")]
     if (done := board.progress.done) is not None:
         cells.append(ProgressBar(total=1.0, completed=done, width=BAR_WIDTH))
-    trained = [] if board.start.tokens else [f"{board.progress.tokens:,} tokens"]
+    trained = [] if board.start.tokens or not board.progress.tokens else [f"{board.progress.tokens:,} tokens"]
     cells.append(Text(duration(seconds)))
     figures = Text("  ".join([*trained, *pace(board.progress)]), style="dim")
     taken = len(title) + (0 if done is None else BAR_WIDTH) + len(duration(seconds)) + _GAP * len(cells)

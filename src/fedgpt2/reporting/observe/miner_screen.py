@@ -62,7 +62,9 @@ class MinerScreen(Observer):
 def news_line(news: News) -> str:
     """Describe the run and the miner's part in it in one line."""
     progress = "" if news.progress is None else f" ({100 * news.progress:.0f} %)"
-    run = [f"{_STATES[news.state]} round {news.round}{progress}", f"{news.tokens:,} tokens"]
+    run = [f"{_STATES[news.state]} round {news.round}{progress}"]
+    if news.tokens:
+        run.append(f"{news.tokens:,} tokens")
     if news.state == "running" and not news.round:
         run = ["the run is in its first round"]
     if news.val_loss is not None:
@@ -112,9 +114,10 @@ def friendly_line(receipt: Receipt) -> str:
         return f"round {receipt.round} went on without this machine: {meaning_of(receipt.reason)}"
     if receipt.status != "admitted":
         return ""
+    work = f"{receipt.tokens:,} tokens" if receipt.tokens else "gradient"  # a protected site states no number
     if not receipt.applied:
-        return f"round {receipt.round}: the host has your {receipt.tokens:,} tokens, but took no step"
-    return f"round {receipt.round}: the model has learnt from your {receipt.tokens:,} tokens" if receipt.weight else ""
+        return f"round {receipt.round}: the host has your {work}, but took no step"
+    return f"round {receipt.round}: the model has learnt from your {work}" if receipt.weight else ""
 
 
 def helps(news: News) -> bool:

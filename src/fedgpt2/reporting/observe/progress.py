@@ -80,9 +80,10 @@ class Progress:
     @property
     def seconds_left(self) -> float | None:
         """Seconds until the run ends, at the speed of the last rounds; None if it has no end, or no speed yet."""
-        if not (speed := self.speed):
+        speed = self.speed
+        if speed is None or not (speed or self.start.rounds):  # the rounds of protected sites count no tokens
             return None
         start, each = self.start, sum(seconds for _, seconds in self._recent) / len(self._recent)
         by_rounds = [(start.rounds - start.resumed_after - self._rounds) * each] if start.rounds else []
-        by_tokens = [(start.tokens - self.tokens) / speed] if start.tokens else []
+        by_tokens = [(start.tokens - self.tokens) / speed] if start.tokens and speed else []
         return min((max(0.0, seconds) for seconds in (*by_rounds, *by_tokens)), default=None)

@@ -60,7 +60,7 @@ class SiteRows:
             hotkey=hotkey,
             sequences=sequences,
             share=sequences / total,
-            only_trains=bool(newest) and initial is None and evaluated is None,
+            only_trains=bool(newest and newest.dealt) and initial is None and evaluated is None,
             initial_loss=initial,
             loss=evaluated.val_loss if evaluated else None,
             evaluated=number,

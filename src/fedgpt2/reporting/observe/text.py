@@ -285,7 +285,7 @@ def round_line(record: RoundRecord, rounds: int = 0, more: Sequence[str] = (), *
     admitted = sum(miner.admitted for miner in record.miners)
     parts = [
         f"round {record.round}/{rounds}" if rounds else f"round {record.round}",
-        f"train {loss(record.train_loss)}",
+        f"train {loss(record.train_loss)}" if record.train_loss is not None else "",
         f"val {loss(record.val_loss)}" if record.val_loss is not None else "",
         f"{record.val_bits_per_byte:.3f} bits/byte" if record.val_bits_per_byte else "",
         f"{admitted}/{len(record.miners)} admitted" if helpers is None else helpers,

@@ -12,7 +12,7 @@ from fedgpt2.config import Chain, Lora, MinerConfig, Model, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.config.network import is_loopback
 from fedgpt2.config.sites import check_site
-from fedgpt2.data.own import EXPOSURE, read_own
+from fedgpt2.data.own import exposure, read_own
 from fedgpt2.data.page_source import PageSource, Pool
 from fedgpt2.data.sources import check_source, notices
 from fedgpt2.errors import CorpusError, UsageError
@@ -123,7 +123,7 @@ async def _look_up(chain: Chain, hotkey: Hotkey) -> Neuron:
 async def _check_text(report: Report, config: MinerConfig, *, is_guest: bool) -> None:
     if own := config.own_data:
         await report.check("text", off_loop(read_own, own), _describe_own)
-        report.add("sites", EXPOSURE, Severity.NOTE)
+        report.add("sites", exposure(config.privacy), Severity.NOTE)
     elif is_guest and isinstance(config.data.source, Auto):
         report.add("text", "what the host sends")
     elif needs_own_text(config):

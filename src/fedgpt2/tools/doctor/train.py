@@ -17,6 +17,7 @@ from fedgpt2.validator.run.requirements import check_direct, check_machine
 from fedgpt2.validator.run.settings import has_checkpoint
 from fedgpt2.validator.sites.program import check_kind
 from fedgpt2.validator.sites.rehearsal import with_pooled_data
+from fedgpt2.validator.sites.terms import check_protectable
 from fedgpt2.validator.startup import fit_to_data, resolved
 
 __all__ = ["run"]
@@ -54,6 +55,8 @@ def _with_data(config: ValidatorConfig, typed: ValidatorConfig) -> ValidatorConf
     With sites, the length is that of the host's data alone.
     """
     if config.data.sites:
+        check_kind(config)
+        check_protectable(config)
         return with_pooled_data(config, typed, hosts_share=1.0)
     check_kind(config)
     with closing(open_text(config)) as corpus:

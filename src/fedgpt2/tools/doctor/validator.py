@@ -12,7 +12,7 @@ import torch
 from fedgpt2 import event_loop
 from fedgpt2.config import Chain, Gradient, MirrorStore, ValidatorConfig, path_of
 from fedgpt2.config.defaults import with_profile
-from fedgpt2.data.manifest import SITES, Manifest
+from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.page_source import Pool
 from fedgpt2.errors import FedGPT2Error, NoMinersError, Reason, SetupError
 from fedgpt2.event_loop import Stop, off_loop
@@ -54,6 +54,7 @@ from fedgpt2.validator.run.requirements import check_machine
 from fedgpt2.validator.run.settings import has_checkpoint, resolve_for_run
 from fedgpt2.validator.sites.program import check_kind
 from fedgpt2.validator.sites.rehearsal import first_corpus
+from fedgpt2.validator.sites.terms import check_protectable
 
 __all__ = ["run"]
 
@@ -151,7 +152,9 @@ def _check_pay(report: Report, neurons: Sequence[Neuron]) -> None:
 def _read_text(config: ValidatorConfig) -> Manifest:
     """Open the text, and read a part of it as a miner will. Raises CorpusError, UsageError or RunDirectoryError."""
     if config.data.sites:
-        return first_corpus(config).manifest
+        manifest = first_corpus(config).manifest
+        check_protectable(config)
+        return manifest
     check_kind(config)
     corpus = open_text(config)
     try:
@@ -165,7 +168,7 @@ def _read_text(config: ValidatorConfig) -> Manifest:
 
 
 def _describe_text(manifest: Manifest) -> str:
-    if manifest.scheme == SITES:
+    if manifest.has_sites:
         return "each site has its own"
     return f"{manifest.pools[Pool.ASSIGN]:,} shards to train on"
 

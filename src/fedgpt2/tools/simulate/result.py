@@ -135,7 +135,7 @@ def _round(record: RoundRecord, hostile: Set[Hotkey], cosine: float | None) -> R
         round=record.round,
         applied=record.applied,
         reason=record.reason,
-        train_loss=record.train_loss,
+        train_loss=record.train_loss or 0.0,  # only sites keep it at home
         val_loss=record.val_loss,
         hostile_share=theirs / total if total else None,
         cosine=cosine,

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 
 from fedgpt2.config import Codec, ValidatorConfig
 from fedgpt2.config.conditions import may_stream
-from fedgpt2.data.manifest import ANY_READER, EPOCHS, SITES, Manifest
+from fedgpt2.data.manifest import ANY_READER, EPOCHS, PROTECTED_SITES, SITES, Manifest
 from fedgpt2.data.page_source import Pool
 from fedgpt2.errors import printable
 from fedgpt2.model.families.spec import INSTALL
@@ -52,7 +52,9 @@ def why_left_out(config: ValidatorConfig, info: Info, manifest: Manifest | None)
     if lack := _lacks_adapters(config.model.shape, info):  # next, since no other setting would help
         return lack
     if info.is_site:
-        return unsupported(config, info, SITES)
+        if not config.privacy.is_on and info.reads_scheme(PROTECTED_SITES) and not info.reads_scheme(SITES):
+            return PublicDetail.PROTECTS_ROWS.value
+        return unsupported(config, info, PROTECTED_SITES if config.privacy.is_on else SITES)
     if manifest is None:
         return unsupported(config, info)
     if by_slots := manifest.by_slots():

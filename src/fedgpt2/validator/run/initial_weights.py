@@ -9,7 +9,6 @@ import numpy as np
 from fedgpt2.batch import Batch
 from fedgpt2.config import Model, ValidatorConfig, path_of
 from fedgpt2.data.corpus import Corpus, counted_pages
-from fedgpt2.data.manifest import SITES
 from fedgpt2.data.page_source import Pool, has_row_groups
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.model.chat.template import ChatTemplate
@@ -61,7 +60,7 @@ def _local_data(corpus: Corpus) -> list[Batch]:
     """Return the beginning of the training data; none of a data set that would have to be downloaded."""
     if has_row_groups(corpus.manifest.source):
         return []
-    if corpus.manifest.scheme == SITES:  # no site's file may decide for the others
+    if corpus.manifest.has_sites:  # no site's file may decide for the others
         return [Batch.of(np.array([[0, 0, *_written_by(corpus.manifest.template, corpus.tokenizer)]]))]
     pages = counted_pages(corpus.manifest, lambda page: corpus.tokens(Pool.ASSIGN, page))
     return [Batch.of(page) for page in pages]

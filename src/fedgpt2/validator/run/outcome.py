@@ -31,7 +31,7 @@ def fallen_training_loss(records: Iterable[RoundRecord]) -> tuple[float, float] 
     initial = 0.0  # the validation loss before the first step
     for record in records:
         initial = record.initial_val_loss or initial
-        if record.applied and record.learning_rate > _IDLE_RATE:
+        if record.applied and record.learning_rate > _IDLE_RATE and record.train_loss is not None:
             losses.append(record.train_loss)
     if len(losses) < 2:
         return None

@@ -42,7 +42,7 @@ _KEPT = (
     *("data.", "codec.", "optimizer.", "aggregation.", "ranking.", "checkpoint."),
     *("round.deadline", "round.quorum", "round.streaming"),
     *("run.seed", "run.eval_", "run.score_windows", "run.patience", "run.full_length", "run.check_budget"),
-    "limits.gradient_norm",
+    *("limits.gradient_norm", "privacy."),
 )
 _NOT_KEPT = ("data.cache", "data.cache_gb", "data.without", "data.accept")
 _END = ("rounds", "tokens", "epochs")

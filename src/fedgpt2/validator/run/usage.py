@@ -5,7 +5,7 @@ from pathlib import Path
 import msgspec
 
 from fedgpt2.config import Model
-from fedgpt2.data.manifest import SITES, read_manifest
+from fedgpt2.data.manifest import read_manifest
 from fedgpt2.data.reading import Reading
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.model.pretrained.extras import Extras, Usage
@@ -62,7 +62,7 @@ def stored_usage(path: Path) -> Usage:
         extras,
         stored_template(path),
         learnt_template=bool(manifest and manifest.template),
-        sites_manifest=manifest.to_bytes().decode() if manifest and manifest.scheme == SITES else "",
+        sites_manifest=manifest.to_bytes().decode() if manifest and manifest.has_sites else "",
     )
 
 
@@ -77,7 +77,7 @@ def with_own_reading(usage: Usage, path: Path) -> Usage:
     if not (path / OWN_READING_FILE).exists():
         return usage
     own = _read_extras(path / OWN_READING_FILE)
-    extras = msgspec.structs.replace(usage.extras, variables=own.variables, system=own.system)
+    extras = msgspec.structs.replace(usage.extras, variables=own.variables, system=usage.extras.system or own.system)
     return msgspec.structs.replace(usage, extras=extras)
 
 

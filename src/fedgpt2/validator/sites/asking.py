@@ -10,7 +10,7 @@ from typing import TypeVar
 from fedgpt2.errors import PeerError, Reason
 from fedgpt2.event_loop import cancel_all, off_loop
 from fedgpt2.network.link.base import ConnectedMiner, OrderResult
-from fedgpt2.protocol.sites import SiteRequest, Size
+from fedgpt2.protocol.sites import SiteRequest, Size, Terms
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.text import Phase
 from fedgpt2.types import Digest, Hotkey
@@ -42,9 +42,10 @@ _PASSING = _OF_THE_LINK | {
 class Asker:
     """Asks the sites of a run, for one thing at a time. Its calls may be cancelled at any await."""
 
-    def __init__(self, ctx: RunContext, observer: Observer, notices: WaitNotices, attempt: int) -> None:
+    def __init__(self, ctx: RunContext, observer: Observer, notices: WaitNotices, attempt: int, terms: Terms) -> None:
         """`attempt`: the number of the first orders; it rises whenever a site must work again on the same round."""
         self.attempt = attempt
+        self.terms = terms  # that every order states
         self._ctx = ctx
         self._observer = observer
         self._notices = notices
@@ -107,7 +108,7 @@ class Asker:
         ctx = self._ctx
         snapshot = await off_loop(ctx.training.snapshot, miners)
         orders = [
-            await off_loop(site_order, ctx, number, self.attempt, snapshot, miner, tasks[miner.hotkey])
+            await off_loop(site_order, ctx, number, self.attempt, snapshot, miner, tasks[miner.hotkey], self.terms)
             for miner in miners
         ]
         blobs = {Digest(blob.ref.digest): blob for blob in (*snapshot.every_blob, *ctx.orders.documents)}

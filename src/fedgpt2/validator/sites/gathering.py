@@ -12,10 +12,12 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from fedgpt2.event_loop import cancel_all
+from fedgpt2.errors import UsageError
+from fedgpt2.event_loop import cancel_all, off_loop
 from fedgpt2.network.link.base import OrderResult
-from fedgpt2.protocol.sites import Lengths, SiteRequest, Size
+from fedgpt2.protocol.sites import Count, Lengths, SiteRequest, Size
 from fedgpt2.reporting.ledger.site_groups import Group, Site
+from fedgpt2.reporting.observe.names import Names
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.settings import Auto
 from fedgpt2.types import Hotkey
@@ -26,8 +28,11 @@ from fedgpt2.validator.sites.notices import vacancy_line
 from fedgpt2.validator.sites.orders import Task, document_of
 from fedgpt2.validator.sites.pooled import PooledCorpus
 from fedgpt2.validator.sites.seats import Seats
+from fedgpt2.validator.sites.terms import check_counts, with_members
 
 __all__ = ["Gathering", "Trained", "regrouped", "shared_length"]
+
+_LAST_WORD_SECONDS = 1.0  # for the sites to hear why a run does not start
 
 
 class Trained(NamedTuple):
@@ -62,6 +67,13 @@ def regrouped(trained: Trained, sizes: Mapping[Hotkey, Size], seq_len: int, epoc
     return replace(earlier, sites=tuple(sites), after=trained.rounds, tokens=trained.tokens, epochs=completed)
 
 
+def _as_size(count: Count) -> Size:
+    rows = count.rows
+    return Size(
+        fingerprint="0" * 64, sequences=rows, targets=rows, answers=rows, held_out=0, conversations=count.conversations
+    )
+
+
 @dataclasses.dataclass(frozen=True)
 class Gathering:
     """The start of a run's sites. It gives `ctx` the corpus and the orders of the sequence length that it finds."""
@@ -71,6 +83,7 @@ class Gathering:
     seats: Seats
     trained: Trained
     observer: Observer
+    names: Names
 
     async def group(self) -> Group:
         """Return the group that trains from now on, and close the seats to all others. It may be cancelled."""
@@ -83,6 +96,7 @@ class Gathering:
         for code in self._unused_codes(sizes):
             self.observer.notice(f"--data.accept {code} changes nothing, because no site has such data now")
         self.seats.members = frozenset(sizes)
+        self.asker.terms = with_members(self.asker.terms, sizes, self.names)
         seq_len = ctx.corpus.manifest.seq_len
         group = regrouped(self.trained, sizes, seq_len, ctx.config.epochs)
         self._use(seq_len, group.sequences)
@@ -132,6 +146,9 @@ class Gathering:
         config = self.ctx.config
         number = self.trained.rounds + 1
         self.observer.waiting("the sites are reading their data")
+        self.asker.terms = with_members(self.asker.terms, sites, self.names)
+        if self.ctx.corpus.manifest.is_protected:
+            return await self._ask_protected(sites)
         is_open = isinstance(config.data.seq_len, Auto) or not config.data.seq_len
         if is_open and not self.trained.group:
             self._use(config.data.seq_len or config.model.shape.window)
@@ -140,6 +157,21 @@ class Gathering:
             self._use(shared_length(lengths.values(), config.model.shape.block_size))
         tasks = {hotkey: Task(slot, SiteRequest("size")) for slot, hotkey in enumerate(sites)}
         return await self.asker.ask(number, tasks, self._size)
+
+    async def _ask_protected(self, sites: Sequence[Hotkey]) -> dict[Hotkey, Size]:
+        """Ask for the noised counts. Raises UsageError, which the sites are told too, if they have too few rows."""
+        tasks = {hotkey: Task(slot, SiteRequest("size")) for slot, hotkey in enumerate(sites)}
+        counts = await self.asker.ask(self.trained.rounds + 1, tasks, partial(document_of, kind=Count))
+        rows = {hotkey: count.rows for hotkey, count in counts.items()}
+        epsilon = self.ctx.config.privacy.limit
+        try:
+            await off_loop(check_counts, rows, epsilon, self.names, has_begun=bool(self.trained.group))
+        except UsageError:
+            for miner in self.ctx.collector.miners:
+                self.ctx.collector.tell(miner, f"the run cannot go on: the sites have too few rows for ε = {epsilon:g}")
+            await asyncio.sleep(_LAST_WORD_SECONDS)
+            raise
+        return {hotkey: _as_size(count) for hotkey, count in counts.items()}
 
     def _size(self, result: OrderResult) -> Size:
         size = document_of(result, Size)

@@ -4,33 +4,38 @@ import dataclasses
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 
 from msgspec.structs import replace
 
 from fedgpt2.batch import mean_over_targets
+from fedgpt2.config import Limits
 from fedgpt2.errors import MinerFault, Reason
 from fedgpt2.event_loop import Stopped, until_stopped
 from fedgpt2.network.link.base import OrderResult
+from fedgpt2.protocol.deal import Range
 from fedgpt2.protocol.messages import Receipt
 from fedgpt2.protocol.round_record import Bytes, RoundRecord, SiteRecord
-from fedgpt2.protocol.sites import SiteRequest, check_targets
+from fedgpt2.protocol.sites import Done, SiteRequest, check_targets
 from fedgpt2.reporting.ledger.ledger import Admission
 from fedgpt2.reporting.ledger.site_groups import Group
 from fedgpt2.types import Digest, Hotkey
 from fedgpt2.validator.aggregation.base import Terms
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.plan.schedule import server_rate
+from fedgpt2.validator.plan.schedule import is_over, server_rate
 from fedgpt2.validator.ranking.table import no_evidence
 from fedgpt2.validator.roles import Stated
 from fedgpt2.validator.round_state import Aggregated, Decided, RoundState, Stepped, admitted_in
 from fedgpt2.validator.sites.asking import Asker
 from fedgpt2.validator.sites.deck import batch_size, ranges_of, shares
-from fedgpt2.validator.sites.orders import Task, received_in
+from fedgpt2.validator.sites.orders import Task, document_of, received_in
 from fedgpt2.validator.sites.validation import Validation
 from fedgpt2.validator.step.admission import AdmissionResult, admit
 from fedgpt2.validator.step.update import Step, prepare_step
 
-__all__ = ["LeadingSites", "Sites"]
+__all__ = ["LeadingProtectedSites", "LeadingSites", "Sites"]
+
+_ANY_NORM = 1e30
 
 
 @dataclass
@@ -57,19 +62,27 @@ class LeadingSites:
         self._ctx = ctx
         self._sites = sites
         self._results: dict[Hotkey, AdmissionResult] = {}
-        sizes = [site.size.sequences for site in sites.group.sites]
+        self._shares = self._deal()
+
+    def _deal(self) -> list[int]:
+        """Return the sequences that each site gives to this round."""
+        ctx = self._ctx
+        sizes = [site.size.sequences for site in self._sites.group.sites]
         step = ctx.training.optimizer.steps + 1
         batch = batch_size(ctx.config, ctx.corpus.manifest.seq_len, step, ctx.workload.tokens, sizes)
-        self._shares = shares(sizes, sites.dealt, batch)
+        return shares(sizes, self._sites.dealt, batch)
+
+    def _tasks(self) -> dict[Hotkey, Task]:
+        tasks = {}
+        for slot, site in enumerate(self._sites.group.sites):
+            if sequences := ranges_of(site.size.sequences, self._sites.dealt[slot], self._shares[slot]):
+                tasks[site.hotkey] = Task(slot, SiteRequest("gradient", site.size.fingerprint), sequences)
+        return tasks
 
     async def collect(self) -> list[OrderResult]:
         """Return an admitted contribution from every site that has a share; any other is asked for again."""
         sites = self._sites
-        tasks = {}
-        for slot, site in enumerate(sites.group.sites):
-            if sequences := ranges_of(site.size.sequences, sites.dealt[slot], self._shares[slot]):
-                tasks[site.hotkey] = Task(slot, SiteRequest("gradient", site.size.fingerprint), sequences)
-        self._results = await sites.asker.ask(self.now.number, tasks, self._admitted)
+        self._results = await sites.asker.ask(self.now.number, self._tasks(), self._admitted)
         self.now.attempt = sites.asker.attempt
         received = [each.result for each in self._results.values()]
         self.now.clock.mark_collected([each.traffic for each in received])
@@ -129,13 +142,22 @@ class LeadingSites:
         """Check one contribution by itself, since two sites may have the same rows. Blocking. Raises PeerError."""
         ctx = self._ctx
         order = result.issued.order
-        targets = received_in(result).contribution.tokens
+        received_in(result)
         row = ctx.training.contributions.row(order.assignment.slot)
-        (checked,) = admit([result], ctx.config.limits, ctx.directory.buffers.lease, rows=lambda _index: row)
+        (checked,) = admit([result], self._limits(), ctx.directory.buffers.lease, rows=lambda _index: row)
         if checked.gradient is None:
             raise checked.failure or MinerFault(Reason.BAD_MESSAGE, "it sent no gradient")
-        check_targets(targets, order.n_windows, ctx.corpus.manifest.seq_len)
-        return dataclasses.replace(checked, gradient=dataclasses.replace(checked.gradient, targets=targets))
+        gradient = dataclasses.replace(checked.gradient, targets=self._targets(result))
+        return dataclasses.replace(checked, gradient=gradient)
+
+    def _limits(self) -> Limits:
+        return self._ctx.config.limits
+
+    def _targets(self, result: OrderResult) -> int:
+        """Return the weight of a contribution in the mean. Raises MinerFault."""
+        targets = received_in(result).contribution.tokens
+        check_targets(targets, result.issued.order.n_windows, self._ctx.corpus.manifest.seq_len)
+        return targets
 
     def _step(self, step: Step) -> Digest:
         training = self._ctx.training
@@ -179,3 +201,41 @@ class LeadingSites:
             ),
             evidence=no_evidence(self._ctx.config.ranking),
         )
+
+
+class LeadingProtectedSites(LeadingSites):
+    """The same in a protected run. The validator only names the step; each site chooses its own rows."""
+
+    def _deal(self) -> list[int]:
+        return [0] * len(self._sites.group.sites)
+
+    def _tasks(self) -> dict[Hotkey, Task]:
+        group = self._sites.group
+        request = SiteRequest("gradient", schedule=group.schedule)
+        step = (Range(0, self.now.number - 1, self.now.number),)
+        return {site.hotkey: Task(slot, request, step) for slot, site in enumerate(group.sites)}
+
+    def _limits(self) -> Limits:
+        """The norm is that of the noise, which grows with the model."""
+        return dataclasses.replace(self._ctx.config.limits, gradient_norm=_ANY_NORM)
+
+    def _targets(self, result: OrderResult) -> int:
+        """Each site sends a sum over its rows, divided by the same number, so the plain mean weighs all rows alike."""
+        del result
+        return 1
+
+    def _record(self, decided: Decided, model: Digest) -> RoundRecord:
+        record = super()._record(decided, model)
+        miners = tuple(replace(miner, claimed_loss=None) for miner in record.miners)
+        return replace(record, train_loss=None, miners=miners)
+
+    async def conclude(self, decided: Decided, record: RoundRecord) -> RoundRecord:
+        """Show the last weights to the sites, so that each can measure its own loss."""
+        if is_over(self._ctx.config, Stepped(decided, record).position):
+            tasks = {
+                site.hotkey: Task(slot, SiteRequest("losses")) for slot, site in enumerate(self._sites.group.sites)
+            }
+            asking = self._sites.asker.ask(record.round, tasks, partial(document_of, kind=Done))
+            with suppress(Stopped):
+                await until_stopped(self._ctx.stop, asking)
+        return record

@@ -90,14 +90,15 @@ def vacancy_line(vacant: int, count: int) -> str:
 def group_lines(config: ValidatorConfig, group: Group, seq_len: int) -> list[str]:
     """Describe the sites by the sizes that they have declared."""
     lines = [_size_line(site, group) for site in group.sites]
-    lines.append(f"an epoch of all sites has {group.sequences:,} sequences of {seq_len:,} tokens")
+    if not group.schedule:
+        lines.append(f"an epoch of all sites has {group.sequences:,} sequences of {seq_len:,} tokens")
     plain = [site.hotkey for site in group.sites if not site.size.conversations]
     if 0 < len(plain) < len(group.sites):
         lines.append(
             f"{some_of(plain)} will train on plain text, and the other sites on questions and answers; if that is "
             "a mistake, such a site names its columns with --data.column QUESTION,ANSWER"
         )
-    if not any(site.size.held_out for site in group.sites):
+    if not (group.schedule or any(site.size.held_out for site in group.sites)):
         has_end = config.rounds or config.tokens
         end = "" if has_end else ", and goes on until Ctrl-C; --epochs gives it an end"
         lines.append(f"no site holds rows out, so the run has no validation loss{end}")
@@ -107,6 +108,8 @@ def group_lines(config: ValidatorConfig, group: Group, seq_len: int) -> list[str
 def _size_line(site: Site, group: Group) -> str:
     size = site.size
     share = size.sequences / group.sequences
+    if group.schedule:
+        return f"{site.hotkey} declares about {many(size.sequences, 'row')} ({share:.1%} of all)"
     held_out = f"holds {size.held_out:,} out" if size.held_out else "only trains"
     return f"{site.hotkey} declares {many(size.sequences, 'sequence')} ({share:.1%} of each step), and {held_out}"
 

@@ -9,7 +9,7 @@ from fedgpt2.errors import MinerFault, Reason
 from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, OrderResult, ReceivedContribution
 from fedgpt2.protocol.deal import Ranges, count_sequences
 from fedgpt2.protocol.messages import MANIFEST_CODEC, Assignment, Caps, Order
-from fedgpt2.protocol.sites import DOCUMENT_BYTES, SiteRequest
+from fedgpt2.protocol.sites import DOCUMENT_BYTES, SiteRequest, Terms
 from fedgpt2.protocol.tensors import work_id
 from fedgpt2.training import codec
 from fedgpt2.validator.context import RunContext
@@ -27,11 +27,11 @@ class Task(NamedTuple):
 
     slot: int
     request: SiteRequest
-    sequences: Ranges = ()  # of a gradient
+    sequences: Ranges = ()  # of a gradient; in a protected run, the one step
 
 
 def site_order(
-    ctx: RunContext, number: int, attempt: int, snapshot: Snapshot, miner: ConnectedMiner, task: Task
+    ctx: RunContext, number: int, attempt: int, snapshot: Snapshot, miner: ConnectedMiner, task: Task, terms: Terms
 ) -> IssuedOrder:
     """Sign the order for a `task` of round `number`, at the weights of `snapshot`. Blocking."""
     book = ctx.orders
@@ -42,7 +42,7 @@ def site_order(
         answer_codec = ctx.config.codec.gradient
         _, longest = codec.get(answer_codec, "gradient").size_bounds(shape.schema())
         longest += ctx.config.limits.header_bytes
-    ext = {"site": msgspec.to_builtins(task.request)}
+    ext = {"site": msgspec.to_builtins(msgspec.structs.replace(task.request, terms=terms))}
     if book.tokenizer:
         ext["tokenizer"] = [book.tokenizer.ref.digest, book.tokenizer.ref.length]
     order = Order(
@@ -68,7 +68,7 @@ def site_order(
         ext=ext,
     )
     envelope = book.signer.seal("order", order)
-    tokens = count_sequences(task.sequences) * ctx.corpus.manifest.seq_len
+    tokens = 0 if task.request.schedule else count_sequences(task.sequences) * ctx.corpus.manifest.seq_len
     return IssuedOrder(miner, order, envelope, work_id(envelope.payload), tokens)
 
 

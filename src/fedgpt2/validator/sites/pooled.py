@@ -1,4 +1,4 @@
-"""The data of all sites as a validator has it: how it is to be read, and how large it is. No I/O."""
+"""The data of all sites as a validator has it: how it is to be read, and how large it is."""
 
 import math
 from collections.abc import Mapping
@@ -8,9 +8,10 @@ import numpy as np
 
 from fedgpt2.batch import Batch
 from fedgpt2.config import ValidatorConfig
+from fedgpt2.config.conditions import is_protected
 from fedgpt2.config.table import is_open
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.manifest import SITES, Manifest
+from fedgpt2.data.manifest import PROTECTED_SITES, SITES, Manifest
 from fedgpt2.data.page_source import Pool, SourceFile
 from fedgpt2.data.sources import Progress
 from fedgpt2.data.validation import WHOLE_SET
@@ -19,11 +20,11 @@ from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
 from fedgpt2.reporting.ledger.site_groups import Group
-from fedgpt2.settings import plain
+from fedgpt2.settings import Auto, plain
 from fedgpt2.validator.plan.schedule import affordable_sequences
-from fedgpt2.validator.run.length import Answers, with_batches, with_epochs, with_length
+from fedgpt2.validator.run.length import Answers, longest_sequence, with_batches, with_epochs, with_length
 
-__all__ = ["NO_PAGES", "PooledCorpus", "fit_to_group", "manifest_for", "stored_manifest"]
+__all__ = ["NO_PAGES", "PooledCorpus", "first_length", "fit_to_group", "manifest_for", "stored_manifest"]
 
 
 @dataclass(frozen=True)
@@ -60,13 +61,25 @@ def manifest_for(config: ValidatorConfig, tokenizer: Tokenizer, template: ChatTe
         span=1,
         page_documents=0,
         pools=NO_PAGES.pools,
-        scheme=SITES,
+        scheme=PROTECTED_SITES if is_protected(config) else SITES,
         added_tokens=tokenizer.added if isinstance(tokenizer, GPT2Tokenizer) else (),
         template=template,
         buffers=1,
         begin=tokenizer.begin,
         loss=plain(config.data.loss),
     )
+
+
+def first_length(config: ValidatorConfig, begun: Manifest | None) -> int:
+    """Return the sequence length with which a start begins. Blocking. Raises DeviceError.
+
+    No row may decide that of a protected run, so it is the longest that the host's device holds.
+    """
+    if begun:
+        return begun.seq_len
+    if is_protected(config) and (isinstance(config.data.seq_len, Auto) or not config.data.seq_len):
+        return longest_sequence(config)
+    return int(config.data.seq_len or config.model.shape.window)
 
 
 def stored_manifest(sent: Manifest, group: Group | None) -> Manifest:

@@ -10,17 +10,21 @@ import torch
 from msgspec.structs import replace
 
 from fedgpt2.config import DataSource, ValidatorConfig
+from fedgpt2.config.conditions import is_protected
 from fedgpt2.config.defaults import with_profile
-from fedgpt2.data.manifest import SITES
-from fedgpt2.data.own import EXPOSURE, open_own, read_own, report_on
+from fedgpt2.config.privacy import TURN_OFF
+from fedgpt2.data.own import exposure, open_own, read_own, report_on
 from fedgpt2.data.reading import Reading, reading_of
 from fedgpt2.errors import UsageError
 from fedgpt2.event_loop import Stop, Stopped, entered_off_loop, off_loop, until_stopped
 from fedgpt2.model.hardware import device_errors, prepare
+from fedgpt2.model.pretrained.extras import Papers
 from fedgpt2.model.pretrained.folder import with_size
+from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.wallet import open_hotkey
 from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.protocol.sites import Terms
 from fedgpt2.reporting.ledger.site_groups import Group, read_groups, store_group
 from fedgpt2.reporting.observe.names import Names
 from fedgpt2.reporting.observe.observer import Both, Observer
@@ -38,7 +42,7 @@ from fedgpt2.validator.program import Attendance, report_start, say_addresses
 from fedgpt2.validator.run.chat_template import run_template
 from fedgpt2.validator.run.directory import begun_manifest, open_run_directory
 from fedgpt2.validator.run.initial_weights import fetch_base
-from fedgpt2.validator.run.length import steps_notice
+from fedgpt2.validator.run.length import steps_notice, with_length
 from fedgpt2.validator.run.requirements import check_machine, check_model
 from fedgpt2.validator.run.settings import change_notices, new_run_advice, resolve_for_run
 from fedgpt2.validator.run.tokenizer import run_tokenizer
@@ -47,10 +51,18 @@ from fedgpt2.validator.sites.asking import Asker
 from fedgpt2.validator.sites.gathering import Gathering, Trained
 from fedgpt2.validator.sites.leading import Sites
 from fedgpt2.validator.sites.notices import Naming, WaitNotices, group_lines, new_group_line
-from fedgpt2.validator.sites.pooled import NO_PAGES, PooledCorpus, fit_to_group, manifest_for, stored_manifest
+from fedgpt2.validator.sites.pooled import (
+    NO_PAGES,
+    PooledCorpus,
+    first_length,
+    fit_to_group,
+    manifest_for,
+    stored_manifest,
+)
 from fedgpt2.validator.sites.rounds import SiteRounds
 from fedgpt2.validator.sites.seats import Seats, seats_for
 from fedgpt2.validator.sites.telling import SiteNewsroom, SiteRecipients
+from fedgpt2.validator.sites.terms import check_protectable, first_weights, protection_line, terms_for, with_schedule
 from fedgpt2.validator.sites.validation import Validation
 from fedgpt2.validator.startup import load_run
 from fedgpt2.validator.step.training import Training
@@ -66,6 +78,7 @@ class Host:
     machine: OwnMachine | None = None  # a site that trains on `--data.source`
     export: Callable[[], None] | None = None  # writes the model when the run ends
     keep_best: Callable[[], Path | None] = lambda: None  # exports the best weights so far, and returns their folder
+    papers: Callable[[], Papers | None] = lambda: None  # of the model that the sites get
 
 
 _NO_HOST = Host()
@@ -74,14 +87,19 @@ _NO_HOST = Host()
 def check_kind(config: ValidatorConfig) -> None:
     """Raise UsageError if `--data.sites` would give a begun run sites, or take them all away. Blocking.
 
-    So it does for a new run with sites whose preset has no tokeniser, and for a begun one with another sequence length.
+    So it does for a new run with sites whose preset has no tokeniser, and for a begun one with another sequence length
+    or protection.
     """
     begun = begun_manifest(config)
-    if begun and (begun.scheme == SITES) != bool(config.data.sites):
-        kind = "with" if begun.scheme == SITES else "without"
+    if begun and begun.has_sites != bool(config.data.sites):
+        kind = "with" if begun.has_sites else "without"
         raise UsageError(
             f"--data.sites {config.data.sites}: {config.run.dir} holds a run {kind} sites; {new_run_advice(config)}"
         )
+    if begun and begun.is_protected != is_protected(config):
+        change = "leave out --privacy.epsilon off" if begun.is_protected else f"to go on, {TURN_OFF}"
+        kind = "a protected run" if begun.is_protected else "a run whose sites do not protect their rows"
+        raise UsageError(f"{config.run.dir} holds {kind}; {change}; or {new_run_advice(config)}")
     typed = 0 if isinstance(config.data.seq_len, Auto) else config.data.seq_len
     if config.data.sites and begun and typed not in (0, begun.seq_len):
         raise UsageError(
@@ -108,6 +126,7 @@ async def lead_sites(config: ValidatorConfig, stop: Stop, observer: Observer, ho
         async with announced("loading the model", observer.waiting):
             typed = await until_stopped(stop, off_loop(with_size, config))
         config = await off_loop(resolve_for_run, typed)
+        await off_loop(check_protectable, config)
         with device_errors(device):
             await off_loop(check_model, config, device)
             async with AsyncExitStack() as stack:
@@ -132,14 +151,17 @@ class _Start:
     connections: AsyncExitStack = field(default_factory=AsyncExitStack)
 
     async def train(self, config: ValidatorConfig, device: torch.device) -> bool:
+        await off_loop(terms_for, config, None)  # shows a list of answers that cannot be read, before any download
         corpus = await until_stopped(self.stop, self._open_corpus(config))
         config = dataclasses.replace(config, model=await fetch_base(config, corpus, self.stop, self.observer))
+        await off_loop(check_protectable, config)  # the base may show further tokens that it has not learnt
         ctx, discovery, seats, trained = await self._connect(config, corpus, device)
         attempt = await off_loop(ctx.directory.ledger.attempt)
         own = frozenset(miner.hotkey for miner in ctx.collector.miners if miner.own and self.host.machine)
-        asker = Asker(ctx, self.observer, WaitNotices(seats, self.names, own), attempt)
-        group = await until_stopped(self.stop, Gathering(ctx, asker, seats, trained, self.observer).group())
-        group = await self._adopt(ctx, group, trained)
+        terms = await off_loop(terms_for, ctx.config, trained.group)
+        asker = Asker(ctx, self.observer, WaitNotices(seats, self.names, own), attempt, terms)
+        group = await until_stopped(self.stop, Gathering(ctx, asker, seats, trained, self.observer, self.names).group())
+        group = await self._adopt(ctx, group, trained, terms)
         seats.trained = seats.members if trained.rounds else frozenset()
         return await self._play(ctx, discovery, seats, asker, group)
 
@@ -149,15 +171,14 @@ class _Start:
         if self.host.machine:
             async with announced("reading the data set", self.observer.waiting) as progress:
                 await off_loop(read_own, part_of(config.data, DataSource), template, progress)
-            self.observer.announce(EXPOSURE)
+            self.observer.announce(exposure(config.privacy))
         elif config.data.source != DataSource().source:
             self.observer.notice(f"nobody trains on {config.data.source}, because each site has data of its own")
         for line in await off_loop(change_notices, self.typed):
             self.observer.explain(line)
         tokenizer = await off_loop(run_tokenizer, config, NO_PAGES)
         begun = await off_loop(begun_manifest, config)
-        seq_len = begun.seq_len if begun else config.data.seq_len or config.model.shape.window
-        manifest = manifest_for(config, tokenizer, template, int(seq_len))
+        manifest = manifest_for(config, tokenizer, template, await off_loop(first_length, config, begun))
         check_sequence(config, manifest)
         return PooledCorpus(manifest, tokenizer)
 
@@ -177,18 +198,25 @@ class _Start:
         manifest = dataclasses.replace(corpus.manifest, template=manifest.template)
         template = corpus.manifest.template
         # An initial model's system message and variables are those of the files on which it was trained.
-        reading = Reading(template=template)
+        reading = Reading(template=template, system=config.terms.system)
         opened = open_run_directory(config, manifest, tokenizer=corpus.tokenizer, template=template, reading=reading)
         directory = await self.stack.enter_async_context(entered_off_loop(opened))
         if machine:
             device = await self.stack.enter_async_context(machine.mining(config, signer.hotkey))
         else:
             observer.notice(await off_loop(check_machine, config, device, config.data.sites))
+        is_new = not await off_loop(directory.ledger.checkpoints, 1)
+
+        def build(config: ValidatorConfig, weights: FlatState | None) -> Training:
+            if is_new and manifest.is_protected:
+                weights = first_weights(config, corpus, config.terms.system, weights, device)
+            return Training(config, device, weights)
+
         config, training, done, report = await load_run(
             config,
             corpus,
             directory,
-            build=lambda config, weights: Training(config, device, weights),
+            build=build,
             stop=self.stop,
             observer=observer,
         )
@@ -209,14 +237,19 @@ class _Start:
             await until_stopped(self.stop, machine.started(collector.wait_for(machine.axon)))
         return ctx, discovery, seats, Trained(done, ctx.workload.tokens, groups[-1] if groups else None)
 
-    async def _adopt(self, ctx: RunContext, group: Group, trained: Trained) -> Group:
+    async def _adopt(self, ctx: RunContext, group: Group, trained: Trained, terms: Terms) -> Group:
         """Fit the settings to the `group`, store both, and describe them."""
         corpus = ctx.corpus
         usual = ctx.config.optimizer
-        ctx.config = fit_to_group(ctx.config, self.typed, corpus, group)
         is_new = group is not trained.group
-        is_by_epochs = ctx.config.epochs and ctx.config.tokens != self.typed.tokens
-        group = replace(group, length=ctx.config.tokens) if is_by_epochs else group
+        group = replace(group, terms=terms)
+        if corpus.manifest.is_protected:
+            ctx.config, group = await off_loop(with_schedule, with_length(ctx.config, corpus.manifest), group)
+            self.observer.announce(protection_line(ctx.config, group))
+        else:
+            ctx.config = fit_to_group(ctx.config, self.typed, corpus, group)
+            is_by_epochs = ctx.config.epochs and ctx.config.tokens != self.typed.tokens
+            group = replace(group, length=ctx.config.tokens) if is_by_epochs else group
         await off_loop(store_group, ctx.directory.ledger, group)
         await off_loop(ctx.directory.adopt, ctx.config, stored_manifest(corpus.manifest, group))
 
@@ -224,7 +257,7 @@ class _Start:
             for line in await off_loop(self._note_own_data, ctx):
                 self.observer.announce(line)  # the console keeps only a few notices
         lines = group_lines(ctx.config, group, corpus.manifest.seq_len)
-        if is_new and trained.group:
+        if is_new and trained.group and not group.schedule:
             lines.append(new_group_line(ctx.config, group, corpus.manifest.seq_len))
         for line in lines:
             self.observer.notice(line)
@@ -236,6 +269,8 @@ class _Start:
         """Store how the host's own files are read, and return the report on them. Blocking."""
         data = part_of(ctx.config.data, DataSource)
         store_own_reading(ctx.directory.path, reading_of(read_own(data, ctx.corpus.manifest.template)))
+        if ctx.corpus.manifest.is_protected:  # its own site reports on the rows
+            return []
         with closing(open_own(data, ctx.corpus.manifest, ctx.corpus.tokenizer)) as own:
             return report_on(own)
 
@@ -252,7 +287,7 @@ class _Start:
         addresses = addresses_of(ctx.config)
         await report_start(ctx, addresses, done, observer, self.host.machine, sites=sizes, phase=asker.phase)
 
-        newsroom = SiteNewsroom(ctx, done, discovery, seats.members, asker)
+        newsroom = SiteNewsroom(ctx, done, discovery, seats.members, asker, self.host.papers)
         told = Both(Both(Attendance(ctx, observer), _Seating(seats)), Both(observer, newsroom))
         rounds = SiteRounds(ctx, sites, told, last)
         recipients = SiteRecipients(

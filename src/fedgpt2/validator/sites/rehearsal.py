@@ -3,25 +3,30 @@
 The functions take resolved settings, and raise UsageError, CorpusError or RunDirectoryError.
 """
 
+import math
+from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import replace
 
 from fedgpt2.config import DataSource, ValidatorConfig
+from fedgpt2.data.examples import Example
 from fedgpt2.data.manifest import Manifest
-from fedgpt2.data.own import OwnData, needed_length, open_own
+from fedgpt2.data.own import OwnData, needed_length, open_own, read_own
 from fedgpt2.data.page_source import CONVERSATIONS
+from fedgpt2.data.rows import fitted, read_rows, tokenised
 from fedgpt2.protocol.sites import Size
 from fedgpt2.reporting.ledger.site_groups import Group, Site
 from fedgpt2.settings import part_of
+from fedgpt2.training.privacy.recipe import recipe_for
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.parts import check_sequence
 from fedgpt2.validator.run.chat_template import run_template
 from fedgpt2.validator.run.directory import begun_manifest, check_same_run
 from fedgpt2.validator.run.tokenizer import run_tokenizer
-from fedgpt2.validator.sites.pooled import NO_PAGES, PooledCorpus, fit_to_group, manifest_for
+from fedgpt2.validator.sites.pooled import NO_PAGES, PooledCorpus, first_length, fit_to_group, manifest_for
 from fedgpt2.validator.sites.program import check_kind
 
-__all__ = ["first_corpus", "open_as_host", "with_pooled_data"]
+__all__ = ["first_corpus", "open_as_host", "own_examples", "with_pooled_data"]
 
 
 def first_corpus(config: ValidatorConfig) -> PooledCorpus:
@@ -29,8 +34,7 @@ def first_corpus(config: ValidatorConfig) -> PooledCorpus:
     check_kind(config)
     tokenizer = run_tokenizer(config, NO_PAGES)
     begun = begun_manifest(config)
-    seq_len = begun.seq_len if begun else config.data.seq_len or config.model.shape.window
-    manifest = manifest_for(config, tokenizer, run_template(config), int(seq_len))
+    manifest = manifest_for(config, tokenizer, run_template(config), first_length(config, begun))
     check_sequence(config, manifest)
     if begun:
         check_same_run(config, replace(manifest, template=begun.template), started=True)
@@ -50,12 +54,32 @@ def open_as_host(config: ValidatorConfig, corpus: PooledCorpus, *, is_length_typ
     return manifest, open_own(own, manifest, corpus.tokenizer)
 
 
+def own_examples(config: ValidatorConfig, corpus: PooledCorpus) -> list[Example]:
+    """Return the rows of `--data.source` on which a protected site trains. `corpus`: the result of `first_corpus`."""
+    own = part_of(config.data, DataSource)
+    read_own(own)  # shows the faults of the files, as the start of a site does
+    contents = [row.content for row in read_rows(own) if not row.is_held_out]
+    whole = tokenised(contents, corpus.manifest, corpus.tokenizer)
+    return [row for each in whole if (row := fitted(each, corpus.manifest.seq_len, config.model.shape.vocab_size))]
+
+
+def _with_protected_rows(config: ValidatorConfig, own: Sequence[Example], hosts_share: float) -> ValidatorConfig:
+    """Return the settings with the rounds of a protected run, and with the tokens that these have."""
+    rows = round(len(own) / hosts_share)
+    recipe = recipe_for(max(1, rows), config.data.sites, config.privacy.limit, math.ceil(config.epochs))
+    tokens = max(1, round(recipe.epochs * sum(map(len, own)) / hosts_share))
+    longest = max(map(len, own), default=2) - 1
+    return replace(config, rounds=recipe.steps, tokens=tokens, data=replace(config.data, seq_len=longest))
+
+
 def with_pooled_data(config: ValidatorConfig, typed: ValidatorConfig, hosts_share: float) -> ValidatorConfig:
     """Return the settings of a run whose other sites have rows like the host's; without a length, it has one epoch.
 
     `typed`: the same settings before they were resolved. `hosts_share`: of all data, from 0 to 1.
     """
     corpus = first_corpus(config)
+    if corpus.manifest.is_protected:
+        return _with_protected_rows(config, own_examples(config, corpus), hosts_share)
     manifest, data = open_as_host(config, corpus, is_length_typed=bool(typed.data.seq_len))
     with closing(data):
         sample = data.sample()

@@ -27,7 +27,7 @@ from fedgpt2.validator.plan.schedule import Position, is_over, stops_early
 from fedgpt2.validator.round import judge_round, take_step, train_round
 from fedgpt2.validator.run.notices import Watch, stalled_notice
 from fedgpt2.validator.sites.asking import POLL_SECONDS
-from fedgpt2.validator.sites.leading import LeadingSites, Sites
+from fedgpt2.validator.sites.leading import LeadingProtectedSites, LeadingSites, Sites
 from fedgpt2.validator.step.best import has_stalled
 from fedgpt2.validator.training_loop import announce_start
 
@@ -136,7 +136,8 @@ class SiteRounds:
     async def _play(self, watch: Watch) -> EndCause | None:
         """Run one round; return the cause if the run must end now."""
         ctx = self.ctx
-        role = LeadingSites(ctx, self.sites, self._done + 1)
+        leading = LeadingProtectedSites if self.sites.group.schedule else LeadingSites
+        role = leading(ctx, self.sites, self._done + 1)
         try:
             decided = await until_stopped(ctx.stop, train_round(ctx, role))
         except Stopped:

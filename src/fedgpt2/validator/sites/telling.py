@@ -1,10 +1,11 @@
 """Tell the sites how the run is doing, each with its own losses, and send them the model at the end."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from msgspec.structs import replace
 
+from fedgpt2.model.pretrained.extras import Papers
 from fedgpt2.network.link.client import AxonClient
 from fedgpt2.protocol.news import News
 from fedgpt2.protocol.round_record import RoundRecord
@@ -27,13 +28,20 @@ class SiteNewsroom(Newsroom):
     """The `Newsroom` of the `members` of a group. It sends nothing to a site that has left it."""
 
     def __init__(
-        self, ctx: RunContext, done: int, discovery: Discovery, members: frozenset[Hotkey], asker: Asker
+        self,
+        ctx: RunContext,
+        done: int,
+        discovery: Discovery,
+        members: frozenset[Hotkey],
+        asker: Asker,
+        papers: Callable[[], Papers | None],
     ) -> None:
         own = {miner.hotkey for miner in ctx.collector.miners if miner.own}  # the operator has the run's directory
         self.own_losses: Mapping[Hotkey, tuple[float, float]] = {}  # see `News.own_losses`
         self._others = members - own
         self._discovery = discovery
         self._asker = asker
+        self._papers = papers
         super().__init__(ctx, done, self._connected, guests=self._others)
 
     def round_done(self, record: RoundRecord) -> None:
@@ -52,6 +60,10 @@ class SiteNewsroom(Newsroom):
             own_losses=self.own_losses.get(Hotkey(news.receiver)),
             awaited=self._asker.holding_up,
         )
+
+    def papers(self) -> Papers | None:
+        """See `Newsroom`; every site gets the card."""
+        return self._papers()
 
     def _connected(self) -> dict[Hotkey, AxonClient]:
         return {hotkey: client for hotkey, client in self._discovery.readers().items() if hotkey in self._others}

@@ -1,0 +1,193 @@
+"""A site's part in a protected run. All that leaves it is made here, by `count` and `step`. Blocking.
+
+Whatever the host sends, one row changes a count by at most its weight, and a step's sum by a vector of at most that
+norm, in one step of each epoch. The noise is scaled to that. No error depends on a row: one that cannot be used counts
+as zero, and only the site's owner is told. docs/privacy.md has the whole argument.
+"""
+
+import math
+import secrets
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+
+import blake3
+import msgspec
+import torch
+
+from fedgpt2.data.examples import Example
+from fedgpt2.data.manifest import Manifest
+from fedgpt2.data.rows import Row, fitted, tokenised
+from fedgpt2.errors import Reason, Refused
+from fedgpt2.miner.site.account import RunRecord
+from fedgpt2.miner.site.terms import conform
+from fedgpt2.model.chat.template import Chat
+from fedgpt2.model.head import Check
+from fedgpt2.model.network import Network
+from fedgpt2.model.state import FlatState
+from fedgpt2.model.tokenizer.base import Tokenizer
+from fedgpt2.protocol.sites import Count, Schedule, Terms
+from fedgpt2.reporting.observe.text import loss, many
+from fedgpt2.training.privacy.accounting import COUNT_SHARE, cost_of, count_noise, epsilon_of
+from fedgpt2.training.privacy.clipping import Clipper, second_factors
+from fedgpt2.training.privacy.noise import gaussian, noised, standard_deviation
+from fedgpt2.training.privacy.recipe import is_next_to_none
+
+__all__ = ["Examples", "ProtectedRun", "prepared"]
+
+_FULL_WEIGHT = 0.9  # a row with less is worth a line; an earlier start that counted it has taken only a hundredth
+
+
+@dataclass(frozen=True)
+class Examples:
+    """A site's rows as one run reads them, by their keys."""
+
+    training: Mapping[bytes, Example]
+    held_out: Sequence[Example]
+    conversations: frozenset[bytes]  # the keys of those that are no plain text
+
+
+def prepared(
+    rows: Sequence[Row],
+    terms: Terms,
+    run: Manifest,
+    tokenizer: Tokenizer,
+    *,
+    seq_len: int,
+    vocab_size: int,
+    say: Callable[[str], None],
+) -> Examples:
+    """Render and tokenise each row by itself, and `say` at home what has become of them.
+
+    `seq_len`: the most tokens that the run allows and the device holds. `vocab_size`: that of the model.
+    """
+    conformed = conform([row.content for row in rows], terms)
+    for difference, treatment in conformed.differences().items():
+        say(f"{difference}; {treatment}")
+    kept = {row.key: content for row, content in zip(rows, conformed.contents, strict=True) if content is not None}
+    whole = dict(zip(kept, tokenised(list(kept.values()), run, tokenizer), strict=True))
+    usable = {key: example for key, each in whole.items() if (example := fitted(each, seq_len, vocab_size))}
+
+    held_out = [usable[row.key] for row in rows if row.is_held_out and row.key in usable]
+    training = {row.key: usable[row.key] for row in rows if not row.is_held_out and row.key in usable}
+    say(f"{many(len(training), 'different row')} of yours can train, and {len(held_out):,} are held out")
+    if cut := sum(each is not None and len(each) > seq_len + 1 for each in whole.values()):
+        say(f"{cut:,} of your rows are longer than {seq_len:,} tokens, so they are cut")
+    if unusable := len(kept) - len(usable):
+        say(f"{unusable:,} of your rows are left out: they have nothing to learn, or the run's template fails on them")
+    return Examples(training, held_out, frozenset(key for key, content in kept.items() if isinstance(content, Chat)))
+
+
+@dataclass
+class ProtectedRun:
+    """Its methods raise Refused, DiskFullError or RunDirectoryError, but never because of what a row contains."""
+
+    terms: Terms
+    examples: Examples
+    record: RunRecord
+    clipper: Clipper
+    say: Callable[[str], None]  # at home
+    _begun: tuple[Schedule, Mapping[bytes, float]] | None = None  # with the weight of each row
+    _has_told_of_failures: bool = False
+
+    @cached_property
+    def _epsilon(self) -> float:
+        return self.terms.epsilon or math.nan
+
+    def count(self) -> Count:
+        """Return the noised number of rows. They pay for it once; a repeat gets the same."""
+        return msgspec.json.decode(self.record.count(self.examples.training, self._new_count), type=Count)
+
+    def _new_count(self) -> bytes:
+        weights = self.record.account.charge(self.examples.training, cost_of(self._epsilon), share=COUNT_SHARE)
+        self._tell_of_budget(weights)
+        # Each row is in one of two counts, so both together cost as much as one.
+        chats = math.fsum(weight for key, weight in weights.items() if key in self.examples.conversations)
+        plain = math.fsum(weight for key, weight in weights.items() if key not in self.examples.conversations)
+        noise = count_noise(self._epsilon) * gaussian(secrets.token_bytes(32), "count", 2)
+        counts = [round(exact + drawn) for exact, drawn in zip((chats, plain), noise.tolist(), strict=True)]
+        chats, plain = (0 if is_next_to_none(each, self._epsilon) else each for each in counts)
+        return msgspec.json.encode(Count(rows=chats + plain, conversations=bool(chats)))
+
+    def step(self, step: int, schedule: Schedule, model: Network, out: FlatState, check: Check) -> None:
+        """Write the answer for `step`, counted from 1, to `out`: the stored one, or else a new one, once it is stored.
+
+        `model`: has the host's weights. `check`: raises to cancel the work, which then leaves no trace.
+        """
+        cost = (1 - COUNT_SHARE) * cost_of(self._epsilon)
+        deviation = standard_deviation(schedule, cost)
+        if not (1 <= step <= schedule.steps and schedule.epochs <= self.terms.epochs and 1e-9 < deviation < 1e9):
+            raise Refused(Reason.WRONG_ASSIGNMENT, f"step {step} or its schedule is not within the run's terms")
+        self.clipper.try_out(model)
+        weights = self._weights(schedule, cost)
+
+        content = self.record.answer(step)
+        if content is None:
+            place = (step - 1) % schedule.steps_per_epoch
+            if not place:
+                self.measure(model, check, epochs=step // schedule.steps_per_epoch if step > 1 else 0)
+            keys = [key for key in self.examples.training if self.place(key, schedule) == place and weights.get(key)]
+            rows = [self.examples.training[key] for key in keys]
+            summed = self.clipper.sum(model, rows, [weights[key] for key in keys], check)
+            self._tell_of_failures(summed.failed, step)
+            parts = (
+                noised(total, self.record.key, name, step=step, schedule=schedule, deviation=deviation) / schedule.batch
+                for name, total in summed.tensors.items()
+            )
+            content = b"".join(part.bfloat16().view(torch.int16).numpy().tobytes() for part in parts)
+            self.record.keep_answer(step, content)
+
+        views = [out.views[name] for name in second_factors(model.shape)]
+        values = torch.split(
+            torch.frombuffer(bytearray(content), dtype=torch.bfloat16), [view.numel() for view in views]
+        )
+        out.flat.zero_()
+        for view, part in zip(views, values, strict=True):
+            view.copy_(part.view_as(view))
+
+    def measure(self, model: Network, check: Check, *, epochs: int | None = None) -> None:
+        """Tell the site's owner its validation loss after so many `epochs`; None: at the end. Nothing is sent."""
+        if not self.examples.held_out:
+            return
+        now = self.clipper.mean_loss(model, self.examples.held_out, check)
+        first = self.record.first_loss(now)
+        if epochs is None:
+            self.say(f"on your held-out rows, the loss was {loss(first)} when you joined, and is {loss(now)} now")
+        else:
+            when = f"after {many(epochs, 'epoch')}" if epochs else "before training"
+            self.say(f"on your held-out rows, the loss is {loss(now)} {when}; it stays at home")
+
+    def place(self, key: bytes, schedule: Schedule) -> int:
+        """Return the step of each epoch, counted from 0, that has the row `key`."""
+        drawn = blake3.blake3(b"place " + key, key=self.record.key).digest(8)
+        return int.from_bytes(drawn, "little") % schedule.steps_per_epoch
+
+    def _weights(self, schedule: Schedule, cost: float) -> Mapping[bytes, float]:
+        """Return the weights of the rows with which the run has begun; at its first step, they pay for all steps."""
+        if self._begun is None or self._begun[0] != schedule:
+            weights = self.record.begin(msgspec.json.encode(schedule), self.examples.training, cost)
+            self._begun = schedule, weights
+            self.say(f"the run has {many(schedule.epochs, 'epoch')} in {many(schedule.steps, 'round')}")
+            if changed := len(weights.keys() ^ self.examples.training.keys()):
+                self.say(
+                    f"{changed:,} of your rows were added, changed or removed since the run began, and take no part; "
+                    "restore your files, or use the new rows in a new run"
+                )
+        return self._begun[1]
+
+    def _tell_of_budget(self, weights: Mapping[bytes, float]) -> None:
+        short = [key for key, weight in weights.items() if weight < _FULL_WEIGHT]
+        if not short:
+            return
+        spent = max(self.record.account.spent(short).values())
+        needed = math.ceil(10 * epsilon_of(spent + cost_of(self._epsilon))) / 10
+        effect = "count less" if any(weights[key] for key in short) else "take no part"
+        self.say(
+            f"{len(short):,} of your rows cannot afford this run within your --privacy.epsilon, so they {effect}; they "
+            f"have spent up to ε = {epsilon_of(spent):.1f}, and would need --privacy.epsilon {needed:g}"
+        )
+
+    def _tell_of_failures(self, failed: int, step: int) -> None:
+        if failed and not self._has_told_of_failures:
+            self._has_told_of_failures = True
+            self.say(f"round {step}: {failed:,} of your rows count as zero: they overflow, or exceed the memory")

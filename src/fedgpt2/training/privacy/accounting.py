@@ -1,0 +1,60 @@
+"""Convert between ε and the cost of Gaussian mechanisms.
+
+A mechanism whose noise is 1 / μ times its sensitivity is μ-GDP. Its *cost* is μ², and the costs of several mechanisms
+add up exactly (Dong, Roth and Su, "Gaussian Differential Privacy", 2019, https://arxiv.org/abs/1905.02383, corollary
+3.3). That also holds for each row by itself if later costs are chosen from earlier results (Koskela, Tobaben and
+Honkela, "Individual Privacy Accounting with Gaussian Differential Privacy", 2022, https://arxiv.org/abs/2209.15596).
+"""
+
+import logging
+import math
+from functools import cache
+
+from fedgpt2.config.privacy import DELTA
+
+__all__ = ["COUNT_SHARE", "cost_of", "count_noise", "epsilon_of"]
+
+COUNT_SHARE = 0.01  # of a run's cost, for the number of a site's rows; its gradients have the rest
+
+
+@cache
+def cost_of(epsilon: float) -> float:
+    """Return the largest cost that gives (`epsilon`, `DELTA`)-differential privacy. The first call takes seconds.
+
+    >>> round(cost_of(8.0) ** 0.5, 3)
+    1.666
+    """
+    from scipy.optimize import brentq
+
+    if epsilon == math.inf:
+        return math.inf
+    mu = brentq(lambda mu: _delta(epsilon, mu) - DELTA, 1e-4, 100)
+    return float(mu) ** 2 * (1 - 1e-6)  # to be on the safe side of the root
+
+
+def epsilon_of(cost: float) -> float:
+    """Return the ε at `DELTA` of mechanisms whose costs add up to `cost`; infinite beyond 700."""
+    from scipy.optimize import brentq
+
+    def excess(epsilon: float) -> float:
+        return _delta(epsilon, math.sqrt(cost)) - DELTA
+
+    if not cost or excess(0.0) <= 0:
+        return 0.0
+    return math.inf if excess(700.0) > 0 else float(brentq(excess, 0.0, 700.0))
+
+
+def count_noise(epsilon: float) -> float:
+    """Return the standard deviation, in rows, of the count that a site declares in a run with this `epsilon`."""
+    return 1 / math.sqrt(COUNT_SHARE * cost_of(epsilon))
+
+
+def _delta(epsilon: float, mu: float) -> float:
+    # Opacus calls `logging.basicConfig` when it is imported, which does nothing while the root logger has a handler.
+    placeholder = logging.NullHandler()
+    logging.root.addHandler(placeholder)
+    try:
+        from opacus.accountants.analysis.gdp import delta_eps_mu
+    finally:
+        logging.root.removeHandler(placeholder)
+    return float(delta_eps_mu(eps=epsilon, mu=mu))

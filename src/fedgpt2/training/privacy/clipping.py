@@ -1,0 +1,235 @@
+"""Add up the gradients of single rows for the adapters' second factors, each scaled to a bounded norm. Blocking.
+
+The host chooses the weights, so nothing here may trust them:
+
+    tokens whose gradients cancel   each row's gradient is formed and measured as it is added, never estimated
+    an overflow                     that row counts as zero; rows share no sequence, so it reaches no other
+    amplified rounding              a row is padded by its own length, and all passes of that length have one shape
+
+Without the last rule, one more row would change the kernels, and with them the last bits of all others' gradients.
+
+Letters in shapes: b rows of t tokens, o outputs of a layer, r the rank.
+"""
+
+import math
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from functools import partial
+from typing import NamedTuple
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+from jaxtyping import Float, Float64
+from torch import Tensor, nn
+
+from fedgpt2.batch import Batch, mean_over_targets
+from fedgpt2.data.examples import Example, padded
+from fedgpt2.model.device_batch import DeviceBatch
+from fedgpt2.model.hardware import check_alive, gradient_precision, release_after
+from fedgpt2.model.head import Check
+from fedgpt2.model.lora.adapters import factor_names
+from fedgpt2.model.loss import arithmetic, dtype_of, mean_loss
+from fedgpt2.model.network import Kernels, Network
+from fedgpt2.types import ModelShape
+
+__all__ = ["SMALLEST_NORM", "ClippedSum", "Clipper", "row_gradients", "second_factors", "squared_norms"]
+
+# A longer gradient is scaled to the norm 1, so rows that the model knows well still outweigh the noise (Bu et al.,
+# "Automatic Clipping", 2022, https://arxiv.org/abs/2206.07136). At the start, a row of public text has about 1.
+SMALLEST_NORM = 0.01
+_MARGIN = 1 - 1e-4  # for the rounding of norms and sums in fp32
+_PASS_TOKENS = {"cpu": 256}  # a larger pass is faster for each token, but the last one of each length is half empty
+_GPU_TOKENS = 2048
+_HEAD_SHARE = 4  # a product with the output head has a quarter as many targets as a pass has tokens
+_MAX_VALUES = 1 << 29  # of the gradients of one pass
+
+
+class ClippedSum(NamedTuple):
+    """The sum over some rows."""
+
+    tensors: dict[str, Float64[Tensor, "o r"]]  # on the CPU, by the names of `second_factors`
+    failed: int  # rows that count as zero, because they have overflowed or do not fit into the memory
+
+
+def second_factors(shape: ModelShape) -> list[str]:
+    """Return the names of the tensors that a protected run trains: the B of each adapter."""
+    return [factor_names(matrix)[1] for matrix in shape.without_lora().spec().names("matrix")]
+
+
+def row_gradients(
+    model: Network, batch: Batch, precision: str, *, recomputing: bool = False, check: Check | None = None
+) -> list[Float[Tensor, "b o r"]]:
+    """Return the gradient of each row's summed loss, for each of `second_factors`.
+
+    `model`: with adapters, and bound without gradients.
+    `batch`: from `padded`.
+    `recomputing`: see `Kernels.recomputing`.
+    """
+    names = second_factors(model.shape)
+    gradients: dict[str, Tensor] = {}
+
+    def form(name: str, inputs: Tensor, d_outputs: Tensor) -> None:
+        d_rows = d_outputs.reshape(len(batch), batch.seq_len, -1)
+        product = d_rows.mT @ inputs.to(d_rows.dtype).reshape(len(batch), batch.seq_len, -1)
+        gradients[name] = gradients[name] + product if name in gradients else product
+
+    def watch(name: str, _module: nn.Module, inputs: tuple[Tensor], output: Tensor) -> Tensor:
+        output = output if output.requires_grad else output.detach().requires_grad_()
+        output.register_hook(partial(form, name, inputs[0].detach()))  # type: ignore[no-untyped-call]
+        return output
+
+    with model.turn(), ExitStack() as hooks, torch.enable_grad():
+        for name in names:
+            module = model.get_submodule(name.rpartition(".")[0])
+            hooks.enter_context(module.register_forward_hook(partial(watch, name)))
+        _summed_loss(model, batch, precision, Kernels.recomputing() if recomputing else None, check).backward()  # type: ignore[no-untyped-call]
+    return [gradients[name] for name in names]
+
+
+def squared_norms(gradients: Sequence[Float[Tensor, "b o r"]]) -> Float64[Tensor, "b tensors"]:
+    """Return the squared norm of each row's part of each tensor, on the CPU; not finite after an overflow."""
+    # fp32 adds only r squares at a time, which it does almost exactly
+    lines = (torch.linalg.vector_norm(each, dim=-1, dtype=torch.float32).cpu().double() for each in gradients)
+    return torch.stack([each.square().sum(1) for each in lines], 1)
+
+
+def _summed_loss(model: Network, batch: Batch, precision: str, kernels: Kernels | None, check: Check | None) -> Tensor:
+    rows = DeviceBatch.of(batch, model.device)
+    with arithmetic(model.device, precision):
+        hidden = rows.at_targets(model(rows.tokens[:, :-1], check, kernels))
+    scores = model.scores(dtype_of(precision))
+    chunk = min(len(scores), _pass_tokens(model) // _HEAD_SHARE)
+    gap = -rows.n_targets % chunk
+    targets = F.pad(rows.at_targets(rows.tokens[:, 1:]), (0, gap))
+    return model.loss(F.pad(hidden, (0, 0, 0, gap)), targets, divisor=1, scores=scores, chunk=chunk, check=check)
+
+
+def _pass_tokens(model: Network) -> int:
+    return _PASS_TOKENS.get(model.device.type, _GPU_TOKENS)
+
+
+@dataclass
+class Clipper:
+    """Computes the clipped gradients of one model on one device."""
+
+    precision: str  # bf16 or fp32
+    _passes: dict[int, tuple[int, bool]] = field(default_factory=dict)  # length -> rows, and whether to recompute
+
+    @classmethod
+    def on(cls, device: torch.device, precision: str = "auto") -> "Clipper":
+        """`precision`: the value of `--gradient.precision`. fp16 would need a loss scale, which rows would share."""
+        wanted = gradient_precision(device) if precision == "auto" else precision
+        return cls("bf16" if wanted == "bf16" else "fp32")
+
+    def sum(self, model: Network, rows: Sequence[Example], weights: Sequence[float], check: Check) -> ClippedSum:
+        """Add up the rows' gradients, each with a norm of at most its entry of `weights`. Raises what `check` does."""
+        names = second_factors(model.shape)
+        totals = [torch.zeros(model.weights.schema[name], dtype=torch.float64) for name in names]
+        failed = 0
+        for length, members in _by_length(rows, model.shape.block_size).items():
+            added = 0
+            try:
+                for numbers, gradients in self._gradients(model, rows, members, length, check):
+                    added += _add_clipped(gradients, [weights[number] for number in numbers], totals)
+            except (MemoryError, RuntimeError) as error:  # to report it would tell that there is so long a row
+                check_alive(model.device)
+                release_after(error, model.device)
+            failed += len(members) - added
+        return ClippedSum(dict(zip(names, totals, strict=True)), failed)
+
+    def mean_squares(self, model: Network, rows: Sequence[Example]) -> Float64[Tensor, " tensors"]:
+        """Return the mean squared norm of a row's gradient for each of `second_factors`. Only for public rows."""
+        model.prefer(dtype_of(self.precision))
+        squares = []
+        for length, members in _by_length(rows, model.shape.block_size).items():
+            size, recomputing = model.fit(length, max(1, _pass_tokens(model) // length))
+            for first in range(0, len(members), size):
+                batch = padded([rows[number] for number in members[first : first + size]], length)
+                squares.append(squared_norms(row_gradients(model, batch, self.precision, recomputing=recomputing)))
+        return torch.cat(squares).mean(0)
+
+    def mean_loss(self, model: Network, rows: Sequence[Example], check: Check) -> float:
+        """Return the loss of the `rows` in nats per token; NaN if they do not fit into the memory."""
+        losses = []
+        try:
+            for length, members in _by_length(rows, model.shape.block_size).items():
+                batch = padded([rows[number] for number in members], length)
+                size = max(1, _GPU_TOKENS // length)
+                losses.append((mean_loss(model, batch, micro_batch=size, precision=self.precision, check=check), batch))
+        except (MemoryError, RuntimeError) as error:
+            check_alive(model.device)
+            release_after(error, model.device)
+            return math.nan
+        return mean_over_targets((value, batch.n_targets) for value, batch in losses)
+
+    def try_out(self, model: Network) -> None:
+        """Compute a gradient without any row, and raise the error of a device on which `sum` would fail for all."""
+        self._fit(model, _padded_length(1, model.shape.block_size))
+
+    def _gradients(
+        self, model: Network, rows: Sequence[Example], members: Sequence[int], length: int, check: Check
+    ) -> Iterator[tuple[Sequence[int], list[Tensor]]]:
+        size, recomputing = self._fit(model, length)
+        for first in range(0, len(members), size):
+            numbers = members[first : first + size]
+            batch = padded([rows[number] for number in numbers], length, size)
+            yield numbers, row_gradients(model, batch, self.precision, recomputing=recomputing, check=check)
+
+    def _fit(self, model: Network, length: int) -> tuple[int, bool]:
+        """Return the rows of each pass with this `length`, and whether its activations are recomputed."""
+        model.prefer(dtype_of(self.precision))
+        if length not in self._passes:
+            most = min(_pass_tokens(model) // length, _MAX_VALUES // model.shape.spec().parameters)
+            size, recomputing = model.fit(length, max(1, most))
+            if size > 1 and not self._keeps_rows_apart(model, length, size):
+                size = 1
+            self._passes[length] = size, recomputing
+        return self._passes[length]
+
+    def _keeps_rows_apart(self, model: Network, length: int, size: int) -> bool:
+        """Whether a made-up row has the same gradient, bit for bit, at each place of a pass and beside any others."""
+        draw = np.random.default_rng(0)
+        learnt = np.arange(length + 1) > length - max(1, length // _HEAD_SHARE)
+        rows = [
+            Example(draw.integers(model.shape.vocab_size, size=length + 1, dtype=np.uint32), learnt)
+            for _ in range(size)
+        ]
+        weights = model.weights
+        made_up = weights.empty_like()  # the host's could hide a difference
+        made_up.flat.copy_(0.02 * torch.randn(len(made_up.flat), generator=torch.Generator().manual_seed(0)))
+        try:
+            model.bind(made_up)
+            copies = row_gradients(model, padded([rows[0]] * size, length), self.precision)
+            mixed = row_gradients(model, padded(rows, length), self.precision)
+        finally:
+            model.bind(weights)
+        return all(bool((each == other[0]).all()) for each, other in zip(copies, mixed, strict=True))
+
+
+def _by_length(rows: Sequence[Example], context: int) -> dict[int, list[int]]:
+    numbers = defaultdict(list)
+    for number, row in enumerate(rows):
+        numbers[_padded_length(len(row) - 1, context)].append(number)
+    return dict(sorted(numbers.items()))
+
+
+def _padded_length(tokens: int, context: int) -> int:
+    """Return the next of 16, 20, 24, 28, 32, 40, 48, 56, 64, 80 and so on, but at most `context`."""
+    step = max(4, 1 << max(0, tokens.bit_length() - 3))
+    return min(context, max(16, -(-tokens // step) * step))
+
+
+def _add_clipped(gradients: Sequence[Tensor], weights: Sequence[float], totals: Sequence[Tensor]) -> int:
+    """Add the first rows of a pass, one for each of the `weights`, to `totals`; return how many are finite."""
+    norms = squared_norms(gradients).sum(1).sqrt()[: len(weights)]
+    scales = _MARGIN * torch.tensor(weights, dtype=torch.float64) / norms.clamp(min=SMALLEST_NORM)
+    finite = {row: float(scales[row]) for row in norms.isfinite().nonzero().flatten().tolist()}
+    for gradient, total in zip(gradients, totals, strict=True):
+        part = gradient.new_zeros(total.shape, dtype=torch.float32)
+        for row, scale in finite.items():
+            part.add_(gradient[row], alpha=scale)
+        total.add_(part.cpu())
+    return len(finite)

@@ -1,0 +1,167 @@
+"""The terms that a host sets for its sites, and what follows from them for a protected run."""
+
+import math
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+
+import torch
+from msgspec import structs
+
+from fedgpt2.config import ValidatorConfig, path_of
+from fedgpt2.config.conditions import is_protected
+from fedgpt2.config.privacy import DELTA, TURN_OFF
+from fedgpt2.data.corpus import Corpus
+from fedgpt2.errors import UsageError, printable
+from fedgpt2.model.network import build_network, random_weights
+from fedgpt2.model.state import FlatState
+from fedgpt2.protocol.sites import Terms
+from fedgpt2.reporting.ledger.site_groups import Group
+from fedgpt2.reporting.observe.names import Names
+from fedgpt2.reporting.observe.text import many
+from fedgpt2.training.privacy.clipping import Clipper
+from fedgpt2.training.privacy.first_factor import fit_first_factors, public_rows
+from fedgpt2.training.privacy.recipe import EPOCHS, MAX_EPOCHS, min_rows, recipe_for, shaped_schedule
+from fedgpt2.types import Hotkey
+from fedgpt2.validator.plan.schedule import Position, learning_rate
+from fedgpt2.validator.run.settings import has_checkpoint, new_run_advice
+
+__all__ = [
+    "check_counts",
+    "check_protectable",
+    "first_weights",
+    "protection_line",
+    "terms_for",
+    "with_members",
+    "with_schedule",
+]
+
+_MAX_TERMS_BYTES = 200_000  # of the system message and the answers, which every order has
+
+
+def check_protectable(config: ValidatorConfig) -> None:
+    """Raise UsageError if the settings of a protected run cannot work. `config.model` must name the model's size."""
+    if not is_protected(config):
+        return
+    if not config.model.shape.lora:
+        pretrained = "" if config.model.init else " and a pretrained --model.init"
+        raise UsageError(
+            f"sites protect their rows with noise, in which only adapters learn: add --lora.rank 64{pretrained}; "
+            f"or, {TURN_OFF}"
+        )
+    if config.model.shape.lora.tokens:
+        raise UsageError(
+            f"the chat template of {config.model.name} has tokens that it has not learnt, and noise would drown these: "
+            f"choose a model that is tuned for chat; or, {TURN_OFF}"
+        )
+    if config.data.accept:
+        raise UsageError(f"--data.accept: a protected run has fixed files; leave it out, or {new_run_advice(config)}")
+    is_new = not has_checkpoint(path_of("--run.dir", config.run.dir))
+    if config.tokens or (is_new and config.rounds):
+        flag = "--tokens" if config.tokens else "--rounds"
+        raise UsageError(f"{flag}: a protected run has whole epochs; leave it out, or give --epochs")
+    if config.epochs % 1 or config.epochs > MAX_EPOCHS:
+        raise UsageError(f"--epochs {config.epochs:g}: a protected run has a whole number of them, up to {MAX_EPOCHS}")
+
+
+def terms_for(config: ValidatorConfig, begun: Group | None) -> Terms:
+    """Return the terms, without members, of a new run or of the one whose last group is `begun`. Blocking.
+
+    Raises UsageError for a list of answers that cannot be read, and for a change to a protected run.
+    """
+    earlier = begun.terms if begun else None
+    answers = _answers(config.terms.answers) if config.terms.answers else earlier.answers if earlier else ()
+    system = config.terms.system or (earlier.system if earlier else "")
+    if len("".join([system, *answers]).encode()) > _MAX_TERMS_BYTES:
+        raise UsageError(f"--terms.system and --terms.answers have over {_MAX_TERMS_BYTES:,} bytes; shorten them")
+    terms = Terms(title=printable(config.model.name), system=system, answers=answers)
+    if earlier:
+        terms = structs.replace(terms, title=earlier.title)
+    if not is_protected(config):
+        return structs.replace(terms, epochs=config.epochs, tokens=config.tokens, rounds=config.rounds)
+
+    epochs = config.epochs or (earlier.epochs if earlier else EPOCHS)
+    terms = structs.replace(terms, epsilon=config.privacy.limit, epochs=float(epochs))
+    if begun and begun.schedule and (terms != earlier or config.rounds not in (0, begun.schedule.steps)):
+        raise UsageError(
+            f"{config.run.dir} holds a protected run, whose length, ε and terms are fixed; leave these flags out, "
+            f"or {new_run_advice(config)}"
+        )
+    return terms
+
+
+def _answers(file: str) -> tuple[str, ...]:
+    try:
+        lines = path_of("--terms.answers", file).read_text(encoding="utf-8-sig").splitlines()
+    except OSError as error:
+        raise UsageError(
+            f"--terms.answers {file}: {error.strerror}; name a file with an answer in each line"
+        ) from error
+    except UnicodeError as error:
+        raise UsageError(f"--terms.answers {file}: is not UTF-8; save it in that encoding") from error
+    answers = tuple(dict.fromkeys(filter(None, map(str.strip, lines))))
+    if not answers:
+        raise UsageError(f"--terms.answers {file}: is empty; write an answer in each line")
+    return answers
+
+
+def with_members(terms: Terms, hotkeys: Iterable[Hotkey], names: Names) -> Terms:
+    """Return the `terms` as they are sent to the sites with these `hotkeys`."""
+    return structs.replace(terms, members=tuple((each, names.shown.get(each, "")) for each in sorted(hotkeys)))
+
+
+def first_weights(
+    config: ValidatorConfig, corpus: Corpus, system: str, start: FlatState | None, device: torch.device
+) -> FlatState:
+    """Return the adapters with which a protected run begins. Blocking. Raises ChatTemplateError.
+
+    `system`: that of the terms. `start`: the adapters of `--model.init`, if it has any.
+    """
+    shape = config.model.shape
+    model = build_network(shape, (start or random_weights(shape, config.run.seed)).to(device))
+    fit_first_factors(
+        model, public_rows(corpus.manifest, corpus.tokenizer, shape.vocab_size, system), Clipper.on(device)
+    )
+    return model.weights
+
+
+def check_counts(rows: Mapping[Hotkey, int], epsilon: float, names: Names, *, has_begun: bool) -> None:
+    """Raise UsageError if the sites have declared too few `rows` to learn anything; they would spend them in vain."""
+    if empty := [names.label(hotkey) for hotkey, count in rows.items() if not count]:
+        raise UsageError(
+            f"{' and '.join(empty)} can give next to no rows at ε = {epsilon:g}, and would only add noise; each site's "
+            "screen says why. Go on with fewer --data.sites, with more rows or a higher --privacy.epsilon there; "
+            f"or, {TURN_OFF}"
+        )
+    needed = min_rows(len(rows), epsilon)
+    if not has_begun and sum(rows.values()) < needed:
+        raise UsageError(
+            f"the sites have about {sum(rows.values()):,} rows, but would learn nothing from under {needed:,} at "
+            f"ε = {epsilon:g}: collect more rows; or, {TURN_OFF}"
+        )
+
+
+def with_schedule(config: ValidatorConfig, group: Group) -> tuple[ValidatorConfig, Group]:
+    """Return the settings of a protected run with its length and learning rate, and its group with the schedule.
+
+    A run that has begun keeps its schedule. Blocking.
+    """
+    if group.schedule:
+        return replace(config, rounds=group.schedule.steps), group
+    recipe = recipe_for(group.sequences, len(group.sites), config.privacy.limit, math.ceil(config.epochs))
+    optimizer = config.optimizer
+    if not optimizer.lr:
+        optimizer = replace(optimizer, lr=recipe.lr)
+    config = replace(config, rounds=recipe.steps, optimizer=optimizer)
+    rates = [learning_rate(config, Position(step)) for step in range(1, recipe.steps + 1)]
+    batch = group.sequences / len(group.sites) / recipe.steps_per_epoch
+    schedule = shaped_schedule(rates, optimizer.momentum, recipe.steps_per_epoch, batch)
+    return config, structs.replace(group, schedule=schedule)
+
+
+def protection_line(config: ValidatorConfig, group: Group) -> str:
+    """State the guarantee and the length of a protected run."""
+    length = f"{many(group.schedule.epochs, 'epoch')} in {many(config.rounds, 'round')}" if group.schedule else ""
+    return (
+        f"each row is protected with ε = {config.privacy.limit:g} and δ = {DELTA:g}, and losses stay at home; "
+        f"the run has {length}, at a learning rate of {config.optimizer.lr:g}"
+    )

@@ -1,0 +1,118 @@
+"""What a site reads as a row, and that nothing but noised sums depends on any of them."""
+
+import csv
+import json
+
+import msgspec
+import pytest
+
+from fedgpt2.config import DataSource
+from fedgpt2.data.rows import PIECE_BYTES, read_rows
+from fedgpt2.model.chat.template import ChatTemplate, plain_template
+from fedgpt2.model.tokenizer.base import END_OF_TEXT
+from fedgpt2.model.tokenizer.bpe import train_bpe
+from fedgpt2.model.tokenizer.custom import CustomTokenizer
+from fedgpt2.protocol.sites import Count, Schedule, SiteRequest, Terms
+from tests.privacy.site import Served, adapted
+
+PAIRS = [(f"Is {number} odd?", "yes" if number % 2 else "no") for number in range(200)]
+SCHEDULE = Schedule(steps_per_epoch=2, fresh=(1.0,) * 2, tied=(0.5,) * 2, batch=1.0)
+
+
+def write(file, pairs):
+    if file.suffix == ".csv":
+        with file.open("w", newline="") as opened:
+            csv.writer(opened).writerows([("question", "answer"), *pairs])
+    else:
+        file.write_text("".join(json.dumps({"prompt": asked, "completion": said}) + "\n" for asked, said in pairs))
+    return file
+
+
+def sides(source, **settings):
+    return {row.key: row.is_held_out for row in read_rows(DataSource(str(source), **settings))}
+
+
+def test_a_row_is_the_same_in_any_format_place_and_company_and_counts_once(tmp_path):
+    whole = sides(write(tmp_path / "a.csv", PAIRS))
+    assert len(whole) == len(PAIRS)
+    assert 3 < sum(whole.values()) < 20
+    assert sides(write(tmp_path / "b.jsonl", [*PAIRS[::-1], *PAIRS[:50]])) == whole
+    assert sides(write(tmp_path / "c.csv", PAIRS[::7])).items() <= whole.items()
+
+
+def test_a_question_is_on_one_side_whatever_its_answer_and_its_letter_case(tmp_path):
+    rows = read_rows(DataSource(str(write(tmp_path / "a.csv", [*PAIRS, *((q.upper(), "maybe") for q, _ in PAIRS)]))))
+    assert len({(row.content.messages[0].content.lower(), row.is_held_out) for row in rows}) == len(PAIRS)
+
+
+def test_validation_files_are_held_out_in_place_of_a_share_and_off_holds_nothing_out(tmp_path):
+    (tmp_path / "data").mkdir()
+    training = write(tmp_path / "data" / "train.csv", PAIRS[:150])
+    validation = sides(write(tmp_path / "data" / "validation.csv", PAIRS[140:]))
+    assert {key for key, is_held_out in sides(tmp_path / "data").items() if is_held_out} == validation.keys()
+    assert not any(sides(training, held_out="off").values())
+
+
+@pytest.mark.parametrize("word", ["word{} ", "line {}\n", "語{}"])
+def test_plain_text_is_cut_into_rows_that_lose_nothing(tmp_path, word):
+    text = "".join(map(word.format, range(1500))).strip()
+    (tmp_path / "a.txt").write_text(text, encoding="utf-8")
+    pieces = [row.content for row in read_rows(DataSource(str(tmp_path / "a.txt")))]
+    assert max(len(piece.encode()) for piece in pieces) <= PIECE_BYTES
+    assert "".join(sorted(pieces, key=text.index)).split() == text.split()
+
+
+def trap(action):
+    """Return the plain template, which takes this `action` on a row with a chosen word."""
+    plain = plain_template()
+    return ChatTemplate("{% if 'Zoe' in messages[0].content %}" + action + "{% endif %}" + plain.source, plain.tokens)
+
+
+TRAPS = {
+    "nothing": "",
+    "a rejection": "{{ raise_exception('no') }}",
+    "a failure": "{{ messages[9].content.upper() }}",
+    "too much text": "{{ 'x' * 10**6 }}",
+    "a long row": "{{ 'x' * 1000 }}",
+    "too much memory": "{{ ('x' * 10**10) | length }}",
+}
+ENDLESS = "{% for i in range(99999) %}{% for j in range(99999) %}{% endfor %}{% endfor %}"
+
+
+@pytest.mark.parametrize(
+    "action",
+    [
+        *(
+            pytest.param(action, id=name, marks=[pytest.mark.slow] * (name != "too much text"))
+            for name, action in TRAPS.items()
+        ),
+        pytest.param(ENDLESS, id="an endless loop", marks=pytest.mark.slow(ci=False)),
+    ],
+)
+def test_files_that_differ_in_a_row_send_the_same_but_for_noised_numbers(bases, tmp_path, monkeypatch, action):
+    model = adapted(bases["gpt2"], 0.05)
+    tokenizer = CustomTokenizer(train_bpe([], 257), END_OF_TEXT)
+    terms = Terms(epsilon=400.0, epochs=1.0, answers=("yes", "no"))
+    requests = [
+        (SiteRequest("lengths", terms=terms), 1),
+        (SiteRequest("size", terms=terms), 1),
+        *((SiteRequest("gradient", terms=terms, schedule=SCHEDULE), step) for step in (1, 2, 3)),
+        (SiteRequest("losses", sequences=4000, terms=terms), 3),
+        (SiteRequest("gradient", terms=Terms()), 1),
+    ]
+
+    def sent(name, pairs):
+        monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / name / "state"))
+        file = write(tmp_path / f"{name}.csv", pairs)
+        with Served(file, tmp_path / name, model.shape, tokenizer, trap(action), "400") as site:
+            answers = [site.ask(request, model.weights, number) for request, number in requests]
+        count = msgspec.json.decode(answers.pop(1)[1], type=Count)
+        noised = [answers.pop(1) for _ in range(2)]
+        shapes = [(msgspec.structs.replace(message, blob=None), message.blob.length) for message, _ in noised]
+        return count, shapes, answers
+
+    count, *rest = sent("without", PAIRS[:12])
+    other_count, *other_rest = sent("with", [("Is Zoe ill?", "yes"), ("Is Max ill?", "a secret"), *PAIRS[:12]])
+    assert other_rest == rest
+    assert abs(other_count.rows - count.rows) <= 3
+    assert min(count.rows, other_count.rows) > 8

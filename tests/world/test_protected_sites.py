@@ -1,0 +1,261 @@
+"""Runs whose sites protect their rows, as they do by default. A high ε lets a few rows stand for thousands."""
+
+import json
+import math
+import shutil
+
+import pytest
+
+import fedgpt2
+from fedgpt2.errors import UsageError
+from tests.support.platforms import needs_world
+from tests.world.checked import rounds
+from tests.world.sites import OFF, base_of, weights_in
+from tests.world.test_sites import advised, said
+
+pytestmark = needs_world
+
+HIGH = {"privacy.epsilon": 400}
+
+
+@pytest.fixture(autouse=True)
+def _own_account(library, tmp_path, monkeypatch):
+    base_of(library)  # which plays a scene of its own
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+
+
+class Sites:
+    """The `host` and its guests, of which each has a file with so many `rows`."""
+
+    def __init__(self, world, library, flags=None, rows=(40, 40), name="host"):
+        self.library = library
+        self.world = world
+        self.files = {}
+        self.host, *self.guests = map(self.machine, (name, f"Ada-{name}", "Bob"), rows)
+        self.ada = self.guests[0]
+        command = {"model.init": base_of(library), "lora.rank": 4, "data.source": self.files[self.host]}
+        self.flags = command | HIGH | {"data.sites": len(rows), "epochs": 1} | (flags or {})
+
+    def machine(self, name, rows):
+        machine = self.world.machine(name, link=20)
+        self.files[machine] = str(machine.folder / "rows.jsonl")
+        shutil.copy(self.library.own_data(len(self.files) - 1, rows, 24), self.files[machine])
+        return machine
+
+    def join(self, machine, flags=None):
+        own = {"data.own": self.files[machine], "base.allow": [self.flags["model.init"]]}
+        return machine.join(self.host, own | (HIGH if flags is None else flags))
+
+    def start(self, guests=None):
+        self.host.train(self.flags, exports=True)
+        for guest in self.guests:
+            self.join(guest, guests)
+        return self
+
+    async def finish(self):
+        await self.host.wait()
+        for guest in self.guests:
+            await guest.wait(60)
+        return self
+
+    async def refusal(self):
+        with pytest.raises(UsageError) as refused:
+            await self.host.wait()
+        self.world.failures.clear()
+        return str(refused.value)
+
+    def stored(self):
+        return list(fedgpt2.open_run(self.host.folder).records())
+
+
+@pytest.fixture(autouse=True)
+def _few_steps(monkeypatch):
+    monkeypatch.setattr("fedgpt2.training.privacy.recipe.USUAL_STEPS", 8)
+
+
+def test_a_run_learns_of_no_loss_and_every_site_gets_the_model_with_its_card(run, library, tmp_path):
+    async def scene(world):
+        return await Sites(world, library, {"epochs": 2}).start().finish()
+
+    sites = run(scene)
+    records = sites.stored()
+    assert len(records) == 8
+    assert all(record.applied for record in records)
+    assert not any(record.train_loss or record.val_loss or record.tokens for record in records)
+
+    assert said(sites.ada, "privacy", "ε = 400")
+    assert said(sites.ada, "members", "host", "Ada")
+    assert said(sites.ada, "length", "2 epochs")
+    assert said(sites.ada, "held-out rows", "when you joined")
+    assert not list(sites.ada.folder.glob("*/answers/*/*"))
+
+    export = sites.host.folder / "export"
+    (got,) = (sites.ada.folder / "models").glob("run-*")
+    assert weights_in(got) == weights_in(export)
+    merged = fedgpt2.export(got, tmp_path / "merged")
+    for folder in (export, got, merged.path):
+        assert "ε = 400" in (folder / "README.md").read_text()
+    assert "merged" in (merged.path / "README.md").read_text()
+
+    own = sites.files[sites.ada]
+    told = float(said(sites.ada, "when you joined").split()[-2])
+    assert fedgpt2.evaluate(got, own, only_held_out=True).loss == pytest.approx(told, abs=0.01)
+    assert 0 < len(fedgpt2.evaluate(got, own, only_held_out=True, answers=True).rows) < 10
+
+
+def test_a_host_that_goes_back_gets_the_same_answers_from_a_site_that_was_killed(run, library):
+    async def scene(world):
+        sites = Sites(world, library, {"checkpoint.every": 4}).start()
+        await rounds(sites.host, 6)
+        first = [record.model for record in sites.host.records]
+        await sites.host.kill()
+        await sites.ada.kill()
+        await sites.start().finish()
+        return first, sites.stored()
+
+    first, records = run(scene)
+    assert [record.model for record in records[: len(first)]] == first
+    assert records[5].attempt > records[0].attempt
+    assert len(records) == 8
+
+
+def test_rows_spend_their_budget_once_in_whatever_file_and_run_unless_their_site_raises_it(run, library):
+    async def scene(world):
+        await Sites(world, library, {"privacy.epsilon": 200}, (60, 60)).start({"privacy.epsilon": 200}).finish()
+
+        again = Sites(world, library, {"privacy.epsilon": 400}, (60, 60), "second").start({"privacy.epsilon": 200})
+        assert "Ada" in await again.refusal()
+        assert not again.host.records
+        assert said(again.ada, "cannot afford", "200.0", "--privacy.epsilon")
+        assert said(again.ada, "too few rows")
+
+        await again.ada.end()
+        await again.start().finish()
+        assert said(again.ada, "count less")
+        return again.stored()
+
+    assert len(run(scene)) == 8
+
+
+def test_a_host_that_turns_protection_off_gets_nothing_from_a_site_that_has_not(run, library):
+    async def scene(world):
+        sites = Sites(world, library, OFF).start({})
+        await sites.host.wait(60)
+        assert not sites.host.records
+        assert said(sites.ada, "--privacy.epsilon off")
+        assert not list(sites.ada.folder.glob("*/sent.log"))
+        await sites.ada.end()
+        sites.join(sites.ada, OFF)
+        await rounds(sites.host, 1)
+        assert said(sites.ada, "privacy", "none")
+
+    run(scene)
+
+
+@pytest.mark.parametrize(
+    ("flags", "advice"),
+    [
+        ({"lora.rank": 0}, ("--lora.rank 64", "--privacy.epsilon off")),
+        ({"privacy.epsilon": 50}, ("more rows", "--privacy.epsilon off")),
+        ({"rounds": 5}, ("--epochs",)),
+        ({"epochs": 1.5}, ("whole",)),
+    ],
+)
+def test_a_run_that_cannot_work_is_refused_before_its_first_round(run, library, flags, advice):
+    async def scene(world):
+        sites = Sites(world, library, flags | {"data.sites": 1})
+        sites.host.train(sites.flags)
+        refusal = await sites.refusal()
+        assert not sites.host.records
+        return refusal
+
+    refusal = run(scene)
+    assert all(part in refusal for part in advice)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("change", [{"epochs": 3}, {"privacy.epsilon": 300}, {"terms.system": "Be brief."}, OFF])
+def test_a_begun_run_keeps_its_length_and_its_terms(run, library, change):
+    async def scene(world):
+        sites = Sites(world, library).start()
+        await rounds(sites.host, 2)
+        await sites.host.end()
+        sites.host.train(sites.flags | change)
+        assert "--run.dir" in await sites.refusal()
+        sites.host.train({key: value for key, value in sites.flags.items() if key.startswith("data.")})
+        await sites.finish()
+        return sites.stored()
+
+    assert len(run(scene)) == 8
+
+
+@pytest.mark.slow
+def test_sites_are_told_of_a_change_of_the_members_and_a_newcomer_begins_at_the_present_step(run, library):
+    async def scene(world):
+        sites = Sites(world, library).start()
+        await rounds(sites.host, 2)
+        await sites.host.end()
+        bob = sites.join(sites.machine("Bob", 30))
+        sites.host.train(sites.flags | {"data.sites": 3})
+        await rounds(sites.host, 2)
+        assert said(sites.ada, "members have changed", "Bob")
+
+        await bob.kill()
+        await sites.host.until(lambda: said(sites.host, "Bob", "--data.without"))
+        await sites.host.end()
+        sites.host.train(sites.flags | advised(said(sites.host, "Bob", "--data.without")))
+        await sites.finish()
+        return sites.stored()
+
+    assert {len(record.sites) for record in run(scene)} == {2, 3}
+
+
+@pytest.mark.slow
+def test_a_site_that_has_lost_its_account_answers_no_more(run, library, tmp_path):
+    async def scene(world):
+        sites = Sites(world, library).start()
+        await rounds(sites.host, 2)
+        await sites.ada.kill()
+        (tmp_path / "state").rename(tmp_path / "lost")
+        sites.join(sites.ada)
+        await sites.host.wait(100)
+        assert said(sites.host, "Ada", "lost its record")
+        assert said(sites.ada, "restore it")
+        assert sites.host.runs
+
+    run(scene)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("privacy", [HIGH, OFF], ids=["protected", "off"])
+def test_each_site_compares_its_rows_with_the_terms_at_home(run, library, tmp_path, privacy):
+    answers = tmp_path / "answers.txt"
+    answers.write_text("\ufeffyes\r\n\r\nno\r\n", encoding="utf-8")
+
+    def write(file, spelling, system):
+        def chat(number, answer):
+            turns = [("system", system), ("user", f"Is {number} odd, {spelling}?"), ("assistant", answer)]
+            return json.dumps({"messages": [{"role": role, "content": text} for role, text in turns if text]}) + "\n"
+
+        with open(file, "w") as rows:
+            rows.writelines(chat(number, spelling if number % 2 else "no") for number in range(50))
+            rows.write(chat(math.pi, "no" if system else "maybe"))
+
+    async def scene(world):
+        sites = Sites(world, library, privacy | {"terms.system": "Say yes or no.", "terms.answers": str(answers)})
+        write(sites.files[sites.host], "yes", "Say yes or no.")
+        write(sites.files[sites.ada], "YES", "")
+        await sites.start(privacy).host.wait(300)
+        return sites
+
+    sites = run(scene)
+    assert said(sites.ada, "answers: yes, no")
+    assert said(sites.ada, "1 of your rows", "line 51", "not on the run's list")
+    assert not said(sites.host, "line 51")
+    if privacy is OFF:
+        assert said(sites.host, "Ada", "--terms")
+        assert not sites.host.records
+        return
+    assert said(sites.ada, "25 of your rows", "spelling")
+    for folder in (sites.host.folder / "export", *(sites.ada.folder / "models").glob("run-*")):
+        assert (folder / "system_message.txt").read_text() == "Say yes or no."
