@@ -457,3 +457,40 @@ def test_a_run_with_a_limit_waits_for_its_first_sites_but_gives_up_on_one_that_h
         await rounds(sites.host, 2)
 
     run(scene)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("typed", [{}, {"data.seq_len": 64}], ids=["automatic", "typed"])
+def test_a_later_site_trains_on_all_of_its_longer_rows_unless_the_length_was_typed(run, library, typed):
+    async def scene(world):
+        sites = Sites(world, library, typed).start()
+        await rounds(sites.host, 2)
+        late = sites.machine("Cy", 30)
+        shutil.copy(library.own_data(3, 30, 450), sites.files[late])
+        await sites.repeat({"data.sites": 4})
+        sites.join(late)
+        await rounds(sites.host, 3)
+        await late.kill()
+        sites.join(late)
+        await sites.repeat()
+        await rounds(sites.host, 3)
+        assert bool(said(late, "cuts none of your rows")) == (not typed)
+        assert not said(sites.host, "has failed")
+        return site_in(sites.host.records[-1], late)
+
+    assert run(scene).targets > 0
+
+
+@pytest.mark.slow
+def test_without_a_length_the_learning_rate_decays_before_the_early_stop(run, library):
+    async def scene(world):
+        sites = Sites(world, library, {"epochs": 0, "optimizer.lr": 0.1}, rows=(24, 30, 24)).start()
+        await sites.host.wait()
+        done = len(sites.host.records)
+        await sites.host.train(sites.flags).wait()
+        assert len(sites.host.records) == done
+        return [record.lr for record in sites.stored()]
+
+    rates = run(scene)
+    assert rates[len(rates) * 2 // 3] == 0.1
+    assert rates[-1] < 0.035

@@ -87,6 +87,7 @@ class SiteRequest(Struct, frozen=True, omit_defaults=True):
     ask: Ask
     fingerprint: str = ""  # for losses and gradients: the site refuses unless its data still has this one
     sequences: Annotated[int, Meta(ge=0, le=MOST_HELD_OUT)] = 0  # for losses: how many held-out ones to measure
+    seq_len: Natural = 0  # of an unprotected site that has joined late with longer rows; 0: that of the manifest
     terms: Terms | None = None  # a site refuses an order without them
     schedule: Schedule | None = None  # for the gradients of a protected run
 

@@ -1,5 +1,6 @@
 """Read the sequences of an order from a site's own data, and count that data. Blocking; thread-safe."""
 
+import dataclasses
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -118,8 +119,8 @@ class SiteCorpus:
         del offered
         with self._using():
             key = self._consent.bind(order)
-            if self._reading is None or self._reading.manifest.to_bytes() != manifest:
-                run = _parse(manifest, order)
+            run = _parse(manifest, order)
+            if self._reading is None or self._reading.manifest != run:
                 reading = _Reading(self._config, run, _tokenizer(run, tokenizer), key, self._say)
                 if self._reading:
                     self._reading.close()
@@ -257,6 +258,8 @@ def _parse(manifest: bytes, order: Order) -> Manifest:
         run = Manifest.from_bytes(manifest)
     except CorpusError as error:
         raise Refused(Reason.BAD_MESSAGE, str(error)) from error
+    if (request := site_request(order)) and request.seq_len and not run.is_protected:
+        run = dataclasses.replace(run, seq_len=min(request.seq_len, order.model.block_size))
     if not run.has_sites or run.seq_len > order.model.block_size:
         raise Refused(Reason.BAD_MESSAGE, "the manifest is not one for sites and this model")
     return run

@@ -13,7 +13,7 @@ from fedgpt2.protocol.sites import Schedule, Size, Terms
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.types import Hotkey
 
-__all__ = ["Group", "Site", "read_groups", "read_site_losses", "store_group", "store_site_losses"]
+__all__ = ["Cooling", "Group", "Site", "read_groups", "read_site_losses", "store_group", "store_site_losses"]
 
 T = TypeVar("T")
 
@@ -26,6 +26,15 @@ class Site(Struct, frozen=True, kw_only=True):
     hotkey: Hotkey
     size: Size
     joined: int  # the round after which it began to train on this data
+    seq_len: int = 0  # see `SiteRequest`
+
+
+class Cooling(Struct, frozen=True, kw_only=True):
+    """The last rounds of a run without a length, in which the learning rate decays before its early stop."""
+
+    after: int  # the round after which the validation loss had stopped falling
+    end: int  # tokens
+    patience: int  # by which that was decided
 
 
 class Group(Struct, frozen=True, kw_only=True):
@@ -36,6 +45,8 @@ class Group(Struct, frozen=True, kw_only=True):
     tokens: int = 0  # trained by then
     epochs: int = 0  # that earlier groups have completed, and that this one need not repeat
     length: int = 0  # the tokens at which `--epochs` ended the run at its last start; 0 without that setting
+    has_fixed_length: bool = False  # whether the run began with a typed `--data.seq_len`
+    cooling: Cooling | None = None
     terms: Terms | None = None  # without the members; None in a run of a release that had none
     schedule: Schedule | None = None  # of a protected run
 

@@ -7,6 +7,8 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
+from msgspec.structs import replace
+
 from fedgpt2.errors import PeerError, Reason
 from fedgpt2.event_loop import cancel_all, off_loop
 from fedgpt2.network.link.base import ConnectedMiner, OrderResult
@@ -46,6 +48,7 @@ class Asker:
         """`attempt`: the number of the first orders; it rises whenever a site must work again on the same round."""
         self.attempt = attempt
         self.terms = terms  # that every order states
+        self.lengths: dict[Hotkey, int] = {}  # of the sites whose sequences are longer than the run's
         self._ctx = ctx
         self._observer = observer
         self._notices = notices
@@ -57,6 +60,13 @@ class Asker:
     def holding_up(self) -> int:
         """How many sites keep the run from going on, because they are away or have failed."""
         return len({*self._missing, *self._failed})
+
+    def seq_len(self, hotkey: Hotkey) -> int:
+        """Return the length of a site's sequences."""
+        return self.lengths.get(hotkey) or self._ctx.corpus.manifest.seq_len
+
+    def _complete(self, hotkey: Hotkey, task: Task) -> Task:
+        return task._replace(request=replace(task.request, terms=self.terms, seq_len=self.lengths.get(hotkey, 0)))
 
     def phase(self) -> Phase | None:
         """Describe whom the run waits for: the sites that hold it up, or else those that are at work."""
@@ -108,7 +118,15 @@ class Asker:
         ctx = self._ctx
         snapshot = await off_loop(ctx.training.snapshot, miners)
         orders = [
-            await off_loop(site_order, ctx, number, self.attempt, snapshot, miner, tasks[miner.hotkey], self.terms)
+            await off_loop(
+                site_order,
+                ctx,
+                number,
+                self.attempt,
+                snapshot,
+                miner,
+                self._complete(miner.hotkey, tasks[miner.hotkey]),
+            )
             for miner in miners
         ]
         blobs = {Digest(blob.ref.digest): blob for blob in (*snapshot.every_blob, *ctx.orders.documents)}

@@ -49,14 +49,21 @@ def shared_length(lengths: Collection[Lengths], context: int) -> int:
     return min(needed, context, *(each.longest for each in lengths))
 
 
-def regrouped(trained: Trained, sizes: Mapping[Hotkey, Size], seq_len: int, epochs: float) -> Group:
+def regrouped(
+    trained: Trained, sizes: Mapping[Hotkey, Size], seq_len: int, epochs: float, lengths: Mapping[Hotkey, int]
+) -> Group:
     """Return the group of the sites with these `sizes`; that which has `trained`, if they are the same.
 
     `epochs`: the setting. Those that earlier groups have completed count, but a new group has the last one before it.
+    `lengths`: see `Asker`.
     """
     earlier = trained.group
     known = {(site.hotkey, site.size): site for site in earlier.sites} if earlier else {}
-    sites = [known.get(each) or Site(hotkey=each[0], size=each[1], joined=trained.rounds) for each in sizes.items()]
+    sites = [
+        known.get((hotkey, size))
+        or Site(hotkey=hotkey, size=size, joined=trained.rounds, seq_len=lengths.get(hotkey, 0))
+        for hotkey, size in sizes.items()
+    ]
     sites.sort(key=lambda site: (site.size.sequences, site.size.targets, site.hotkey))
     if earlier is None:
         return Group(sites=tuple(sites))
@@ -64,7 +71,9 @@ def regrouped(trained: Trained, sizes: Mapping[Hotkey, Size], seq_len: int, epoc
         return earlier
     completed = earlier.epochs + (trained.tokens - earlier.tokens) // (earlier.sequences * seq_len)
     completed = min(completed, max(0, math.ceil(epochs) - 1))
-    return replace(earlier, sites=tuple(sites), after=trained.rounds, tokens=trained.tokens, epochs=completed)
+    return replace(
+        earlier, sites=tuple(sites), after=trained.rounds, tokens=trained.tokens, epochs=completed, cooling=None
+    )
 
 
 def _as_size(count: Count) -> Size:
@@ -90,6 +99,7 @@ class Gathering:
         ctx = self.ctx
         earlier = self.trained.group.sites if self.trained.group else ()
         sizes = {site.hotkey: site.size for site in earlier if site.hotkey in self.seats.members}
+        self.asker.lengths = {site.hotkey: site.seq_len for site in earlier}
         if len(sizes) < self.seats.count or self._unused_codes(sizes):
             declared = await self._declared()
             sizes = declared | {hotkey: size for hotkey, size in sizes.items() if not self._accepts(declared[hotkey])}
@@ -98,7 +108,9 @@ class Gathering:
         self.seats.members = frozenset(sizes)
         self.asker.terms = with_members(self.asker.terms, sizes, self.names)
         seq_len = ctx.corpus.manifest.seq_len
-        group = regrouped(self.trained, sizes, seq_len, ctx.config.epochs)
+        group = regrouped(self.trained, sizes, seq_len, ctx.config.epochs, self.asker.lengths)
+        if not self.trained.group:
+            group = replace(group, has_fixed_length=not self._is_length_open)
         self._use(seq_len, group.sequences)
         return group
 
@@ -149,14 +161,30 @@ class Gathering:
         self.asker.terms = with_members(self.asker.terms, sites, self.names)
         if self.ctx.corpus.manifest.is_protected:
             return await self._ask_protected(sites)
-        is_open = isinstance(config.data.seq_len, Auto) or not config.data.seq_len
-        if is_open and not self.trained.group:
+        if self.trained.group and not self.trained.group.has_fixed_length:
+            await self._lengthen(sites, self.trained.group)
+        elif self._is_length_open and not self.trained.group:
             self._use(config.data.seq_len or config.model.shape.window)
             tasks = {hotkey: Task(slot, SiteRequest("lengths")) for slot, hotkey in enumerate(sites)}
             lengths = await self.asker.ask(number, tasks, partial(document_of, kind=Lengths))
             self._use(shared_length(lengths.values(), config.model.shape.block_size))
         tasks = {hotkey: Task(slot, SiteRequest("size")) for slot, hotkey in enumerate(sites)}
         return await self.asker.ask(number, tasks, self._size)
+
+    @property
+    def _is_length_open(self) -> bool:
+        seq_len = self.ctx.config.data.seq_len
+        return isinstance(seq_len, Auto) or not seq_len
+
+    async def _lengthen(self, sites: Sequence[Hotkey], earlier: Group) -> None:
+        """Give each newcomer whose rows the run's sequences would cut a length of its own."""
+        members = {site.hotkey for site in earlier.sites}
+        self.asker.lengths = {hotkey: length for hotkey, length in self.asker.lengths.items() if hotkey in members}
+        tasks = {each: Task(slot, SiteRequest("lengths")) for slot, each in enumerate(sites) if each not in members}
+        answers = await self.asker.ask(self.trained.rounds + 1, tasks, partial(document_of, kind=Lengths))
+        for hotkey, lengths in answers.items():
+            own = shared_length([lengths], self.ctx.config.model.shape.block_size)
+            self.asker.lengths[hotkey] = own if own > self.ctx.corpus.manifest.seq_len else 0
 
     async def _ask_protected(self, sites: Sequence[Hotkey]) -> dict[Hotkey, Size]:
         """Ask for the noised counts. Raises UsageError, which the sites are told too, if they have too few rows."""
@@ -175,7 +203,7 @@ class Gathering:
 
     def _size(self, result: OrderResult) -> Size:
         size = document_of(result, Size)
-        size.check(self.ctx.corpus.manifest.seq_len)
+        size.check(self.asker.seq_len(result.issued.miner.hotkey))
         return size
 
     def _use(self, seq_len: int, sequences: int = 0) -> None:

@@ -156,7 +156,7 @@ class LeadingSites:
     def _targets(self, result: OrderResult) -> int:
         """Return the weight of a contribution in the mean. Raises MinerFault."""
         targets = received_in(result).contribution.tokens
-        check_targets(targets, result.issued.order.n_windows, self._ctx.corpus.manifest.seq_len)
+        check_targets(targets, result.issued.order.n_windows, self._sites.asker.seq_len(result.issued.miner.hotkey))
         return targets
 
     def _step(self, step: Step) -> Digest:

@@ -9,7 +9,7 @@ from fedgpt2.errors import MinerFault, Reason
 from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, OrderResult, ReceivedContribution
 from fedgpt2.protocol.deal import Ranges, count_sequences
 from fedgpt2.protocol.messages import MANIFEST_CODEC, Assignment, Caps, Order
-from fedgpt2.protocol.sites import DOCUMENT_BYTES, SiteRequest, Terms
+from fedgpt2.protocol.sites import DOCUMENT_BYTES, SiteRequest
 from fedgpt2.protocol.tensors import work_id
 from fedgpt2.training import codec
 from fedgpt2.validator.context import RunContext
@@ -31,7 +31,7 @@ class Task(NamedTuple):
 
 
 def site_order(
-    ctx: RunContext, number: int, attempt: int, snapshot: Snapshot, miner: ConnectedMiner, task: Task, terms: Terms
+    ctx: RunContext, number: int, attempt: int, snapshot: Snapshot, miner: ConnectedMiner, task: Task
 ) -> IssuedOrder:
     """Sign the order for a `task` of round `number`, at the weights of `snapshot`. Blocking."""
     book = ctx.orders
@@ -42,7 +42,7 @@ def site_order(
         answer_codec = ctx.config.codec.gradient
         _, longest = codec.get(answer_codec, "gradient").size_bounds(shape.schema())
         longest += ctx.config.limits.header_bytes
-    ext = {"site": msgspec.to_builtins(msgspec.structs.replace(task.request, terms=terms))}
+    ext = {"site": msgspec.to_builtins(task.request)}
     if book.tokenizer:
         ext["tokenizer"] = [book.tokenizer.ref.digest, book.tokenizer.ref.length]
     order = Order(

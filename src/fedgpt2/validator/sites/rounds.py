@@ -5,6 +5,7 @@ restarts, a run with exact codecs ends with the same weights.
 """
 
 import asyncio
+import dataclasses
 import math
 import time
 from contextlib import suppress
@@ -16,14 +17,14 @@ from fedgpt2.errors import SetupError
 from fedgpt2.event_loop import Stop, Stopped, cancel_all, off_loop, until_stopped
 from fedgpt2.model.hardware import trim_heap_if_due
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.reporting.ledger.site_groups import read_site_losses
+from fedgpt2.reporting.ledger.site_groups import Cooling, read_site_losses, store_group
 from fedgpt2.reporting.ledger.stop_losses import read_stop_losses, store_stop_loss
 from fedgpt2.reporting.ledger.stored_end import EndCause, StoredEnd
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.ending import Recipients, end_run
-from fedgpt2.validator.plan.schedule import Position, is_over, stops_early
+from fedgpt2.validator.plan.schedule import Position, decays, is_over, stops_early
 from fedgpt2.validator.round import judge_round, take_step, train_round
 from fedgpt2.validator.run.notices import Watch, stalled_notice
 from fedgpt2.validator.sites.asking import POLL_SECONDS
@@ -32,6 +33,8 @@ from fedgpt2.validator.step.best import has_stalled
 from fedgpt2.validator.training_loop import announce_start
 
 __all__ = ["SiteRounds"]
+
+_COOLING = 1.25  # a run without a length ends at this multiple of the tokens at which it has stalled
 
 
 @dataclass
@@ -43,6 +46,7 @@ class SiteRounds:
     observer: Observer
     last: RoundRecord | None  # the newest committed round
     is_over: bool = False
+    is_cooling: bool = False  # whether the learning rate decays, before an early stop
     time_up: Stop = field(default_factory=Stop)
     gains: dict[Hotkey, tuple[float, float]] = field(default_factory=dict)  # at the end; see `News.own_losses`
 
@@ -85,7 +89,8 @@ class SiteRounds:
         cause: EndCause | None = EndCause.SIGNAL
         with suppress(Stopped):
             await self._catch_up()
-            cause = self._cause_at_start()
+            await self._cool_if_due()
+            cause = self._cause_to_end()
             announce_start(ctx, self._done, cause, self.observer)
         watch = Watch(ctx.config, self.observer)
         while cause is None:
@@ -121,10 +126,30 @@ class SiteRounds:
             await off_loop(ctx.directory.save_last, ctx.training, ctx.config.checkpoint.keep, again=True)
         sites.initial_losses = await off_loop(sites.validation.initial_losses)
 
-    def _cause_at_start(self) -> EndCause | None:
+    def _cause_to_end(self) -> EndCause | None:
         if is_over(self.ctx.config, Position(self._done, self.ctx.workload.tokens)):
-            return EndCause.LENGTH
-        return EndCause.EARLY_STOP if self._has_stalled() else None
+            return EndCause.EARLY_STOP if self.is_cooling else EndCause.LENGTH
+        return EndCause.EARLY_STOP if self._has_stalled() and not self.is_cooling else None
+
+    async def _cool_if_due(self) -> None:
+        """Give a run without a length an end once its validation loss has stalled, so that its rate decays.
+
+        Sites keep no average of the weights, which would otherwise remove the noise of the high rate.
+        """
+        ctx = self.ctx
+        group = self.sites.group
+        patience = ctx.config.run.patience
+        if decays(ctx.config) or ctx.config.rounds or ctx.config.tokens or ctx.config.optimizer.min_lr_factor == 1:
+            return
+        cooling = group.cooling
+        if not (cooling and cooling.after <= self._done and cooling.patience == patience):  # a kill may have undone it
+            if not self._has_stalled():
+                return
+            cooling = Cooling(after=self._done, end=math.ceil(_COOLING * ctx.workload.tokens), patience=patience)
+            await off_loop(store_group, ctx.directory.ledger, replace(group, cooling=cooling))
+            self.observer.announce("the validation loss has stopped falling; the learning rate decays before the end")
+        ctx.config = dataclasses.replace(ctx.config, tokens=cooling.end)
+        self.is_cooling = True
 
     def _has_stalled(self) -> bool:
         ctx = self.ctx
@@ -150,11 +175,12 @@ class SiteRounds:
 
         if role.is_cut_short:
             return EndCause.SIGNAL
-        if is_over(ctx.config, stepped.position):
-            return EndCause.LENGTH
-        if self._has_stalled() and ctx.training.best and ctx.training.best.state:
-            self.observer.announce(stalled_notice(ctx.training.best.state))
-            return EndCause.EARLY_STOP
+        await self._cool_if_due()
+        cause = self._cause_to_end()
+        if cause is EndCause.EARLY_STOP and (best := ctx.training.best) and best.state and best.state.later:
+            self.observer.announce(stalled_notice(best.state))
+        if cause:
+            return cause
         return EndCause.SIGNAL if ctx.stop.is_set() else None
 
     async def await_commit(self) -> None:

@@ -133,5 +133,5 @@ class Validation:
     def _losses(self, result: OrderResult) -> Losses:
         losses = document_of(result, Losses)
         sequences = self._tasks[result.issued.miner.hotkey].request.sequences
-        check_targets(sum(losses.targets), sequences, self._ctx.corpus.manifest.seq_len)
+        check_targets(sum(losses.targets), sequences, self._asker.seq_len(result.issued.miner.hotkey))
         return losses
