@@ -4,7 +4,8 @@ splits.py     the files of the sites, from the data set
 runs.py       what a run is, and those of the whole benchmark
 machines.py   three machines on home links, and their costs
 ours.py       runs `train` and `join`
-theirs.py     runs Flower, whose app is in `flower/`; `fedavg.py` has its training
+theirs.py     runs Flower, whose apps are in `flower/` and `flower_opacus/`
+fedavg.py     the training of the first app; `dp_fedavg.py` has that of the second
 examples.py   the prompt format and the predictions of a model, for the rival and the counter
 counter.py    counts right answers
 measuring.py  trains and counts one run, and keeps its result

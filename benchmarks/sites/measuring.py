@@ -9,12 +9,11 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.race.rivals.recipes import BASE
-from benchmarks.sites import SitesError
+from benchmarks.sites import SitesError, dp_fedavg, fedavg
 from benchmarks.sites.counter import right_rows
-from benchmarks.sites.fedavg import train_in_one_process
 from benchmarks.sites.machines import group_in
 from benchmarks.sites.ours import run_ours
-from benchmarks.sites.runs import RECIPES, TRIALS, Run
+from benchmarks.sites.runs import DP_RECIPES, DP_TRIALS, RECIPES, STAND_IN, TRIALS, Run
 from benchmarks.sites.splits import Row, tables, write_rows
 from benchmarks.sites.theirs import VERSION, run_flower
 
@@ -75,16 +74,24 @@ class Benchmark:
             write_rows(file, rows[file.stem])
         homes = [file.parent for file in files]
 
-        if run.way in RECIPES:
+        if run.way in RECIPES | DP_RECIPES:
             began = time.process_time()
-            train_in_one_process(files, run.way, run.seed, folder / "export")
+            _try_recipe(run, files, folder / "export")
             return folder / "export", {"cpu_seconds": round(time.process_time() - began)}
         if run.way != "flower":
             with group_in(homes) as group:
                 return run_ours(run, group, self.base), group.costs()
-        recipe = max(TRIALS, key=lambda trial: self.measure(trial)["right"]).way
+        recipe = max(TRIALS if run.epsilon == "off" else DP_TRIALS, key=lambda trial: self.measure(trial)["right"]).way
         with group_in(homes) as group:
             return run_flower(run, group, self.flower, recipe), {"recipe": recipe, **group.costs()}
 
     def _result_file(self, run: Run) -> Path:
         return self.folder / f"{run.name}.json"
+
+
+def _try_recipe(run: Run, files: Sequence[Path], export: Path) -> None:
+    if run.way in RECIPES:
+        fedavg.train_in_one_process(files, run.way, run.seed, export)
+        return
+    noise = dp_fedavg.noise_multiplier(float(run.epsilon)) / STAND_IN
+    dp_fedavg.train_in_one_process(files, DP_RECIPES[run.way], run.seed, noise, export)

@@ -7,6 +7,35 @@ from benchmarks.sites.splits import SITES
 EPOCHS = 3
 ROUNDS = 20  # of FedAvg
 RECIPES = {"adamw-3e-3": ("AdamW", 3e-3), "muon-5e-3": ("Muon", 5e-3), "muon-1e-2": ("Muon", 1e-2)}
+DP_EPOCHS = 9
+DP_STEPS = 54
+STAND_IN = 6.2  # the set `first` has so many times the rows of `small`, so a trial on that divides its noise by this
+
+
+@dataclass(frozen=True)
+class DpRecipe:
+    """A way to use Opacus with Flower."""
+
+    title: str
+    rate: float
+    rounds: int = DP_STEPS  # if they are fewer than the steps, Adam runs at the sites
+    rank: int = 16
+    scale: int = 2  # of the adapters' product
+    trains_first_factor: bool = True
+
+    @property
+    def has_server_adam(self) -> bool:
+        """Whether each round is one plain step of each site, and one of Adam at the server."""
+        return self.rounds == DP_STEPS
+
+
+DP_RECIPES = {
+    "local-adam": DpRecipe("Adam at the sites, in 18 rounds", 1.5e-2, rounds=18),
+    "server-adam": DpRecipe("Adam at the server, in 54 rounds", 1e-2),
+    "frozen-adam": DpRecipe(
+        "Adam at the server, with a frozen first factor of rank 64", 1.5e-2, rank=64, scale=8, trains_first_factor=False
+    ),
+}
 
 
 @dataclass(frozen=True)
@@ -36,6 +65,7 @@ class Run:
 
 
 TRIALS = [Run(recipe, "small", "unlike") for recipe in RECIPES]
+DP_TRIALS = [Run(recipe, "small", "unlike", epsilon="8") for recipe in DP_RECIPES]
 RUNS = [
     *(Run(way, "all", "unlike", seed) for way in ("pooled", "sites") for seed in (1, 2)),
     *TRIALS,
@@ -48,7 +78,8 @@ RUNS = [
     *(Run(way, "small", "unlike", has_length=False) for way in ("pooled", "sites")),
     *(Run(way, "small", "long") for way in ("pooled", "sites")),
     *(Run("sites", size, "unlike", seed, epsilon="8") for seed in (1, 2) for size in ("first", "second")),
+    *DP_TRIALS,
+    Run("flower", "first", "unlike", epsilon="8"),
     Run("sites", "first", "unlike", epsilon="3"),
     Run("sites", "first", "unequal", epsilon="8"),
-    Run("sites", "tuning", "unlike", epsilon="8"),
 ]

@@ -9,11 +9,11 @@ from pathlib import Path
 
 from benchmarks import ROOT
 from benchmarks.sites import SitesError
+from benchmarks.sites.dp_fedavg import noise_multiplier
 from benchmarks.sites.machines import Command, Group, Machine
 from benchmarks.sites.runs import Run
 
 VERSION = "1.42.0"
-_APP = Path(__file__).with_name("flower")
 _PORT = 8000
 _CERTIFICATE = "cert.pem"
 _CONNECTION = "host"
@@ -53,7 +53,10 @@ def run_flower(run: Run, group: Group, packages: Path, recipe: str) -> Path:
         _start_node(flower, machine, machine.home / f"{table}.csv")
     export = flower.host.home / "export"
     settings = f'recipe="{recipe}" seed={run.seed} export="{export}"'
-    command = flower.complete(flower.host, "flwr run --stream", str(_APP), _CONNECTION, "--run-config", settings)
+    app = Path(__file__).with_name("flower")
+    if run.epsilon != "off":
+        app, settings = app.with_name("flower_opacus"), f"{settings} noise={noise_multiplier(float(run.epsilon))}"
+    command = flower.complete(flower.host, "flwr run --stream", str(app), _CONNECTION, "--run-config", settings)
     if not export.exists():
         raise SitesError(f"Flower has saved no adapter: see {command.log}")
     return export
