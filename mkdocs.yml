@@ -57,6 +57,7 @@ nav:
       - Aggregation: aggregation.md
       - Reliability: reliability.md
       - Threats: threats.md
+      - What leaves a site: privacy.md
   - Reference:
       - Glossary: glossary.md
       - Results: results.md

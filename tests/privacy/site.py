@@ -47,9 +47,9 @@ def save_bases(folder):
     return {"gpt2": folder / "gpt2", "llama": save_model(folder / "llama", max_position_embeddings=CONTEXT)}
 
 
-def adapted(base, size=0.0, seed=0):
+def adapted(base, size=0.0, seed=0, rank=4):
     """Return a network with adapters on the folder `base`. Their second factors are random, and of this `size`."""
-    shape = with_base(sized(Model(init=str(base)), Lora(4))).shape
+    shape = with_base(sized(Model(init=str(base)), Lora(rank))).shape
     weights = random_weights(shape, seed)
     for name, view in weights.views.items():
         if "lora_B" in name:
@@ -71,13 +71,13 @@ def flat(tensors):
 class Served:
     """A site that reads `file`, and gets its orders as calls. `lines` are those of its screen."""
 
-    def __init__(self, file, folder, shape, tokenizer, template=None, epsilon="8", seq_len=CONTEXT):
+    def __init__(self, file, folder, shape, tokenizer, template=None, epsilon="8", seq_len=CONTEXT, **reading):
         folder.mkdir(exist_ok=True)
         self.lines = []
         self._shape = shape
         self._tokenizer = tokenizer
         self._manifest = manifest_for(ValidatorConfig(), tokenizer, template or plain_template(), seq_len)
-        data = MinerSource(own=str(file), cache=str(folder / "cache"))
+        data = MinerSource(own=str(file), cache=str(folder / "cache"), **reading)
         config = MinerConfig(data=data, privacy=Privacy(epsilon), gradient=Gradient(precision="fp32"))
         consent = Consent(folder, needs_protection=config.privacy.is_on)
         self._site = Site(consent, SiteCorpus(config, consent, folder, self.lines.append), folder, Reading())

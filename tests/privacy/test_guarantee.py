@@ -20,13 +20,14 @@ from fedgpt2.miner.site.protected import Examples, ProtectedRun
 from fedgpt2.protocol.sites import Schedule, Terms
 from fedgpt2.training.privacy.accounting import cost_of, count_noise, epsilon_of
 from fedgpt2.training.privacy.clipping import Clipper, second_factors
-from fedgpt2.training.privacy.noise import gaussian, mixing, standard_deviation
+from fedgpt2.training.privacy.noise import gaussian, mixing, spent_share, standard_deviation
 from fedgpt2.training.privacy.recipe import shaped_schedule
 from tests.privacy.site import adapted, flat, random_rows
 
 TERMS = Terms(epsilon=8.0, epochs=2.0)
 MU = 1.67  # of ε = 8
 SCHEDULE = Schedule(steps_per_epoch=2, fresh=(1.0, 0.8, 1.1, 1.3), tied=(0.0, 0.9, 0.6, 0.7), batch=3.0)
+FIRST_EPOCH = cost_of(8.0) * (0.01 + 0.99 * spent_share(SCHEDULE, 1))  # its cost, with the count
 ROWS = dict(zip((b"planted", b"other"), random_rows(2, lengths=(8, 12)), strict=True))
 
 
@@ -100,17 +101,19 @@ def test_the_noise_is_standard_normal_and_differs_with_every_bit_of_key_and_labe
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_the_noise_of_any_schedule_covers_any_gradients_of_a_row(seed):
+@pytest.mark.parametrize("epochs", [1, 3, 4])
+def test_the_noise_of_any_schedule_covers_any_gradients_of_a_row_in_its_first_epochs(seed, epochs):
     draw = torch.Generator().manual_seed(seed)
     fresh, tied = 0.1 + 2 * torch.rand(2, 12, generator=draw, dtype=torch.float64)
     schedule = Schedule(steps_per_epoch=3, fresh=tuple(fresh.tolist()), tied=tuple(tied.tolist()), batch=1.0)
     noise = standard_deviation(schedule, cost=2.0) * mixing(fresh, tied)
     costs = []
-    for place, signs in itertools.product(range(3), itertools.product((-1.0, 1.0), repeat=4)):
+    for place, signs in itertools.product(range(3), itertools.product((-1.0, 1.0), repeat=epochs)):
         change = torch.zeros(12, dtype=torch.float64)
-        change[place::3] = torch.tensor(signs)
+        change[place : 3 * epochs : 3] = torch.tensor(signs)
         costs.append(float(change @ torch.linalg.solve(noise @ noise.T, change)))
-    assert max(costs) == pytest.approx(2.0)
+    assert max(costs) == pytest.approx(2.0 * spent_share(schedule, epochs))
+    assert spent_share(schedule, 4) == 1
 
 
 def test_the_shaped_noise_leaves_less_in_the_weights_than_a_constant_tie():
@@ -285,13 +288,13 @@ def test_a_kill_at_any_moment_leaves_each_row_charged_once_and_each_step_one_ans
         sent = []
         is_through = killed_at(line, first_steps)
         if len(sent) > 1:
-            assert min(home.start().account.spent(ROWS).values()) == pytest.approx(cost_of(8.0))
+            assert min(home.start().account.spent(ROWS).values()) == pytest.approx(FIRST_EPOCH)
         before, sent = sent, []
         home.change_weights()
         first_steps()
         assert before[:1] == sent[: len(before[:1])]
         assert all(map(torch.equal, before[1:], sent[1:]))
-        assert list(home.account.spent(ROWS).values()) == pytest.approx([cost_of(8.0)] * 2)
+        assert list(home.account.spent(ROWS).values()) == pytest.approx([FIRST_EPOCH] * 2)
         if is_through:
             break
     assert line > 100
@@ -330,10 +333,48 @@ def test_a_copy_of_the_site_in_another_folder_cannot_answer_a_step_again(home, b
 
 
 def test_rows_that_have_spent_their_budget_have_no_effect_and_fresh_ones_all_of_it(home):
-    home.start("one", {b"other": ROWS[b"other"]}).step(1)
-    weights = home.start("another").site.record.begin(b"", ROWS, cost_of(8.0))
+    home.start("one", {b"other": ROWS[b"other"]}).step(4)
+    weights = home.start("another").site.record.pay(b"-", ROWS, cost_of(8.0), 1.0)
     assert weights == {b"planted": 1.0, b"other": pytest.approx(0.1, abs=1e-3)}  # what no count has taken
-    assert home.start("a third").site.record.begin(b"", ROWS, cost_of(8.0)) == {b"planted": 0.0, b"other": 0.0}
+    assert home.start("a third").site.record.pay(b"-", ROWS, cost_of(8.0), 1.0) == {b"planted": 0.0, b"other": 0.0}
+
+
+def test_a_run_that_is_given_up_leaves_what_its_later_epochs_would_take(home):
+    home.start().site.count()
+    home.step(2)
+    assert list(home.account.spent(ROWS).values()) == pytest.approx([FIRST_EPOCH] * 2)
+    assert 0.6 * cost_of(8.0) > FIRST_EPOCH
+
+
+def test_rows_leave_a_run_whose_later_epochs_another_has_taken_and_their_owner_is_told(home):
+    home.start("one").step(1)
+    home.start("another").step(4)
+    home.start("one").step(3)
+    assert max(home.account.spent(ROWS).values()) <= cost_of(8.0) * (1 + 1e-9)
+    assert any("no budget left" in line for line in home.lines)
+
+
+def test_a_run_that_has_not_begun_counts_anew_once_another_has_spent_the_budget(home):
+    rows = dict.fromkeys((bytes([number]) for number in range(100)), ROWS[b"other"])
+    assert home.start("one", rows).site.count().rows > 60
+    home.start("another", rows).step(4)
+    assert home.start("one", rows).site.count().rows < 40
+
+
+def test_whether_rows_are_counted_anew_does_not_show_which_of_them_a_template_has_let_through(home):
+    rows = dict.fromkeys((bytes([number]) for number in range(100)), ROWS[b"other"])
+    counts = {home.start(rows=dict(list(rows.items())[first:])).site.count() for first in range(8)}
+    assert len(counts) == 1
+
+
+@pytest.mark.parametrize(("epsilon", "advice"), [(8.0, "--privacy.epsilon 12.3"), (400.0, "next to nothing")])
+def test_a_site_whose_rows_have_spent_their_budget_is_told_what_another_run_needs(home, epsilon, advice):
+    home.epsilon = epsilon
+    terms = Terms(epsilon=epsilon, epochs=2.0)
+    home.start("one", terms=terms).site.count()
+    home.step(4)
+    home.start("another", terms=terms).site.count()
+    assert advice in home.lines[-1]
 
 
 @pytest.mark.parametrize("own", [1.0, 8.0, 20.0])
@@ -344,7 +385,7 @@ def test_no_sequence_of_runs_takes_a_row_beyond_its_sites_own_epsilon(home, own)
         terms = Terms(epsilon=draw.choice([0.5, 8.0, 400.0]), epochs=2.0)
         home.start(f"{run:08}", terms=terms).site.count()
         if draw.random() < 0.5:
-            home.step(1)
+            home.step(draw.choice([1, 4]))
     assert [epsilon_of(cost) for cost in home.account.spent(ROWS).values()] == pytest.approx([own] * 2, rel=1e-3)
 
 

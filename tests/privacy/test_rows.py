@@ -6,13 +6,16 @@ import json
 import msgspec
 import pytest
 
-from fedgpt2.config import DataSource
-from fedgpt2.data.rows import PIECE_BYTES, read_rows
-from fedgpt2.model.chat.template import ChatTemplate, plain_template
+from fedgpt2.config import DataSource, ValidatorConfig
+from fedgpt2.data.rows import PIECE_BYTES, read_rows, tokenised
+from fedgpt2.errors import CorpusError
+from fedgpt2.model.chat.template import Chat, ChatTemplate, Message, plain_template
 from fedgpt2.model.tokenizer.base import END_OF_TEXT
 from fedgpt2.model.tokenizer.bpe import train_bpe
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
+from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
 from fedgpt2.protocol.sites import Count, Schedule, SiteRequest, Terms
+from fedgpt2.validator.sites.pooled import manifest_for
 from tests.privacy.site import Served, adapted
 
 PAIRS = [(f"Is {number} odd?", "yes" if number % 2 else "no") for number in range(200)]
@@ -60,6 +63,54 @@ def test_plain_text_is_cut_into_rows_that_lose_nothing(tmp_path, word):
     pieces = [row.content for row in read_rows(DataSource(str(tmp_path / "a.txt")))]
     assert max(len(piece.encode()) for piece in pieces) <= PIECE_BYTES
     assert "".join(sorted(pieces, key=text.index)).split() == text.split()
+
+
+@pytest.mark.parametrize("gap", ["\n", " ", ""])
+def test_an_edit_of_plain_text_changes_only_the_rows_near_it(tmp_path, gap):
+    lines = [f"record-{number:05}-has-a-cough" for number in range(2000)]
+    (tmp_path / "a.txt").write_text(gap.join(lines))
+    (tmp_path / "b.txt").write_text(gap.join(lines[:3] + lines[4:]))
+    before, after = sides(tmp_path / "a.txt"), sides(tmp_path / "b.txt")
+    assert len(before) > 40
+    assert len(before.keys() ^ after.keys()) <= 6
+
+
+def test_a_conversation_is_the_same_row_as_columns_and_as_messages(tmp_path):
+    roles = ("user", "assistant")
+    records = [[{"role": role, "content": text} for role, text in zip(roles, pair, strict=True)] for pair in PAIRS]
+    (tmp_path / "b.jsonl").write_text("".join(json.dumps({"messages": each}) + "\n" for each in records))
+    assert sides(tmp_path / "b.jsonl") == sides(write(tmp_path / "a.csv", PAIRS))
+
+
+def test_one_rows_label_cannot_turn_the_others_into_bad_answers(tmp_path):
+    lines = [f"{asked},{said},{int(said == 'yes')}" for asked, said in PAIRS]
+    (tmp_path / "a.csv").write_text("\n".join(["question,answer,label", *lines]))
+    assert sides(tmp_path / "a.csv") == sides(write(tmp_path / "plain.csv", PAIRS))
+    (tmp_path / "b.csv").write_text("\n".join(["question,answer,label", "Is Zoe ill?,yes,0", *lines]))
+    with pytest.raises(CorpusError, match="label"):
+        sides(tmp_path / "b.csv")
+
+
+def examples(questions, template, tokenizer):
+    chats = [Chat([Message("user", each), Message("assistant", "yes")]) for each in questions]
+    return tokenised(chats, manifest_for(ValidatorConfig(), tokenizer, template, 64), tokenizer)
+
+
+def test_a_row_that_crashes_the_template_does_not_change_what_others_find_in_its_process():
+    crashing = trap("{{ 1 // 0 }}")
+    telling = ChatTemplate("{{ raise_exception | string }}{{ strftime_now('%f') }}" + crashing.source, crashing.tokens)
+    first, crashed, last = examples(["Why?", "Zoe?", "Why?"], telling, GPT2Tokenizer())
+    assert crashed is None
+    assert first.tokens.tolist() == last.tokens.tolist()
+
+
+def test_a_row_lends_no_other_its_limit_of_tokens_and_one_beyond_it_costs_no_other():
+    growing = {"type": "Replace", "pattern": {"String": "~"}, "content": "x" * 400}
+    vanishing = {"type": "Replace", "pattern": {"String": "^"}, "content": ""}
+    file = json.loads(train_bpe([], 257)) | {"normalizer": {"type": "Sequence", "normalizers": [growing, vanishing]}}
+    tokenizer = CustomTokenizer(json.dumps(file).encode(), END_OF_TEXT)
+    found = examples(["Why?", "Why~?", "^" * 9000, "Why~?", "Why?"], plain_template(), tokenizer)
+    assert [each is not None for each in found] == [True, False, True, False, True]
 
 
 def trap(action):

@@ -31,6 +31,7 @@ STRUCTS = [
     for value in (vars(messages) | vars(base_model) | vars(sites)).values()
     if isinstance(value, type) and issubclass(value, messages.Message) and value is not messages.Message
 ]
+PARTS = [ModelShape, Adapters, sites.SiteRequest, sites.Terms, sites.Schedule]
 
 
 def section(title: str) -> str:
@@ -63,6 +64,8 @@ def described(type_: inspect.Type) -> str:
             return f"list {many} {described(item)}"
         case inspect.StructType(cls=cls) | inspect.DataclassType(cls=cls) | inspect.EnumType(cls=cls):
             return cls.__name__
+        case inspect.TupleType(item_types=items):
+            return f"[{', '.join(map(described, items))}]"
         case inspect.DictType():
             return "object"
     return _described_value(type_)
@@ -116,7 +119,7 @@ def stated_fields(text: str) -> dict[str, str]:
     return {name: type_ for names, type_ in groups for name in re.findall(r"\w+", names)}
 
 
-@pytest.mark.parametrize("cls", [*STRUCTS, ModelShape, Adapters, sites.SiteRequest], ids=lambda cls: cls.__name__)
+@pytest.mark.parametrize("cls", [*STRUCTS, *PARTS], ids=lambda cls: cls.__name__)
 def test_protocol_document_states_every_field(cls: type) -> None:
     text, fields = section(cls.__name__), inspect.type_info(cls).fields
     common = stated_fields(section("Messages")) if "The common fields" in text else {}
@@ -127,7 +130,7 @@ def test_protocol_document_states_every_field(cls: type) -> None:
 
 def test_protocol_document_names_no_message_that_is_none() -> None:
     titles = re.findall(r"^### (\S+)$", TEXT, re.MULTILINE)
-    assert set(titles) == {cls.__name__ for cls in STRUCTS} | {"ModelShape", "Adapters", "SiteRequest"}
+    assert set(titles) == {cls.__name__ for cls in (*STRUCTS, *PARTS)}
 
 
 def test_protocol_document_states_every_reason_with_its_status_and_culprit() -> None:

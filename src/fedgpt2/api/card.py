@@ -122,6 +122,10 @@ _ADAPTER_ON_CLASS = """\
     if len(tokenizer) > base.get_input_embeddings().num_embeddings:
         base.resize_token_embeddings(len(tokenizer))
     model = PeftModel.from_pretrained(base, ".")"""
+_LOCAL_BASE = """
+
+The base is a folder, which peft finds by `base_model_name_or_path` in `adapter_config.json`. If that path is
+relative, run the code where the adapter was made, with the adapter's folder in place of `"."`."""
 _RENAMING = r', key_mapping={r"language_model\.": "", r"text_model\.": ""}'
 # In generation_config.json, stop strings would make `pipeline` and every `generate` without a tokeniser fail.
 _STOPPING = r"""
@@ -154,6 +158,8 @@ def card(
     (model_class,) = config["architectures"]
     family = "GPT-2" if config["model_type"] == "gpt2" else re.sub("(ForCausalLM|LMHeadModel)$", "", model_class)
     use = _use(config, whole, form, adapter=adapter)
+    if adapter and "/" not in (init or ""):
+        use += _LOCAL_BASE
     if variables:
         use += f"\n\nTo prompt it as in training, give `apply_chat_template` the variables in `{VARIABLES_FILE}`."
     if has_system:

@@ -21,6 +21,7 @@ class Rules:
     cuts: bool = False  # whether running text is cut into documents of 2.5 kB, as `text:` asks
     template: ChatTemplate | None = None  # of conversations; None: to meet one raises ConversationsError
     system: SystemMessage = field(default_factory=SystemMessage)  # only to measure a model; no cache's key has it
+    rows_apart: bool = False  # for a protected site, where no record may decide what another one means
 
 
 @dataclass(frozen=True)

@@ -5,9 +5,12 @@ it is does not depend on anything that a host chooses. Equal rows count once.
 """
 
 import json
+import re
+from bisect import bisect
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
+from itertools import pairwise
 
 import blake3
 import msgspec
@@ -23,15 +26,17 @@ from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.splits import Split
 from fedgpt2.data.spool import check_files, opened_file, parts_of, splits_in
 from fedgpt2.model.chat.render import Worker
-from fedgpt2.model.chat.template import Chat, plain_template
+from fedgpt2.model.chat.template import Chat, ChatTemplate, Use, plain_template
 from fedgpt2.model.chat.transcript import Transcript, transcribe
 from fedgpt2.model.tokenizer.base import Tokenizer
+from fedgpt2.model.tokenizer.custom import CustomTokenizer
 
 __all__ = ["HELD_OUT_PART", "PIECE_BYTES", "Row", "fitted", "read_rows", "tokenised"]
 
 PIECE_BYTES = 1000  # so that a piece fits into a context of 1,024 tokens with any byte-level tokeniser
 HELD_OUT_PART = 20  # they decide nothing, and every row that trains helps against the noise
-_AT_ONCE = 512  # rows that are rendered and tokenised together
+_BREAKS = (rb"\n", rb" ", rb"[^\x80-\xbf]")  # before which text is cut, the best first
+_AROUND = 16  # bytes on each side of a break, whose hash decides whether it is used
 
 
 @dataclass(frozen=True)
@@ -49,7 +54,7 @@ def read_rows(config: DataSource) -> list[Row]:
     Validation files are held out. Without any, a row is if the hash of its question says so, at every site alike.
     """
     files = Files.of(config, lambda _share: None)
-    rules = replace(files.rules, template=plain_template())
+    rules = replace(files.rules, template=plain_template(), rows_apart=True)
     check_files(files.listing, files.config, rules)
     splits = splits_in(files.listing, files.config)
     is_split_here = config.held_out != OFF and set(splits) == {Split.TRAIN}
@@ -68,24 +73,36 @@ def read_rows(config: DataSource) -> list[Row]:
 
 def _contents(document: Document) -> Iterator[Document]:
     if isinstance(document, Chat):
-        yield document
+        # Layouts differ in how they mark the other roles, and a row must be the same in all of them.
+        messages = [
+            each if each.role == "assistant" else msgspec.structs.replace(each, use=Use.CONTEXT)
+            for each in document.messages
+        ]
+        yield msgspec.structs.replace(document, messages=messages)
         return
     for part in parts_of(without_surrogates(document)):
-        yield from filter(str.strip, _pieces(part.strip().encode()))
+        yield from filter(str.strip, map(bytes.decode, _pieces(part.strip().encode(), _BREAKS)))
 
 
-def _pieces(text: bytes) -> Iterator[str]:
-    """Cut UTF-8 before the last line end or space in the second half of each piece, or else between two characters."""
-    start = 0
-    while len(text) - start > PIECE_BYTES:
-        stop = start + PIECE_BYTES
-        gaps = (text.rfind(gap, start + PIECE_BYTES // 2, stop) for gap in (b"\n", b" "))
-        stop = next((place for place in gaps if place >= 0), stop)
-        while text[stop] >> 6 == 0b10:
-            stop -= 1
-        yield text[start:stop].decode()
-        start = stop
-    yield text[start:].decode()
+def _pieces(text: bytes, breaks: Sequence[bytes]) -> Iterator[bytes]:
+    """Cut UTF-8 at its breaks, in the order of the hashes of their surroundings, wherever a piece is still too long.
+
+    So an edit changes only the pieces near it. Cuts at fixed distances would make new rows of all the text after it.
+    """
+    if len(text) <= PIECE_BYTES:
+        yield text
+        return
+
+    def rank(place: int) -> bytes:
+        return blake3.blake3(text[max(0, place - _AROUND) : place + _AROUND]).digest(8)
+
+    cuts = [0, len(text)]
+    for place in sorted((found.start() for found in re.finditer(breaks[0], text) if found.start()), key=rank):
+        index = bisect(cuts, place)
+        if cuts[index] - cuts[index - 1] > PIECE_BYTES:
+            cuts.insert(index, place)
+    for start, stop in pairwise(cuts):
+        yield from _pieces(text[start:stop], breaks[1:])
 
 
 def _is_held_out(content: Document) -> bool:
@@ -103,40 +120,33 @@ def _hash(content: Document) -> bytes:
 def tokenised(contents: Sequence[Document], run: Manifest, tokenizer: Tokenizer) -> list[Example | None]:
     """Return the whole example of each row; None for one on which the run's template or tokeniser fails.
 
-    Both come from the host, who could make them fail on a chosen word. So no failure is raised, or costs another row.
+    Both come from the host, who could make them fail on a chosen word. So they get each row in a process of its own,
+    and no failure on a row is raised. Raises ChatTemplateError or TokenizerError if they cannot be loaded.
     """
-    with closing(Worker()) as worker:
-        batches = (contents[first : first + _AT_ONCE] for first in range(0, len(contents), _AT_ONCE))
-        return [example for batch in batches for example in _one_by_one(batch, run, tokenizer, worker)]
+    template = run.template or plain_template()
+    if isinstance(tokenizer, CustomTokenizer):
+        tokenizer = CustomTokenizer(tokenizer.file, tokenizer.end_of_text, apart=True)
+    examples: list[Example | None] = []
+    with closing(Worker.apart(template)) as worker:
+        for content in contents:
+            try:
+                examples.append(_example(content, template, worker, run, tokenizer))
+            except Exception:  # the site's owner is told how many rows have failed
+                examples.append(None)
+    return examples
 
 
-def _one_by_one(
-    contents: Sequence[Document], run: Manifest, tokenizer: Tokenizer, worker: Worker
-) -> list[Example | None]:
-    """Do as `_together`; if that fails, for each half."""
-    try:
-        return _together(contents, run, tokenizer, worker)
-    except Exception:  # the site's owner is told how many rows have failed
-        worker.close()
-    if len(contents) == 1:
-        return [None]
-    halves = contents[: len(contents) // 2], contents[len(contents) // 2 :]
-    return [example for half in halves for example in _one_by_one(half, run, tokenizer, worker)]
-
-
-def _together(
-    contents: Sequence[Document], run: Manifest, tokenizer: Tokenizer, worker: Worker
-) -> list[Example | None]:
-    texts = {number: content for number, content in enumerate(contents) if isinstance(content, str)}
-    chats = {number: content for number, content in enumerate(contents) if isinstance(content, Chat)}
-    results = transcribe(run.template or plain_template(), list(chats.values()), worker)
-    for (number, chat), result in zip(chats.items(), results, strict=True):
-        if isinstance(result, Transcript):
-            texts[number] = rendered(chat, result)
-    examples = dict(zip(texts, examples_of([list(texts.values())], tokenizer, run.loss, run.begin), strict=True))
-    for number in texts.keys() - chats.keys():  # the text may go on in the next piece, so it gets no end token
-        examples[number] = Example(examples[number].tokens[:-1], examples[number].learnt[:-1])
-    return [examples.get(number) for number in range(len(contents))]
+def _example(
+    content: Document, template: ChatTemplate, worker: Worker, run: Manifest, tokenizer: Tokenizer
+) -> Example | None:
+    if isinstance(content, str):
+        (example,) = examples_of([[content]], tokenizer, run.loss, run.begin)
+        return Example(example.tokens[:-1], example.learnt[:-1])  # the text may go on, so it gets no end token
+    (result,) = transcribe(template, [content], worker)
+    if not isinstance(result, Transcript):
+        return None
+    (example,) = examples_of([[rendered(content, result)]], tokenizer, run.loss, run.begin)
+    return example
 
 
 def fitted(example: Example | None, seq_len: int, vocab_size: int) -> Example | None:

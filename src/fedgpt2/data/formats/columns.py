@@ -40,6 +40,11 @@ def find_layout(file: OpenFile, columns: Columns) -> layouts.Layout | layouts.Tu
     if isinstance(layout, layouts.Layout):
         layout = layouts.with_reasoning(layout, columns, file.rules.template, is_named=bool(file.config.column))
         file.has_reasoning |= bool(layout.reasoning)
+        if file.rules.rows_apart and "label" in map(str.lower, layout.marks):
+            raise UnreadableTextError(
+                f"{file.name}: the column label may hold classes or mark bad answers, and a protected site does not "
+                "guess; delete that column, and any rows with bad answers"
+            )
     shown = layout.text_columns if isinstance(layout, layouts.Layout) else layout.columns
     file.layouts.setdefault(" + ".join(shown))
     return layout

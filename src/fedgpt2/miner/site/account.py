@@ -1,7 +1,8 @@
 """The account of what each row on this machine has spent, and a site's record of each protected run. Blocking.
 
 The account is one file for all of a user's runs, links and wallets, and knows a row by its hash. A row that cannot
-afford a whole run takes part with a smaller weight, down to 0. So no decision depends on any other row.
+afford a whole run takes part with a smaller weight, down to 0. So no decision depends on any other row. It
+pays as the run goes on, so a run that is given up leaves the rest of its budget.
 
 The answers of a run are large, so they lie in the miner's folder, and the account has their digests. Each of the two
 shows if the other is lost. The methods raise DiskFullError or RunDirectoryError.
@@ -28,10 +29,11 @@ __all__ = ["Account", "RunRecord", "account_file", "discard_answers"]
 
 _ANSWERS = "answers"  # in a miner's folder; it has a folder for each protected run
 _LEAST_WEIGHT = 0.01  # less is what rounding leaves of a spent budget
+_ROUNDING = 1e-9  # of a sum of costs; `cost_of` leaves a thousand times as much to spare
 _TABLES = (
     "CREATE TABLE IF NOT EXISTS spent (row BLOB PRIMARY KEY, cost REAL NOT NULL) WITHOUT ROWID",
     "CREATE TABLE IF NOT EXISTS runs (run TEXT PRIMARY KEY, terms TEXT NOT NULL, key BLOB NOT NULL, "
-    "counted TEXT, count BLOB, schedule BLOB, first_loss REAL)",
+    "counted TEXT, count BLOB, schedule BLOB, paid REAL NOT NULL DEFAULT 0, first_loss REAL)",
     "CREATE TABLE IF NOT EXISTS weights (run TEXT, row BLOB, weight REAL, PRIMARY KEY (run, row)) WITHOUT ROWID",
     "CREATE TABLE IF NOT EXISTS steps (run TEXT, step INTEGER, digest TEXT, PRIMARY KEY (run, step)) WITHOUT ROWID",
 )
@@ -74,20 +76,26 @@ class Account:
             found = {row: db.execute("SELECT cost FROM spent WHERE row = ?", (row,)).fetchone() for row in rows}
         return {row: entry[0] if entry else 0.0 for row, entry in found.items()}
 
-    def charge(self, rows: Iterable[bytes], cost: float, *, share: float = 1.0) -> dict[bytes, float]:
-        """Return the weight, 0 to 1, with which each row can afford `cost`, and charge a `share` of that.
+    def affordable(self, rows: Iterable[bytes], cost: float) -> dict[bytes, float]:
+        """Return the weight, 0 to 1, with which each row can afford `cost`.
 
         A row whose contribution is multiplied by its weight w spends w² times the cost.
         """
+        left = {row: max(0.0, self.limit - spent) for row, spent in self.spent(rows).items()}
+        weights = {row: min(1.0, math.sqrt(budget / cost)) for row, budget in left.items()}
+        return {row: weight if weight >= _LEAST_WEIGHT else 0.0 for row, weight in weights.items()}
+
+    def charge(self, weights: Mapping[bytes, float], cost: float) -> dict[bytes, float]:
+        """Charge rows for `cost` at their `weights`, and return these; 0 for a row that cannot afford its own."""
         with self.database.transaction() as db:
-            left = {row: max(0.0, self.limit - spent) for row, spent in self.spent(rows).items()}
-            weights = {row: min(1.0, math.sqrt(budget / cost)) for row, budget in left.items()}
-            weights = {row: weight if weight >= _LEAST_WEIGHT else 0.0 for row, weight in weights.items()}
+            spent = self.spent(weights)
+            limit = self.limit * (1 + _ROUNDING)
+            paying = {row: weight if spent[row] + weight**2 * cost <= limit else 0.0 for row, weight in weights.items()}
             db.executemany(
                 "INSERT INTO spent VALUES (?, ?) ON CONFLICT DO UPDATE SET cost = cost + excluded.cost",
-                [(row, weight**2 * cost * share) for row, weight in weights.items()],
+                [(row, weight**2 * cost) for row, weight in paying.items()],
             )
-        return weights
+        return paying
 
     def record(self, miner_folder: Path, run: str, terms: str) -> "RunRecord":
         """Return the record of a run, and begin one with a fresh key if there is none.
@@ -132,14 +140,16 @@ class RunRecord:
     key: bytes  # the secret from which the rows of each step and all noise follow
     folder: Path  # of the answers
 
-    def count(self, rows: Iterable[bytes], make: Callable[[], bytes]) -> bytes:
+    def count(self, files: bytes, make: Callable[[], bytes]) -> bytes:
         """Return the stored answer to the question of the size, or else store the one that `make` returns.
 
-        `make` runs in the same transaction, and must charge the `rows`. Until the run has begun, it runs anew if the
-        site's owner has changed them or the limit.
+        `make` runs in the same transaction, and must charge the rows. Until the run has begun, it runs anew if another
+        run has gone on, or if the site's owner has changed the limit or the `files`. That is a digest on which the host
+        has no influence, since it can tell whether the rows were counted anew.
         """
-        counted = blake3.blake3(b"".join([str(self.account.limit).encode(), *sorted(rows)])).hexdigest()
         with self.account.database.transaction() as db:
+            (others,) = db.execute("SELECT total(paid) FROM runs WHERE run != ?", (self.name,)).fetchone()
+            counted = f"{files.hex()} {self.account.limit} {others}"
             is_fixed = self._field("schedule") and self._field("count")
             if not is_fixed and self._field("counted") != counted:
                 db.execute("UPDATE runs SET counted = ?, count = ? WHERE run = ?", (counted, make(), self.name))
@@ -152,20 +162,22 @@ class RunRecord:
             first: float | None = self._field("first_loss")
         return loss if first is None else first
 
-    def begin(self, schedule: bytes, rows: Iterable[bytes], cost: float) -> Mapping[bytes, float]:
-        """Charge the `rows` for all steps, unless the run has begun; return the weights of those that it began with.
+    def pay(self, schedule: bytes, rows: Iterable[bytes], cost: float, share: float) -> Mapping[bytes, float]:
+        """Let the rows have paid this `share` of the `cost` of all steps; return the weights with which they take part.
 
-        Also raises Refused if the run has begun with another `schedule`.
+        The first call begins the run, and fixes its `rows`. Also raises Refused if that had another `schedule`.
         """
         with self.account.database.transaction() as db:
             begun = self._field("schedule")
-            if begun is None:
-                weights = [(self.name, *each) for each in self.account.charge(rows, cost).items()]
-                db.executemany("INSERT INTO weights VALUES (?, ?, ?)", weights)
-                db.execute("UPDATE runs SET schedule = ? WHERE run = ?", (schedule, self.name))
-            elif begun != schedule:
+            if begun not in (None, schedule):
                 raise _other_terms()
-            return dict(db.execute("SELECT row, weight FROM weights WHERE run = ?", (self.name,)))
+            weights = dict(db.execute("SELECT row, weight FROM weights WHERE run = ?", (self.name,)))
+            if (due := share - self._field("paid")) > 0:
+                weights = self.account.charge(weights if begun else self.account.affordable(rows, cost), due * cost)
+                entries = [(self.name, *each) for each in weights.items()]
+                db.executemany("INSERT OR REPLACE INTO weights VALUES (?, ?, ?)", entries)
+                db.execute("UPDATE runs SET schedule = ?, paid = ? WHERE run = ?", (schedule, share, self.name))
+            return weights
 
     def answer(self, step: int) -> bytes | None:
         """Return the stored answer of a step; None if it is still to be computed.

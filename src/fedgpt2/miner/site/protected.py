@@ -8,13 +8,14 @@ as zero, and only the site's owner is told. docs/privacy.md has the whole argume
 import math
 import secrets
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 
 import blake3
 import msgspec
 import torch
 
+from fedgpt2.config.privacy import EPSILON_RANGE
 from fedgpt2.data.examples import Example
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.rows import Row, fitted, tokenised
@@ -30,12 +31,13 @@ from fedgpt2.protocol.sites import Count, Schedule, Terms
 from fedgpt2.reporting.observe.text import loss, many
 from fedgpt2.training.privacy.accounting import COUNT_SHARE, cost_of, count_noise, epsilon_of
 from fedgpt2.training.privacy.clipping import Clipper, second_factors
-from fedgpt2.training.privacy.noise import gaussian, noised, standard_deviation
+from fedgpt2.training.privacy.noise import gaussian, noised, spent_share, standard_deviation
 from fedgpt2.training.privacy.recipe import is_next_to_none
 
 __all__ = ["Examples", "ProtectedRun", "prepared"]
 
 _FULL_WEIGHT = 0.9  # a row with less is worth a line; an earlier start that counted it has taken only a hundredth
+_LITTLE = 0.1  # of a run's cost
 
 
 @dataclass(frozen=True)
@@ -45,6 +47,7 @@ class Examples:
     training: Mapping[bytes, Example]
     held_out: Sequence[Example]
     conversations: frozenset[bytes]  # the keys of those that are no plain text
+    files: bytes = b""  # a digest of all rows, also of those that the run cannot use
 
 
 def prepared(
@@ -75,7 +78,9 @@ def prepared(
         say(f"{cut:,} of your rows are longer than {seq_len:,} tokens, so they are cut")
     if unusable := len(kept) - len(usable):
         say(f"{unusable:,} of your rows are left out: they have nothing to learn, or the run's template fails on them")
-    return Examples(training, held_out, frozenset(key for key, content in kept.items() if isinstance(content, Chat)))
+    conversations = frozenset(key for key, content in kept.items() if isinstance(content, Chat))
+    files = blake3.blake3(b"".join(row.key for row in rows if not row.is_held_out)).digest()
+    return Examples(training, held_out, conversations, files)
 
 
 @dataclass
@@ -87,7 +92,8 @@ class ProtectedRun:
     record: RunRecord
     clipper: Clipper
     say: Callable[[str], None]  # at home
-    _begun: tuple[Schedule, Mapping[bytes, float]] | None = None  # with the weight of each row
+    _paid: tuple[Schedule, int] | None = None  # with the epochs
+    _weights: Mapping[bytes, float] = field(default_factory=dict)  # of the rows, in the last of these epochs
     _has_told_of_failures: bool = False
 
     @cached_property
@@ -96,11 +102,13 @@ class ProtectedRun:
 
     def count(self) -> Count:
         """Return the noised number of rows. They pay for it once; a repeat gets the same."""
-        return msgspec.json.decode(self.record.count(self.examples.training, self._new_count), type=Count)
+        return msgspec.json.decode(self.record.count(self.examples.files, self._new_count), type=Count)
 
     def _new_count(self) -> bytes:
-        weights = self.record.account.charge(self.examples.training, cost_of(self._epsilon), share=COUNT_SHARE)
+        account, cost = self.record.account, cost_of(self._epsilon)
+        weights = account.affordable(self.examples.training, cost)
         self._tell_of_budget(weights)
+        weights = account.charge(weights, COUNT_SHARE * cost)
         # Each row is in one of two counts, so both together cost as much as one.
         chats = math.fsum(weight for key, weight in weights.items() if key in self.examples.conversations)
         plain = math.fsum(weight for key, weight in weights.items() if key not in self.examples.conversations)
@@ -119,7 +127,8 @@ class ProtectedRun:
         if not (1 <= step <= schedule.steps and schedule.epochs <= self.terms.epochs and 1e-9 < deviation < 1e9):
             raise Refused(Reason.WRONG_ASSIGNMENT, f"step {step} or its schedule is not within the run's terms")
         self.clipper.try_out(model)
-        weights = self._weights(schedule, cost)
+        self._pay(schedule, cost, epochs=-(-step // schedule.steps_per_epoch))
+        weights = self._weights
 
         content = self.record.answer(step)
         if content is None:
@@ -162,30 +171,42 @@ class ProtectedRun:
         drawn = blake3.blake3(b"place " + key, key=self.record.key).digest(8)
         return int.from_bytes(drawn, "little") % schedule.steps_per_epoch
 
-    def _weights(self, schedule: Schedule, cost: float) -> Mapping[bytes, float]:
-        """Return the weights of the rows with which the run has begun; at its first step, they pay for all steps."""
-        if self._begun is None or self._begun[0] != schedule:
-            weights = self.record.begin(msgspec.json.encode(schedule), self.examples.training, cost)
-            self._begun = schedule, weights
+    def _pay(self, schedule: Schedule, cost: float, epochs: int) -> None:
+        """Let the rows have paid for so many `epochs` of a run that has this `cost`, and note their weights."""
+        if self._paid == (schedule, epochs):
+            return
+        training = self.examples.training
+        weights = self.record.pay(msgspec.json.encode(schedule), training, cost, spent_share(schedule, epochs))
+        if self._paid is None:
             self.say(f"the run has {many(schedule.epochs, 'epoch')} in {many(schedule.steps, 'round')}")
-            if changed := len(weights.keys() ^ self.examples.training.keys()):
+            if changed := len(weights.keys() ^ training.keys()):
                 self.say(
                     f"{changed:,} of your rows were added, changed or removed since the run began, and take no part; "
                     "restore your files, or use the new rows in a new run"
                 )
-        return self._begun[1]
+        if ended := sum(not weight and self._weights.get(key) != 0 for key, weight in weights.items()):
+            self.say(f"{ended:,} of your rows have no budget left, and take no part from epoch {epochs} on")
+        self._paid, self._weights = (schedule, epochs), weights
 
     def _tell_of_budget(self, weights: Mapping[bytes, float]) -> None:
+        """Say so if the `weights` that rows can afford are low. They must not have paid yet."""
         short = [key for key, weight in weights.items() if weight < _FULL_WEIGHT]
         if not short:
             return
-        spent = max(self.record.account.spent(short).values())
-        needed = math.ceil(10 * epsilon_of(spent + cost_of(self._epsilon))) / 10
-        effect = "count less" if any(weights[key] for key in short) else "take no part"
-        self.say(
-            f"{len(short):,} of your rows cannot afford this run within your --privacy.epsilon, so they {effect}; they "
-            f"have spent up to ε = {epsilon_of(spent):.1f}, and would need --privacy.epsilon {needed:g}"
-        )
+        account = self.record.account
+        spent = max(account.spent(short).values())
+        left = max(0.0, account.limit - spent)
+        line = f"{len(short):,} of your rows have spent up to ε = {epsilon_of(spent):.1f} in other runs"
+        if left > _LITTLE * cost_of(self._epsilon):
+            self.say(
+                f"{line}; within your --privacy.epsilon, they give as much as in a run at ε = {epsilon_of(left):.1f}"
+            )
+            return
+        needed = epsilon_of(spent + min(spent or math.inf, cost_of(self._epsilon)))
+        line += ", and can give next to nothing within your --privacy.epsilon"
+        if needed < EPSILON_RANGE[1]:
+            line += f"; to use them, give --privacy.epsilon {math.ceil(10 * needed) / 10:g}"
+        self.say(line)
 
     def _tell_of_failures(self, failed: int, step: int) -> None:
         if failed and not self._has_told_of_failures:

@@ -5,6 +5,7 @@ filling the memory, so it runs in a process of its own (`chat.worker`) that the 
 """
 
 import json
+import os
 import signal
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
@@ -14,7 +15,7 @@ from typing import Any
 
 from fedgpt2.errors import ChatTemplateError, printable
 from fedgpt2.model.chat.template import Chat, ChatTemplate, Conversation, Message
-from fedgpt2.system.launch.child import PIPE, Child, python_command
+from fedgpt2.system.launch.child import PIPE, Child, python_command, with_package
 
 __all__ = [
     "OTHER_TEMPLATE",
@@ -66,12 +67,17 @@ class Worker:
     def __init__(self) -> None:
         self._child: Child | None = None
 
+    @classmethod
+    def apart(cls, template: ChatTemplate) -> "Worker":
+        """Start one for `template` in which no request affects another. Blocking. Raises ChatTemplateError."""
+        worker = cls()
+        worker._child = _start("apart")
+        worker.ask(_head(template))  # the copies inherit the compiled template
+        return worker
+
     def ask(self, request: bytes) -> list[bytes]:
         """Return the lines of the reply to a request of `chat.worker`. Blocking. Raises ChatTemplateError."""
-        try:
-            child = self._child = self._child or Child(python_command(_WORKER), stdin=PIPE, stdout=PIPE, stderr=PIPE)
-        except OSError as error:
-            raise ChatTemplateError(f"the chat template's process cannot be started: {error.strerror}") from error
+        child = self._child = self._child or _start()
         requests, replies = child.pipes
         with suppress(BrokenPipeError):  # it has ended, and says why below
             requests.write(request + b"\n")
@@ -94,6 +100,14 @@ class Worker:
         if self._child:
             self._child.close()
         self._child = None
+
+
+def _start(*arguments: str) -> Child:
+    command = python_command(_WORKER, *arguments)
+    try:
+        return Child(command, stdin=PIPE, stdout=PIPE, stderr=PIPE, environment=with_package(os.environ))
+    except OSError as error:
+        raise ChatTemplateError(f"the chat template's process cannot be started: {error.strerror}") from error
 
 
 def render(
@@ -170,12 +184,18 @@ def _line(value: object) -> bytes:
     return json.dumps(value).encode() + b"\n"
 
 
+def _head(template: ChatTemplate) -> bytes:
+    variables = {**dict(template.tokens), "add_generation_prompt": False, "documents": None}
+    return _line({"source": template.source, "day": template.day, "variables": variables})
+
+
 def _render_batch(
     template: ChatTemplate, batch: Sequence[bytes], worker: Worker
 ) -> Iterator[Output | Rejection | Failure]:
-    variables = {**dict(template.tokens), "add_generation_prompt": False, "documents": None}
-    head = _line({"source": template.source, "day": template.day, "variables": variables})
-    for line in worker.ask(b"".join([head, *batch])):
+    lines = worker.ask(b"".join([_head(template), *batch]))
+    if not lines:  # the worker was made by `Worker.apart`, and goes on
+        raise ChatTemplateError(f"the chat template fails, or exceeds a limit; {OTHER_TEMPLATE}")
+    for line in lines:
         reply = json.loads(line)
         if "rejected" in reply:
             yield Rejection(printable(reply["rejected"]))

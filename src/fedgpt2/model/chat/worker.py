@@ -1,9 +1,10 @@
-"""The program that runs a chat template for `chat.render`. It imports nothing of this package.
+"""The program that runs a chat template for `chat.render`. It imports nothing heavy of this package.
 
 Requests and their replies are lines of JSON, and end with an empty line. The first line of a request has the template;
 each further one has the variables of a conversation, and its reply is {"text": TEXT, "marked": SPANS},
 {"rejected": REASON} or {"failed": REASON}. After any other failure, the cause is on stderr and the exit code is 1. The
-kernel ends the process with SIGPROF if it takes too much CPU time.
+kernel ends the process with SIGPROF if it takes too much CPU time. With the argument `apart`, each request after the
+first is answered in a copy of the process, and one that fails gets only the empty line.
 
 The template finds the filters, tags and functions that transformers 5 offers (utils/chat_template_utils.py).
 """
@@ -130,12 +131,23 @@ def _reply(template: Template, variables: dict[str, Any], line: bytes) -> object
     return {"text": text, "marked": marked}
 
 
-def _serve(requests: IO[bytes], replies: IO[bytes]) -> None:
-    # A request is read whole before any reply, or both processes might wait for room in their pipes.
-    while lines := list(takewhile(bytes.strip, requests)):
-        _answer(json.loads(lines[0]), lines[1:], replies)
+def _serve(requests: IO[bytes], replies: IO[bytes], *, apart: bool) -> None:
+    while _serve_one(requests, replies):
         replies.write(b"\n")
         replies.flush()
+        if apart:
+            from fedgpt2.system.launch.apart import serve_apart
+
+            serve_apart(_serve_one, end=b"\n")
+
+
+def _serve_one(requests: IO[bytes], replies: IO[bytes]) -> bool:
+    """Answer the next request; return whether there was one."""
+    # A request is read whole before any reply, or both processes might wait for room in their pipes.
+    lines = list(takewhile(bytes.strip, requests))
+    if lines:
+        _answer(json.loads(lines[0]), lines[1:], replies)
+    return bool(lines)
 
 
 def _answer(head: dict[str, Any], lines: list[bytes], replies: IO[bytes]) -> None:
@@ -161,4 +173,4 @@ if __name__ == "__main__":
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     signal.signal(signal.SIGPROF, signal.SIG_DFL)
     sys.excepthook = _report
-    _serve(sys.stdin.buffer, sys.stdout.buffer)
+    _serve(sys.stdin.buffer, sys.stdout.buffer, apart="apart" in sys.argv)

@@ -99,9 +99,10 @@ def _base_name(adapter: Path, config: AdapterConfig) -> str:
     """Return the base's folder, or its name on the hub. Our exports know it by its content."""
     name = str(config.base_model_name_or_path)
     digest = trained_on(adapter).digest
-    if digest and os.path.isabs(name):
+    if digest and name.startswith((os.sep, os.curdir + os.sep)):
         known = [Path(copy[0].path).parent for copy in copies(digest)]
-        return name if Path(name) in known else str(find_nearby(digest, name, adapter) or next(iter(known), name))
+        named = Path(os.path.abspath(name))
+        return str(named if named in known else find_nearby(digest, name, adapter) or next(iter(known), name))
     if os.path.isdir(name):
         return name
     # peft reads a relative path from the working directory, which may have changed

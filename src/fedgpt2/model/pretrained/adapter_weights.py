@@ -3,6 +3,7 @@
 peft stores the rows of trained tokens themselves, whereas a run trains what is added to the base's rows.
 """
 
+import os
 import re
 from collections.abc import Collection, Iterator
 from functools import partial
@@ -132,7 +133,7 @@ def adapter_files(
     config: dict[str, Any] = {
         "peft_type": "LORA",
         "task_type": "CAUSAL_LM",
-        "base_model_name_or_path": base.repository or str(folder),
+        "base_model_name_or_path": base.repository or _without_private_part(folder),
         "revision": base.revision or None,
         "r": adapters.rank,
         "lora_alpha": int(adapters.alpha) if float(adapters.alpha).is_integer() else adapters.alpha,
@@ -150,6 +151,18 @@ def adapter_files(
     notes = {"format": "pt", "base_digest": adapters.base, "base_bits": str(adapters.bits)}
     converted = {PEFT_PREFIX + name: values.detach().to(dtype, copy=True) for name, values in tensors.items()}
     return {ADAPTER_WEIGHTS: save(converted, notes), ADAPTER_CONFIG: to_json(config).encode()}
+
+
+def _without_private_part(folder: Path) -> str:
+    """Name a base from the working directory, as peft reads it, if it lies in there or both lie in the user's home.
+
+    Adapters are published, and the whole path would show the names of the user and of the project.
+    """
+    here = Path.cwd()
+    if here != Path(here.anchor) and folder.is_relative_to(here):
+        return os.path.join(os.curdir, folder.relative_to(here))
+    is_at_home = all(each.is_relative_to(Path.home()) for each in (folder, here))
+    return os.path.join(os.curdir, os.path.relpath(folder)) if is_at_home else str(folder)
 
 
 def _text_paths(shape: ModelShape, form: str) -> list[str]:

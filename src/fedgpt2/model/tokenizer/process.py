@@ -9,6 +9,7 @@ import signal
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import cast
 
@@ -17,7 +18,7 @@ import msgspec
 from fedgpt2.errors import TokenizerError, printable
 from fedgpt2.model.tokenizer import worker
 from fedgpt2.model.tokenizer.ref import MOST_BYTES, MOST_TOKENS
-from fedgpt2.system.launch.child import DEVNULL, PIPE, Child, python_command
+from fedgpt2.system.launch.child import DEVNULL, PIPE, Child, python_command, with_package
 
 __all__ = ["LIMITS", "Limits", "TokenizerProcess"]
 
@@ -43,10 +44,14 @@ LIMITS = Limits()
 class TokenizerProcess:
     """A loaded tokeniser. Its process ends with this object, and after any error. Not thread-safe."""
 
-    def __init__(self, file: bytes, limits: Limits) -> None:
-        """Start the process and load `file`. Raises TokenizerError. Blocking."""
+    def __init__(self, file: bytes, limits: Limits, *, apart: bool = False) -> None:
+        """Start the process and load `file`. Raises TokenizerError. Blocking.
+
+        `apart`: no call of `encode` affects another, and the process outlives its errors.
+        """
         self._limits = limits
-        self._child = _start()
+        self._is_apart = apart
+        self._child = _start(*["apart"] * apart)
         request = limits.load_seconds, file, MOST_TOKENS
         reply = self._ask("be loaded", request, MOST_BYTES)
         pieces, added = cast("tuple[list[bytes], dict[str, int]]", reply)
@@ -64,7 +69,18 @@ class TokenizerProcess:
         seconds = limits.encode_seconds + limits.seconds_per_megabyte * size / 1e6
         most_tokens = limits.tokens_per_byte * size + _SPARE_TOKENS * (len(texts) + 1)
         most_bytes = _ID_BYTES * most_tokens * (3 if offsets else 1)
-        return cast("list[bytes]", self._ask(f"encode {size:,} bytes", (seconds, texts, offsets), most_bytes))
+        request = seconds, texts, offsets, most_bytes
+        if self._is_apart:
+            return self._encode_apart(request)
+        return cast("list[bytes]", self._ask(f"encode {size:,} bytes", request, most_bytes))
+
+    def _encode_apart(self, request: _Request) -> list[bytes]:
+        requests, replies = self._child.pipes
+        worker.write_frame(requests, request)
+        frames = list(iter(partial(worker.read_frame, replies), b""))
+        if not frames:
+            raise TokenizerError("the tokeniser fails, or exceeds a limit")
+        return msgspec.msgpack.decode(frames[0], type=list[bytes])
 
     def _ask(self, task: str, request: _Request, most_bytes: int) -> object:
         """Send a request, which begins with its time limit, and return the reply."""
@@ -89,14 +105,14 @@ class TokenizerProcess:
             return f"it takes more than {request[0]:.3g} s" if late else "it crashes or needs too much memory"
 
 
-def _start() -> Child:
+def _start(*arguments: str) -> Child:
     try:
         return Child(
-            python_command(Path(worker.__file__)),
+            python_command(Path(worker.__file__), *arguments),
             stdin=PIPE,
             stdout=PIPE,
             stderr=DEVNULL,  # the library prints its panics
-            environment={**os.environ, "TOKENIZERS_PARALLELISM": "false", "RUST_BACKTRACE": "0"},
+            environment={**with_package(os.environ), "TOKENIZERS_PARALLELISM": "false", "RUST_BACKTRACE": "0"},
         )
     except OSError as error:
         raise TokenizerError(f"the tokeniser's process cannot be started: {error.strerror}") from error

@@ -1,8 +1,10 @@
-"""The program that runs a tokenizer.json for `model.tokenizer.process`. It imports nothing of this package.
+"""The program that runs a tokenizer.json for `model.tokenizer.process`. It imports nothing heavy of this package.
 
 Requests and replies are MessagePack, each after its length (`LENGTH`). The first request is the file, and its reply
 has the bytes of each token and the ids of the added ones. Each later request is a list of texts, and its reply has
 their ids as uint32, and their offsets if it asks. The reply to a request that fails is a string, and the last one.
+With the argument `apart`, each list of texts is encoded in a copy of the process. Its reply is then followed by an
+empty frame, and a request that fails gets only that.
 
 The kernel ends this process if a request takes too much CPU time or memory, also in the middle of native code.
 """
@@ -14,6 +16,7 @@ import sys
 from array import array
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from itertools import chain
 from typing import IO, TYPE_CHECKING
 
@@ -121,16 +124,27 @@ def _limited(seconds: float, memory: int) -> Iterator[None]:
     signal.setitimer(signal.ITIMER_PROF, 0)
 
 
-def _serve(requests: IO[bytes], replies: IO[bytes]) -> None:
+def _serve(requests: IO[bytes], replies: IO[bytes], *, apart: bool) -> None:
     """Answer requests. Raises EOFError when there are no more."""
     worker = _Worker()
     seconds, file, most_tokens = msgspec.msgpack.decode(read_frame(requests))
     with _limited(seconds, _MEMORY):
         write_frame(replies, worker.load(file, most_tokens))
+    if apart:
+        from fedgpt2.system.launch.apart import serve_apart
+
+        serve_apart(partial(_encode_next, worker), end=LENGTH.pack(0))
     while True:
-        seconds, texts, offsets = msgspec.msgpack.decode(read_frame(requests))
-        with _limited(seconds, _MEMORY + _MEMORY_PER_BYTE * sum(map(len, texts))):
-            write_frame(replies, worker.encode_with_offsets(texts) if offsets else worker.encode(texts))
+        _encode_next(worker, requests, replies)
+
+
+def _encode_next(worker: _Worker, requests: IO[bytes], replies: IO[bytes]) -> None:
+    seconds, texts, offsets, most_bytes = msgspec.msgpack.decode(read_frame(requests))
+    with _limited(seconds, _MEMORY + _MEMORY_PER_BYTE * sum(map(len, texts))):
+        reply = worker.encode_with_offsets(texts) if offsets else worker.encode(texts)
+        if len(msgspec.msgpack.encode(reply)) > most_bytes:
+            raise OverflowError("the result is too long")
+        write_frame(replies, reply)
 
 
 def _report(kind: type[BaseException], error: BaseException, _traceback: object) -> None:
@@ -143,4 +157,4 @@ if __name__ == "__main__":
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     signal.signal(signal.SIGPROF, signal.SIG_DFL)
     sys.excepthook = _report
-    _serve(sys.stdin.buffer, sys.stdout.buffer)
+    _serve(sys.stdin.buffer, sys.stdout.buffer, apart="apart" in sys.argv)

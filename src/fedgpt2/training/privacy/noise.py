@@ -20,7 +20,7 @@ from torch import Tensor
 
 from fedgpt2.protocol.sites import Schedule
 
-__all__ = ["gaussian", "mixing", "noised", "squared_sensitivities", "standard_deviation"]
+__all__ = ["gaussian", "mixing", "noised", "spent_share", "squared_sensitivities", "standard_deviation"]
 
 _GRID = 2.0**-12  # of a standard deviation
 
@@ -41,24 +41,36 @@ def mixing(fresh: Float64[Tensor, " s"], tied: Float64[Tensor, " s"]) -> Float64
     return torch.diag(fresh) - torch.diag(tied[1:], -1)
 
 
-def squared_sensitivities(matrix: Float64[Tensor, "s s"], steps_per_epoch: int) -> Float64[Tensor, " steps_per_epoch"]:
+def squared_sensitivities(
+    matrix: Float64[Tensor, "s s"], steps_per_epoch: int, used: int | None = None
+) -> Float64[Tensor, " steps_per_epoch"]:
     """Return the most that a row can add to |C G|², for each step of the epoch that the row may have.
 
     `matrix`: from `mixing`. The row has the same step in every epoch, and a gradient with a norm of at most 1. Its
     gradients g give the sum of (CᵀC)[i, j] g[i]·g[j] over its steps i and j, and no such product exceeds 1.
+    `used`: the row has no gradient after so many epochs. The later steps still count, because they take back noise.
     """
     identity = torch.eye(len(matrix), dtype=matrix.dtype)
     strategy = torch.linalg.solve_triangular(matrix, identity, upper=False)
     epochs = len(matrix) // steps_per_epoch
     gram = (strategy.T @ strategy).abs().view(epochs, steps_per_epoch, epochs, steps_per_epoch)
-    sums: Tensor = gram.sum((0, 2)).diagonal()
+    sums: Tensor = gram[:used, :, :used].sum((0, 2)).diagonal()
     return sums
 
 
 def standard_deviation(schedule: Schedule, cost: float) -> float:
     """Return that of the z with which all steps of `schedule` together have this `cost` (μ²); it may not be finite."""
+    return math.sqrt(_squared_sensitivity(schedule, schedule.epochs) / cost)
+
+
+def spent_share(schedule: Schedule, epochs: int) -> float:
+    """Return the share of a run's cost that a row has if it takes part in only so many first `epochs`."""
+    return _squared_sensitivity(schedule, epochs) / _squared_sensitivity(schedule, schedule.epochs)
+
+
+def _squared_sensitivity(schedule: Schedule, epochs: int) -> float:
     matrix = mixing(*torch.tensor([schedule.fresh, schedule.tied], dtype=torch.float64))
-    return math.sqrt(float(squared_sensitivities(matrix, schedule.steps_per_epoch).max()) / cost)
+    return float(squared_sensitivities(matrix, schedule.steps_per_epoch, epochs).max())
 
 
 def noised(
