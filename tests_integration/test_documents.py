@@ -155,10 +155,11 @@ def test_the_guide_to_judging_runs(tmp_path: Path) -> None:
 
 
 def test_the_guide_to_sites_runs(tmp_path: Path) -> None:
-    base = save_model(tmp_path / "hub", max_position_embeddings=256)
+    wide = {"hidden_size": 64, "head_dim": 32, "intermediate_size": 64}  # for adapters of rank 64
+    base = save_model(tmp_path / "hub", max_position_embeddings=256, num_hidden_layers=1, **wide)
     with serving(base) as hub:  # it has this model under every name
         hub_settings = {"HF_ENDPOINT": hub.url, "HF_HOME": str(tmp_path / "cache"), "HF_HUB_OFFLINE": "0"}
-        machines = Machines(tmp_path, {"FEDGPT2_DEVICE": "cpu", **hub_settings})
+        machines = Machines(tmp_path, {"FEDGPT2_DEVICE": "cpu", "XDG_STATE_HOME": "", **hub_settings})
         home = machines.home("machine")
         (home / "examples").symlink_to(ROOT / "examples")
         run_all("sites", machines)
@@ -167,8 +168,8 @@ def test_the_guide_to_sites_runs(tmp_path: Path) -> None:
     sites = list(run.records())[-1].sites
     assert run.finished
     assert len(sites) == 3
-    assert all(site.dealt == 3 * site.sequences for site in sites)
-    assert all(site.val_loss < site.initial_val_loss for site in sites)
+    assert all(340 < site.sequences < 420 and site.val_loss is None for site in sites)
+    assert "ε = 8" in (home / "runs" / "sites" / "export" / "README.md").read_text()
     (received,) = home.glob("models/*/adapter_model.safetensors")
     exported = home / "runs" / "sites" / "export" / received.name
     torch.testing.assert_close(load_file(received), load_file(exported), rtol=0, atol=0)

@@ -4,7 +4,7 @@ The host chooses the weights, so nothing here may trust them:
 
     tokens whose gradients cancel   each row's gradient is formed and measured as it is added, never estimated
     an overflow                     that row counts as zero; rows share no sequence, so it reaches no other
-    amplified rounding              a row is padded by its own length, and all passes of that length have one shape
+    amplified rounding              a row is padded by its own length, and a probe shows that all its passes agree
 
 Without the last rule, one more row would change the kernels, and with them the last bits of all others' gradients.
 
@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
+import blake3
 import numpy as np
 import torch
 import torch.nn.functional as F
@@ -41,9 +42,10 @@ __all__ = ["SMALLEST_NORM", "ClippedSum", "Clipper", "row_gradients", "second_fa
 # "Automatic Clipping", 2022, https://arxiv.org/abs/2206.07136). At the start, a row of public text has about 1.
 SMALLEST_NORM = 0.01
 _MARGIN = 1 - 1e-4  # for the rounding of norms and sums in fp32
-_PASS_TOKENS = {"cpu": 256}  # a larger pass is faster for each token, but the last one of each length is half empty
+_PASS_TOKENS = {"cpu": 512}
 _GPU_TOKENS = 2048
-_HEAD_SHARE = 4  # a product with the output head has a quarter as many targets as a pass has tokens
+_HEAD_SHARE = 16  # a product with the output head has a sixteenth as many targets as a pass has tokens
+_PARTS = 6  # the last pass of a length may have so many different sizes
 _MAX_VALUES = 1 << 29  # of the gradients of one pass
 
 
@@ -91,9 +93,13 @@ def row_gradients(
 
 def squared_norms(gradients: Sequence[Float[Tensor, "b o r"]]) -> Float64[Tensor, "b tensors"]:
     """Return the squared norm of each row's part of each tensor, on the CPU; not finite after an overflow."""
-    # fp32 adds only r squares at a time, which it does almost exactly
-    lines = (torch.linalg.vector_norm(each, dim=-1, dtype=torch.float32).cpu().double() for each in gradients)
-    return torch.stack([each.square().sum(1) for each in lines], 1)
+    return torch.stack([_squared_norms(each) for each in gradients], 1)
+
+
+def _squared_norms(gradient: Float[Tensor, "b o r"]) -> Float64[Tensor, " b"]:
+    # fp32 adds only r squares at a time, which it does almost exactly; one row's copy in fp32 stays in the cache
+    lines = torch.stack([torch.linalg.vector_norm(row, dim=-1, dtype=torch.float32) for row in gradient])
+    return lines.cpu().double().square().sum(1)
 
 
 def _summed_loss(model: Network, batch: Batch, precision: str, kernels: Kernels | None, check: Check | None) -> Tensor:
@@ -117,6 +123,7 @@ class Clipper:
 
     precision: str  # bf16 or fp32
     _passes: dict[int, tuple[int, bool]] = field(default_factory=dict)  # length -> rows, and whether to recompute
+    _probed: dict[tuple[int, int], bytes | None] = field(default_factory=dict)  # by length and rows
 
     @classmethod
     def on(cls, device: torch.device, precision: str = "auto") -> "Clipper":
@@ -175,7 +182,7 @@ class Clipper:
         size, recomputing = self._fit(model, length)
         for first in range(0, len(members), size):
             numbers = members[first : first + size]
-            batch = padded([rows[number] for number in numbers], length, size)
+            batch = padded([rows[number] for number in numbers], length, self._fewest(model, length, len(numbers)))
             yield numbers, row_gradients(model, batch, self.precision, recomputing=recomputing, check=check)
 
     def _fit(self, model: Network, length: int) -> tuple[int, bool]:
@@ -189,24 +196,45 @@ class Clipper:
             self._passes[length] = size, recomputing
         return self._passes[length]
 
+    def _fewest(self, model: Network, length: int, rows: int) -> int:
+        """Return the smallest size of a pass that holds so many `rows`, and computes exactly as a full one does."""
+        full, _ = self._fit(model, length)
+        sizes = (-(-full * part // _PARTS) for part in range(1, _PARTS))
+        smaller = (size for size in sizes if rows <= size < full)
+        return next((size for size in smaller if self._probe(model, length, size) == self._probed[length, full]), full)
+
     def _keeps_rows_apart(self, model: Network, length: int, size: int) -> bool:
         """Whether a made-up row has the same gradient, bit for bit, at each place of a pass and beside any others."""
-        draw = np.random.default_rng(0)
-        learnt = np.arange(length + 1) > length - max(1, length // _HEAD_SHARE)
-        rows = [
-            Example(draw.integers(model.shape.vocab_size, size=length + 1, dtype=np.uint32), learnt)
-            for _ in range(size)
-        ]
-        weights = model.weights
-        made_up = weights.empty_like()  # the host's could hide a difference
-        made_up.flat.copy_(0.02 * torch.randn(len(made_up.flat), generator=torch.Generator().manual_seed(0)))
-        try:
-            model.bind(made_up)
-            copies = row_gradients(model, padded([rows[0]] * size, length), self.precision)
-            mixed = row_gradients(model, padded(rows, length), self.precision)
-        finally:
-            model.bind(weights)
-        return all(bool((each == other[0]).all()) for each, other in zip(copies, mixed, strict=True))
+        beside_others = _made_up_gradients(model, length, range(size), self.precision)
+        return self._probe(model, length, size) == _hash_of_first(beside_others)
+
+    def _probe(self, model: Network, length: int, size: int) -> bytes | None:
+        """Return a hash of a made-up row's gradient, if that is the same at each place of a pass of this `size`."""
+        if (length, size) not in self._probed:
+            copies = _made_up_gradients(model, length, [0] * size, self.precision)
+            is_even = all(bool((each == each[0]).all()) for each in copies)
+            self._probed[length, size] = _hash_of_first(copies) if is_even else None
+        return self._probed[length, size]
+
+
+def _made_up_gradients(model: Network, length: int, seeds: Sequence[int], precision: str) -> list[Tensor]:
+    """Return `row_gradients` for a random row of each seed, at random weights: the host's could hide a difference."""
+    learnt = np.arange(length + 1) > length - max(1, length // 4)
+    draws = (np.random.default_rng(seed) for seed in seeds)
+    rows = [Example(draw.integers(model.shape.vocab_size, size=length + 1, dtype=np.uint32), learnt) for draw in draws]
+    weights = model.weights
+    made_up = weights.empty_like()
+    made_up.flat.copy_(0.02 * torch.randn(len(made_up.flat), generator=torch.Generator().manual_seed(0)))
+    try:
+        model.bind(made_up)
+        return row_gradients(model, padded(rows, length), precision)
+    finally:
+        model.bind(weights)
+
+
+def _hash_of_first(gradients: Sequence[Tensor]) -> bytes:
+    parts = (each[0].cpu().contiguous().view(torch.uint8).numpy().tobytes() for each in gradients)
+    return blake3.blake3(b"".join(parts)).digest()
 
 
 def _by_length(rows: Sequence[Example], context: int) -> dict[int, list[int]]:
