@@ -16,6 +16,7 @@ from benchmarks.attacks import detection, pay_figures, robustness_streaming, sub
 from benchmarks.groups import figures as group_figures
 from benchmarks.race.table import read_rows
 from benchmarks.sites import figures as site_figures
+from benchmarks.sites import protected_figures
 from benchmarks.summary import RECORD, finals, picture, tables
 
 __all__ = ["figures", "filled", "main", "pages"]
@@ -41,7 +42,9 @@ def pages(results: Path) -> dict[Path, str]:
     summary = json.loads((results / RECORD.name).read_text())
     race = read_rows(results / "race.jsonl")
     values = {**tables.figures(summary), "race": finals.figures(race)}
-    values["sites"] = site_figures.figures(json.loads((results / sites.RECORD.name).read_text()))
+    of_sites = json.loads((results / sites.RECORD.name).read_text())
+    values["sites"] = site_figures.figures(of_sites)
+    values["protected"] = protected_figures.figures(of_sites)
     begin, end = MARKERS
     before, rest = README.read_text(encoding="utf-8").split(begin)
     _, after = rest.split(end)

@@ -9,7 +9,7 @@ fedavg.py     the training of the first app; `dp_fedavg.py` has that of the seco
 examples.py   the prompt format and the predictions of a model, for the rival and the counter
 counter.py    counts right answers
 measuring.py  trains and counts one run, and keeps its result
-figures.py    the table of docs/results.md, and the claims
+figures.py    the table of docs/results.md, and the claims; `protected_figures.py` has those of protected runs
 """
 
 from benchmarks import RESULTS

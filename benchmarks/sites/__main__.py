@@ -3,7 +3,8 @@
 FOLDER has train.csv and test.csv of Banking77, which Casanueva, Temčinas, Gerz, Henderson and Vulić (PolyAI, 2020)
 labelled and published under CC BY 4.0: https://github.com/PolyAI-LDN/task-specific-datasets. Adapters on distilgpt2
 learn to write the category of a customer's message. The set `all` has 77 categories, each with 30 rows for training and
-40 for the test; `small` has 24, with 20 and 20. A run is named SET-SPLIT-WAY-SEED, and `open` means without a length.
+40 for the test; `small` has 24, with 20 and 20. The sets `first` and `second` have 24 categories each, with all
+their rows. A run is named SET-SPLIT-WAY-SEED; `open` means without a length, and `eps8` protected with ε = 8.
 
 Each site is a network namespace with 100 Mbit/s down and 20 up, so this needs Linux and root. It has no route out, so
 `join` gets the base from the hub's cache, and allows it by FEDGPT2_BASE__ALLOW. All other settings are the defaults.
@@ -13,11 +14,15 @@ Flower runs its deployment runtime, with TLS and known sites; that needs `openss
 format, adapters and epochs, in 20 rounds of FedAvg. It trains on all rows, whereas we hold a tenth out. Its recipe is
 the one with the most right answers in three trials on the small set, which run the same steps in one process.
 
+A protected run has adapters of rank 64 and no length. Its rival adds Opacus, with the same ε and epochs. The three
+trials of its recipe divide the noise by the ratio of the sets' sizes.
+
 Times last from the first command to the stored adapter, and bytes are those of all links, with packet headers. Flower's
 commands include those for its keys and certificate, but not the writing of its app.
 
 The claims hold if, on the set `all`, the sites are at most two points below the pooled files, above a site alone, and,
-on the split `unlike`, not two points or more below Flower. The result is printed as JSON.
+on the split `unlike`, not two points or more below Flower. With ε = 8, they must have 80 % right answers on `first`
+and 86 % on `second`, and be ahead of Flower by more than the error. The result is printed as JSON.
 """
 
 import argparse
@@ -30,7 +35,7 @@ from pathlib import Path
 import torch
 
 from benchmarks.race.inputs import download_base
-from benchmarks.sites import RECORD, SitesError
+from benchmarks.sites import RECORD, SitesError, protected_figures
 from benchmarks.sites.figures import claims
 from benchmarks.sites.measuring import Benchmark
 from benchmarks.sites.runs import RUNS
@@ -72,7 +77,7 @@ def main() -> int:
         print(f"error: {error}", file=sys.stderr)
         return 2
     results = {run.name: result for run in RUNS if (result := benchmark.kept(run))}
-    verdicts = claims(results)
+    verdicts = claims(results) | protected_figures.claims(results)
     date = f"{datetime.now(UTC):%Y-%m-%d}"
     record = {"date": date, "hardware": hardware(), "rows": list(results.values()), "holds": verdicts}
     document = json.dumps(record, indent=2)

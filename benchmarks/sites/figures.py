@@ -6,9 +6,10 @@ from statistics import fmean
 from typing import Any
 
 from benchmarks.sites.runs import RECIPES, RUNS
+from benchmarks.sites.splits import THIRDS
 
 TIE = 0.02  # a smaller difference in the share of right answers decides nothing
-_MISSING = "not run"
+MISSING = "not run"
 _CONTESTANTS = (  # of the set `all`: name, split, way
     ("`train`, pooled", "unlike", "pooled"),
     ("**sites**, unlike", "unlike", "sites"),
@@ -18,20 +19,18 @@ _CONTESTANTS = (  # of the set `all`: name, split, way
     ("Flower, like", "like", "flower"),
     ("alone, like", "like", "alone"),
 )
-_SMALL_CASES = (  # name, split, whether the run has a length
-    ("three epochs", "unlike", True),
-    ("until the early stop", "unlike", False),
-    ("one site with long rows", "long", True),
-)
+_SMALL_CASES = {"short rows": "unlike", "one site with long rows": "long"}  # their splits
 
 Result = Mapping[str, Any]
 Results = Mapping[str, Result]  # by the names of the runs
 
 
-def seeds_of(results: Results, size: str, split: str, way: str, *, has_length: bool = True) -> list[Result]:
+def seeds_of(
+    results: Results, size: str, split: str, way: str, *, has_length: bool = True, epsilon: str = "off"
+) -> list[Result]:
     """Return the results of one contestant. A site alone never has a length."""
-    wanted = (size, split, way, has_length and way != "alone")
-    names = [run.name for run in RUNS if (run.size, run.split, run.way, run.has_length) == wanted]
+    wanted = (size, split, way, has_length and way != "alone", epsilon)
+    names = [run.name for run in RUNS if (run.size, run.split, run.way, run.has_length, run.epsilon) == wanted]
     return [results[name] for name in names if name in results]
 
 
@@ -69,35 +68,39 @@ def claims(results: Results) -> dict[str, bool]:
 
 
 def figures(record: Mapping[str, Any]) -> dict[str, str]:
-    """Return the fields of the section Sites. Any run may be missing; raises ValueError for runs of several commits."""
-    results = {row["name"]: row for row in record["rows"]}
+    """Return the fields of the section Sites without protection. Raises ValueError for runs of several commits.
+
+    Any run may be missing.
+    """
+    shown = {run.name for run in RUNS if run.size not in THIRDS and run.epsilon == "off"}
+    results = {row["name"]: row for row in record["rows"] if row["name"] in shown}
     commits = sorted({row["commit"] for row in results.values()})
     if len(commits) > 1:
         raise ValueError(f"the sites have runs of several commits ({', '.join(commits)}); keep those of one")
     pooled = seeds_of(results, "all", "unlike", "pooled")
     flower = seeds_of(results, "all", "unlike", "flower")
     return {
-        "table": "\n".join(_row(name, seeds_of(results, "all", split, way)) for name, split, way in _CONTESTANTS),
-        "small_table": "\n".join(_small_row(results, *case) for case in _SMALL_CASES),
-        "commit": commits[0] if commits else _MISSING,
+        "table": "\n".join(table_row(name, seeds_of(results, "all", split, way)) for name, split, way in _CONTESTANTS),
+        "small_table": "\n".join(_small_row(results, *case) for case in _SMALL_CASES.items()),
+        "commit": commits[0] if commits else MISSING,
         "beside_pooled": _compared(lead(results, "unlike", "pooled")),
         "beside_flower": _compared(lead(results, "unlike", "flower")),
-        "together": _percent(seeds_of(results, "all", "unlike", "sites")),
-        "pooled": _percent(pooled),
-        "flower": _percent(flower),
-        "alone": _percent(seeds_of(results, "all", "unlike", "alone")),
-        "own_alone": _percent(seeds_of(results, "all", "unlike", "alone"), "own_"),
-        "own_together": _percent(seeds_of(results, "all", "unlike", "sites"), "own_"),
+        "together": percent(seeds_of(results, "all", "unlike", "sites")),
+        "pooled": percent(pooled),
+        "flower": percent(flower),
+        "alone": percent(seeds_of(results, "all", "unlike", "alone")),
+        "own_alone": percent(seeds_of(results, "all", "unlike", "alone"), "own_"),
+        "own_together": percent(seeds_of(results, "all", "unlike", "sites"), "own_"),
         "error": f"{100 * standard_error(pooled):.1f}" if pooled else "unknown",
-        "recipe": RECIPES[flower[0]["recipe"]][0] if flower else _MISSING,
+        "recipe": RECIPES[flower[0]["recipe"]][0] if flower else MISSING,
         "hardware": record["hardware"],
     }
 
 
-def _row(name: str, seeds: Sequence[Result]) -> str:
+def table_row(name: str, seeds: Sequence[Result]) -> str:
     """Return a line of the table, with each seed's right answers and the mean costs."""
     if not seeds:
-        return f"| {name} | {_MISSING} | | | | |"
+        return f"| {name} | {MISSING} | | | | |"
     mean = {key: fmean(each[key] for each in seeds) for key in ("cpu_seconds", "seconds", "bytes", "commands")}
     cells = [
         name,
@@ -110,13 +113,14 @@ def _row(name: str, seeds: Sequence[Result]) -> str:
     return f"| {' | '.join(cells)} |"
 
 
-def _small_row(results: Results, name: str, split: str, has_length: bool) -> str:
-    cells = [_percent(seeds_of(results, "small", split, way, has_length=has_length)) for way in ("pooled", "sites")]
+def _small_row(results: Results, name: str, split: str) -> str:
+    cells = [percent(seeds_of(results, "small", split, way)) for way in ("pooled", "sites")]
     return f"| {name} | {' | '.join(cells)} |"
 
 
-def _percent(seeds: Sequence[Result], prefix: str = "") -> str:
-    return f"{share(seeds, prefix):.1%}" if seeds else _MISSING
+def percent(seeds: Sequence[Result], prefix: str = "") -> str:
+    """Return `share` as a text."""
+    return f"{share(seeds, prefix):.1%}" if seeds else MISSING
 
 
 def _compared(difference: float | None) -> str:

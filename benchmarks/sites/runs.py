@@ -82,4 +82,5 @@ RUNS = [
     Run("flower", "first", "unlike", epsilon="8"),
     Run("sites", "first", "unlike", epsilon="3"),
     Run("sites", "first", "unequal", epsilon="8"),
+    Run("sites", "first", "unlike"),
 ]

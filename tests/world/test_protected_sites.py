@@ -126,12 +126,12 @@ def test_rows_spend_their_budget_once_in_whatever_file_and_run_unless_their_site
         again = Sites(world, library, {"privacy.epsilon": 400}, (60, 60), "second").start({"privacy.epsilon": 200})
         assert "Ada" in await again.refusal()
         assert not again.host.records
-        assert said(again.ada, "cannot afford", "200.0", "--privacy.epsilon")
+        assert said(again.ada, "next to nothing", "200.0", "--privacy.epsilon")
         assert said(again.ada, "too few rows")
 
         await again.ada.end()
         await again.start().finish()
-        assert said(again.ada, "count less")
+        assert said(again.ada, "as much as in a run at")
         return again.stored()
 
     assert len(run(scene)) == 8

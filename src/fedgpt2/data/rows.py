@@ -25,6 +25,7 @@ from fedgpt2.data.formats.base import Document, LongDocument
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.splits import Split
 from fedgpt2.data.spool import check_files, opened_file, parts_of, splits_in
+from fedgpt2.errors import ChatTemplateError, TokenizerError
 from fedgpt2.model.chat.render import Worker
 from fedgpt2.model.chat.template import Chat, ChatTemplate, Use, plain_template
 from fedgpt2.model.chat.transcript import Transcript, transcribe
@@ -37,6 +38,11 @@ PIECE_BYTES = 1000  # so that a piece fits into a context of 1,024 tokens with a
 HELD_OUT_PART = 20  # they decide nothing, and every row that trains helps against the noise
 _BREAKS = (rb"\n", rb" ", rb"[^\x80-\xbf]")  # before which text is cut, the best first
 _AROUND = 16  # bytes on each side of a break, whose hash decides whether it is used
+# All that a host's programs can cause on a row, also by an output on which our own code trips
+_FAILURES = (
+    *(ChatTemplateError, TokenizerError, MemoryError, RuntimeError, re.error),
+    *(ArithmeticError, AttributeError, LookupError, TypeError, ValueError),
+)
 
 
 @dataclass(frozen=True)
@@ -131,7 +137,7 @@ def tokenised(contents: Sequence[Document], run: Manifest, tokenizer: Tokenizer)
         for content in contents:
             try:
                 examples.append(_example(content, template, worker, run, tokenizer))
-            except Exception:  # the site's owner is told how many rows have failed
+            except _FAILURES:  # the site's owner is told how many rows have failed
                 examples.append(None)
     return examples
 

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from fedgpt2.config import Data, Model, ValidatorConfig
 from fedgpt2.config.changes import changed_defaults
 from fedgpt2.config.defaults import resolve
-from fedgpt2.config.sites import FIXED_BY_SITES, with_sites
+from fedgpt2.config.sites import fixed_by_sites, with_sites
 from fedgpt2.protocol.round_record import encode_record
 from fedgpt2.protocol.sites import Size
 from fedgpt2.reporting.ledger.site_groups import Group, Site
@@ -47,6 +47,13 @@ def test_the_console_keeps_each_sites_loss_between_evaluations():
     assert re.search(r"6\.000 +4\.500", row_of("Ada", live))
     assert "only trains" in row_of("Tiny", live)  # although it has never had an order
     assert not TERMS.search(shown(live))
+
+
+def test_the_console_says_that_protected_sites_keep_their_losses():
+    live = begun(Live(terminal()))
+    live.round_done(replace(site_round(1), train_loss=None))
+    assert "at home" in row_of("Tiny", live)
+    assert "only trains" not in shown(live)
 
 
 @pytest.mark.parametrize("width", [40, 60])
@@ -139,7 +146,7 @@ def test_a_validator_of_sites_shows_no_audits_and_blames_no_flag_that_nobody_has
     config = with_sites(ValidatorConfig(model=Model("nano"), data=Data(sites=3)))
     assert is_among_friends(resolve(config))
     assert was_among_friends({"data": {"sites": 3}})
-    assert not any(key in change.typed for change in changed_defaults(config) for key in FIXED_BY_SITES)
+    assert not any(key in change.typed for change in changed_defaults(config) for key in fixed_by_sites(config))
 
 
 def told(news):

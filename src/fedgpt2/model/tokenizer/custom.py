@@ -1,7 +1,7 @@
 """Any tokeniser other than GPT-2's: a tokenizer.json, the format of Hugging Face's `tokenizers` library."""
 
 from collections.abc import Iterable, Mapping, Sequence
-from functools import cached_property, partial
+from functools import cached_property
 from threading import Lock
 
 import blake3
@@ -33,9 +33,10 @@ class CustomTokenizer(Tokenizer):
         if len(file) > MOST_BYTES:
             raise TokenizerError(f"the tokeniser has {len(file):,} bytes; at most {MOST_BYTES:,} are possible")
         self.file = file
-        self._start = partial(TokenizerProcess, file, limits, apart=apart)
+        self._limits = limits
+        self._is_apart = apart
         self._lock = Lock()
-        self._process = self._start()
+        self._process = TokenizerProcess(file, limits, apart=apart)
         self._pieces = self._process.pieces
         self.added_ids: Mapping[str, int] = self._process.added  # added token -> its id
         if isinstance(end_of_text, str) and end_of_text not in self.added_ids:
@@ -83,7 +84,7 @@ class CustomTokenizer(Tokenizer):
     def _encode(self, texts: Sequence[str], *, offsets: bool) -> list[Tokens]:
         with self._lock:
             if not self._process.running:
-                self._process = self._start()
+                self._process = TokenizerProcess(self.file, self._limits, apart=self._is_apart)
             encoded = self._process.encode([text.encode(errors="replace") for text in texts], offsets=offsets)
         return [np.frombuffer(words, np.uint32) for words in encoded]
 

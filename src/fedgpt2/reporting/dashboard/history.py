@@ -225,7 +225,7 @@ class History:
         self.rounds.append(row)
         self.totals.add(row)
         self._progress.add(record)
-        self._sites.add(record.round, record.sites or ())
+        self._sites.add(record.round, record.sites or (), has_loss=record.train_loss is not None)
         self.held_out_loss = self.held_out_loss if row.val_loss is None else row.val_loss
         found = concerns(record)
         for miner in record.miners:

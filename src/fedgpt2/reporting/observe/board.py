@@ -127,7 +127,7 @@ class Board(Observer):
         if record.val_loss is not None:
             self.held_out.append((record.round, record.val_loss))
             self.bits_per_byte = record.val_bits_per_byte or None
-        self.sites.add(record.round, record.sites or ())
+        self.sites.add(record.round, record.sites or (), has_loss=record.train_loss is not None)
         self.tokens += record.tokens
         self.progress.add(record)
         self.times.add(record.seconds, direct=record.is_direct)

@@ -364,13 +364,14 @@ def _calm_cells(miner: MinerStats, total: int, board: Board, awaited: Collection
 def _site_cells(site: SiteRow, board: Board, awaited: Collection[str]) -> dict[str, Text]:
     """Return the cells of a site's row, by column."""
     orders = [miner for miner in board.miners.values() if miner.hotkey == site.hotkey]
+    unknown = "at home" if site.keeps_losses else "only trains" if site.only_trains else ""
     return {
         "site": Text(board.names.name(site.hotkey)),
         "now": Text("awaited" if site.hotkey in awaited else "", style=_COLOURS["awaited"]),
         "sequences": Text(f"{site.sequences:,}"),
         "share": Text(f"{site.share:.1%}"),
         "val at first": Text(loss(site.initial_loss), style="dim"),
-        "val": Text("only trains", style="dim") if site.only_trains else Text(loss(site.loss), style="green"),
+        "val": Text(unknown, style="dim") if unknown else Text(loss(site.loss), style="green"),
         "down": Text(volume(sum(miner.bytes_down for miner in orders))),
         "up": Text(volume(sum(miner.bytes_up for miner in orders))),
     }

@@ -17,6 +17,7 @@ class SiteRow(Struct, frozen=True, kw_only=True):
     sequences: int  # for training, as it has declared them
     share: float  # of these in the sequences of all sites
     only_trains: bool = False  # whether it is known to hold no rows out
+    keeps_losses: bool = False  # whether it is known to keep them at home, as in a protected run
     initial_loss: float | None = None  # when it joined
     loss: float | None = None  # the latest since then
     evaluated: int | None = None  # the round after which that was measured
@@ -28,9 +29,11 @@ class SiteRows:
     def __init__(self) -> None:
         self._newest: tuple[int, Sequence[SiteRecord]] = (0, ())
         self._evaluated: dict[Hotkey, tuple[int, SiteRecord]] = {}
+        self._keep_losses = False
 
-    def add(self, number: int, sites: Sequence[SiteRecord]) -> None:
-        """Add the `RoundRecord.sites` of round `number`."""
+    def add(self, number: int, sites: Sequence[SiteRecord], *, has_loss: bool = True) -> None:
+        """Add the `RoundRecord.sites` of round `number`. `has_loss`: whether that has a training loss."""
+        self._keep_losses |= not has_loss
         if number >= self._newest[0]:
             self._newest = number, sites
         for site in sites:
@@ -60,7 +63,8 @@ class SiteRows:
             hotkey=hotkey,
             sequences=sequences,
             share=sequences / total,
-            only_trains=bool(newest and newest.dealt) and initial is None and evaluated is None,
+            only_trains=bool(newest) and not self._keep_losses and initial is None and evaluated is None,
+            keeps_losses=self._keep_losses,
             initial_loss=initial,
             loss=evaluated.val_loss if evaluated else None,
             evaluated=number,

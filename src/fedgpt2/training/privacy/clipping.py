@@ -38,8 +38,8 @@ from fedgpt2.types import ModelShape
 
 __all__ = ["SMALLEST_NORM", "ClippedSum", "Clipper", "row_gradients", "second_factors", "squared_norms"]
 
-# A longer gradient is scaled to the norm 1, so rows that the model knows well still outweigh the noise (Bu et al.,
-# "Automatic Clipping", 2022, https://arxiv.org/abs/2206.07136). At the start, a row of public text has about 1.
+# A longer gradient is scaled to the norm 1, so rows that the model knows well still outweigh the noise
+# ("Automatic Clipping", 2022, https://arxiv.org/abs/2206.07136). At the start, a row of public text has about 1.
 SMALLEST_NORM = 0.01
 _MARGIN = 1 - 1e-4  # for the rounding of norms and sums in fp32
 _PASS_TOKENS = {"cpu": 512}
@@ -128,8 +128,8 @@ class Clipper:
     @classmethod
     def on(cls, device: torch.device, precision: str = "auto") -> "Clipper":
         """`precision`: the value of `--gradient.precision`. fp16 would need a loss scale, which rows would share."""
-        wanted = gradient_precision(device) if precision == "auto" else precision
-        return cls("bf16" if wanted == "bf16" else "fp32")
+        precision = gradient_precision(device) if precision == "auto" else precision
+        return cls("bf16" if precision == "bf16" else "fp32")
 
     def sum(self, model: Network, rows: Sequence[Example], weights: Sequence[float], check: Check) -> ClippedSum:
         """Add up the rows' gradients, each with a norm of at most its entry of `weights`. Raises what `check` does."""

@@ -111,6 +111,10 @@ export class LossChart {
       this.note.textContent = "The first round is not over yet.";
       return;
     }
+    if (rounds[0].train_loss === null) {
+      this.note.textContent = "The sites protect their rows, so their losses stay at home.";
+      return;
+    }
     const begins = initial === null ? [] : [0];
     const x = [...begins, ...rounds.map((row) => row.round)];
     const train = smooth(rounds.map((row) => row.train_loss), Number(this.smoothing.value));

@@ -5,6 +5,7 @@ import { fixed, many } from "./dom.js";
 /** The title, value and note of the latest validation loss, which may be many rounds old. */
 export function lossTile(data) {
   const evaluated = data.rounds.findLast((row) => row.val_loss !== null);
+  if (data.sites?.some((site) => site.keeps_losses)) return ["Validation loss", "–", "each site sees only its own"];
   if (!evaluated) {
     const note = data.initial_loss === null ? "not measured yet" : "before training; not measured since";
     return ["Validation loss", fixed(data.initial_loss, 3), note];

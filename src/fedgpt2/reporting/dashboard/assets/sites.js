@@ -39,9 +39,10 @@ function line(run, site) {
 }
 
 /** A site's latest validation loss, and a note on when it was measured. */
-function lossOf({ only_trains: onlyTrains, initial_loss: initial, loss, evaluated }) {
+function lossOf({ only_trains: onlyTrains, keeps_losses: keepsLosses, initial_loss: initial, loss, evaluated }) {
+  if (keepsLosses) return ["–", "it stays at home"];
   if (onlyTrains) return ["–", "it holds no rows out, and only trains"];
-  if (loss === null) return [fixed(initial, 3), initial === null ? "shown after the next round" : "when it joined"];
+  if (loss === null) return [fixed(initial, 3), initial === null ? "not known yet" : "when it joined"];
   const before = initial === null ? "" : `; ${fixed(initial, 3)} when it joined`;
   return [fixed(loss, 3), `after round ${evaluated}${before}`];
 }
