@@ -1,6 +1,6 @@
 """Keep the final model: check early that there is room, and lose no earlier model to it. Blocking."""
 
-import filecmp
+import hashlib
 import shutil
 import tempfile
 from collections.abc import Iterator
@@ -63,11 +63,19 @@ def keeping_earlier_model(folder: Path) -> Iterator[list[str]]:
         yield lines
     finally:
         with disk_errors(kept):
-            filecmp.clear_cache()  # it knows a file only by its size and time
-            same, _, _ = filecmp.cmpfiles(folder, kept, weights, shallow=False)
-            if same == weights:
+            if all(_values_digest(folder / name) == _values_digest(kept / name) for name in weights):
                 shutil.rmtree(kept)
                 if not any(kept.parent.iterdir()):
                     kept.parent.rmdir()
             else:
                 lines.append(f"these weights replace those that were in {folder}, which are now in {kept}")
+
+
+def _values_digest(file: Path) -> bytes | None:
+    """Hash a safetensors file, if it exists, without its header, whose notes stand in a random order."""
+    if not file.exists():
+        return None
+    with file.open("rb") as opened:
+        header = int.from_bytes(opened.read(8), "little")
+        opened.seek(8 + header if header < file.stat().st_size else 0)  # a damaged file counts whole
+        return hashlib.file_digest(opened, "sha256").digest()

@@ -93,7 +93,8 @@ def _progress(news: News) -> RenderableType:
     cells: list[RenderableType] = [Text(f"round {news.round}" if news.round else "first round", style="bold")]
     if news.progress is not None:
         cells.append(ProgressBar(total=1.0, completed=news.progress, width=BAR_WIDTH))
-    cells.append(Text(f"{count(news.tokens)} tokens"))
+    if news.tokens:  # a protected run counts none
+        cells.append(Text(f"{count(news.tokens)} tokens"))
     if news.seconds_left is not None:
         cells.append(Text(f"{duration(news.seconds_left)} left"))
     if news.val_loss is not None:
