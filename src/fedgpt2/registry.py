@@ -8,7 +8,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from importlib.machinery import PathFinder
+from pathlib import Path
 from pkgutil import resolve_name
+from types import ModuleType
 from typing import Generic, TypeVar
 
 from fedgpt2.errors import FedGPT2Error, UsageError
@@ -98,6 +100,7 @@ def _import(name: str) -> object:
     If the module is there, its later imports also find that folder, after all others.
     """
     folder = os.getcwd()
+    _prefer_own_package(name, Path(folder))
     sys.path.insert(0, folder)
     try:
         module = importlib.import_module(name)
@@ -106,6 +109,15 @@ def _import(name: str) -> object:
     if PathFinder.find_spec(name.partition(".")[0], [folder]) and folder not in sys.path:
         sys.path.append(folder)
     return module
+
+
+def _prefer_own_package(name: str, folder: Path) -> None:
+    """Let a folder without an `__init__.py` win against an installed package, such as Opacus's `examples`."""
+    package, *rest = name.split(".")
+    has_module = bool(rest) and Path(folder, package, f"{rest[0]}.py").is_file()
+    if has_module and package not in sys.modules and not Path(folder, package, "__init__.py").exists():
+        sys.modules[package] = ModuleType(package)
+        sys.modules[package].__path__ = [str(folder / package)]
 
 
 @contextmanager

@@ -97,6 +97,15 @@ def test_a_lazy_item_is_imported_when_it_is_first_used(tmp_path, monkeypatch):
     assert registry.get("late", "--rule") is registry["late"] is sys.modules.pop("lazily_registered").RULE
 
 
+def test_a_plain_folder_of_plugins_wins_against_an_installed_package_of_its_name(tmp_path, monkeypatch):
+    for file in ("installed/own_examples/__init__.py", "project/own_examples/six.py"):
+        (tmp_path / file).parent.mkdir(parents=True)
+        (tmp_path / file).write_text("SIX = 6\n")
+    monkeypatch.syspath_prepend(tmp_path / "installed")
+    monkeypatch.chdir(tmp_path / "project")
+    assert load("own_examples.six:SIX", "--n") == 6
+
+
 def test_a_module_of_the_current_folder_finds_its_neighbours_later(tmp_path, monkeypatch):
     (tmp_path / "own_late.py").write_text("def five():\n    import own_five\n    return own_five.FIVE\n")
     (tmp_path / "own_five.py").write_text("FIVE = 5\n")

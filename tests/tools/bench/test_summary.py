@@ -14,6 +14,7 @@ def checkout(tmp_path, monkeypatch):
     """A repository whose measurements write their own name, except that `broken` fails."""
     package = tmp_path / "benchmarks" / "summary"
     package.mkdir(parents=True)
+    (package.parent / "__init__.py").touch()
     (package / "measurements.py").write_text(
         "import pathlib, sys\n"
         "name, folder = sys.argv[1:]\n"
