@@ -19,6 +19,7 @@ from fedgpt2.errors import UsageError
 
 PROGRAMS = [MinerConfig(), ValidatorConfig(), TrainConfig(), SimulationConfig()]
 WORDS = {  # the values that decide other settings
+    "privacy.epsilon": ["8", "off"],
     "direct": ["auto", "off"],
     "form": ["auto", "text"],
     "data.loss": ["assistant", "all"],
@@ -125,7 +126,7 @@ def with_values(defaults, values):
     return decide_direct(config, values, was_checked=False) if isinstance(config, TrainConfig) else config
 
 
-OF_SITES = ("data.sites", "data.without", "data.accept")
+OF_SITES = ("data.sites", "data.without", "data.accept", "terms.system", "terms.answers")
 
 
 @pytest.mark.slow
