@@ -36,7 +36,7 @@ def figures(record: Mapping[str, Any]) -> dict[str, str]:
     ours, theirs, _, _, unprotected, _ = seeds.values()
     return {
         "table": "\n".join(table_row(name, each) for name, each in seeds.items()),
-        "commits": " and ".join(dict.fromkeys(row["commit"] for each in seeds.values() for row in each)) or MISSING,
+        "commits": ", ".join(dict.fromkeys(row["commit"] for each in seeds.values() for row in each)) or MISSING,
         "ours": percent(ours),
         "flower": percent(theirs),
         "unprotected": percent(unprotected),
