@@ -132,6 +132,22 @@ def test_a_row_that_exhausts_the_memory_counts_as_zero(bases):
     assert torch.equal(with_row, summed(model, rows)[0])
 
 
+@pytest.mark.parametrize("error", [IndexError, RuntimeError])
+def test_a_row_on_which_the_model_fails_takes_no_other_with_it_and_raises_nothing(bases, error):
+    model = adapted(bases["gpt2"], 0.05)
+    planted, *rows = random_rows(8, lengths=(10, 16))
+
+    def trip(_module, read):
+        if any(row[:8].tolist() == planted.tokens[:8].tolist() for row in read[0]):
+            raise error
+
+    with model.get_submodule("wte").register_forward_pre_hook(trip):
+        with_row, failed = summed(model, [planted, *rows])
+        assert np.isnan(Clipper("fp32").mean_loss(model, [planted], lambda: None))
+    assert failed == 1
+    assert (with_row - summed(model, rows)[0]).norm() < 1e-5
+
+
 def test_a_model_that_mixes_the_rows_of_a_pass_gets_them_one_by_one(bases):
     model = adapted(bases["gpt2"], 0.05)
     planted, *rows = random_rows(8, lengths=(10, 16))

@@ -339,6 +339,16 @@ def test_rows_that_have_spent_their_budget_have_no_effect_and_fresh_ones_all_of_
     assert home.start("a third").site.record.pay(b"-", ROWS, cost_of(8.0), 1.0) == {b"planted": 0.0, b"other": 0.0}
 
 
+def test_a_restart_with_a_lower_limit_is_refused_and_costs_no_row_its_part(home):
+    record = home.start().site.record
+    record.pay(b"-", ROWS, cost_of(8.0), 0.5)
+    record.account.limit = cost_of(3.0)
+    with pytest.raises(Refused, match=r"--privacy\.epsilon 8;"):
+        record.pay(b"-", ROWS, cost_of(8.0), 1.0)
+    record.account.limit = cost_of(8.0)
+    assert record.pay(b"-", ROWS, cost_of(8.0), 1.0) == dict.fromkeys(ROWS, 1.0)
+
+
 def test_a_run_that_is_given_up_leaves_what_its_later_epochs_would_take(home):
     home.start().site.count()
     home.step(2)

@@ -24,6 +24,7 @@ from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.system.storage.database import Database
 from fedgpt2.system.storage.files import disk_errors, fsync_folder, make_private, write_durably
 from fedgpt2.terminal import shell_command
+from fedgpt2.training.privacy.accounting import epsilon_of
 
 __all__ = ["Account", "RunRecord", "account_file", "discard_answers"]
 
@@ -33,7 +34,7 @@ _ROUNDING = 1e-9  # of a sum of costs; `cost_of` leaves a thousand times as much
 _TABLES = (
     "CREATE TABLE IF NOT EXISTS spent (row BLOB PRIMARY KEY, cost REAL NOT NULL) WITHOUT ROWID",
     "CREATE TABLE IF NOT EXISTS runs (run TEXT PRIMARY KEY, terms TEXT NOT NULL, key BLOB NOT NULL, "
-    "counted TEXT, count BLOB, schedule BLOB, paid REAL NOT NULL DEFAULT 0, first_loss REAL)",
+    "counted TEXT, count BLOB, schedule BLOB, paid REAL NOT NULL DEFAULT 0, first_loss REAL, budget REAL)",
     "CREATE TABLE IF NOT EXISTS weights (run TEXT, row BLOB, weight REAL, PRIMARY KEY (run, row)) WITHOUT ROWID",
     "CREATE TABLE IF NOT EXISTS steps (run TEXT, step INTEGER, digest TEXT, PRIMARY KEY (run, step)) WITHOUT ROWID",
 )
@@ -165,12 +166,19 @@ class RunRecord:
     def pay(self, schedule: bytes, rows: Iterable[bytes], cost: float, share: float) -> Mapping[bytes, float]:
         """Let the rows have paid this `share` of the `cost` of all steps; return the weights with which they take part.
 
-        The first call begins the run, and fixes its `rows`. Also raises Refused if that had another `schedule`.
+        The first call begins the run, and fixes its `rows`. Also raises Refused if that had another `schedule`, or a
+        higher limit, without which rows would drop out for good.
         """
         with self.account.database.transaction() as db:
             begun = self._field("schedule")
             if begun not in (None, schedule):
                 raise _other_terms()
+            if begun and self.account.limit < self._field("budget"):
+                needed = math.ceil(round(10 * epsilon_of(self._field("budget")), 3)) / 10
+                detail = f"you have begun this run with --privacy.epsilon {needed:g}; start again with that flag"
+                raise Refused(Reason.DATA_UNAVAILABLE, detail, public=PublicDetail.OWN_DATA_UNUSABLE)
+            if not begun:
+                db.execute("UPDATE runs SET budget = ? WHERE run = ?", (self.account.limit, self.name))
             weights = dict(db.execute("SELECT row, weight FROM weights WHERE run = ?", (self.name,)))
             if (due := share - self._field("paid")) > 0:
                 weights = self.account.charge(weights if begun else self.account.affordable(rows, cost), due * cost)

@@ -34,7 +34,7 @@ from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.protocol.sites import MOST_HELD_OUT, SiteRequest, Size, Terms, site_request
 from fedgpt2.training.privacy.accounting import cost_of
-from fedgpt2.training.privacy.clipping import Clipper
+from fedgpt2.training.privacy.clipping import Clipper, keeps_rows_apart
 
 __all__ = ["SiteCorpus"]
 
@@ -164,6 +164,8 @@ class SiteCorpus:
         terms = _terms_of(order)
         if run.is_protected != (terms.epsilon is not None) or (run.is_protected and not order.model.lora):
             raise Refused(Reason.BAD_MESSAGE, "the run's terms do not fit its manifest or its model")
+        if run.is_protected and not keeps_rows_apart(order.model):
+            raise Refused(Reason.BAD_MESSAGE, "a site cannot protect its rows in a model of this type")
         if self._terms and replace(self._terms, members=terms.members) == terms:
             if dict(self._terms.members).keys() != dict(terms.members).keys():
                 self._say(members_line(terms))

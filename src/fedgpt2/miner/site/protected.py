@@ -205,7 +205,7 @@ class ProtectedRun:
         needed = epsilon_of(spent + min(spent or math.inf, cost_of(self._epsilon)))
         line += ", and can give next to nothing within your --privacy.epsilon"
         if needed < EPSILON_RANGE[1]:
-            line += f"; to use them, give --privacy.epsilon {math.ceil(10 * needed) / 10:g}"
+            line += f"; to use them, begin a new run with --privacy.epsilon {math.ceil(10 * needed) / 10:g}"
         self.say(line)
 
     def _tell_of_failures(self, failed: int, step: int) -> None:

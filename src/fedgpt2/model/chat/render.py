@@ -73,6 +73,7 @@ class Worker:
         worker = cls()
         worker._child = _start("apart")
         worker.ask(_head(template))  # the copies inherit the compiled template
+        worker.ask(_head(template))  # the first copy has other addresses than the later ones, so it gets no row
         return worker
 
     def ask(self, request: bytes) -> list[bytes]:

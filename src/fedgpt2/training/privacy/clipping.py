@@ -4,6 +4,8 @@ The host chooses the weights, so nothing here may trust them:
 
     tokens whose gradients cancel   each row's gradient is formed and measured as it is added, never estimated
     an overflow                     that row counts as zero; rows share no sequence, so it reaches no other
+    an error on one row             the others of its pass are computed again, and no error leaves the site
+    a strange architecture          it could carry values from row to row, so only `keeps_rows_apart` are computed
     amplified rounding              a row is padded by its own length, and a probe shows that all its passes agree
 
 Without the last rule, one more row would change the kernels, and with them the last bits of all others' gradients.
@@ -14,7 +16,7 @@ Letters in shapes: b rows of t tokens, o outputs of a layer, r the rank.
 import math
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
@@ -29,6 +31,7 @@ from torch import Tensor, nn
 from fedgpt2.batch import Batch, mean_over_targets
 from fedgpt2.data.examples import Example, padded
 from fedgpt2.model.device_batch import DeviceBatch
+from fedgpt2.model.families.known.options import FAMILIES
 from fedgpt2.model.hardware import check_alive, gradient_precision, release_after
 from fedgpt2.model.head import Check
 from fedgpt2.model.lora.adapters import factor_names
@@ -36,7 +39,15 @@ from fedgpt2.model.loss import arithmetic, dtype_of, mean_loss
 from fedgpt2.model.network import Kernels, Network
 from fedgpt2.types import ModelShape
 
-__all__ = ["SMALLEST_NORM", "ClippedSum", "Clipper", "row_gradients", "second_factors", "squared_norms"]
+__all__ = [
+    "SMALLEST_NORM",
+    "ClippedSum",
+    "Clipper",
+    "keeps_rows_apart",
+    "row_gradients",
+    "second_factors",
+    "squared_norms",
+]
 
 # A longer gradient is scaled to the norm 1, so rows that the model knows well still outweigh the noise
 # ("Automatic Clipping", 2022, https://arxiv.org/abs/2206.07136). At the start, a row of public text has about 1.
@@ -47,6 +58,7 @@ _GPU_TOKENS = 2048
 _HEAD_SHARE = 16  # a product with the output head has a sixteenth as many targets as a pass has tokens
 _PARTS = 6  # the last pass of a length may have so many different sizes
 _MAX_VALUES = 1 << 29  # of the gradients of one pass
+_FAILURES = (MemoryError, RuntimeError, ArithmeticError, AssertionError, LookupError, TypeError, ValueError)
 
 
 class ClippedSum(NamedTuple):
@@ -54,6 +66,11 @@ class ClippedSum(NamedTuple):
 
     tensors: dict[str, Float64[Tensor, "o r"]]  # on the CPU, by the names of `second_factors`
     failed: int  # rows that count as zero, because they have overflowed or do not fit into the memory
+
+
+def keeps_rows_apart(shape: ModelShape) -> bool:
+    """Whether models of this type are known to compute each row by itself, with any options and weights."""
+    return not shape.architecture or shape.architecture in FAMILIES
 
 
 def second_factors(shape: ModelShape) -> list[str]:
@@ -135,17 +152,25 @@ class Clipper:
         """Add up the rows' gradients, each with a norm of at most its entry of `weights`. Raises what `check` does."""
         names = second_factors(model.shape)
         totals = [torch.zeros(model.weights.schema[name], dtype=torch.float64) for name in names]
-        failed = 0
+
+        def add(numbers: Sequence[int], length: int) -> int:
+            """Add the rows of one pass, and return how many count."""
+            count = None
+            with _at_home(model.device):
+                batch = padded([rows[number] for number in numbers], length, self._fewest(model, length, len(numbers)))
+                _, recomputing = self._fit(model, length)
+                gradients = row_gradients(model, batch, self.precision, recomputing=recomputing, check=check)
+                count = _add_clipped(gradients, [weights[number] for number in numbers], totals)
+            if count is None and len(numbers) > 1:
+                return sum(add([number], length) for number in numbers)
+            return count or 0
+
+        added = 0
         for length, members in _by_length(rows, model.shape.block_size).items():
-            added = 0
-            try:
-                for numbers, gradients in self._gradients(model, rows, members, length, check):
-                    added += _add_clipped(gradients, [weights[number] for number in numbers], totals)
-            except (MemoryError, RuntimeError) as error:  # to report it would tell that there is so long a row
-                check_alive(model.device)
-                release_after(error, model.device)
-            failed += len(members) - added
-        return ClippedSum(dict(zip(names, totals, strict=True)), failed)
+            with _at_home(model.device):
+                size, _ = self._fit(model, length)
+                added += sum(add(members[first : first + size], length) for first in range(0, len(members), size))
+        return ClippedSum(dict(zip(names, totals, strict=True)), len(rows) - added)
 
     def mean_squares(self, model: Network, rows: Sequence[Example]) -> Float64[Tensor, " tensors"]:
         """Return the mean squared norm of a row's gradient for each of `second_factors`. Only for public rows."""
@@ -159,16 +184,15 @@ class Clipper:
         return torch.cat(squares).mean(0)
 
     def mean_loss(self, model: Network, rows: Sequence[Example], check: Check) -> float:
-        """Return the loss of the `rows` in nats per token; NaN if they do not fit into the memory."""
+        """Return the loss of the `rows` in nats per token; NaN if that fails, as for lack of memory."""
         losses = []
-        try:
-            for length, members in _by_length(rows, model.shape.block_size).items():
+        groups = _by_length(rows, model.shape.block_size)
+        with _at_home(model.device):
+            for length, members in groups.items():
                 batch = padded([rows[number] for number in members], length)
                 size = max(1, _GPU_TOKENS // length)
                 losses.append((mean_loss(model, batch, micro_batch=size, precision=self.precision, check=check), batch))
-        except (MemoryError, RuntimeError) as error:
-            check_alive(model.device)
-            release_after(error, model.device)
+        if len(losses) < len(groups):
             return math.nan
         return mean_over_targets((value, batch.n_targets) for value, batch in losses)
 
@@ -176,22 +200,13 @@ class Clipper:
         """Compute a gradient without any row, and raise the error of a device on which `sum` would fail for all."""
         self._fit(model, _padded_length(1, model.shape.block_size))
 
-    def _gradients(
-        self, model: Network, rows: Sequence[Example], members: Sequence[int], length: int, check: Check
-    ) -> Iterator[tuple[Sequence[int], list[Tensor]]]:
-        size, recomputing = self._fit(model, length)
-        for first in range(0, len(members), size):
-            numbers = members[first : first + size]
-            batch = padded([rows[number] for number in numbers], length, self._fewest(model, length, len(numbers)))
-            yield numbers, row_gradients(model, batch, self.precision, recomputing=recomputing, check=check)
-
     def _fit(self, model: Network, length: int) -> tuple[int, bool]:
         """Return the rows of each pass with this `length`, and whether its activations are recomputed."""
         model.prefer(dtype_of(self.precision))
         if length not in self._passes:
             most = min(_pass_tokens(model) // length, _MAX_VALUES // model.shape.spec().parameters)
             size, recomputing = model.fit(length, max(1, most))
-            if size > 1 and not self._keeps_rows_apart(model, length, size):
+            if size > 1 and not self._is_unaffected(model, length, size):
                 size = 1
             self._passes[length] = size, recomputing
         return self._passes[length]
@@ -203,7 +218,7 @@ class Clipper:
         smaller = (size for size in sizes if rows <= size < full)
         return next((size for size in smaller if self._probe(model, length, size) == self._probed[length, full]), full)
 
-    def _keeps_rows_apart(self, model: Network, length: int, size: int) -> bool:
+    def _is_unaffected(self, model: Network, length: int, size: int) -> bool:
         """Whether a made-up row has the same gradient, bit for bit, at each place of a pass and beside any others."""
         beside_others = _made_up_gradients(model, length, range(size), self.precision)
         return self._probe(model, length, size) == _hash_of_first(beside_others)
@@ -215,6 +230,16 @@ class Clipper:
             is_even = all(bool((each == each[0]).all()) for each in copies)
             self._probed[length, size] = _hash_of_first(copies) if is_even else None
         return self._probed[length, size]
+
+
+@contextmanager
+def _at_home(device: torch.device) -> Iterator[None]:
+    """End the block at an error, without raising it: the host would learn that some row has caused it."""
+    try:
+        yield
+    except _FAILURES as error:  # the site's owner is told how many rows have failed
+        check_alive(device)
+        release_after(error, device)
 
 
 def _made_up_gradients(model: Network, length: int, seeds: Sequence[int], precision: str) -> list[Tensor]:
@@ -255,9 +280,12 @@ def _add_clipped(gradients: Sequence[Tensor], weights: Sequence[float], totals: 
     norms = squared_norms(gradients).sum(1).sqrt()[: len(weights)]
     scales = _MARGIN * torch.tensor(weights, dtype=torch.float64) / norms.clamp(min=SMALLEST_NORM)
     finite = {row: float(scales[row]) for row in norms.isfinite().nonzero().flatten().tolist()}
-    for gradient, total in zip(gradients, totals, strict=True):
-        part = gradient.new_zeros(total.shape, dtype=torch.float32)
+    parts = []
+    for gradient in gradients:
+        part = gradient.new_zeros(gradient.shape[1:], dtype=torch.float32)
         for row, scale in finite.items():
             part.add_(gradient[row], alpha=scale)
-        total.add_(part.cpu())
+        parts.append(part.cpu())
+    for total, part in zip(totals, parts, strict=True):  # only now, or an error could let a row count twice
+        total.add_(part)
     return len(finite)

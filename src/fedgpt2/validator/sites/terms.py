@@ -12,13 +12,14 @@ from fedgpt2.config.conditions import is_protected
 from fedgpt2.config.privacy import DELTA, TURN_OFF
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.errors import UsageError, printable
+from fedgpt2.model.families.known.options import FAMILIES
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.sites import Terms
 from fedgpt2.reporting.ledger.site_groups import Group
 from fedgpt2.reporting.observe.names import Names
 from fedgpt2.reporting.observe.text import many
-from fedgpt2.training.privacy.clipping import Clipper
+from fedgpt2.training.privacy.clipping import Clipper, keeps_rows_apart
 from fedgpt2.training.privacy.first_factor import fit_first_factors, public_rows
 from fedgpt2.training.privacy.recipe import EPOCHS, MAX_EPOCHS, min_rows, recipe_for, shaped_schedule
 from fedgpt2.types import Hotkey
@@ -47,6 +48,11 @@ def check_protectable(config: ValidatorConfig) -> None:
         raise UsageError(
             f"sites protect their rows with noise, in which only adapters learn: add --lora.rank 64{pretrained}; "
             f"or, {TURN_OFF}"
+        )
+    if not keeps_rows_apart(config.model.shape):
+        raise UsageError(
+            f"sites can protect their rows only in a model of the types gpt2, {', '.join(FAMILIES)}: choose one for "
+            f"--model.init; or, {TURN_OFF}"
         )
     if config.model.shape.lora.tokens:
         raise UsageError(
