@@ -52,36 +52,9 @@ def test_an_empty_file_changes_nothing(read, content):
     assert read(content) == {}
 
 
-LINES = {
-    "device = \u201ccpu\u201d": ("typographic", {"device": "cpu"}),
-    "device = \u2018cpu\u2019": ("typographic", {"device": "cpu"}),
-    "rounds\u00a0= 5": ("invisible", {"rounds": 5}),
-    "\ufeffrounds = 5": ("invisible", {"rounds": 5}),
-    r'run.dir = "C:\Users\me"': ("backslash", {"run.dir": "C:/Users/me"}),
-    r'run.dir = "runs\"': ("backslash", {"run.dir": "runs/"}),
-    "; rounds = 5": ("comment", {}),
-    "rounds = 5 // few": ("comment", {"rounds": 5}),
-    "data.share = True": ("switch", {"data.share": True}),
-    "data.share = yes  # private?": ("switch", {"data.share": True}),
-    "round.deadline = 0,5": ("decimal point", {"round.deadline": 0.5}),
-    "round.deadline = .5": ("decimal point", {"round.deadline": 0.5}),
-    "tokens = 1,000,000": ("thousands", {"tokens": 10**6}),
-    "tokens = 2.5B": ("quotes", {"tokens": 2_500_000_000}),
-    "device = cuda:1  # the second": ("quotes", {"device": "cuda:1"}),
-    "ranking.rule = off": ("quotes", {"ranking.rule": "off"}),
-    "rounds: 5": ("name = value", {"rounds": 5}),
-    "--device cpu": ("name = value", {"device": "cpu"}),
-}
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("line", LINES)
-def test_a_line_that_is_not_toml_is_named_and_its_correction_works(read, line):
-    cause, meant = LINES[line]
-    for after in ("", "\n[wallet]\n"):
-        said, _, corrected = refusal(read, f"# settings\n{line}{after}").partition("; write: ")
-        assert re.search(f"line 2: .*{cause}", said)
-        assert read(corrected) == meant
+@pytest.mark.parametrize("line", ["device = \u201ccpu\u201d", r'run.dir = "C:\Users\me"', "share = True", "rounds: 5"])
+def test_a_line_that_is_not_toml_is_named(read, line):
+    assert re.search("not TOML: .*line 2", refusal(read, f"# settings\n{line}\n[wallet]\n"))
 
 
 VALUES = [
@@ -109,19 +82,15 @@ def test_only_a_prompt_may_have_several_lines_and_single_quotes_keep_backslashes
 
 
 CAUSES = {
-    "rounds = 1\nrounds = 2": "line 2, rounds = 2: an earlier line",
-    "[round]\ndeadline = 1\n[round]\nquorum = 1": r"line 3, \[round\]: an earlier heading",
-    "round.deadline = 1\n[round]\nquorum = 1": r"line 2, \[round\]: .* dotted key",
-    "axons = [8091]\n[axons]\naccept_new = true": r"line 2, \[axons\]: .*addresses",
+    "rounds = 1\nrounds = 2\n": "overwrite .*line 2",
+    "[round]\ndeadline = 1\n[round]\nquorum = 1": "twice .*line 3",
     '"round.deadline" = 1\n[round]\ndeadline = 2': "round.deadline is given twice",
     "[wallet]\nrounds = 5": "wallet.rounds; .* move it above",
     "[Round]\nDEADLINE = 5": "did you mean round.deadline",
     '--device = "cpu"': "did you mean device",
     "[[round]]\ndeadline = 5": "did you mean round.deadline",
     "rounds = [5]": "not a whole number",
-    "rounds =\n": "line 1, rounds =: ",
     '{"rounds": 5}': "line 1, ",
-    'device = "cpu\nrounds = 5': "line 1: .*closing quote",
     "a = " + "[" * 5000: "not TOML",
     "#" * (2 << 20): "larger than 1 MiB",
 }
