@@ -11,7 +11,6 @@ from fedgpt2.config.model import ModelSize
 from fedgpt2.data.rows import PIECE_BYTES
 from fedgpt2.model.chat.template import PLAIN, ChatTemplate
 from fedgpt2.model.pretrained.config import model_config
-from fedgpt2.model.pretrained.extras import SYSTEM_FILE, VARIABLES_FILE
 from fedgpt2.model.pretrained.original import auto_class
 from fedgpt2.model.scores.score import Score
 from fedgpt2.reporting.ledger.run_info import count_sites
@@ -142,13 +141,12 @@ def card(
     adapter: bool = False,
     whole: Mapping[str, Any] | None = None,
     form: str = "auto",
-    variables: Mapping[str, Any] | None = None,
     has_system: bool = False,
 ) -> str:
     """Return the model card in Markdown. `facts`: the content of run.json; `adapter`: if it is not merged.
 
     `whole`: the config.json of the model around the text model, in the export or its base. `form`: as for `export`.
-    `variables`: those of the template. `has_system`: whether the export has a system message.
+    `has_system`: whether the export has a system message.
     """
     losses = [f"{point['loss']:.3f} (round {point['round']})" for point in facts["val_loss"]]
     losses = [f"{facts['initial_loss']:.3f} (before training)", *losses] if facts["initial_loss"] else losses
@@ -158,12 +156,12 @@ def card(
     (model_class,) = config["architectures"]
     family = "GPT-2" if config["model_type"] == "gpt2" else re.sub("(ForCausalLM|LMHeadModel)$", "", model_class)
     use = _use(config, whole, form, adapter=adapter)
+    if adapter and facts["model"]["lora"]["bits"] == 4:
+        use = _with_quantised_base(use)
     if adapter and "/" not in (init or ""):
         use += _LOCAL_BASE
-    if variables:
-        use += f"\n\nTo prompt it as in training, give `apply_chat_template` the variables in `{VARIABLES_FILE}`."
     if has_system:
-        use += f"\n\nTo prompt it as in training, begin with the system message in `{SYSTEM_FILE}`."
+        use += "\n\nIts chat template adds the system message of the training data to a conversation that has none."
     return _CARD.format(
         **facts,
         library="peft" if adapter else "transformers",
@@ -220,6 +218,15 @@ def _use(text: Mapping[str, Any], whole: Mapping[str, Any] | None, form: str, *,
     if form == "auto" and auto_class(whole) == text_class:
         return f"{code}\n\nIt also has its tensors as `{text_class}` names them. peft warns of those that it skips."
     return f"{code}\n\nIt has no effect on `{text_class}`; for that class, export it with `--form text`."
+
+
+def _with_quantised_base(code: str) -> str:
+    """Return the `code` that opens an adapter, with the base in the 4 bits in which it was trained."""
+    head, found, rest = code.partition("import AutoTokenizer")
+    imports, _, rest = rest.partition("\n")
+    quantisation = '    nf4 = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4")'
+    rest = re.sub(r'(CausalLM\.from_pretrained\("\."|revision=config\.revision)', r"\1, quantization_config=nf4", rest)
+    return f"{head}{found}, BitsAndBytesConfig{imports}\n{quantisation}\n{rest}" if found else code
 
 
 def _code(name: str) -> str:

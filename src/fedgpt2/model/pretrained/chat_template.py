@@ -1,9 +1,11 @@
 """The chat template in a model's folder."""
 
+import json
 import re
 from collections.abc import Mapping
 from datetime import date
 from pathlib import Path
+from typing import Any
 
 from msgspec import Struct
 
@@ -21,6 +23,7 @@ __all__ = [
     "joined",
     "read_sources",
     "read_template",
+    "with_defaults",
     "write_sources",
 ]
 
@@ -29,6 +32,9 @@ _NAMED = "additional_chat_templates"  # a folder
 _OF_PROCESSOR = ("chat_template.json", "processor_config.json")
 TEMPLATE_FILES = (TEMPLATE_FILE, f"{_NAMED}/*.jinja", *_OF_PROCESSOR)
 _NAME = re.compile(r"[\w-]{1,80}", re.ASCII)
+_BEGIN_DEFAULTS = "{#- The model was trained with these defaults. #}"
+_END_DEFAULTS = "{#- End of the defaults. #}"
+_DEFAULTS = re.compile(rf"\A{re.escape(_BEGIN_DEFAULTS)}.*?\n{re.escape(_END_DEFAULTS)}\r?\n", re.DOTALL)
 
 
 class _Named(Struct):
@@ -60,8 +66,39 @@ def read_template(folder: Path) -> ChatTemplate | None:
     return ChatTemplate(source.replace("\r\n", "\n"), tuple(sorted(tokens.items())), day)
 
 
+def with_defaults(source: str, system: str, variables: Mapping[str, Any]) -> str:
+    """Return a template that takes this `system` message and these `variables` unless its caller gives others."""
+    lines = [
+        f"{{%- if {name} is not defined %}}{{%- set {name} = {_literal(value)} %}}{{%- endif %}}"
+        for name, value in variables.items()
+        if name.isidentifier()
+    ]
+    if system:
+        first = _literal([{"role": "system", "content": system}])
+        lines.append(
+            f"{{%- if messages[0]['role'] != 'system' %}}{{%- set messages = {first} + messages %}}{{%- endif %}}"
+        )
+    return "\n".join([_BEGIN_DEFAULTS, *lines, _END_DEFAULTS, source]) if lines else source
+
+
+def _literal(value: object) -> str:
+    """Return a JSON value as Jinja writes it."""
+    if isinstance(value, dict):
+        return "{ " + ", ".join(f"{_literal(key)}: {_literal(each)}" for key, each in value.items()) + " }"
+    if isinstance(value, list):
+        return f"[{', '.join(map(_literal, value))}]"
+    return "none" if value is None else json.dumps(value, ensure_ascii=False)
+
+
 def read_sources(folder: Path) -> dict[str, str]:
-    """Return a model's templates by name: those of its tokeniser, or else of its processor. Raises UsageError."""
+    """Return a model's templates by name: those of its tokeniser, or else of its processor. Raises UsageError.
+
+    They lack what `with_defaults` has added, since the folder states that in files of their own too.
+    """
+    return {name: _DEFAULTS.sub("", source) for name, source in _stated_sources(folder).items()}
+
+
+def _stated_sources(folder: Path) -> dict[str, str]:
     files = {file.stem: file for file in sorted((folder / _NAMED).glob("*.jinja")) if _NAME.fullmatch(file.stem)}
     if (folder / TEMPLATE_FILE).exists():
         files["default"] = folder / TEMPLATE_FILE

@@ -49,7 +49,9 @@ def read_tokenizer(folder: Path, end_id: object = None) -> tuple[Tokenizer, Role
 
 def _is_gpt2(files: TokenizerFiles, known: Mapping[str, int], added: Sequence[AddedToken]) -> bool:
     """Whether the files state nothing but GPT-2's tokens, merges and rules, and tokens that can be added to them."""
-    if files.adds_bos and files.vocabulary is not None:
+    splitting = (files.document or {}).get("pre_tokenizer") or {}
+    adds_space = splitting.get("add_prefix_space") if files.add_prefix_space is None else files.add_prefix_space
+    if (files.adds_bos or adds_space) and files.vocabulary is not None:
         return False
     for token in added:
         right = known.get(token.content, max(token.id, GPT2_TOKENIZER.size))

@@ -15,7 +15,7 @@ from fedgpt2.model.families.spec import is_of_library
 from fedgpt2.model.pretrained.adapter_config import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from fedgpt2.model.pretrained.adapter_weights import adapter_files, merged
 from fedgpt2.model.pretrained.bases.keeping import set_aside
-from fedgpt2.model.pretrained.chat_template import joined, write_sources
+from fedgpt2.model.pretrained.chat_template import joined, with_defaults, write_sources
 from fedgpt2.model.pretrained.config import model_config
 from fedgpt2.model.pretrained.extras import SITES_FILE, SYSTEM_FILE, VARIABLES_FILE, Usage
 from fedgpt2.model.pretrained.generation import end_tokens, known_settings
@@ -182,4 +182,5 @@ def _templates(usage: Usage, roles: Mapping[str, str]) -> dict[str, str]:
     trained = dict(usage.template.tokens)
     changed = [role for role, token in roles.items() if role in usage.template.source and token != trained.get(role)]
     lines = [f"{{% set {role} = {json.dumps(trained.get(role, ''), ensure_ascii=False)} %}}\n" for role in changed]
-    return {name: "".join(lines) + source for name, source in sources.items()}
+    system, variables = usage.extras.system, usage.extras.variables
+    return {name: with_defaults("".join(lines) + source, system, variables) for name, source in sources.items()}
