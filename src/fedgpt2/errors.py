@@ -233,7 +233,6 @@ class Remedy(NamedTuple):
     setting: str
     value: str
     wording: str  # of the advice, with {} for flag and value
-    example: str = ""  # of the text that it gives
 
 
 class UnreadableTextError(CorpusError):

@@ -274,8 +274,9 @@ def test_the_report_has_the_share_with_its_error_and_no_escape_code():
 
 
 def test_text_stays_text_in_a_spreadsheet_and_exact_in_json_lines(tmp_path):
-    marked = ["=1+1", "+1", "-1", "@SUM(A1)", " =A1", "\t=A1", "007", "1/2", "1.50", "12345678901234567890"]
-    plain = ["42", 'naïve, "so"\nand so', "3 cats", "a=b"]
+    marked = ["=1+1", "+1", "-1", "@SUM(A1)", " =A1", "\tA1", "007", "1/2", "1.50", "12345678901234567890"]
+    marked += ["true", "Jan 5", "MARCH1", "5 PM", "#N/A"]
+    plain = ["42", 'naïve, "so"\nand so', "3 cats", "a=b", "May", "true love"]
     answers = answers_of([(text, text) for text in (*marked, *plain, "\x1b\ud800")])
     for _ in range(2):  # its own file may be replaced
         answers.write(tmp_path / "a.csv")
@@ -286,3 +287,8 @@ def test_text_stays_text_in_a_spreadsheet_and_exact_in_json_lines(tmp_path):
     assert [row["given"] for row in rows] == [*(f"'{text}" for text in marked), *plain, r"\x1b\ud800"]
     lines = (tmp_path / "a.jsonl").read_text().splitlines()
     assert [json.loads(line)["given"] for line in lines] == [row.given for row in answers.rows]
+
+
+def test_no_formula_begins_where_another_sign_separates_cells(tmp_path):
+    answers_of([(text, text) for text in ("a;=1+1;b", "a\t@b", "a\n-1")]).write(tmp_path / "a.csv")
+    assert not re.search(r"[;\t\n][-=+@]", (tmp_path / "a.csv").read_text())

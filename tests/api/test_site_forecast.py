@@ -40,8 +40,8 @@ def test_the_hosts_file_stands_for_those_of_the_others(tmp_path: Path, capsys: p
         assert main([*flags, "--json", *further]) == 0
         return json.loads(capsys.readouterr().out)["tokens"]
 
-    assert tokens("--data.sites", "1") == 12 * 16
-    assert tokens("--data.sites", "3", "--sizes", "2", "1", "5", "--epochs", "2") == 2 * 4 * 12 * 16
+    assert tokens("--data.sites", "1") == 10 * 16  # two rows are held out
+    assert tokens("--data.sites", "3", "--sizes", "2", "1", "5", "--epochs", "2") == 2 * 4 * 10 * 16
     assert main([*flags, "--data.sites", "3"]) == 0
     printed = capsys.readouterr().out
     assert "--sizes" in printed

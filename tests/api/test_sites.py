@@ -32,6 +32,9 @@ def records(count):
     return [{"question": f"What follows {number}?", "answer": str(number + 1)} for number in range(count)]
 
 
+SMALL = records(11)[6:]  # none of their questions is drawn to be held out
+
+
 def write(file, count):
     file.write_text("".join(json.dumps(record) + "\n" for record in records(count)))
     return file
@@ -48,7 +51,7 @@ def run(tmp_path_factory):
         axon = {"port": 0, "validators": [validator.ss58_address]}
         return fedgpt2.start_miner(data={"own": own}, wallet=wallet, axon=axon, run={"dir": folder}, **QUIET)
 
-    with site("large", write(folder / "large.jsonl", 40)) as large, site("small", records(5)) as small:
+    with site("large", write(folder / "large.jsonl", 40)) as large, site("small", SMALL) as small:
         return fedgpt2.run_validator(
             data={"sites": 2, "source": write(folder / "example.jsonl", 30)},
             axons=[large.address, small.address],
@@ -68,7 +71,7 @@ def refusal(capsys, *argv):
 
 def test_only_the_sites_rows_are_trained_on_and_not_the_validators_example(run):
     *_, last = run.records()
-    assert sorted(site.dealt for site in last.sites) == [5, 36]
+    assert sorted(site.dealt for site in last.sites) == [5, 35]
 
 
 def test_a_site_finds_its_validation_loss_again_in_any_export(run, tmp_path):
@@ -82,7 +85,7 @@ def test_evaluate_takes_no_trained_rows_for_held_out_ones(run, answers):
     with pytest.raises(UsageError, match=r"--data\.source"):  # the validator's example is no site's file
         fedgpt2.evaluate(run, only_held_out=True, answers=answers)
     with pytest.raises(UsageError, match="holds nothing out"):
-        fedgpt2.evaluate(run, records(5), only_held_out=True, answers=answers)
+        fedgpt2.evaluate(run, SMALL, only_held_out=True, answers=answers)
     without = DataSource(str(run.path.parent / "large.jsonl"), held_out="off")
     with pytest.raises(UsageError, match="holds nothing out"):
         fedgpt2.evaluate(run, without, only_held_out=True, answers=answers)

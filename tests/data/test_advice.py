@@ -56,19 +56,11 @@ ROWS = [{"abstract": text[:40], "article": text} for text in PLAIN]
 BY_A_FLAG = {
     "cp1252.csv": (table(PLAIN).encode("cp1252"), "not UTF-8 text", PLAIN),
     "late.txt": (END.join(LATE).encode("cp1252"), r"byte 70\d\d\d", LATE),
-    "cp1251.txt": (END.join(RUSSIAN).encode("cp1251"), "not UTF-8 text", RUSSIAN),
-    "cp1250.txt": (END.join(POLISH).encode("cp1250"), "not UTF-8 text", POLISH),
-    "cp1254.txt": (END.join(TURKISH).encode("cp1254"), "not UTF-8 text", TURKISH),
-    "sjis.txt": (END.join(JAPANESE).encode("shift_jis"), "not UTF-8 text", JAPANESE),
-    "half.txt": (JOINED.encode()[:40_000] + JOINED.encode()[40_000:].decode().encode("cp1252"), "not UTF-8", PLAIN),
-    "wide.txt": (END.join(RUSSIAN).encode("utf-16-le"), "binary data", RUSSIAN),
-    "wide-be.txt": (END.join(JAPANESE).encode("utf-16-be"), "binary data", JAPANESE),
     "list.txt": ("id,text\n" + f"\n{END}".join(["", *PLAIN]), "line 3 has 1 cells", ["id,text", *PLAIN]),
     "code.txt": (END.join(CODE), "line 1 is not JSON", CODE),
     "prose.jsonl": (JOINED, "line 1 is not JSON", PLAIN),
     "two.json": (json.dumps(ROWS), "text in abstract, article", PLAIN),
     "two.parquet": (pa.Table.from_pylist(ROWS), "text in abstract, article", PLAIN),
-    "both.jsonl": (lines(ROWS).replace("\\u00e9", "é").encode("cp1252"), "not UTF-8.*text in", PLAIN),
     "ragged.csv": (f"\n{END}".join(RAGGED), "no table", RAGGED),
 }
 
@@ -83,8 +75,14 @@ def test_the_flag_that_is_advised_reads_the_file(tmp_path, name):
     assert has_tokens_of(opened(path, tmp_path, **advised), documents)
 
 
-def test_an_advised_encoding_comes_with_some_of_the_text_that_it_gives(tmp_path):
-    refusal(save(tmp_path / "a.txt", "Ein Bär im Café.\n" * 999, encoding="cp1252"), tmp_path, "Bär im Café")
+@pytest.mark.parametrize(
+    ("encoding", "documents"),
+    [("cp1251", RUSSIAN), ("cp1250", POLISH), ("cp1254", TURKISH), ("shift_jis", JAPANESE), ("utf-16-be", RUSSIAN)],
+)
+def test_another_encoding_is_never_guessed_but_read_once_it_is_named(tmp_path, encoding, documents):
+    path = save(tmp_path / "a.txt", END.join(documents), encoding=encoding)
+    refusal(path, tmp_path, r"--data\.encoding")
+    assert has_tokens_of(opened(path, tmp_path, encoding=encoding), documents)
 
 
 @pytest.mark.slow

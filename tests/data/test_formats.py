@@ -124,9 +124,9 @@ def test_prose_is_not_taken_for_another_format(tmp_path, first):
     assert any(text.startswith(first) for text in every_text(source))
 
 
-def test_a_named_encoding_leaves_utf8_files_beside_it_alone(tmp_path):
+def test_a_named_encoding_leaves_files_with_a_byte_order_mark_alone(tmp_path):
     save(tmp_path / "a" / "1.csv", table(PLAIN[:100]), encoding="cp1252")
-    save(tmp_path / "a" / "2.csv", table(PLAIN[100:]))
+    save(tmp_path / "a" / "2.csv", table(PLAIN[100:]), encoding="utf-8-sig")
     assert every_text(opened(tmp_path / "a", tmp_path, encoding="windows-1252").source) == sorted(PLAIN)
 
 

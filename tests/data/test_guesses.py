@@ -9,7 +9,7 @@ from fedgpt2.cli.main import main
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import notices
 from fedgpt2.data.splits import Split, splits_of
-from fedgpt2.errors import CorpusError
+from fedgpt2.errors import CorpusError, UnreadableTextError
 from fedgpt2.model.tokenizer.gpt2 import EOT, load
 
 from .writers import arrow, documents_of, has_tokens_of, json_lines, opened, parquet, save, table, texts, tokens_of
@@ -151,16 +151,13 @@ def test_a_table_that_is_guessed_names_the_flag_for_whole_lines(tmp_path):
 
 
 @pytest.mark.parametrize("place", [0, 199])
-def test_a_stray_byte_is_replaced_and_counted_and_the_flag_reads_it(tmp_path, place):
+def test_a_stray_byte_is_refused_with_its_place(tmp_path, place):
     def with_word(word):
         return [f"{text} {word}" if i == place else text for i, text in enumerate(DOCUMENTS)]
 
     path = save(tmp_path / "a.txt", "<|endoftext|>".join(with_word("n#")).encode().replace(b"#", b"\xe9"))
-    corpus = opened(path, tmp_path)
-    assert has_tokens_of(corpus, with_word("n\ufffd"))
-    assert "1 bytes" in told(corpus)
-    assert "--data.encoding cp1252" in told(corpus)
-    assert has_tokens_of(opened(path, tmp_path, encoding="cp1252"), with_word("né"))
+    with pytest.raises(UnreadableTextError, match=r"byte \d+.*--data\.encoding cp1252"):
+        opened(path, tmp_path)
 
 
 @pytest.mark.slow

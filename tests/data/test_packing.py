@@ -48,8 +48,8 @@ def test_the_length_keeps_all_whole_with_little_padding(low, high):
     [
         pytest.param([3000] * 100, 2999, 3008, id="long conversations exceed the usual length"),
         pytest.param([9000] * 100, 8192, 8192, id="but not the context"),
-        pytest.param([100] * 999 + [8000], 99, 512, id="an outlier is cut"),
-        pytest.param([20] * 49 + [900], 19, 32, id="also in a small set, which keeps many rows"),
+        pytest.param([100] * 999 + [8000], 7999, 8000, id="an outlier stays whole"),
+        pytest.param([20] * 49 + [900], 899, 928, id="also in a small set"),
         pytest.param([40] * 999 + [500], 499, 640, id="a cheap outlier is kept"),
         pytest.param([20] * 49 + [60], 59, 64, id="also among fifty"),
         pytest.param([20] * 30_000, 1024, 1024, id="many short ones fill the usual length"),

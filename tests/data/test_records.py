@@ -157,7 +157,9 @@ def test_a_label_that_names_a_class_marks_nothing():
     rows = [{"input": f"film {i}", "output": ("dull", "fine")[i % 2], "label": i % 2} for i in range(10)]
     assert len(shown(file_of(lines(rows)))) == 10
     rows = [row | {"output": f"answer {i}"} for i, row in enumerate(rows)]
-    assert len(shown(file_of(lines(rows)))) == 5
+    with pytest.raises(UnreadableTextError, match="label"):
+        shown(file_of(lines(rows)))
+    assert len(shown(file_of(lines([row | {"label": bool(row["label"])} for row in rows])))) == 5
 
 
 def test_a_marked_answer_is_unwanted_and_the_text_may_be_cut_after_each_answer():

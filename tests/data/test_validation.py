@@ -46,11 +46,12 @@ def test_each_book_and_a_rare_kind_are_validated(tmp_path, chats):
     assert measured(corpus_for(replace(config, cache=str(tmp_path / "peer")), corpus.manifest), 32) == text
 
 
-def test_ordinary_conversations_are_split_by_hash_alone_and_few_are_validated_whole(tmp_path):
+def test_ordinary_conversations_are_split_by_their_questions_and_few_are_validated_whole(tmp_path):
     config = settings(tmp_path, [["Hi", "Hello", *pair] for pair in PAIRS])
     corpus = open_corpus(config, 1024, 1)
-    assert not corpus.manifest.split
-    assert measured(corpus, validation_size(corpus, 1)).count("What follows") == 5
+    held_out = corpus.source.header.account.held_out
+    assert 2 <= held_out <= 10
+    assert measured(corpus, validation_size(corpus, 1)).count("What follows") == held_out
 
 
 @pytest.mark.slow

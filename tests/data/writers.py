@@ -113,7 +113,7 @@ FORMATS = {
     "llmc.bin": partial(token_file, header=True),
 }
 LINE_ENDS = ("\n", "\r\n", "\r", "\r\r\n")
-ENCODINGS = ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32")
+ENCODINGS = ("utf-8", "utf-8-sig", "utf-16", "utf-32")
 COMPRESSIONS = {
     "": bytes,
     ".gz": partial(gzip.compress, compresslevel=1),

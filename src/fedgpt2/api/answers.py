@@ -31,6 +31,8 @@ class Answer:
     """The answer in the data set."""
     given: str
     """The model's answer."""
+    trained: bool = False
+    """Whether the model's run, or one before it, has trained on this question."""
 
     @property
     def right(self) -> bool:
@@ -61,6 +63,14 @@ class Answers:
         return _standard_error([row.right for row in self.rows])
 
     @property
+    def unseen(self) -> "Answers | None":
+        """The same for the questions that were not trained on; None unless there are both kinds."""
+        rows = [row for row in self.rows if not row.trained]
+        if len(rows) in (0, len(self.rows)):
+            return None
+        return Answers(self.model, rows, self.baseline and self.baseline.unseen, place=self.place)
+
+    @property
     def wrong(self) -> list[Answer]:
         """The answers that are not right."""
         return [row for row in self.rows if not row.right]
@@ -81,6 +91,8 @@ class Answers:
             "right": len(self.rows) - len(self.wrong),
             "share": self.share,
             "stderr": self.stderr,
+            "trained": sum(row.trained for row in self.rows),
+            "unseen": self.unseen and self.unseen.summary(),
             "some_wrong": [_fields(row) for row in self._examples()],
             "baseline": self.baseline and self.baseline.summary(),
         }
@@ -91,6 +103,11 @@ class Answers:
     def _lines(self) -> Iterator[str]:
         yield f"{len(self.rows):,} question{'s' * (len(self.rows) != 1)} {self.place}".strip()
         yield self._score("exactly right")
+        if unseen := self.unseen:
+            yield Answers("on its training rows", [row for row in self.rows if row.trained])._score("  trained")
+            yield Answers("on the others", unseen.rows)._score("  unseen")
+        elif self.rows[0].trained:
+            yield "The model was trained on all of these questions."
         if self.baseline:
             yield self.baseline._score("baseline")
             # Both have had the same questions, so this error is smaller than their two errors suggest.

@@ -11,20 +11,22 @@ from pathlib import Path
 from fedgpt2.api.runs import run_folder
 from fedgpt2.config import path_of
 from fedgpt2.errors import CheckpointError, UsageError
+from fedgpt2.model.pretrained.bases.keeping import INITIAL, KEPT
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.ledger.samples import SAMPLES_FILE
 from fedgpt2.system.storage.checkpoints import check_complete
 from fedgpt2.system.storage.database import copy_database
 from fedgpt2.system.storage.files import disk_errors
+from fedgpt2.validator.run.sides import SIDES_FILE
 from fedgpt2.validator.run.usage import OWN_READING_FILE
 
 __all__ = ["backup"]
 
 _FILES = (
     *("config.json", "manifest.json", "tokenizer.json", "chat_template.json", "model_extras.json"),
-    *("evaluation.key", "scores.json", "invitations.json", "base.json", SAMPLES_FILE, OWN_READING_FILE),
+    *("evaluation.key", "scores.json", "invitations.json", "base.json", SAMPLES_FILE, OWN_READING_FILE, SIDES_FILE),
 )
-_FOLDERS = ("base", "records")  # a base that this program has written, and data that came from memory
+_FOLDERS = (KEPT, INITIAL, "records")  # the last has data that came from memory
 _ATTEMPTS = 5  # a validator may remove the checkpoint before it is secured
 
 

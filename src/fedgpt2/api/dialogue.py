@@ -29,7 +29,8 @@ class Prompter:
         """
         self.tokenizer = model.tokenizer.for_prompts()
         self.template = model.template or PLAIN
-        self.stops = [*stops_of(self.template, added_ids(model.tokenizer)), *model.generation.stops]
+        self.turn_ends = stops_of(self.template, added_ids(model.tokenizer))
+        self.stops = [*self.turn_ends, *model.generation.stops]
         self._system = model.system_message(system)
         self._trained = model.usage.extras.variables
         self._typed = {**(variables or {}), "add_generation_prompt": True}

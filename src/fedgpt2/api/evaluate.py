@@ -12,7 +12,7 @@ from typing import Literal, overload
 
 from fedgpt2.api.answering import BASE, count_answers
 from fedgpt2.api.answers import COLUMNS, Answers
-from fedgpt2.api.evaluated_text import EvaluatedText, evaluated_text
+from fedgpt2.api.evaluated_text import EvaluatedText, evaluated_text, has_both_sides
 from fedgpt2.api.models import LanguageModel, open_any
 from fedgpt2.api.progress import progress_bar
 from fedgpt2.api.records import store_records
@@ -60,6 +60,8 @@ class Evaluation:
     """The length of those tokens in bytes."""
     seq_len: int
     """The sequence length. Losses are comparable only if it is the same."""
+    held_out_loss: float | None = None
+    """If the model was trained on a part of the data: the loss on what its run held out."""
 
 
 @overload
@@ -97,7 +99,7 @@ def evaluate(
     limit: int | None = None,
     round: int | None = None,
     device: str = "auto",
-    chat: bool = False,
+    chat: bool | None = None,
     system: str | None = None,
 ) -> list[Score]: ...
 def evaluate(
@@ -112,7 +114,7 @@ def evaluate(
     tasks: str | Sequence[str] | None = None,
     limit: int | None = None,
     answers: bool = False,
-    chat: bool = False,
+    chat: bool | None = None,
     system: str | None = None,
     tokens: int | None = None,
     baseline: str | os.PathLike[str] | None = "base",
@@ -128,12 +130,12 @@ def evaluate(
     For the loss, `windows` is the maximum number of sequences, and `seq_len` their length. By default, your own files
     are measured whole; for a corpus, or with `only_held_out`, 16 validation sequences are, or all of few.
 
-    With `answers`, the model answers `limit` evenly spaced questions, by default all, in at most `tokens` tokens each.
+    With `answers`, the model answers `limit` random questions, by default all, in at most `tokens` tokens each.
     So does the `baseline`: another model, "base" for the one that the run began from, or None. `out` names a file for
     all answers, `.csv` or `.jsonl`.
 
     `tasks` names tasks of lm-evaluation-harness, each as NAME or NAME=FILE, and `limit` is the number of examples per
-    task. With `chat`, they are asked in the model's chat template.
+    task. `chat`: whether they are asked in the chat template; by default, if the model was trained in it.
     """
     if answers and tasks is not None:
         raise UsageError("--answers and --tasks are two measurements; give one of them")
@@ -154,8 +156,7 @@ def evaluate(
         source = _source(data, Path(folder))
         if not answers:
             found = open_any(model, round or None, place)
-            text = evaluated_text(found, source, windows, seq_len, only_held_out=only_held_out, system=system)
-            return _measure(found, text)
+            return _losses(found, source, windows, seq_len, only_held_out=only_held_out, system=system)
         if out:
             table_path(out, COLUMNS)  # so that it is refused before the work
         counted = count_answers(
@@ -189,6 +190,24 @@ def _source(data: str | os.PathLike[str] | DataSource | Iterable[object] | None,
     if isinstance(data, DataSource):
         return part_of(data, DataSource)
     return DataSource(os.fspath(data if isinstance(data, str | os.PathLike) else store_records(data, folder)))
+
+
+def _losses(
+    model: LanguageModel,
+    source: DataSource,
+    windows: int | None,
+    seq_len: int | None,
+    *,
+    only_held_out: bool,
+    system: str | None,
+) -> Evaluation:
+    measured = _measure(
+        model, evaluated_text(model, source, windows, seq_len, only_held_out=only_held_out, system=system)
+    )
+    if only_held_out or system is not None or not has_both_sides(model, source):
+        return measured
+    held_out = _measure(model, evaluated_text(model, source, windows, seq_len, only_held_out=True))
+    return replace(measured, held_out_loss=held_out.loss)
 
 
 def _measure(model: LanguageModel, text: EvaluatedText) -> Evaluation:

@@ -1,6 +1,6 @@
 """The windows on which `evaluate` measures a model: all of a user's files, or what a run would hold out."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
 from itertools import accumulate
@@ -14,17 +14,20 @@ from fedgpt2.api.site_split import held_out_rows, split_as_site
 from fedgpt2.batch import Batch
 from fedgpt2.config import Data, DataSource
 from fedgpt2.config.data import NO_FILES, OFF
+from fedgpt2.data.chats import read_chats
 from fedgpt2.data.corpus import Corpus, batch_of
 from fedgpt2.data.examples import padded
 from fedgpt2.data.files import Files
+from fedgpt2.data.formats.base import Document
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.packed import pack
 from fedgpt2.data.page_source import CONVERSATIONS, DOCUMENTS, Pool
 from fedgpt2.data.prepared import RENDERED, PreparedSource
 from fedgpt2.data.rows import fitted, tokenised
+from fedgpt2.data.sides import Seen
 from fedgpt2.data.sources import divide, open_source
 from fedgpt2.data.tokens import TokenCache
-from fedgpt2.data.validation import validation_batch, validation_size
+from fedgpt2.data.validation import unseen_texts, validation_batch, validation_size
 from fedgpt2.data.whole import PackedRows, Stream, crossed_losses, read_whole
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.model.chat.template import PLAIN, Chat, ChatTemplate
@@ -33,7 +36,7 @@ from fedgpt2.settings import plain
 from fedgpt2.validator.run.chat_template import with_end_token
 from fedgpt2.validator.run.length import longest_within
 
-__all__ = ["EvaluatedText", "check_held_out", "evaluated_text", "split_as_trained", "template_of"]
+__all__ = ["EvaluatedText", "check_held_out", "evaluated_text", "has_both_sides", "split_as_trained", "template_of"]
 
 _KEY = bytes(32)  # determines the held-out windows, so that every model gets the same ones
 _HELD_OUT_WINDOWS = 16
@@ -75,7 +78,7 @@ def evaluated_text(
         if files:
             return _whole(model, files, windows, seq_len, system, _held_out_advice(origin, source))
         if only_held_out and origin.sites and origin.sites.is_protected:
-            return _of_protected_site(model, origin, origin.sites, source, windows, seq_len)
+            return _of_rows(model, origin.sites, *held_out_rows(origin, source), windows, seq_len)
         chosen = source
         if only_held_out and origin.sites:
             chosen = split_as_site(origin, origin.sites, source, model.tokenizer)
@@ -84,19 +87,52 @@ def evaluated_text(
             chosen = split_as_trained(origin, source)
         check_held_out(model, origin, source, chosen)
         is_own = not source.held_out and origin.was_trained_on(plain(chosen))
-        if is_own and only_held_out:
-            _check_unchanged(model, origin, chosen)
+        if is_own and only_held_out and _has_changed(model, origin, chosen):
+            return _of_changed_files(model, origin, chosen, windows, seq_len)
         config = Data(**vars(plain(chosen)), seq_len=seq_len or 0, max_slots=1, max_pages=1)
-        return _held_out(model, origin, config, windows, origin.manifest if is_own else None)
+        return _held_out(
+            model, origin, config, windows, origin.manifest if is_own else None, origin.unfit_to_report(source)
+        )
     except CorpusError as error:  # its advice must name only flags that this command has
         raise type(error)(_own_flags(str(error))) from error
 
 
-def _of_protected_site(
-    model: LanguageModel, origin: Origin, run: Manifest, source: DataSource, windows: int | None, seq_len: int | None
+def has_both_sides(model: LanguageModel, source: DataSource) -> bool:
+    """Whether `source` is measured whole, and has both the rows that the model's run trained on and held-out ones."""
+    origin = origin_of(model.name)
+    sides = origin.sides
+    if not (
+        sides and origin.was_trained_on(source) and origin.data and not origin.data.held_out and _whole_files(source)
+    ):
+        return False
+    is_left = any(not sides.earlier.has(row) for row in sides.held_out.values())
+    return is_left and not _has_changed(model, origin, origin.split_as_trained(source))
+
+
+def _of_changed_files(
+    model: LanguageModel, origin: Origin, config: DataSource, windows: int | None, seq_len: int | None
 ) -> EvaluatedText:
-    """Return the rows that a site holds out, each as a sequence of its own; at most `windows` of them."""
-    contents, name = held_out_rows(origin, source)
+    """Return the conversations that the run has held out, and that its files still have."""
+    run = origin.manifest
+    if not (run and run.packed and origin.sides):
+        raise CorpusError(
+            f"{config.source} has changed since {origin.name} was trained on it, so the held-out text is unknown; "
+            "name a file of other text with --data.source, and leave out --only_held_out"
+        )
+    files = Files.of(config, lambda _: None)
+    chats = origin.sides.reported(read_chats(files.by(replace(files.rules, template=run.template))))
+    return _of_rows(model, run, chats, config.source, windows, seq_len)
+
+
+def _of_rows(
+    model: LanguageModel,
+    run: Manifest,
+    contents: Sequence[Document],
+    name: str,
+    windows: int | None,
+    seq_len: int | None,
+) -> EvaluatedText:
+    """Return held-out rows of the files `name`, each as a sequence of its own; at most `windows` of them."""
     system = model.system_message(None)
     contents = [system.added_to(each) if isinstance(each, Chat) else each for each in contents[:windows]]
     length = seq_len or min(run.seq_len, _longest(model))
@@ -141,11 +177,10 @@ def check_held_out(model: LanguageModel, origin: Origin, typed: DataSource, conf
         )
 
 
-def _check_unchanged(model: LanguageModel, origin: Origin, config: DataSource) -> None:
+def _has_changed(model: LanguageModel, origin: Origin, config: DataSource) -> bool:
     if origin.manifest is None or config.source in ("sample", "refinedweb"):
-        return
-    if not origin.holds_out_the_same(open_source(config, origin.manifest), model.tokenizer):
-        warn(f"{config.source} has changed since the run, so the model may have been trained on what is now held out")
+        return False
+    return not origin.holds_out_the_same(open_source(config, origin.manifest), model.tokenizer)
 
 
 def _whole_files(source: DataSource) -> Files | None:
@@ -213,19 +248,27 @@ def _tell_reading(source: PreparedSource) -> None:
 
 
 def _held_out(
-    model: LanguageModel, origin: Origin, config: Data, windows: int | None, manifest: Manifest | None
+    model: LanguageModel, origin: Origin, config: Data, windows: int | None, manifest: Manifest | None, unfit: Seen
 ) -> EvaluatedText:
-    """`manifest`: that of the model's run, if `config` names its data."""
-    source = open_source(config, manifest, template=(origin.sites and origin.sites.template) or template_of(model))
+    """`manifest`: that of the model's run, if `config` names its data. `unfit`: rows that are not measured."""
+    template = (origin.sites and origin.sites.template) or template_of(model)
+    source = open_source(config, manifest, template=template, split=origin.split)
     has_begin = model.tokenizer.begin is not None  # only data scheme 4 knows that token
     usual = model.network.shape.window
     corpus = divide(
         source, config, usual, seed=0, tokenizer=model.tokenizer, shuffled=has_begin, longest=_longest(model)
     )
+    corpus.earlier = unfit
     with closing(corpus):
         count = windows or validation_size(corpus, _HELD_OUT_WINDOWS)
         is_prepared = corpus.manifest.source in (DOCUMENTS, CONVERSATIONS)
-        text = validation_batch(corpus, count) if is_prepared else _report_windows(corpus, count)
+        is_filtered = unseen_texts(corpus) is not None
+        text = validation_batch(corpus, count) if is_prepared or is_filtered else _report_windows(corpus, count)
+        if not len(text):
+            raise CorpusError(
+                f"{origin.name} may have been trained on all that is held out of {config.source}; name a file of "
+                "other data with --data.source, and leave out --only_held_out"
+            )
         has_own_files = config.held_out not in ("", NO_FILES, OFF)
         split = f" (--data.held_out {config.held_out})" if has_own_files else ""
         warn(f"measuring {len(text):,} validation sequences of {config.source}{split}")

@@ -6,7 +6,7 @@ model.safetensors       the weights after the exported round, as miners receive 
 config.json generation_config.json      with the initial model's generation settings, and the end of a turn
 tokenizer.json tokenizer_config.json special_tokens_map.json
 vocab.json merges.txt added_tokens.json tokenizer.model     for GPT-2's tokeniser, or if the initial model has them
-chat_template.jinja     the template of the initial model, or the plain one
+chat_template.jinja     the template of the initial model, or the plain one, with the next two as its defaults
 chat_template_kwargs.json       the variables that it had in training, if any
 system_message.txt      the system message that all training conversations had, if any
 sites_manifest.json     of a run with sites: the template and lengths by which they read their files, but no file
@@ -65,6 +65,7 @@ from fedgpt2.protocol.tensors import model_digest
 from fedgpt2.system.storage.bases import copies
 from fedgpt2.system.storage.files import disk_errors, write_durably
 from fedgpt2.types import ModelShape
+from fedgpt2.validator.run.sides import DRAW_FACT, published_draw
 
 __all__ = ["Export", "export", "papers_of"]
 
@@ -169,26 +170,19 @@ def papers_of(run: Path) -> Papers:
 
 def _facts(run: StoredRun, number: int, usage: Usage) -> dict[str, Any]:
     facts = facts_of(run, number)
-    if (manifest := read_manifest(run.folder)) and manifest.trained_on_held_out:
+    manifest = read_manifest(run.folder)
+    if manifest and manifest.trained_on_held_out:
         facts[UNKNOWN_SPLIT_FACT] = True
+    elif (draw := published_draw(run.path, manifest)) is not None:
+        facts[DRAW_FACT] = draw
     if usage.learnt_template:
         facts[CHAT_FACT] = True
     return facts
 
 
 def _card(facts: Mapping[str, Any], usage: Usage, *, adapter: bool, whole: Mapping[str, Any] | None, form: str) -> str:
-    extras = usage.extras
-    has_system = bool(extras.system)
-    return card(
-        facts,
-        [],
-        usage.template,
-        adapter=adapter,
-        whole=whole,
-        form=form,
-        variables=extras.variables,
-        has_system=has_system,
-    )
+    has_system = bool(usage.extras.system)
+    return card(facts, [], usage.template, adapter=adapter, whole=whole, form=form, has_system=has_system)
 
 
 def _export_model(

@@ -108,6 +108,8 @@ def open_any(model: str | os.PathLike[str], round_: int | None = None, device: t
         raise UsageError("--model is empty: name a run, a model's folder, or OWNER/NAME on the Hugging Face hub")
     if Path(os.path.expanduser(name), "ledger.sqlite").is_file():
         run = open_run(name)
+        if not (run.checkpoints or round_) and any((run.path / "export").glob("*.safetensors")):  # they were deleted
+            return replace(open_any(run.path / "export", None, device), name=name)
         _check_memory(name, run.shape, device)
         run, weights, _ = open_weights(run, round_)
         return replace(model_of(run, _network(run.shape, weights, device)), name=name)

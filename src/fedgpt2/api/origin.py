@@ -13,12 +13,15 @@ from fedgpt2.api.settings import warn
 from fedgpt2.config import DataSource
 from fedgpt2.config.data import OFF
 from fedgpt2.data.manifest import Manifest, has_same_held_out, read_manifest
+from fedgpt2.data.own import split_rule
 from fedgpt2.data.packed import pack
 from fedgpt2.data.page_source import PageSource
 from fedgpt2.data.prepared import RENDERED, PreparedSource
 from fedgpt2.data.reading import NO_SPLIT
+from fedgpt2.data.sides import Seen, Sides, SplitRule
 from fedgpt2.data.sources import open_source
 from fedgpt2.errors import CorpusError, UsageError
+from fedgpt2.model.pretrained.bases.keeping import INITIAL
 from fedgpt2.model.pretrained.download import REPOSITORY
 from fedgpt2.model.pretrained.extras import SITES_FILE
 from fedgpt2.model.pretrained.json_files import read_bytes, read_json
@@ -34,6 +37,7 @@ from fedgpt2.terminal import shell_command
 from fedgpt2.validator.run.migration.reading import export_has_todays_split, rules_differ
 from fedgpt2.validator.run.migration.steps import readable, run_info
 from fedgpt2.validator.run.settings import kept_settings
+from fedgpt2.validator.run.sides import DRAW_FACT, published_draw, run_around, stored_sides
 
 __all__ = ["CHAT_FACT", "UNKNOWN_SPLIT_FACT", "Origin", "answers_advice", "origin_of"]
 
@@ -55,6 +59,30 @@ class Origin:
     hosts_size: Size | None = None  # what the host has declared as a site, if its run is here
     info: RunInfo | None = None  # the config.json of its run, if that is here
     knows_split: bool = True  # False if the model may have been trained on what its data now holds out
+    init_digest: str = ""  # of the weights of `init`, if that was a folder
+    kept_init: str = ""  # the run's own copy of that folder
+    sides: Sides | None = None  # of its data, if its run is here and has noted them
+    lowest_draw: float | None = None  # see `Seen`; None if its conversations were not split by their questions
+
+    def seen_in(self, source: DataSource) -> Seen:
+        """Return the rows of `source` that the model is known, or likely, to have been trained on."""
+        if self.sides:
+            return self.sides.seen if self.was_trained_on(source) else Seen(self.sides.seen.keys)
+        is_known = self.lowest_draw is not None and self.was_trained_on(source)
+        return Seen.from_draw(0.0 if self.trained_on_all else self.lowest_draw or 0.0) if is_known else Seen()
+
+    def unfit_to_report(self, source: DataSource) -> Seen:
+        """Return the rows that a split of `source` must not call held out."""
+        if self.sides:
+            return self.sides.earlier if self.was_trained_on(source) and not source.held_out else self.seen_in(source)
+        return self.seen_in(source) if self.data and not (self.data.held_out or self.sites) else Seen()
+
+    @property
+    def split(self) -> SplitRule:
+        """The rule by which its conversations were held out."""
+        if self.sites:
+            return split_rule(self.sites)
+        return SplitRule.TEXT if self.data and self.lowest_draw is None else SplitRule.QUESTION
 
     def was_trained_on(self, source: DataSource) -> bool:
         """Whether `source` names the data of the run. One that the user has left out does, if the run is here."""
@@ -135,8 +163,7 @@ def _sites_manifest(folder: Path) -> Manifest | None:
 
 def _of_export(name: str, folder: Path) -> Origin:
     facts = read_json(folder / "run.json", dict[str, Any]) or {}
-    around = folder.resolve().parent
-    if holds_run(around) and (found := run_info(around)) and found.run_id == facts.get("run_id"):
+    if around := run_around(folder):
         return _of_run(name, around)
     match facts:
         case {"settings": {"model": dict(model), "data": dict(data)}}:
@@ -145,7 +172,9 @@ def _of_export(name: str, folder: Path) -> Origin:
             known = init if REPOSITORY.fullmatch(init) else ""
             knows_split = UNKNOWN_SPLIT_FACT not in facts and export_has_todays_split(facts)
             chats = CHAT_FACT in facts
-            return Origin(name, known, DataSource(**stated), had_conversations=chats, knows_split=knows_split)
+            draw = facts.get(DRAW_FACT) if chats else None
+            origin = Origin(name, known, DataSource(**stated), had_conversations=chats, knows_split=knows_split)
+            return replace(origin, lowest_draw=draw if isinstance(draw, float) else None)
     return Origin(name)
 
 
@@ -159,7 +188,9 @@ def answers_advice(run: Path) -> str | None:
     flags: dict[str, object] = {"--answers": True, "--model": run}
     if not origin.trained_on_all:
         return f"count the right answers to the held-out questions with: {shell_command('fedgpt2 evaluate', flags)}"
-    reading = {f"--data.{name}": getattr(origin.data, name) or None for name in ("source", "format", "encoding")}
+    reading = {
+        f"--data.{name}": getattr(origin.data, name) or None for name in ("source", "format", "encoding", "roles")
+    }
     command = shell_command("fedgpt2 evaluate", flags | reading)
     return f"count the right answers to these questions, or better to others, with: {command}"
 
@@ -182,17 +213,19 @@ def _of_run(name: str, run: Path) -> Origin:
     if os.path.isabs(init) and not os.path.exists(init):
         places = (place for place in moved_to(init, run) if not place.is_relative_to(run.resolve()))
         init = str(next(places, init))
+    kept_init = str(run / INITIAL) if (run / INITIAL).is_dir() else ""
+    origin = Origin(name, init, init_digest=found.identity.init_digest or "", kept_init=kept_init)
     manifest = read_manifest(run)
+    origin = replace(origin, sides=stored_sides(run), lowest_draw=published_draw(run, manifest))
     if manifest and manifest.has_sites:
         # The file of a validator that has no site of its own is only an example.
         is_site = _has_own_miner(found.settings) and data.source != DataSource().source
-        origin = Origin(name, init, had_conversations=bool(manifest.template), sites=manifest)
+        origin = replace(origin, had_conversations=bool(manifest.template), sites=manifest)
         return replace(origin, data=data, hosts_size=_hosts_size(run)) if is_site else origin
-    return Origin(
-        name,
-        init,
-        data,
-        manifest,
+    return replace(
+        origin,
+        data=data,
+        manifest=manifest,
         had_conversations=bool(manifest and manifest.packed),
         info=found,
         knows_split=not (manifest.trained_on_held_out if manifest else found.reading_unconfirmed),

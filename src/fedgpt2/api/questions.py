@@ -1,13 +1,13 @@
 """The questions of `evaluate --answers`: those of a user's files, or those that a run held out."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 from msgspec import structs
 
 from fedgpt2.api.evaluated_text import check_held_out, split_as_trained, template_of
 from fedgpt2.api.models import LanguageModel
-from fedgpt2.api.origin import Origin, origin_of
+from fedgpt2.api.origin import Origin
 from fedgpt2.api.settings import warn
 from fedgpt2.api.site_split import held_out_rows, split_as_site
 from fedgpt2.config import DataSource
@@ -15,10 +15,10 @@ from fedgpt2.config.data import NO_FILES, OFF
 from fedgpt2.data.chats import held_out_chats, read_chats
 from fedgpt2.data.files import Files
 from fedgpt2.data.prepared import RENDERED
+from fedgpt2.data.sides import Seen, keys_of
 from fedgpt2.data.sources import open_source
 from fedgpt2.errors import CorpusError, UnreadableTextError, UsageError
 from fedgpt2.model.chat.template import Chat, ChatTemplate, Message, Use
-from fedgpt2.model.chat.transcript import Transcript, transcribe
 from fedgpt2.settings import Auto
 
 __all__ = ["Question", "read_questions"]
@@ -31,7 +31,8 @@ class Question:
     """A conversation up to one of its answers."""
 
     chat: Chat  # the messages before the answer
-    answer: Message  # its tool calls are part of its content, as the template writes them
+    answer: Message
+    is_trained: bool = False  # whether the model has been trained on this row
 
 
 def read_questions(
@@ -50,13 +51,15 @@ def read_questions(
     template = template_of(model)
 
     if is_left_out or only_held_out or source.held_out not in ("", NO_FILES, OFF):
-        chats, place = _held_out(model, origin, source, template)
+        chats, place = _held_out(model, origin, source)
+        seen = Seen()
     else:
         chats, place = _whole(origin, source, template)
-    by_chat = [list(_questions(chat)) for chat in chats]
+        seen = origin.seen_in(source)
+    by_chat = [list(_questions(chat, is_trained=bool(seen) and seen.has(keys_of(chat)))) for chat in chats]
     if lacking := by_chat.count([]):
         warn(f"left out: {lacking:,} conversations without a question, or without an answer to learn")
-    questions = _with_calls([question for found in by_chat for question in found], template)
+    questions = [question for found in by_chat for question in found]
     if not questions:
         raise CorpusError(
             f"--answers: there are no questions with answers {place}; if two columns have them, name these with "
@@ -66,7 +69,7 @@ def read_questions(
 
 
 def _whole(origin: Origin, source: DataSource, template: ChatTemplate) -> tuple[list[Chat], str]:
-    if origin.was_trained_on(source):
+    if origin.was_trained_on(source) and not origin.seen_in(source):
         advice = "" if origin.trained_on_all else "; add --only_held_out for questions that it has not seen"
         warn(f"{origin.name} was trained on {source.source}, so this shows what it has learnt by heart{advice}")
     elif origin.sites and not origin.data:  # nothing here says which files the sites have
@@ -89,9 +92,8 @@ def _read(source: DataSource, template: ChatTemplate) -> tuple[list[Chat], str]:
     return chats, f"in {source.source}{columns}"
 
 
-def _held_out(
-    model: LanguageModel, origin: Origin, typed: DataSource, template: ChatTemplate
-) -> tuple[list[Chat], str]:
+def _held_out(model: LanguageModel, origin: Origin, typed: DataSource) -> tuple[list[Chat], str]:
+    template = template_of(model)
     if origin.sites and origin.sites.is_protected:
         rows, name = held_out_rows(origin, typed)
         return [row for row in rows if isinstance(row, Chat)], f"held out of {name}"
@@ -102,9 +104,12 @@ def _held_out(
         config = split_as_trained(origin, typed)
         check_held_out(model, origin, typed, config)
     manifest = origin.manifest
+    where = f"in {config.held_out}" if config.held_out not in ("", NO_FILES, OFF) else f"of {config.source}"
     if manifest and manifest.packed and origin.was_trained_on(typed) and not typed.held_out:
         template = manifest.template or template
         try:
+            if origin.sides:
+                return origin.sides.reported(read_chats(_files(config, template))), f"held out {where}"
             source = open_source(config, manifest)
         except CorpusError as error:
             raise CorpusError(f"the data of {origin.name}: {error}; {_NAME_A_FILE}") from error
@@ -114,14 +119,10 @@ def _held_out(
                 f"unknown; name a file of other questions with --data.source, and leave out --only_held_out"
             )
     else:
-        source = open_source(config, template=template)
-    chats = list(held_out_chats(_files(config, template), source, template)) if source.name == RENDERED else []
-    has_own_files = config.held_out not in ("", NO_FILES, OFF)
-    if has_own_files:
-        return chats, f"held out in {config.held_out}"
-    if origin_of(origin.init).had_conversations:
-        warn(f"the run began from {origin.init}, which may have been trained on some of the held-out questions")
-    return chats, f"held out of {config.source}"
+        source = open_source(config, template=template, split=origin.split)
+    chats = held_out_chats(_files(config, template), source, template) if source.name == RENDERED else ()
+    unfit = origin.unfit_to_report(typed)
+    return [chat for chat in chats if not unfit.has(keys_of(chat))], f"held out {where}"
 
 
 def _files(source: DataSource, template: ChatTemplate) -> Files:
@@ -129,28 +130,8 @@ def _files(source: DataSource, template: ChatTemplate) -> Files:
     return files.by(replace(files.rules, template=template))
 
 
-def _questions(chat: Chat) -> Iterator[Question]:
+def _questions(chat: Chat, *, is_trained: bool) -> Iterator[Question]:
     for number, message in enumerate(chat.messages):
         is_answer = message.role == "assistant" and message.use is Use.LEARNT
         if number and is_answer and (message.content.strip() or message.calls):
-            yield Question(structs.replace(chat, messages=chat.messages[:number]), message)
-
-
-def _with_calls(questions: Sequence[Question], template: ChatTemplate) -> list[Question]:
-    """Write the tool calls of each answer into its content. Those that the template cannot write are left out."""
-    calling = [question for question in questions if question.answer.calls]
-    if not calling:
-        return list(questions)
-    chats = [structs.replace(each.chat, messages=[*each.chat.messages, each.answer]) for each in calling]
-    results = iter(transcribe(template, chats))
-    kept = []
-    for question in questions:
-        if not question.answer.calls:
-            kept.append(question)
-        elif isinstance(result := next(results), Transcript):
-            spans = result.answers.get(len(question.chat.messages), ())
-            content = "".join(result.text[start:stop] for start, stop in spans)
-            kept.append(Question(question.chat, Message("assistant", content)))
-    if len(kept) < len(questions):
-        warn(f"left out: {len(questions) - len(kept):,} answers whose tool calls the chat template cannot write")
-    return kept
+            yield Question(structs.replace(chat, messages=chat.messages[:number]), message, is_trained)

@@ -15,6 +15,7 @@ from fedgpt2.config import MinerConfig, SimulationConfig, TrainConfig, Validator
 from fedgpt2.config.data import OFF
 from fedgpt2.config.direct import decide_direct, with_typed_checks
 from fedgpt2.config.flags import flags_of, replace_values, values_of
+from fedgpt2.config.sites import check_typed
 from fedgpt2.config.sources import FILE_VARIABLE, from_environment, from_file, from_table
 from fedgpt2.errors import UsageError
 from fedgpt2.settings import Auto, Settings
@@ -51,6 +52,7 @@ def configure(defaults: S, given: Mapping[str, Any], file: str | None = None, sh
 def _with_direct(settings: S, typed: Mapping[str, Any]) -> S:
     """Decide `--direct` and the budget for checks. Only here can a typed setting be told from one that a run keeps."""
     if isinstance(settings, ValidatorConfig):
+        check_typed(settings, typed)
         settings = cast("S", with_typed_checks(settings, typed))
     if not isinstance(settings, TrainConfig):
         return settings

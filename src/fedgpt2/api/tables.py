@@ -17,9 +17,17 @@ __all__ = ["table_path", "write_table"]
 
 Row = Mapping[str, str | bool]
 
-_FORMULA = re.compile(r"\s*[-=+@\uff0d\uff1d\uff0b\uff20]|\t")  # also in their wide forms
-# What a spreadsheet shows as another number, a date or a time: 007, 1.50, 1/2, 12:30, 1e5, or twenty digits.
-_CONVERTED = re.compile(r"(?!0$|[1-9]\d{0,10}$)[\s($€£.]*\d[\d\s.,/:%)eE+-]*$")
+_FORMULA = r"\s*[-=+@\uff0d\uff1d\uff0b\uff20]"  # also in their wide forms
+_MONTH = r"(?:jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]*"
+# What a spreadsheet computes, or shows as something else: 007, 1.50, 1/2, 12:30, 5 PM, 1e5, Jan 5, TRUE or #N/A.
+_CONVERTED = re.compile(
+    rf"{_FORMULA}|\t|(?!0$|[1-9]\d{{0,10}}$)[\s($€£.]*\d[\d\s.,/:%)e+-]*(?:[ap]m?\s*)?$"
+    rf"|\s*(?:true|false|#[\w/]+[!?]?)\s*$|(?=\D*\d)[\d\s./-]*{_MONTH}[\d\s.,/-]*$",
+    re.IGNORECASE,
+)
+_FURTHER_FORMULA = re.compile(
+    r"(?<=[;\t\n])(?=[ \"]*[-=+@\uff0d\uff1d\uff0b\uff20])"
+)  # where such a sign separates cells
 _HEAD_BYTES = 1 << 20
 
 
@@ -64,5 +72,5 @@ def _cell(value: str | bool) -> str:
     """Return a cell that a spreadsheet neither computes nor converts: an apostrophe marks such a text."""
     if isinstance(value, bool):
         return str(value).lower()
-    text = escaped(value, keep="\n\t")
-    return f"'{text}" if _FORMULA.match(text) or _CONVERTED.match(text) else text
+    text = _FURTHER_FORMULA.sub("'", escaped(value, keep="\n\t"))
+    return f"'{text}" if _CONVERTED.match(text) else text

@@ -3,7 +3,11 @@
 import os
 from collections.abc import Sequence
 from contextlib import closing
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
+
+from msgspec import structs
 
 from fedgpt2.api.card import is_export, show_scores
 from fedgpt2.api.dialogue import Prompter
@@ -13,8 +17,11 @@ from fedgpt2.api.progress import progress_bar
 from fedgpt2.api.runs import find_run, holds_run
 from fedgpt2.api.settings import warn
 from fedgpt2.errors import FedGPT2Error, UsageError
-from fedgpt2.model.chat.render import Worker
+from fedgpt2.model.chat.render import Rejection, Worker
+from fedgpt2.model.chat.system import SystemMessage, system_of
+from fedgpt2.model.chat.template import Chat
 from fedgpt2.model.hardware import resolve
+from fedgpt2.model.pretrained.extras import Usage
 from fedgpt2.model.scores.score import Score, add_scores
 from fedgpt2.model.scores.task import check_harness, parse_tasks
 from fedgpt2.types import Digest
@@ -29,40 +36,47 @@ def score_tasks(
     round_: int | None,
     device: str,
     *,
-    chat: bool = False,
+    chat: bool | None = None,
     system: str | None = None,
 ) -> list[Score]:
     """Do what `evaluate` does with `tasks`. Raises UsageError, or CorpusError if a task's examples cannot be read."""
     if limit is not None and limit < 1:
         raise UsageError(f"--limit {limit}: at least 1")
-    if system and not chat:
-        raise UsageError("--system is the first message of a conversation; add --chat")
     place, named, name = resolve(device), parse_tasks(tasks), find_run(model)
     check_harness()
     found = open_any(name, round_, place)
+    chat = _knows_conversations(found) if chat is None else chat
+    if system and not chat:
+        raise UsageError("--system is the first message of a conversation; add --chat")
     from fedgpt2.model.scores.adapter import ChatPrompts, HarnessModel
     from fedgpt2.model.scores.harness import load_tasks, run_task
 
     loaded, weights, scores = load_tasks(named), found.digest(), []
     tokenizer = found.tokenizer.for_prompts()
-    prompter = Prompter(found, system) if chat else None
+    prompter = Prompter(replace(found, usage=_without_system(found.usage))) if chat else None
     if chat and (notice := found.system_notice(system)):
         warn(notice)
-    if not chat and _knows_conversations(found):
-        warn(f"{name} was trained on conversations; add --chat to ask the tasks in its chat template")
     for task in named:
         with progress_bar(task.name) as progress, closing(Worker()) as worker:
             prompts = (
                 None
                 if prompter is None
                 else ChatPrompts(
-                    text=lambda asked: "".join(prompter.accepted_texts([asked], worker)),
+                    text=partial(_prompt, prompter, worker, found.system_message(system).text),
                     encode=prompter.encode,
                     stops=prompter.stops,
                     gap=" " if prompter.template.built_in else "",
                 )
             )
-            adapter = HarnessModel(found.network, tokenizer, progress, found.first_token, found.end_tokens, prompts)
+            adapter = HarnessModel(
+                found.network,
+                tokenizer,
+                progress,
+                found.first_token,
+                found.end_tokens,
+                prompts,
+                found.generation.repetition_penalty or 1.0,
+            )
             new = run_task(task, loaded[task], adapter, limit)
         _keep(Path(os.path.expanduser(name)), weights, new)  # the next task may fail
         scores += new
@@ -72,6 +86,22 @@ def score_tasks(
 def _knows_conversations(model: LanguageModel) -> bool:
     """Whether a model was trained in its chat template. Every export has one, but a published model only then."""
     return origin_of(model.name).had_conversations or not (model.template is None or model.template.built_in)
+
+
+def _without_system(usage: Usage) -> Usage:
+    return structs.replace(usage, extras=structs.replace(usage.extras, system=""))
+
+
+def _prompt(prompter: Prompter, worker: Worker, system: str, asked: Chat) -> str:
+    """Return the prompt as the harness's own model makes it. Raises ChatTemplateError.
+
+    The `system` message stands before the task's description, and both are left out if the template rejects them.
+    """
+    joined = "\n\n".join(filter(None, (system, system_of(asked))))
+    (text,) = prompter.texts([SystemMessage(joined, replaces=True).added_to(asked)], worker)
+    if isinstance(text, Rejection):
+        (text,) = prompter.accepted_texts([SystemMessage(replaces=True).added_to(asked)], worker)
+    return text
 
 
 def _keep(folder: Path, weights: Digest, scores: Sequence[Score]) -> None:

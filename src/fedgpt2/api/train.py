@@ -181,7 +181,7 @@ def _export(folder: Path, form: str, shown: Observer) -> None:
     if last := last_export(folder, max(stored.checkpoints), form):
         shown.announce(
             f"the last weights, which have shown no lower validation loss, are in {last}; "
-            "a run with --run.patience 0 or --data.held_out off exports only those"
+            "a new run with --run.patience 0 or --data.held_out off exports only those"
         )
     if advice := answers_advice(folder):
         shown.announce(advice)

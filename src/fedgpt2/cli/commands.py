@@ -168,7 +168,7 @@ class SampleSettings:
     format: str = setting(
         "", "format of the --prompts, such as text, csv or jsonl; empty: detect it", flag="data.format"
     )
-    encoding: str = setting("", "encoding of the --prompts, if it is neither UTF-8 nor UTF-16", flag="data.encoding")
+    encoding: str = setting("", "encoding of the --prompts, if they are not UTF-8", flag="data.encoding")
 
 
 @dataclass(frozen=True)
@@ -209,7 +209,8 @@ class EvaluateSettings:
     )
     out: str = setting("", "write all questions and --answers to this file (.csv or .jsonl)")
     tokens: int = setting(0, "maximum number of tokens in each of the --answers; 0: enough for the longest", least=0)
-    chat: bool = setting(False, "ask the --tasks in the model's chat template")
+    chat: bool = setting(False, "ask the --tasks in the chat template, as a model that has learnt it always is")
+    no_chat: bool = setting(False, "ask the --tasks without the chat template")
     system: str = setting(auto(""), _SYSTEM_HELP)
 
 
@@ -453,7 +454,7 @@ COMMANDS: Mapping[str, Command] = {
         "cli.stored:run_evaluate",
         "Measure a model's loss on a data set, its right answers, or its scores on tasks such as HellaSwag.",
         "--model runs/default --answers --data.source test.csv",
-        shown="model data.source answers baseline out tokens system only_held_out windows seq_len tasks chat limit "
+        shown="model data.source answers baseline out tokens system only_held_out windows seq_len tasks no_chat limit "
         "json device",
     ),
     "evidence": Command(

@@ -88,7 +88,8 @@ def run_evaluate(settings: EvaluateSettings) -> int:
     if not (settings.tasks or settings.limit):
         warn(f"reading {model} and the data set; this may take minutes")
     choices: dict[str, Any] = {name: getattr(settings, name) or None for name in _OPTIONAL}
-    choices |= {name: getattr(settings, name) for name in ("only_held_out", "device", "answers", "chat", "baseline")}
+    choices |= {name: getattr(settings, name) for name in ("only_held_out", "device", "answers", "baseline")}
+    choices["chat"] = False if settings.no_chat else settings.chat or None
     found: Any = evaluate(model, settings.data, system=_typed(settings.system), **choices)
     if settings.tasks:
         _print_scores(found, as_json=settings.json)
@@ -113,6 +114,8 @@ def _print_loss(found: Evaluation, subject: str) -> None:
     for name in ("loss", "perplexity", "bits_per_byte"):
         print(f"{name.replace('_', ' '):14} {getattr(found, name):.4f}")
     print(f"{'simple models':14} unigram {found.unigram_loss:.4f}, bigram {found.bigram_loss:.4f} (loss)")
+    if found.held_out_loss is not None:
+        print(f"{'held out':14} {found.held_out_loss:.4f} (loss); the model was trained on the rest")
 
 
 def _print_scores(scores: Sequence[Score], *, as_json: bool) -> None:

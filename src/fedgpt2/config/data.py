@@ -30,13 +30,28 @@ class DataSource(Settings):
     cache: str = setting("~/.cache/fedgpt2", "cache folder for prepared and tokenised data")
     cache_gb: float = setting(20.0, "size limit of the cache, in GB; least recently used files are deleted", least=0.1)
     _: KW_ONLY
-    format: str = setting("", "file format: text, jsonl, json, csv, tsv, parquet, arrow or tokens; empty: detect it")
-    encoding: str = setting("", "encoding of files that are neither UTF-8 nor UTF-16, such as cp1252")
+    format: str = setting(
+        "", "file format: text, jsonl, json, csv, tsv, xlsx, parquet, arrow or tokens; empty: detect it"
+    )
+    encoding: str = setting("", "encoding of files that are not UTF-8 and have no byte order mark, such as cp1252")
+    roles: str = setting("", "what unknown roles in conversations mean, such as support=assistant,client=user")
     held_out: str = setting(
         "",
         "validation files; empty: detect them by name; none: split the data; off: train on all",
         note="A file, folder or glob, inside `--data.source` or elsewhere. See data.md.",
     )
+
+    def __post_init__(self) -> None:
+        """Raise UsageError if `roles` has another form."""
+        super().__post_init__()
+        if not all(name and role for name, role in self.role_names.items()):
+            raise UsageError(f"--data.roles {self.roles}: write pairs such as support=assistant,client=user")
+
+    @property
+    def role_names(self) -> dict[str, str]:
+        """`roles` as a mapping from the name in a file, in lower case, to the role."""
+        pairs = (pair.partition("=") for pair in self.roles.split(",") if pair.strip())
+        return {name.strip().lower(): role.strip() for name, _, role in pairs}
 
 
 @dataclass(frozen=True)

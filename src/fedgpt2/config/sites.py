@@ -1,5 +1,6 @@
 """The settings that a run with sites fixes, and those that cannot work with it."""
 
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import TypeVar
 
@@ -13,7 +14,7 @@ from fedgpt2.config.training import Aggregation
 from fedgpt2.errors import UsageError
 from fedgpt2.settings import Auto
 
-__all__ = ["check_site", "fixed_by_sites", "with_sites"]
+__all__ = ["check_site", "check_typed", "fixed_by_sites", "with_sites"]
 
 V = TypeVar("V", bound=ValidatorConfig)
 
@@ -30,6 +31,11 @@ _FIXED_UNDER_NOISE = {"optimizer.clip": 0.0, "run.patience": 0}  # a step must b
 
 _GRADIENTS = "sites send one gradient a round, because local steps learn less from unlike data"
 _UNCHECKED = "nobody else has a site's data, so nobody can check its work"
+_SWITCHES = {
+    "aggregation.gate": "the validator has no data on which to test a step",
+    "validator.share_model": "every site gets the model that it has trained",
+    "round.overlap": _GRADIENTS,
+}
 
 
 def with_sites(config: V) -> V:
@@ -48,6 +54,13 @@ def with_sites(config: V) -> V:
         raise UsageError("--data.sites counts this machine as a site; name its data with --data.source")
     config = replace(config, data=replace(data, max_slots=max(data.max_slots, data.sites)))
     return replace_values(config, fixed_by_sites(config))
+
+
+def check_typed(config: ValidatorConfig, typed: Mapping[str, object]) -> None:
+    """Raise UsageError if a switch among the `typed` settings, by `Flag.key`, is one that sites would reverse."""
+    for key, why in _SWITCHES.items() if config.data.sites else ():
+        if typed.get(key, _FIXED[key]) != _FIXED[key]:
+            raise UsageError(f"--{key} {str(typed[key]).lower()} does not work with --data.sites: {why}; leave it out")
 
 
 def fixed_by_sites(config: ValidatorConfig) -> dict[str, object]:

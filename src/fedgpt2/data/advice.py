@@ -58,7 +58,7 @@ class _Trial:
             settings = changed | {remedy.setting: remedy.value}
             failure = self._failure(self.file.name, self.reopen, self.limit, settings)
             cause = str(failure).removeprefix(f"{escaped(self.file.name)}: ")
-            advice = remedy.wording.format(_flag(remedy)) + f', which gives "{remedy.example}"' * bool(remedy.example)
+            advice = remedy.wording.format(_flag(remedy))
             if failure is None and (other := self._harmed(settings)):
                 alike = f"give all files the same {remedy.setting}, or move this one away"
                 obstacle = obstacle or f"no setting suits both it and {other}: {alike}"

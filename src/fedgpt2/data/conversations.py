@@ -6,10 +6,11 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from fedgpt2.data.formats.base import Batch, Document, LongDocument, OpenFile
 from fedgpt2.data.relatives import Exchange, exchanges_of
+from fedgpt2.data.sides import Keys, keys_of
 from fedgpt2.errors import ChatTemplateError, ConversationsError, UnreadableTextError, printable
 from fedgpt2.model.chat.render import OTHER_TEMPLATE, Failure, Rejection, Span, Worker
 from fedgpt2.model.chat.system import system_of
-from fedgpt2.model.chat.template import Chat, ChatTemplate, Use
+from fedgpt2.model.chat.template import ROLES, Chat, ChatTemplate, Use
 from fedgpt2.model.chat.transcript import Omission, Transcript, transcribe
 from fedgpt2.model.chat.variables import VariableCount
 
@@ -24,7 +25,7 @@ _CHECKED = (
     "reasoning_content",
 )  # keys whose loss `transcribe` finds, or that say nothing
 _SURROGATE = re.compile("[\ud800-\udfff]")  # as JSON has where a text was cut within an emoji
-_ROLES = {"system", "user", "assistant", "tool"}
+_MAX_REJECTED = 0.05  # share of the conversations of a file
 _BAD = "whose answers are marked as bad"
 
 
@@ -35,6 +36,7 @@ class Rendered(str):
     unwanted: tuple[Span, ...] = ()  # of the answers that are marked as bad, which no loss may count
     turns: tuple[int, ...] = ()  # the end of each turn of the assistant, where the text may be cut
     exchanges: Sequence[Exchange] = ()  # only until it is in the spool
+    keys: Keys = Keys(0, 0)  # likewise
 
 
 class Renderer:
@@ -55,7 +57,7 @@ class Renderer:
         """Yield the batches with text for each conversation, without those that the template rejects.
 
         Raises ConversationsError if the rules have no template, ChatTemplateError if it fails, and UnreadableTextError
-        if it rejects most conversations or leaves out a message.
+        if it rejects over 5 % of them or leaves out a message.
         """
         waiting: list[Document] = []
         size = 0
@@ -73,10 +75,10 @@ class Renderer:
                     waiting, size = [], 0
         if waiting:
             yield self._render(self._template(), waiting)
-        if 2 * self.rejected > self.conversations:
+        if self.rejected > _MAX_REJECTED * self.conversations:
             raise UnreadableTextError(
                 f"{self._file.name}: the model's chat template rejects {self.rejected:,} of {self.conversations:,} "
-                f"conversations ({self.reason})"
+                f"conversations ({self.reason}); mend or remove them, or {OTHER_TEMPLATE}"
             )
         if self.rejected:
             self._file.changes[f"conversations are rejected in {self._file.name} (the first in {self.reason})"] += (
@@ -152,6 +154,7 @@ def rendered(chat: Chat, transcript: Transcript) -> Rendered:
     text.learnt = spans(Use.LEARNT)
     text.unwanted = spans(Use.UNWANTED)
     text.exchanges = exchanges_of(chat.messages)
+    text.keys = keys_of(chat)
     text.turns = tuple(each[-1][1] for each in transcript.answers.values())
     return text
 
@@ -165,7 +168,7 @@ def _remarks(chat: Chat, transcript: Transcript) -> list[str]:
         "have an empty answer, which is not learnt": has_empty,
         "have an answer but no question": answered and roles <= {"system", "assistant"},
         "end with a message that gets no answer": answered and chat.messages[-1].role != "assistant",
-        "have a role other than system, user, assistant and tool, which is no answer": not roles <= _ROLES,
+        "have a role other than system, user, assistant and tool, which is no answer": not roles <= ROLES,
         "get an end token after an answer, where the template writes none": transcript.added_ends,
         "have an answer that does not follow the generation prompt; check enable_thinking": transcript.unprompted,
         "lose reasoning that the template leaves out": transcript.lost_reasoning,

@@ -32,6 +32,7 @@ from fedgpt2.data.dealing import deal
 from fedgpt2.data.epochs import Epochs
 from fedgpt2.data.manifest import EPOCHS, Manifest, check_manifest
 from fedgpt2.data.page_source import PageSource, Pool, has_row_groups, usual_page_tokens
+from fedgpt2.data.sides import Seen
 from fedgpt2.data.store import Store
 from fedgpt2.data.tokens import TokenCache, Tokens, page_windows, with_begin
 from fedgpt2.errors import CorpusError, Reason, Refused, UsageError
@@ -204,6 +205,7 @@ class Corpus:
         check_manifest(manifest, source, self.tokenizer)
         self.manifest = manifest
         self.source = source
+        self.earlier = Seen()  # the rows on which the run's initial model was trained; none is in the validation set
         self.slot_manifest = manifest.by_slots()  # that of the orders for miners that lack data scheme 4
         self.cache = TokenCache(source, tokenizer=self.tokenizer, spare_store=store, begin=manifest.begin)
         self._without_begin = TokenCache(source, tokenizer=self.tokenizer, spare_store=store)

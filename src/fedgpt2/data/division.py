@@ -3,16 +3,17 @@
 import os
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import pairwise
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fedgpt2.data.account import COPIES, EMPTY, IN_COPIED_FILE, LAST, Account
-from fedgpt2.data.held_out import HELD_OUT_BYTES, HELD_OUT_PART, Mask, by_hash, by_kind, first_bytes
+from fedgpt2.data.held_out import HELD_OUT_BYTES, HELD_OUT_PART, Mask, first_bytes, held_out_of
 from fedgpt2.data.page_source import Pool, pool_of
-from fedgpt2.data.reading import NO_SPLIT, SPLIT_BY_KIND
+from fedgpt2.data.reading import NO_SPLIT
+from fedgpt2.data.sides import HELD_OUT_SHARE, Keys, Seen, Sides, SplitRule, draw_of, text_key, to_bytes
 from fedgpt2.data.splits import Split
 from fedgpt2.data.spool import ENTRY, SPANS, START, Entries, Spool
 from fedgpt2.data.text import LEAST_DOCUMENTS, PAGE_DOCUMENTS
@@ -42,6 +43,7 @@ class Division:
     pages: Mapping[Pool, list[Span]]
     starts: Mapping[str, int]  # path of each file -> offset at which its documents for training begin
     account: Account
+    sides: Sides = field(default_factory=Sides)
 
 
 @dataclass(frozen=True)
@@ -50,6 +52,7 @@ class _Ends:
 
     kept: Mapping[int, int]  # offset of each such document in the spool -> its bytes before the end
     texts: Sequence[bytes]  # as documents
+    books: Sequence[int] = ()  # the hash of the document from which each is cut
 
 
 _NO_ENDS = _Ends({}, ())
@@ -71,7 +74,23 @@ def in_groups(spool: Spool) -> Division | None:
     spans = list(zip(pools, pairwise([*starts, spool.size]), strict=False))
     held_out = int(held.sum()) * PAGE_DOCUMENTS
     account = _account(spool, pages * PAGE_DOCUMENTS - held_out, held_out, {LAST: spool.documents % PAGE_DOCUMENTS})
-    return Division({pool: [span for its, span in spans if its is pool] for pool in Pool}, spool.starts, account)
+    index = np.concatenate([entries for _, entries in spool.entries()])
+    is_held = held[np.arange(len(index)) // PAGE_DOCUMENTS]
+    sides = _sides(spool, [index[~is_held]], index[is_held], _NO_ENDS)
+    return Division({pool: [span for its, span in spans if its is pool] for pool in Pool}, spool.starts, account, sides)
+
+
+def _sides(spool: Spool, trained: Sequence[Entries], held_out: Entries, ends: _Ends) -> Sides:
+    """Return the keys of the documents. A book whose end is held out stands for that end."""
+    books = np.array(ends.books, np.uint64)
+    keys = [part["keys"][:, 1][~np.isin(part["hash"], books)] for part in trained]
+    questions = np.concatenate([spool.questions(part[part["answered"] != 0]) for part in trained])
+    rows = {key: Keys(*row) for key, row in zip(held_out["hash"].tolist(), held_out["keys"].tolist(), strict=True)}
+    rows |= {
+        text_key(text.removeprefix(START)): Keys(book, book) for text, book in zip(ends.texts, ends.books, strict=True)
+    }
+    asked = (int(part["keys"][:, 0][part["answered"] > 0].min(initial=2**64 - 1)) for part in trained)
+    return Sides(Seen(to_bytes(questions, *keys), min(HELD_OUT_SHARE, *map(draw_of, asked))), rows)
 
 
 def trains_on_held_out(spool: Spool, is_held_out: Callable[[NDArray[np.int64]], Mask]) -> bool:
@@ -101,29 +120,28 @@ def in_conversations(spool: Spool, name: str) -> Division:
 
     The index of the spool is then void. Raises TooSmallError if the source `name` has too few conversations.
     """
-    hashed = by_hash(spool)
-    chosen = by_kind(spool, hashed)
-    if not chosen.is_like(hashed):
-        spool.split = spool.split or SPLIT_BY_KIND
+    chosen = held_out_of(spool)
     ends = _ends_of(spool, chosen.books, lambda size: int(chosen.share * size))
     held = []
     for offset, size, answered in chosen.whole[["offset", "size", "answered"]].tolist():
         is_huge = size > 2 * HELD_OUT_BYTES[1] and not answered
         stop = _cut(spool.read, offset + HELD_OUT_BYTES[1], _LEAST_END) if is_huge else offset + size
         held.append(spool.read(offset, stop - offset))
-    size, starts, account = _keep_training(spool, chosen.whole, ends, cut=False, relatives=chosen.relatives)
+    size, starts, account, sides = _keep_training(spool, chosen.whole, ends, cut=False, relatives=chosen.relatives)
     if not size:
         documents = account.lines()["documents"]
         raise TooSmallError(f"{name}: too small: no conversation is left of {documents}; use more, which differ")
     spool.text.truncate(spool.text.seek(size))
-    spool.text.writelines([*held, *ends.texts])
+    held += ends.texts
+    spool.text.writelines(held)
     spool.text.flush()
+    is_measured = len(held) > 1 or spool.rule is not SplitRule.SITE  # a site may do without a validation set
     pages = {
         Pool.ASSIGN: _whole_pages(spool, 0, size),
         Pool.SCORE: [],
-        Pool.REPORT: _whole_pages(spool, size, spool.text.tell()),
+        Pool.REPORT: _whole_pages(spool, size, spool.text.tell()) if is_measured else [],
     }
-    return Division(pages, starts, account)
+    return Division(pages, starts, account, sides)
 
 
 def _whole_pages(spool: Spool, start: int, stop: int) -> list[Span]:
@@ -160,7 +178,7 @@ def in_streams(spool: Spool, name: str) -> Division:
         end = _cut(lambda offset, size: held[offset : offset + size], wanted, wanted // 4)
     has_rest = end < len(held) and chosen["split"][-1] == Split.TRAIN and spool.split != NO_SPLIT
     rest = START + held[end:] if has_rest else b""
-    size, starts, account = _keep_training(spool, chosen, ends, cut=bool(rest))
+    size, starts, account, sides = _keep_training(spool, chosen, ends, cut=bool(rest))
     least_trained = _LEAST_IN_SCHEME_3 // 2 if spool.needs_scheme_3 else _LEAST_IN_SCHEME_2 - HELD_OUT_BYTES[0] * 3 // 2
     spool.suits_slots &= size + len(rest) >= least_trained
     if size + len(rest) < _LEAST_BYTES // 2:
@@ -177,7 +195,7 @@ def in_streams(spool: Spool, name: str) -> Division:
     pages = {Pool.ASSIGN: _pages(spool, 0, size, count)}
     for pool, (start, stop) in ((Pool.SCORE, score), (Pool.REPORT, report)):
         pages[pool] = _pages(spool, start, stop, max(1, (stop - start) // _PAGE_BYTES[1]))
-    return Division(pages, starts, account)
+    return Division(pages, starts, account, sides)
 
 
 def _choose_held_out(spool: Spool) -> tuple[Entries, int]:
@@ -241,7 +259,8 @@ def _ends_of(spool: Spool, books: Entries, wanted: Callable[[int], int]) -> _End
         kept[offset] = _cut(spool.read, offset + size - end, end // 4) - offset
     firsts = np.sort(np.unique(books["hash"], return_index=True)[1])
     different = books[firsts][["offset", "size"]].tolist()
-    return _Ends(kept, [START + spool.read(offset + kept[offset], size - kept[offset]) for offset, size in different])
+    texts = [START + spool.read(offset + kept[offset], size - kept[offset]) for offset, size in different]
+    return _Ends(kept, texts, books["hash"][firsts].tolist())
 
 
 def _held_part(spool: Spool, entry: np.void, wanted: int) -> bytes:
@@ -257,8 +276,8 @@ def _keep_training(
     *,
     cut: bool,
     relatives: Collection[int] = (),
-) -> tuple[int, dict[str, int], Account]:
-    """Move the documents for training to the start of the spool; return their bytes, `Division.starts`, the account.
+) -> tuple[int, dict[str, int], Account, Sides]:
+    """Move the documents for training to the start of the spool; return their bytes, and the rest of a `Division`.
 
     `cut`: whether the last of the `chosen` documents is held out only in part.
     `relatives`: the hashes of further documents that are left out.
@@ -269,6 +288,7 @@ def _keep_training(
     named = [entries["hash"][entries["split"] != Split.TRAIN] for _, entries in spool.entries()]
     barred = np.unique(np.concatenate([chosen["hash"], *named, np.fromiter(relatives, np.uint64)]))
     size = trained = empty = candidates = 0
+    parts = []
     before, after = np.array([*spool.starts.values()]), np.zeros(len(spool.starts), dtype=np.int64)
     for _, entries in spool.entries():
         training = entries[(entries["size"] > 0) & (entries["split"] == Split.TRAIN)]
@@ -277,6 +297,7 @@ def _keep_training(
         kept["size"][shortened] = [ends.kept[offset] for offset in kept["offset"][shortened].tolist()]
         after += np.cumsum([0, *kept["size"].tolist()])[np.searchsorted(kept["offset"], before)]
         size = _move(spool, kept, size)
+        parts.append(kept)
         trained, candidates = trained + len(kept), candidates + len(training)
         empty += int((entries["size"] == 0).sum())
     copies = candidates - trained - int((chosen["split"] == Split.TRAIN).sum())
@@ -286,7 +307,7 @@ def _keep_training(
         whose = "one long document" if len(ends.texts) == 1 else f"{len(ends.texts):,} long documents"
         note = f"{sum(map(len, ends.texts)):,} bytes at the end of {whose} are held out; --data.held_out names files"
     account = _account(spool, trained + cut, held_out - cut, {EMPTY: empty, COPIES: copies}, note)
-    return size, dict(zip(spool.starts, after.tolist(), strict=True)), account
+    return size, dict(zip(spool.starts, after.tolist(), strict=True)), account, _sides(spool, parts, chosen, ends)
 
 
 def _move(spool: Spool, entries: Entries, place: int) -> int:

@@ -31,7 +31,7 @@ from fedgpt2.config import DataSource
 from fedgpt2.config.data import OFF
 from fedgpt2.data.division import Division, in_conversations, in_groups, in_streams, trains_on_held_out
 from fedgpt2.data.formats.base import SEPARATOR
-from fedgpt2.data.formats.columns import USUAL_NAMES
+from fedgpt2.data.formats.columns import USUAL_NAMES, may_have_answers
 from fedgpt2.data.formats.parquet import SUFFIXES
 from fedgpt2.data.listing import Listing, list_files
 from fedgpt2.data.page_source import DOCUMENTS, PageSource, Pool
@@ -51,7 +51,7 @@ __all__ = ["Files"]
 
 _LOGGER = logging.getLogger(__name__)
 
-_VERSION = 3  # of the readers and the prepared file; raise it whenever the same files would give another
+_VERSION = 4  # of the readers and the prepared file; raise it whenever the same files would give another
 _PREPARED, _CHECKED, _PROGRESS = "prepared", "checked", "progress"  # kinds of files in the cache
 _MOST_CHECKED = 256 << 20  # bytes of parquet files whose rows are read only to see whether scheme 1 suits them
 _UNCLEAN = 0.01  # in larger files, this share of the documents may have other line ends or separators
@@ -151,8 +151,8 @@ class Files:
     def _key(self) -> str:
         config, rules = self.config, self.rules
         facts = [_VERSION, [(file.path, file.size, file.version) for file in self.listing.files]]
-        facts += [config.column, config.format, config.encoding, config.held_out]
-        facts += [rules.cuts, rules.template and rules.template.digest()]
+        facts += [config.column, config.format, config.encoding, config.roles, config.held_out]
+        facts += [rules.cuts, rules.template and [rules.template.digest(), rules.split]]
         return blake3.blake3(json.dumps(facts).encode()).hexdigest()[:32]
 
     @cached_property
@@ -182,7 +182,8 @@ class Files:
         check_files(self.listing, self.config, self.rules)  # before the files are read for their hashes
         for column in [self.config.column] if self.config.column else USUAL_NAMES:
             with suppress(UnreadableTextError):  # `_prepare` reads more, and names the cause if it cannot
-                return self.row_groups(column, only_training=only_training)
+                groups = self.row_groups(column, only_training=only_training)
+                return groups if self.config.column or not may_have_answers(groups.unread()) else None
         return None
 
     def _looks_clean(self, groups: "ParquetSource") -> bool:

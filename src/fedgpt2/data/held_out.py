@@ -1,15 +1,17 @@
 """Choose what is held out of a data set with conversations, as docs/data-scheme.md defines it."""
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 from numpy.typing import NDArray
 
+from fedgpt2.data.reading import SPLIT_BY_KIND, SPLIT_BY_QUESTION
+from fedgpt2.data.sides import HELD_OUT_SHARE, SplitRule
 from fedgpt2.data.splits import Split
 from fedgpt2.data.spool import ENTRY, Entries, Spool
 
-__all__ = ["HELD_OUT_BYTES", "HELD_OUT_PART", "HeldOut", "Mask", "by_hash", "by_kind", "first_bytes"]
+__all__ = ["HELD_OUT_BYTES", "HELD_OUT_PART", "HeldOut", "Mask", "first_bytes", "held_out_of"]
 
 HELD_OUT_BYTES = (16 << 10, 4 << 20)  # the least, which is also the size of a short book, and the most
 HELD_OUT_PART = 10  # one in so many bytes or conversations
@@ -33,10 +35,44 @@ class HeldOut:
         return not (len(self.books) or self.relatives) and np.array_equal(self.whole, other.whole)
 
 
-def by_hash(spool: Spool) -> HeldOut:
-    """Hold out the documents of the best held-out split, or else a tenth of all; two at least, for two pools.
+def held_out_of(spool: Spool) -> HeldOut:
+    """Return what is held out by the spool's rule, and set the mark of its `split`."""
+    hashed = _by_rank(spool)
+    chosen = _by_kind(spool, hashed)
+    if not chosen.is_like(hashed):
+        spool.split = spool.split or SPLIT_BY_KIND
+    if spool.rule is SplitRule.TEXT:
+        return chosen
+    spool.split = SPLIT_BY_QUESTION
+    if spool.rule is SplitRule.SITE:
+        return _at_site(spool, chosen)
+    draws = _draws(spool, chosen.whole)
+    return replace(chosen, whole=_ranked(spool, lambda entries: np.isin(_draws(spool, entries), draws)))
 
-    Those with the lowest hashes are taken, so the order of the documents does not matter. Books are taken last.
+
+def _at_site(spool: Spool, chosen: HeldOut) -> HeldOut:
+    """Keep exactly the drawn conversations from training, and measure on those that have no trained relative."""
+    drawn = frozenset(_all(spool, lambda entries: _is_drawn(spool, entries))["hash"].tolist())
+    families = spool.relatives.families()
+    apart = np.fromiter((each for each in drawn if families.get(each, {each}) <= drawn), np.uint64)
+    whole = first_bytes(_ranked(spool, lambda entries: np.isin(entries["hash"], apart)), HELD_OUT_BYTES[1])
+    whole = np.concatenate([whole, chosen.whole[chosen.whole["answered"] == 0]])
+    return replace(chosen, whole=whole, relatives=drawn)
+
+
+def _draws(spool: Spool, entries: Entries) -> NDArray[np.uint64]:
+    return entries["hash"] if spool.rule is SplitRule.TEXT else spool.questions(entries)
+
+
+def _is_drawn(spool: Spool, entries: Entries) -> Mask:
+    found: Mask = (entries["answered"] > 0) & (_draws(spool, entries) < int(HELD_OUT_SHARE * 2**64))
+    return found
+
+
+def _by_rank(spool: Spool) -> HeldOut:
+    """Hold out the documents of the best held-out split, or else about a tenth of all; two at least, for two pools.
+
+    Those with the lowest draws are taken, so the order of the documents does not matter. Books are taken last.
     """
     best = _ranked(spool, lambda entries: entries["size"] > 0)
     if not len(best):
@@ -45,11 +81,13 @@ def by_hash(spool: Spool) -> HeldOut:
     poor = _is_unsuited(best)
     there = int(((best["split"] == split) & (poor == poor[0])).sum())
     wanted = there // HELD_OUT_PART if split == Split.TRAIN else there
+    if split == Split.TRAIN and spool.rule is not SplitRule.TEXT:
+        wanted = min(int(_is_drawn(spool, best).sum()), there // 3)
     return HeldOut(best[: max(2, min(wanted, len(first_bytes(best, HELD_OUT_BYTES[1]))))])
 
 
-def by_kind(spool: Spool, hashed: HeldOut) -> HeldOut:
-    """Revise the result of `by_hash`: every kind of data gives its share, and relatives stay on one side.
+def _by_kind(spool: Spool, hashed: HeldOut) -> HeldOut:
+    """Revise the result of `_by_rank`: every kind of data gives its share, and relatives stay on one side.
 
     Conversations without plain text and without relatives keep that split.
     """
@@ -72,6 +110,8 @@ def by_kind(spool: Spool, hashed: HeldOut) -> HeldOut:
     short_bytes = plain_bytes - int(books["size"].sum())
     n_shorts = _count(shorts, share * short_bytes)
     n_answered = _count(answered, share * (spool.size - plain_bytes))
+    if spool.rule is not SplitRule.TEXT:
+        n_answered = _count(answered, int(answered["size"][_is_drawn(spool, answered)].sum()) - 1)
     whole = np.concatenate([_in_families(spool, answered, n_answered), shorts[:n_shorts]])
     return HeldOut(whole, books, share) if len(whole) + len(np.unique(books["hash"])) > 1 else hashed
 
@@ -104,7 +144,7 @@ def _ranked(spool: Spool, is_wanted: Callable[[Entries], Mask]) -> Entries:
     best: Entries = np.empty(0, dtype=ENTRY)
     for _, entries in spool.entries():
         ranked = np.concatenate([best, entries[is_wanted(entries)]])
-        ranked = ranked[np.lexsort((ranked["hash"], ranked["split"], _is_unsuited(ranked)))]
+        ranked = ranked[np.lexsort((ranked["hash"], _draws(spool, ranked), ranked["split"], _is_unsuited(ranked)))]
         ranked = ranked[np.sort(np.unique(ranked["hash"], return_index=True)[1])]
         best = ranked[: max(2, len(first_bytes(ranked, _RANKED_BYTES)))]
     return best

@@ -207,7 +207,9 @@ def _walk(root: Path, own: dict[str, str]) -> Iterator[str]:
             own[Path(folder).relative_to(root).as_posix()] = what
             again = True
         inner[:] = [] if again else sorted(name for name in inner if not name.startswith("."))
-        yield from (str(Path(folder, name).relative_to(root)) for name in files if not (again or name.startswith(".")))
+        yield from (
+            str(Path(folder, name).relative_to(root)) for name in files if not (again or name.startswith((".", "~$")))
+        )
 
 
 def _local_file(name: str, path: Path) -> ListedFile:

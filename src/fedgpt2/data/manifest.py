@@ -145,7 +145,7 @@ class Manifest:
 
     @property
     def split(self) -> str:
-        """The mark among its files that says how they are split: `SPLIT_BY_KIND`, `NO_SPLIT`, or empty."""
+        """The mark among its files that says how they are split, such as `NO_SPLIT`; it may be empty."""
         return split_of(self.files)
 
     @property

@@ -1,7 +1,7 @@
 """A site's own data, read as `train` would read it, but by the template, tokeniser and length of a run. Blocking.
 
-The run's manifest, in data scheme 5, lists no files. A site holds rows out as `train` does. If it has too few for that,
-it trains on all of them. The functions raise CorpusError, or UsageError for a wrong `--data` setting.
+The run's manifest, in data scheme 5, lists no files. A site holds out the conversations that `data.sides` draws, and
+has no validation set if these are fewer than two. The functions raise CorpusError, or UsageError for a wrong setting.
 """
 
 import json
@@ -27,7 +27,8 @@ from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.packed import pack
 from fedgpt2.data.page_source import PageSource, Pool
 from fedgpt2.data.prepared import RENDERED, PreparedSource
-from fedgpt2.data.reading import NO_SPLIT
+from fedgpt2.data.reading import NO_SPLIT, SPLIT_BY_QUESTION
+from fedgpt2.data.sides import SplitRule
 from fedgpt2.data.sources import Progress, divide, notices, open_source
 from fedgpt2.data.tokens import TokenCache, Tokens
 from fedgpt2.data.validation import validation_batch, validation_size
@@ -38,7 +39,7 @@ from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.protocol.deal import Range
 from fedgpt2.settings import auto
 
-__all__ = ["OwnData", "exposure", "needed_length", "open_own", "read_own", "report_on"]
+__all__ = ["OwnData", "exposure", "needed_length", "open_own", "read_own", "report_on", "split_rule"]
 
 _MIN_ROWS = 2 * HELD_OUT_PART  # of which the usual share is the two that a validation set needs
 
@@ -91,16 +92,26 @@ def exposure(privacy: Privacy) -> str:
     )
 
 
-def read_own(config: DataSource, template: ChatTemplate | None = None, progress: Progress | None = None) -> PageSource:
+def split_rule(run: Manifest) -> SplitRule:
+    """Return the rule by which the sites of a run hold conversations out."""
+    return SplitRule.SITE if run.split == SPLIT_BY_QUESTION or run.is_protected else SplitRule.TEXT
+
+
+def read_own(
+    config: DataSource,
+    template: ChatTemplate | None = None,
+    progress: Progress | None = None,
+    split: SplitRule = SplitRule.SITE,
+) -> PageSource:
     """Read a site's files into the cache. Without the run's `template`, this shows their faults before any run."""
     template = template or plain_template()
     try:
-        source = open_source(config, progress=progress, template=template)
+        source = open_source(config, progress=progress, template=template, split=split)
     except TooSmallError:
         if _names_held_out(config):
             raise
         return _whole(config, template)
-    return _whole(config, template) if _has_few_rows(source) else source
+    return _whole(config, template) if split is SplitRule.TEXT and _has_few_rows(source) else source
 
 
 def needed_length(config: DataSource, run: Manifest, tokenizer: Tokenizer, context: int) -> int:
@@ -129,14 +140,14 @@ def report_on(data: OwnData) -> list[str]:
         f"the run's sequences have {data.seq_len:,} tokens, which cuts {shown} of your rows",
     ]
     if not data.count_held_out(1):
-        lines.append("this site holds no rows out, so it only trains, and has no validation loss of its own")
+        lines.append("this site holds too few rows out, so it only trains, and has no validation loss of its own")
     return lines
 
 
 def _opened(config: DataSource, run: Manifest, tokenizer: Tokenizer, *, longest: int) -> OwnData:
     """With `longest`, the data decides the sequence length up to that; otherwise it is the run's."""
     template = run.template or plain_template()
-    source = read_own(config, template)
+    source = read_own(config, template, split=split_rule(run))
     if isinstance(source, PreparedSource) and not source.pools[Pool.REPORT]:
         return _Undivided.of(source, run, tokenizer, longest)
     settings = Data(**asdict(config), seq_len=auto(run.seq_len) if longest else run.seq_len, loss=run.loss)
@@ -184,7 +195,9 @@ class _Divided:
 
     @property
     def content(self) -> bytes:
-        return json.dumps([(file.size, file.sha256) for file in self.corpus.manifest.files]).encode()
+        manifest = self.corpus.manifest
+        column = [manifest.source] if manifest.source.startswith("parquet:") else []  # whose files have others too
+        return json.dumps([*column, *((file.size, file.sha256) for file in manifest.files)]).encode()
 
     def read(self, wanted: Range, stop: Event | None = None) -> Batch:
         count = self.corpus.manifest.buffers

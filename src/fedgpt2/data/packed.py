@@ -11,7 +11,7 @@ import json
 import os
 from array import array
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -25,6 +25,7 @@ import numpy as np
 from fedgpt2.batch import MARKED, Batch
 from fedgpt2.data.account import COPIES, CUT_AT_TURN, CUT_IN_TURN, NO_ANSWER, NO_ROOM, Account, Packing
 from fedgpt2.data.examples import Example, examples_of, in_pieces, shortened
+from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.packing import packed_length, shuffled_rows
 from fedgpt2.data.page_source import CONVERSATIONS, Pool, free_header_of, split_of
 from fedgpt2.data.prepared import Header, PreparedSource, append_header, append_table
@@ -34,9 +35,9 @@ from fedgpt2.data.tokens import identity
 from fedgpt2.errors import CorpusError, TooSmallError
 from fedgpt2.model.tokenizer.base import Tokenizer
 
-__all__ = ["pack"]
+__all__ = ["pack", "packed_batch"]
 
-_VERSION = 2  # raise it whenever the same conversations would give another file
+_VERSION = 3  # raise it whenever the same conversations would give another file
 _PACKED = "packed"  # the kind of files in the cache
 _PAGE_TOKENS = 1 << 14
 _TOKENISING = 0.8  # its share of the time
@@ -79,7 +80,22 @@ def pack(
         raise CorpusError(f"{store.folder}: does not keep what is written; --data.cache names another folder")
     # Other files may have given the same conversations, so the cached file says nothing of how they were read.
     account = source.header.account.after(packed.header.account)
-    return replace(packed, header=msgspec.structs.replace(packed.header, account=account, reading=source.reading))
+    header = msgspec.structs.replace(packed.header, account=account, reading=source.reading)
+    return replace(packed, header=header, unpacked=source)
+
+
+def packed_batch(texts: Sequence[str], tokenizer: Tokenizer, manifest: Manifest) -> Batch:
+    """Return some documents in sequences of the `manifest`, as `pack` would put them. Raises TokenizerError."""
+    room = manifest.seq_len + 1
+    examples: list[Example] = []
+    for example in examples_of([texts], tokenizer, manifest.loss, manifest.begin):
+        if example.turns is None:
+            examples += in_pieces(example, room, manifest.begin)
+        else:
+            examples.append(shortened(example, room) if len(example) > room else example)
+    examples = [each for each in examples if each.learnt.any()]
+    rows = shuffled_rows(np.array(list(map(len, examples)), np.int64), room, manifest.seed)
+    return _batch([[examples[number] for number in row] for row in rows], room, tokenizer.end_of_text)
 
 
 def _key(facts: object) -> str:

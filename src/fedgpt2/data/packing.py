@@ -15,8 +15,7 @@ __all__ = ["Lengths", "best_fit", "packed_length", "shuffled_rows"]
 Lengths = NDArray[np.int64]  # tokens of each conversation, [n]
 
 _GROUP = 1 << 14  # conversations that are packed together; it bounds the open rows, and so time and memory
-_FEWEST_ROWS = 8  # that must be left if rows grow for an outlier
-_ENOUGH_ROWS = 64  # the same if they grow to save padding
+_ENOUGH_ROWS = 64  # that must be left if rows grow to save padding
 _AMPLE_ROWS = 512  # a data set that fills so many rows of the usual length gets that length
 _CHEAP = 1024  # tokens; up to here, attention is a small part of the cost of a token
 _LITTLE_PADDING = 0.05
@@ -60,10 +59,7 @@ def packed_length(lengths: Lengths, plain_tokens: int, usual: int, longest: int)
     """
     total = int(lengths.sum()) + plain_tokens
 
-    # Every conversation stays whole, except an outlier that would make all rows expensive, or too few.
-    common = int(np.quantile(lengths, 0.99, method="lower")) if len(lengths) else 0
-    tolerated = max(2 * common, min(_CHEAP, total // _FEWEST_ROWS))
-    needed = int(lengths[lengths <= tolerated].max(initial=2)) - 1
+    needed = int(lengths.max(initial=2)) - 1
     shortest = min(_rounded(max(needed, min(usual, total // _AMPLE_ROWS))), longest)
 
     # Conversations of similar length leave large gaps in rows that take only one or two. Try longer rows on a sample.

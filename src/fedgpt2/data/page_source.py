@@ -3,11 +3,12 @@
 docs/data-scheme.md defines both.
 """
 
+import hashlib
 from collections.abc import Iterable, Mapping
 from enum import StrEnum
 from typing import NamedTuple, Protocol
 
-from fedgpt2.data.reading import FREE_HEADER, NO_SPLIT, SPLIT_BY_KIND
+from fedgpt2.data.reading import FREE_HEADER, NO_SPLIT, SPLIT_BY_KIND, SPLIT_BY_QUESTION
 from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError
 
@@ -20,6 +21,7 @@ __all__ = [
     "check_page",
     "free_header_of",
     "has_row_groups",
+    "mark",
     "page_number",
     "pool_of",
     "pool_sizes",
@@ -99,9 +101,15 @@ def check_page(source: PageSource, pool: Pool, page: int) -> None:
         raise CorpusError(f"{source.name}: no shard {page} in the {pool} pool of {source.pools[pool]} shards")
 
 
+def mark(name: str) -> SourceFile:
+    """Return the empty file by which a manifest names a rule of reading."""
+    return SourceFile(name, 0, hashlib.sha256().hexdigest())
+
+
 def split_of(files: Iterable[SourceFile]) -> str:
     """Return `Manifest.split` for the files of a source."""
-    return next((file.path for file in files if file.path in (SPLIT_BY_KIND, NO_SPLIT) and not file.size), "")
+    marks = SPLIT_BY_QUESTION, SPLIT_BY_KIND, NO_SPLIT
+    return next((file.path for file in files if file.path in marks and not file.size), "")
 
 
 def free_header_of(files: Iterable[SourceFile]) -> str:

@@ -2,6 +2,7 @@
 
 the pages, as UTF-8 with a byte 0xFF before each document (`data.spool`), or as rows of tokens (`data.packed`)
 for each page of the pools assign, score and report: its start, its size, and its BLAKE3 (`_PAGE`)
+the `Sides` of a text, as MessagePack
 the `Header`, as JSON
 the BLAKE3 of the header, and its size (`_END`)
 """
@@ -21,8 +22,9 @@ import msgspec
 from fedgpt2.batch import MARKED
 from fedgpt2.data.account import Account
 from fedgpt2.data.division import Division
-from fedgpt2.data.page_source import CONVERSATIONS, Pool, SourceFile, check_page
+from fedgpt2.data.page_source import CONVERSATIONS, Pool, SourceFile, check_page, mark
 from fedgpt2.data.reading import Reading
+from fedgpt2.data.sides import Sides
 from fedgpt2.data.spool import START, Spool, decoded
 from fedgpt2.data.store import Store
 from fedgpt2.data.text import PAGE_DOCUMENTS
@@ -47,6 +49,7 @@ class Header(msgspec.Struct, frozen=True):
     starts: Mapping[str, int]  # see `Division`
     account: Account
     reading: Reading
+    sides: tuple[int, int] = (0, 0)  # offset and size of the `Sides`, which are seldom needed
 
 
 def finish(spool: Spool, division: Division, name: str, template: ChatTemplate | None) -> None:
@@ -56,7 +59,8 @@ def finish(spool: Spool, division: Division, name: str, template: ChatTemplate |
     forms = spool.clean_forms if name == "text" else streams
     used = template if spool.rendered else None
     reading = Reading(spool.needs_scheme_3, used, spool.suits_slots, spool.variables.usual(), spool.system)
-    append_header(spool.text, Header(name, forms, pools, table, division.starts, division.account, reading))
+    sides = spool.text.tell(), spool.text.write(msgspec.msgpack.encode(division.sides))
+    append_header(spool.text, Header(name, forms, pools, table, division.starts, division.account, reading, sides))
 
 
 def append_table(
@@ -78,8 +82,7 @@ def append_table(
             whole.update(page)
             size += len(page)
         streams.append((SourceFile(pool.value, size, whole.hexdigest()),))
-    for mark in filter(None, (split, free_header)):
-        streams.append((SourceFile(mark, 0, hashlib.sha256().hexdigest()),))
+    streams += [(mark(name),) for name in (split, free_header) if name]
     return table, sorted(streams)
 
 
@@ -115,6 +118,7 @@ class PreparedSource:
     store: Store
     _file: _File
     attribution: str = ""
+    unpacked: "PreparedSource | None" = None  # the text of packed conversations
 
     @classmethod
     def open(cls, file: IO[bytes], path: Path, store: Store) -> "PreparedSource | None":
@@ -159,6 +163,21 @@ class PreparedSource:
         packing = self.header.account.packing
         return packing.seq_len if packing else 0
 
+    def sides(self) -> Sides:
+        """Read which rows are trained on, and which are held out. Raises CorpusError."""
+        if self.unpacked:
+            return self.unpacked.sides()
+        try:
+            return msgspec.msgpack.decode(self._file.read(*self.header.sides), type=Sides)
+        except msgspec.DecodeError as error:
+            raise self._damaged() from error
+
+    def held_out_texts(self) -> list[str]:
+        """Read the held-out documents, whole. Raises CorpusError."""
+        text = self.unpacked or self
+        pages = (text.read(pool, page) for pool in (Pool.SCORE, Pool.REPORT) for page in range(text.pools[pool]))
+        return [decoded(document) for document in b"".join(pages).split(START) if document]
+
     def files(self) -> list[SourceFile]:
         """The pools, or in scheme 1 the files as they would be in UTF-8 with LF line ends."""
         return list(self.listed)
@@ -196,11 +215,15 @@ class PreparedSource:
         Raises CorpusError if there is no such page, or if it is damaged; the file is then removed from the cache.
         """
         start, size, digest = self._place(pool, page)
-        raw, path = self._file.read(start, size), self._file.path
+        raw = self._file.read(start, size)
         if _digest(raw) != digest:
-            self.store.remove(path.parent.name, path.name)
-            raise CorpusError(f"{path}: was damaged and is removed; start again, so that the text is read anew")
+            raise self._damaged()
         return raw
+
+    def _damaged(self) -> CorpusError:
+        path = self._file.path
+        self.store.remove(path.parent.name, path.name)
+        return CorpusError(f"{path}: was damaged and is removed; start again, so that the text is read anew")
 
     def _place(self, pool: Pool, page: int) -> tuple[int, int, bytes]:
         """Return a page's entry in the table."""

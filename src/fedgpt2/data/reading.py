@@ -3,13 +3,15 @@
 from dataclasses import dataclass, field
 from typing import Any, Protocol, runtime_checkable
 
+from fedgpt2.data.sides import SplitRule
 from fedgpt2.model.chat.system import SystemMessage
 from fedgpt2.model.chat.template import ChatTemplate
 
-__all__ = ["FREE_HEADER", "NO_SPLIT", "SPLIT_BY_KIND", "Reading", "Rules", "reading_of"]
+__all__ = ["FREE_HEADER", "NO_SPLIT", "SPLIT_BY_KIND", "SPLIT_BY_QUESTION", "Reading", "Rules", "reading_of"]
 
 # Marks that a manifest lists as empty files, so that a peer which would read other pages refuses it.
-SPLIT_BY_KIND = "split of version 0.4"  # `held_out.by_kind` or a column of reasoning has made a difference
+SPLIT_BY_KIND = "split of version 0.4"  # the split by kind or a column of reasoning has made a difference
+SPLIT_BY_QUESTION = "split by question"  # see `SplitRule`
 NO_SPLIT = "split off"  # all is trained on, and the held-out pools are copies
 FREE_HEADER = "header of version 0.7"  # the header of a CSV file has more than plain names
 
@@ -21,6 +23,7 @@ class Rules:
     cuts: bool = False  # whether running text is cut into documents of 2.5 kB, as `text:` asks
     template: ChatTemplate | None = None  # of conversations; None: to meet one raises ConversationsError
     system: SystemMessage = field(default_factory=SystemMessage)  # only to measure a model; no cache's key has it
+    split: SplitRule = SplitRule.QUESTION
     rows_apart: bool = False  # for a protected site, where no record may decide what another one means
 
 

@@ -23,6 +23,7 @@ from fedgpt2.data.files import Files
 from fedgpt2.data.formats import format_of
 from fedgpt2.data.formats.base import Document, LongDocument
 from fedgpt2.data.manifest import Manifest
+from fedgpt2.data.sides import draw_of, keys_of, text_key
 from fedgpt2.data.splits import Split
 from fedgpt2.data.spool import check_files, opened_file, parts_of, splits_in
 from fedgpt2.errors import ChatTemplateError, TokenizerError
@@ -32,10 +33,12 @@ from fedgpt2.model.chat.transcript import Transcript, transcribe
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 
-__all__ = ["HELD_OUT_PART", "PIECE_BYTES", "Row", "fitted", "read_rows", "tokenised"]
+__all__ = ["PIECE_BYTES", "PROTECTED_SHARE", "Row", "fitted", "read_rows", "tokenised"]
 
 PIECE_BYTES = 1000  # so that a piece fits into a context of 1,024 tokens with any byte-level tokeniser
-HELD_OUT_PART = 20  # they decide nothing, and every row that trains helps against the noise
+PROTECTED_SHARE = (
+    0.05  # of the rows are held out; they decide nothing, and every row that trains helps against the noise
+)
 _BREAKS = (rb"\n", rb" ", rb"[^\x80-\xbf]")  # before which text is cut, the best first
 _AROUND = 16  # bytes on each side of a break, whose hash decides whether it is used
 # All that a host's programs can cause on a row, also by an output on which our own code trips
@@ -112,11 +115,8 @@ def _pieces(text: bytes, breaks: Sequence[bytes]) -> Iterator[bytes]:
 
 
 def _is_held_out(content: Document) -> bool:
-    asked = [each.content for each in content.messages if each.role == "user"] if isinstance(content, Chat) else []
-    question = " ".join(asked[0].casefold().split()) if asked else content
-    if isinstance(question, Chat):
-        question = msgspec.structs.replace(question, place="")
-    return int.from_bytes(_hash(question), "little") % HELD_OUT_PART == 0
+    key = keys_of(content).question if isinstance(content, Chat) else text_key(content.encode())
+    return draw_of(key) < PROTECTED_SHARE
 
 
 def _hash(content: Document) -> bytes:

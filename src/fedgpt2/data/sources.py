@@ -16,8 +16,9 @@ from fedgpt2.data.new_manifest import build_manifest
 from fedgpt2.data.packed import pack
 from fedgpt2.data.page_source import DOCUMENTS, PageSource, split_of
 from fedgpt2.data.prepared import RENDERED, PreparedSource
-from fedgpt2.data.reading import NO_SPLIT, Rules
+from fedgpt2.data.reading import NO_SPLIT, SPLIT_BY_QUESTION
 from fedgpt2.data.sample import SampleSource
+from fedgpt2.data.sides import SplitRule
 from fedgpt2.data.spool import Progress
 from fedgpt2.data.store import Store
 from fedgpt2.data.tokens import TokenCache
@@ -45,12 +46,13 @@ def open_source(
     manifest: Manifest | None = None,
     progress: Progress | None = None,
     template: ChatTemplate | None = _BUILT_IN,
+    split: SplitRule = SplitRule.QUESTION,
 ) -> PageSource:
     """Open the source that `--data.source` names; `progress` is called while files are read into the cache.
 
     The files are read as `manifest` describes them, if they can be: `text:`, the size of the cache and the format of
     the files may differ between a run's machines. `template` renders conversations, unless the manifest has packed
-    ones; if it is None, they raise ConversationsError.
+    ones; if it is None, they raise ConversationsError. `split` holds some of them out, unless there is a manifest.
     Raises UsageError for an unknown source, CorpusError if its text or the cache cannot be read.
     """
     if config.source == "sample":
@@ -61,11 +63,13 @@ def open_source(
         return open_refinedweb(config)
     if manifest:
         template = manifest.template if manifest.packed else template
+        split = SplitRule.QUESTION if manifest.split == SPLIT_BY_QUESTION else SplitRule.TEXT
         if manifest.split == NO_SPLIT and not config.held_out:  # a peer need not repeat the flag
             config = replace(config, held_out=OFF)
         elif manifest.split != NO_SPLIT and config.held_out == OFF:  # the run keeps a share for the loss gate
             config = replace(config, held_out=NO_FILES)
     files = Files.of(config, progress or (lambda _: None), template)
+    files = files.by(replace(files.rules, split=split))
     return files.open() if manifest is None or manifest.packed else _nearest(files, manifest)
 
 
@@ -92,7 +96,9 @@ def _readings(files: Files, manifest: Manifest) -> Iterator[Callable[[], PageSou
     if kind == "parquet" and files.config.column in ("", column):
         yield partial(files.row_groups, column)
         yield partial(files.row_groups, column, only_training=True)
-    other_cuts = files.by(Rules(cuts=not files.rules.cuts))  # the validator's source has `text:`, or only this one
+    other_cuts = files.by(
+        replace(files.rules, cuts=not files.rules.cuts)
+    )  # the validator's source has `text:`, or only this one
     for variant in (files, other_cuts):
         yield variant.open
         if kind == DOCUMENTS and variant.could_be_prepared_otherwise():

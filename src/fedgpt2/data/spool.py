@@ -6,10 +6,10 @@ Nothing is tokenised, and only a batch of documents is in memory at a time.
 import glob
 import os
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cached_property, partial
 from pathlib import PurePosixPath
 from typing import IO
 
@@ -31,6 +31,7 @@ from fedgpt2.data.listing import ListedFile, Listing
 from fedgpt2.data.page_source import SourceFile
 from fedgpt2.data.reading import FREE_HEADER, NO_SPLIT, SPLIT_BY_KIND, Rules
 from fedgpt2.data.relatives import Relatives
+from fedgpt2.data.sides import Keys, SplitRule, text_key
 from fedgpt2.data.splits import Split, splits_by_words, splits_of
 from fedgpt2.data.text import DOCUMENT_BYTES
 from fedgpt2.errors import UnreadableTextError
@@ -57,7 +58,10 @@ SPANS = b"\xfe"  # nor this one; a conversation begins with its spans, as JSON b
 _UNANSWERED = SPANS + b"[[],"  # how a conversation without a learnt span begins
 # `size`: bytes in the spool, 0 for a document without text; `hash`: of the text without white space at its ends
 # `answered`: 1 for a conversation with an answer to learn, -1 for another one, 0 for plain text
-ENTRY = np.dtype([("offset", "<i8"), ("size", "<i8"), ("hash", "<u8"), ("split", "u1"), ("answered", "i1")])
+# `keys`: see `Keys`
+ENTRY = np.dtype(
+    [("offset", "<i8"), ("size", "<i8"), ("hash", "<u8"), ("split", "u1"), ("answered", "i1"), ("keys", "<u8", 2)]
+)
 _LEAST_ADVISED = 10_000  # bytes of files, perhaps compressed; smaller ones describe a text, and are none
 _ENTRIES = 1 << 17  # of the index that are read at a time
 
@@ -82,6 +86,7 @@ class Spool:
     needs_scheme_3: bool = False  # see `Reading`
     suits_slots: bool = True  # see `Reading`
     split: str = ""  # see `Manifest.split`
+    rule: SplitRule = SplitRule.QUESTION
     has_own_validation: bool = False  # see `Listing.validation`
     relatives: Relatives = field(default_factory=Relatives)
     cleaned: bool = False  # whether a record had a separator or other line ends
@@ -115,6 +120,7 @@ class Spool:
         splits = splits_in(listing, config)
         by_words = splits_by_words([file.path for file in listing.files])
         self.split = NO_SPLIT if config.held_out == OFF else ""
+        self.rule = rules.split if set(splits) == {Split.TRAIN} and not self.split else SplitRule.TEXT
         self.has_own_validation = bool(listing.validation)
         self.needs_scheme_3 = splits != by_words or bool(self.split)
         with closing(Worker()) as worker:
@@ -130,6 +136,21 @@ class Spool:
             self.index.seek(first * ENTRY.itemsize)
             yield first, np.frombuffer(self.index.read(_ENTRIES * ENTRY.itemsize), dtype=ENTRY)
 
+    @cached_property
+    def common_questions(self) -> NDArray[np.uint64]:
+        """The keys of the questions that over a quarter of the conversations have, and that tell no rows apart."""
+        keys = np.concatenate([entries["keys"][entries["answered"] != 0] for _, entries in self.entries()])
+        _, firsts = np.unique(keys[:, 1], return_index=True)
+        questions, counts = np.unique(keys[firsts, 0], return_counts=True)
+        common: NDArray[np.uint64] = questions[counts > max(1, len(firsts) // 4)]
+        return common
+
+    def questions(self, entries: Entries) -> NDArray[np.uint64]:
+        """Return the key of each document's question, or its other key if that question is a common one."""
+        question, whole = entries["keys"].T
+        keys: NDArray[np.uint64] = np.where(np.isin(question, self.common_questions), whole, question)
+        return keys
+
     def read(self, offset: int, size: int) -> bytes:
         """Read bytes of the text."""
         return os.pread(self.text.fileno(), size, offset)
@@ -141,7 +162,7 @@ class Spool:
             if isinstance(batch, LongDocument):
                 whole.update(self._add_long(batch.parts, split))
             else:
-                whole.update(self._add(self._clean(file, batch), split))
+                whole.update(self._add(*self._clean(file, batch), split))
         self.needs_scheme_3 |= file.needs_scheme_3
         if file.has_reasoning:
             self.split = self.split or SPLIT_BY_KIND
@@ -169,8 +190,11 @@ class Spool:
         as_it_is = not file.compression and file.head.startswith("\ufeff".encode())
         self.clean_forms.append(tuple(sorted(file.clean_forms, key=lambda form: not as_it_is or form.size != size)))
 
-    def _clean(self, file: OpenFile, batch: Sequence[str]) -> list[bytes]:
-        """Return documents as UTF-8, with LF line ends and divided at separators; b"" for one without text."""
+    def _clean(self, file: OpenFile, batch: Sequence[str]) -> tuple[list[bytes], dict[int, Keys]]:
+        """Return documents as UTF-8, with LF line ends and divided at separators; b"" for one without text.
+
+        The keys of the conversations among them come second, by their places.
+        """
         if max(map(len, batch), default=0) > LONGEST:
             file.needs_scheme_3 = True
         joined = "\0".join(batch)
@@ -181,14 +205,16 @@ class Spool:
             encoded = [text.encode() for text in batch]
         except UnicodeEncodeError:  # half of a surrogate pair, as JSON has where a text was cut within an emoji
             encoded = [text.encode("utf-16", "surrogatepass").decode("utf-16", "replace").encode() for text in batch]
+        keys = {}
         if file.layouts:
-            for text, raw in zip(batch, encoded, strict=True):
+            for place, (text, raw) in enumerate(zip(batch, encoded, strict=True)):
                 if isinstance(text, Rendered):
-                    self.relatives.add(int.from_bytes(_hash(raw), "little"), text.exchanges)
+                    self.relatives.add(text_key(raw), text.exchanges)
+                    keys[place] = text.keys
             encoded = [_spans(text) + raw for text, raw in zip(batch, encoded, strict=True)]
-        return [b"" if text.isspace() else text for text in encoded]
+        return [b"" if text.isspace() else text for text in encoded], keys
 
-    def _add(self, documents: Sequence[bytes], split: Split) -> bytes:
+    def _add(self, documents: Sequence[bytes], keys: Mapping[int, Keys], split: Split) -> bytes:
         """Append documents; returns their hashes."""
         hashes = b"".join(map(_hash, documents))
         entries = np.empty(len(documents), dtype=ENTRY)
@@ -197,6 +223,8 @@ class Spool:
         sizes = lengths + (lengths > 0)
         entries["offset"], entries["size"] = self.size + np.cumsum(sizes) - sizes, sizes
         entries["hash"], entries["split"] = np.frombuffer(hashes, "<u8"), split
+        entries["keys"] = entries["hash"][:, None]
+        entries["keys"][list(keys)] = np.array(list(keys.values()), np.uint64).reshape(-1, 2)
         self.index.write(entries.tobytes())
         self.size += self.text.write(START.join([b"", *filter(None, documents)]))
         self.documents += len(documents)
@@ -210,7 +238,8 @@ class Spool:
             whole.update(raw)
             size += self.text.write(raw)
         digest = whole.digest(8)
-        self.index.write(np.array([(self.size, size, int.from_bytes(digest, "little"), split, 0)], ENTRY).tobytes())
+        key = int.from_bytes(digest, "little")
+        self.index.write(np.array([(self.size, size, key, split, 0, (key, key))], ENTRY).tobytes())
         self.size += size
         self.documents += 1
         return digest

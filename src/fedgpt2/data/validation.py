@@ -5,11 +5,14 @@ from numpy.typing import NDArray
 
 from fedgpt2.batch import Batch
 from fedgpt2.data.corpus import Corpus, batch_of, counted_pages
+from fedgpt2.data.packed import packed_batch
 from fedgpt2.data.page_source import CONVERSATIONS, DOCUMENTS, Pool
+from fedgpt2.data.prepared import PreparedSource
 from fedgpt2.data.reading import NO_SPLIT
+from fedgpt2.data.sides import Keys, text_key
 from fedgpt2.data.tokens import Tokens
 
-__all__ = ["WHOLE_SET", "validation_batch", "validation_size"]
+__all__ = ["WHOLE_SET", "unseen_texts", "validation_batch", "validation_size"]
 
 WHOLE_SET = 64  # sequences of a validation set that is used whole
 _PASSAGE = 32  # tokens; two texts seldom share so many by chance
@@ -17,17 +20,20 @@ _PASSAGE = 32  # tokens; two texts seldom share so many by chance
 
 def validation_size(corpus: Corpus, wanted: int) -> int:
     """Return the number of sequences to measure: all of a small validation set, and else at most `wanted`."""
-    if not _is_prepared(corpus):
+    candidates = _candidates(corpus)
+    if candidates is None:
         return wanted
-    available = len(_candidates(corpus))
+    available = len(candidates)
     return available if available <= WHOLE_SET else min(wanted, available)
 
 
 def validation_batch(corpus: Corpus, count: int) -> Batch:
     """Read up to `count` validation sequences. Raises CorpusError."""
-    if not _is_prepared(corpus):
-        return corpus.report_batch(corpus.manifest.seed.to_bytes(32, "little"), count)
     candidates = _candidates(corpus)
+    if candidates is None:
+        return corpus.report_batch(corpus.manifest.seed.to_bytes(32, "little"), count)
+    if not len(candidates):
+        return candidates
     count = min(count, len(candidates))
     # Evenly spaced, so that each book has its share. A kind that is too rare for that still gets one sequence.
     rows = (2 * np.arange(count) + 1) * len(candidates) // (2 * count)
@@ -38,14 +44,27 @@ def validation_batch(corpus: Corpus, count: int) -> Batch:
     return candidates[rows]
 
 
-def _is_prepared(corpus: Corpus) -> bool:
-    """Whether the held-out data is small and local, so that all of it can be read."""
-    return corpus.manifest.source in (DOCUMENTS, CONVERSATIONS)
+def unseen_texts(corpus: Corpus) -> list[str] | None:
+    """Return the held-out documents that no earlier run has trained on; None if that is true of all."""
+    source = corpus.source
+    if not (corpus.earlier and isinstance(source, PreparedSource)) or corpus.manifest.split == NO_SPLIT:
+        return None
+    rows = source.sides().held_out
+    texts = source.held_out_texts()
+    keys = (text_key(text.encode()) for text in texts)
+    unseen = [
+        text for text, key in zip(texts, keys, strict=True) if not corpus.earlier.has(rows.get(key, Keys(key, key)))
+    ]
+    return unseen if len(unseen) < len(texts) else None
 
 
-def _candidates(corpus: Corpus) -> Batch:
-    """Return the sequences of both held-out pools; one pool alone may have only some of the files."""
+def _candidates(corpus: Corpus) -> Batch | None:
+    """Return the sequences of both held-out pools, since one may have only some of the files; None if they are many."""
     manifest = corpus.manifest
+    if (unseen := unseen_texts(corpus)) is not None:
+        return packed_batch(unseen, corpus.tokenizer, manifest)
+    if manifest.source not in (DOCUMENTS, CONVERSATIONS):
+        return None
     pages = [(pool, page) for pool in (Pool.REPORT, Pool.SCORE) for page in range(manifest.pools[pool])]
     rows = np.concatenate([corpus.page_rows(pool, page) for pool, page in pages])
     if not len(rows):

@@ -10,7 +10,7 @@ from functools import partial
 from msgspec import UNSET, structs
 from msgspec.structs import replace
 
-from fedgpt2.event_loop import Stopped, off_loop
+from fedgpt2.event_loop import Stop, Stopped, off_loop
 from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.protocol.messages import Receipt
 from fedgpt2.protocol.round_record import Evidence, RoundRecord
@@ -40,6 +40,7 @@ __all__ = [
     "commit_round",
     "evaluate_latest",
     "evaluate_round",
+    "initial_loss",
     "is_evaluated",
     "measure_round",
     "note_chores",
@@ -105,6 +106,16 @@ def is_evaluated(ctx: RunContext, at: Position) -> bool:
     """Whether the validator measures the validation loss after the round `at`, the last one that was noted."""
     machines = 1 if ctx.training.is_direct else max(1, len(ctx.workload.current))
     return len(ctx.report) > 0 and evaluation_due(ctx.config, at, ctx.first_pass, machines)
+
+
+def initial_loss(ctx: RunContext, stop: Stop | None = None) -> float | None:
+    """Return the validation loss before the first step. A trained model's weights compete for the export. Blocking."""
+    training = ctx.training
+    if not len(ctx.report):
+        return None
+    if training.best and ctx.config.model.init:
+        return training.best.begin(ctx.report, stop)
+    return training.evaluation.loss(ctx.report, stop)
 
 
 async def evaluate_round(ctx: RunContext, now: RoundState, at: Position) -> tuple[float | None, str | None]:

@@ -29,7 +29,7 @@ from fedgpt2.validator.audit.sequences import draw_scoring
 from fedgpt2.validator.candidate import candidate_weights, is_predictable
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.exact_checks import choose_checks, end_uploads, finish_checks, pull_states, with_openings
-from fedgpt2.validator.judging import table_before, trust_of
+from fedgpt2.validator.judging import initial_loss, table_before, trust_of
 from fedgpt2.validator.miners.outage import NoGradientError
 from fedgpt2.validator.miners.time_limit import wait_limit
 from fedgpt2.validator.ordering import PreparedRound
@@ -115,7 +115,7 @@ class Leading:
             raise NoGradientError(now.number, aggregated.results)
         initial_val_loss = None
         if now.number == 1:
-            initial_val_loss = await now.work("evaluate", loss, ctx.report)
+            initial_val_loss = await now.work("evaluate", initial_loss, ctx)
 
         await now.work("step", training.follow, plan)
         combined = await now.work("step", prepare_step, training, aggregated.combined)

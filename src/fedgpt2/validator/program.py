@@ -56,6 +56,7 @@ from fedgpt2.validator.run.length import longest_sequence
 from fedgpt2.validator.run.migration.reading import KeepBest, with_split
 from fedgpt2.validator.run.requirements import check_direct, check_machine, check_model
 from fedgpt2.validator.run.settings import change_notices, resolve_for_run
+from fedgpt2.validator.run.sides import earlier_rows, first_split
 from fedgpt2.validator.run.tokenizer import run_tokenizer
 from fedgpt2.validator.run.validation import data_of
 from fedgpt2.validator.speculation import Speculator
@@ -88,7 +89,7 @@ def open_text(config: ValidatorConfig, progress: Progress | None = None) -> Corp
         raise UsageError(
             f"--run.dir {config.run.dir} is the folder of the data set; name another, which may lie inside it"
         )
-    source = open_source(data_of(config, begun), begun, progress, run_template(config))
+    source = open_source(data_of(config, begun), begun, progress, run_template(config), first_split(config))
     corpus = divide(
         source,
         config.data,
@@ -101,7 +102,9 @@ def open_text(config: ValidatorConfig, progress: Progress | None = None) -> Corp
         longest=longest_sequence(config),
         progress=progress,
     )
-    return with_split(config, corpus)
+    corpus = with_split(config, corpus)
+    corpus.earlier = earlier_rows(config, corpus)
+    return corpus
 
 
 def _is_run_directory(config: ValidatorConfig) -> bool:

@@ -32,6 +32,7 @@ from fedgpt2.validator.run.initial_weights import fetch_base, fetch_initial_weig
 from fedgpt2.validator.run.length import steps_notice, with_epochs, with_length, with_steps
 from fedgpt2.validator.run.migration.reading import KeepBest, adopt_reading, replaced_manifest
 from fedgpt2.validator.run.settings import resolve_for_run
+from fedgpt2.validator.run.sides import store_sides
 from fedgpt2.validator.run.validation import overlap_notice, report_batch, with_validation
 from fedgpt2.validator.step.training import Training
 
@@ -150,6 +151,7 @@ async def load_run(
             with suppress(CheckpointError):  # the leader's checkpoint replaces all but history and best weights
                 await off_loop(directory.restore, training, observer.notice)
         else:
+            await off_loop(store_sides, directory.path, corpus)
             done = await off_loop(directory.resume, config, training, observer.notice)
         reading = off_loop(report_batch, corpus, config.run.eval_windows)
         return LoadedRun(config, training, done, await until_stopped(stop, reading))

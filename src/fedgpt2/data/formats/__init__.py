@@ -1,6 +1,6 @@
 """Read documents from files as people have them. A format is a module of this package and a line in `FORMATS`."""
 
-from fedgpt2.data.formats import arrow, delimited, json_lines, json_values, parquet, plain, token_files
+from fedgpt2.data.formats import arrow, delimited, json_lines, json_values, parquet, plain, token_files, workbook
 from fedgpt2.data.formats.base import Format, OpenFile
 from fedgpt2.data.formats.other_files import refuse_other_file
 from fedgpt2.registry import Registry
@@ -10,6 +10,7 @@ __all__ = ["FORMATS", "format_of"]
 FORMATS: Registry[Format] = Registry("format")  # a file has the first format that recognises it
 FORMATS.register("parquet", parquet.FORMAT)
 FORMATS.register("arrow", arrow.FORMAT)
+FORMATS.register("xlsx", workbook.FORMAT)
 FORMATS.register("tokens", token_files.FORMAT)
 FORMATS.register("jsonl", json_lines.FORMAT)
 FORMATS.register("json", json_values.FORMAT)
@@ -24,7 +25,8 @@ def format_of(file: OpenFile) -> Format:
     Raises UsageError for an unknown name, UnreadableTextError if the file is not text.
     """
     named = FORMATS.get(file.config.format, "--data.format") if file.config.format else None
-    refuse_other_file(file.name, file.head)
+    if workbook.FORMAT is not named and not workbook.FORMAT.recognises(file):  # a workbook is a zip archive
+        refuse_other_file(file.name, file.head)
     if named and named.binary:
         return named
     recognised = next(FORMATS[name] for name in FORMATS.names if FORMATS[name].recognises(file))

@@ -1,5 +1,6 @@
 """What a format is, and the open file from which it reads."""
 
+import codecs
 import io
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
@@ -13,7 +14,6 @@ from typing import IO, TypeVar
 from fedgpt2.config import DataSource
 from fedgpt2.data.formats.compression import ERRORS, decompressed, without_compression
 from fedgpt2.data.formats.decoding import decode, encoding_of, known_encoding
-from fedgpt2.data.formats.stray_bytes import MixedDecoder, is_single_byte
 from fedgpt2.data.page_source import SourceFile
 from fedgpt2.data.reading import Rules
 from fedgpt2.errors import CorpusError, Remedy, UnreadableTextError
@@ -29,6 +29,7 @@ __all__ = [
     "LongDocument",
     "Numbered",
     "OpenFile",
+    "is_too_long",
     "too_long",
     "within_limits",
 ]
@@ -105,7 +106,7 @@ class OpenFile:
     @cached_property
     def start(self) -> str:
         """The text with which it begins, from up to 64 KiB."""
-        parts = decode(self.name, [self.head], self.encoding, self._mixed_decoder())
+        parts = decode(self.name, [self.head], self.encoding)
         return "".join(parts) if self.is_short else next(parts)
 
     @property
@@ -119,18 +120,14 @@ class OpenFile:
 
     def text(self) -> Iterator[str]:
         """Yield its text in parts, with LF line ends."""
-        mixed = self._mixed_decoder()
-        yield from decode(self.name, self.blocks(), self.encoding, mixed)
-        if mixed and (mixed.strays if self.encoding == "utf-8" else mixed.valid):
-            self.needs_scheme_3 = True
-            self.changes[mixed.treatment] += mixed.strays
+        return decode(self.name, self.blocks(), self.encoding)
 
     def whole_lines(self) -> Iterator[tuple[int, str]]:
         """Yield its text in parts that end with a line, each with the number of its first line."""
         number, rest = 1, ""
         for part in self.text():
             end = part.rfind("\n") + 1
-            if len(rest) + (part.find("\n") if end else len(part)) > LONGEST:
+            if is_too_long(rest + part.partition("\n")[0]):
                 raise too_long(self.name, f"line {number}")
             if end:
                 yield number, rest + part[:end]
@@ -142,10 +139,12 @@ class OpenFile:
         """Yield its lines, with their ends."""
         return chain.from_iterable(io.StringIO(part) for _, part in self.whole_lines())
 
-    def _mixed_decoder(self) -> MixedDecoder | None:
-        given = known_encoding(self.config.encoding)
-        other = given if given and is_single_byte(given) else ""
-        return MixedDecoder(other) if self.encoding in ("utf-8", other) else None
+    def take_for(self, text: str) -> None:
+        """Let `text` be the content from now on, so that one format can hand a file on to another."""
+        self._content = io.BytesIO(codecs.BOM_UTF8 + text.encode())
+        self.head = self._read(_HEAD_BYTES)
+        for name in ("encoding", "start"):
+            vars(self).pop(name, None)
 
     def _read(self, size: int) -> bytes:
         try:
@@ -176,6 +175,11 @@ def within_limits(name: str) -> Iterator[None]:
     except MemoryError as error:  # which is no fault of the file: another machine may read it
         advice = "write it again with smaller records, or with fewer in a row group or batch"
         raise CorpusError(f"{name}: reading it exceeds this machine's limit of memory; {advice}") from error
+
+
+def is_too_long(text: str) -> bool:
+    """Whether `text` exceeds `LONGEST`. An escape of JSON counts as the character that it stands for."""
+    return len(text) > LONGEST and len(text) - len("u0000") * min(text.count("\\u"), LONGEST) > LONGEST
 
 
 def too_long(name: str, what: str) -> UnreadableTextError:

@@ -5,6 +5,7 @@ import json
 import math
 import warnings
 from collections.abc import Container, Iterable, Mapping, Sequence
+from datetime import datetime
 from typing import Any
 
 import msgspec
@@ -14,6 +15,7 @@ __all__ = ["Columns", "Record", "as_json", "as_text", "first_named", "is_missing
 Columns = Mapping[str, Sequence[object]]  # name -> its first values
 Record = Mapping[str, Any]
 
+_EXACT = 1 << 53  # up to here, a float holds every whole number
 _TRUTHS = {
     **dict.fromkeys(("true", "1", "1.0", "yes", "good", "chosen", "desirable", "correct"), True),
     **dict.fromkeys(("false", "0", "0.0", "-1", "-1.0", "no", "bad", "rejected", "undesirable", "incorrect"), False),
@@ -81,8 +83,20 @@ def as_json(value: object) -> Any:  # noqa: ANN401
 
 
 def as_text(value: object) -> str:
-    """Return a string as it is, "" for a missing value, and any other as JSON. Raises ValueError."""
+    """Return a string as it is, "" for a missing value, and any other as JSON. Raises ValueError.
+
+    Tables store whole numbers as floats if a cell is empty, and dates as times, which must not change their text.
+
+    >>> as_text(2.0), as_text(2.5), as_text(datetime(2024, 1, 5))
+    ('2', '2.5', '2024-01-05')
+    """
+    if type(value) is str:
+        return value
     if is_missing(value):
         return ""
+    if isinstance(value, float) and value.is_integer() and abs(value) <= _EXACT:
+        return str(int(value))
+    if isinstance(value, datetime):
+        return str(value).removesuffix(" 00:00:00")
     plain = value.decode() if isinstance(value, bytes) else as_json(value)
     return plain if isinstance(plain, str) else json.dumps(plain, ensure_ascii=False)

@@ -1,15 +1,15 @@
 """Find the column with the text, or the columns with a conversation, among those of a file's records."""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from statistics import fmean
 
 from fedgpt2.data.formats import layouts
 from fedgpt2.data.formats.base import AS_TEXT, OpenFile
-from fedgpt2.data.formats.cells import Columns
+from fedgpt2.data.formats.cells import Columns, first_named, is_missing
 from fedgpt2.errors import Remedy, UnreadableTextError
 
-__all__ = ["SAMPLE_ROWS", "USUAL_NAMES", "choose_column", "find_layout"]
+__all__ = ["SAMPLE_ROWS", "USUAL_NAMES", "check_one_reading", "choose_column", "find_layout", "may_have_answers"]
 
 SAMPLE_ROWS = 200  # records by which the column is chosen
 USUAL_NAMES = ("content", "text")
@@ -17,37 +17,84 @@ _LEAST_CHARACTERS = 20  # of prose, on average
 _DWARFED = 4  # a column is not advised beside a nested one that is so many times as large
 _MOST_TRIED = 3  # columns
 # Words in the names of columns
-_ASKING = {*layouts.QUESTIONS, "q", "questions", "request", "context", "passage", "system", "frage", "pregunta"}
+_ASKING = {
+    *(*layouts.QUESTIONS, "q", "questions", "request", "message", "context", "passage", "system"),
+    *("frage", "pregunta"),
+}
+_RESULTS = (*layouts.ANSWERS, "reply", "summary", "label", "intent", "class", "category", "sentiment")  # of a text
 _ANSWERING = {*layouts.ANSWERS, "a", "answers", "reply", "summary", "antwort", "respuesta", "réponse"}
+_AS_PLAIN = "learn only the text with {}"
+_AS_ANSWERS = "read them as question and answer with {}"
 _GOOD = {"chosen", "preferred", "accepted", "good", "better", "best", "correct", "positive", "winner"}
 _BAD = {"rejected", "reject", "dispreferred", "bad", "worse", "worst", "wrong", "incorrect", "negative", "loser"}
 
 
 def find_layout(file: OpenFile, columns: Columns) -> layouts.Layout | layouts.Turns | None:
-    """Return the layout of conversations that `--data.column` names, or that records without a text column have.
+    """Return the layout of conversations that `--data.column` names, or that the columns have; tell it to `file`.
 
-    It is told to `file`.
+    Raises UnreadableTextError if they could mean something else too.
     """
     layout: layouts.Layout | layouts.Turns | None
     if file.config.column:
         layout = layouts.named_layout(file.config.column, columns)
     else:
-        has_text = any(name.lower() in USUAL_NAMES and _strings(values) for name, values in columns.items())
-        layout = layouts.turns_of(columns) or (None if has_text else layouts.layout_of(columns))
+        layout = layouts.turns_of(columns) or layouts.layout_of(columns)
+        if isinstance(layout, layouts.Layout):
+            _check_layout(file, layout, columns)
     if layout is None:
         return None
     file.needs_scheme_3 = True
     if isinstance(layout, layouts.Layout):
         layout = layouts.with_reasoning(layout, columns, file.rules.template, is_named=bool(file.config.column))
         file.has_reasoning |= bool(layout.reasoning)
-        if file.rules.rows_apart and "label" in map(str.lower, layout.marks):
+        if file.rules.rows_apart and "label" in map(str.lower, layout.marks):  # the other rows have decided that
             raise UnreadableTextError(
-                f"{file.name}: the column label may hold classes or mark bad answers, and a protected site does not "
-                "guess; delete that column, and any rows with bad answers"
+                f"{file.name}: a protected site does not guess whether the column label marks bad answers; if it "
+                "does, name it weight, and otherwise delete it"
             )
     shown = layout.text_columns if isinstance(layout, layouts.Layout) else layout.columns
     file.layouts.setdefault(" + ".join(shown))
     return layout
+
+
+def may_have_answers(names: Iterable[str]) -> bool:
+    """Whether the names of a table's columns leave it open that its text is more than plain text."""
+    return bool(first_named(names, (*_RESULTS, *layouts.CHOSEN, *layouts.LISTS)))
+
+
+def _check_layout(file: OpenFile, layout: layouts.Layout, columns: Columns) -> None:
+    """Raise UnreadableTextError if a column beside the `layout` may be a part of it, or may rule rows out."""
+    named = [*(name for name, _ in layout.roles), *filter(None, (layout.reasoning, layout.answer))]
+    texts = [name for name in columns if name.lower() in USUAL_NAMES and _strings(columns[name])]
+    if texts and layout.answer:
+        beside = [*named[:-1], texts[0], named[-1]]
+        raise UnreadableTextError(
+            f"{file.name}: has both {texts[0]} and {' + '.join(named)}",
+            remedies=[
+                Remedy("column", ",".join(named), _AS_ANSWERS),
+                Remedy("column", ",".join(beside), "add the text to the question with {}"),
+                Remedy("column", texts[0], _AS_PLAIN),
+            ],
+        )
+    if label := layouts.doubtful_label(layout, columns):
+        raise UnreadableTextError(
+            f"{file.name}: the column {label} may hold classes, or mark bad answers; if it marks them, name it weight",
+            remedies=[Remedy("column", ",".join(named), "learn all rows with {}")],
+        )
+
+
+def check_one_reading(file: OpenFile, columns: Columns) -> None:
+    """Raise UnreadableTextError if a table that has no usual layout has a text, and perhaps the answer to it."""
+    filled = [name for name, values in columns.items() if not all(map(is_missing, values))]
+    answer = first_named(filled, _RESULTS)
+    system = first_named(filled, layouts.SYSTEM)
+    texts = [name for name in _candidates(columns) if name not in (answer, system)] if answer else []
+    if len(texts) == 1:
+        pair = ",".join(filter(None, (system, texts[0], answer)))
+        raise UnreadableTextError(
+            f"{file.name}: has {texts[0]} and {answer}",
+            remedies=[Remedy("column", pair, _AS_ANSWERS), Remedy("column", texts[0], _AS_PLAIN)],
+        )
 
 
 def choose_column(file: OpenFile, columns: Columns, *, binary: bool = False) -> str:
@@ -56,6 +103,8 @@ def choose_column(file: OpenFile, columns: Columns, *, binary: bool = False) -> 
     Raises UnreadableTextError, with the names to choose from, unless exactly one fits. `binary`: the file is no text.
     """
     wanted = file.config.column
+    if not wanted and not binary:
+        check_one_reading(file, columns)
     fitting = [name for name in columns if name == wanted] if wanted else _candidates(columns)
     if len(fitting) == 1:
         file.columns.setdefault(fitting[0])
@@ -71,7 +120,7 @@ def choose_column(file: OpenFile, columns: Columns, *, binary: bool = False) -> 
     remedies = [Remedy("column", name, "choose one with {}") for name in likely]
     if fitting:
         if pair := _question_and_answer(fitting):
-            remedies.append(Remedy("column", ",".join(pair), "read them as question and answer with {}"))
+            remedies.append(Remedy("column", ",".join(pair), _AS_ANSWERS))
         raise UnreadableTextError(f"{file.name}: text in {', '.join(fitting)[:300]}", remedies=remedies)
     raise UnreadableTextError(
         f"{file.name}: no text column{wanted and ' '}{wanted}, it has {', '.join(columns)[:300] or 'none'}",

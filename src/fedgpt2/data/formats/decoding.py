@@ -4,8 +4,7 @@ import codecs
 import re
 from collections.abc import Iterable, Iterator
 
-from fedgpt2.data.formats.stray_bytes import MixedDecoder, example_in, likely_encodings
-from fedgpt2.errors import Remedy, UnreadableTextError, UsageError
+from fedgpt2.errors import UnreadableTextError, UsageError
 
 __all__ = ["decode", "encoding_of", "known_encoding", "with_line_feeds"]
 
@@ -19,31 +18,23 @@ _MARKS = {  # UTF-32 comes first: its little-endian mark begins like that of UTF
 _CONTROL = re.compile("[\x00-\x08\x0e-\x19\x1c-\x1f]")  # without those that logs and old texts have, such as ESC
 _MOST_CONTROL = 0.01  # share of the characters; of random bytes, 0.1 are control characters
 _STRAY_CONTROL = 2  # so many do not count even in a short file
-_WIDE = 0.7  # least share of ASCII characters by which UTF-16 is recognised without a byte order mark
 _END_OF_FILE = "\x1a"  # DOS programs end a text with it
 _OPEN_END = re.compile(r"(\r{0,2}\n|\r{1,2}|\x1a)\Z")  # Windows makes "\r\r\n" of a "\r\n" written in text mode
 _LONGEST_END = 3  # characters
 
 
 def encoding_of(head: bytes, given: str) -> str:
-    """Return the encoding of a file that begins with `head`. `given`: `known_encoding` of `--data.encoding`.
-
-    That value yields to a byte order mark, and to evident UTF-8, so that a folder may mix encodings.
-    """
-    if marked := next((encoding for mark, encoding in _MARKS.items() if head.startswith(mark)), None):
-        return marked
-    if wide := _utf16(head):
-        return wide
-    return given if given and (head.isascii() or not _is_utf8(head)) else "utf-8"
+    """Return the encoding that the byte order mark in `head` names, or else the `given` one, or else UTF-8."""
+    return next((encoding for mark, encoding in _MARKS.items() if head.startswith(mark)), given or "utf-8")
 
 
-def decode(name: str, blocks: Iterable[bytes], encoding: str, mixed: MixedDecoder | None = None) -> Iterator[str]:
-    """Yield the text of a file in parts; `mixed` replaces the strict decoder of `encoding`.
+def decode(name: str, blocks: Iterable[bytes], encoding: str) -> Iterator[str]:
+    """Yield the text of a file in parts.
 
     Raises UnreadableTextError at the first block that is not text.
     """
     held = ""  # the end of the last part, whose meaning depends on what follows
-    for part in _decoded(name, blocks, encoding, mixed):
+    for part in _decoded(name, blocks, encoding):
         text = held + part
         end = _OPEN_END.search(text, max(0, len(text) - _LONGEST_END))
         kept = end.start() if end else len(text)
@@ -59,44 +50,38 @@ def with_line_feeds(text: str) -> str:
     return text.replace("\n\ufeff", "\n")
 
 
-def _decoded(name: str, blocks: Iterable[bytes], encoding: str, mixed: MixedDecoder | None) -> Iterator[str]:
-    decoder, read = mixed or codecs.getincrementaldecoder(encoding)(), 0
+def _decoded(name: str, blocks: Iterable[bytes], encoding: str) -> Iterator[str]:
+    decoder = codecs.getincrementaldecoder(encoding)()
+    read = 0
     block = b""
     try:
         for block in blocks:
             text = decoder.decode(block)
             if (not read or "\x00" in text) and _is_binary(text):
-                raise _not_text(name, block)
-            if mixed and mixed.too_many:
-                raise _other_encoding(name, encoding, mixed.first, block)
+                raise _not_text(name)
             yield text if read else text.lstrip("\ufeff")
             read += len(block)
         block = b""
         yield decoder.decode(block, final=True)
     except UnicodeError as error:
         if encoding == "utf-8" and _is_binary(block.decode("latin-1")):
-            raise _not_text(name, block) from error
+            raise _not_text(name) from error
         back = len(error.object) - error.start if isinstance(error, UnicodeDecodeError) else len(block)
-        raise _other_encoding(name, encoding, read + len(block) - back, block) from error
+        raise UnreadableTextError(
+            f"{name}: not {encoding.upper()} text (byte {read + len(block) - back}); save it as UTF-8, or name its "
+            "encoding, as in --data.encoding cp1252 for Excel in a Western language"
+        ) from error
 
 
 def _is_binary(text: str) -> bool:
     return len(_CONTROL.findall(text)) > max(_STRAY_CONTROL, _MOST_CONTROL * len(text))
 
 
-def _not_text(name: str, block: bytes) -> UnreadableTextError:
+def _not_text(name: str) -> UnreadableTextError:
+    advice = "if it is text after all, save it as UTF-8, or name its encoding with --data.encoding"
     if name.lower().endswith(".bin"):
-        tokens = "if it has tokens, they are not GPT-2's, so name the text that it was made from"
-        return UnreadableTextError(f"{name}: not text, but binary data; {tokens}")
-    wide = likely_encodings(block) if b"\0" in block else []
-    remedies = [Remedy("encoding", each, "if it is text, {} reads it") for each in wide]
-    return UnreadableTextError(f"{name}: not text, but binary data", remedies=remedies)
-
-
-def _other_encoding(name: str, encoding: str, place: int, block: bytes) -> UnreadableTextError:
-    wording = "name its encoding, probably {}"
-    remedies = [Remedy("encoding", each, wording, example_in(block, each)) for each in likely_encodings(block)]
-    return UnreadableTextError(f"{name}: not {encoding.upper()} text (byte {place})", remedies=remedies)
+        advice = "if it has tokens, they are not GPT-2's, so name the text that it was made from"
+    return UnreadableTextError(f"{name}: not text, but binary data; {advice}")
 
 
 def known_encoding(encoding: str) -> str:
@@ -109,19 +94,3 @@ def known_encoding(encoding: str) -> str:
         raise UsageError(f"--data.encoding {encoding}: no such encoding; examples: cp1252, shift_jis, gbk") from error
     name = codecs.lookup(encoding).name
     return f"{name}-le" if name in ("utf-16", "utf-32") else name  # as Windows writes them
-
-
-def _utf16(head: bytes) -> str | None:
-    """Recognise UTF-16 by the zeros that are every second byte of ASCII characters."""
-    even, odd, enough = head[::2].count(0), head[1::2].count(0), max(1, _WIDE * len(head) / 2)
-    if max(even, odd) < enough or min(even, odd) > max(even, odd) / 20:
-        return None
-    return "utf-16-le" if odd > even else "utf-16-be"
-
-
-def _is_utf8(head: bytes) -> bool:
-    try:
-        codecs.getincrementaldecoder("utf-8")().decode(head)
-    except UnicodeDecodeError:
-        return False
-    return True

@@ -20,7 +20,7 @@ from fedgpt2.data.formats.headers import is_header, looks_like_name
 from fedgpt2.data.formats.records import conversations_of
 from fedgpt2.errors import UnreadableTextError
 
-__all__ = ["CSV", "TSV", "is_named_table"]
+__all__ = ["CSV", "TSV", "WORKBOOKS", "is_named_table", "read"]
 
 _DELIMITERS = ",\t;|"
 _ONE_COLUMN = "\x1f"  # a delimiter that does not occur
@@ -30,7 +30,8 @@ _LEAST_ROWS = 3  # of a table that is recognised without a suffix
 _SENTENCE_MARKS = re.compile("[\u3001\u3002\uff01\uff0c\uff1f\u060c\u061f\u0964]")  # Chinese, Arabic and Indian
 _ABOVE = "rows above the table are left out; --data.format text reads all"
 _GUESSED = "lines are taken for rows of a table, and only a part of each is read; --data.format text reads them whole"
-_SUFFIXES = (".csv", ".tsv", ".tab")
+WORKBOOKS = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
+_SUFFIXES = (".csv", ".tsv", ".tab", *WORKBOOKS)
 _BATCH_CHARACTERS = 1 << 20
 
 Row = list[str]
@@ -60,9 +61,9 @@ class _Table(NamedTuple):
 
 
 def is_named_table(path: str, config: DataSource) -> bool:
-    """Whether `--data.format`, or else its name, says that a file is CSV or TSV."""
+    """Whether `--data.format`, or else its name, says that a file is CSV, TSV or a workbook."""
     if config.format:
-        return config.format in ("csv", "tsv")
+        return config.format in ("csv", "tsv", "xlsx")
     return PurePosixPath(without_compression(path)).suffix.lower() in _SUFFIXES
 
 
@@ -197,7 +198,8 @@ def _not_csv(file: OpenFile, line: int, error: csv.Error) -> UnreadableTextError
     )
 
 
-def _read(delimiters: str, file: OpenFile) -> Iterator[Sequence[Document]]:
+def read(delimiters: str, file: OpenFile) -> Iterator[Sequence[Document]]:
+    """Yield the documents of a table that has one of the `delimiters`. Raises UnreadableTextError."""
     if file.is_short and not file.start.strip():
         return
     table = _best_table(file, delimiters)
@@ -264,5 +266,5 @@ def _full(file: OpenFile, line: int, row: Row, width: int) -> Row:
     )
 
 
-TSV = Format("TSV", partial(_recognises, "\t", (".tsv", ".tab")), partial(_read, "\t,;|"))
-CSV = Format("CSV", partial(_recognises, ",;", (".csv",)), partial(_read, _DELIMITERS))
+TSV = Format("TSV", partial(_recognises, "\t", (".tsv", ".tab")), partial(read, "\t,;|"))
+CSV = Format("CSV", partial(_recognises, ",;", (".csv",)), partial(read, _DELIMITERS))

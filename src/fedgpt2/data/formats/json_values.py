@@ -7,7 +7,7 @@ from itertools import chain, islice
 from typing import Any
 
 from fedgpt2.data.formats import layouts
-from fedgpt2.data.formats.base import AS_TEXT, LONGEST, Document, Format, Numbered, OpenFile
+from fedgpt2.data.formats.base import AS_TEXT, LONGEST, Document, Format, Numbered, OpenFile, is_too_long
 from fedgpt2.data.formats.columns import SAMPLE_ROWS, USUAL_NAMES
 from fedgpt2.data.formats.messages import as_turns
 from fedgpt2.data.formats.records import documents_of
@@ -73,7 +73,7 @@ class _Values:
         return UnreadableTextError(f"{self._name}: line {line} is not JSON ({why}); mend it", remedies=[AS_TEXT])
 
     def _more(self) -> bool:
-        if len(self._text) - self._place > LONGEST:
+        if is_too_long(self._text[self._place :]):
             raise UnreadableTextError(
                 f"{self._name}: a JSON value has more than {LONGEST:,} characters, the limit; "
                 "write a list of shorter records, or JSON Lines"

@@ -34,10 +34,13 @@ from fedgpt2.model.chat.template import Chat, ChatTemplate, Message, Use
 __all__ = [
     "ANSWERS",
     "CHOSEN",
+    "LISTS",
     "QUESTIONS",
     "REJECTED",
+    "SYSTEM",
     "Layout",
     "Turns",
+    "doubtful_label",
     "layout_of",
     "named_layout",
     "turns_of",
@@ -45,8 +48,8 @@ __all__ = [
 ]
 
 # Names of columns, in any case; of several, the first counts.
-_LISTS = ("messages", "conversations", "conversation", "chat", "dialogue", "dialog", "turns", "contents")
-_SYSTEM = ("system", "system_prompt", "system_message", "system_instruction", "systeminstruction")
+LISTS = ("messages", "conversations", "conversation", "chat", "dialogue", "dialog", "turns", "contents")
+SYSTEM = ("system", "system_prompt", "system_message", "system_instruction", "systeminstruction")
 QUESTIONS = ("instruction", "prompt", "question", "query", "problem", "input", "inputs", "user", "human")
 _CONTEXTS = ("input", "context")
 ANSWERS = ("output", "response", "completion", "answer", "solution", "target", "targets", "assistant")
@@ -216,13 +219,13 @@ class Turns:
 def layout_of(columns: Columns) -> Layout | None:
     """Return the usual layout that these columns have; None if there is none."""
     lists = [name for name, values in columns.items() if _holds_turns(values) and name.lower() not in REJECTED]
-    system = first_named(columns, _SYSTEM)
+    system = first_named(columns, SYSTEM)
     question = first_named(columns, QUESTIONS)
     context = first_named(columns.keys() - {question}, _CONTEXTS)
     chosen = first_named((name for name in columns if not _holds_marks(columns[name])), CHOSEN)
     answer = chosen or first_named(columns, ANSWERS)
     others = [name for name in lists if name not in (system, answer)]
-    whole = first_named(lists, _LISTS) or (others[0] if len(others) == 1 and not (question and answer) else "")
+    whole = first_named(lists, LISTS) or (others[0] if len(others) == 1 and not (question and answer) else "")
 
     roles = [(system, "system")] if system else []
     if whole:
@@ -250,7 +253,7 @@ def named_layout(wanted: str, columns: Columns) -> Layout | None:
     if first_named(names, CHOSEN):  # else prompt,chosen,rejected would teach the rejected answer
         names = [name for name in names if name.lower() not in REJECTED]
     *asking, answer = names
-    return _layout(columns, [(name, "system" if name.lower() in _SYSTEM else "user") for name in asking], answer)
+    return _layout(columns, [(name, "system" if name.lower() in SYSTEM else "user") for name in asking], answer)
 
 
 def with_reasoning(layout: Layout, columns: Columns, template: ChatTemplate | None, *, is_named: bool) -> Layout:
@@ -272,7 +275,8 @@ def turns_of(columns: Columns) -> Turns | None:
     """Return the columns of records that are single messages of a user and an assistant; None for other records."""
     speaker = first_named(columns, SPEAKERS)
     content = first_named(columns, CONTENTS)
-    if not speaker or not content or not {"user", "assistant"} <= {*map(role_of, columns[speaker])}:
+    roles = {role_of(each) or str(each) for each in columns.get(speaker, ()) if not is_missing(each)}
+    if not content or len(roles) < 2 or not roles & {"user", "assistant"}:
         return None
     further = tuple(name for name in columns if name.lower() in _OF_A_MESSAGE)
     return Turns(speaker, content, first_named(columns, _GROUPS), further)
@@ -282,8 +286,7 @@ def _layout(columns: Columns, roles: Sequence[tuple[str, str]], answer: str) -> 
     """Return the layout of these columns, with those of the others that belong to a conversation."""
     others = {name: values for name, values in columns.items() if name not in (answer, *dict(roles))}
     nested = [name for name, values in others.items() if _holds_nested(values)]
-    answers = columns[answer] if answer else [(_turns(value) or [])[-1:] for value in columns[roles[-1][0]]]
-    marks = [name for name in others if name.lower() in _RECORD_MARKS and _marks_answers(name, others[name], answers)]
+    marks = [name for name in others if name.lower() in _RECORD_MARKS and _marks_answers(name, others[name])]
     return Layout(
         tuple(roles),
         answer,
@@ -295,19 +298,32 @@ def _layout(columns: Columns, roles: Sequence[tuple[str, str]], answer: str) -> 
     )
 
 
-def _marks_answers(name: str, values: Sequence[object], answers: Sequence[object]) -> bool:
-    """Whether a column says which answers are good. A `label` may instead be the class that the answer names."""
+def _marks_answers(name: str, values: Sequence[object]) -> bool:
+    """Whether a column says which answers are good. A `label` does only with true and false, as in TRL's KTO."""
     if name.lower() in (*CHOSEN, *REJECTED):
         return _holds_marks(values)
     if name.lower() != "label":
         return True
     given = [str(value).strip().lower() for value in values if not is_missing(value)]
-    if 2 * sum(value in ("true", "false") for value in given) >= len(given):
-        return True
-    if any(truth(value) is None for value in given):
-        return False
-    classes = {(truth(value), str(answer)) for value, answer in zip(values, answers, strict=False)}
-    return not (len(classes) == len(dict(classes)) and len(values) > 2 * len(classes))
+    return bool(given) and 2 * sum(value in ("true", "false") for value in given) >= len(given)
+
+
+def doubtful_label(layout: Layout, columns: Columns) -> str:
+    """Return the column `label` if its values, such as 0 and 1, may be classes or mark bad answers; else "".
+
+    They are classes if the answer merely names them.
+    """
+    label = first_named(columns.keys() - {*layout.text_columns}, ("label",))
+    given = [value for value in columns.get(label, ()) if not is_missing(value)]
+    if not given or label in layout.marks or any(truth(value) is None for value in given):
+        return ""
+    answers = (
+        columns[layout.answer]
+        if layout.answer
+        else [(_turns(each) or [])[-1:] for each in columns[layout.roles[-1][0]]]
+    )
+    classes = {(truth(value), str(answer)) for value, answer in zip(columns[label], answers, strict=False)}
+    return "" if len(classes) == len(dict(classes)) and len(given) > 2 * len(classes) else label
 
 
 def _holds_marks(values: Sequence[object]) -> bool:

@@ -7,13 +7,14 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from fedgpt2.data.formats.base import Document, Numbered, OpenFile
-from fedgpt2.data.formats.cells import Columns, Record, is_missing
+from fedgpt2.data.formats.cells import Columns, Record, as_text, is_missing
 from fedgpt2.data.formats.chat_exports import with_messages
 from fedgpt2.data.formats.columns import SAMPLE_ROWS, USUAL_NAMES, choose_column, find_layout
 from fedgpt2.data.formats.layouts import Layout, Turns
-from fedgpt2.data.formats.messages import joined
+from fedgpt2.data.formats.messages import joined, role_of
 from fedgpt2.errors import UnreadableTextError
-from fedgpt2.model.chat.template import Chat, Conversation, Message
+from fedgpt2.model.chat.template import ROLES, Chat, Conversation, Message
+from fedgpt2.terminal import shell_flags
 
 __all__ = ["conversations_of", "documents_of"]
 
@@ -37,6 +38,8 @@ def documents_of(file: OpenFile, batches: Iterable[Sequence[object]]) -> Iterato
         rest = ([(place, with_messages(record)) for place, record in batch] for batch in rest)
     for placed in rest:
         batch = list(placed)
+        if len(batch) < SAMPLE_ROWS:  # the last line of a short file comes in a batch of its own
+            batch += next(rest, ())
         if sample := [*islice((each for _, each in batch if isinstance(each, dict)), SAMPLE_ROWS)]:
             yield from _objects(file, _columns(sample), chain([batch], rest))
             return
@@ -133,16 +136,17 @@ class _Reader:
 
     def _choose(self, columns: Columns) -> Layout | str:
         usual = [name for name in columns if name.lower() in USUAL_NAMES and isinstance(columns[name][0], str)]
-        if usual and not self._file.config.column:
-            self._file.needs_scheme_3 = True
-            self._file.columns.setdefault(usual[0])
-            return usual[0]
         # One record cannot show what a column such as `label` means.
         rows = zip(*(self._sample.get(name, ()) for name in columns), strict=False)
         alike = [row for row in rows if None not in row]
         columns = {name: [*columns[name], *(row[i] for row in alike)] for i, name in enumerate(columns)}
-        layout = find_layout(self._file, columns)
-        return layout if isinstance(layout, Layout) else self._first
+        if isinstance(layout := find_layout(self._file, columns), Layout):
+            return layout
+        if usual and not self._file.config.column:
+            self._file.needs_scheme_3 = True
+            self._file.columns.setdefault(usual[0])
+            return usual[0]
+        return self._first
 
 
 def _bare(file: OpenFile, place: _Place, value: object) -> Document:
@@ -158,7 +162,7 @@ def _text(file: OpenFile, what: str, value: object) -> str:
     if is_missing(value):
         return ""
     if file.columns and type(value) in (int, float):  # spreadsheets make a number of a text such as "1984"
-        return str(value)
+        return as_text(value)
     raise UnreadableTextError(
         f"{file.name}: {what} is no string, but {value!r:.40}; write one string for each document"
     )
@@ -171,7 +175,29 @@ def _conversation(file: OpenFile, layout: Layout, place: _Place, record: Record)
     except (ValueError, RecursionError) as error:
         raise _refusal(file, place, error) from error
     file.changes.update(sorted(changes))
-    return "" if all(message.is_empty for message in chat.messages) else replace(chat, place=_named(place))
+    if all(message.is_empty for message in chat.messages):
+        return ""
+    return replace(chat, messages=[_with_known_role(file, place, each) for each in chat.messages], place=_named(place))
+
+
+def _with_known_role(file: OpenFile, place: _Place, message: Message) -> Message:
+    """Apply `--data.roles`. Raises UnreadableTextError for a role that neither it nor the chat template names."""
+    role = message.role
+    if role in ROLES:
+        return message
+    if meant := file.config.role_names.get(role.lower()):
+        return replace(message, role=role_of(meant) or meant)
+    template = file.rules.template
+    if template is None or any(f"{quote}{role}{quote}" in template.source for quote in "'\""):
+        return message
+    answers, asks = (
+        shell_flags({"--data.roles": f"{file.config.roles},{role[:40]}={meant}".lstrip(",")})
+        for meant in ("assistant", "user")
+    )
+    raise UnreadableTextError(
+        f"{file.name}: {_named(place)} has the unknown role {role[:40]}; learn its messages with {answers}, "
+        f"or only read them with {asks}"
+    )
 
 
 def _refusal(file: OpenFile, place: _Place, error: Exception) -> UnreadableTextError:
@@ -228,7 +254,7 @@ def _grouped(
 
 def _messages(file: OpenFile, layout: Turns, place: _Place, record: Record, changes: set[str]) -> list[Message]:
     try:
-        return layout.messages(record, changes)
+        return [_with_known_role(file, place, each) for each in layout.messages(record, changes)]
     except (ValueError, RecursionError) as error:
         raise _refusal(file, place, error) from error
 

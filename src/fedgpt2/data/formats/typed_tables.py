@@ -5,7 +5,7 @@ from typing import Any
 
 from fedgpt2.data.formats.base import Document, OpenFile
 from fedgpt2.data.formats.cells import Columns
-from fedgpt2.data.formats.columns import USUAL_NAMES, choose_column, find_layout
+from fedgpt2.data.formats.columns import USUAL_NAMES, check_one_reading, choose_column, find_layout, may_have_answers
 from fedgpt2.data.formats.decoded_sizes import sample_of, small_parts
 from fedgpt2.data.formats.records import conversations_of
 
@@ -31,16 +31,20 @@ def table_documents(
     strings = [name for name, kind in kinds.items() if "string" in kind and not _is_nested(kind)]
     wanted = [file.config.column] if file.config.column else USUAL_NAMES  # of two with usual names, `content`
     named = [name for name in wanted if name in strings or kinds.get(name, "").endswith("binary")][:1]
+    if not file.config.column and may_have_answers(kinds):
+        named = []
     first = sample(strings + [name for name in kinds if name.endswith("_id")] if named else list(kinds))
     layout = None if named and file.config.column else find_layout(file, first)
     if layout and named:  # single messages, whose calls and weights the sample has left out
         file.layouts.clear()
         layout = find_layout(file, sample(list(kinds)))
     if layout:
-        rows = (batch.to_pylist() for batch in _counted(file, kinds, layout.columns, batches))
+        rows = (_with_doubles(batch).to_pylist() for batch in _counted(file, kinds, layout.columns, batches))
         yield from conversations_of(file, layout, map(_without_nulls, rows))
         return
     shown = {name if name in strings else f"{name} ({kinds[name]})": values for name, values in first.items()}
+    if not file.config.column:
+        check_one_reading(file, first)
     column = choose_column(file, {named[0]: []} if named else shown, binary=True)
     for batch in _counted(file, kinds, [column], batches):
         yield [text or "" for text in batch.column(0).cast(pyarrow.large_string()).to_pylist()]
@@ -49,6 +53,14 @@ def table_documents(
 def first_line(error: Exception) -> str:
     """Return the beginning of an error's message."""
     return (str(error).splitlines() or [type(error).__name__])[0][:200]
+
+
+def _with_doubles(batch: Any) -> Any:  # noqa: ANN401
+    """Widen columns of 32-bit floats by their digits, or 0.1 would become 0.10000000149011612."""
+    for place, field in enumerate(batch.schema):
+        if str(field.type) == "float":
+            batch = batch.set_column(place, field.name, batch.column(place).cast("string").cast("float64"))
+    return batch
 
 
 def _without_nulls(value: Any) -> Any:  # noqa: ANN401

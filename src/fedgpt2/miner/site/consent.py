@@ -48,6 +48,7 @@ def site_wallet(wallet: Wallet, source: str) -> Wallet:
     """
     if wallet.hotkey != Wallet().hotkey:
         return wallet
+    source = source.removeprefix("text:").removeprefix("parquet:")
     place = source if "://" in source else os.path.realpath(os.path.expanduser(source))
     return replace(wallet, hotkey=f"site-{hashlib.sha256(os.fsencode(place)).hexdigest()[:8]}")
 

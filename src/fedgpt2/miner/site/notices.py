@@ -10,7 +10,7 @@ from fedgpt2.terminal import shell_command
 
 __all__ = ["first_lines", "last_lines"]
 
-_READING = ("column", "format", "encoding", "held_out", "revision")
+_READING = ("column", "format", "encoding", "roles", "held_out", "revision")
 
 
 def first_lines(data: DataSource, privacy: Privacy, log: Path) -> list[str]:

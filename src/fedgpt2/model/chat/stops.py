@@ -1,18 +1,27 @@
 """Where a generated answer ends."""
 
 from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
 
 from fedgpt2.model.chat.render import Rejection, render_each
 from fedgpt2.model.chat.template import ChatTemplate, Message
 
-__all__ = ["end_of_thought", "end_of_turn", "stops_of", "until"]
+__all__ = ["USUAL_THOUGHTS", "Thought", "end_of_turn", "stops_of", "thoughts_of", "until"]
 
 # No template has these words.
 _ANSWER = "answer7319"
 _QUESTION = "question7319"
 _THOUGHT = "thought7319"
 
-_USUAL_END_OF_THOUGHT = "</think>"
+
+class Thought(NamedTuple):
+    """The texts around a model's reasoning."""
+
+    begin: str
+    end: str
+
+
+USUAL_THOUGHTS = (Thought("<think>", "</think>"), Thought("[THINK]", "[/THINK]"))
 
 
 def stops_of(template: ChatTemplate, tokens: Iterable[str] = ()) -> list[str]:
@@ -35,14 +44,20 @@ def end_of_turn(template: ChatTemplate, tokens: Iterable[str]) -> str | None:
     return _first_token(closing, tokens)
 
 
-def end_of_thought(template: ChatTemplate) -> str:
-    """Return the text between a model's reasoning and its answer. Blocking. Raises as `render_each` does."""
+def thoughts_of(template: ChatTemplate) -> list[Thought]:
+    """Return the marks with which a model may reason: the usual ones, which it may have learnt, and its template's.
+
+    Blocking. Raises as `render_each` does.
+    """
     if template.built_in or not any(word in template.source for word in ("reasoning", "thinking")):
-        return _USUAL_END_OF_THOUGHT
-    reasoned = Message("assistant", _ANSWER, {"reasoning_content": _THOUGHT})
-    (text,) = render_each(template, [[Message("user", _QUESTION), reasoned]])
-    after_thought = "" if isinstance(text, Rejection) else text.partition(_THOUGHT)[2]
-    return after_thought.rpartition(_ANSWER)[0].strip() or _USUAL_END_OF_THOUGHT
+        return list(USUAL_THOUGHTS)
+    asked = [Message("user", _QUESTION)]
+    answers = Message("assistant", _ANSWER, {"reasoning_content": _THOUGHT}), Message("assistant", _ANSWER)
+    texts = render_each(template, [[*asked, answer] for answer in answers])
+    reasoned, plain = ("" if isinstance(text, Rejection) else text for text in texts)
+    before, _, after = reasoned.partition(_THOUGHT)
+    own = Thought(before.removeprefix(plain.partition(_ANSWER)[0]).strip(), after.rpartition(_ANSWER)[0].strip())
+    return [own, *USUAL_THOUGHTS] if own.end else list(USUAL_THOUGHTS)
 
 
 def _first_token(closing: str, tokens: Iterable[str]) -> str | None:
@@ -63,13 +78,15 @@ def _after_answer(template: ChatTemplate) -> tuple[str, str]:
 def until(pieces: Iterable[str], stops: Sequence[str]) -> Iterator[str]:
     """Yield the text before the first of `stops`, as soon as it cannot be the start of one; no more pieces are read."""
     wanted = [stop for stop in stops if stop]
+    longest = max(map(len, wanted), default=0)
     held = ""
     for piece in pieces:
         held += piece
         if found := [held.index(stop) for stop in wanted if stop in held]:
             yield held[: min(found)]
             return
-        doubtful = (i for i in range(len(held)) if any(stop.startswith(held[i:]) for stop in wanted))
+        ends = range(max(0, len(held) - longest), len(held))
+        doubtful = (i for i in ends if any(stop.startswith(held[i:]) for stop in wanted))
         certain = next(doubtful, len(held))
         yield held[:certain]
         held = held[certain:]

@@ -10,6 +10,7 @@ import msgspec
 __all__ = [
     "MOST_BYTES",
     "PLAIN",
+    "ROLES",
     "RULES_MARK",
     "Chat",
     "ChatTemplate",
@@ -20,6 +21,7 @@ __all__ = [
 ]
 
 MOST_BYTES = 1 << 20  # of a template's source; published ones have less than 20 kB
+ROLES = frozenset({"system", "user", "assistant", "tool"})
 # It stands among the tokens of a model's own template in a manifest, and names the rules by which answers are found.
 RULES_MARK = ("fedgpt2_rules", "0.6")
 

@@ -45,7 +45,7 @@ from fedgpt2.system.storage.bases import base_folder, copies
 from fedgpt2.system.storage.moved import moved_to
 from fedgpt2.types import ModelShape
 
-__all__ = ["base_of"]
+__all__ = ["base_of", "named_base"]
 
 # adapters name their base as it was typed, and the hub still knows these without an owner
 _SHORT_NAMES = {f"gpt2{size}": f"openai-community/gpt2{size}" for size in ("", "-medium", "-large", "-xl")}
@@ -54,23 +54,25 @@ _WRAPPERS = re.compile(r"\.(base_layer|token_adapter|modules_to_save)(?=\.)")  #
 _FACTORS = {".lora_A.weight": ".lora_B.weight", ".lora_embedding_A": ".lora_embedding_B"}
 
 
+def named_base(adapter: Path, *, with_weights: bool, progress: Callable[[float], None] | None = None) -> Path:
+    """Return the folder of the model that an adapter names; arguments as for `find_model`. Raises UsageError."""
+    config = read_adapter_config(adapter)
+    name = _base_name(adapter, config)
+    try:
+        folder = find_model(name, with_weights=with_weights, progress=progress, revision=config.revision or None)
+        read_config(folder)
+    except UsageError as error:
+        raise UsageError(f"{adapter / ADAPTER_CONFIG}: check base_model_name_or_path: {error}") from error
+    return folder
+
+
 def base_of(adapter: Path, *, with_weights: bool, progress: Callable[[float], None] | None = None) -> Path:
     """Return the folder of the model on which an adapter is plain LoRA; arguments as for `find_model`.
 
     Raises UsageError, and SetupError if the cache cannot be written.
     """
     config = read_adapter_config(adapter)
-    name = _base_name(adapter, config)
-
-    def fetch(*, with_weights: bool) -> Path:
-        try:
-            folder = find_model(name, with_weights=with_weights, progress=progress, revision=config.revision or None)
-            read_config(folder)
-        except UsageError as error:
-            raise UsageError(f"{adapter / ADAPTER_CONFIG}: check base_model_name_or_path: {error}") from error
-        return folder
-
-    base = fetch(with_weights=with_weights)
+    base = named_base(adapter, with_weights=with_weights, progress=progress)
     shape = stated_shape(base, read_config(base))
     layers = block_layers(shape)
     with open_tensors(adapter / ADAPTER_WEIGHTS) as opened:
@@ -80,7 +82,7 @@ def base_of(adapter: Path, *, with_weights: bool, progress: Callable[[float], No
         return base
 
     if not with_weights:
-        base = fetch(with_weights=True)
+        base = named_base(adapter, with_weights=True, progress=progress)
     files = [base / name for name in weight_files(base, read_config(base))]
     # Hashing a large base would take a minute each time, and whoever uses the result hashes that.
     sources = (*files, base / "config.json", adapter / ADAPTER_WEIGHTS, adapter / ADAPTER_CONFIG)

@@ -21,8 +21,9 @@ from fedgpt2.model.tokenizer.base import Tokenizer
 __all__ = ["ChatPrompts", "HarnessModel"]
 
 _TOP_K = 50  # what transformers, and so the harness's own model, samples from unless a task says otherwise
-_KNOWN = {"until", "max_gen_toks", "max_length", "do_sample", "temperature", "top_k", "top_p"}  # options of a request
-_NEUTRAL = {"num_beams": 1, "num_return_sequences": 1, "repetition_penalty": 1, "min_p": 0}  # values without effect
+# The options of a request
+_KNOWN = {"until", "max_gen_toks", "max_length", "do_sample", "temperature", "top_k", "top_p", "repetition_penalty"}
+_NEUTRAL = {"num_beams": 1, "num_return_sequences": 1, "min_p": 0}  # values without effect
 
 
 @dataclass(frozen=True)
@@ -46,11 +47,12 @@ class HarnessModel(TemplateLM):  # type: ignore[misc]  # the harness has no type
         first_token: int | None = None,
         end_tokens: Sequence[int] = (),
         chat: ChatPrompts | None = None,
+        repetition_penalty: float = 1.0,
     ) -> None:
         """`progress` gets the share of the current requests that is done.
 
         `first_token` stands before a text without context, and `end_tokens` end an answer; by default the end of text.
-        With `chat`, the tasks are asked in the chat template.
+        With `chat`, the tasks are asked in the chat template. `repetition_penalty`: that of the model's settings.
         """
         super().__init__()
         self.chat = chat
@@ -59,6 +61,7 @@ class HarnessModel(TemplateLM):  # type: ignore[misc]  # the harness has no type
         self._progress = progress
         self._first_token = tokenizer.end_of_text if first_token is None else first_token
         self._end_tokens = end_tokens
+        self._repetition_penalty = repetition_penalty
         self._generator = torch.Generator().manual_seed(0)  # so that the scores can be repeated
 
     @property
@@ -131,6 +134,7 @@ class HarnessModel(TemplateLM):  # type: ignore[misc]  # the harness has no type
             temperature=float(options.get("temperature", 0.0)),
             top_k=max(0, options.get("top_k", _TOP_K) or 0),
             top_p=options.get("top_p") or 1.0,
+            repetition_penalty=options.get("repetition_penalty") or self._repetition_penalty,
             ends=self._end_tokens,
             generator=self._generator,
         )

@@ -32,7 +32,7 @@ from fedgpt2.training.algorithms.steps import TakenStep
 from fedgpt2.training.gradient.strategy import Strategy
 from fedgpt2.types import Digest, WorkId
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.judging import commit_round, evaluate_round, note_round
+from fedgpt2.validator.judging import commit_round, evaluate_round, initial_loss, note_round
 from fedgpt2.validator.leading import Judged
 from fedgpt2.validator.plan.gradient_orders import FIRST_WINDOWS, Plan
 from fedgpt2.validator.plan.round_plan import encode_plan, stored_plan
@@ -75,9 +75,7 @@ class DirectRound:
         ctx = self._ctx
         now = self.now
         training = ctx.training
-        initial_loss = None
-        if now.number == 1:
-            initial_loss = await now.work("evaluate", training.evaluation.loss, ctx.report, ctx.stop)
+        initial = await now.work("evaluate", initial_loss, ctx, ctx.stop) if now.number == 1 else None
         if judged is None or judged.done():  # otherwise it is hashing these weights
             await now.work("snapshot", training.versions.digest)
 
@@ -92,7 +90,7 @@ class DirectRound:
         if ctx.directory.checkpoint_due(now.number, ctx.config.checkpoint.every, training):
             checkpoint = await now.work("checkpoint", ctx.directory.save, now.number, now.attempt, training)
         record = self._record(parent, position.tokens)
-        record = replace(record, initial_val_loss=initial_loss, val_loss=val_loss, sample=sample)
+        record = replace(record, initial_val_loss=initial, val_loss=val_loss, sample=sample)
         note_round(ctx, record)
         return PendingRound(now, record, position, partial(self.commit, record, checkpoint))
 

@@ -22,7 +22,7 @@ __all__ = ["describe_run", "settings_for"]
 
 _OWN = (
     *("model.", "ranking.", "checkpoint."),
-    *("data.source", "data.revision", "data.column", "data.format", "data.encoding", "data.held_out"),
+    *("data.source", "data.revision", "data.column", "data.format", "data.encoding", "data.roles", "data.held_out"),
     *("data.sites", "privacy."),
 )
 _IMPORTED = ("optimizer.name", "aggregation.rule")  # these may name a module

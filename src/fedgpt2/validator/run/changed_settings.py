@@ -5,12 +5,10 @@ from dataclasses import replace
 from typing import Any
 
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.config.defaults import MUONS
 from fedgpt2.config.flags import replace_values, values_of
 from fedgpt2.terminal import shell_word
 from fedgpt2.validator.plan.schedule import Position, decays, learning_rate, round_tokens
 from fedgpt2.validator.run.notices import rate_notice
-from fedgpt2.validator.run.settings import new_run_advice
 
 __all__ = ["effect_notices", "unused_notice"]
 
@@ -19,7 +17,8 @@ _DECAY = ("optimizer.min_lr_factor", "optimizer.horizon", "optimizer.decay")
 _RATE = ("optimizer.lr", *_WARMUP, *_DECAY)
 _BATCH = ("optimizer.batch", "optimizer.first_batch", "optimizer.critical_batch")
 _OF_ADAM = ("optimizer.beta2", "optimizer.eps")
-_READING = ("data.column", "data.format", "data.encoding", "data.revision")  # other data would have been refused
+# With these, other data would have been refused.
+_READING = ("data.column", "data.format", "data.encoding", "data.roles", "data.revision")
 _OF_GROUPS = (  # keys and their beginnings
     *("codec.", "aggregation.", "ranking.", "round.", "limits.", "run.score_windows", "run.check_budget"),
     *("optimizer.warmup_exchanges", "optimizer.batch_stretch"),
@@ -73,8 +72,7 @@ def _on_rate(config: ValidatorConfig, earlier: ValidatorConfig, former: Mapping[
     name = _TITLES.get(config.optimizer.name, config.optimizer.name)
     if now != learning_rate(unchanged, at):
         before = learning_rate(earlier, at)
-        effect = f"the learning rate of {name} goes from {before:.2e} to {now:.2e} in round {at.round}"
-        return effect + _about_adamw(config) if "optimizer.lr" in former else effect
+        return f"the learning rate of {name} goes from {before:.2e} to {now:.2e} in round {at.round}"
     if not former.keys() & _DECAY:
         return "no effect, because the warm-up is over" if former.keys() & _WARMUP else "no effect"
     if decays(config) or decays(unchanged):
@@ -104,15 +102,7 @@ def _on_others(config: ValidatorConfig, key: str, at: Position, *, is_direct: bo
         return "no effect until another machine joins"
     if key == "run.eval_windows":
         return "the validation loss is measured on other sequences from now on, so do not compare it with earlier ones"
-    effect = f"in effect from round {at.round} on"
-    return effect + _about_adamw(config) if key in _OF_ADAM else effect
-
-
-def _about_adamw(config: ValidatorConfig) -> str:
-    """Return a warning for a run on adapters with Muon, since a new run would take the same flag for one of AdamW."""
-    if not (config.model.shape.lora and config.optimizer.name in MUONS):
-        return ""
-    return f"; a run keeps its optimizer, so for AdamW {new_run_advice(config)}"
+    return f"in effect from round {at.round} on"
 
 
 def _flags(config: ValidatorConfig, former: Mapping[str, Any]) -> str:

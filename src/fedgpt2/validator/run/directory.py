@@ -24,7 +24,7 @@ from fedgpt2.data.manifest import Manifest, read_manifest, write_manifest
 from fedgpt2.data.reading import Reading
 from fedgpt2.errors import CheckpointError, DiskFullError, OtherOptimizerError, RunDirectoryError
 from fedgpt2.model.chat.template import ChatTemplate
-from fedgpt2.model.pretrained.bases.keeping import keep_in_run
+from fedgpt2.model.pretrained.bases.keeping import keep_in_run, keep_initial
 from fedgpt2.model.pretrained.bases.origin import describe, read_origin, write_origin
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
@@ -359,6 +359,7 @@ def open_run_directory(
             if template and not has_checkpoint(path):
                 store_template(path, template)
                 store_extras(path, config.model, reading)
+                keep_initial(config.model.init, path, has_adapters=bool(config.model.shape.lora))
             write_manifest(path, manifest)
             directory = RunDirectory(path, config, manifest, ledger, key, found)
             directory.locked = locked

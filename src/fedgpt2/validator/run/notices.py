@@ -229,10 +229,11 @@ def _advice(config: ValidatorConfig, record: RoundRecord, limit: Limit) -> str |
 def best_notice(best: Best) -> str:
     """Say which weights a run keeps."""
     if best.is_tie:
-        return (
-            f"the last weights are kept: the lowest validation loss, {loss(best.loss)} after round {best.round}, "
-            "is within the noise of theirs"
-        )
+        when = f"after round {best.round}" if best.round else "before training"
+        lowest = f"the lowest validation loss, {loss(best.loss)} {when}"
+        return f"the last weights are kept: {lowest}, is within the noise of theirs"
+    if not best.round:
+        return f"the initial weights are kept: training has made their validation loss, {loss(best.loss)}, only worse"
     which = "averaged weights" if best.averaged else "weights"
     return f"the {which} after round {best.round} have the lowest validation loss, {loss(best.loss)}, and are kept"
 

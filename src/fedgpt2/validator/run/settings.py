@@ -50,6 +50,7 @@ _END = ("rounds", "tokens", "epochs")
 _UNREPORTED = (*_END, *DATA_PATHS, "run.full_length", "model.", "lora.", "data.seq_len", "data.loss", "data.sites")
 # if the user gives one of a pair, the kept value of the other might take its effect away
 _PAIRS = (_END, ("optimizer.warmup", "optimizer.warmup_tokens"))
+_OF_ADAMW = ("optimizer.lr", "optimizer.beta2", "optimizer.eps")
 _OF_PERIODS = ("ranking.period", "ranking.proof", "ranking.discount", "ranking.no_log_discount")
 _FOLLOWING = {  # if the user gives one of these, the others get their defaults again
     "followers.port": ("optimizer.decay",),
@@ -82,6 +83,7 @@ def kept_settings(path: Path, found: RunInfo, given: Mapping[str, Any]) -> dict[
     if not has_checkpoint(path):  # it may have failed because of a setting
         return {}
     stored, changed = _stored(found, path), {*given}
+    _check_optimizer(path, found, stored, given)
     changed.update(*(keys for keys in _PAIRS if given.keys() & keys))
     if given.get("codec.profile", stored.get("codec.profile")) != stored.get("codec.profile"):
         changed.update(PROFILES.get(given["codec.profile"], ()), ("codec.state", "codec.update", "codec.gradient"))
@@ -97,6 +99,18 @@ def kept_settings(path: Path, found: RunInfo, given: Mapping[str, Any]) -> dict[
     stored |= located_data(stored, found, path)
     kept = {key: value for key, value in stored.items() if key not in changed}
     return kept | without_origin(found, given)
+
+
+def _check_optimizer(path: Path, found: RunInfo, stored: Mapping[str, Any], given: Mapping[str, Any]) -> None:
+    """Raise UsageError for a setting that a new run on adapters would give to AdamW, and this one to Muon."""
+    keys = [key for key in _OF_ADAMW if key in given and given[key] != stored.get(key)]
+    name = found.identity.optimizer
+    if keys and found.model.lora and name in MUONS and "optimizer.name" not in given:
+        flags = shell_flags({"--model.init": path, "--lora.rank": found.model.lora.rank})
+        raise UsageError(
+            f"--{keys[0]} is meant for AdamW, but {path} trains with Muon, whose --{keys[0]} is {stored.get(keys[0])}; "
+            f"add --optimizer.name {name} to change that, or for AdamW choose another --run.dir, with {flags}"
+        )
 
 
 def former_values(config: ValidatorConfig, found: RunInfo, path: Path) -> dict[str, Any]:

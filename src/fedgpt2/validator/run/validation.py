@@ -1,7 +1,6 @@
 """Decide what a run holds out, and on how many sequences it measures the validation loss. Blocking."""
 
 from dataclasses import replace
-from pathlib import Path
 
 from fedgpt2.batch import Batch
 from fedgpt2.config import Data, ValidatorConfig, path_of
@@ -9,12 +8,12 @@ from fedgpt2.config.conditions import REMOTE
 from fedgpt2.config.data import NO_FILES, OFF
 from fedgpt2.config.table import is_open
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.manifest import Manifest, read_manifest
-from fedgpt2.data.prepared import PreparedSource
+from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.reading import NO_SPLIT
-from fedgpt2.data.validation import validation_batch, validation_size
+from fedgpt2.data.validation import unseen_texts, validation_batch, validation_size
 from fedgpt2.errors import UsageError
 from fedgpt2.reporting.ledger.run_info import RunInfo, read_info
+from fedgpt2.reporting.observe.text import many
 from fedgpt2.system.storage.files import disk_errors
 from fedgpt2.validator.plan.schedule import affordable_sequences
 from fedgpt2.validator.run.settings import has_checkpoint, new_run_advice
@@ -52,25 +51,22 @@ def _begun_run(config: ValidatorConfig) -> RunInfo | None:
 
 
 def overlap_notice(config: ValidatorConfig, corpus: Corpus) -> str | None:
-    """Return a warning for a new run that goes on from one of ours, and draws its validation set from other data.
+    """Return a line on the held-out rows that the initial model has been trained on, if there are any.
 
-    The held-out share is a rank among all documents, so adding some moves the border over trained ones. An export does
-    not list its documents, so the overlap itself is unknown.
+    Raises UsageError if no other is left, and only the validation loss would end the run.
     """
-    source = corpus.source
-    is_drawn = isinstance(source, PreparedSource) and not source.header.account.held_out_files
-    if not (config.model.init and is_drawn) or corpus.manifest.split == NO_SPLIT or _begun_run(config):
+    unseen = unseen_texts(corpus)
+    if unseen is None:
         return None
-    export = Path(config.model.init).expanduser()
-    if not (export / "run.json").is_file():
-        return None
-    trained = read_manifest(export.parent)  # of the run, if the export is still in its directory
-    if trained and trained.files == corpus.manifest.files and not trained.trained_on_held_out:
-        return None
-    return (
-        "the validation set is drawn anew: if this data set has rows on which the initial model was trained, some may "
-        "now be held out, and make the validation loss too low; --data.held_out FILE gives both runs the same one"
-    )
+    cause = "the initial model may have been trained on"
+    if unseen:
+        return f"the validation set has only {many(len(unseen), 'row')}, because {cause} the other held-out ones"
+    if not (config.rounds or config.tokens or config.epochs):
+        raise UsageError(
+            f"{cause} all held-out rows, so no validation loss can end this run; give --epochs, or name other rows "
+            "with --data.held_out FILE"
+        )
+    return f"this run has no validation loss, because {cause} all held-out rows; --data.held_out FILE names others"
 
 
 def with_validation(config: ValidatorConfig, typed: ValidatorConfig, corpus: Corpus) -> ValidatorConfig:
@@ -83,7 +79,7 @@ def with_validation(config: ValidatorConfig, typed: ValidatorConfig, corpus: Cor
     wanted = config.run.eval_windows
     if config.run.patience:  # otherwise the loss decides nothing, and miners would wait for it in vain
         wanted = max(wanted, affordable_sequences(config, corpus.training_tokens()))
-    return replace(config, run=replace(config.run, eval_windows=validation_size(corpus, wanted)))
+    return replace(config, run=replace(config.run, eval_windows=validation_size(corpus, wanted) or wanted))
 
 
 def report_batch(corpus: Corpus, count: int) -> Batch:

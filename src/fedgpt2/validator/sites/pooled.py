@@ -12,7 +12,8 @@ from fedgpt2.config.conditions import is_protected
 from fedgpt2.config.table import is_open
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.manifest import PROTECTED_SITES, SITES, Manifest
-from fedgpt2.data.page_source import Pool, SourceFile
+from fedgpt2.data.page_source import Pool, SourceFile, mark
+from fedgpt2.data.reading import SPLIT_BY_QUESTION
 from fedgpt2.data.sources import Progress
 from fedgpt2.data.validation import WHOLE_SET
 from fedgpt2.errors import CorpusError
@@ -37,9 +38,10 @@ class _NoPages:
     pools: Mapping[Pool, int] = field(default_factory=lambda: dict.fromkeys(Pool, 1))
     attribution: str = ""
     store: None = None
+    marks: tuple[SourceFile, ...] = ()
 
     def files(self) -> list[SourceFile]:
-        return []
+        return list(self.marks)
 
     def documents(self, pool: Pool, page: int) -> list[str]:
         raise CorpusError(f"the sites keep their data, so there is no shard {page} of the {pool} pool here")
@@ -48,11 +50,17 @@ class _NoPages:
 NO_PAGES = _NoPages()
 
 
-def manifest_for(config: ValidatorConfig, tokenizer: Tokenizer, template: ChatTemplate, seq_len: int) -> Manifest:
-    """Return the manifest by which every site reads its files. Nothing in it depends on a file."""
+def manifest_for(
+    config: ValidatorConfig, tokenizer: Tokenizer, template: ChatTemplate, seq_len: int, begun: Manifest | None = None
+) -> Manifest:
+    """Return the manifest by which every site reads its files. Nothing in it depends on a file.
+
+    `begun`: that of a resumed run, which keeps its split.
+    """
+    marks = () if is_protected(config) else (mark(SPLIT_BY_QUESTION),)
     return Manifest(
         source=NO_PAGES.name,
-        files=(),
+        files=begun.files if begun else marks,
         tokenizer=tokenizer.name,
         seq_len=seq_len,
         seed=config.run.seed,
@@ -93,7 +101,7 @@ class PooledCorpus(Corpus):
 
     def __init__(self, manifest: Manifest, tokenizer: Tokenizer, sequences: int = 0) -> None:
         """`sequences`: of all sites for training; 0 until they have declared them."""
-        super().__init__(NO_PAGES, manifest, tokenizer)
+        super().__init__(_NoPages(marks=manifest.files), manifest, tokenizer)
         self._sequences = sequences
 
     def count_epoch(self, progress: Progress | None = None) -> int:

@@ -178,7 +178,7 @@ class _Start:
             self.observer.explain(line)
         tokenizer = await off_loop(run_tokenizer, config, NO_PAGES)
         begun = await off_loop(begun_manifest, config)
-        manifest = manifest_for(config, tokenizer, template, await off_loop(first_length, config, begun))
+        manifest = manifest_for(config, tokenizer, template, await off_loop(first_length, config, begun), begun)
         check_sequence(config, manifest)
         return PooledCorpus(manifest, tokenizer)
 

@@ -34,7 +34,7 @@ def first_corpus(config: ValidatorConfig) -> PooledCorpus:
     check_kind(config)
     tokenizer = run_tokenizer(config, NO_PAGES)
     begun = begun_manifest(config)
-    manifest = manifest_for(config, tokenizer, run_template(config), first_length(config, begun))
+    manifest = manifest_for(config, tokenizer, run_template(config), first_length(config, begun), begun)
     check_sequence(config, manifest)
     if begun:
         check_same_run(config, replace(manifest, template=begun.template), started=True)

@@ -44,7 +44,11 @@ def contest(best: Best | None, now: Best, sizes: Sequence[float]) -> Best:
     if best is None or now.loss < best.loss:
         return now
     is_tie = now.loss - best.loss <= noise(best.parts, now.parts, sizes)
-    return replace(best, later=best.later + 1, later_tokens=now.tokens, is_tie=is_tie, last_averaged=now.averaged)
+    best = replace(best, later=best.later + 1, later_tokens=now.tokens, is_tie=is_tie, last_averaged=now.averaged)
+    if not best.round and (best.trained_loss is None or now.loss < best.trained_loss):
+        # A loss that has risen at first, and is falling again, has not stalled.
+        return replace(best, tokens=now.tokens, later=0, trained_loss=now.loss)
+    return best
 
 
 class BestWeights:
@@ -77,6 +81,13 @@ class BestWeights:
         if self.state and self.state.is_tie:
             return self._present(averaged=self.state.last_averaged)
         return self.weights
+
+    @one_at_a_time()
+    def begin(self, batch: Batch, stop: Stop | None = None) -> float:
+        """Take the weights before the first step as the best so far, and return their loss. Raises as `compare`."""
+        self.state = self._measure(Position(0, 0), batch, stop, averaged=False)
+        self.weights.copy_(self._present(averaged=False))
+        return self.state.loss
 
     @one_at_a_time()
     def compare(self, at: Position, batch: Batch, steps: int = 0, stop: Stop | None = None) -> tuple[float, Best]:

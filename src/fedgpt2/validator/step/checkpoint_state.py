@@ -25,6 +25,7 @@ class Best(Struct, frozen=True, kw_only=True):
     parts: tuple[float, ...] = ()  # the terms of `loss`, see `model.loss.part_losses`
     is_tie: bool = False  # whether the last evaluation was worse by no more than the noise; its weights then count
     last_averaged: bool = False  # `averaged` of that evaluation
+    trained_loss: float | None = None  # if these are the initial weights: the lowest loss of the later ones
 
 
 class CheckpointState(Struct, frozen=True, kw_only=True):

@@ -11,15 +11,29 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from fedgpt2.model.pretrained.adapter_config import is_adapter
 from fedgpt2.protocol.base_model import base_digest
 from fedgpt2.system.storage.bases import base_folder, copies, hashed, locate, register
 from fedgpt2.system.storage.files import disk_errors
 
-__all__ = ["KEPT", "copy_model", "keep_beside", "keep_in_run", "link_file", "new_folder", "set_aside", "set_aside_as"]
+__all__ = [
+    "INITIAL",
+    "KEPT",
+    "copy_model",
+    "keep_beside",
+    "keep_in_run",
+    "keep_initial",
+    "link_file",
+    "new_folder",
+    "set_aside",
+    "set_aside_as",
+]
 
 _LOGGER = logging.getLogger(__name__)
 
 KEPT = "base"  # the folder in a run directory
+INITIAL = "initial"  # the same for the model that a run began from, unless that is its base
+_MODEL_FILES = (".safetensors", ".json", ".jinja", ".txt", ".model")
 
 
 def keep_in_run(digest: str, run: Path, *, again: bool) -> None:
@@ -36,6 +50,24 @@ def keep_in_run(digest: str, run: Path, *, again: bool) -> None:
             shutil.rmtree(kept)
     if (source / "run.json").is_file() and not kept.exists():
         _link_model(source, kept)
+
+
+def keep_initial(init: str, run: Path, *, has_adapters: bool) -> None:
+    """Copy the folder `init` of a new run into its directory, to compare with later. Blocking. Raises SetupError.
+
+    Other programs overwrite files in place, so a link would not do. A frozen base is known by its digest instead.
+    """
+    source = Path(init).expanduser()
+    if source.resolve() == (run / INITIAL).resolve():
+        return
+    with disk_errors(run):
+        if (run / INITIAL).exists():  # of a start that finished no round
+            shutil.rmtree(run / INITIAL)
+    if init and source.is_dir() and (is_adapter(source) or not has_adapters):
+        with new_folder(run / INITIAL) as draft:
+            for file in source.iterdir():
+                if file.suffix in _MODEL_FILES and file.is_file():
+                    shutil.copy2(file, draft)
 
 
 def keep_beside(digest: str, adapter: Path) -> None:
