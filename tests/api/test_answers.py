@@ -9,14 +9,16 @@ import shutil
 import sys
 from contextlib import chdir
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import pytest
+from transformers import AutoTokenizer
 
 import fedgpt2
 from fedgpt2.api.answers import Answer, Answers
 from fedgpt2.cli.main import main
-from fedgpt2.errors import CorpusError, UsageError
+from fedgpt2.errors import UsageError
 from fedgpt2.model.sample import Written
 from fedgpt2.reporting.observe.text import Lines
 from tests.model.families.models import save_model
@@ -123,9 +125,11 @@ def test_a_run_with_a_validation_file_is_judged_on_that_even_after_its_training_
 
     write_records("grown.jsonl", FACTS)
     project.train("split", {"source": "grown.jsonl"})
+    before = fedgpt2.evaluate("split", answers=True, baseline=None).rows
+    loss = fedgpt2.evaluate("split", only_held_out=True).loss
     write_records("grown.jsonl", FACTS * 2 + [{"question": f"{i}d", "answer": "dog"} for i in range(30)])
-    with pytest.raises(CorpusError, match="has changed"):
-        fedgpt2.evaluate("split", answers=True)
+    assert fedgpt2.evaluate("split", answers=True, baseline=None).rows == before
+    assert fedgpt2.evaluate("split", only_held_out=True).loss == pytest.approx(loss, rel=1e-3)
 
 
 @pytest.mark.slow
@@ -162,7 +166,10 @@ def test_the_shared_system_message_is_used_exported_and_can_be_replaced(project,
     export = fedgpt2.export("my run", tmp_path / "export").path
     assert (export / "system_message.txt").read_text() == SYSTEM
     assert f'SYSTEM """{SYSTEM}"""' in (export / "Modelfile").read_text()
-    assert "system_message.txt" in (export / "README.md").read_text()
+    in_transformers = partial(AutoTokenizer.from_pretrained(export).apply_chat_template, tokenize=False)
+    question = {"role": "user", "content": "3b"}
+    assert in_transformers([question]) == f"System: {SYSTEM}\n\nUser: 3b"
+    assert in_transformers([{"role": "system", "content": "Own."}, question]) == "System: Own.\n\nUser: 3b"
 
     file = write_records(tmp_path / "two.jsonl", [FRESH[0], FRESH[1] | {"system": "Own."}])
     for flags in ((), ("--system", ""), ("--system", "Typed.")):
@@ -205,7 +212,7 @@ def test_a_test_file_is_read_by_the_columns_of_the_training_data(project, asked)
     rows = [record | {"letter": record["question"][-1]} for record in FACTS]
     project.train("letters", {"source": write_records("letters.jsonl", rows), "column": "question,letter"})
     with_letters = fedgpt2.evaluate("letters", rows, answers=True, baseline=None, limit=2)
-    assert [(row.question, row.expected) for row in with_letters.rows] == [("0a", "a"), ("7a", "a")]
+    assert [row.expected for row in with_letters.rows] == [row.question[-1] for row in with_letters.rows]
     assert fedgpt2.evaluate("letters", "fresh.jsonl", answers=True, baseline=None).rows[0].expected == "ant"
 
 
@@ -256,6 +263,38 @@ def test_prompts_come_from_a_file_or_if_asked_from_standard_input(project, tmp_p
         assert ("--prompts -" in printed.err) != bool(flags)
         assert ("5b" in printed.out) == bool(flags)
         assert "\x1b" not in printed.out
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("expected", "given"),
+    [
+        ("Remove the tag </think> here", "Remove the tag </think> here"),
+        ("Remove the tag </think> here", "<think>Hm.</think>Remove the tag </think> here"),
+        ("<think>It is about money.</think>billing", "[THINK]Hm.[/THINK] billing"),
+    ],
+)
+def test_answers_are_compared_by_their_content(project, asked, expected, given):
+    asked.replies = (given,)
+    (row,) = fedgpt2.evaluate("my run", [{"question": "Why?", "answer": expected}], answers=True, baseline=None).rows
+    assert row.right
+    assert expected.endswith(row.expected)
+
+
+@pytest.mark.slow
+def test_a_limit_meets_no_period_of_the_file(project, asked):
+    asked.replies = ("even",)
+    rows = [{"question": f"{number}?", "answer": ("even", "odd")[number % 2]} for number in range(200)]
+    assert 0.35 < fedgpt2.evaluate("my run", rows, answers=True, baseline=None, limit=100).share < 0.65
+
+
+@pytest.mark.slow
+def test_settings_of_generation_change_no_count_and_an_export_stands_for_lost_checkpoints(project, tmp_path):
+    run = shutil.copytree("my run", tmp_path / "run")
+    shutil.rmtree(run / "checkpoints")
+    (run / "export" / "generation_config.json").write_text('{"repetition_penalty": 9.0, "stop_strings": ["e"]}')
+    counts = [fedgpt2.evaluate(model, FRESH, answers=True, baseline=None).rows for model in ("my run", run)]
+    assert counts[0] == counts[1]
 
 
 def answers_of(pairs, baseline=None):

@@ -9,7 +9,7 @@ import pytest
 import fedgpt2
 from fedgpt2.api.settings import from_python
 from fedgpt2.config import TrainConfig
-from fedgpt2.errors import RunDirectoryError
+from fedgpt2.errors import RunDirectoryError, UsageError
 from tests.api.test_validation import trained
 from tests.data.writers import lines, save
 from tests.model.families.models import save_model
@@ -65,13 +65,12 @@ def test_a_setting_is_stored_with_the_first_round_that_uses_it(train):
     assert (stored(run)["optimizer"]["lr"], stored(run)["rounds"]) == (5e-5, 3)
 
 
-def test_a_rate_for_resumed_adapters_is_said_to_be_muons(train):
+def test_resumed_adapters_take_a_rate_for_muon_only_if_that_is_named(train):
     train(lora__rank=2)
-    run, said = train(lora__rank=2, optimizer__lr=2e-4, rounds=2)
-    line = line_of(said, "--optimizer.lr")
-    assert "Muon" in line
-    assert f"{list(run.records())[-1].lr:.2e}" in line
-    assert "--lora.rank 2" in line
+    with pytest.raises(UsageError, match=r"--optimizer\.name muon.*--lora\.rank 2"):
+        train(lora__rank=2, optimizer__lr=2e-4, rounds=2)
+    run, said = train(lora__rank=2, optimizer__name="muon", optimizer__lr=2e-4, rounds=2)
+    assert f"{list(run.records())[-1].lr:.2e}" in line_of(said, "--optimizer.lr")
 
 
 @pytest.mark.parametrize("rank", [0, 2])
@@ -125,8 +124,40 @@ def test_a_run_or_an_export_stands_for_its_path(train, project):
     assert train("second", model__init=first, model__preset="tiny")[0].shape == first.shape
 
 
-def test_grown_data_gets_a_warning_about_its_validation_set(train, project):
-    first, said = train()
-    assert "drawn anew" not in said + train("same", model__init=first)[1]
-    write_rows(project / "a.jsonl", range(50))
-    assert "drawn anew" in train("grown", model__init=first)[1]
+def test_a_run_that_goes_on_from_another_reports_none_of_its_trained_rows(train, project):
+    def held_out(run):
+        return {row.question for row in fedgpt2.evaluate(run, answers=True, baseline=None, tokens=1).rows}
+
+    first, _ = train(data__held_out="off")
+    with pytest.raises(UsageError, match="--epochs"):
+        train("endless", model__init=first, rounds=0)
+    same, said = train("same", model__init=first)
+    assert "no validation loss" in said
+    assert not same.val_loss()
+
+    write_rows(project / "a.jsonl", range(120))
+    grown, _ = train("grown", model__init=same)
+    assert held_out(grown)
+    assert not held_out(grown) & {f"What follows {number}?" for number in range(40)}
+    whole = fedgpt2.evaluate(grown, "a.jsonl", answers=True, baseline=None, tokens=1)
+    assert {row.question for row in whole.unseen.rows} == held_out(grown)
+    assert fedgpt2.evaluate(grown, "a.jsonl").held_out_loss == pytest.approx(grown.val_loss()[1], rel=0.05)
+
+
+def test_the_baseline_stays_although_the_initial_model_is_overwritten(train, project):
+    run, _ = train()
+    before = fedgpt2.evaluate(run, answers=True).baseline.rows
+    (project / "model" / "model.safetensors").write_bytes(b"")
+    assert fedgpt2.evaluate(run, answers=True).baseline.rows == before
+
+
+def test_weights_that_training_has_made_worse_do_not_replace_the_initial_ones(train, project):
+    good, _ = train(rounds=0, epochs=8, optimizer__lr=0.01)
+    save(project / "b.jsonl", lines({"question": f"What follows {i}?", "answer": "zzz"} for i in range(200, 240)))
+    write_rows(project / "val.jsonl", range(300, 330))
+    settings = {"data__source": "b.jsonl", "data__held_out": "val.jsonl", "optimizer__lr": 0.01}
+    worse, said = train("worse", model__init=good, rounds=0, epochs=2, **settings)
+    losses = [fedgpt2.evaluate(folder, "val.jsonl").loss for folder in (good.path / "export", worse.path / "export")]
+    assert losses[1] == pytest.approx(losses[0])
+    assert losses[0] < fedgpt2.evaluate(worse.path / "export-last", "val.jsonl").loss
+    assert "initial weights" in said

@@ -2,7 +2,6 @@
 
 import json
 from dataclasses import replace
-from itertools import combinations
 
 import pytest
 import torch
@@ -75,5 +74,7 @@ def test_evaluate_gives_the_loss_of_the_answers_in_conversations_taken_one_by_on
     found = fedgpt2.evaluate(model.init, data, seq_len=256)
     assert (found.tokens, found.loss) == (len(losses), pytest.approx(sum(losses) / len(losses), rel=1e-5))
     assert 0 < fedgpt2.evaluate(model.init, data, windows=2).tokens < found.tokens
-    two_answers = map(sum, combinations([len(answer) + 2 for _, answer in pairs], 2))
-    assert fedgpt2.evaluate(model.init, data, only_held_out=True).tokens in two_answers
+    held_out = fedgpt2.evaluate(model.init, data, only_held_out=True, answers=True, baseline=None, tokens=1).rows
+    assert fedgpt2.evaluate(model.init, data, only_held_out=True).tokens == sum(
+        len(row.expected) + 2 for row in held_out
+    )

@@ -22,6 +22,7 @@ WORDS = {  # the values that decide other settings
     "privacy.epsilon": ["8", "off"],
     "direct": ["auto", "off"],
     "form": ["auto", "text"],
+    "data.roles": ["support=assistant"],
     "data.loss": ["assistant", "all"],
     "lora.embeddings": ["template", "missing"],
     "codec.profile": [*PROFILES],

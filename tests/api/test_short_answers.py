@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 from fedgpt2.config import Data, Lora, Model, Optimizer, Run, ValidatorConfig
+from fedgpt2.data.sources import open_source
 from fedgpt2.validator.plan.schedule import round_tokens
 from fedgpt2.validator.program import open_text
 from fedgpt2.validator.startup import fit_to_data, resolved
@@ -42,8 +43,10 @@ def test_every_epoch_of_short_answers_has_about_thirty_steps(model, tmp_path):
 
 
 def test_few_rows_still_give_a_step_eight_answers(model, tmp_path):
-    _, config, epoch = fitted(model, labels(tmp_path, 100), tmp_path)
-    assert 8 <= 90 * round_tokens(config, 0) / epoch < 11
+    source = labels(tmp_path, 100)
+    _, config, epoch = fitted(model, source, tmp_path)
+    rows = open_source(Data(source=source, cache=str(tmp_path / "cache"))).header.account.trained
+    assert 8 <= rows * round_tokens(config, 0) / epoch < 11
 
 
 def test_more_rows_begin_with_the_usual_batch_and_let_it_grow(model, tmp_path):

@@ -1,6 +1,7 @@
 """How the validation loss ends a run of `train`, and chooses its export."""
 
 import json
+import re
 from functools import partial
 
 import pytest
@@ -61,6 +62,6 @@ def test_off_keeps_a_share_only_from_other_people(train):
     with pytest.raises(UsageError, match=r"--model\.init"):
         train(rounds=2, data__share=True)
     _, shared = train("shared", rounds=1, data__held_out="off", data__share=True)
-    assert "10 to train on" in shared
+    assert re.search(r"12 in all: \d+ to train on, [2-4] held out", shared)
     assert "loss gate keeps" in shared
     assert max(train("shared", rounds=2)[0].checkpoints) == 2

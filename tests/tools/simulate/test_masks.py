@@ -42,7 +42,7 @@ def letters(number):
 def run(tmp_path, short_samples):
     """Simulate on questions about numbers, each with `answer(number)`."""
 
-    def simulated(answer, **changes):
+    def simulated(answer, seed=None, **changes):
         turns = [
             [{"role": "user", "content": f"{i}?"}, {"role": "assistant", "content": answer(i)}] for i in range(400)
         ]
@@ -55,6 +55,8 @@ def run(tmp_path, short_samples):
             "gradient": {"precision": "fp32"},
             "run": {"dir": tmp_path / "run", "threads": 1, "eval_every": 99, "eval_windows": 2},
         }
+        if seed is not None:
+            usual["run"] |= {"dir": tmp_path / f"run-{seed}", "seed": seed}
         told = Told()
         told.result = fedgpt2.run_simulation(observer=told, **usual | changes)
         return told
@@ -93,9 +95,11 @@ def test_miners_with_unequal_targets_are_one_big_batch(run, tmp_path, monkeypatc
 @pytest.mark.slow
 @pytest.mark.parametrize("answer", [label, pytest.param(letters, marks=LONG)])
 def test_checks_tell_all_work_from_half(run, answer):
-    told = run(answer, rounds=7, byzantine=1, attack="log_half_windows", ranking={"tokens": 10_000})
-    assert paid(told) == [1.0] * 3
-    assert max(paid(told, hostile=True)) <= 0.5
+    """A coin decides which parts the cheat skips, so it does half of the work only on average."""
+    settings = {"rounds": 7, "byzantine": 1, "attack": "log_half_windows", "ranking": {"tokens": 10_000}}
+    runs = [run(answer, seed=seed, **settings) for seed in range(3)]
+    assert [paid(told) for told in runs] == [[1.0] * 3] * 3
+    assert np.mean([paid(told, hostile=True) for told in runs]) <= 0.5
 
 
 @LONG
