@@ -135,7 +135,8 @@ REFUSED = {
     "a.png": (random.Random(0).randbytes(5000), "not text, but binary"),  # noqa: S311
     "tokens.bin": (np.arange(50_000, dtype="<u2").tobytes(), "not text, but binary"),
     "a.pdf": (b"%PDF-1.7\n", "a PDF file"),
-    "a.xlsx": (b"PK\x03\x04", "zip archive"),
+    "a.docx": (b"PK\x03\x04", "zip archive"),
+    "a.xlsx": (b"PK\x03\x04", "damaged"),
     "lfs.jsonl": (b"version https://git-lfs.github.com/spec/v1\n", "git lfs pull"),
     "lfs.parquet": (b"version https://git-lfs.github.com/spec/v1\n", "git lfs pull"),
     "meta.pkl": (pickle.dumps(PLAIN), "Python objects"),

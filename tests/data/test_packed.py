@@ -88,7 +88,8 @@ def test_each_conversation_is_once_in_the_pages_whole_and_with_its_answers_marke
         np.concatenate([corpus.page_rows(Pool.ASSIGN, page) for page in range(corpus.manifest.pools[Pool.ASSIGN])])
     )
     assert account.trained == len(unpacked(corpus, [Pool.ASSIGN]))
-    assert account.held_out == len(conversations) // 10
+    assert account.held_out == len(unpacked(corpus, [Pool.REPORT, Pool.SCORE]))
+    assert account.held_out == pytest.approx(len(conversations) / 10, abs=len(conversations) ** 0.5)
     assert (account.packing.sequences, account.packing.targets) == (corpus.count_epoch(), epoch.n_targets)
 
 

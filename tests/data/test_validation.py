@@ -63,7 +63,7 @@ def test_no_held_out_answer_is_learnt_in_another_record(tmp_path, seed):
     corpus = open_corpus(settings(tmp_path, prefixes, *systems, seq_len=64), 1024, 1)
     assert not answers(corpus, HELD_OUT) & answers(corpus, [Pool.ASSIGN])
     assert len(unpacked(corpus)) == 75
-    assert 7 <= len(unpacked(corpus, HELD_OUT)) <= 9
+    assert 2 <= len(unpacked(corpus, HELD_OUT)) <= 15  # a tenth on average
 
 
 def test_plain_text_that_training_repeats_is_not_validated(tmp_path):
