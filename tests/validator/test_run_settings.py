@@ -81,7 +81,8 @@ def test_only_what_is_typed_counts_as_changed_in_a_released_run(tmp_path, name):
     run = unpack(name, tmp_path)
     upgrade(run, print)
     assert former_values(resumed(run), read_info(run), run) == {}
-    assert [*former_values(resumed(run, optimizer={"lr": 0.123}), read_info(run), run)] == ["optimizer.lr"]
+    typed = {"name": read_info(run).identity.optimizer, "lr": 0.123}
+    assert [*former_values(resumed(run, optimizer=typed), read_info(run), run)] == ["optimizer.lr"]
 
 
 def test_the_end_of_a_run_is_kept_until_another_is_given(run):
