@@ -70,6 +70,7 @@ class Newsroom(Observer):
         self._progress = Progress(start)
         self._recent: deque[RoundRecord] = deque(maxlen=RECENT)
         self._round_ended = time.monotonic()
+        self.is_patient = True  # see `send_model`
         self._returned_by = time.monotonic() + (_RETURN_SECONDS if done else 0.0)
         self._model: tuple[FinalModel, dict[str, Blob]] | None = None
         self._sending = ctx.collector.spawn(self._keep_telling())
@@ -177,7 +178,7 @@ class Newsroom(Observer):
 
         async def send(client: AxonClient, envelope: Envelope) -> str | None:
             async with turns:
-                return await send_model(client, envelope, blobs)
+                return await send_model(client, envelope, blobs, is_patient=self.is_patient)
 
         results = await asyncio.gather(*map(send, readers.values(), news))
 
@@ -315,10 +316,13 @@ def final_model(ctx: RunContext, papers: Papers | None = None) -> tuple[FinalMod
     return model, {blob.ref.digest: blob for blob in (weights, tokenizer, usage) if blob}
 
 
-async def send_model(client: AxonClient, news: Envelope, blobs: Mapping[str, Blob]) -> str | None:
+async def send_model(
+    client: AxonClient, news: Envelope, blobs: Mapping[str, Blob], *, is_patient: bool = True
+) -> str | None:
     """Send a miner the `news` that name a model, and the `blobs` that it asks for, until it asks for none.
 
     Returns None if the miner has taken the model, and otherwise the reason why it has not.
+    `is_patient`: whether a miner that does not answer at all is tried again.
     """
     failure = "it keeps asking for what it was sent"
     has_asked = False
@@ -332,4 +336,6 @@ async def send_model(client: AxonClient, news: Envelope, blobs: Mapping[str, Blo
                 await client.put_blob(blobs[lack.digest], lack.have)
         except PeerError as error:
             failure = str(error)
+            if not (is_patient or has_asked):
+                break
     return f"{failure}; to send it, {_RESEND}"

@@ -49,6 +49,7 @@ class SiteRounds:
     is_cooling: bool = False  # whether the learning rate decays, before an early stop
     time_up: Stop = field(default_factory=Stop)
     gains: dict[Hotkey, tuple[float, float]] = field(default_factory=dict)  # at the end; see `News.own_losses`
+    has_given_up: bool = False
 
     async def run(self, recipients: Recipients) -> bool:
         """Train, and do the duties of the end; return whether the run is finished. A signal waits for no site.
@@ -58,14 +59,14 @@ class SiteRounds:
         giving_up = asyncio.create_task(self._stop_if_held_up())
         try:
             cause = await self._train()
-            has_given_up = giving_up.done()
+            self.has_given_up = giving_up.done()
         finally:
             await cancel_all([giving_up])
         if cause is EndCause.SIGNAL:
             self.observer.announce("stopping: saving the last finished round, please wait")
         self.is_over = cause is EndCause.LENGTH
         is_finished = await end_run(self.ctx, cause, self, recipients, self.observer)
-        if has_given_up and not is_finished:
+        if self.has_given_up and not is_finished:
             raise SetupError(
                 f"no round has ended within --run.give_up_seconds {self.ctx.config.run.give_up_seconds:g}; "
                 "repeat this command when all sites are back, or with more seconds"

@@ -80,6 +80,7 @@ class SiteRecipients(LeaderRecipients):
     async def deliver(self, *, is_finished: bool) -> None:
         """See `ending.Recipients`."""
         self.newsroom.own_losses = self.rounds.gains
+        self.newsroom.is_patient = not self.rounds.has_given_up  # it has waited long enough for a site that is away
         for line in gain_lines(self.rounds.gains, self.names):
             self.observer.announce(line)
         await super().deliver(is_finished=is_finished)
