@@ -155,15 +155,15 @@ class Clipper:
 
         def add(numbers: Sequence[int], length: int) -> int:
             """Add the rows of one pass, and return how many count."""
-            count = None
+            counts: list[int] = []
             with _at_home(model.device):
                 batch = padded([rows[number] for number in numbers], length, self._fewest(model, length, len(numbers)))
                 _, recomputing = self._fit(model, length)
                 gradients = row_gradients(model, batch, self.precision, recomputing=recomputing, check=check)
-                count = _add_clipped(gradients, [weights[number] for number in numbers], totals)
-            if count is None and len(numbers) > 1:
+                counts.append(_add_clipped(gradients, [weights[number] for number in numbers], totals))
+            if not counts and len(numbers) > 1:
                 return sum(add([number], length) for number in numbers)
-            return count or 0
+            return sum(counts)
 
         added = 0
         for length, members in _by_length(rows, model.shape.block_size).items():
