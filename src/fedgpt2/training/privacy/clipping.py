@@ -6,22 +6,20 @@ The host chooses the weights, so nothing here may trust them:
     an overflow                     that row counts as zero; rows share no sequence, so it reaches no other
     an error on one row             the others of its pass are computed again, and no error leaves the site
     a strange architecture          it could carry values from row to row, so only `keeps_rows_apart` are computed
-    amplified rounding              a row is padded by its own length, and a probe shows that all its passes agree
-
-Without the last rule, one more row would change the kernels, and with them the last bits of all others' gradients.
+    amplified rounding              a row is padded by its own length, and `RowsApart` fixes its bits for all passes
 
 Letters in shapes: b rows of t tokens, o outputs of a layer, r the rank.
 """
 
+import logging
 import math
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
-import blake3
 import numpy as np
 import torch
 import torch.nn.functional as F
@@ -37,6 +35,7 @@ from fedgpt2.model.head import Check
 from fedgpt2.model.lora.adapters import factor_names
 from fedgpt2.model.loss import arithmetic, dtype_of, mean_loss
 from fedgpt2.model.network import Kernels, Network
+from fedgpt2.training.privacy.isolation import RowsApart
 from fedgpt2.types import ModelShape
 
 __all__ = [
@@ -56,8 +55,9 @@ _MARGIN = 1 - 1e-4  # for the rounding of norms and sums in fp32
 _PASS_TOKENS = {"cpu": 512}
 _GPU_TOKENS = 2048
 _HEAD_SHARE = 16  # a product with the output head has a sixteenth as many targets as a pass has tokens
-_PARTS = 6  # the last pass of a length may have so many different sizes
+_PARTS = 6  # the last pass of a length may have so many different sizes, whose kernels are tried once each
 _MAX_VALUES = 1 << 29  # of the gradients of one pass
+_LOGGER = logging.getLogger(__name__)
 _FAILURES = (MemoryError, RuntimeError, ArithmeticError, AssertionError, LookupError, TypeError, ValueError)
 
 
@@ -79,13 +79,20 @@ def second_factors(shape: ModelShape) -> list[str]:
 
 
 def row_gradients(
-    model: Network, batch: Batch, precision: str, *, recomputing: bool = False, check: Check | None = None
+    model: Network,
+    batch: Batch,
+    precision: str,
+    *,
+    recomputing: bool = False,
+    full: int = 1,
+    check: Check | None = None,
 ) -> list[Float[Tensor, "b o r"]]:
     """Return the gradient of each row's summed loss, for each of `second_factors`.
 
     `model`: with adapters, and bound without gradients.
     `batch`: from `padded`.
     `recomputing`: see `Kernels.recomputing`.
+    `full`: if above 1, each row gets the bits that it has in any pass of 2 to `full` rows. Raises NotApart.
     """
     names = second_factors(model.shape)
     gradients: dict[str, Tensor] = {}
@@ -104,7 +111,9 @@ def row_gradients(
         for name in names:
             module = model.get_submodule(name.rpartition(".")[0])
             hooks.enter_context(module.register_forward_hook(partial(watch, name)))
-        _summed_loss(model, batch, precision, Kernels.recomputing() if recomputing else None, check).backward()  # type: ignore[no-untyped-call]
+        loss = _summed_loss(model, batch, precision, Kernels.recomputing() if recomputing else None, full, check)
+        with _apart(len(batch), full * batch.seq_len, full):
+            loss.backward()  # type: ignore[no-untyped-call]
     return [gradients[name] for name in names]
 
 
@@ -119,15 +128,22 @@ def _squared_norms(gradient: Float[Tensor, "b o r"]) -> Float64[Tensor, " b"]:
     return lines.cpu().double().square().sum(1)
 
 
-def _summed_loss(model: Network, batch: Batch, precision: str, kernels: Kernels | None, check: Check | None) -> Tensor:
+def _summed_loss(
+    model: Network, batch: Batch, precision: str, kernels: Kernels | None, full: int, check: Check | None
+) -> Tensor:
     rows = DeviceBatch.of(batch, model.device)
-    with arithmetic(model.device, precision):
+    with arithmetic(model.device, precision), _apart(len(batch), full * batch.seq_len, full):
         hidden = rows.at_targets(model(rows.tokens[:, :-1], check, kernels))
     scores = model.scores(dtype_of(precision))
     chunk = min(len(scores), _pass_tokens(model) // _HEAD_SHARE)
     gap = -rows.n_targets % chunk
     targets = F.pad(rows.at_targets(rows.tokens[:, 1:]), (0, gap))
-    return model.loss(F.pad(hidden, (0, 0, 0, gap)), targets, divisor=1, scores=scores, chunk=chunk, check=check)
+    with _apart(chunk, chunk, full):  # for the head, each target is a row
+        return model.loss(F.pad(hidden, (0, 0, 0, gap)), targets, divisor=1, scores=scores, chunk=chunk, check=check)
+
+
+def _apart(rows: int, lines: int, full: int) -> AbstractContextManager[object]:
+    return RowsApart(rows, lines) if full > 1 else nullcontext()
 
 
 def _pass_tokens(model: Network) -> int:
@@ -140,7 +156,6 @@ class Clipper:
 
     precision: str  # bf16 or fp32
     _passes: dict[int, tuple[int, bool]] = field(default_factory=dict)  # length -> rows, and whether to recompute
-    _probed: dict[tuple[int, int], bytes | None] = field(default_factory=dict)  # by length and rows
 
     @classmethod
     def on(cls, device: torch.device, precision: str = "auto") -> "Clipper":
@@ -157,9 +172,9 @@ class Clipper:
             """Add the rows of one pass, and return how many count."""
             counts: list[int] = []
             with _at_home(model.device):
-                batch = padded([rows[number] for number in numbers], length, self._fewest(model, length, len(numbers)))
-                _, recomputing = self._fit(model, length)
-                gradients = row_gradients(model, batch, self.precision, recomputing=recomputing, check=check)
+                full, recomputing = self._fit(model, length)
+                batch = padded([rows[number] for number in numbers], length, _padded_rows(len(numbers), full))
+                gradients = row_gradients(model, batch, self.precision, recomputing=recomputing, full=full, check=check)
                 counts.append(_add_clipped(gradients, [weights[number] for number in numbers], totals))
             if not counts and len(numbers) > 1:
                 return sum(add([number], length) for number in numbers)
@@ -206,30 +221,19 @@ class Clipper:
         if length not in self._passes:
             most = min(_pass_tokens(model) // length, _MAX_VALUES // model.shape.spec().parameters)
             size, recomputing = model.fit(length, max(1, most))
-            if size > 1 and not self._is_unaffected(model, length, size):
+            try:
+                self._try_pass(model, length, size, recomputing=recomputing)
+            except RuntimeError as error:  # NotApart, or a kernel that takes no part of a batch
+                _LOGGER.info("rows of %d tokens are computed one at a time: %s", length, error)
                 size = 1
+                self._try_pass(model, length, size, recomputing=recomputing)
             self._passes[length] = size, recomputing
         return self._passes[length]
 
-    def _fewest(self, model: Network, length: int, rows: int) -> int:
-        """Return the smallest size of a pass that holds so many `rows`, and computes exactly as a full one does."""
-        full, _ = self._fit(model, length)
-        sizes = (-(-full * part // _PARTS) for part in range(1, _PARTS))
-        smaller = (size for size in sizes if rows <= size < full)
-        return next((size for size in smaller if self._probe(model, length, size) == self._probed[length, full]), full)
-
-    def _is_unaffected(self, model: Network, length: int, size: int) -> bool:
-        """Whether a made-up row has the same gradient, bit for bit, at each place of a pass and beside any others."""
-        beside_others = _made_up_gradients(model, length, range(size), self.precision)
-        return self._probe(model, length, size) == _hash_of_first(beside_others)
-
-    def _probe(self, model: Network, length: int, size: int) -> bytes | None:
-        """Return a hash of a made-up row's gradient, if that is the same at each place of a pass of this `size`."""
-        if (length, size) not in self._probed:
-            copies = _made_up_gradients(model, length, [0] * size, self.precision)
-            is_even = all(bool((each == each[0]).all()) for each in copies)
-            self._probed[length, size] = _hash_of_first(copies) if is_even else None
-        return self._probed[length, size]
+    def _try_pass(self, model: Network, length: int, full: int, *, recomputing: bool) -> None:
+        made_up = Example(np.zeros(length + 1, np.uint32), np.arange(length + 1) == length)
+        batch = padded([made_up], length, _padded_rows(1, full))
+        row_gradients(model, batch, self.precision, recomputing=recomputing, full=full)
 
 
 @contextmanager
@@ -242,24 +246,10 @@ def _at_home(device: torch.device) -> Iterator[None]:
         release_after(error, device)
 
 
-def _made_up_gradients(model: Network, length: int, seeds: Sequence[int], precision: str) -> list[Tensor]:
-    """Return `row_gradients` for a random row of each seed, at random weights: the host's could hide a difference."""
-    learnt = np.arange(length + 1) > length - max(1, length // 4)
-    draws = (np.random.default_rng(seed) for seed in seeds)
-    rows = [Example(draw.integers(model.shape.vocab_size, size=length + 1, dtype=np.uint32), learnt) for draw in draws]
-    weights = model.weights
-    made_up = weights.empty_like()
-    made_up.flat.copy_(0.02 * torch.randn(len(made_up.flat), generator=torch.Generator().manual_seed(0)))
-    try:
-        model.bind(made_up)
-        return row_gradients(model, padded(rows, length), precision)
-    finally:
-        model.bind(weights)
-
-
-def _hash_of_first(gradients: Sequence[Tensor]) -> bytes:
-    parts = (each[0].cpu().contiguous().view(torch.uint8).numpy().tobytes() for each in gradients)
-    return blake3.blake3(b"".join(parts)).digest()
+def _padded_rows(rows: int, full: int) -> int:
+    """Return the size of a pass that holds so many `rows`, where a full one has `full`."""
+    sizes = (math.ceil(full * part / _PARTS) for part in range(1, _PARTS + 1))
+    return next(size for size in sizes if size >= max(rows, min(2, full)))
 
 
 def _by_length(rows: Sequence[Example], context: int) -> dict[int, list[int]]:

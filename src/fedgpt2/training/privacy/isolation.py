@@ -1,0 +1,194 @@
+"""Compute many rows in one pass, so that no bit of a row's result depends on its place or on the other rows.
+
+Kernels round differently at the end of a vector, at the border between two threads, and for other sizes. One more row
+moves all others, and a host can choose weights that blow such a difference up to a whole gradient. Trying the host's
+model proves nothing, because it can hide the effect from any trial. So each operation is judged by its kind alone:
+
+    exact      copies, and arithmetic with one rounding, give the same bits anywhere, and run on all rows at once
+    products   share their kernel if values of our own show that it adds in the same order in every place
+    others     run on one row at a time, or raise `NotApart` if it is not known where their rows are
+
+Letters in shapes: m lines, which are the tokens of all rows, k terms of a sum, n outputs.
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from functools import cache
+from typing import Any, NamedTuple
+
+import torch
+import torch.nn.functional as F
+from jaxtyping import Float
+from torch import Tensor
+from torch._ops import OpOverload
+from torch.utils._python_dispatch import TorchDispatchMode
+
+__all__ = ["NotApart", "RowsApart"]
+
+_ALIGNMENT = 64  # bytes; some kernels treat the values before an aligned address otherwise
+_SAMPLES = 61  # different columns of a made-up matrix
+# fmt: off
+_EXACT = {
+    "add", "sub", "mul", "div", "neg", "max", "amax", "where", "masked_fill", "tril", "triu",
+    "eq", "ne", "lt", "le", "gt", "ge", "all", "bitwise_and", "bitwise_not", "_local_scalar_dense",
+    "clone", "copy", "_to_copy", "_unsafe_view", "cat", "stack", "constant_pad_nd", "slice_backward", "select_backward",
+    "embedding", "gather", "index_select", "index_add", "scatter_add",  # no value is added to twice
+    "arange", "scalar_tensor", "fill", "zero", "zeros", "zeros_like", "new_zeros", "ones", "ones_like", "new_ones",
+    "full", "full_like", "new_full", "empty", "empty_like", "new_empty", "dequantize_4bit",
+}
+_ROW_BY_ROW = {
+    "bmm", "softmax", "_softmax", "_safe_softmax", "_softmax_backward_data",
+    "native_layer_norm", "native_layer_norm_backward",
+}
+# fmt: on
+
+
+class NotApart(RuntimeError):
+    """An operation could let one row change the result of another."""
+
+
+class RowsApart(TorchDispatchMode):
+    """A context in which each row is computed as in any other pass with the same `lines`. Raises NotApart.
+
+    `rows`: along the first dimension of the tensors; at least 2, because torch lays a single row out otherwise.
+    `lines`: those of a matrix product in a full pass. Its kernel sets the standard for all smaller passes.
+    """
+
+    def __init__(self, rows: int, lines: int) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self._rows = rows
+        self._lines = lines
+
+    def __torch_dispatch__(
+        self, func: OpOverload, types: object, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
+    ) -> Any:  # noqa: ANN401  (whatever the operation returns)
+        """Run one operation in the way that its kind needs."""
+        kwargs = kwargs or {}
+        name = func.overloadpacket.__name__.removesuffix("_")
+        if _is_exact(func, name, args, kwargs):
+            return func(*args, **kwargs)
+        if name == "mm":
+            return self._product(*args, **kwargs)
+        if name == "addmm" and args[0].ndim == 1 and not kwargs:
+            return self._product(args[1], args[2], bias=args[0])
+        if _has_rows_first(func, name, args):
+            return self._row_by_row(func, args, kwargs)
+        raise NotApart(f"{func} is not known to keep rows apart")
+
+    def _product(
+        self,
+        left: Float[Tensor, "m k"],
+        right: Float[Tensor, "k n"],
+        bias: Float[Tensor, " n"] | None = None,
+        out: Float[Tensor, "m n"] | None = None,
+    ) -> Float[Tensor, "m n"]:
+        left = left.contiguous()
+        kernel = _Kernel(right.shape, right.stride(), right.dtype, right.device, bias is not None)
+        threads = torch.get_num_threads()
+        standard = _rounding(kernel, self._lines, threads)
+        if standard is None:
+            raise NotApart(f"a product of {self._lines} lines with {list(right.shape)} rounds them in different ways")
+        if _rounding(kernel, len(left), threads) == standard:
+            return _multiply(left, right, bias, out)
+        full = torch.split(F.pad(left, (0, 0, 0, -len(left) % self._lines)), self._lines)
+        product = torch.cat([_multiply(part, right, bias) for part in full])[: len(left)]
+        return product if out is None else out.copy_(product)
+
+    def _row_by_row(self, func: OpOverload, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:  # noqa: ANN401
+        first = next(each for each in args if isinstance(each, Tensor))
+        if first.ndim < 2:  # a constant of the model
+            return func(*args, **kwargs)
+        size = max(1, len(first) // self._rows)  # a row may have several entries, such as one for each head
+
+        def parts(value: object) -> Sequence[object]:
+            if isinstance(value, Tensor) and value.ndim > 1 and len(value) == len(first):
+                return _aligned(torch.split(value, size))
+            return [value] * math.ceil(len(first) / size)
+
+        results = [
+            func(*row[: len(args)], **dict(zip(kwargs, row[len(args) :], strict=True)))
+            for row in zip(*map(parts, [*args, *kwargs.values()]), strict=True)
+        ]
+        if func._schema.is_mutable:
+            return kwargs.get("out", first).copy_(torch.cat(results))
+        return _joined(results) if isinstance(results[0], Tensor) else tuple(map(_joined, zip(*results, strict=True)))
+
+
+def _is_exact(func: OpOverload, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+    if name == "pow":
+        return isinstance(args[1], int | float) and args[1] in (1, 2)
+    if name == "cumsum":
+        return not args[0].is_floating_point()
+    is_loss = func is torch.ops.aten.sum.default  # no gradient depends on its value
+    return func.is_view or is_loss or (name in _EXACT and kwargs.get("alpha", 1) == 1)
+
+
+def _has_rows_first(func: OpOverload, name: str, args: Sequence[Any]) -> bool:
+    """Whether an operation treats each entry of the first dimension by itself."""
+    if name in ("sum", "mean"):
+        return len(args) > 1 and bool(args[1]) and all(dimension % args[0].ndim for dimension in args[1])
+    return name in _ROW_BY_ROW or name.startswith("_scaled_dot_product") or torch.Tag.pointwise in func.tags
+
+
+def _aligned(parts: Sequence[Tensor]) -> Sequence[Tensor]:
+    """Return the `parts` of a tensor without gaps and at aligned addresses."""
+    is_dense = torch.ops.aten.is_non_overlapping_and_dense(parts[0])
+    if is_dense and not any(part.data_ptr() % _ALIGNMENT for part in parts):
+        return parts
+    return [part.clone() for part in parts]
+
+
+def _joined(parts: Sequence[Any]) -> Any:  # noqa: ANN401
+    return torch.cat(list(parts)) if isinstance(parts[0], Tensor) and parts[0].ndim > 1 else parts[0]
+
+
+def _multiply(left: Tensor, right: Tensor, bias: Tensor | None, out: Tensor | None = None) -> Tensor:
+    return torch.mm(left, right, out=out) if bias is None else torch.addmm(bias, left, right)
+
+
+class _Kernel(NamedTuple):
+    """What decides how a product is computed, beside lines and threads: its right matrix, without the values."""
+
+    shape: torch.Size
+    strides: tuple[int, ...]
+    dtype: torch.dtype
+    device: torch.device
+    has_bias: bool
+
+
+@cache
+def _rounding(kernel: _Kernel, lines: int, _threads: int) -> bytes | None:
+    """Return what a product makes of a line whose terms cancel; None unless that is the same in each of its `lines`.
+
+    The result is nothing but rounding errors, so it shows the order of the additions even in 16 bits. Each line is
+    tried between lines of NaN, because a kernel might read beyond a line's end, and multiply that by 0.
+    """
+    line, right, bias = _cancelling(kernel)
+    results = []
+    for parity in range(min(2, lines)):
+        left = line.new_full((lines, len(line)), math.nan)
+        left[parity::2] = line
+        results.append(_multiply(left, right, bias)[parity::2])
+    first = results[0][0]
+    is_even = all(bool((result == first).all()) for result in results)
+    return first.float().cpu().numpy().tobytes() if is_even else None
+
+
+def _cancelling(kernel: _Kernel) -> tuple[Float[Tensor, " k"], Float[Tensor, "k n"], Float[Tensor, " n"] | None]:
+    """Return a line, a matrix and a small bias. The terms of their product have many sizes, and cancel in pairs."""
+    terms, outputs = kernel.shape
+    draw = torch.Generator().manual_seed(0)
+    line = torch.randn(terms, generator=draw)
+    columns = torch.randn(terms, _SAMPLES, generator=draw)
+    columns *= 2.0 ** torch.randint(-12, 12, columns.shape, generator=draw)
+    order = torch.randperm(terms, generator=draw)
+    columns[order[-1]] *= 2.0**-20  # among an odd number of terms, this one has no partner
+    ones, partners = order[: terms // 2], order[terms // 2 : terms // 2 * 2]
+    columns[ones] = -columns[partners]
+    line[ones] = line[partners]
+
+    right = torch.empty_strided(kernel.shape, kernel.strides, dtype=kernel.dtype, device=kernel.device)
+    for block in torch.split(right, _SAMPLES, 1):
+        block.copy_(columns[:, : block.shape[1]])
+    bias = 2.0**-12 * torch.randn(outputs, generator=draw)
+    return line.to(right), right, bias.to(right) if kernel.has_bias else None

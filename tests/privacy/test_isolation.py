@@ -1,0 +1,113 @@
+"""No bit of a row's gradient depends on its place in a pass, on the size of the pass, or on the other rows."""
+
+import numpy as np
+import pytest
+import torch
+from safetensors.torch import load_file, save_file
+
+from fedgpt2.data.examples import Example, padded
+from fedgpt2.training.privacy import isolation
+from fedgpt2.training.privacy.clipping import Clipper, row_gradients
+from fedgpt2.training.privacy.isolation import NotApart, RowsApart
+from tests.model.families.models import MODELS, save_model
+from tests.privacy.site import adapted, flat, random_rows
+
+
+@pytest.fixture
+def three_threads():
+    """Threads divide a tensor in the middle of a row."""
+    before = torch.get_num_threads()
+    torch.set_num_threads(3)
+    yield
+    torch.set_num_threads(before)
+
+
+@pytest.mark.usefixtures("three_threads")
+@pytest.mark.parametrize("family", ["gpt2", *(name for name in MODELS if name != "150000 tokens")])
+def test_a_row_has_the_same_bits_in_every_place_and_pass(bases, family, tmp_path):
+    base = bases[family] if family == "gpt2" else save_model(tmp_path, family, intermediate_size=133)
+    model = adapted(base, 0.3)
+    rows = random_rows(16, lengths=(17, 22))
+
+    def gradients(some, precision):
+        tensors = row_gradients(model, padded(some, 20), precision, full=len(rows))
+        return torch.cat([each.flatten(1) for each in tensors], 1)
+
+    for precision in ("fp32", "bf16"):
+        wanted = gradients(rows, precision)
+        assert torch.equal(gradients(rows[::-1], precision), wanted.flip(0))
+        assert torch.equal(gradients(rows[5:7], precision), wanted[5:7])
+
+
+def test_a_base_that_hides_its_amplifier_from_trials_does_not_break_the_bound(tmp_path):
+    """Twelve pairs of equal neurons cancel, unless one of a pair falls into the scalar end of SiLU's vector."""
+    save_model(tmp_path, intermediate_size=33, num_hidden_layers=1)
+    base = load_file(tmp_path / "model.safetensors")
+    mlp = "model.layers.0.mlp"
+    base["model.norm.weight"] *= 100
+    base["model.layers.0.post_attention_layernorm.weight"].fill_(2.0**-30)
+    base[f"{mlp}.gate_proj.weight"].zero_()
+    base[f"{mlp}.up_proj.weight"][20:32] = base[f"{mlp}.up_proj.weight"][:12]
+    base[f"{mlp}.up_proj.weight"] *= 2.0**30
+    base[f"{mlp}.down_proj.weight"].zero_()
+    base[f"{mlp}.down_proj.weight"][:12, :12] = 2.0**36 * torch.eye(12)
+    base[f"{mlp}.down_proj.weight"][:12, 20:32] = -(2.0**36) * torch.eye(12)
+    save_file(base, tmp_path / "model.safetensors", metadata={"format": "pt"})
+    model = adapted(tmp_path)
+    first, second = (model.weights.views[f"{mlp}.gate_proj.lora_{factor}.default.weight"] for factor in "AB")
+    first.normal_(std=2.0**28, generator=torch.Generator().manual_seed(0))
+    second.normal_(std=0.5, generator=torch.Generator().manual_seed(1))
+    second[20:32] = second[:12]
+
+    draw = np.random.default_rng(0)
+    rows = [Example(draw.integers(200, size=21, dtype=np.uint16), np.arange(21) == 20) for _ in range(251)]
+    with_row, without = (
+        flat(Clipper("fp32").sum(model, some, [1.0] * len(some), lambda: None).tensors.values())
+        for some in (rows, rows[1:])
+    )
+    assert 0.99 < (with_row - without).norm() <= 1
+
+
+def backwards(left, right):
+    """A kernel that adds the terms in another order."""
+    return left.flip(1) @ right.flip(0)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+class TestKernels:
+    @pytest.fixture
+    def multiply_with(self, monkeypatch, dtype):
+        def multiply(kernel, lines):
+            isolation._rounding.cache_clear()
+            monkeypatch.setattr(isolation, "_multiply", lambda left, right, *_: kernel(left, right))
+            left, right = torch.randn(2, 64, 64, generator=torch.Generator().manual_seed(0)).to(dtype)
+            with RowsApart(rows=2, lines=64):
+                return left[:lines] @ right
+
+        yield multiply
+        isolation._rounding.cache_clear()
+
+    def test_a_kernel_that_treats_its_last_line_otherwise_is_not_shared(self, multiply_with):
+        with pytest.raises(NotApart):
+            multiply_with(lambda left, right: torch.cat([(left @ right)[:-1], backwards(left, right)[-1:]]), 64)
+
+    def test_a_kernel_that_reads_into_the_next_line_is_not_shared(self, multiply_with):
+        with pytest.raises(NotApart):
+            multiply_with(lambda left, right: left @ right + 0 * left.roll(-1, 0)[:, :1], 64)
+
+    def test_a_small_pass_gets_the_kernel_of_a_full_one(self, multiply_with):
+        sizes = []
+
+        def by_size(left, right):
+            sizes.append(len(left))
+            return left @ right if len(left) == 64 else backwards(left, right)
+
+        assert torch.equal(multiply_with(by_size, 64)[:16], multiply_with(by_size, 16))
+        assert sizes[-1] == 64
+
+
+def test_an_operation_across_the_rows_is_refused():
+    rows = torch.ones(4, 3)
+    for mix in (lambda: rows.mean(0), lambda: rows.cumsum(0), lambda: rows.sort(0)):
+        with pytest.raises(NotApart), RowsApart(rows=4, lines=4):
+            mix()
