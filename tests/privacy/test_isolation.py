@@ -25,7 +25,7 @@ def three_threads():
 @pytest.mark.usefixtures("three_threads")
 @pytest.mark.parametrize("family", ["gpt2", *(name for name in MODELS if name != "150000 tokens")])
 def test_a_row_has_the_same_bits_in_every_place_and_pass(bases, family, tmp_path):
-    base = bases[family] if family == "gpt2" else save_model(tmp_path, family, intermediate_size=133)
+    base = bases[family] if family == "gpt2" else save_model(tmp_path, family, hidden_size=64, intermediate_size=133)
     model = adapted(base, 0.3)
     rows = random_rows(16, lengths=(17, 22))
 
@@ -68,6 +68,28 @@ def test_a_base_that_hides_its_amplifier_from_trials_does_not_break_the_bound(tm
     assert 0.99 < (with_row - without).norm() <= 1
 
 
+@pytest.mark.usefixtures("three_threads")
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("size", [1.0, 2.0**-130])
+def test_narrow_and_subnormal_products_do_not_depend_on_the_pass(dtype, size):
+    draw = torch.Generator().manual_seed(0)
+    for terms, outputs in [(1, 9), (2, 17), (14, 2), (70, 3), (65, 67)]:
+        left = torch.randn(30 * 17, terms, generator=draw).to(dtype)
+        right = (size * torch.randn(outputs, terms, generator=draw)).to(dtype).T
+
+        def product(some, right=right):
+            with RowsApart(rows=len(some) // 17, length=17, full=30):
+                return some @ right
+
+        try:
+            whole = product(left)
+        except NotApart:  # such rows are computed one by one
+            assert min(terms, outputs) >= 64
+            continue
+        assert torch.equal(product(left.roll(17, 0)), whole.roll(17, 0))
+        assert torch.equal(product(left[-34:]), whole[-34:])
+
+
 def backwards(left, right):
     """A kernel that adds the terms in another order."""
     return left.flip(1) @ right.flip(0)
@@ -81,7 +103,7 @@ class TestKernels:
             isolation._rounding.cache_clear()
             monkeypatch.setattr(isolation, "_multiply", lambda left, right, *_: kernel(left, right))
             left, right = torch.randn(2, 64, 64, generator=torch.Generator().manual_seed(0)).to(dtype)
-            with RowsApart(rows=2, lines=64):
+            with RowsApart(rows=lines // 8, length=8, full=8):
                 return left[:lines] @ right
 
         yield multiply
@@ -109,5 +131,5 @@ class TestKernels:
 def test_an_operation_across_the_rows_is_refused():
     rows = torch.ones(4, 3)
     for mix in (lambda: rows.mean(0), lambda: rows.cumsum(0), lambda: rows.sort(0)):
-        with pytest.raises(NotApart), RowsApart(rows=4, lines=4):
+        with pytest.raises(NotApart), RowsApart(rows=4, length=1, full=4):
             mix()

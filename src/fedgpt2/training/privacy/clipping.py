@@ -52,6 +52,7 @@ __all__ = [
 # ("Automatic Clipping", 2022, https://arxiv.org/abs/2206.07136). At the start, a row of public text has about 1.
 SMALLEST_NORM = 0.01
 _MARGIN = 1 - 1e-4  # for the rounding of norms and sums in fp32
+_MAX_NORM = 1e18  # a longer gradient counts as an overflow, because its scale would lose digits in fp32
 _PASS_TOKENS = {"cpu": 512}
 _GPU_TOKENS = 2048
 _HEAD_SHARE = 16  # a product with the output head has a sixteenth as many targets as a pass has tokens
@@ -69,8 +70,12 @@ class ClippedSum(NamedTuple):
 
 
 def keeps_rows_apart(shape: ModelShape) -> bool:
-    """Whether models of this type are known to compute each row by itself, with any options and weights."""
-    return not shape.architecture or shape.architecture in FAMILIES
+    """Whether models of this type are known to compute each row by itself, with any options and weights.
+
+    Trained tokens rule that out, because their logits are a product of all targets of a pass.
+    """
+    is_known = not shape.architecture or shape.architecture in FAMILIES
+    return is_known and not (shape.lora and shape.lora.tokens)
 
 
 def second_factors(shape: ModelShape) -> list[str]:
@@ -112,7 +117,7 @@ def row_gradients(
             module = model.get_submodule(name.rpartition(".")[0])
             hooks.enter_context(module.register_forward_hook(partial(watch, name)))
         loss = _summed_loss(model, batch, precision, Kernels.recomputing() if recomputing else None, full, check)
-        with _apart(len(batch), full * batch.seq_len, full):
+        with _apart(len(batch), batch.seq_len, full):
             loss.backward()  # type: ignore[no-untyped-call]
     return [gradients[name] for name in names]
 
@@ -132,18 +137,18 @@ def _summed_loss(
     model: Network, batch: Batch, precision: str, kernels: Kernels | None, full: int, check: Check | None
 ) -> Tensor:
     rows = DeviceBatch.of(batch, model.device)
-    with arithmetic(model.device, precision), _apart(len(batch), full * batch.seq_len, full):
+    with arithmetic(model.device, precision), _apart(len(batch), batch.seq_len, full):
         hidden = rows.at_targets(model(rows.tokens[:, :-1], check, kernels))
     scores = model.scores(dtype_of(precision))
     chunk = min(len(scores), _pass_tokens(model) // _HEAD_SHARE)
     gap = -rows.n_targets % chunk
     targets = F.pad(rows.at_targets(rows.tokens[:, 1:]), (0, gap))
-    with _apart(chunk, chunk, full):  # for the head, each target is a row
+    with _apart(chunk, 1, chunk if full > 1 else 1):  # for the head, each target is a row
         return model.loss(F.pad(hidden, (0, 0, 0, gap)), targets, divisor=1, scores=scores, chunk=chunk, check=check)
 
 
-def _apart(rows: int, lines: int, full: int) -> AbstractContextManager[object]:
-    return RowsApart(rows, lines) if full > 1 else nullcontext()
+def _apart(rows: int, length: int, full: int) -> AbstractContextManager[object]:
+    return RowsApart(rows, length, full) if full > 1 else nullcontext()
 
 
 def _pass_tokens(model: Network) -> int:
@@ -269,7 +274,7 @@ def _add_clipped(gradients: Sequence[Tensor], weights: Sequence[float], totals: 
     """Add the first rows of a pass, one for each of the `weights`, to `totals`; return how many are finite."""
     norms = squared_norms(gradients).sum(1).sqrt()[: len(weights)]
     scales = _MARGIN * torch.tensor(weights, dtype=torch.float64) / norms.clamp(min=SMALLEST_NORM)
-    finite = {row: float(scales[row]) for row in norms.isfinite().nonzero().flatten().tolist()}
+    finite = {row: float(scales[row]) for row in (norms < _MAX_NORM).nonzero().flatten().tolist()}
     parts = []
     for gradient in gradients:
         part = gradient.new_zeros(gradient.shape[1:], dtype=torch.float32)

@@ -5,7 +5,7 @@ moves all others, and a host can choose weights that blow such a difference up t
 model proves nothing, because it can hide the effect from any trial. So each operation is judged by its kind alone:
 
     exact      copies, and arithmetic with one rounding, give the same bits anywhere, and run on all rows at once
-    products   share their kernel if values of our own show that it adds in the same order in every place
+    products   if wide, share their kernel once values of our own show that it rounds alike in every place and size
     others     run on one row at a time, or raise `NotApart` if it is not known where their rows are
 
 Letters in shapes: m lines, which are the tokens of all rows, k terms of a sum, n outputs.
@@ -16,6 +16,7 @@ from collections.abc import Mapping, Sequence
 from functools import cache
 from typing import Any, NamedTuple
 
+import blake3
 import torch
 import torch.nn.functional as F
 from jaxtyping import Float
@@ -26,7 +27,9 @@ from torch.utils._python_dispatch import TorchDispatchMode
 __all__ = ["NotApart", "RowsApart"]
 
 _ALIGNMENT = 64  # bytes; some kernels treat the values before an aligned address otherwise
+_WIDE = 64  # terms and outputs; narrower products get special kernels, and have too few values for a trial
 _SAMPLES = 61  # different columns of a made-up matrix
+_TILE = 16  # outputs; if some are left over, they may get a kernel of their own, which needs as many trials
 # fmt: off
 _EXACT = {
     "add", "sub", "mul", "div", "neg", "max", "amax", "where", "masked_fill", "tril", "triu",
@@ -48,16 +51,17 @@ class NotApart(RuntimeError):
 
 
 class RowsApart(TorchDispatchMode):
-    """A context in which each row is computed as in any other pass with the same `lines`. Raises NotApart.
+    """A context in which each row is computed as in any other pass of up to `full` rows. Raises NotApart.
 
     `rows`: along the first dimension of the tensors; at least 2, because torch lays a single row out otherwise.
-    `lines`: those of a matrix product in a full pass. Its kernel sets the standard for all smaller passes.
+    `length`: the lines that each row has in a matrix product.
     """
 
-    def __init__(self, rows: int, lines: int) -> None:
+    def __init__(self, rows: int, length: int, full: int) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self._rows = rows
-        self._lines = lines
+        self._length = length
+        self._lines = full * length
 
     def __torch_dispatch__(
         self, func: OpOverload, types: object, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
@@ -82,7 +86,13 @@ class RowsApart(TorchDispatchMode):
         bias: Float[Tensor, " n"] | None = None,
         out: Float[Tensor, "m n"] | None = None,
     ) -> Float[Tensor, "m n"]:
+        if len(left) != self._rows * self._length:
+            raise NotApart(f"a product has {len(left)} lines, which are not those of the rows")
         left = left.contiguous()
+        if min(right.shape) < _WIDE:
+            rows = _aligned(torch.split(left, self._length))
+            return torch.cat([_multiply(row, right, bias) for row in rows], out=out)
+
         kernel = _Kernel(right.shape, right.stride(), right.dtype, right.device, bias is not None)
         threads = torch.get_num_threads()
         standard = _rounding(kernel, self._lines, threads)
@@ -90,8 +100,7 @@ class RowsApart(TorchDispatchMode):
             raise NotApart(f"a product of {self._lines} lines with {list(right.shape)} rounds them in different ways")
         if _rounding(kernel, len(left), threads) == standard:
             return _multiply(left, right, bias, out)
-        full = torch.split(F.pad(left, (0, 0, 0, -len(left) % self._lines)), self._lines)
-        product = torch.cat([_multiply(part, right, bias) for part in full])[: len(left)]
+        product = _multiply(F.pad(left, (0, 0, 0, self._lines - len(left))), right, bias)[: len(left)]
         return product if out is None else out.copy_(product)
 
     def _row_by_row(self, func: OpOverload, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:  # noqa: ANN401
@@ -163,32 +172,39 @@ def _rounding(kernel: _Kernel, lines: int, _threads: int) -> bytes | None:
     The result is nothing but rounding errors, so it shows the order of the additions even in 16 bits. Each line is
     tried between lines of NaN, because a kernel might read beyond a line's end, and multiply that by 0.
     """
-    line, right, bias = _cancelling(kernel)
-    results = []
-    for parity in range(min(2, lines)):
-        left = line.new_full((lines, len(line)), math.nan)
-        left[parity::2] = line
-        results.append(_multiply(left, right, bias)[parity::2])
-    first = results[0][0]
-    is_even = all(bool((result == first).all()) for result in results)
-    return first.float().cpu().numpy().tobytes() if is_even else None
+    trials, right, bias = _cancelling(kernel, count=_TILE if kernel.shape[1] % _TILE else 1)
+    wanted = []
+    for line in trials:
+        results = []
+        for parity in range(2):
+            left = line.new_full((lines, len(line)), math.nan)
+            left[parity::2] = line
+            results.append(_multiply(left, right, bias)[parity::2])
+        wanted.append(results[0][0].clone())
+        if not all(bool((result == wanted[-1]).all()) for result in results):
+            return None
+    return blake3.blake3(torch.cat(wanted).float().cpu().numpy().tobytes()).digest()
 
 
-def _cancelling(kernel: _Kernel) -> tuple[Float[Tensor, " k"], Float[Tensor, "k n"], Float[Tensor, " n"] | None]:
-    """Return a line, a matrix and a small bias. The terms of their product have many sizes, and cancel in pairs."""
+def _cancelling(
+    kernel: _Kernel, count: int
+) -> tuple[Float[Tensor, "count k"], Float[Tensor, "k n"], Float[Tensor, " n"] | None]:
+    """Return lines, a matrix and a small bias. The terms of their products have many sizes, and cancel in pairs."""
     terms, outputs = kernel.shape
     draw = torch.Generator().manual_seed(0)
-    line = torch.randn(terms, generator=draw)
+    lines = torch.randn(count, terms, generator=draw)
     columns = torch.randn(terms, _SAMPLES, generator=draw)
     columns *= 2.0 ** torch.randint(-12, 12, columns.shape, generator=draw)
     order = torch.randperm(terms, generator=draw)
     columns[order[-1]] *= 2.0**-20  # among an odd number of terms, this one has no partner
     ones, partners = order[: terms // 2], order[terms // 2 : terms // 2 * 2]
     columns[ones] = -columns[partners]
-    line[ones] = line[partners]
+    lines[:, ones] = lines[:, partners]
 
     right = torch.empty_strided(kernel.shape, kernel.strides, dtype=kernel.dtype, device=kernel.device)
     for block in torch.split(right, _SAMPLES, 1):
         block.copy_(columns[:, : block.shape[1]])
     bias = 2.0**-12 * torch.randn(outputs, generator=draw)
-    return line.to(right), right, bias.to(right) if kernel.has_bias else None
+    right[:, 0] = bias[0] = 0.0
+    right[-1, 0] = 2.0**-130  # some kernels take a subnormal number for 0
+    return lines.to(right), right, bias.to(right) if kernel.has_bias else None

@@ -49,15 +49,15 @@ def check_protectable(config: ValidatorConfig) -> None:
             f"sites protect their rows with noise, in which only adapters learn: add --lora.rank 64{pretrained}; "
             f"or, {TURN_OFF}"
         )
-    if not keeps_rows_apart(config.model.shape):
-        raise UsageError(
-            f"sites can protect their rows only in a model of the types gpt2, {', '.join(FAMILIES)}: choose one for "
-            f"--model.init; or, {TURN_OFF}"
-        )
     if config.model.shape.lora.tokens:
         raise UsageError(
             f"the chat template of {config.model.name} has tokens that it has not learnt, and noise would drown these: "
             f"choose a model that is tuned for chat; or, {TURN_OFF}"
+        )
+    if not keeps_rows_apart(config.model.shape):
+        raise UsageError(
+            f"sites can protect their rows only in a model of the types gpt2, {', '.join(FAMILIES)}: choose one for "
+            f"--model.init; or, {TURN_OFF}"
         )
     if config.data.accept:
         raise UsageError(f"--data.accept: a protected run has fixed files; leave it out, or {new_run_advice(config)}")
