@@ -32,7 +32,6 @@ from fedgpt2.api.runs import open_run
 from fedgpt2.api.settings import from_python
 from fedgpt2.config import TrainConfig
 from fedgpt2.data.sampler import EpochSampler
-from fedgpt2.data.validation import validation_batch
 from fedgpt2.model.hardware import native_precision
 from fedgpt2.model.pretrained.download import find_model
 from fedgpt2.protocol.deal import Deck
@@ -108,7 +107,7 @@ def loop_job(folder: Path, model: str) -> dict[str, object]:
     at = Position(0)
     deck = Deck()
     with closing(open_text(config)) as corpus:
-        validation = validation_batch(corpus, config.run.eval_windows).tokens
+        validation = corpus.validation(config.run.eval_windows).tokens
         while at.after < TOKENS:
             step = at.round + 1
             count = step_windows(config, corpus.manifest.seq_len, step, at.after)

@@ -16,11 +16,11 @@ from torch import Tensor
 from benchmarks.attacks.shortcuts import HONEST, SHORTCUTS, Cheat
 from benchmarks.attacks.strategies import Situation, Strategy
 from fedgpt2.batch import Batch, BatchLike
-from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.miner.kept_states import KeptStates
 from fedgpt2.model.network import Network
 from fedgpt2.model.state import FlatState
+from fedgpt2.model.tokenizer.base import Tokens
 from fedgpt2.protocol.messages import Info
 from fedgpt2.protocol.tensors import blob_digest
 from fedgpt2.training.gradient.log_writer import LogWriter

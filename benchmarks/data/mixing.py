@@ -27,7 +27,7 @@ from fedgpt2.data.sample import SampleSource
 from fedgpt2.data.shards import Shards, read_range
 from fedgpt2.data.sources import divide
 from fedgpt2.data.store import Store
-from fedgpt2.data.tokens import Tokens
+from fedgpt2.model.tokenizer.base import Tokens
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
 from fedgpt2.protocol.deal import Deck
 from fedgpt2.tools.bench.report import commit, hardware

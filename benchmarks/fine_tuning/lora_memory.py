@@ -38,7 +38,7 @@ from benchmarks.fine_tuning.recipes_gpu import CONTEXT
 from benchmarks.gpus import busy_device
 from benchmarks.recipes import timed
 from fedgpt2.api.runs import open_run
-from fedgpt2.api.shared_gpu import host_bytes, resolved, share_gpu
+from fedgpt2.api.shared_gpu import host_bytes, share_gpu
 from fedgpt2.cli.parsing import parse
 from fedgpt2.config import Gradient, Lora, Model, ReversePort, TrainConfig, ValidatorConfig
 from fedgpt2.miner.core import TrainingCore
@@ -58,6 +58,7 @@ from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.training.optim.diloco import OwnWeights
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.run.requirements import check_device, host_memory
+from fedgpt2.validator.startup import resolved
 from fedgpt2.validator.step.device_memory import leaving
 from fedgpt2.validator.step.device_needs import miner_bytes
 from fedgpt2.validator.step.training import Training

@@ -42,7 +42,7 @@ def write(tmp_path: Path) -> Write:
             run=RunConfig(dir=str(tmp_path / "run")),
         )
         corpus = open_corpus(config.data, 64, config.run.seed)
-        with open_run_directory(config, corpus.manifest) as directory:
+        with open_run_directory(config, corpus) as directory:
             training = Training(config, torch.device("cpu"))
             directory.resume(config, training, pytest.fail)
             if training.average:

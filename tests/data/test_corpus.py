@@ -8,7 +8,8 @@ import pytest
 
 from fedgpt2.config import Data
 from fedgpt2.data.assignment import verify
-from fedgpt2.data.corpus import BigramModel, Corpus, unigram_model
+from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.ngrams import BigramModel, unigram_model
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.data.tokens import page_windows
@@ -24,10 +25,10 @@ def test_an_order_is_recomputed_by_another_process(corpus: Corpus):
     other = open_corpus(Data(source="sample"), seq_len=128, seed=1337)
     given = corpus.assign(round=7, slot=3, n=8)
     verify(other.manifest, given, 7, partial(other.tokens, Pool.ASSIGN))
-    windows = other.windows(given)
+    windows = other.batch(given).tokens
     assert windows.shape == (8, 129)
     assert windows.dtype == np.uint16
-    assert np.array_equal(windows, corpus.windows(given))
+    assert np.array_equal(windows, corpus.batch(given).tokens)
 
 
 @pytest.mark.parametrize(("seed", "is_read_again"), [(1, False), (2, True)])
@@ -54,7 +55,7 @@ def test_full_length_windows_serve_every_slot():
 
 def test_the_setting_of_the_window_wins_over_the_models():
     corpus = open_corpus(Data(source="sample", seq_len=32), seq_len=128, seed=1)
-    assert corpus.windows(corpus.assign(0, 0, 2)).shape == (2, 33)
+    assert corpus.batch(corpus.assign(0, 0, 2)).tokens.shape == (2, 33)
 
 
 def test_another_seed_deals_otherwise(corpus: Corpus):
@@ -82,8 +83,8 @@ def test_held_out_windows_are_those_of_the_picks(corpus: Corpus):
     for pick, window in zip(picks, windows, strict=True):
         page = corpus.tokens(Pool.SCORE, pick.page)
         assert np.array_equal(page_windows(page, 128)[pick.window], window)
-    assert corpus.report(KEY, 16).shape == (16, 129)
-    assert np.array_equal(corpus.report(KEY, 4), corpus.report(KEY, 16)[:4])
+    assert corpus.report_batch(KEY, 16).tokens.shape == (16, 129)
+    assert np.array_equal(corpus.report_batch(KEY, 4).tokens, corpus.report_batch(KEY, 16).tokens[:4])
 
 
 def test_a_page_has_its_documents(corpus: Corpus, sample):
@@ -93,7 +94,7 @@ def test_a_page_has_its_documents(corpus: Corpus, sample):
 
 
 def test_the_unigram_loss_of_the_sample(corpus: Corpus):
-    windows = corpus.report(KEY, 200)
+    windows = corpus.report_batch(KEY, 200).tokens
     loss = corpus.unigram(windows)
     assert 6.6 < loss < 6.8
     windows[:, 0] = EOT  # the first token is not a target

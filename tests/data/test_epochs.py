@@ -117,7 +117,7 @@ def test_an_epoch_predicts_every_token_once_but_for_the_end_of_each_buffer(numbe
         every_page += pages
         stream = np.concatenate([corpus.tokens(Pool.ASSIGN, page) for page in pages]).tolist()
         starts = [min(start, len(stream) - seq_len - 1) for start in range(0, len(stream) - 1, seq_len)]
-        found = corpus.sequences([Range(buffer, 0, corpus.epochs.size(buffer))]).tokens.tolist()
+        found = corpus.sequences([Range(buffer, 0, corpus.size(buffer))]).tokens.tolist()
         assert sorted(found) == sorted(stream[start : start + seq_len + 1] for start in starts)
     assert sorted(every_page) == list(range(corpus.manifest.pools[Pool.ASSIGN]))
 

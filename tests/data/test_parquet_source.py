@@ -128,7 +128,7 @@ def test_two_processes_with_caches_of_their_own_give_the_same_windows(hub: Loopb
         "c = open_corpus(Data(cache=sys.argv[1], max_slots=2, max_pages=3, windows=4), 32, 5)\n"
         "for r in range(6):\n"
         "    a = c.assign(r, r % 2, 4)\n"
-        "    print(c.manifest.digest(), a.pages, a.windows, c.windows(a).tobytes().hex())\n"
+        "    print(c.manifest.digest(), a.pages, a.windows, c.batch(a).tokens.tobytes().hex())\n"
     )
     environment = {**os.environ, "HF_ENDPOINT": hub.url, "PYTHONPATH": os.pathsep.join(p for p in sys.path if p)}
     other = subprocess.run(
@@ -143,7 +143,7 @@ def test_two_processes_with_caches_of_their_own_give_the_same_windows(hub: Loopb
     expected = []
     for round in range(6):
         share = corpus.assign(round, round % 2, 4)
-        tokens = corpus.windows(share).tobytes().hex()
+        tokens = corpus.batch(share).tokens.tobytes().hex()
         expected.append(f"{corpus.manifest.digest()} {share.pages} {share.windows} {tokens}")
     assert other.stdout.splitlines() == expected
 
@@ -363,11 +363,11 @@ def test_a_garbled_footer_is_named_and_not_kept(hub: LoopbackHub, tmp_path: Path
 def test_without_network_what_is_kept_still_trains(serve, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     hub = serve(repository(UNEVEN))
     corpus = open_corpus(config_of(tmp_path), seq_len=8, seed=1)
-    windows = corpus.windows(corpus.assign(2, 1, 4))
+    windows = corpus.batch(corpus.assign(2, 1, 4)).tokens
     requests = len(hub.requests)
     monkeypatch.setattr("huggingface_hub.constants.ENDPOINT", "http://127.0.0.1:9")
     again = open_corpus(config_of(tmp_path), seq_len=8, seed=1)
-    assert np.array_equal(again.windows(again.assign(2, 1, 4)), windows)
+    assert np.array_equal(again.batch(again.assign(2, 1, 4)).tokens, windows)
     assert len(hub.requests) == requests
 
 

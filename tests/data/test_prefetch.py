@@ -144,7 +144,7 @@ def test_the_buffers_of_all_miners_stay_in_memory_once_they_have_room(serve, tmp
     corpus = Corpus(opened.source, replace(opened.manifest, buffers=4))
     corpus.cache.capacity = 0
     corpus.make_room(4)
-    orders = [Range(buffer, 0, corpus.epochs.size(buffer)) for buffer in range(4)]
+    orders = [Range(buffer, 0, corpus.size(buffer)) for buffer in range(4)]
     first = corpus.sequences(orders)
     assert corpus.prefetcher.wait(TIMEOUT)
     monkeypatch.setattr(Store, "get", Mock(side_effect=AssertionError("a page was read from the disk")))

@@ -12,6 +12,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from fedgpt2.config import DataSource
 from fedgpt2.data.account import COPIES
 from fedgpt2.data.assignment import verify
 from fedgpt2.data.manifest import Manifest
@@ -105,13 +106,15 @@ def test_large_parquet_files_are_judged_by_their_first_row_group(tmp_path, monke
 
 
 @pytest.mark.slow
-def test_many_parquet_files_of_unequal_sizes_are_used_whole_or_the_loss_is_named(tmp_path, caplog):
+def test_many_parquet_files_of_unequal_sizes_are_used_whole_with_any_cache(tmp_path):
     documents = documents_of(5, 1 + 66 * 6, (20, 40))
     for i in range(67):
         rows = documents[max(0, 6 * i - 5) : 6 * i + 1]
         save(tmp_path / "a" / f"{i:02}.parquet", parquet(rows, row_group_size=1 if i < 65 else 3))
-    opened(tmp_path / "a", tmp_path, cache_gb=1e-4)
-    assert "last row groups of the larger files are left out; --data.cache_gb 1 uses it whole" in caplog.text
+    corpus = opened(tmp_path / "a", tmp_path, cache_gb=1e-4)
+    assert every_text(corpus.source) == sorted(documents)
+    copy = corpus_for(DataSource(str(tmp_path / "a"), cache=str(tmp_path / "other")), corpus.manifest)
+    assert copy.source.pools == corpus.source.pools
     assert every_text(opened(tmp_path / "a", tmp_path, cache_gb=1).source) == sorted(documents)
 
 
@@ -176,12 +179,12 @@ def test_a_small_text_has_windows_for_every_slot_and_round_and_loses_no_token(tm
     corpus = open_corpus(config_of(path, tmp_path, seq_len=seq_len, windows=windows), 1024, seed=1, windows=32)
     manifest, read = corpus.manifest, partial(corpus.tokens, Pool.ASSIGN)
     assert 128 <= manifest.seq_len <= 512
-    assert len(corpus.report(bytes(32), 16)) >= 8 <= len(corpus.score_picks(bytes(32), 1, [], 16))
+    assert len(corpus.report_batch(bytes(32), 16).tokens) >= 8 <= len(corpus.score_picks(bytes(32), 1, [], 16))
     seen = set()
     for round in range(8 * manifest.span):
         for slot in range(16):
             verify(manifest, share := corpus.assign(round, slot, 1000), round, read)
-            seen |= {(share.pages[0], window.tobytes()) for window in corpus.windows(share)}
+            seen |= {(share.pages[0], window.tobytes()) for window in corpus.batch(share).tokens}
     ends = {(page, read(page)[-manifest.seq_len - 1 :].tobytes()) for page in range(manifest.pools[Pool.ASSIGN])}
     assert ends <= seen
     assert corpus.training_tokens() == sum(1 + len(load().encode(text)) for text in texts(corpus.source, Pool.ASSIGN))
@@ -194,7 +197,7 @@ def test_the_advice_for_a_small_text_works(tmp_path, wrong):
     advised = dict.fromkeys(wrong, int(str(error.value).split()[-1]))
     corpus = open_corpus(config_of(path, tmp_path, **advised), 1024, seed=1)
     assert all(corpus.assign(0, slot, 1).n_windows for slot in range(corpus.manifest.max_slots))
-    assert len(corpus.report(bytes(32), 16))
+    assert len(corpus.report_batch(bytes(32), 16).tokens)
 
 
 @pytest.mark.slow
@@ -275,7 +278,7 @@ def test_golden(tmp_path, golden):
                     **asdict(share),
                     "round": round,
                     "asked": 40,
-                    "sha256": hashlib.sha256(corpus.windows(share)).hexdigest(),
+                    "sha256": hashlib.sha256(corpus.batch(share).tokens).hexdigest(),
                 }
                 for (round, _), share in shares.items()
             ],

@@ -42,7 +42,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, object]]
     config = ValidatorConfig(data=Data(source="sample"), run=Run(dir=str(folder)))
     corpus = open_corpus(config.data, seq_len=128, seed=1337)
     receipts = []
-    with open_run_directory(config, corpus.manifest) as directory:
+    with open_run_directory(config, corpus) as directory:
         for number in range(1, ROUNDS + 1):
             admissions = admitted(number)
             directory.ledger.admit(number, 0, admissions)
@@ -116,11 +116,11 @@ def test_no_public_word_is_the_key_or_draws_its_windows(run: dict[str, object]):
     tried = set(candidate_keys(public))
     assert len(tried) > 500
     assert key not in tried
-    held = corpus.report(key, WINDOWS)
+    held = corpus.report_batch(key, WINDOWS).tokens
     for candidate in tried:
         assert corpus.score_picks(candidate, NEXT, digests, WINDOWS) not in (score, report)
     for candidate in list(tried)[:200]:
-        assert not np.array_equal(corpus.report(candidate, WINDOWS), held)
+        assert not np.array_equal(corpus.report_batch(candidate, WINDOWS).tokens, held)
 
 
 def test_the_key_stands_only_in_its_own_file(run: dict[str, object]):

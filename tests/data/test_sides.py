@@ -13,7 +13,6 @@ from fedgpt2.data.page_source import Pool
 from fedgpt2.data.reading import Rules
 from fedgpt2.data.sides import Seen, Sides
 from fedgpt2.data.sources import open_corpus, open_source
-from fedgpt2.data.validation import validation_batch
 from fedgpt2.model.chat.template import plain_template
 
 
@@ -58,7 +57,7 @@ def test_from_run_to_run_no_trained_question_is_measured_or_asked(tmp_path, seed
         own = corpus.source.sides()
         sides = Sides(own.trained, own.held_out, earlier)
         trained |= in_pool(corpus.source, Pool.ASSIGN)
-        measured = corpus.tokenizer.decode(validation_batch(corpus, 64).tokens.ravel().tolist()).decode()
+        measured = corpus.tokenizer.decode(corpus.validation(64).tokens.ravel().tolist()).decode()
 
         rows = changed(draw, rows)
         files = Files.of(DataSource(**written(tmp_path, rows)), lambda _: None).by(Rules(template=plain_template()))
@@ -94,6 +93,6 @@ def test_plain_documents_of_an_earlier_run_are_not_measured(tmp_path):
 
     corpus = opened(range(200))
     corpus.earlier = opened(range(100), held_out="off").source.sides().seen
-    text = corpus.tokenizer.decode(validation_batch(corpus, 64).tokens.ravel().tolist()).decode()
+    text = corpus.tokenizer.decode(corpus.validation(64).tokens.ravel().tolist()).decode()
     numbers = {int(part.partition(".")[0]) for part in text.split("Story ")[1:]}
     assert min(numbers) >= 100

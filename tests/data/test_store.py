@@ -21,8 +21,9 @@ from fedgpt2.data import tokens as tokens_module
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.data.store import Store
-from fedgpt2.data.tokens import TokenCache, Tokens, identity
+from fedgpt2.data.tokens import TokenCache, identity
 from fedgpt2.errors import CorpusError, Reason, Refused
+from fedgpt2.model.tokenizer.base import Tokens
 from tests.support.waiting import TIMEOUT
 
 from .test_text_source import write_corpus
@@ -246,10 +247,10 @@ def test_text_files_are_tokenised_once(tmp_path: Path, monkeypatch: pytest.Monke
     write_corpus(tmp_path)
     config = Data(source=f"text:{tmp_path}/*/*.txt", cache=str(tmp_path / "cache"), max_slots=4, max_pages=2)
     corpus = open_corpus(config, seq_len=16, seed=1)
-    windows = corpus.windows(corpus.assign(3, 2, 5))
+    windows = corpus.batch(corpus.assign(3, 2, 5)).tokens
     monkeypatch.setattr(tokens_module, "pack", None)
     again = open_corpus(config, seq_len=16, seed=1)
-    assert np.array_equal(again.windows(again.assign(3, 2, 5)), windows)
+    assert np.array_equal(again.batch(again.assign(3, 2, 5)).tokens, windows)
     (tmp_path / "a" / "0.txt").write_text("Other text entirely. " * 40_000)
     changed = open_corpus(config, seq_len=16, seed=1)
     with pytest.raises(TypeError):  # it would have to be tokenised

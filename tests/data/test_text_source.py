@@ -93,7 +93,7 @@ def test_a_byte_order_mark_is_skipped(tmp_path: Path):
 def test_a_corpus_of_ones_own_trains(folder: Path):
     config = Data(source=f"text:{folder}/*/*.txt", max_slots=4, max_pages=2)
     corpus = open_corpus(config, seq_len=16, seed=1)
-    assert corpus.windows(corpus.assign(round=3, slot=2, n=5)).shape == (5, 17)
+    assert corpus.batch(corpus.assign(round=3, slot=2, n=5)).tokens.shape == (5, 17)
 
 
 def test_a_small_text_serves_every_slot(folder: Path, caplog: pytest.LogCaptureFixture):

@@ -9,7 +9,6 @@ import pytest
 from fedgpt2.config import Data
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import corpus_for, open_corpus, open_source, split_notice
-from fedgpt2.data.validation import validation_batch, validation_size
 from fedgpt2.errors import UnreadableTextError, UsageError
 from fedgpt2.model.chat.template import ChatTemplate, plain_template
 
@@ -26,7 +25,7 @@ def book(hero, words=5000):
 
 
 def measured(corpus, count=16):
-    return corpus.tokenizer.decode(validation_batch(corpus, count).tokens.ravel().tolist()).decode()
+    return corpus.tokenizer.decode(corpus.validation(count).tokens.ravel().tolist()).decode()
 
 
 def answers(corpus, pools):
@@ -51,7 +50,7 @@ def test_ordinary_conversations_are_split_by_their_questions_and_few_are_validat
     corpus = open_corpus(config, 1024, 1)
     held_out = corpus.source.header.account.held_out
     assert 2 <= held_out <= 10
-    assert measured(corpus, validation_size(corpus, 1)).count("What follows") == held_out
+    assert measured(corpus, corpus.validation_size(1)).count("What follows") == held_out
 
 
 @pytest.mark.slow

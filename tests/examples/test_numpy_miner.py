@@ -198,7 +198,7 @@ async def test_numpy_miner_answers_an_order_over_sockets(desk: SendBuffers, hotk
             await client.get_blob(incoming)
             assert read_header(header_seen[0], TINY.schema(), "F32").canonical
 
-            windows = desk.corpus.windows(desk.corpus.assign(5, 3, 6))
+            windows = desk.corpus.batch(desk.corpus.assign(5, 3, 6)).tokens
             loss, gradient = exact(desk.weights, TINY, windows)
             assert said.claimed_loss == pytest.approx(loss, rel=1e-5)
             assert cosine(gradient.flat.numpy(), received.flat.numpy()) >= 0.9999

@@ -26,7 +26,6 @@ from fedgpt2.config import Data, Model, Optimizer, Run
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.manifest import read_manifest
 from fedgpt2.data.sources import open_corpus
-from fedgpt2.data.validation import validation_batch
 from fedgpt2.errors import FedGPT2Error
 from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.model.loss import mean_loss
@@ -96,7 +95,7 @@ def compare(run: Path, setting: Setting, optimizer: Optimizer, miners: int) -> C
     start = initialise(shape, seed)
     ours = big_batch(start.clone(), GPT2(shape), corpus, rounds, optimizer)
     theirs = load(run / "checkpoints", checkpoint_name(setting.rounds), start.schema, None).model
-    report = validation_batch(corpus, facts["settings"]["run"]["eval_windows"])
+    report = corpus.validation(facts["settings"]["run"]["eval_windows"])
     orders = [[miner["tokens"] for miner in row["miners"]] for row in rounds]
     return Comparison(
         optimizer=optimizer.name,

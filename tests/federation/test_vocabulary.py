@@ -36,7 +36,8 @@ def assigned_tokens(run, source):
         DataSource(source, cache=str(run.with_name("cache"))), read_manifest(run), open_any(run).tokenizer
     )
     return [
-        np.stack([corpus.windows(corpus.assign(row, slot, 4)) for row in range(1, ROUNDS + 1)]) for slot in range(2)
+        np.stack([corpus.batch(corpus.assign(row, slot, 4)).tokens for row in range(1, ROUNDS + 1)])
+        for slot in range(2)
     ]
 
 

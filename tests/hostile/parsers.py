@@ -23,7 +23,7 @@ from fedgpt2.config import Limits, MinerLimits
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.parquet import TAIL_BYTES, decode_documents, footer_start, parse_footer
 from fedgpt2.errors import CorpusError, PeerError, UsageError
-from fedgpt2.miner.corpus import MinerCorpus
+from fedgpt2.miner.corpus import RecentData
 from fedgpt2.miner.orders import check_order, check_shape
 from fedgpt2.model.lora.memory import least_bytes
 from fedgpt2.model.pretrained.tokenizer import read_tokenizer
@@ -123,7 +123,7 @@ def _received_page(data: bytes) -> None:
     asked = decode(order, Order)
     check_order(asked, WorkId(""), me=asked.receiver, limits=MinerLimits(), memory=1 << 40)
     received = dict.fromkeys(asked.assignment.pages, memoryview(page))
-    MinerCorpus(_no_text).windows(asked, manifest, threading.Event(), received)
+    RecentData(_no_text).windows(asked, manifest, threading.Event(), received)
 
 
 def _no_text(*_) -> None:

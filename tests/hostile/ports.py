@@ -16,7 +16,7 @@ from fedgpt2.config import Dashboard, Gradient, Limits, Metrics, MinerLimits
 from fedgpt2.data.sample import SampleSource
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.miner.axon import Axon
-from fedgpt2.miner.corpus import MinerCorpus
+from fedgpt2.miner.corpus import RecentData
 from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.metrics import MinerMetrics
@@ -60,7 +60,7 @@ async def _axon(request_seconds: float = TIMEOUT) -> AsyncIterator[Port]:
     said: list[str] = []
     limits = MinerLimits(request_seconds=request_seconds)
     trainer = Trainer(CPU, build(Gradient(precision="fp32"), CPU))
-    context = MinerContext(OWN, MinerCorpus(SampleSource.load()), trainer, HonestEncoder(), Downloader(limits, print))
+    context = MinerContext(OWN, RecentData(SampleSource.load()), trainer, HonestEncoder(), Downloader(limits, print))
     with tempfile.TemporaryDirectory() as folder:
         journal = OrderJournal(Path(folder))
         miner = Miner(context, journal, limits, lambda _line: None, MinerMetrics())

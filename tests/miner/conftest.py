@@ -14,7 +14,7 @@ from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.new_manifest import build_manifest
 from fedgpt2.data.sample import SampleSource
 from fedgpt2.event_loop import Stop
-from fedgpt2.miner.corpus import MinerCorpus
+from fedgpt2.miner.corpus import RecentData
 from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.pages import PageCache
@@ -183,7 +183,7 @@ def rig(tmp_path, source, corpus, signers, monkeypatch):
         pages = PageCache(cache or DataSource(cache=str(tmp_path / "cache")), config.limits.page_bytes, say)
         trainer = trainer or Trainer(CPU, strategy, writes_log=True)
         downloader = Downloader(MinerLimits(), print)
-        tools = MinerContext(signers[0], MinerCorpus(text), trainer, encoder or HonestEncoder(), downloader, pages)
+        tools = MinerContext(signers[0], RecentData(text), trainer, encoder or HonestEncoder(), downloader, pages)
         serving = asyncio.create_task(serve(config, tools, OrderJournal(tmp_path / "miner"), stop, say))
         await asyncio.wait({serving, asyncio.ensure_future(listening.wait())}, return_when="FIRST_COMPLETED")
         port = int(said[0].split(":")[1].split()[0])

@@ -18,7 +18,7 @@ def expected(corpus, seed=1, round=0, slot=0, n=4):
     """The gradient and result the model itself gives."""
     weights = initialise(SHAPE, seed)
     out = weights.empty_like()
-    windows = corpus.windows(corpus.assign(round, slot, n))
+    windows = corpus.batch(corpus.assign(round, slot, n)).tokens
     return out.flat, EXACT(GPT2(SHAPE, weights), windows, out=out, stop=threading.Event())
 
 

@@ -17,7 +17,7 @@ from fedgpt2.data.new_manifest import build_manifest
 from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError, DiskFullError, PeerError, Reason, Refused
 from fedgpt2.miner import scheduler
-from fedgpt2.miner.corpus import MinerCorpus
+from fedgpt2.miner.corpus import RecentData
 from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.metrics import MinerMetrics
@@ -668,14 +668,14 @@ async def test_orders_that_cannot_be_met_are_refused_when_posted(rig):
 
 
 def test_the_manifest_is_read_once(corpus, source, signers):
-    library, order = MinerCorpus(source), Validator(signers[1], signers[0], corpus, client=None).order()
+    library, order = RecentData(source), Validator(signers[1], signers[0], corpus, client=None).order()
     assert library.check(order, corpus.manifest.to_bytes())
     assert library.check(order, b"")
 
 
 def test_a_refused_manifest_leaves_the_reading_ahead_as_it_was(corpus, source, signers, tmp_path):
     opened = Corpus(dataclasses.replace(source, store=Store.open(str(tmp_path), 1.0)), corpus.manifest)
-    library = MinerCorpus(lambda manifest, _: opened if manifest == corpus.manifest else Corpus(source, manifest))
+    library = RecentData(lambda manifest, _: opened if manifest == corpus.manifest else Corpus(source, manifest))
     order = Validator(signers[1], signers[0], corpus, client=None).order()
     library.check(order, corpus.manifest.to_bytes())
     other = msgspec.structs.replace(order, assignment=msgspec.structs.replace(order.assignment, manifest="9" * 64))
@@ -694,7 +694,7 @@ def test_an_order_that_was_called_off_does_not_wait_for_a_page_that_others_fetch
     source = dataclasses.replace(source, store=store)
     whole = Corpus(source, build_manifest(source, DATA, SHAPE.block_size, 7))
     order = Validator(signers[1], signers[0], whole, client=None).order()
-    library, stop = MinerCorpus(source), threading.Event()
+    library, stop = RecentData(source), threading.Event()
     store.remove(whole.cache.kind, name := f"assign-{order.assignment.pages[0]:08d}.u16")
     threading.Timer(0.2, stop.set).start()
     with store.lock("pages", f"{whole.cache.kind}/{name}"), pytest.raises(Refused) as refusal:
@@ -718,7 +718,7 @@ class Halting:
         return self._source.documents(pool, page)
 
 
-class Watched(MinerCorpus):
+class Watched(RecentData):
     """Text that tells when an order's windows are read, or were given up."""
 
     def windows(self, *arguments, **named):

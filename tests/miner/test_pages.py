@@ -20,7 +20,7 @@ from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.errors import PeerError, ProtocolError, Reason
-from fedgpt2.miner.corpus import MinerCorpus, default_source
+from fedgpt2.miner.corpus import RecentData, default_source
 from fedgpt2.miner.pages import PageCache
 from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.network.link.base import ConnectedMiner, Traffic
@@ -178,7 +178,7 @@ async def test_a_miner_prints_why_it_gets_no_orders_and_keeps_no_receipt(rig, tm
 
 def test_a_miner_without_a_named_text_opens_the_default_one_for_a_run_on_it(signers, corpus):
     said, order = [], Validator(signers[1], signers[0], corpus, client=None).order()
-    text = MinerCorpus(default_source(DataSource(source="sample"), said.append))
+    text = RecentData(default_source(DataSource(source="sample"), said.append))
     assert text.check(order, corpus.manifest.to_bytes(), offered=True)
     assert said == [corpus.source.attribution]
 
@@ -357,4 +357,4 @@ async def test_golden_pages(rig, corpus, golden):
     messages = {"order": order, "accepted": accepted, "accepted_again": again}
     vectors = {"blobs": blobs, "manifest": corpus.manifest.to_bytes().decode()}
     vectors |= {name: encode(message).decode() for name, message in messages.items()}
-    golden("pages.json", vectors | {"windows": corpus.windows(corpus.assign(0, 0, 4)).tolist()})
+    golden("pages.json", vectors | {"windows": corpus.batch(corpus.assign(0, 0, 4)).tokens.tolist()})

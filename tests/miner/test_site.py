@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from fedgpt2.api.settings import from_python
 from fedgpt2.config import Limits, MinerConfig, ValidatorConfig
+from fedgpt2.data.dataset import RemoteData
 from fedgpt2.errors import PeerError, Reason
 from fedgpt2.event_loop import Stop
 from fedgpt2.miner.program import run_miner
@@ -20,7 +21,7 @@ from fedgpt2.network.link.client import AxonClient, open_session, parse
 from fedgpt2.protocol.deal import Range
 from fedgpt2.protocol.messages import MANIFEST_CODEC, STRATEGY, Contribution, Failure, decode
 from fedgpt2.protocol.sites import Size
-from fedgpt2.validator.sites.pooled import PooledCorpus, manifest_for
+from fedgpt2.validator.sites.pooled import manifest_for
 from tests.support.waiting import TIMEOUT
 
 from .conftest import SHAPE, Validator
@@ -68,7 +69,7 @@ def site(tmp_path, signers):
     }
     config = from_python(MinerConfig(), None, settings)
     tokenizer = GPT2Tokenizer()
-    corpus = PooledCorpus(manifest_for(ValidatorConfig(), tokenizer, plain_template(), SHAPE.block_size), tokenizer)
+    corpus = RemoteData(manifest_for(ValidatorConfig(), tokenizer, plain_template(), SHAPE.block_size), tokenizer)
 
     @asynccontextmanager
     async def start():

@@ -64,7 +64,7 @@ async def test_it_is_sent_once_and_golden(rig, source, tokenizer, own_text, gold
     vectors = {"file": tokenizer.file.decode(), "texts": texts, "page": pack(texts, tokenizer).tobytes().hex()}
     vectors["manifest"] = corpus.manifest.to_bytes().decode()
     vectors |= {"order": encode(order).decode(), "accepted": encode(accepted).decode()}
-    golden("tokenizer.json", vectors | {"windows": corpus.windows(corpus.assign(0, 0, 2)).tolist()})
+    golden("tokenizer.json", vectors | {"windows": corpus.batch(corpus.assign(0, 0, 2)).tokens.tolist()})
 
 
 async def test_order_and_manifest_must_name_the_same_one(rig, source, tokenizer, own_text):

@@ -15,7 +15,7 @@ from fedgpt2.data.reading import Reading
 from fedgpt2.errors import PeerError
 from fedgpt2.miner.site.consent import Consent
 from fedgpt2.miner.site.core import Site, SiteCore
-from fedgpt2.miner.site.corpus import SiteCorpus
+from fedgpt2.miner.site.corpus import SiteFiles
 from fedgpt2.miner.work import HonestEncoder, Trainer
 from fedgpt2.model.chat.template import plain_template
 from fedgpt2.model.network import build_network, random_weights
@@ -80,7 +80,7 @@ class Served:
         data = MinerSource(own=str(file), cache=str(folder / "cache"), **reading)
         config = MinerConfig(data=data, privacy=Privacy(epsilon), gradient=Gradient(precision="fp32"))
         consent = Consent(folder, needs_protection=config.privacy.is_on)
-        self._site = Site(consent, SiteCorpus(config, consent, folder, self.lines.append), folder, Reading())
+        self._site = Site(consent, SiteFiles(config, consent, folder, self.lines.append), folder, Reading())
         trainer = Trainer(CPU, build(config.gradient, CPU))
         self._core = SiteCore(trainer, OwnWeights(), FlatState(shape.schema()), self._site)
 

@@ -25,7 +25,8 @@ def three_threads():
 @pytest.mark.usefixtures("three_threads")
 @pytest.mark.parametrize("family", ["gpt2", *(name for name in MODELS if name != "150000 tokens")])
 def test_a_row_has_the_same_bits_in_every_place_and_pass(bases, family, tmp_path):
-    base = bases[family] if family == "gpt2" else save_model(tmp_path, family, hidden_size=64, intermediate_size=133)
+    sizes = {} if family == "phi4 mini" else {"hidden_size": 64}  # from which products are shared
+    base = bases[family] if family == "gpt2" else save_model(tmp_path, family, intermediate_size=133, **sizes)
     model = adapted(base, 0.3)
     rows = random_rows(16, lengths=(17, 22))
 

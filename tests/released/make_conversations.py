@@ -7,9 +7,9 @@ import tarfile
 import tempfile
 from pathlib import Path
 
-from fedgpt2.chat.template import PLAIN, ChatTemplate
 from fedgpt2.config import Data
 from fedgpt2.data.sources import open_corpus
+from fedgpt2.model.chat.template import PLAIN, ChatTemplate
 from tests.data.writers import documents_of, lines, save
 from tests.released.archives import HERE
 from tests.released.make_texts import SEED, SEQ_LEN, tokens_digest

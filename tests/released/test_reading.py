@@ -64,7 +64,7 @@ def test_a_run_with_slots_gets_shuffled_epochs_and_keeps_its_held_out_data(tmp_p
     assert "shuffled epochs" not in trained(tmp_path, "trained", rounds=11)[1]
 
 
-@pytest.mark.parametrize("step", ["write_durably", "store_template", "write_info", "write_manifest", "open"])
+@pytest.mark.parametrize("step", ["write_durably", "write_recipe", "write_info", "write_manifest", "open"])
 def test_after_a_kill_the_next_start_completes_the_change(tmp_path, monkeypatch, step):
     run = unpack("project", tmp_path) / "whole"
     earlier = fedgpt2.open_run(run).val_loss()

@@ -12,7 +12,6 @@ from fedgpt2.data.sources import corpus_for, open_corpus
 from fedgpt2.validator.program import open_text
 from fedgpt2.validator.run.migration.steps import upgrade
 from fedgpt2.validator.run.settings import resolve_for_run
-from fedgpt2.validator.run.validation import report_batch
 from tests.support.platforms import TAR_FILTER
 
 from .archives import unpack
@@ -60,6 +59,6 @@ def test_a_run_that_began_with_a_misreading_validates_only_on_the_same_held_out_
 
     with closing(open_text(config)) as corpus:
         assert corpus.manifest.shuffled
-        assert (tokens_digest(corpus) == digest, len(report_batch(corpus, 4)) > 0) == (WRONG[name], WRONG[name])
+        assert (tokens_digest(corpus) == digest, len(corpus.validation(4)) > 0) == (WRONG[name], WRONG[name])
         peer = corpus_for(data, Manifest.from_bytes(corpus.manifest.to_bytes()))
         assert (peer.manifest, tokens_digest(peer)) == (corpus.manifest, tokens_digest(corpus))

@@ -205,7 +205,7 @@ def opened(corpus):
 
     @contextmanager
     def open_(config):
-        with open_run_directory(config, corpus.manifest, tokenizer=corpus.tokenizer) as directory:
+        with open_run_directory(config, corpus) as directory:
             training = Training(config, torch.device("cpu"))
             open_.notices.clear()
             yield directory, training, directory.resume(config, training, open_.notices.append)

@@ -6,7 +6,8 @@ from fedgpt2.cli.parsing import parse
 from fedgpt2.config import Aggregation, Axons, Codec, ValidatorConfig
 from fedgpt2.errors import UsageError
 from fedgpt2.event_loop import Stop
-from fedgpt2.validator.program import addresses_of, lead
+from fedgpt2.validator.miners.ports import addresses_of
+from fedgpt2.validator.program import lead
 
 
 @pytest.mark.parametrize(

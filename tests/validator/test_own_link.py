@@ -11,7 +11,7 @@ from bittensor_core import Keypair
 from fedgpt2.config import Axon, Axons, Gradient, MinerConfig, MinerLimits
 from fedgpt2.data.assignment import Assignment
 from fedgpt2.event_loop import Stop
-from fedgpt2.miner.corpus import MinerCorpus
+from fedgpt2.miner.corpus import RecentData
 from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.program import serve
@@ -73,7 +73,7 @@ async def work(link, corpus):
         schema = order.model.schema()
         weights = FlatState(schema, torch.frombuffer(blobs[order.state[0].digest].data, dtype=torch.float32))
         stated = order.assignment
-        windows = corpus.windows(Assignment(stated.manifest, stated.slot, stated.pages, stated.windows))
+        windows = corpus.batch(Assignment(stated.manifest, stated.slot, stated.pages, stated.windows)).tokens
         gradient = FlatState(schema)
         result = EXACT(GPT2(order.model, weights), windows, out=gradient, stop=threading.Event())
         computed = ComputeResult(result.loss, result.tokens, 0.1)
@@ -87,7 +87,7 @@ async def dialled_miner(folder, corpus):
     stop, listening = Stop(), asyncio.get_running_loop().create_future()
     tools = MinerContext(
         DIALLED,
-        MinerCorpus(corpus.source),
+        RecentData(corpus.source),
         Trainer(CPU, EXACT, writes_log=True),
         HonestEncoder(),
         Downloader(MinerLimits(), print),

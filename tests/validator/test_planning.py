@@ -13,7 +13,7 @@ from fedgpt2.network.link.base import OrderResult
 from fedgpt2.reporting.observe.text import Lines, plan_line
 from fedgpt2.system.storage import checkpoints
 from fedgpt2.system.storage.budget import WriteBudget
-from fedgpt2.validator.program import run_start
+from fedgpt2.validator.parts import run_start
 from fedgpt2.validator.run.summary import read_rounds
 from fedgpt2.validator.training_loop import run_rounds
 

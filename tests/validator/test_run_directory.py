@@ -50,7 +50,7 @@ def config_path(config):
 
 def test_a_runs_name_and_key_come_from_what_it_is_given_to_draw(config, corpus):
     drawn = iter([b"\1" * 32, b"\2" * 32])
-    with open_run_directory(config, corpus.manifest, lambda size: next(drawn)) as directory:
+    with open_run_directory(config, corpus, lambda size: next(drawn)) as directory:
         assert {directory.run_id, directory.key.hex()} == {"01" * 32, "02" * 32}
 
 
@@ -314,7 +314,7 @@ async def test_other_text_is_another_run(train, config, corpus):
     other.close()
     with (
         pytest.raises(RunDirectoryError, match="holds a run with another data set or other --data settings"),
-        open_run_directory(config, other.manifest),
+        open_run_directory(config, other),
     ):
         pass
 
@@ -328,7 +328,7 @@ async def test_a_run_keeps_the_model_it_began_with(train, opened, config, corpus
     other = with_settings(config, model={"init": "distilbert/distilgpt2"})
     with (
         pytest.raises(RunDirectoryError, match=r"began with openai-community/gpt2, not with --model\.init distilbert/"),
-        open_run_directory(other, corpus.manifest),
+        open_run_directory(other, corpus),
     ):
         pass
 
@@ -340,7 +340,7 @@ async def test_a_run_may_get_more_slots_and_pages_and_says_until_when_it_had_few
     other = open_corpus(Data(source="sample", max_slots=6, max_pages=3, span=2, seq_len=16), 64, 1337)
     other.close()
     changed = with_settings(config, data={"max_slots": 6})
-    with open_run_directory(changed, other.manifest) as directory:
+    with open_run_directory(changed, other) as directory:
         assert directory.resume(changed, Training(changed, torch.device("cpu")), print) == 2
         assert directory.ledger.attempt() == 1  # its orders are others
     assert facts(config)["manifest_digest"] == other.manifest.digest()

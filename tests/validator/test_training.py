@@ -61,7 +61,7 @@ def test_a_step_moves_the_weights_kept_in_full_and_so_the_digest(training):
 
 
 def test_the_loss_is_that_of_the_broadcast_weights(training, corpus):
-    windows = corpus.report(b"k" * 32, 4)
+    windows = corpus.report_batch(b"k" * 32, 4).tokens
     moved(training)
     loss = training.evaluation.loss(windows)
     twin = Training(with_settings(training.config, codec={"state": "fp32"}), CPU)
@@ -145,7 +145,7 @@ def test_a_state_with_a_missing_or_wrong_value_is_refused_by_its_name(training):
 
 
 def test_the_scoring_gradient_is_the_slope_of_the_broadcast_weights_loss_and_moves_nothing(training, corpus):
-    windows = corpus.report(b"k" * 32, 4)
+    windows = corpus.report_batch(b"k" * 32, 4).tokens
     moved(training)
     before, digest = training.weights.flat.clone(), training.versions.digest()
     gradient = training.evaluation.gradient(training.versions.on_device(), windows).clone()

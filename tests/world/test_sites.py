@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 import fedgpt2
 from fedgpt2.errors import SetupError, UsageError
-from fedgpt2.miner.site.corpus import SiteCorpus
+from fedgpt2.miner.site.corpus import SiteFiles
 from tests.support.platforms import needs_world
 from tests.world import invariants
 from tests.world.checked import rounds
@@ -173,14 +173,14 @@ def test_the_run_waits_for_a_site_that_sends_nan_and_then_goes_on_as_if_nothing_
 
 @pytest.mark.slow
 def test_a_run_does_not_begin_with_an_impossible_size(run, library):
-    size = SiteCorpus.size
+    size = SiteFiles.size
 
     def too_many_targets(corpus):
         true = size(corpus)
         return replace(true, targets=10**9) if present_machine().name == "Ada" else true
 
     async def scene(world):
-        with mock.patch.object(SiteCorpus, "size", too_many_targets):
+        with mock.patch.object(SiteFiles, "size", too_many_targets):
             sites = Sites(world, library).start()
             assert await sites.stands_still()
         assert not sites.host.records

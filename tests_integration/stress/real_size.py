@@ -30,10 +30,11 @@ from fedgpt2.batch import Batch
 from fedgpt2.config import Model, Ranking
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sample import SampleSource
-from fedgpt2.data.tokens import Tokens, encode
+from fedgpt2.data.tokens import encode
 from fedgpt2.model.hardware import prepare
 from fedgpt2.model.network import Network, build_network
 from fedgpt2.model.pretrained.folder import initial_weights, sized
+from fedgpt2.model.tokenizer.base import Tokens
 from fedgpt2.protocol.messages import Assignment, Caps, Order
 from fedgpt2.protocol.round_record import Bytes, Evidence, MinerRecord, PhaseSeconds, RoundRecord
 from fedgpt2.protocol.tensors import PREFIX

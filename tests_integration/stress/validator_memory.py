@@ -31,7 +31,7 @@ from fedgpt2.config import PRESETS, Axon, Data, MinerConfig, MinerLimits
 from fedgpt2.data.sources import open_source
 from fedgpt2.event_loop import Stop, run
 from fedgpt2.miner import workspace
-from fedgpt2.miner.corpus import MinerCorpus
+from fedgpt2.miner.corpus import RecentData
 from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.orders import answer_codec
@@ -180,13 +180,13 @@ async def _serve(folder: Path, model: str, count: int, stop: Stop) -> int:
     shared = FlatState(PRESETS[model].schema())
     values = torch.randn(shared.flat.numel() + count * _STEP, generator=torch.Generator().manual_seed(0)).mul_(1e-3)
     drawn = {name: values.to(kind) for name, (kind, _) in _CODECS.items()}
-    corpus = MinerCorpus(open_source(Data(source="sample")))
+    corpus = RecentData(open_source(Data(source="sample")))
     with patch.object(workspace, "allocate", lambda *_: shared), patch.object(replica, "allocate", lambda *_: shared):
         await asyncio.gather(*(_one(folder, number, drawn, corpus, stop) for number in range(count)))
     return 0
 
 
-async def _one(folder: Path, number: int, drawn: Mapping[str, torch.Tensor], corpus: MinerCorpus, stop: Stop) -> int:
+async def _one(folder: Path, number: int, drawn: Mapping[str, torch.Tensor], corpus: RecentData, stop: Stop) -> int:
     signer = Signer(Keypair.create_from_seed(number.to_bytes(32, "big")))
     prepared = _Prepared(drawn, number * _STEP)
     context = MinerContext(

@@ -17,14 +17,14 @@ from fedgpt2.reporting.ledger.samples import SAMPLES_FILE
 from fedgpt2.system.storage.checkpoints import check_complete
 from fedgpt2.system.storage.database import copy_database
 from fedgpt2.system.storage.files import disk_errors
-from fedgpt2.validator.run.sides import SIDES_FILE
-from fedgpt2.validator.run.usage import OWN_READING_FILE
+from fedgpt2.validator.run.migration.recipe import FORMER_FILES
+from fedgpt2.validator.run.recipe import RECIPE_FILE
 
 __all__ = ["backup"]
 
 _FILES = (
-    *("config.json", "manifest.json", "tokenizer.json", "chat_template.json", "model_extras.json"),
-    *("evaluation.key", "scores.json", "invitations.json", "base.json", SAMPLES_FILE, OWN_READING_FILE, SIDES_FILE),
+    *("config.json", "manifest.json", "tokenizer.json", RECIPE_FILE, *FORMER_FILES),
+    *("evaluation.key", "scores.json", "invitations.json", "base.json", SAMPLES_FILE),
 )
 _FOLDERS = (KEPT, INITIAL, "records")  # the last has data that came from memory
 _ATTEMPTS = 5  # a validator may remove the checkpoint before it is secured

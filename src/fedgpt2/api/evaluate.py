@@ -31,9 +31,8 @@ from fedgpt2.model.loss import mean_loss, without_overflow
 from fedgpt2.model.precision import measure_precision
 from fedgpt2.model.scores.score import Score
 from fedgpt2.settings import auto, part_of
+from fedgpt2.validator.run.recipe import stored_tokenizer
 from fedgpt2.validator.run.settings import stored_model
-from fedgpt2.validator.run.tokenizer import stored_tokenizer
-from fedgpt2.validator.run.validation import report_batch
 
 __all__ = ["Evaluation", "corpus_of", "evaluate", "simple_models"]
 
@@ -248,8 +247,8 @@ def simple_models(run: StoredRun) -> tuple[float, float]:
     Raises CorpusError if the text cannot be read, or has changed since the run.
     """
     corpus = corpus_of(run)
-    windows = report_batch(corpus, run.facts["settings"]["run"]["eval_windows"])
-    return corpus.unigram(windows), corpus.bigram(windows)
+    windows = corpus.validation(run.facts["settings"]["run"]["eval_windows"])
+    return corpus.simple_losses(windows)
 
 
 def corpus_of(run: StoredRun) -> Corpus:

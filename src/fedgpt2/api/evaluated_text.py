@@ -15,11 +15,13 @@ from fedgpt2.batch import Batch
 from fedgpt2.config import Data, DataSource
 from fedgpt2.config.data import NO_FILES, OFF
 from fedgpt2.data.chats import read_chats
-from fedgpt2.data.corpus import Corpus, batch_of
+from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.dataset import batch_of
 from fedgpt2.data.examples import padded
 from fedgpt2.data.files import Files
 from fedgpt2.data.formats.base import Document
 from fedgpt2.data.manifest import Manifest
+from fedgpt2.data.ngrams import crossed_losses
 from fedgpt2.data.packed import pack
 from fedgpt2.data.page_source import CONVERSATIONS, DOCUMENTS, Pool
 from fedgpt2.data.prepared import RENDERED, PreparedSource
@@ -27,14 +29,13 @@ from fedgpt2.data.rows import fitted, tokenised
 from fedgpt2.data.sides import Seen
 from fedgpt2.data.sources import divide, open_source
 from fedgpt2.data.tokens import TokenCache
-from fedgpt2.data.validation import unseen_texts, validation_batch, validation_size
-from fedgpt2.data.whole import PackedRows, Stream, crossed_losses, read_whole
+from fedgpt2.data.whole import PackedRows, Stream, read_whole
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.model.chat.template import PLAIN, Chat, ChatTemplate
 from fedgpt2.model.hardware import total_memory
+from fedgpt2.model.lengths import longest_within
 from fedgpt2.settings import plain
-from fedgpt2.validator.run.chat_template import with_end_token
-from fedgpt2.validator.run.length import longest_within
+from fedgpt2.validator.run.recipe import with_end_token
 
 __all__ = ["EvaluatedText", "check_held_out", "evaluated_text", "has_both_sides", "split_as_trained", "template_of"]
 
@@ -260,10 +261,10 @@ def _held_out(
     )
     corpus.earlier = unfit
     with closing(corpus):
-        count = windows or validation_size(corpus, _HELD_OUT_WINDOWS)
+        count = windows or corpus.validation_size(_HELD_OUT_WINDOWS)
         is_prepared = corpus.manifest.source in (DOCUMENTS, CONVERSATIONS)
-        is_filtered = unseen_texts(corpus) is not None
-        text = validation_batch(corpus, count) if is_prepared or is_filtered else _report_windows(corpus, count)
+        is_filtered = corpus.unseen_texts() is not None
+        text = corpus.validation(count) if is_prepared or is_filtered else _report_windows(corpus, count)
         if not len(text):
             raise CorpusError(
                 f"{origin.name} may have been trained on all that is held out of {config.source}; name a file of "
@@ -272,9 +273,7 @@ def _held_out(
         has_own_files = config.held_out not in ("", NO_FILES, OFF)
         split = f" (--data.held_out {config.held_out})" if has_own_files else ""
         warn(f"measuring {len(text):,} validation sequences of {config.source}{split}")
-        return EvaluatedText(
-            text.split(len(text)), text.seq_len, text.n_tokens, corpus.unigram(text), corpus.bigram(text)
-        )
+        return EvaluatedText(text.split(len(text)), text.seq_len, text.n_tokens, *corpus.simple_losses(text))
 
 
 def _report_windows(corpus: Corpus, most: int) -> Batch:

@@ -7,7 +7,7 @@ from fedgpt2.model.hardware import device_errors, resolve
 from fedgpt2.validator.followers import evidence
 from fedgpt2.validator.followers.evidence import CheckedEvidence
 
-__all__ = ["CheckedEvidence", "check_evidence"]
+__all__ = ["check_evidence"]
 
 
 def check_evidence(

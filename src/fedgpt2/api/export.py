@@ -65,7 +65,7 @@ from fedgpt2.protocol.tensors import model_digest
 from fedgpt2.system.storage.bases import copies
 from fedgpt2.system.storage.files import disk_errors, write_durably
 from fedgpt2.types import ModelShape
-from fedgpt2.validator.run.sides import DRAW_FACT, published_draw
+from fedgpt2.validator.run.recipe import DRAW_FACT, published_draw, read_recipe
 
 __all__ = ["Export", "export", "papers_of"]
 
@@ -131,7 +131,7 @@ def export(
     _check_not_base(stored.shape, out)
 
     settings, tokenizer, usage = text_parts(stored)
-    init = stored.facts["identity"].get("init") or settings.init
+    init = read_recipe(stored.path).init or settings.init
     extras, form, original = _in_form(stored, out, usage.extras, form, init, bases, adapter=adapter)
     usage = structs.replace(usage, extras=extras)
     digest = model_digest(weights.schema, weights.memory())
@@ -173,7 +173,7 @@ def _facts(run: StoredRun, number: int, usage: Usage) -> dict[str, Any]:
     manifest = read_manifest(run.folder)
     if manifest and manifest.trained_on_held_out:
         facts[UNKNOWN_SPLIT_FACT] = True
-    elif (draw := published_draw(run.path, manifest)) is not None:
+    elif (draw := published_draw(read_recipe(run.path), manifest)) is not None:
         facts[DRAW_FACT] = draw
     if usage.learnt_template:
         facts[CHAT_FACT] = True
@@ -237,7 +237,7 @@ def _in_form(
     """Return the complete `extras`, the form of an export to `out`, and the model that gives it its other parts."""
     shape = run.shape
     names = [*bases, str(run.path.absolute() / KEPT), init] if init else bases
-    digest = "" if shape.lora else run.facts["identity"].get("init_digest", "")
+    digest = "" if shape.lora else read_recipe(run.path).init_digest
     earlier = [out, run.path / "export"]
     whole = [] if shape.lora else [str(folder) for folder in earlier if form_of(folder, run) == "published"]
     extras = with_original_files(shape, extras, names, digest=digest)

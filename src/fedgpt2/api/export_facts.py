@@ -18,6 +18,7 @@ from fedgpt2.reporting.ledger.run_info import without_site_data
 from fedgpt2.reporting.ledger.site_groups import read_groups
 from fedgpt2.reporting.observe.board import Board, MinerStats
 from fedgpt2.reporting.observe.names import Names
+from fedgpt2.validator.run.recipe import read_recipe
 from fedgpt2.version import __version__
 
 __all__ = ["facts_of"]
@@ -66,7 +67,7 @@ def _public_settings(run: StoredRun) -> dict[str, dict[str, Any]]:
         if data.get(name):
             data[name] = _public_source(data[name])
     model = settings["model"]
-    if init := run.facts["identity"].get("init"):  # there, a folder has its full path
+    if init := read_recipe(run.path).init:  # there, a folder has its full path
         model["init"] = init if REPOSITORY.fullmatch(init) else PurePath(init).name
     elif model.get("init"):
         model["init"] = _public_model(model["init"])

@@ -37,9 +37,8 @@ from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.protocol.tensors import model_digest
 from fedgpt2.types import Digest, ModelShape
 from fedgpt2.units import volume
+from fedgpt2.validator.run.recipe import read_recipe, stored_tokenizer, stored_usage
 from fedgpt2.validator.run.settings import stored_model
-from fedgpt2.validator.run.tokenizer import stored_tokenizer
-from fedgpt2.validator.run.usage import EXTRAS_FILE, stored_usage, with_own_reading
 
 __all__ = ["LanguageModel", "model_of", "open_any", "text_parts"]
 
@@ -147,18 +146,18 @@ def _network(shape: ModelShape, weights: FlatState | None, device: torch.device)
 
 def model_of(run: StoredRun, network: Network) -> LanguageModel:
     """Return weights of a run together with its tokeniser and chat template."""
-    settings, tokenizer, usage = text_parts(run)
-    return LanguageModel(network, settings, tokenizer, with_own_reading(usage, run.path), read_manifest(run.path))
+    settings, tokenizer, usage = text_parts(run, at_home=True)
+    return LanguageModel(network, settings, tokenizer, usage, read_manifest(run.path))
 
 
-def text_parts(run: StoredRun) -> tuple[Model, Tokenizer, Usage]:
-    """Return all that a run's model has beside its weights."""
+def text_parts(run: StoredRun, *, at_home: bool = False) -> tuple[Model, Tokenizer, Usage]:
+    """Return all that a run's model has beside its weights. `at_home`: see `stored_usage`."""
     settings = stored_model(run.facts.get("settings", {}), run.shape)
     tokenizer = stored_tokenizer(run.path, settings)
-    usage = stored_usage(run.path)
-    init = run.facts["identity"].get("init")
+    usage = stored_usage(run.path, at_home=at_home)
+    recipe = read_recipe(run.path)
     # A follower keeps no extras, but the initial model may be on its machine.
-    if init and not (run.path / EXTRAS_FILE).exists() and (folder := local_model(init)):
+    if recipe.init and recipe.extras is None and (folder := local_model(recipe.init)):
         initial = Model(init=str(folder))
         try:
             if initial_tokenizer(initial).name == tokenizer.name:

@@ -1,20 +1,17 @@
 """What a run or an export says of how its model was trained: from which model, and on which data."""
 
 import os
-from collections.abc import Mapping
-from contextlib import closing
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from pathlib import Path, PurePath
 from typing import Any
 
 from fedgpt2.api.card import is_export
 from fedgpt2.api.runs import holds_run
-from fedgpt2.api.settings import warn
 from fedgpt2.config import DataSource
 from fedgpt2.config.data import OFF
 from fedgpt2.data.manifest import Manifest, has_same_held_out, read_manifest
 from fedgpt2.data.own import split_rule
-from fedgpt2.data.packed import pack
+from fedgpt2.data.packed import packed_for
 from fedgpt2.data.page_source import PageSource
 from fedgpt2.data.prepared import RENDERED, PreparedSource
 from fedgpt2.data.reading import NO_SPLIT
@@ -27,23 +24,19 @@ from fedgpt2.model.pretrained.extras import SITES_FILE
 from fedgpt2.model.pretrained.json_files import read_bytes, read_json
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.ref import MOST_BYTES
-from fedgpt2.protocol.sites import Size
-from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.ledger.run_info import RunInfo
-from fedgpt2.reporting.ledger.site_groups import read_groups
 from fedgpt2.settings import Auto
 from fedgpt2.system.storage.moved import moved_to
 from fedgpt2.terminal import shell_command
+from fedgpt2.validator.run.inputs import located_data
 from fedgpt2.validator.run.migration.reading import export_has_todays_split, rules_differ
-from fedgpt2.validator.run.migration.steps import readable, run_info
-from fedgpt2.validator.run.settings import kept_settings
-from fedgpt2.validator.run.sides import DRAW_FACT, published_draw, run_around, stored_sides
+from fedgpt2.validator.run.migration.steps import run_info
+from fedgpt2.validator.run.recipe import DRAW_FACT, READING, OwnFiles, published_draw, read_recipe, run_around
 
 __all__ = ["CHAT_FACT", "UNKNOWN_SPLIT_FACT", "Origin", "answers_advice", "origin_of"]
 
 CHAT_FACT = "trained_on_conversations"  # in run.json
 UNKNOWN_SPLIT_FACT = "split_unknown"  # there too: see `Origin.knows_split`
-_READING = tuple(each.name for each in fields(DataSource) if not each.name.startswith("cache"))
 
 
 @dataclass(frozen=True)
@@ -56,7 +49,7 @@ class Origin:
     manifest: Manifest | None = None  # of that data; None without the run, and with sites
     had_conversations: bool = False
     sites: Manifest | None = None  # by which sites read their files; `data` is then the host's, if its run is here
-    hosts_size: Size | None = None  # what the host has declared as a site, if its run is here
+    own: OwnFiles | None = None  # of the host as a site, if its run is here
     info: RunInfo | None = None  # the config.json of its run, if that is here
     knows_split: bool = True  # False if the model may have been trained on what its data now holds out
     init_digest: str = ""  # of the weights of `init`, if that was a folder
@@ -102,8 +95,8 @@ class Origin:
         """Whether the run held nothing out."""
         if self.manifest:
             return self.manifest.split == NO_SPLIT
-        if self.hosts_size and not (self.sites and self.sites.is_protected):  # such a site declares no held-out rows
-            return not self.hosts_size.held_out
+        if self.own:
+            return not self.own.holds_out
         return self.data is not None and self.data.held_out == OFF
 
     def split_as_trained(self, source: DataSource) -> DataSource:
@@ -125,12 +118,9 @@ class Origin:
     def holds_out_the_same(self, source: PageSource, tokenizer: Tokenizer) -> bool:
         """Whether `source`, opened by the manifest, has the run's held-out data; the other data may have changed."""
         manifest = self.manifest
-        if manifest is None:
-            return False
-        if isinstance(source, PreparedSource) and source.name == RENDERED and manifest.packed:
-            options: dict[str, Any] = {name: getattr(manifest, name) for name in ("seq_len", "seed", "loss", "begin")}
-            source = pack(source, tokenizer, **options)
-        return has_same_held_out(manifest, source)
+        if manifest and manifest.packed and isinstance(source, PreparedSource) and source.name == RENDERED:
+            source = packed_for(manifest, source, tokenizer)
+        return manifest is not None and has_same_held_out(manifest, source)
 
     def has_todays_split(self, config: DataSource, tokenizer: Tokenizer) -> bool:
         """Whether the run's data `config` is split by the rules by which the run was. Blocking. Raises CorpusError."""
@@ -168,7 +158,7 @@ def _of_export(name: str, folder: Path) -> Origin:
     match facts:
         case {"settings": {"model": dict(model), "data": dict(data)}}:
             init = str(model.get("init", ""))  # of a folder, only the last name is left, which many others have
-            stated = {key: data[key] for key in _READING if key in data}
+            stated = {key: data[key] for key in READING if key in data}
             known = init if REPOSITORY.fullmatch(init) else ""
             knows_split = UNKNOWN_SPLIT_FACT not in facts and export_has_todays_split(facts)
             chats = CHAT_FACT in facts
@@ -183,7 +173,7 @@ def answers_advice(run: Path) -> str | None:
     origin = origin_of(str(run))
     if not (origin.had_conversations and origin.data and origin.knows_split):
         return None
-    if origin.sites and not (origin.hosts_size and origin.hosts_size.conversations):
+    if origin.sites and not (origin.own and origin.own.has_conversations):
         return None
     flags: dict[str, object] = {"--answers": True, "--model": run}
     if not origin.trained_on_all:
@@ -195,45 +185,30 @@ def answers_advice(run: Path) -> str | None:
     return f"count the right answers to these questions, or better to others, with: {command}"
 
 
-def _hosts_size(run: Path) -> Size | None:
-    """Return what the site that `train` runs has declared of its data."""
-    with readable(run, warn) as folder, closing(Ledger(folder / "ledger.sqlite", reading=True)) as ledger:
-        groups = read_groups(ledger, ledger.last_round())
-    sites = groups[-1].sites if groups else ()
-    return next((site.size for site in sites if (run / "miners" / site.hotkey).is_dir()), None)
-
-
 def _of_run(name: str, run: Path) -> Origin:
-    found = run_info(run)
-    if found is None:
-        return Origin(name)
-    kept = kept_settings(run, found, {})
-    data = DataSource(**{key: kept[f"data.{key}"] for key in _READING if f"data.{key}" in kept})
-    init = found.identity.init or ""
+    recipe = read_recipe(run)
+    manifest = read_manifest(run)
+    stored = {f"data.{key}": value for key, value in recipe.data.items()}
+    stored |= located_data(stored, recipe.called_from, run)
+    data = DataSource(**{key.removeprefix("data."): value for key, value in stored.items()})  # type: ignore[arg-type]
+    init = recipe.init
     if os.path.isabs(init) and not os.path.exists(init):
         places = (place for place in moved_to(init, run) if not place.is_relative_to(run.resolve()))
         init = str(next(places, init))
-    kept_init = str(run / INITIAL) if (run / INITIAL).is_dir() else ""
-    origin = Origin(name, init, init_digest=found.identity.init_digest or "", kept_init=kept_init)
-    manifest = read_manifest(run)
-    origin = replace(origin, sides=stored_sides(run), lowest_draw=published_draw(run, manifest))
-    if manifest and manifest.has_sites:
-        # The file of a validator that has no site of its own is only an example.
-        is_site = _has_own_miner(found.settings) and data.source != DataSource().source
-        origin = replace(origin, had_conversations=bool(manifest.template), sites=manifest)
-        return replace(origin, data=data, hosts_size=_hosts_size(run)) if is_site else origin
-    return replace(
-        origin,
-        data=data,
-        manifest=manifest,
-        had_conversations=bool(manifest and manifest.packed),
-        info=found,
-        knows_split=not (manifest.trained_on_held_out if manifest else found.reading_unconfirmed),
+    origin = Origin(
+        name,
+        init,
+        init_digest=recipe.init_digest,
+        kept_init=str(run / INITIAL) if (run / INITIAL).is_dir() else "",
+        had_conversations=bool(manifest and (manifest.template if manifest.has_sites else manifest.packed)),
+        sides=recipe.sides,
+        lowest_draw=published_draw(recipe, manifest),
     )
-
-
-def _has_own_miner(settings: Mapping[str, Any]) -> bool:
-    return bool(settings.get("axons", {}).get("own"))
+    if manifest and manifest.has_sites:  # the file of a validator that has no site of its own is only an example
+        return replace(origin, sites=manifest, own=recipe.own, data=data if recipe.own else None)
+    info = run_info(run)
+    is_unknown = manifest.trained_on_held_out if manifest else info and info.reading_unconfirmed
+    return replace(origin, data=data, manifest=manifest, info=info, knows_split=not is_unknown)
 
 
 def _place(source: str) -> str:

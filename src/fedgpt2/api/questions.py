@@ -12,10 +12,10 @@ from fedgpt2.api.settings import warn
 from fedgpt2.api.site_split import held_out_rows, split_as_site
 from fedgpt2.config import DataSource
 from fedgpt2.config.data import NO_FILES, OFF
-from fedgpt2.data.chats import held_out_chats, read_chats
+from fedgpt2.data.chats import read_chats
 from fedgpt2.data.files import Files
-from fedgpt2.data.prepared import RENDERED
-from fedgpt2.data.sides import Seen, keys_of
+from fedgpt2.data.prepared import PreparedSource
+from fedgpt2.data.sides import Seen, Sides, keys_of
 from fedgpt2.data.sources import open_source
 from fedgpt2.errors import CorpusError, UnreadableTextError, UsageError
 from fedgpt2.model.chat.template import Chat, ChatTemplate, Message, Use
@@ -108,21 +108,22 @@ def _held_out(model: LanguageModel, origin: Origin, typed: DataSource) -> tuple[
     if manifest and manifest.packed and origin.was_trained_on(typed) and not typed.held_out:
         template = manifest.template or template
         try:
-            if origin.sides:
-                return origin.sides.reported(read_chats(_files(config, template))), f"held out {where}"
-            source = open_source(config, manifest)
+            sides = origin.sides or _sides_of_unchanged(model, origin, config)
+            return sides.reported(read_chats(_files(config, template))), f"held out {where}"
         except CorpusError as error:
             raise CorpusError(f"the data of {origin.name}: {error}; {_NAME_A_FILE}") from error
-        if not origin.holds_out_the_same(source, model.tokenizer):
-            raise CorpusError(
-                f"{config.source} has changed since {origin.name} was trained on it, so the held-out questions are "
-                f"unknown; name a file of other questions with --data.source, and leave out --only_held_out"
-            )
-    else:
-        source = open_source(config, template=template, split=origin.split)
-    chats = held_out_chats(_files(config, template), source, template) if source.name == RENDERED else ()
-    unfit = origin.unfit_to_report(typed)
-    return [chat for chat in chats if not unfit.has(keys_of(chat))], f"held out {where}"
+    source = open_source(config, template=template, split=origin.split)
+    sides = source.sides() if isinstance(source, PreparedSource) else Sides()
+    sides = structs.replace(sides, earlier=origin.unfit_to_report(typed))
+    return sides.reported(read_chats(_files(config, template))), f"held out {where}"
+
+
+def _sides_of_unchanged(model: LanguageModel, origin: Origin, config: DataSource) -> Sides:
+    """Return the sides of a run that has noted none. Raises CorpusError if its held-out data has changed."""
+    source = open_source(config, origin.manifest)
+    if not (isinstance(source, PreparedSource) and origin.holds_out_the_same(source, model.tokenizer)):
+        raise CorpusError(f"{config.source} has changed since it was trained on, so the held-out questions are unknown")
+    return source.sides()
 
 
 def _files(source: DataSource, template: ChatTemplate) -> Files:

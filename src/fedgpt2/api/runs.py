@@ -27,6 +27,7 @@ from fedgpt2.training import codec
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.ranking.rank import Rank
 from fedgpt2.validator.run.migration.steps import readable
+from fedgpt2.validator.run.recipe import read_recipe
 from fedgpt2.validator.run.stored_ranking import last_ranking
 from fedgpt2.validator.step.checkpoint_state import read_state
 
@@ -117,7 +118,7 @@ def _load_weights(run: StoredRun, round_: int | None, bases: Sequence[str]) -> t
     for tensor, values in checkpoint.further.get(chosen, {}).items():
         weights.views[tensor].copy_(values)
     if run.shape.lora:
-        restore_base(run.shape.lora.base, run.path, (*bases, run.facts["identity"].get("init") or ""))
+        restore_base(run.shape.lora.base, run.path, (*bases, read_recipe(run.path).init))
     return weights, best.round if best and not best.is_tie else number
 
 

@@ -13,16 +13,16 @@ from fedgpt2.config import Gradient, ValidatorConfig
 from fedgpt2.config.conditions import may_stream
 from fedgpt2.errors import DeviceError
 from fedgpt2.protocol.streaming import STREAMING
-from fedgpt2.reporting.observe.text import many, volume
+from fedgpt2.reporting.observe.text import many
 from fedgpt2.training.algorithms import algorithm_of, algorithm_of_strategy
 from fedgpt2.training.algorithms.base import Algorithm
 from fedgpt2.training.codec import decoded_bytes
+from fedgpt2.units import volume
 from fedgpt2.validator.run.lora_advice import memory_advice
-from fedgpt2.validator.startup import resolved
 from fedgpt2.validator.step.device_memory import free_bytes
 from fedgpt2.validator.step.device_needs import adapter_bytes, device_bytes, fitting_bytes, miner_bytes
 
-__all__ = ["MinerShare", "host_bytes", "miner_bytes", "resolved", "share_gpu"]
+__all__ = ["MinerShare", "host_bytes", "share_gpu"]
 
 
 @dataclass(frozen=True)

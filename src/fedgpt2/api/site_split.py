@@ -7,7 +7,7 @@ from fedgpt2.api.origin import Origin
 from fedgpt2.config import DataSource
 from fedgpt2.data.formats.base import Document
 from fedgpt2.data.manifest import Manifest
-from fedgpt2.data.own import open_own
+from fedgpt2.data.own import count_held_out, open_own
 from fedgpt2.data.rows import read_rows
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.model.tokenizer.base import Tokenizer
@@ -47,7 +47,7 @@ def split_as_site(origin: Origin, run: Manifest, typed: DataSource, tokenizer: T
     config = _own_files(origin, typed)
     try:
         with closing(open_own(config, run, tokenizer)) as data:
-            holds_out = data.count_held_out(1)
+            holds_out = count_held_out(data, 1)
     except CorpusError as error:
         if not isinstance(typed.source, Auto):
             raise

@@ -19,7 +19,7 @@ from fedgpt2.api.run_export import current_export, export_at_end, has_current_ex
 from fedgpt2.api.running import observing, run
 from fedgpt2.api.runs import StoredRun, holds_run, open_run
 from fedgpt2.api.settings import from_python
-from fedgpt2.api.shared_gpu import resolved, share_gpu
+from fedgpt2.api.shared_gpu import share_gpu
 from fedgpt2.api.validator import serve_validator, trained_run
 from fedgpt2.config import (
     Axon,
@@ -52,6 +52,7 @@ from fedgpt2.terminal import shell_command
 from fedgpt2.validator.program import open_text
 from fedgpt2.validator.run.length import longest_sequence, with_length
 from fedgpt2.validator.run.migration.steps import run_info
+from fedgpt2.validator.startup import resolved
 from fedgpt2.validator.step.device_memory import leaving
 
 __all__ = ["devices_of", "programs_of", "train"]

@@ -30,15 +30,15 @@ from fedgpt2.data.parquet import ParquetSource
 from fedgpt2.data.prepared import PreparedSource
 from fedgpt2.data.sample import SampleSource
 from fedgpt2.data.sources import divide, notices, open_source, split_notice
-from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import UsageError
+from fedgpt2.model.tokenizer.base import Tokens
 from fedgpt2.protocol.deal import Deck
-from fedgpt2.reporting.observe.text import many, volume
+from fedgpt2.reporting.observe.text import many
 from fedgpt2.terminal import escaped
+from fedgpt2.units import volume
 from fedgpt2.validator.plan.schedule import max_order_windows
-from fedgpt2.validator.run.chat_template import new_template
 from fedgpt2.validator.run.length import longest_sequence, with_length
-from fedgpt2.validator.run.tokenizer import new_tokenizer
+from fedgpt2.validator.run.recipe import new_template, new_tokenizer
 
 __all__ = ["describe", "open_new", "prefetch", "print_notices", "verify"]
 

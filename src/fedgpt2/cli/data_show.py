@@ -89,11 +89,11 @@ def _expected(corpus: Corpus, number: int, slot: int, windows: int) -> Ranges:
     open_buffers = min(slots, corpus.manifest.buffers)
     place, first = divmod(slot, open_buffers)
     sharing = len(range(first, slots, open_buffers))
-    size = max(1, corpus.epochs.size(first))
+    size = max(1, corpus.size(first))
     windows = min(windows, size)
     finished, start = divmod((max(0, number - 1) * sharing + place) * windows, size)
     buffer = first + finished * open_buffers
-    deck = Deck(next_buffer=buffer + 1, free=(Range(buffer, start, max(start, corpus.epochs.size(buffer))),))
+    deck = Deck(next_buffer=buffer + 1, free=(Range(buffer, start, max(start, corpus.size(buffer))),))
     return corpus.deal(deck, {slot: windows}).orders[slot]
 
 

@@ -17,7 +17,8 @@ from fedgpt2.api.simulation import MOST_MINERS, run_simulation
 from fedgpt2.cli.commands import SimulateSettings
 from fedgpt2.cli.simulation_files import Labelled, check_files, write_files
 from fedgpt2.cli.sweep import run_sweep
-from fedgpt2.reporting.observe.text import loss, many, short_key
+from fedgpt2.reporting.observe.names import short_key
+from fedgpt2.reporting.observe.text import loss, many
 from fedgpt2.tools.simulate.result import Miner, Result, RoundResult
 
 __all__ = ["run", "show"]

@@ -114,6 +114,11 @@ def _expects_streaming(config: RunConfig) -> bool:
     return may_stream(config) and (is_open_to_others or _is_remote(config) or _is_emulated(config))
 
 
+def _pays_strangers(config: RunConfig) -> bool:
+    invites = isinstance(config, ValidatorConfig) and config.validator.invite
+    return _on_subnet(config) or (_is_remote(config) and not invites)
+
+
 def _has_remote_sites(config: RunConfig) -> bool:
     invites = isinstance(config, ValidatorConfig) and config.validator.invite
     return bool(config.data.sites) and (invites or _is_remote(config))
@@ -149,6 +154,7 @@ ALWAYS = Condition("otherwise", lambda _: True)
 ON_CPU = Condition("the device is a CPU", lambda config: config.device == "cpu")
 ON_SUBNET = Condition("the run is on a subnet", _on_subnet)
 REMOTE = Condition("miners are remote", _is_remote)
+STRANGERS = Condition("the run is on a subnet, or has remote miners and invites nobody", _pays_strangers)
 REMOTE_SITES = Condition("the run has sites, and they are remote or invited", _has_remote_sites)
 PROTECTED = Condition("the run has sites, and `--privacy.epsilon` is not `off`", is_protected)
 ONLY_INVITED = Condition("all miners join by invitation", _only_invites)

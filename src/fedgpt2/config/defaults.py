@@ -31,6 +31,7 @@ from fedgpt2.config.conditions import (
     REMOTE_STREAMING,
     SCALE,
     SIMULATED,
+    STRANGERS,
     TOKENS_GIVEN,
     TUNING,
     UNFOLLOWED,
@@ -355,12 +356,12 @@ TABLE: Sequence[Default] = (
     Default({"ranking.proof": CHEAP}, ALWAYS, "rare checks need unpaid credit"),
     Default(
         {"ranking.no_log_discount": 0.98},
-        _VERIFIED & ON_SUBNET & not_given("ranking.discount"),
+        _VERIFIED & STRANGERS & not_given("ranking.discount"),
         "the cheapest known imitation of such work needs 2.3 % of the computing",
     ),
     Default({"ranking.no_log_discount": 0.0}, ALWAYS, "`--ranking.discount` then holds for all weaker proofs"),
-    Default({"ranking.discount": 0.5}, _VERIFIED & ON_SUBNET, "no known shortcut then earns more than honest work"),
-    Default({"ranking.discount": 0.0}, ALWAYS, "the operator has chosen the miners"),
+    Default({"ranking.discount": 0.5}, _VERIFIED & STRANGERS, "no known shortcut then earns more than honest work"),
+    Default({"ranking.discount": 0.0}, ALWAYS, "the miners are the operator's own, or invited"),
 )
 
 

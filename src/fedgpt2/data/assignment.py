@@ -27,8 +27,9 @@ import numpy as np
 
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.page_source import DOCUMENTS, Pool
-from fedgpt2.data.tokens import Tokens, page_windows, window_count
+from fedgpt2.data.tokens import page_windows, window_count
 from fedgpt2.errors import CorpusError, EmptyShareError, Reason, Refused, UsageError
+from fedgpt2.model.tokenizer.base import Tokens
 from fedgpt2.types import Digest
 
 __all__ = [

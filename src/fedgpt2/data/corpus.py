@@ -1,4 +1,4 @@
-"""The text of a run: where it comes from, its manifest, and a cache of tokenised pages, which are fetched in advance.
+"""A data set that this machine reads: its tokenised pages, which are fetched in advance, and its validation set.
 
 A page is a group of documents. The manifest states which text a run uses, and how its pages are divided among the
 miners: in shuffled epochs or, for minimal miners, by slots that keep their pages for a span of rounds.
@@ -17,32 +17,35 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fedgpt2.batch import Batch, BatchLike
+from fedgpt2.batch import Batch
 from fedgpt2.data.assignment import (
     Assignment,
-    PageTokens,
     Permutation,
     Pick,
     assign,
-    gather_windows,
     report_windows,
     score_windows,
 )
+from fedgpt2.data.dataset import DataSet, batch_of
 from fedgpt2.data.dealing import deal
 from fedgpt2.data.epochs import Epochs
 from fedgpt2.data.manifest import EPOCHS, Manifest, check_manifest
-from fedgpt2.data.page_source import PageSource, Pool, has_row_groups, usual_page_tokens
-from fedgpt2.data.sides import Seen
+from fedgpt2.data.ngrams import simple_losses
+from fedgpt2.data.packed import packed_batch
+from fedgpt2.data.page_source import CONVERSATIONS, DOCUMENTS, PageSource, Pool, has_row_groups, usual_page_tokens
+from fedgpt2.data.prepared import PreparedSource
+from fedgpt2.data.reading import NO_SPLIT
+from fedgpt2.data.sides import Keys, text_key
 from fedgpt2.data.store import Store
-from fedgpt2.data.tokens import TokenCache, Tokens, page_windows, with_begin
-from fedgpt2.errors import CorpusError, Reason, Refused, UsageError
-from fedgpt2.model.tokenizer.base import Tokenizer
-from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER, GPT2Tokenizer
-from fedgpt2.protocol import messages
+from fedgpt2.data.tokens import TokenCache, page_windows
+from fedgpt2.errors import CorpusError, Refused, UsageError
+from fedgpt2.model.tokenizer.base import Tokenizer, Tokens
+from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
 from fedgpt2.protocol.deal import Deal, Deck, Range
+from fedgpt2.protocol.messages import Order
 from fedgpt2.types import Digest
 
-__all__ = ["BigramModel", "Corpus", "Prefetcher", "Tokenised", "batch_of", "counted_pages", "unigram_model"]
+__all__ = ["Corpus", "Prefetcher", "Tokenised"]
 
 _THREADS = 4  # simultaneous requests; the Hugging Face hub allows hundreds per minute
 _MOST_JOBS = 4096  # maximum number of jobs waiting or running
@@ -104,69 +107,6 @@ class Prefetcher:
             return None
 
 
-_UNIGRAM_TOKENS = 4_000_000  # after this many tokens counting stops; the embedded corpus has fewer
-
-
-def unigram_model(manifest: Manifest, read_page: PageTokens, size: int = GPT2_TOKENIZER.size) -> NDArray[np.float64]:
-    """Compute each token's log-probability, [size], from counts in `counted_pages` with add-one smoothing."""
-    counts = np.ones(size, dtype=np.int64)
-    for page in counted_pages(manifest, read_page):
-        tokens = page.targets if isinstance(page, Batch) else page
-        counts += np.bincount(tokens, minlength=len(counts))
-    log_probabilities: NDArray[np.float64] = np.log(counts / counts.sum())
-    return log_probabilities
-
-
-def counted_pages(manifest: Manifest, read_page: PageTokens) -> Iterator[Tokens | Batch]:
-    """Yield the tokens of training pages in a fixed random order, until 4,000,000 tokens or all pages were read."""
-    pages, read = manifest.pools[Pool.ASSIGN], 0
-    order = Permutation(f"fedgpt2\n1\nunigram\n{manifest.digest()}".encode("ascii"), pages)
-    for place in range(pages):
-        tokens = read_page(order(place))
-        yield Batch.from_marked(tokens.reshape(-1, manifest.seq_len + 1)) if manifest.packed else tokens
-        read += len(tokens)
-        if read >= _UNIGRAM_TOKENS:
-            return
-
-
-class BigramModel:
-    """A bigram model with Witten-Bell smoothing: after rare tokens, it relies more on a unigram model.
-
-    P(w | v) = (c(v, w) + t(v) P(w)) / (c(v) + t(v)), where c(v, w) is the count of the pair v w, c(v) the number of
-    pairs that begin with v, t(v) the number of different tokens seen after v, and P(w) the unigram probability. Witten
-    and Bell, "The Zero-Frequency Problem", IEEE Transactions on Information Theory 37(4), 1991, method C, interpolated.
-    """
-
-    def __init__(self, pages: Iterable[Tokens | Batch], unigram: NDArray[np.float64]) -> None:
-        """Count the pairs of neighbouring tokens in `pages`; `unigram`: log-probability of each token, [vocabulary]."""
-        pairs = np.concatenate([_pairs(tokens) for tokens in pages])
-        self._pairs, self._counts = np.unique(pairs, return_counts=True)
-        first = self._pairs >> 32
-        self._after = np.bincount(first, self._counts, minlength=len(unigram))  # c(v)
-        self._different = np.bincount(first, minlength=len(unigram))  # t(v)
-        self._unigram = unigram
-
-    def loss(self, windows: BatchLike) -> float:
-        """Compute the loss on the targets of `windows`, in nats per token."""
-        batch = Batch.of(windows)
-        wanted = _pairs(batch)
-        place = np.minimum(np.searchsorted(self._pairs, wanted), len(self._pairs) - 1)
-        seen = np.where(self._pairs[place] == wanted, self._counts[place], 0)
-        before = wanted >> 32
-        fallback = np.exp(self._unigram[batch.targets])
-        different = np.maximum(self._different[before], 1)  # after an unseen token, only the unigram model counts
-        likely = (seen + different * fallback) / (self._after[before] + different)
-        return float(-np.log(likely).mean())
-
-
-def _pairs(text: Tokens | Batch) -> NDArray[np.int64]:
-    """Return a number for each pair of a target and the token before it; different pairs have different numbers."""
-    batch = text if isinstance(text, Batch) else Batch(text[None])
-    wide = batch.tokens.astype(np.int64)
-    pairs = (wide[:, :-1] << 32) + wide[:, 1:]
-    return pairs[batch.loss_mask] if batch.is_masked else pairs.ravel()
-
-
 _AHEAD = 8  # the pages of a span are fetched an eighth of a span before it begins
 _LEAST_AHEAD = 16  # rounds, or a whole span if it is shorter: large orders have short spans and many pages
 _DELAY = 0.5  # seconds; tokenising for later rounds would slow down the transfer of this round's weights
@@ -174,14 +114,11 @@ _MOST_HELD_OUT = 512  # most pages of the score pool to prefetch
 _COUNTED_PAGES = 64  # most pages whose tokens are counted to estimate those of all
 _COUNTED_TOKENS = 1 << 31  # most tokens of a data set that is tokenised whole to count the sequences of an epoch
 _SAMPLED_PAGES = 8
+_SAMPLED_TOKENS = 4_000_000  # of `counted_pages`; the embedded corpus has fewer
+_MAX_PREFETCHED = 2  # shuffle buffers for each order
+_PASSAGE = 32  # tokens; two texts seldom share so many by chance
 _NO_COUNTS: Mapping[int, int] = {}
-
-
-def batch_of(manifest: Manifest, rows: Tokens) -> Batch:
-    """Return the batch of sequences as the pages have them, [n, seq_len + 1]."""
-    if manifest.packed:
-        return Batch.from_marked(rows)
-    return Batch(with_begin(rows, manifest.begin))
+WHOLE_SET = 64  # sequences of a validation set that is used whole
 
 
 class Tokenised(NamedTuple):
@@ -191,8 +128,8 @@ class Tokenised(NamedTuple):
     pages: dict[tuple[Pool, int], Tokens]
 
 
-class Corpus:
-    """The text of a run. Thread-safe; tokenised pages are cached."""
+class Corpus(DataSet):
+    """Files or a corpus on this machine or the hub. Thread-safe; tokenised pages are cached."""
 
     def __init__(
         self, source: PageSource, manifest: Manifest, tokenizer: Tokenizer | None = None, store: Store | None = None
@@ -203,10 +140,7 @@ class Corpus:
         """
         self.tokenizer = tokenizer or GPT2Tokenizer(manifest.added_tokens)
         check_manifest(manifest, source, self.tokenizer)
-        self.manifest = manifest
-        self.source = source
-        self.earlier = Seen()  # the rows on which the run's initial model was trained; none is in the validation set
-        self.slot_manifest = manifest.by_slots()  # that of the orders for miners that lack data scheme 4
+        super().__init__(manifest, source)
         self.cache = TokenCache(source, tokenizer=self.tokenizer, spare_store=store, begin=manifest.begin)
         self._without_begin = TokenCache(source, tokenizer=self.tokenizer, spare_store=store)
         self.make_room(1)
@@ -247,14 +181,6 @@ class Corpus:
         """The sequences of data scheme 4."""
         return Epochs(self.manifest, self.cache, self._prefetch_pages)
 
-    def deal(
-        self, deck: Deck, wanted: Mapping[int, int], ahead: Mapping[int, int] = _NO_COUNTS, stop: Event | None = None
-    ) -> Deal:
-        """Give out sequences (`data.dealing.deal`), and prefetch the buffers that come next. Raises CorpusError."""
-        dealt = deal(deck, wanted, ahead, buffers=self.manifest.buffers, size=partial(self.epochs.size, stop=stop))
-        self.prefetch_buffers(dealt.rest.unread)
-        return dealt
-
     def usable(self, deck: Deck) -> Deck:
         """Return the deck of a resumed run; a new one if it names sequences that this data lacks."""
         if self.manifest.scheme != EPOCHS or has_row_groups(self.manifest.source):  # these would have to be fetched
@@ -262,11 +188,21 @@ class Corpus:
         ranges = chain(deck.free, *deck.reserved.values(), *deck.held.values())
         return deck if all(each.stop <= self.epochs.size(each.buffer) for each in ranges) else Deck()
 
-    def sequences(self, ranges: Iterable[Range], stop: Event | None = None) -> Batch:
-        """Read sequences. Raises CorpusError, and Refused if one does not exist or `stop` is set."""
-        if not self.manifest.shuffled:
-            raise Refused(Reason.WRONG_ASSIGNMENT, f"data scheme {self.manifest.scheme} has no ranges of sequences")
-        return batch_of(self.manifest, self.epochs.read(ranges, stop))
+    def size(self, buffer: int, stop: Event | None = None) -> int:
+        """See `DataSet`. The first call for a buffer tokenises all its pages."""
+        return self.epochs.size(buffer, stop)
+
+    def rows(self, ranges: Iterable[Range], stop: Event | None = None) -> Tokens:
+        """See `DataSet`."""
+        return self.epochs.read(ranges, stop)
+
+    def deal(
+        self, deck: Deck, wanted: Mapping[int, int], ahead: Mapping[int, int] = _NO_COUNTS, stop: Event | None = None
+    ) -> Deal:
+        """Give out sequences (`data.dealing.deal`), and prefetch the buffers that come next. Raises CorpusError."""
+        dealt = deal(deck, wanted, ahead, buffers=self.manifest.buffers, size=partial(self.epochs.size, stop=stop))
+        self.prefetch_buffers(dealt.rest.unread)
+        return dealt
 
     def prefetch_buffers(self, buffers: Iterable[int]) -> None:
         """Fetch and tokenise shuffle buffers in the background."""
@@ -291,9 +227,9 @@ class Corpus:
 
     # --- slots, for minimal miners ---
 
-    def slot_page(self, page: int) -> Tokens:
-        """Return the tokens of a page for training as data schemes 1 to 3 have them. Raises CorpusError."""
-        return self._slot_cache.get(Pool.ASSIGN, page)
+    def slot_page(self, page: int, stop: Event | None = None) -> Tokens:
+        """See `DataSet`."""
+        return self._slot_cache.get(Pool.ASSIGN, page, stop)
 
     @property
     def _slot_cache(self) -> TokenCache:
@@ -337,23 +273,17 @@ class Corpus:
         for page in range(pages):
             self.prefetcher.submit(("score", page), partial(self.tokens, Pool.SCORE, page, self._closed), urgent=False)
 
+    def expect(self, order: Order) -> None:
+        """See `DataSet`."""
+        if self.manifest.shuffled:
+            self.prefetch_buffers(order.prefetch[:_MAX_PREFETCHED])
+        else:
+            self.prefetch_next(order.round, [order.assignment.slot], order.n_windows)
+
     def close(self) -> None:
-        """Stop prefetching. Call it before the program ends."""
+        """See `DataSet`."""
         self._closed.set()
         self.prefetcher.close()
-
-    def batch(self, assignment: Assignment | messages.Assignment) -> Batch:
-        """Read the assigned sequences. Raises CorpusError, and Refused if one does not exist."""
-        if isinstance(assignment, messages.Assignment) and assignment.sequences:
-            return self.sequences(assignment.sequences)
-        if self.manifest.packed:
-            raise Refused(Reason.WRONG_ASSIGNMENT, "packed conversations are assigned as ranges of sequences")
-        share = Assignment(Digest(assignment.manifest), assignment.slot, assignment.pages, assignment.windows)
-        return Batch(gather_windows(self.slot_page, share, self.manifest.seq_len, tail=self.manifest.keeps_tail))
-
-    def windows(self, assignment: Assignment | messages.Assignment) -> Tokens:
-        """Return the tokens of `batch`, [n, seq_len + 1]."""
-        return self._ids(self.batch(assignment))
 
     def page_rows(self, pool: Pool, page: int) -> Tokens:
         """Return the windows of one page as `batch_of` takes them, [n, seq_len + 1]. Raises CorpusError."""
@@ -362,29 +292,24 @@ class Corpus:
             return tokens.reshape(-1, self.manifest.seq_len + 1)
         return page_windows(tokens, self.manifest.seq_len, tail=self.manifest.keeps_tail)
 
-    def first_pages(self) -> Batch:
-        """Read some pages of packed conversations. They stand for all, since these are packed in a random order."""
+    def sample(self) -> Batch:
+        """See `DataSet`. Conversations are packed in a random order, so their first pages will do."""
+        if not self.manifest.packed:
+            return super().sample()
         pages = range(min(_SAMPLED_PAGES, self.manifest.pools[Pool.ASSIGN]))
         return Batch.join([Batch.from_marked(self.page_rows(Pool.ASSIGN, page)) for page in pages])
 
-    def score_picks(self, key: bytes, round: int, digests: Iterable[Digest], n: int) -> tuple[Pick, ...]:
-        """Draw up to `n` held-out windows on which the miners' contributions to a round are measured.
-
-        `key`: the validator's secret evaluation key; `digests`: those of the admitted contributions.
-        """
-        return score_windows(self.manifest, key, round, digests, partial(self.tokens, Pool.SCORE), n)
-
-    def score_batch(self, picks: Iterable[Pick]) -> Batch:
-        """Read the held-out windows that `score_picks` drew."""
-        return self._picked(Pool.SCORE, picks)
-
-    def report(self, key: bytes, n: int) -> Tokens:
-        """Return the tokens of `report_batch`, [at most n, seq_len + 1]."""
-        return self._ids(self.report_batch(key, n))
-
-    def report_batch(self, key: bytes, n: int) -> Batch:
-        """Read up to `n` windows, on which val_loss is measured throughout the run."""
-        return self._picked(Pool.REPORT, report_windows(self.manifest, key, partial(self.tokens, Pool.REPORT), n))
+    def counted_pages(self) -> Iterator[Batch]:
+        """Yield training pages in a fixed random order, until 4,000,000 tokens or all pages were read."""
+        pages = self.manifest.pools[Pool.ASSIGN]
+        order = Permutation(f"fedgpt2\n1\nunigram\n{self.manifest.digest()}".encode("ascii"), pages)
+        read = 0
+        for page in map(order, range(pages)):
+            tokens = self.tokens(Pool.ASSIGN, page)
+            yield Batch.from_marked(self.page_rows(Pool.ASSIGN, page)) if self.manifest.packed else Batch(tokens[None])
+            read += len(tokens)
+            if read >= _SAMPLED_TOKENS:
+                return
 
     def training_tokens(self) -> int:
         """Return the tokens of an epoch; an estimate unless it is one local buffer, or `count_epoch` has counted them.
@@ -401,25 +326,110 @@ class Corpus:
         read = min(pages, _COUNTED_PAGES)
         return sum(self.cache.length(Pool.ASSIGN, i * pages // read) for i in range(read)) * pages // read
 
-    def unigram(self, windows: BatchLike) -> float:
-        """Compute the loss of a unigram model on the targets of `windows`, in nats per token.
+    # --- held-out data ---
 
-        The model knows only how often each token occurs in pages of the assign pool.
+    def score_picks(self, key: bytes, round: int, digests: Iterable[Digest], n: int) -> tuple[Pick, ...]:
+        """See `DataSet`."""
+        return score_windows(self.manifest, key, round, digests, partial(self.tokens, Pool.SCORE), n)
+
+    def score_batch(self, picks: Iterable[Pick]) -> Batch:
+        """See `DataSet`."""
+        return self._picked(Pool.SCORE, picks)
+
+    def report_batch(self, key: bytes, n: int) -> Batch:
+        """Read up to `n` windows, on which val_loss is measured throughout the run."""
+        return self._picked(Pool.REPORT, report_windows(self.manifest, key, partial(self.tokens, Pool.REPORT), n))
+
+    def simple_losses(self, windows: Batch) -> tuple[float, float]:
+        """Return the losses on `windows` of a unigram and a bigram model of `counted_pages`, in nats per token."""
+        return simple_losses(list(self.counted_pages()), windows, self.tokenizer.size)
+
+    def validation_size(self, wanted: int) -> int:
+        """See `DataSet`."""
+        candidates = self._candidates()
+        if candidates is None:
+            return wanted
+        available = len(candidates)
+        return available if available <= WHOLE_SET else min(wanted, available)
+
+    def validation(self, count: int) -> Batch:
+        """See `DataSet`. There are none if the run may have trained on them."""
+        if self.manifest.trained_on_held_out:
+            return self.score_batch(())
+        candidates = self._candidates()
+        if candidates is None:
+            return self.report_batch(self.manifest.seed.to_bytes(32, "little"), count)
+        if not len(candidates):
+            return candidates
+        count = min(count, len(candidates))
+        # Evenly spaced, so that each book has its share. A kind that is too rare for that still gets one sequence.
+        rows = (2 * np.arange(count) + 1) * len(candidates) // (2 * count)
+        has_prompt = _has_prompt(candidates)
+        for kind in (has_prompt, ~has_prompt):
+            if count > 1 and kind.any() and not kind[rows].any():
+                rows[0] = kind.argmax()
+        return candidates[rows]
+
+    def unseen_texts(self) -> list[str] | None:
+        """Return the held-out documents that no earlier run has trained on; None if that is true of all."""
+        source = self.source
+        if not (self.earlier and isinstance(source, PreparedSource)) or self.manifest.split == NO_SPLIT:
+            return None
+        rows = source.sides().held_out
+        texts = source.held_out_texts()
+        keys = (text_key(text.encode()) for text in texts)
+        unseen = [
+            text for text, key in zip(texts, keys, strict=True) if not self.earlier.has(rows.get(key, Keys(key, key)))
+        ]
+        return unseen if len(unseen) < len(texts) else None
+
+    def _candidates(self) -> Batch | None:
+        """Return the sequences of both held-out pools, since one may lack some files; None if they are many."""
+        manifest = self.manifest
+        if (unseen := self.unseen_texts()) is not None:
+            return packed_batch(unseen, self.tokenizer, manifest)
+        if manifest.source not in (DOCUMENTS, CONVERSATIONS):
+            return None
+        pages = [(pool, page) for pool in (Pool.REPORT, Pool.SCORE) for page in range(manifest.pools[pool])]
+        rows = np.concatenate([self.page_rows(pool, page) for pool, page in pages])
+        if not len(rows):
+            return self.report_batch(bytes(32), 1)  # which says why there is none
+        if not manifest.packed and manifest.split != NO_SPLIT:
+            is_fresh = self._trained_share(rows) < 0.5
+            rows = rows[is_fresh] if is_fresh.sum() > 1 else rows
+        return batch_of(manifest, rows)
+
+    def _trained_share(self, rows: Tokens) -> NDArray[np.float64]:
+        """Estimate the share of each sequence of plain text that the first 4M training tokens repeat, [n].
+
+        That happens with overlapping chunks, or with two editions of a book.
         """
-        return float(-self._unigram[Batch.of(windows).targets].mean())
-
-    def bigram(self, windows: BatchLike) -> float:
-        """Compute a bigram model's loss on `windows`, in nats per token; it learns from the same pages as `unigram`."""
-        pages = counted_pages(self.manifest, partial(self.tokens, Pool.ASSIGN))
-        return BigramModel(pages, self._unigram).loss(windows)
+        trained = np.concatenate([_passages(page.tokens.ravel())[::_PASSAGE] for page in self.counted_pages()])
+        passages = _passages(rows)
+        return np.asarray(_PASSAGE * np.isin(passages, trained).sum(1) / max(_PASSAGE, passages.shape[1]))
 
     def _picked(self, pool: Pool, picks: Iterable[Pick]) -> Batch:
         rows = [self.page_rows(pool, pick.page)[pick.window] for pick in picks]
         return batch_of(self.manifest, np.array(rows, self.manifest.dtype).reshape(-1, self.manifest.seq_len + 1))
 
-    def _ids(self, batch: Batch) -> Tokens:
-        return batch.tokens.astype(self.tokenizer.dtype, copy=False)
 
-    @cached_property
-    def _unigram(self) -> NDArray[np.float64]:
-        return unigram_model(self.manifest, partial(self.tokens, Pool.ASSIGN), self.tokenizer.size)
+def _has_prompt(batch: Batch) -> NDArray[np.bool_]:
+    """Return which sequences have a conversation, [n]: a target after a token that is neither learnt nor a first."""
+    if batch.learnt is None or batch.starts is None:
+        return np.zeros(len(batch), np.bool_)
+    return np.asarray((batch.learnt[:, 1:] & ~batch.learnt[:, :-1] & ~batch.starts[:, :-1]).any(1))
+
+
+def _passages(tokens: Tokens) -> NDArray[np.uint64]:
+    """Return a hash of the passage from each position, along the last axis: the sum of the hashes of its pairs."""
+    wide = tokens.astype(np.uint64)
+    pairs = ((wide[..., :-1] << 32) + wide[..., 1:]) * np.uint64(0x9E3779B97F4A7C15)
+    sums = np.cumsum(pairs * (pairs >> 29), axis=-1, dtype=np.uint64)
+    return sums[..., _PASSAGE:] - sums[..., :-_PASSAGE]
+
+
+def local(data: DataSet) -> Corpus:
+    """Return a data set of which all can be read here. Raises CorpusError for one that is elsewhere."""
+    if not isinstance(data, Corpus):
+        raise CorpusError("the run's data is not on this machine")
+    return data

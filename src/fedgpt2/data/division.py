@@ -19,7 +19,7 @@ from fedgpt2.data.spool import ENTRY, SPANS, START, Entries, Spool
 from fedgpt2.data.text import LEAST_DOCUMENTS, PAGE_DOCUMENTS
 from fedgpt2.errors import TooSmallError
 
-__all__ = ["Division", "Mask", "in_conversations", "in_groups", "in_one_stream", "in_streams", "trains_on_held_out"]
+__all__ = ["Division", "in_conversations", "in_groups", "in_one_stream", "in_streams", "trains_on_held_out"]
 
 _LEAST_BYTES = 400  # of a text
 _LEAST_IN_SCHEME_3 = 10_000

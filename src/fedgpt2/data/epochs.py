@@ -17,8 +17,9 @@ from numpy.typing import NDArray
 from fedgpt2.data.assignment import Permutation
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.page_source import Pool, has_row_groups
-from fedgpt2.data.tokens import TokenCache, Tokens, window_count
+from fedgpt2.data.tokens import TokenCache, window_count
 from fedgpt2.errors import Reason, Refused
+from fedgpt2.model.tokenizer.base import Tokens
 from fedgpt2.protocol.deal import Range
 
 __all__ = ["Epochs", "buffer_pages", "sequence_order"]

@@ -11,9 +11,8 @@ have a copy in the assign pool, and:
   is a page, 18 or more are for training, the median has 8 KiB of text, and none has over 32 MiB.
 
 Large parquet files need less. Those of over 256 MB are read by row groups unless over 1 % of the first one's documents
-have separators or other line ends. Those larger than half the cache always are; test files and the last row groups of
-unequal files are then left out, with a notice. In every scheme, a file of several documents is left out if it repeats
-an earlier one of its split.
+have separators or other line ends. Those larger than half the cache always are; test files are then left out, with
+a notice. In every scheme, a file of several documents is left out if it repeats an earlier one of its split.
 """
 
 import json
@@ -99,8 +98,8 @@ class Files:
         if prepared := self._cached(self._key):
             return prepared
         if self.too_large and (groups := self._usual_row_groups(only_training=True)):
-            self._warn_of_losses(groups)
-            return groups
+            self._tell_of_row_groups(groups)
+            return groups if self.listing.remote and groups.looks_even() else groups.whole()
         groups = None if self._held_out or self.config.held_out == OFF else self._usual_row_groups()
         suited = groups if groups and groups.suits_its_files() else None
         if suited and self.store.get(_CHECKED, self._key) is not None:
@@ -195,9 +194,8 @@ class Files:
             self.store.put(_CHECKED, name, verdict := bytes([unclean <= _UNCLEAN * len(documents)]))
         return any(verdict)
 
-    def _warn_of_losses(self, groups: "ParquetSource") -> None:
+    def _tell_of_row_groups(self, groups: "ParquetSource") -> None:
         losses = [f"{len(self._held_out):,} test or validation files"] * bool(self._held_out)
-        losses += ["the last row groups of the larger files"] * groups.may_leave_out_rows()
         losses += ["the cleaning of line ends and separators"] * (not self._looks_clean(groups))
         if losses:
             _LOGGER.warning(

@@ -84,6 +84,11 @@ def pack(
     return replace(packed, header=header, unpacked=source)
 
 
+def packed_for(run: Manifest, source: PreparedSource, tokenizer: Tokenizer, longest: int = 0) -> PreparedSource:
+    """Do as `pack`, with the values of the manifest `run`."""
+    return pack(source, tokenizer, seq_len=run.seq_len, longest=longest, seed=run.seed, loss=run.loss, begin=run.begin)
+
+
 def packed_batch(texts: Sequence[str], tokenizer: Tokenizer, manifest: Manifest) -> Batch:
     """Return some documents in sequences of the `manifest`, as `pack` would put them. Raises TokenizerError."""
     room = manifest.seq_len + 1

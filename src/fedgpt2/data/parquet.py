@@ -4,7 +4,7 @@ import io
 import logging
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
-from dataclasses import astuple, dataclass
+from dataclasses import astuple, dataclass, replace
 from functools import lru_cache
 from itertools import accumulate
 from statistics import median
@@ -16,7 +16,8 @@ import pyarrow.parquet as pq
 from fedgpt2.config import DataSource
 from fedgpt2.data.account import Account
 from fedgpt2.data.hub import Hub, hub_shards
-from fedgpt2.data.page_source import Pool, SourceFile, check_page, page_number, pool_sizes
+from fedgpt2.data.page_source import Pool, SourceFile, check_page, mark, page_number, pool_sizes
+from fedgpt2.data.reading import ALL_ROW_GROUPS
 from fedgpt2.data.shards import Shards
 from fedgpt2.data.store import Store
 from fedgpt2.data.thrift import read_struct
@@ -171,7 +172,7 @@ _EVERY_FOOTER = 64  # with more files, only four footers are read at first, and 
 _RESERVED_FILES = 20  # with at least this many files, the last two are held out
 _MIN_PAGES = 20
 _GROUP_BYTES = (8 << 10, 32 << 20)  # of text; smaller groups fill few windows, larger ones take long to tokenise
-_UNEVEN = 1.25  # ratio of the sizes of two files that probably differ in their number of row groups
+_UNEVEN = 1.01  # ratio of the sizes of two files that may differ in their number of row groups
 _MOST_COUNTED = 256  # files whose footers are all read to count the documents
 _BEYOND = "in row groups beyond those that a file is assumed to have"
 _FOOTERS_KEPT = 16  # parsed footers kept in memory
@@ -201,14 +202,17 @@ class ParquetSource:
     store: Store
     attribution: str = ""
     page_documents: int = 0
+    counts_all: bool = False  # whether every footer is read at first; see `whole`
 
     def __post_init__(self) -> None:
         self._parsed = lru_cache(_FOOTERS_KEPT)(self._read_footer)
         files = len(self.shards.entries)
-        self._probed = range(files) if files <= _EVERY_FOOTER else (0, files // 2, files - 2, files - 1)
+        self._probed = (
+            range(files) if files <= _EVERY_FOOTER or self.counts_all else (0, files // 2, files - 2, files - 1)
+        )
         groups = [footer.groups for footer in self.probed_footers]
         counts = [len(of_file) for of_file in groups]
-        if files > _EVERY_FOOTER:
+        if len(counts) < files:
             counts = [min(counts[:2])] * (files - 2) + counts[2:]
         self._ends = list(accumulate(counts))  # for each file: number of row groups in it and all files before it
         self.pools = self._pools()
@@ -239,10 +243,15 @@ class ParquetSource:
             and max(sizes) <= _GROUP_BYTES[1]
         )
 
-    def may_leave_out_rows(self) -> bool:
-        """Whether, by their sizes, files have more row groups than they are assumed to have."""
+    def whole(self) -> "ParquetSource":
+        """Return these files with all their row groups; if they have others than were assumed, the manifest says so."""
+        counted = replace(self, listed=sorted([*self.listed, mark(ALL_ROW_GROUPS)]), counts_all=True)
+        return self if counted._ends == self._ends else counted
+
+    def looks_even(self) -> bool:
+        """Whether, by their sizes, the files have no more row groups than they are assumed to have."""
         sizes = [entry.size for entry in self.shards.entries]
-        return len(sizes) > _EVERY_FOOTER and max(sizes[:-2]) > _UNEVEN * min(sizes[0], sizes[len(sizes) // 2])
+        return max(sizes[:-2], default=0) <= _UNEVEN * min(sizes[0], sizes[len(sizes) // 2])
 
     def rows(self) -> list[tuple[Pool, int]]:
         """Return pool and rows of every page, in the order of the files. Reads all footers; raises CorpusError."""
@@ -253,7 +262,7 @@ class ParquetSource:
     def account(self) -> Account:
         """Count the rows by their use; of more than 256 files, estimate them from four. Raises CorpusError."""
         files = len(self._ends)
-        if files > _MOST_COUNTED:
+        if files > _MOST_COUNTED and not self.counts_all:
             first, middle, *last = ([group.rows for group in footer.groups] for footer in self.probed_footers)
             pages = self._ends[0]
             return Account(

@@ -13,6 +13,7 @@ __all__ = ["FREE_HEADER", "NO_SPLIT", "SPLIT_BY_KIND", "SPLIT_BY_QUESTION", "Rea
 SPLIT_BY_KIND = "split of version 0.4"  # the split by kind or a column of reasoning has made a difference
 SPLIT_BY_QUESTION = "split by question"  # see `SplitRule`
 NO_SPLIT = "split off"  # all is trained on, and the held-out pools are copies
+ALL_ROW_GROUPS = "all row groups"  # every parquet file has as many pages as its own footer says
 FREE_HEADER = "header of version 0.7"  # the header of a CSV file has more than plain names
 
 

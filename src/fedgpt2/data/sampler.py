@@ -9,37 +9,26 @@ from dataclasses import dataclass
 from threading import Event
 from typing import NamedTuple, TypeVar
 
-import numpy as np
 from msgspec.structs import replace
 
 from fedgpt2.batch import Batch
 from fedgpt2.data.assignment import Assignment as SlotAssignment
-from fedgpt2.data.assignment import gather_windows, verify
-from fedgpt2.data.corpus import Corpus, batch_of
+from fedgpt2.data.assignment import verify
+from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.dataset import DataSet
 from fedgpt2.data.manifest import Manifest
-from fedgpt2.data.page_source import Pool
-from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import EmptyShareError, Reason, Refused
-from fedgpt2.protocol.deal import Deal, Deck, Range, Ranges
+from fedgpt2.model.tokenizer.base import Tokens
+from fedgpt2.protocol.deal import Deal, Deck, Ranges
 from fedgpt2.protocol.messages import Assignment, Order
 from fedgpt2.types import Digest
 
-__all__ = [
-    "EpochSampler",
-    "MinerData",
-    "OrderData",
-    "Received",
-    "SlotSampler",
-    "sampler_class",
-    "within",
-]
+__all__ = ["EpochSampler", "OrderData", "SlotSampler", "read_order", "within"]
 
 K = TypeVar("K")
 
-Received = Mapping[int | Range, memoryview]  # the bytes that the validator has sent for `Assignment.pieces`
 
 _MAX_TOKENS = 1 << 28  # of an order; a few bytes can name any number of sequences
-_MAX_PREFETCHED = 2  # shuffle buffers for each order
 
 
 class OrderData(NamedTuple):
@@ -50,16 +39,26 @@ class OrderData(NamedTuple):
     prefetch: tuple[int, ...] = ()  # shuffle buffers
 
 
-class MinerData(NamedTuple):
-    """What a miner has of a run's data set."""
+def read_order(order: Order, data: DataSet, stop: Event) -> Batch:
+    """Read the sequences of an order, which may be wrong. Raises Refused if it names others than it may."""
+    manifest = data.manifest
+    stated = order.assignment
 
-    manifest: Manifest
-    own: Corpus | None  # its own copy; None if the validator sends the data with each order
+    def page(number: int) -> Tokens:
+        if stop.is_set():
+            raise Refused(Reason.CANCELLED, "the order was cancelled")
+        return data.slot_page(number, stop)
 
-
-def sampler_class(manifest: Manifest) -> "type[EpochSampler | SlotSampler]":
-    """Return the kind of sampler that a manifest names."""
-    return EpochSampler if manifest.shuffled else SlotSampler
+    if not manifest.shuffled:
+        share = SlotAssignment(Digest(stated.manifest), stated.slot, stated.pages, stated.windows)
+        verify(manifest, share, order.round, page)
+        batch = data.batch(share, stop)
+    elif not stated.sequences or order.n_windows * manifest.seq_len > _MAX_TOKENS:
+        raise Refused(Reason.WRONG_ASSIGNMENT, f"data scheme 4 needs sequences, with at most {_MAX_TOKENS} tokens")
+    else:
+        batch = data.sequences(stated.sequences, stop)
+    data.expect(order)
+    return batch
 
 
 @dataclass(frozen=True)
@@ -77,7 +76,7 @@ class EpochSampler:
         """
         found = dict(wanted)
         if found and self.corpus.manifest.buffers == 1:  # more than an epoch would give two miners the same data
-            found = within(found, max(1, self.corpus.epochs.size(0)))
+            found = within(found, max(1, self.corpus.size(0)))
         return found if left is None else within(found, left)
 
     def order_data(self, slot: int) -> OrderData | None:
@@ -99,37 +98,9 @@ class EpochSampler:
         corpus = self.corpus
         slot = corpus.manifest.max_slots - 1
         if corpus.manifest.buffers == 1:
-            count = min(count, max(1, corpus.epochs.size(0, stop)))
+            count = min(count, max(1, corpus.size(0, stop)))
         deal = corpus.deal(deck, {slot: count}, stop=stop)
         return corpus.sequences(deal.orders[slot], stop), deal
-
-    @staticmethod
-    def read_order(order: Order, data: MinerData, received: Received, stop: Event) -> Batch:
-        """Read the sequences of an order in data scheme 4. Raises Refused if it names others than it may.
-
-        `order`: comes from another machine, and may be wrong.
-        `data`: the manifest that it names, and the miner's copy.
-        `received`: what the validator has sent for a miner without a copy.
-        `stop`: ends the reading with Refused(cancelled).
-        """
-        manifest = data.manifest
-        ranges = order.assignment.sequences
-        if not ranges or order.n_windows * manifest.seq_len > _MAX_TOKENS:
-            raise Refused(Reason.WRONG_ASSIGNMENT, f"data scheme 4 needs sequences, with at most {_MAX_TOKENS} tokens")
-        if data.own is not None:
-            batch = data.own.sequences(ranges, stop)
-            data.own.prefetch_buffers(order.prefetch[:_MAX_PREFETCHED])
-            return batch
-
-        length = manifest.seq_len + 1
-        parts = []
-        for each in ranges:
-            if each not in received:
-                raise Refused(Reason.DATA_UNAVAILABLE, f"the order does not offer the sequences {list(each)}")
-            parts.append(_tokens(received[each], manifest))
-            if len(parts[-1]) != (each.stop - each.start) * length:
-                raise Refused(Reason.WRONG_ASSIGNMENT, f"ext.pages needs {length} tokens for each sequence")
-        return batch_of(manifest, np.concatenate(parts).reshape(-1, length))
 
     def _assignment(self, slot: int, sequences: Ranges) -> Assignment:
         return replace(_empty_assignment(self.corpus.manifest, slot), sequences=sequences)
@@ -160,28 +131,6 @@ class SlotSampler:
             return None
         return OrderData(now, self._assignment(number + 1, slot, ahead))
 
-    @staticmethod
-    def read_order(order: Order, data: MinerData, received: Received, stop: Event) -> Batch:
-        """As `EpochSampler.read_order`, in data schemes 1 to 3: the windows must be those of the slot and round."""
-        manifest = data.manifest
-        stated = order.assignment
-
-        def page(number: int) -> Tokens:
-            if stop.is_set():
-                raise Refused(Reason.CANCELLED, "the order was cancelled")
-            if data.own is not None:
-                return data.own.tokens(Pool.ASSIGN, number, stop)
-            if number not in received:
-                raise Refused(Reason.DATA_UNAVAILABLE, f"the order does not offer shard {number}")
-            return _tokens(received[number], manifest)
-
-        assignment = SlotAssignment(Digest(stated.manifest), stated.slot, stated.pages, stated.windows)
-        verify(manifest, assignment, order.round, page)
-        windows = gather_windows(page, assignment, manifest.seq_len, tail=manifest.keeps_tail)
-        if data.own is not None:
-            data.own.prefetch_next(order.round, [stated.slot], order.n_windows)
-        return Batch(windows)
-
     def _assignment(self, number: int, slot: int, count: int) -> Assignment | None:
         try:
             share = self.corpus.assign(number, slot, count)
@@ -189,12 +138,6 @@ class SlotSampler:
             return None
         manifest = self.corpus.slot_manifest or self.corpus.manifest
         return replace(_empty_assignment(manifest, slot), pages=share.pages, windows=share.windows)
-
-
-def _tokens(page: memoryview, manifest: Manifest) -> Tokens:
-    if page.nbytes % manifest.dtype.itemsize:
-        raise Refused(Reason.WRONG_ASSIGNMENT, "ext.pages needs one blob of whole tokens per page")
-    return np.frombuffer(page, manifest.dtype)
 
 
 def _empty_assignment(manifest: Manifest, slot: int) -> Assignment:

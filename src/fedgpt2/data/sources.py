@@ -13,10 +13,10 @@ from fedgpt2.data.files import Files
 from fedgpt2.data.fitting import check_length, fitted_length, occurring, suits_slots
 from fedgpt2.data.manifest import Manifest, difference
 from fedgpt2.data.new_manifest import build_manifest
-from fedgpt2.data.packed import pack
-from fedgpt2.data.page_source import DOCUMENTS, PageSource, split_of
+from fedgpt2.data.packed import pack, packed_for
+from fedgpt2.data.page_source import DOCUMENTS, PageSource, mark, split_of
 from fedgpt2.data.prepared import RENDERED, PreparedSource
-from fedgpt2.data.reading import NO_SPLIT, SPLIT_BY_QUESTION
+from fedgpt2.data.reading import ALL_ROW_GROUPS, NO_SPLIT, SPLIT_BY_QUESTION
 from fedgpt2.data.sample import SampleSource
 from fedgpt2.data.sides import SplitRule
 from fedgpt2.data.spool import Progress
@@ -29,7 +29,7 @@ from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER, GPT2Tokenizer
 from fedgpt2.model.tokenizer.ref import TokenizerRef
 from fedgpt2.settings import Auto, plain
 
-__all__ = ["Progress", "check_source", "corpus_for", "divide", "notices", "open_corpus", "open_source", "split_notice"]
+__all__ = ["check_source", "corpus_for", "divide", "notices", "open_corpus", "open_source", "split_notice"]
 
 _BUILT_IN = plain_template()
 
@@ -94,6 +94,8 @@ def _nearest(files: Files, manifest: Manifest) -> PageSource:
 def _readings(files: Files, manifest: Manifest) -> Iterator[Callable[[], PageSource]]:
     kind, _, column = manifest.source.partition(":")
     if kind == "parquet" and files.config.column in ("", column):
+        if mark(ALL_ROW_GROUPS) in manifest.files:
+            yield lambda: files.row_groups(column, only_training=True).whole()
         yield partial(files.row_groups, column)
         yield partial(files.row_groups, column, only_training=True)
     other_cuts = files.by(
@@ -150,9 +152,7 @@ def corpus_for(config: DataSource, manifest: Manifest, tokenizer: Tokenizer | No
     source = open_source(config, manifest)
     if isinstance(source, PreparedSource) and source.name == RENDERED:
         tokenizer = tokenizer or GPT2Tokenizer(manifest.added_tokens)
-        source = pack(
-            source, tokenizer, seq_len=manifest.seq_len, seed=manifest.seed, loss=manifest.loss, begin=manifest.begin
-        )
+        source = packed_for(manifest, source, tokenizer)
     return Corpus(source, manifest, tokenizer, _token_store(config, manifest.tokenizer))
 
 

@@ -19,17 +19,7 @@ from fedgpt2.model.tokenizer.base import Tokenizer, Tokens
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
 from fedgpt2.model.tokenizer.ref import TokenizerRef
 
-__all__ = [
-    "TOKENS_VERSION",
-    "TokenCache",
-    "Tokens",
-    "encode",
-    "identity",
-    "pack",
-    "page_windows",
-    "window_count",
-    "with_begin",
-]
+__all__ = ["TOKENS_VERSION", "TokenCache", "encode", "identity", "pack", "page_windows", "window_count", "with_begin"]
 
 TOKENS_VERSION = 1  # of the rules by which a page becomes tokens; it is part of the keys in the cache
 _MEASURED_PAGES = 16  # whose tokens are counted to estimate those of a page
@@ -64,21 +54,6 @@ def _pack_with_begin(before: str, documents: Sequence[str], tokenizer: Tokenizer
         else:
             between = ([] if has_ended else [end]) + ([] if has_begun else [begin])
         parts += [np.array(between, tokenizer.dtype), tokens]
-    return np.concatenate(parts)
-
-
-def _pack_rendered(before: str, documents: Sequence[str], tokenizer: Tokenizer) -> Tokens:
-    """Return the tokens of a page whose first text continues `before`, without a second end-of-text token.
-
-    Many chat templates end a conversation with that token, and perhaps a line end.
-    """
-    end = np.array([tokenizer.end_of_text], dtype=tokenizer.dtype)
-    name = tokenizer.decode(end.tolist()).decode(errors="replace")
-    first, *others = tokenizer.encode_each(documents)
-    parts = [first]
-    for previous, tokens in zip([before + documents[0], *documents[1:]], others, strict=False):
-        ended = previous.rstrip(" \t\n").endswith(name) or tokens[:1].tolist() == end.tolist()
-        parts += [tokens] if ended else [end, tokens]
     return np.concatenate(parts)
 
 
@@ -185,9 +160,7 @@ class TokenCache:
     def _fetch(self, pool: Pool, page: int) -> Tokens:
         continued = self.source.name == DOCUMENTS  # its first text is no new document
         documents = self.source.documents(pool, page)
-        if reading_of(self.source).template:
-            tokens = _pack_rendered(self._text_before(pool, page), documents, self.tokenizer.for_prompts())
-        elif self.begin is None:
+        if self.begin is None:
             tokens = pack(documents, self.tokenizer)[continued:]
         elif continued:
             tokens = _pack_with_begin(self._text_before(pool, page), documents, self.tokenizer, self.begin)

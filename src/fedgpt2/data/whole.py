@@ -8,17 +8,18 @@ from itertools import accumulate
 import numpy as np
 
 from fedgpt2.batch import Batch
-from fedgpt2.data.corpus import BigramModel
 from fedgpt2.data.division import in_one_stream
 from fedgpt2.data.files import Files
+from fedgpt2.data.ngrams import crossed_losses
 from fedgpt2.data.page_source import DOCUMENTS, Pool
 from fedgpt2.data.prepared import RENDERED, PreparedSource, finish
 from fedgpt2.data.spool import Spool, check_files
-from fedgpt2.data.tokens import TokenCache, Tokens, with_begin
+from fedgpt2.data.tokens import TokenCache, with_begin
 from fedgpt2.errors import CorpusError, UnreadableTextError
 from fedgpt2.model.chat.template import ChatTemplate
+from fedgpt2.model.tokenizer.base import Tokens
 
-__all__ = ["PackedRows", "Stream", "crossed_losses", "read_whole"]
+__all__ = ["PackedRows", "Stream", "read_whole"]
 
 _KIND, _NAME = "prepared", "whole"  # of the temporary file in the cache
 _COUNTED_PAGES = 256  # of about 64 kB, from which the simple models learn
@@ -124,17 +125,3 @@ class PackedRows:
 
     def _page(self, page: int) -> Tokens:
         return self.cache.get(Pool.ASSIGN, page).reshape(-1, self.seq_len + 1)
-
-
-def crossed_losses(first: Batch, second: Batch, size: int) -> tuple[float, float]:
-    """Return the mean losses of a unigram and a bigram model of each half on the other; `size`: of the vocabulary."""
-    if not second.n_targets:  # nothing to learn from
-        return float(np.log(size)), float(np.log(size))
-    unigram, bigram = np.mean([_simple_losses(first, second, size), _simple_losses(second, first, size)], axis=0)
-    return float(unigram), float(bigram)
-
-
-def _simple_losses(known: Batch, unknown: Batch, size: int) -> tuple[float, float]:
-    counts = 1 + np.bincount(known.targets if known.is_masked else known.tokens.ravel(), minlength=size)
-    unigram = np.log(counts / counts.sum())
-    return float(-unigram[unknown.targets].mean()), BigramModel([known], unigram).loss(unknown)

@@ -8,9 +8,10 @@ from functools import partial
 from fedgpt2.batch import Batch
 from fedgpt2.config import DataSource
 from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.dataset import DataSet, Received, ReceivedData
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.page_source import PageSource
-from fedgpt2.data.sampler import MinerData, Received, sampler_class
+from fedgpt2.data.sampler import read_order
 from fedgpt2.data.sources import corpus_for
 from fedgpt2.errors import CorpusError, Reason, Refused
 from fedgpt2.miner.retention import Kept, surplus
@@ -19,7 +20,7 @@ from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.public_detail import PublicDetail
 
-__all__ = ["MinerCorpus", "default_source"]
+__all__ = ["RecentData", "default_source"]
 
 
 Opener = Callable[[Manifest, Tokenizer | None], Corpus]  # opens the miner's own text; None: with GPT-2's tokeniser
@@ -42,8 +43,8 @@ def default_source(config: DataSource, say: Callable[[str], None]) -> Opener:
     return open_for
 
 
-class MinerCorpus:
-    """The texts of the recent runs, divided into windows as their manifests (descriptions of the texts) say."""
+class RecentData:
+    """Keeps the data sets of the recent runs open, and finds the one that an order names."""
 
     def __init__(self, source: PageSource | Opener, unused: Callable[[str], None] = lambda _why: None) -> None:
         """`source`: the miner's own text, or a function that opens it for a manifest (CorpusError, Refused).
@@ -52,7 +53,7 @@ class MinerCorpus:
         """
         self._unused = unused
         self._open_own = source if callable(source) else partial(Corpus, source)
-        self._texts: dict[str, tuple[MinerData, Kept]] = {}  # by the digest of the manifest
+        self._texts: dict[str, tuple[DataSet, Kept]] = {}  # by the digest of the manifest
         self._lock = threading.Lock()
 
     def check(
@@ -64,7 +65,7 @@ class MinerCorpus:
         `offered`: whether the miner can get the order's pages from the validator. If it needs them and cannot, this
         raises Refused: wrong_manifest, or data_unavailable if its own text cannot be read.
         """
-        return self._opened(order, manifest, tokenizer, offered=offered).own is not None
+        return not isinstance(self._opened(order, manifest, tokenizer, offered=offered), ReceivedData)
 
     def windows(
         self,
@@ -86,31 +87,28 @@ class MinerCorpus:
             detail = f"sequences of {text.manifest.seq_len} tokens for a model with a context of {model.block_size}"
             raise Refused(Reason.WRONG_ASSIGNMENT, detail)
         try:
-            batch = sampler_class(text.manifest).read_order(order, text, received or {}, stop)
+            data = ReceivedData(text.manifest, received or {}) if isinstance(text, ReceivedData) else text
+            return within_vocabulary(read_order(order, data, stop), order)
         except CorpusError as error:
             raise Refused(Reason.DATA_UNAVAILABLE, str(error)) from error
-        if (largest := int(batch.tokens.max())) >= model.vocab_size:
-            detail = f"token {largest} for a vocabulary of {model.vocab_size}"
-            raise Refused(Reason.WRONG_ASSIGNMENT, detail, public=PublicDetail.BEYOND_VOCABULARY)
-        return batch
 
     def close(self) -> None:
         """Stop prefetching. Call it before the program ends."""
         with self._lock:
             self._drop(list(self._texts))
 
-    def _opened(self, order: Order, manifest: bytes, tokenizer: memoryview | None, *, offered: bool) -> MinerData:
+    def _opened(self, order: Order, manifest: bytes, tokenizer: memoryview | None, *, offered: bool) -> DataSet:
         with self._lock:
             name, now = order.assignment.manifest, time.monotonic()
             text = self._texts[name][0] if name in self._texts else None
-            if text is None or not (text.own or offered):
+            if text is None or (isinstance(text, ReceivedData) and not offered):
                 text = self._open(_parse(manifest), tokenizer, offered=offered)  # if it is refused, the others stay
             others = {digest: kept for digest, (_, kept) in self._texts.items() if digest != name}
             self._drop(surplus(others, order.sender, now, _OTHER_TEXTS))
             self._texts[name] = text, Kept(order.sender, 1, now)
             return text
 
-    def _open(self, manifest: Manifest, file: memoryview | None, *, offered: bool) -> MinerData:
+    def _open(self, manifest: Manifest, file: memoryview | None, *, offered: bool) -> DataSet:
         ref = manifest.own_tokenizer
         if (ref is None) != (file is None):
             raise Refused(Reason.WRONG_MANIFEST, "order and manifest do not name the same tokeniser")
@@ -118,20 +116,27 @@ class MinerCorpus:
             raise Refused(Reason.DATA_UNAVAILABLE, PublicDetail.CHAT_TEMPLATE, public=PublicDetail.CHAT_TEMPLATE)
         if manifest.must_be_sent:
             self._unused("only the validator applies the model's chat template")
-            return MinerData(manifest, None)
+            return ReceivedData(manifest, {})
         try:
             tokenizer = CustomTokenizer.named(ref, bytes(file)) if ref and file else None
-            return MinerData(manifest, self._open_own(manifest, tokenizer))
+            return self._open_own(manifest, tokenizer)
         except (CorpusError, Refused) as error:
             if offered:
                 self._unused("it is no copy of the run's data set")
-                return MinerData(manifest, None)
+                return ReceivedData(manifest, {})
             raise _with_advice(error) from error
 
     def _drop(self, digests: Iterable[str]) -> None:
         for digest in digests:
-            if (own := self._texts.pop(digest)[0].own) is not None:
-                own.close()
+            self._texts.pop(digest)[0].close()
+
+
+def within_vocabulary(batch: Batch, order: Order) -> Batch:
+    """Return `batch`; raise Refused if it has a token that the order's model lacks."""
+    if (largest := int(batch.tokens.max())) >= order.model.vocab_size:
+        detail = f"token {largest} for a vocabulary of {order.model.vocab_size}"
+        raise Refused(Reason.WRONG_ASSIGNMENT, detail, public=PublicDetail.BEYOND_VOCABULARY)
+    return batch
 
 
 def _parse(manifest: bytes) -> Manifest:

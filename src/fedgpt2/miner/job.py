@@ -21,12 +21,12 @@ from fedgpt2.errors import PeerError, Reason, Refused
 from fedgpt2.event_loop import off_loop
 from fedgpt2.miner.ahead import OvertakenUpdate, WorkAhead
 from fedgpt2.miner.core import HeadStart, TrainingCore
-from fedgpt2.miner.corpus import MinerCorpus
+from fedgpt2.miner.corpus import RecentData
 from fedgpt2.miner.inputs import OrderInputs
 from fedgpt2.miner.orders import Plan
 from fedgpt2.miner.pages import OrderPages, PageCache
 from fedgpt2.miner.site.core import Site, SiteCore
-from fedgpt2.miner.site.corpus import SiteCorpus
+from fedgpt2.miner.site.corpus import SiteFiles
 from fedgpt2.miner.speculation import ReadWindows, Speculation, Speculations
 from fedgpt2.miner.threads import in_thread, read_error
 from fedgpt2.miner.work import AnswerEncoder, ComputeResult, Trainer
@@ -60,7 +60,7 @@ class MinerContext:
     """The parts of a miner that all its jobs use."""
 
     signer: Signer
-    corpus: MinerCorpus | SiteCorpus
+    corpus: RecentData | SiteFiles
     trainer: Trainer
     encoder: AnswerEncoder
     downloader: Downloader

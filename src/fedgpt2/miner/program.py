@@ -20,7 +20,7 @@ from fedgpt2.errors import CorpusError, SetupError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.miner.axon import Axon
 from fedgpt2.miner.bases import Bases
-from fedgpt2.miner.corpus import MinerCorpus, default_source
+from fedgpt2.miner.corpus import RecentData, default_source
 from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.keeping import check_kept
@@ -34,7 +34,7 @@ from fedgpt2.miner.shared_server import serve_shared
 from fedgpt2.miner.site.account import discard_answers
 from fedgpt2.miner.site.consent import Consent, site_wallet
 from fedgpt2.miner.site.core import Site
-from fedgpt2.miner.site.corpus import SiteCorpus
+from fedgpt2.miner.site.corpus import SiteFiles
 from fedgpt2.miner.site.notices import first_lines, last_lines
 from fedgpt2.miner.work import AnswerEncoder, HonestEncoder, Trainer
 from fedgpt2.model import hardware
@@ -188,7 +188,7 @@ def _open_site(
 
     secret = "".join(each.secret for each in _called(config))
     consent = Consent(folder, secret, needs_protection=config.privacy.is_on)
-    corpus = SiteCorpus(config, consent, folder, say)
+    corpus = SiteFiles(config, consent, folder, say)
     if config.privacy.is_on:
         corpus.read_rows()
     site = Site(consent, corpus, folder, reading_of(read_own(own)))
@@ -215,12 +215,12 @@ def needs_own_text(config: MinerConfig) -> bool:
     return not (named and isinstance(config.data.source, Auto))
 
 
-def _open_text(config: MinerConfig, say: Callable[[str], None], progress: Callable[[float], None]) -> MinerCorpus:
+def _open_text(config: MinerConfig, say: Callable[[str], None], progress: Callable[[float], None]) -> RecentData:
     """Open the miner's own text, if it needs one. Blocking. Raises CorpusError or UsageError."""
     if own := config.own_data:
-        read_own(own, progress=progress)  # only to show its faults now; `SiteCorpus` reads it as the run asks
+        read_own(own, progress=progress)  # only to show its faults now; `SiteFiles` reads it as the run asks
     if own or not needs_own_text(config):
-        return MinerCorpus(default_source(config.data, say))
+        return RecentData(default_source(config.data, say))
     try:
         source = check_source(config.data, progress)
     except CorpusError as error:
@@ -237,7 +237,7 @@ def _open_text(config: MinerConfig, say: Callable[[str], None], progress: Callab
                 "validator sends; to have your own data learnt, ask the host for a run with --data.sites"
             )
 
-    return MinerCorpus(partial(corpus_for, config.data), say_unused)  # the manifest decides how the text is read
+    return RecentData(partial(corpus_for, config.data), say_unused)  # the manifest decides how the text is read
 
 
 def check_network(config: MinerConfig) -> None:

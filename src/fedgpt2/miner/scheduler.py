@@ -24,8 +24,9 @@ from fedgpt2.miner.workspace import Workspace, Workspaces
 from fedgpt2.network.link.shared.bodies import SharedBody
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.public_detail import PublicDetail
-from fedgpt2.reporting.observe.text import many, volume
+from fedgpt2.reporting.observe.text import many
 from fedgpt2.types import Hotkey
+from fedgpt2.units import volume
 
 __all__ = ["Scheduler"]
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 
 from fedgpt2.batch import Batch
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.dataset import DataSet
 from fedgpt2.event_loop import Stop
 from fedgpt2.network.link.mirror import Mirror
 from fedgpt2.reporting.ledger.stored_end import EndCause
@@ -22,7 +22,7 @@ from fedgpt2.validator.run.summary import RankingState
 from fedgpt2.validator.speculation import Speculator
 from fedgpt2.validator.step.training import Training
 
-__all__ = ["RankingState", "RunContext"]
+__all__ = ["RunContext"]
 
 
 @dataclass
@@ -32,7 +32,7 @@ class RunContext:
     config: ValidatorConfig
     directory: RunDirectory
     training: Training
-    corpus: Corpus
+    corpus: DataSet
     orders: OrderBook
     collector: Collector
     report: Batch  # held-out windows on which val_loss is measured; none if sites measure it

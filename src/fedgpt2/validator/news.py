@@ -28,7 +28,7 @@ from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.plan.queue import DOWNLOADS
 from fedgpt2.validator.ranking.rank import by_place
 from fedgpt2.validator.ranking.table import Table, ranks
-from fedgpt2.validator.run.usage import stored_usage
+from fedgpt2.validator.run.recipe import stored_usage
 
 __all__ = ["Newsroom", "final_model", "personal_news", "send_model"]
 

@@ -8,6 +8,7 @@ from msgspec import UNSET
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.conditions import may_stream
+from fedgpt2.data.corpus import local
 from fedgpt2.errors import CorpusError
 from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder
 from fedgpt2.network.link.client import parse
@@ -180,7 +181,7 @@ class Selection:
 
     def _supply(self) -> Supply:
         dealt_to = {miner.hotkey for miner in self.miners if miner.knows_epochs}
-        return Supply(self.ctx.corpus, self.roster.slots, dealt_to, self.ctx.workload.failed)
+        return Supply(local(self.ctx.corpus), self.roster.slots, dealt_to, self.ctx.workload.failed)
 
     def deal(self, deck: Deck, plan: Plan) -> Deal | None:
         """Take the sequences of the planned orders from `deck`. Blocking."""

@@ -5,7 +5,8 @@ from collections.abc import Sequence
 
 from fedgpt2.batch import Batch
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.corpus import Corpus, local
+from fedgpt2.data.dataset import DataSet
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.page_source import Pool, has_row_groups
 from fedgpt2.errors import UsageError
@@ -66,7 +67,7 @@ def build_context(
     config: ValidatorConfig,
     directory: RunDirectory,
     training: Training,
-    corpus: Corpus,
+    corpus: DataSet,
     signer: Signer,
     collector: Collector,
     report: Batch,
@@ -80,7 +81,8 @@ def build_context(
     with contextlib.closing(directory.ledger.reader()) as ledger:
         known = read_rounds(config, ledger, timed=timed, direct=directory.direct)
     ctx = RunContext(config, directory, training, corpus, orders, collector, report, stop, *known, timed=timed)
-    ctx.workload.deck = corpus.usable(ctx.workload.deck)
+    if isinstance(corpus, Corpus):
+        ctx.workload.deck = corpus.usable(ctx.workload.deck)
     if (config.run.patience or directory.direct) and len(report):
         ctx.first_pass = corpus.training_tokens()
     if pays_by_period(config.ranking):
@@ -114,7 +116,7 @@ def _simple_losses(ctx: RunContext) -> tuple[float, float]:
     """Return the held-out losses of a unigram and a bigram model. They are kept, so that no takeover waits for them."""
     key = ctx.corpus.manifest.digest(), ctx.report.tobytes()
     if (losses := _LAST_FITTED.get(key)) is None:
-        losses = ctx.corpus.unigram(ctx.report), ctx.corpus.bigram(ctx.report)
+        losses = local(ctx.corpus).simple_losses(ctx.report)
         _LAST_FITTED.clear()
         _LAST_FITTED[key] = losses
     return losses

@@ -14,8 +14,8 @@ from msgspec import structs
 from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.config.defaults import with_profile
 from fedgpt2.data.corpus import Corpus, Tokenised
-from fedgpt2.data.reading import reading_of
-from fedgpt2.data.sources import Progress, divide, open_source
+from fedgpt2.data.sources import divide, open_source
+from fedgpt2.data.spool import Progress
 from fedgpt2.errors import UsageError
 from fedgpt2.event_loop import Stop, Stopped, entered_off_loop, off_loop, until_stopped
 from fedgpt2.model.hardware import device_errors, prepare
@@ -46,40 +46,23 @@ from fedgpt2.validator.miners.ports import addresses_of, forwarding_line, open_l
 from fedgpt2.validator.miners.tenure import ALONE, Tenure
 from fedgpt2.validator.news import Newsroom
 from fedgpt2.validator.ordering import await_own_miners
-from fedgpt2.validator.parts import build_context, check_names, check_sequence, most_miners, run_end, run_start
+from fedgpt2.validator.parts import build_context, check_names, check_sequence, most_miners, run_start
 from fedgpt2.validator.plan.schedule import max_order_windows
 from fedgpt2.validator.recipients import LeaderRecipients
 from fedgpt2.validator.roles import RoundListener
-from fedgpt2.validator.run.chat_template import run_template
 from fedgpt2.validator.run.directory import RunDirectory, begun_manifest, open_run_directory
 from fedgpt2.validator.run.length import longest_sequence
 from fedgpt2.validator.run.migration.reading import KeepBest, with_split
+from fedgpt2.validator.run.recipe import earlier_rows, first_split, run_template, run_tokenizer
 from fedgpt2.validator.run.requirements import check_direct, check_machine, check_model
 from fedgpt2.validator.run.settings import change_notices, resolve_for_run
-from fedgpt2.validator.run.sides import earlier_rows, first_split
-from fedgpt2.validator.run.tokenizer import run_tokenizer
 from fedgpt2.validator.run.validation import data_of
 from fedgpt2.validator.speculation import Speculator
 from fedgpt2.validator.startup import LoadedRun, PreparedRun, load_run, prepare_run
 from fedgpt2.validator.step.training import Training
 from fedgpt2.validator.training_loop import run_rounds
 
-__all__ = [
-    "Attendance",
-    "Leadership",
-    "addresses_of",
-    "build_context",
-    "check_names",
-    "check_sequence",
-    "lead",
-    "most_miners",
-    "open_listener",
-    "open_text",
-    "report_start",
-    "run_end",
-    "run_start",
-    "say_addresses",
-]
+__all__ = ["Attendance", "Leadership", "lead", "open_text", "report_start", "say_addresses"]
 
 
 def open_text(config: ValidatorConfig, progress: Progress | None = None) -> Corpus:
@@ -209,9 +192,7 @@ async def _train_on(
     config, corpus, template = run
     if corpus.manifest.must_be_sent and not config.data.share:
         observer.notice("this machine applies the model's chat template, so others can join only with --data.share")
-    opened = open_run_directory(
-        config, corpus.manifest, tokenizer=corpus.tokenizer, template=template, reading=reading_of(corpus.source)
-    )
+    opened = open_run_directory(config, corpus, template=template)
     async with entered_off_loop(opened) as directory:
         directory.direct = leadership.machine is not None
         config, training, done, report = await _load(run, device, directory, stop, observer)

@@ -17,7 +17,9 @@ from fedgpt2.batch import Batch
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.defaults import with_profile
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.sources import Progress, notices, split_notice
+from fedgpt2.data.dataset import DataSet
+from fedgpt2.data.sources import notices, split_notice
+from fedgpt2.data.spool import Progress
 from fedgpt2.errors import CheckpointError
 from fedgpt2.event_loop import Stop, off_loop, until_stopped
 from fedgpt2.model.chat.template import ChatTemplate
@@ -26,14 +28,13 @@ from fedgpt2.model.state import FlatState
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.text import announced
 from fedgpt2.validator.parts import check_names
-from fedgpt2.validator.run.chat_template import run_template
 from fedgpt2.validator.run.directory import RunDirectory
 from fedgpt2.validator.run.initial_weights import fetch_base, fetch_initial_weights
 from fedgpt2.validator.run.length import steps_notice, with_epochs, with_length, with_steps
 from fedgpt2.validator.run.migration.reading import KeepBest, adopt_reading, replaced_manifest
+from fedgpt2.validator.run.recipe import run_template
 from fedgpt2.validator.run.settings import resolve_for_run
-from fedgpt2.validator.run.sides import store_sides
-from fedgpt2.validator.run.validation import overlap_notice, report_batch, with_validation
+from fedgpt2.validator.run.validation import overlap_notice, with_validation
 from fedgpt2.validator.step.training import Training
 
 __all__ = ["LoadedRun", "PreparedRun", "fit_to_data", "load_run", "prepare_run", "resolved"]
@@ -124,7 +125,7 @@ async def prepare_run(
 
 async def load_run(
     config: ValidatorConfig,
-    corpus: Corpus,
+    corpus: DataSet,
     directory: RunDirectory,
     *,
     build: Callable[[ValidatorConfig, FlatState | None], Training],
@@ -151,7 +152,6 @@ async def load_run(
             with suppress(CheckpointError):  # the leader's checkpoint replaces all but history and best weights
                 await off_loop(directory.restore, training, observer.notice)
         else:
-            await off_loop(store_sides, directory.path, corpus)
             done = await off_loop(directory.resume, config, training, observer.notice)
-        reading = off_loop(report_batch, corpus, config.run.eval_windows)
+        reading = off_loop(corpus.validation, config.run.eval_windows)
         return LoadedRun(config, training, done, await until_stopped(stop, reading))

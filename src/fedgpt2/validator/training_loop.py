@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 
+from fedgpt2.data.corpus import local
 from fedgpt2.errors import CorpusError, NoMinersError, Reason
 from fedgpt2.event_loop import Stop, Stopped, cancel_all, off_loop, until_stopped
 from fedgpt2.model.hardware import trim_heap_if_due
@@ -65,7 +66,7 @@ async def run_rounds(
     recipients = recipients or Recipients()
     attempt = await off_loop(ctx.directory.ledger.attempt)
     await off_loop(ctx.checks.lead_after, done, ctx.directory.ledger.records)
-    watch = Watch(ctx.config, observer, short_answers=await off_loop(has_short_answers, ctx.corpus))
+    watch = Watch(ctx.config, observer, short_answers=await off_loop(has_short_answers, local(ctx.corpus)))
     rounds = _Rounds(ctx, observer, watch, done + 1, attempt, first_pause, switch)
     cause = await off_loop(cause_at_start, ctx, done)
     rounds.is_over = cause is EndCause.LENGTH

@@ -11,12 +11,13 @@ import torch
 import fedgpt2
 from fedgpt2.api.models import open_any
 from fedgpt2.cli.main import main
-from fedgpt2.config import Data
+from fedgpt2.config import Data, ValidatorConfig
 from fedgpt2.data.manifest import read_manifest
+from fedgpt2.data.reading import Reading
 from fedgpt2.data.sources import corpus_for, open_corpus
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.model.chat.template import ChatTemplate, plain_template
-from fedgpt2.validator.run.chat_template import stored_template
+from fedgpt2.validator.run.recipe import new_recipe
 from tests.model.chat.templates import CHATML, LOOPING
 from tests.model.pretrained.folders import bare_model
 
@@ -83,8 +84,8 @@ def test_the_advice_on_a_run_that_cannot_take_its_export_works(home, tmp_path, c
 
 def test_a_damaged_template_of_a_run_is_named(home, tmp_path):
     fedgpt2.backup(home / "run", tmp_path / "copy")
-    (tmp_path / "copy" / "chat_template.json").write_text("{")
-    with pytest.raises(RunDirectoryError, match=r"chat_template\.json is damaged"):
+    (tmp_path / "copy" / "recipe.msgpack").write_text("{")
+    with pytest.raises(RunDirectoryError, match=r"recipe\.msgpack is damaged"):
         open_any(tmp_path / "copy")
 
 
@@ -104,7 +105,7 @@ def test_a_run_refuses_a_looping_template_and_the_advice_gives_the_plain_tokens(
     assert simulate(tmp_path, tmp_path / "run", "--model.init", tmp_path / "initial") == 0
     source = Data(str(tmp_path / "a.txt"), cache=str(tmp_path / "cache"))
     with closing(corpus_for(source, read_manifest(tmp_path / "run"))) as corpus:
-        text = corpus.tokenizer.decode(corpus.report(bytes(32), 1)[0].tolist()).decode()
+        text = corpus.tokenizer.decode(corpus.report_batch(bytes(32), 1).tokens[0].tolist()).decode()
     assert re.match(r"User: \d+\?\n\nAssistant: So\. ", text)
 
 
@@ -112,5 +113,4 @@ def test_a_follower_s_directory_has_the_template_of_its_manifest(tmp_path):
     write_conversations(tmp_path / "a.jsonl")
     config = Data(str(tmp_path / "a.jsonl"), cache=str(tmp_path / "cache"))
     with closing(open_corpus(config, 128, 0, template=ChatTemplate(CHATML))) as corpus:
-        (tmp_path / "manifest.json").write_bytes(corpus.manifest.to_bytes())
-    assert stored_template(tmp_path) == ChatTemplate(CHATML)
+        assert new_recipe(ValidatorConfig(), corpus, None, Reading()).template == ChatTemplate(CHATML)

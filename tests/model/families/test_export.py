@@ -6,6 +6,7 @@ import shutil
 import msgspec
 import pytest
 import torch
+from msgspec import structs
 from safetensors.torch import load_file
 from transformers import AutoTokenizer
 
@@ -13,13 +14,13 @@ import fedgpt2
 from fedgpt2.api.models import open_any
 from fedgpt2.cli.main import main
 from fedgpt2.config import Model
-from fedgpt2.errors import RunDirectoryError
 from fedgpt2.model.chat.stops import end_of_turn
 from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.families.known.options import library_config
 from fedgpt2.model.pretrained.extras import Extras
 from fedgpt2.model.pretrained.folder import sized
 from fedgpt2.model.pretrained.writing import with_end_of_turn, write_model
+from fedgpt2.validator.run.recipe import read_recipe, write_recipe
 from tests.model.families.chat_model import END, OVER, save_chat_model, write_conversations
 from tests.model.families.models import in_transformers
 from tests.model.pretrained.folders import change_json
@@ -87,13 +88,10 @@ def test_settings_and_files_outlive_the_initial_model(home):
 @pytest.mark.slow
 def test_a_run_without_extras_takes_them_from_its_initial_model(home, tmp_path):
     fedgpt2.backup(home / "run", tmp_path / "run")
-    (tmp_path / "run" / "model_extras.json").write_text("{")
-    with pytest.raises(RunDirectoryError, match="damaged"):
-        open_any(tmp_path / "run")
-    (tmp_path / "run" / "model_extras.json").unlink()
+    recipe = structs.replace(read_recipe(tmp_path / "run"), extras=None)
+    write_recipe(tmp_path / "run", recipe)
     assert open_any(tmp_path / "run").generation.temperature is None
-    identity = read(tmp_path / "run" / "config.json")["identity"]
-    change_json(tmp_path / "run" / "config.json", identity=identity | {"init": str(home / "moved")})
+    write_recipe(tmp_path / "run", structs.replace(recipe, init=str(home / "moved")))
     assert open_any(tmp_path / "run").generation.temperature == 0.6
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 import transformers
+from msgspec import structs
 from peft import AutoPeftModelForCausalLM, LoraConfig, get_peft_model
 from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, AutoModelForImageTextToText, AutoTokenizer
@@ -20,10 +21,10 @@ from fedgpt2.cli.main import main
 from fedgpt2.errors import UsageError
 from fedgpt2.model.pretrained.original import find_original
 from fedgpt2.model.pretrained.writing import write_model
+from fedgpt2.validator.run.recipe import read_recipe, write_recipe
 from tests.model.families.any_type import assert_same_logits, save_random, small_config
 from tests.model.families.chat_model import write_conversations
 from tests.model.families.models import save_model, save_tokenizer
-from tests.model.pretrained.folders import change_json
 
 pytestmark = [
     pytest.mark.slow,
@@ -220,6 +221,7 @@ def test_every_table_grows_for_added_tokens_and_a_repeated_head_follows(lora, tm
 
 def test_a_run_from_before_the_published_form_takes_no_model_of_another_size_for_its_original(tmp_path):
     run = train(save_model(tmp_path / "model"))
-    change_json(run / "model_extras.json", config={})
+    recipe = read_recipe(run)
+    write_recipe(run, structs.replace(recipe, extras=structs.replace(recipe.extras, config={})))
     save_model(tmp_path / "model", intermediate_size=16)
     assert_same_logits(open_any(run).network, by_its_card(fedgpt2.export(run, tmp_path / "out")))

@@ -21,19 +21,11 @@ from fedgpt2.reporting.observe.board import Board
 from fedgpt2.reporting.observe.chart import HELD_OUT, TRAIN, UNIGRAM, loss_chart
 from fedgpt2.reporting.observe.console import Live, miners_table
 from fedgpt2.reporting.observe.factory import observer_for
+from fedgpt2.reporting.observe.names import short_key
 from fedgpt2.reporting.observe.observer import Both, RunEnd, RunStart
 from fedgpt2.reporting.observe.reasons import EXPLANATIONS
-from fedgpt2.reporting.observe.text import (
-    Lines,
-    PhaseTimes,
-    closing_line,
-    count,
-    duration,
-    loss,
-    round_line,
-    short_key,
-    volume,
-)
+from fedgpt2.reporting.observe.text import Lines, PhaseTimes, closing_line, count, duration, loss, round_line
+from fedgpt2.units import volume
 from tests.support.records import miner_record, round_record
 
 START = RunStart(

@@ -11,7 +11,6 @@ from fedgpt2.api.models import open_any
 from fedgpt2.config import Data, Model, Run, SimulationConfig
 from fedgpt2.data.manifest import read_manifest
 from fedgpt2.data.sources import corpus_for
-from fedgpt2.data.validation import validation_batch
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.observe.text import round_line
@@ -33,7 +32,7 @@ def test_they_are_the_bits_of_the_held_out_text_over_its_bytes(tmp_path, vocabul
     result = simulate(config)
     tokenizer = open_any(run).tokenizer
     corpus = corpus_for(config.data, read_manifest(run), tokenizer)
-    targets = validation_batch(corpus, 4).tokens[:, 1:].ravel().tolist()
+    targets = corpus.validation(4).tokens[:, 1:].ravel().tolist()
     text = tokenizer.decode(targets).replace(b"<|endoftext|>", b"")
     bits = result.document()["final_bits_per_byte"]
     assert bits == pytest.approx(result.final_val_loss * len(targets) / math.log(2) / len(text))

@@ -15,7 +15,7 @@ from bittensor_core import Keypair
 from fedgpt2.config import Axon, Limits, MinerConfig, MinerLimits
 from fedgpt2.event_loop import Stop
 from fedgpt2.miner.ahead import WorkAhead
-from fedgpt2.miner.corpus import MinerCorpus
+from fedgpt2.miner.corpus import RecentData
 from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.program import serve
@@ -154,7 +154,7 @@ class RealMiners(miners.SimulatedMiners):
     async def start(self, signer, ahead):
         context = MinerContext(
             signer,
-            MinerCorpus(self.source),
+            RecentData(self.source),
             Trainer(CPU, EXACT, writes_log=True),
             HonestEncoder(),
             Downloader(MinerLimits(), print),

@@ -27,7 +27,8 @@ from fedgpt2.validator.followers.program import follow
 from fedgpt2.validator.followers.server import FollowerPort, serving
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.orders import OrderBook
-from fedgpt2.validator.program import build_context, open_text
+from fedgpt2.validator.parts import build_context
+from fedgpt2.validator.program import open_text
 from fedgpt2.validator.run.directory import open_run_directory
 from fedgpt2.validator.run.settings import resolve_for_run
 from fedgpt2.validator.step.training import Training
@@ -144,7 +145,7 @@ async def leader(config, *, signer=VALIDATORS[0], port=0, term=0, miners=2, host
     simulated = SimulationConfig(**{name: getattr(config, name) for name in shared})
     simulated = replace_values(simulated, {"run.dir": "", "gradient.precision": "fp32"})
     participants = Participants(tuple(each.hotkey for each in MINERS[:miners]), frozenset(hostile))
-    with closing(open_text(config)) as corpus, open_run_directory(config, corpus.manifest) as directory:
+    with closing(open_text(config)) as corpus, open_run_directory(config, corpus) as directory:
         training = Training(config, CPU)
         directory.resume(config, training, seen.notice)
         crowd = SimulatedMiners(simulated, participants, corpus, CPU, attack, dict(behaviours))

@@ -16,7 +16,7 @@ from fedgpt2.data.reading import Reading
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.miner.core import HeadStart, TrainingCore
 from fedgpt2.miner.site.consent import Consent
-from fedgpt2.miner.site.corpus import SiteCorpus
+from fedgpt2.miner.site.corpus import SiteFiles
 from fedgpt2.miner.work import AnswerEncoder, ComputeResult, describe
 from fedgpt2.model.hardware import gradient_precision
 from fedgpt2.model.lengths import longest_on
@@ -42,7 +42,7 @@ class Site:
     """The parts that a miner has as a site."""
 
     consent: Consent
-    corpus: SiteCorpus
+    corpus: SiteFiles
     folder: Path  # the miner's
     reading: Reading  # of its files; it never leaves this machine
 

@@ -16,12 +16,12 @@ from msgspec.structs import replace
 
 from fedgpt2.batch import Batch
 from fedgpt2.config import DataSource, MinerConfig
+from fedgpt2.data.dataset import DataSet, Received
 from fedgpt2.data.manifest import Manifest
-from fedgpt2.data.own import OwnData, needed_length, open_own, report_on
-from fedgpt2.data.page_source import CONVERSATIONS
+from fedgpt2.data.own import needed_length, open_own, read_epoch, report_on, size_of
 from fedgpt2.data.rows import Row, read_rows
-from fedgpt2.data.sampler import Received
 from fedgpt2.errors import CorpusError, Reason, Refused, UsageError
+from fedgpt2.miner.corpus import within_vocabulary
 from fedgpt2.miner.site.account import Account, account_file
 from fedgpt2.miner.site.consent import Consent
 from fedgpt2.miner.site.protected import ProtectedRun, prepared
@@ -32,11 +32,11 @@ from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.public_detail import PublicDetail
-from fedgpt2.protocol.sites import MOST_HELD_OUT, SiteRequest, Size, Terms, site_request
+from fedgpt2.protocol.sites import SiteRequest, Size, Terms, site_request
 from fedgpt2.training.privacy.accounting import cost_of
 from fedgpt2.training.privacy.clipping import Clipper, keeps_rows_apart
 
-__all__ = ["SiteCorpus"]
+__all__ = ["SiteFiles"]
 
 _NO_SEQUENCES = Batch(np.empty((0, 2), np.int64))
 
@@ -52,7 +52,7 @@ class _Reading:
     say: Callable[[str], None]
 
     @cached_property
-    def data(self) -> OwnData:
+    def data(self) -> DataSet:
         data = open_own(self.config, self.manifest, self.tokenizer)
         for line in report_on(data):
             self.say(line)
@@ -60,24 +60,15 @@ class _Reading:
 
     @cached_property
     def size(self) -> Size:
-        data = self.data
-        sample = data.sample()
-        return Size(
-            fingerprint=blake3.blake3(data.content, key=self.key).hexdigest(),
-            sequences=data.n_sequences,
-            targets=sample.n_targets * data.n_sequences // len(sample),
-            answers=sample.n_answers * data.n_sequences // len(sample),
-            held_out=data.count_held_out(MOST_HELD_OUT),
-            conversations=data.source.name == CONVERSATIONS,
-        )
+        return size_of(self.data, self.key)
 
     def close(self) -> None:
         if "data" in vars(self):
             self.data.close()
 
 
-class SiteCorpus:
-    """Takes the place of `MinerCorpus` at a site. Its methods raise Refused, whose text stays on this machine."""
+class SiteFiles:
+    """Reads a site's files for its run, in place of `RecentData`. It raises Refused, whose text stays at home."""
 
     def __init__(self, config: MinerConfig, consent: Consent, folder: Path, say: Callable[[str], None]) -> None:
         """`config`: names the site's data and its budget. `folder`: the miner's. `say` prints a line at home."""
@@ -195,11 +186,7 @@ class SiteCorpus:
         if request is None or request.ask not in ("losses", "gradient") or _terms_of(order).epsilon is not None:
             return _NO_SEQUENCES
         with self._using():
-            batch = _asked_for(self._checked(), order, request, stop)
-        if (largest := int(batch.tokens.max())) >= order.model.vocab_size:
-            detail = f"token {largest} for a vocabulary of {order.model.vocab_size}"
-            raise Refused(Reason.WRONG_ASSIGNMENT, detail, public=PublicDetail.BEYOND_VOCABULARY)
-        return batch
+            return within_vocabulary(_asked_for(self._checked(), order, request, stop), order)
 
     def needed_length(self, context: int) -> int:
         """Return the sequence length that the rows need, up to the model's `context`. Call `check` first."""
@@ -241,11 +228,11 @@ def _asked_for(reading: _Reading, order: Order, request: SiteRequest, stop: thre
     if request.ask == "losses":
         if not 1 <= request.sequences <= size.held_out:
             raise Refused(Reason.WRONG_ASSIGNMENT, f"{request.sequences} of {size.held_out} held-out sequences")
-        return reading.data.held_out(request.sequences)
+        return reading.data.validation(request.sequences)
     ranges = order.assignment.sequences
     if not ranges or any(each.stop > size.sequences for each in ranges):
         raise Refused(Reason.WRONG_ASSIGNMENT, f"the order must name some of the {size.sequences} sequences")
-    return Batch.join([reading.data.read(each, stop) for each in ranges])
+    return Batch.join([read_epoch(reading.data, each, stop) for each in ranges])
 
 
 def _terms_of(order: Order) -> Terms:

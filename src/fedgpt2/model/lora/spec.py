@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from fedgpt2.errors import SetupError
 from fedgpt2.model.families import spec as families
-from fedgpt2.model.lora.adapters import NEW_TOKENS, NF4_BLOCK, adapters_of, factor_names
+from fedgpt2.model.lora.adapters import NEW_TOKENS, adapters_of, factor_names
 from fedgpt2.model_spec import ModelSpec, TensorSpec
 from fedgpt2.types import Adapters, Architecture, ModelShape
 
@@ -16,16 +16,7 @@ if TYPE_CHECKING:
     from fedgpt2.model.network import Network
     from fedgpt2.model.state import FlatState
 
-__all__ = [
-    "FOUR_BITS",
-    "INSTALL",
-    "NEW_TOKENS",
-    "NF4_BLOCK",
-    "UNQUANTISED",
-    "adapters_of",
-    "factor_names",
-    "require_libraries",
-]
+__all__ = ["FOUR_BITS", "INSTALL", "UNQUANTISED", "require_libraries"]
 
 INSTALL = (
     'run python -m pip install -e ".[transformers]" in the project\'s folder, '

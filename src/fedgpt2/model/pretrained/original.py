@@ -20,7 +20,6 @@ from msgspec import structs
 from torch import Tensor
 
 from fedgpt2.config import Model
-from fedgpt2.config.model import FORMS
 from fedgpt2.errors import UsageError
 from fedgpt2.model.families.spec import family_of, import_library, is_of_library, require_library
 from fedgpt2.model.lora.frozen import stored_base
@@ -35,7 +34,6 @@ from fedgpt2.system.storage.bases import folder_digest
 from fedgpt2.types import ModelShape
 
 __all__ = [
-    "FORMS",
     "Original",
     "as_published",
     "auto_class",

@@ -30,7 +30,7 @@ from fedgpt2.reporting.ledger.tables import FORMAT, TABLES
 from fedgpt2.system.storage.database import Database
 from fedgpt2.types import Digest, Hotkey, WorkId
 
-__all__ = ["FORMAT", "Admission", "Ledger", "OpeningAccounts"]
+__all__ = ["Admission", "Ledger", "OpeningAccounts"]
 
 
 @dataclass(frozen=True)

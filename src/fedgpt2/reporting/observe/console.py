@@ -21,6 +21,7 @@ from fedgpt2.reporting.observe.board import Board, MinerStats, totals_of
 from fedgpt2.reporting.observe.chart import legend, loss_chart
 from fedgpt2.reporting.observe.display import BAR_WIDTH, Display
 from fedgpt2.reporting.observe.earlier import read_losses, read_results
+from fedgpt2.reporting.observe.names import short_key
 from fedgpt2.reporting.observe.observer import Observer, RunEnd, RunStart
 from fedgpt2.reporting.observe.sites import SiteRow
 from fedgpt2.reporting.observe.text import (
@@ -32,14 +33,13 @@ from fedgpt2.reporting.observe.text import (
     outlasts,
     pace,
     plan_line,
-    short_key,
     speedup_line,
     stall_line,
     step_line,
-    volume,
 )
 from fedgpt2.terminal import escaped
 from fedgpt2.types import Hotkey
+from fedgpt2.units import volume
 
 __all__ = ["Live", "miners_table", "rank_key"]
 

@@ -20,8 +20,9 @@ from fedgpt2.reporting.observe.miner_screen import (
     own_loss_line,
     pause_line,
 )
-from fedgpt2.reporting.observe.text import count, duration, loss, speedup_line, volume
+from fedgpt2.reporting.observe.text import count, duration, loss, speedup_line
 from fedgpt2.terminal import escaped
+from fedgpt2.units import volume
 
 __all__ = ["MinerDisplay"]
 

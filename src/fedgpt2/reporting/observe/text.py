@@ -15,7 +15,7 @@ from fedgpt2.errors import Culprit, Reason, printable
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import MinerRecord, PhaseSeconds, RoundRecord
 from fedgpt2.reporting.observe.audience import concerns
-from fedgpt2.reporting.observe.names import Names, short_key
+from fedgpt2.reporting.observe.names import Names
 from fedgpt2.reporting.observe.observer import Observer, RunEnd, RunStart
 from fedgpt2.reporting.observe.progress import Progress
 from fedgpt2.reporting.observe.reasons import meaning_of
@@ -41,12 +41,10 @@ __all__ = [
     "plan_line",
     "report_progress",
     "round_line",
-    "short_key",
     "some_of",
     "speedup_line",
     "stall_line",
     "step_line",
-    "volume",
 ]
 
 _WIDTH = 100  # most columns of the lines about a round

@@ -154,7 +154,7 @@ def _text(length: int, count: int) -> np.ndarray:
     windows: list[np.ndarray] = []
     turn = 0
     while len(windows) < count:
-        windows.extend(corpus.windows(corpus.assign(turn, 0, count - len(windows))))
+        windows.extend(corpus.batch(corpus.assign(turn, 0, count - len(windows))).tokens)
         turn += 1
     return np.stack(windows)
 

@@ -18,10 +18,10 @@ import torch
 from torch.nn.functional import cross_entropy
 
 from fedgpt2.config import PRESETS, Gradient, Optimizer, ValidatorConfig
-from fedgpt2.data.tokens import Tokens
 from fedgpt2.model.hardware import keep_freed_memory, prepare, set_threads
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.model.state import FlatState
+from fedgpt2.model.tokenizer.base import Tokens
 from fedgpt2.tools.bench.worker import serve
 from fedgpt2.training.gradient.strategy import Exact, Result
 from fedgpt2.training.optim.server import ServerOptimizer

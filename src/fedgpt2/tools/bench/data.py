@@ -24,7 +24,7 @@ from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sample import SampleSource
 from fedgpt2.data.sources import divide
-from fedgpt2.data.tokens import Tokens
+from fedgpt2.model.tokenizer.base import Tokens
 from fedgpt2.tools.bench.compute_worker import Ours
 from fedgpt2.tools.bench.report import Row, interleave, report
 from fedgpt2.tools.bench.settings import BenchSettings
@@ -90,7 +90,7 @@ def _write(path: Path) -> None:
 
 def _read(corpus: Corpus) -> Tokens:
     """Read all windows of the pages assigned to one miner (slot 0) in round 0."""
-    return corpus.windows(corpus.assign(0, 0, 1 << 30))
+    return corpus.batch(corpus.assign(0, 0, 1 << 30)).tokens
 
 
 def _look_up(manifest: Manifest) -> None:

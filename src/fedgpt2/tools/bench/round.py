@@ -74,7 +74,7 @@ def _compute(workers: Sequence[Worker], corpus: Corpus, windows: int, number: in
     """Compute the gradients of a round with all workers at the same time; returns the seconds."""
     paths = [folder / f"windows-{slot}.npy" for slot in range(len(workers))]
     for slot, path in enumerate(paths):
-        np.save(path, corpus.windows(corpus.assign(number, slot, windows)))
+        np.save(path, corpus.batch(corpus.assign(number, slot, windows)).tokens)
     with ThreadPoolExecutor(len(workers)) as pool:
         start = time.perf_counter()
         list(pool.map(lambda worker, path: worker("gradient", path=str(path)), workers, paths))

@@ -7,11 +7,11 @@ from fedgpt2.protocol.messages import Receipt
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.observe.text import many
 from fedgpt2.tools.chaos.faults import MACHINE
-from fedgpt2.tools.chaos.observed import Fault, Observed, Period
+from fedgpt2.tools.chaos.observed import Observed
 from fedgpt2.tools.chaos.useful_time import useful_shares
 from fedgpt2.types import Hotkey
 
-__all__ = ["Fault", "Observed", "Period", "Promise", "Report", "make_report"]
+__all__ = ["Promise", "Report", "make_report"]
 
 _LEAST_SHARE = 0.95
 _LEAST_OF_LIVING = 0.98

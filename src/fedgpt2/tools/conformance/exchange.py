@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from msgspec import UNSET, UnsetType
 
 from fedgpt2.config import Limits
-from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.model.state import FlatState
+from fedgpt2.model.tokenizer.base import Tokens
 from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, ReceivedContribution, Traffic
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.network.link.client import AxonClient
@@ -92,7 +92,7 @@ class MinerUnderTest:
         )
         blobs = {Digest(blob.ref.digest): blob for blob in (*state, self.orders.manifest)}
         assigned = issued.order.assignment
-        return Work(issued, blobs, versions.broadcast(), self.orders.corpus.windows(assigned))
+        return Work(issued, blobs, versions.broadcast(), self.orders.corpus.batch(assigned).tokens)
 
     async def answer(self, work: Work) -> ReceivedContribution:
         """Send the order and its blobs, and receive the gradient. Raises PeerError."""

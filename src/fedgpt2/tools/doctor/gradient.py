@@ -11,14 +11,13 @@ import torch
 
 from fedgpt2.batch import Batch
 from fedgpt2.config import Gradient, MinerConfig, Model
-from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import SetupError
 from fedgpt2.event_loop import off_loop
 from fedgpt2.model.hardware import INTERPRETER_BYTES, check_alive, first_line, out_of_memory, physical_memory, select
 from fedgpt2.model.lora.frozen import random_base
 from fedgpt2.model.network import build_network, random_weights
-from fedgpt2.model.tokenizer.base import token_dtype
-from fedgpt2.reporting.observe.text import many, volume
+from fedgpt2.model.tokenizer.base import Tokens, token_dtype
+from fedgpt2.reporting.observe.text import many
 from fedgpt2.tools.doctor.report import Report, Severity
 from fedgpt2.training.codec import decoded_bytes
 from fedgpt2.training.gradient.compiler import difference
@@ -26,6 +25,7 @@ from fedgpt2.training.gradient.processes import Processes
 from fedgpt2.training.gradient.registry import build
 from fedgpt2.training.gradient.strategy import CPU_TOKENS, Exact
 from fedgpt2.types import ModelShape
+from fedgpt2.units import volume
 
 __all__ = ["check_gradient", "measure_speed"]
 

@@ -15,10 +15,11 @@ from fedgpt2.config import Wallet, path_of
 from fedgpt2.event_loop import off_loop
 from fedgpt2.model.hardware import prepare
 from fedgpt2.protocol.identity.wallet import open_hotkey
-from fedgpt2.reporting.observe.text import many, volume
+from fedgpt2.reporting.observe.text import many
 from fedgpt2.system.storage.database import open_database
 from fedgpt2.system.storage.files import disk_errors, exclusive, existing, file_system, write_durably, write_parts
 from fedgpt2.tools.doctor.report import Report, Severity
+from fedgpt2.units import volume
 
 __all__ = ["check_device", "check_folder", "check_wallet"]
 

@@ -11,7 +11,8 @@ from fedgpt2.reporting.observe.text import count
 from fedgpt2.tools.doctor.machine import check_device, check_folder
 from fedgpt2.tools.doctor.pretrained import check_pretrained
 from fedgpt2.tools.doctor.report import Report, run_checks
-from fedgpt2.validator.program import check_sequence, most_miners, open_text
+from fedgpt2.validator.parts import check_sequence, most_miners
+from fedgpt2.validator.program import open_text
 from fedgpt2.validator.run.directory import check_same_run
 from fedgpt2.validator.run.requirements import check_direct, check_machine
 from fedgpt2.validator.run.settings import has_checkpoint

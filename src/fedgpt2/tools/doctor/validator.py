@@ -29,24 +29,20 @@ from fedgpt2.reporting.observe.board import Board
 from fedgpt2.reporting.observe.factory import lines_for
 from fedgpt2.reporting.observe.reasons import EXPLANATIONS
 from fedgpt2.reporting.observe.scalars import check_library
-from fedgpt2.reporting.observe.text import many, volume
+from fedgpt2.reporting.observe.text import many
 from fedgpt2.system.storage.files import existing
 from fedgpt2.tools.doctor.machine import check_device, check_folder, check_wallet
 from fedgpt2.tools.doctor.pretrained import check_pretrained
 from fedgpt2.tools.doctor.report import Report, Severity, run_checks
 from fedgpt2.tools.doctor.settings import DoctorValidatorSettings
 from fedgpt2.types import Hotkey
+from fedgpt2.units import volume
 from fedgpt2.validator.followers.roles import run_validator
 from fedgpt2.validator.miners.agreement import differences, overlap, why_left_out
 from fedgpt2.validator.miners.payment import miners_on, too_little_stake
-from fedgpt2.validator.program import (
-    addresses_of,
-    check_names,
-    check_sequence,
-    most_miners,
-    open_listener,
-    open_text,
-)
+from fedgpt2.validator.miners.ports import addresses_of, open_listener
+from fedgpt2.validator.parts import check_names, check_sequence, most_miners
+from fedgpt2.validator.program import open_text
 from fedgpt2.validator.run.directory import check_same_run
 from fedgpt2.validator.run.length import with_length
 from fedgpt2.validator.run.migration.reading import replaced_manifest

@@ -25,12 +25,12 @@ from msgspec import structs
 from torch import Tensor
 
 from fedgpt2.batch import Batch
-from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import NetworkError, Reason
 from fedgpt2.miner.core import HeadStart, TrainingCore
 from fedgpt2.miner.orders import answer_codec
 from fedgpt2.miner.work import ComputeResult, HonestEncoder, Trainer
 from fedgpt2.model.state import FlatState
+from fedgpt2.model.tokenizer.base import Tokens
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.protocol.messages import Contribution, Order
 from fedgpt2.protocol.tensors import PREFIX

@@ -18,9 +18,6 @@ import msgspec
 from fedgpt2.config import Axons, Checkpoint, Emulation, SimulationConfig, ValidatorConfig, path_of
 from fedgpt2.config.defaults import with_simulation_defaults
 from fedgpt2.config.flags import replace_values, values_of
-from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.reading import reading_of
-from fedgpt2.data.sources import divide, open_source
 from fedgpt2.errors import NoMinersError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.model.hardware import device_errors, prepare
@@ -40,28 +37,19 @@ from fedgpt2.tools.simulate.result import Result, summarise
 from fedgpt2.training.gradient.registry import takes_masks
 from fedgpt2.validator.ending import Recipients
 from fedgpt2.validator.miners.collector import Collector
-from fedgpt2.validator.plan.schedule import max_order_windows
-from fedgpt2.validator.program import (
-    build_context,
-    check_names,
-    check_sequence,
-    run_end,
-    run_start,
-)
+from fedgpt2.validator.parts import build_context, check_names, check_sequence, run_end, run_start
+from fedgpt2.validator.program import open_text
 from fedgpt2.validator.ranking.table import ranks
-from fedgpt2.validator.run.chat_template import run_template
-from fedgpt2.validator.run.directory import begun_manifest, open_run_directory
-from fedgpt2.validator.run.length import longest_sequence
-from fedgpt2.validator.run.migration.reading import KeepBest, with_split
+from fedgpt2.validator.run.directory import open_run_directory
+from fedgpt2.validator.run.migration.reading import KeepBest
 from fedgpt2.validator.run.migration.steps import run_info, upgrade
 from fedgpt2.validator.run.requirements import check_model
 from fedgpt2.validator.run.settings import change_notices, kept_settings, resolve_for_run
-from fedgpt2.validator.run.tokenizer import run_tokenizer
 from fedgpt2.validator.startup import PreparedRun, load_run, prepare_run
 from fedgpt2.validator.step.training import Training
 from fedgpt2.validator.training_loop import run_rounds
 
-__all__ = ["ABSENT", "NONE", "open_text", "run_simulation", "simulate"]
+__all__ = ["ABSENT", "NONE", "run_simulation", "simulate"]
 
 NONE, ABSENT = "none", "absent"  # --attack none: all miners are honest; absent: the hostile ones do not take part
 
@@ -199,14 +187,7 @@ async def _train(run: PreparedRun, miners: SimulatedMiners, stop: Stop, observer
     config, participants, data = miners.config, miners.participants, settings.data
     shown = config.run.dir or "a temporary folder"
     draw = seeded_bytes(config.run.seed)
-    opened = open_run_directory(
-        settings,
-        corpus.manifest,
-        draw,
-        tokenizer=corpus.tokenizer,
-        template=template,
-        reading=reading_of(corpus.source),
-    )
+    opened = open_run_directory(settings, corpus, draw, template=template)
     with opened as directory:
         directory.ledger.lease_slots(participants.hotkeys, 0, data.max_slots, data.lease)  # absent miners keep theirs
         loading = load_run(
@@ -298,21 +279,3 @@ def _settings(config: SimulationConfig, folder: Path) -> ValidatorConfig:
         round=replace(config.round, overlap=False),  # the ranking reads the buffers in which miners compute
         run=replace(config.run, dir=str(folder), give_up_seconds=_AT_ONCE),
     )
-
-
-def open_text(settings: ValidatorConfig) -> Corpus:
-    """Open the data set for resolved settings. Blocking. Raises as `open_source`, `run_tokenizer` and `divide` do."""
-    begun = begun_manifest(settings)
-    source = open_source(settings.data, begun, template=run_template(settings))
-    corpus = divide(
-        source,
-        settings.data,
-        settings.model.shape.window,
-        settings.run.seed,
-        max_order_windows(settings),
-        tokenizer=run_tokenizer(settings, source),
-        eval_windows=settings.run.eval_windows,
-        begun=begun,
-        longest=longest_sequence(settings),
-    )
-    return with_split(settings, corpus)

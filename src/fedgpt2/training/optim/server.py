@@ -10,7 +10,7 @@ from fedgpt2.training.optim.diloco import OuterStep
 from fedgpt2.training.optim.flat import FlatOptimizer, divide
 from fedgpt2.training.optim.optimizers import OPTIMIZERS
 
-__all__ = ["ServerOptimizer", "add_weights", "divide", "state_bytes"]
+__all__ = ["ServerOptimizer", "add_weights", "state_bytes"]
 
 
 class ServerOptimizer(FlatOptimizer):

@@ -19,7 +19,7 @@ __all__ = [
     "EPOCHS",
     "MAX_EPOCHS",
     "USUAL_STEPS",
-    "Recipe",
+    "Hyperparameters",
     "is_next_to_none",
     "min_rows",
     "recipe_for",
@@ -37,7 +37,7 @@ _RATE = 24.0  # of SGD with a momentum of 0.8
 _SEARCH_STEPS = 100
 
 
-class Recipe(NamedTuple):
+class Hyperparameters(NamedTuple):
     """The length and the learning rate of a protected run."""
 
     epochs: int
@@ -60,11 +60,11 @@ def min_rows(sites: int, epsilon: float) -> int:
     return math.ceil(_MIN_SIGNAL * math.sqrt(sites / cost_of(epsilon)))
 
 
-def recipe_for(rows: int, sites: int, epsilon: float, epochs: int = 0) -> Recipe:
+def recipe_for(rows: int, sites: int, epsilon: float, epochs: int = 0) -> Hyperparameters:
     """Return the recipe for the `rows` of all `sites`; `epochs`: their number if the user has chosen it.
 
     >>> recipe_for(3000, 3, 8.0)
-    Recipe(epochs=9, steps_per_epoch=6, lr=23.9)
+    Hyperparameters(epochs=9, steps_per_epoch=6, lr=23.9)
     """
     signal = rows * math.sqrt(cost_of(epsilon) / sites) / _USUAL_SIGNAL
     # With many rows, further steps gain more than further epochs, which mostly serve against the noise.
@@ -73,7 +73,7 @@ def recipe_for(rows: int, sites: int, epsilon: float, epochs: int = 0) -> Recipe
     steps_per_epoch = max(1, round(min(_MAX_STEPS, USUAL_STEPS * plenty) / epochs))
     # The noise that the weights gather is proportional to rate * steps / signal. Twice the usual ruins a model.
     lr = _RATE * min(signal, signal**0.25, 1.5) * USUAL_STEPS / (epochs * steps_per_epoch)
-    return Recipe(epochs, steps_per_epoch, float(f"{lr:.3g}"))
+    return Hyperparameters(epochs, steps_per_epoch, float(f"{lr:.3g}"))
 
 
 @torch.enable_grad()

@@ -7,7 +7,7 @@ from torch import Tensor
 
 from fedgpt2.batch import BatchLike
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.dataset import DataSet
 from fedgpt2.model.factors import Factors
 from fedgpt2.model.state import FlatState
 from fedgpt2.network.link.base import ConnectedMiner
@@ -32,7 +32,7 @@ class MeasuredRound:
     applied: bool  # whether the step was taken
     table: Table  # before the round
     seed: RoundSeed  # need not be the one that formed the aggregate
-    corpus: Corpus
+    corpus: DataSet
     # These use the weights that the miners had, if the meter has `needs_weights`.
     gradient: Callable[[BatchLike], Tensor]  # windows -> fp32 [d]; a call overwrites the result of the one before
     factors: Callable[[BatchLike, Chosen, Sequence[str]], Mapping[str, Factors]]  # see `token_factors`

@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from fedgpt2.batch import Batch
-from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.tokens import Tokens
+from fedgpt2.data.dataset import DataSet
 from fedgpt2.errors import CorpusError, Refused
+from fedgpt2.model.tokenizer.base import Tokens
 from fedgpt2.network.link.base import IssuedOrder
 from fedgpt2.protocol.messages import Order
 from fedgpt2.types import Hotkey
@@ -24,7 +24,7 @@ __all__ = ["Scoring", "assigned_batches", "assigned_targets", "assigned_texts", 
 _LOGGER = logging.getLogger(__name__)
 
 
-def assigned_targets(corpus: Corpus, orders: Iterable[IssuedOrder]) -> list[int]:
+def assigned_targets(corpus: DataSet, orders: Iterable[IssuedOrder]) -> list[int]:
     """Return each order's number of target tokens, at least 1, by which its contribution is weighed.
 
     Raises CorpusError and Refused.
@@ -34,12 +34,12 @@ def assigned_targets(corpus: Corpus, orders: Iterable[IssuedOrder]) -> list[int]
     return [max(1, corpus.batch(each.order.assignment).n_targets) for each in orders]  # rules need weights above 0
 
 
-def assigned_texts(corpus: Corpus, orders: Iterable[Order]) -> dict[Hotkey, Tokens]:
+def assigned_texts(corpus: DataSet, orders: Iterable[Order]) -> dict[Hotkey, Tokens]:
     """Return the token ids, [n, seq_len + 1], that each miner's order assigned; unreadable ones are left out."""
     return {hotkey: batch.tokens for hotkey, batch in assigned_batches(corpus, orders).items()}
 
 
-def assigned_batches(corpus: Corpus, orders: Iterable[Order]) -> dict[Hotkey, Batch]:
+def assigned_batches(corpus: DataSet, orders: Iterable[Order]) -> dict[Hotkey, Batch]:
     """Return each miner's sequences. Those that cannot be read are left out, with a warning."""
     texts = {}
     for order in orders:
@@ -59,7 +59,7 @@ class Scoring:
     train_loss: float
 
 
-def draw_scoring(corpus: Corpus, seed: RoundSeed, count: int, loss: Callable[[Batch], float]) -> Scoring:
+def draw_scoring(corpus: DataSet, seed: RoundSeed, count: int, loss: Callable[[Batch], float]) -> Scoring:
     """Draw the `count` windows on which the loss gate tests a step, and compute their `loss` before the step.
 
     Raises CorpusError if the text cannot be read.
@@ -69,7 +69,7 @@ def draw_scoring(corpus: Corpus, seed: RoundSeed, count: int, loss: Callable[[Ba
     return Scoring(picks, windows, loss(windows))
 
 
-def draw_held_out(corpus: Corpus, seed: RoundSeed, count: int) -> tuple[Picks, Batch]:
+def draw_held_out(corpus: DataSet, seed: RoundSeed, count: int) -> tuple[Picks, Batch]:
     """Draw up to `count` secret held-out sequences; return their positions in the corpus, and their batch.
 
     A smaller `count` gives the first of the same sequences. Raises CorpusError.

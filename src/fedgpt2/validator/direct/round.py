@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from fedgpt2.batch import Batch, mean_over_targets
 from fedgpt2.config import ValidatorConfig
+from fedgpt2.data.corpus import local
 from fedgpt2.data.sampler import EpochSampler
 from fedgpt2.errors import CorpusError, Reason, Refused, SetupError
 from fedgpt2.event_loop import Stopped, off_loop
@@ -161,7 +162,7 @@ class DirectRound:
 
     def _read(self, step: int, windows: int, halt: threading.Event) -> Batch:
         deck = self._deals[-1].rest if self._deals else self._ctx.workload.deck
-        batch, deal = EpochSampler(self._ctx.corpus).next_batch(deck, windows, halt)
+        batch, deal = EpochSampler(local(self._ctx.corpus)).next_batch(deck, windows, halt)
         self._deals.append(deal)
         return batch
 

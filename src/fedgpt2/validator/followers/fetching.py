@@ -16,7 +16,7 @@ from fedgpt2.validator.followers.blob_folder import BlobFolder
 from fedgpt2.validator.followers.client import DOCUMENT_BYTES, Leader, OutOfStepError
 from fedgpt2.validator.followers.handover import blobs_of
 from fedgpt2.validator.followers.signed_round import SignedRound, read_round
-from fedgpt2.validator.step.admission import Lease
+from fedgpt2.validator.step.device_memory import Lease
 
 __all__ = ["Fetched", "Fetcher", "Progress", "SignedCheckpoint"]
 

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.corpus import Corpus, local
 from fedgpt2.data.dealing import deal
 from fedgpt2.errors import CorpusError
 from fedgpt2.event_loop import off_loop
@@ -70,7 +70,7 @@ class Following:
         ctx = self._ctx
         results = await self.now.work("receive", self._replay.results, self._signed)
         self.findings += await self.now.work(
-            "receive", check_deal, self._signed.record, ctx.workload.deck, ctx.corpus, ctx.directory.ledger
+            "receive", check_deal, self._signed.record, ctx.workload.deck, local(ctx.corpus), ctx.directory.ledger
         )
         return results
 
@@ -163,7 +163,7 @@ def _dealt_again(stated: Deal, deck: Deck, corpus: Corpus) -> Deal | None:
     used = {each.buffer for ranges in (*stated.orders.values(), *stated.rest.reserved.values()) for each in ranges}
 
     def size(buffer: int) -> int:
-        sequences = corpus.epochs.size(buffer)
+        sequences = corpus.size(buffer)
         if sequences and buffer not in used:  # else one huge amount would make this validator read without end
             raise _SkippedBufferError
         return sequences

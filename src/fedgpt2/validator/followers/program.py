@@ -227,9 +227,7 @@ class _Program:
         """Yield the parts of a validator, whose collector has no miners; afterwards save the last round."""
         if line := await off_loop(adopt_leaders_reading, config, corpus, run.run_id):
             self.observer.announce(line)
-        opening = open_run_directory(
-            config, corpus.manifest, followed=run.run_id, tokenizer=corpus.tokenizer, base=base
-        )
+        opening = open_run_directory(config, corpus, followed=run.run_id, base=base)
         async with entered_off_loop(opening) as directory:
             miners = most_miners(config) or config.data.max_slots
             self.observer.notice(await off_loop(check_machine, config, self.device, miners))

@@ -40,7 +40,8 @@ from fedgpt2.validator.followers.blob_folder import BlobFolder
 from fedgpt2.validator.followers.handover import as_state_blob, load_moments, load_state, load_velocity
 from fedgpt2.validator.followers.signed_round import Finding, InvalidRoundError, SignedRound
 from fedgpt2.validator.plan.schedule import Position, server_rate
-from fedgpt2.validator.step.admission import AdmissionResult, Lease, admit
+from fedgpt2.validator.step.admission import AdmissionResult, admit
+from fedgpt2.validator.step.device_memory import Lease
 from fedgpt2.validator.step.training import Training
 from fedgpt2.validator.step.update import SHARES, common_fragment
 

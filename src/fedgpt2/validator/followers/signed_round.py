@@ -25,7 +25,7 @@ from fedgpt2.reporting.ledger.hash_chain import next_head
 from fedgpt2.training import codec
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.followers.blob_folder import BlobFolder
-from fedgpt2.validator.step.admission import Lease
+from fedgpt2.validator.step.device_memory import Lease
 
 __all__ = ["Finding", "InvalidRoundError", "SignedRound", "read_round"]
 

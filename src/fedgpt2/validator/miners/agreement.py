@@ -25,10 +25,10 @@ from fedgpt2.protocol.messages import (
 )
 from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.protocol.streaming import STREAMING
-from fedgpt2.reporting.observe.text import volume
 from fedgpt2.training import codec
 from fedgpt2.training.algorithms import algorithm_of, algorithm_of_strategy, all_algorithms
 from fedgpt2.types import ModelShape
+from fedgpt2.units import volume
 from fedgpt2.validator.ranking.table import checks_exactly
 from fedgpt2.validator.step.device_needs import miner_bytes
 

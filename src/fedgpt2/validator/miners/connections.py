@@ -27,7 +27,7 @@ from fedgpt2.validator.miners.ports import addresses_of
 from fedgpt2.validator.miners.refusals import RefusalLog
 from fedgpt2.validator.miners.tenure import Tenure
 from fedgpt2.validator.run.directory import RunDirectory
-from fedgpt2.validator.step.admission import Lease
+from fedgpt2.validator.step.device_memory import Lease
 
 __all__ = ["connected_miners"]
 

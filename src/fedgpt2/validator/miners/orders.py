@@ -11,7 +11,8 @@ from functools import lru_cache, partial
 from msgspec import UNSET, to_builtins
 
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.corpus import local
+from fedgpt2.data.dataset import DataSet
 from fedgpt2.data.sampler import EpochSampler, OrderData, SlotSampler
 from fedgpt2.errors import EmptyShareError
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
@@ -53,7 +54,7 @@ _REMEMBERED = 1 << 13  # pieces whose digests are kept
 class SharedPages:
     """Training data as blobs, for `--data.share`; never held-out data. A piece is read again when it is sent."""
 
-    def __init__(self, corpus: Corpus) -> None:
+    def __init__(self, corpus: DataSet) -> None:
         self._corpus = corpus
         self._ref = lru_cache(_REMEMBERED)(lambda piece: self._blob(piece).ref)
 
@@ -66,25 +67,32 @@ class SharedPages:
         return {Digest(self._ref(piece).digest): partial(self._blob, piece) for piece in pieces}
 
     def _blob(self, piece: Piece) -> Blob:
-        tokens = self._corpus.epochs.read([piece]) if isinstance(piece, Range) else self._corpus.slot_page(piece)
+        tokens = self._corpus.rows([piece]) if isinstance(piece, Range) else self._corpus.slot_page(piece)
         return Blob.of(PAGE_CODEC, b"", memoryview(tokens.tobytes()))
 
 
-class OrderBook:
+class Documents:
+    """The blobs that the orders of a run name beside the weights, and the key that signs these orders."""
+
+    def __init__(self, data: DataSet, signer: Signer) -> None:
+        self.signer = signer
+        self.manifest = Blob.of(MANIFEST_CODEC, b"", memoryview(data.manifest.to_bytes()))
+        by_slots = data.slot_manifest or data.manifest
+        self.slot_manifest = Blob.of(MANIFEST_CODEC, b"", memoryview(by_slots.to_bytes()))
+        own = data.tokenizer.file if isinstance(data.tokenizer, CustomTokenizer) else None
+        self.tokenizer = None if own is None else Blob.of(MANIFEST_CODEC, b"", memoryview(own))
+        named = {blob.ref: blob for blob in (self.manifest, self.slot_manifest, self.tokenizer) if blob}
+        self.documents = tuple(named.values())
+
+
+class OrderBook(Documents):
     """Writes the orders of a run. It keeps no state between rounds, so `write` depends only on its arguments."""
 
     def __init__(
-        self, config: ValidatorConfig, corpus: Corpus, signer: Signer, run_id: str, term: Term = NO_TERM
+        self, config: ValidatorConfig, corpus: DataSet, signer: Signer, run_id: str, term: Term = NO_TERM
     ) -> None:
-        self.signer = signer
+        super().__init__(corpus, signer)
         self.term = term
-        self.manifest = Blob.of(MANIFEST_CODEC, b"", memoryview(corpus.manifest.to_bytes()))
-        by_slots = corpus.slot_manifest or corpus.manifest
-        self.slot_manifest = Blob.of(MANIFEST_CODEC, b"", memoryview(by_slots.to_bytes()))
-        own = corpus.tokenizer.file if isinstance(corpus.tokenizer, CustomTokenizer) else None
-        self.tokenizer = None if own is None else Blob.of(MANIFEST_CODEC, b"", memoryview(own))
-        named = {blob.ref: blob for blob in (self.manifest, self.slot_manifest, self.tokenizer) if blob}
-        self.documents = tuple(named.values())  # the blobs that orders name beside the weights
         self._config = config
         self._corpus = corpus
         self._pages = SharedPages(corpus)
@@ -127,11 +135,13 @@ class OrderBook:
         dealt = []
         for miner, slot in chosen:
             if deal and slot in deal.orders:
-                data = EpochSampler(corpus, deal).order_data(slot)
+                data = EpochSampler(local(corpus), deal).order_data(slot)
             else:
                 count = self._config.data.windows if windows is None else windows[miner.hotkey]
                 next_tokens = instructions.next_tokens.get(miner.hotkey, 0) if miner.computes_ahead else 0
-                data = SlotSampler(corpus).order_data(number, slot, count, next_tokens // corpus.manifest.seq_len)
+                data = SlotSampler(local(corpus)).order_data(
+                    number, slot, count, next_tokens // corpus.manifest.seq_len
+                )
             if data:
                 dealt.append((miner, data))
         if chosen and not dealt:

@@ -13,7 +13,7 @@ import msgspec
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.conditions import may_stream
-from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.dataset import DataSet
 from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import ForecastRecord, PlanRecord
@@ -182,7 +182,7 @@ def _within_text(
         room |= {hotkey: windows for hotkey, windows in found.items() if windows < plan.windows[hotkey]}
 
 
-def run_for(config: ValidatorConfig, workload: Workload, corpus: Corpus) -> Run:
+def run_for(config: ValidatorConfig, workload: Workload, corpus: DataSet) -> Run:
     """Return what forecasts need of a run on `corpus`: its parameters, tokens, batch size, and bytes."""
     epoch = corpus.training_tokens if config.model.init else None
     run = replace(run_of(config, workload.pause, epoch, workload.tokens), seq_len=corpus.manifest.seq_len)

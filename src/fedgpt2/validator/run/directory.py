@@ -12,30 +12,32 @@ import re
 import secrets
 import time
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from fedgpt2.config import ValidatorConfig, path_of
+from fedgpt2.config import Model, ValidatorConfig, path_of
 from fedgpt2.config.model import preset_of
 from fedgpt2.data.assignment import key_digest
+from fedgpt2.data.dataset import DataSet
 from fedgpt2.data.manifest import Manifest, read_manifest, write_manifest
-from fedgpt2.data.reading import Reading
+from fedgpt2.data.reading import Reading, reading_of
 from fedgpt2.errors import CheckpointError, DiskFullError, OtherOptimizerError, RunDirectoryError
 from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.pretrained.bases.keeping import keep_in_run, keep_initial
 from fedgpt2.model.pretrained.bases.origin import describe, read_origin, write_origin
-from fedgpt2.model.tokenizer.base import Tokenizer
-from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
+from fedgpt2.model.pretrained.original import untrained_digest
 from fedgpt2.protocol.base_model import BaseRef
 from fedgpt2.protocol.messages import ROUNDED_CODEC, Receipt
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.ledger.hash_chain import next_head
-from fedgpt2.reporting.ledger.ledger import FORMAT, Ledger
+from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.ledger.receipts import Outbox
 from fedgpt2.reporting.ledger.run_info import Identity, RunInfo, package_versions, read_info, write_info
 from fedgpt2.reporting.ledger.statements import Signed
+from fedgpt2.reporting.ledger.tables import FORMAT
 from fedgpt2.settings import plain
 from fedgpt2.system.storage import checkpoints
 from fedgpt2.system.storage.bases import folder_digest
@@ -46,9 +48,17 @@ from fedgpt2.training import codec
 from fedgpt2.training.state.versions import read_blobs, remove_blobs, save_blobs
 from fedgpt2.types import Hotkey, WorkId
 from fedgpt2.validator.audit.exact.open_checks import OpenChecks
-from fedgpt2.validator.run.chat_template import store_template
 from fedgpt2.validator.run.check_files import CheckFiles
 from fedgpt2.validator.run.inputs import calling_folder
+from fedgpt2.validator.run.recipe import (
+    begun_run,
+    full_path,
+    new_recipe,
+    read_recipe,
+    store_tokenizer,
+    with_place,
+    write_recipe,
+)
 from fedgpt2.validator.run.round_lines import append_round, mend_lines
 from fedgpt2.validator.run.settings import (
     earlier_schedule,
@@ -58,8 +68,6 @@ from fedgpt2.validator.run.settings import (
     settings_json,
     with_former_training,
 )
-from fedgpt2.validator.run.tokenizer import store_tokenizer
-from fedgpt2.validator.run.usage import note_untrained, store_extras
 from fedgpt2.validator.step.checkpoint_state import read_state
 from fedgpt2.validator.step.training import Training
 
@@ -83,7 +91,7 @@ class RunDirectory:
         self.init = config.model.init if begun is None else begun
         if begun and config.model.init:  # it may have moved
             self.init = config.model.init
-        self._init_digest = found.identity.init_digest if found else _folder_digest(self.init)
+        self._init_digest = found.identity.init_digest if found else read_recipe(path).init_digest or msgspec.UNSET
         self.buffers = BufferPool(scratch_folder(config))
         self.outbox = Outbox(ledger.waiting_receipts())
         self.check_files = CheckFiles(path / "checks")
@@ -115,7 +123,7 @@ class RunDirectory:
             notice(f"{self.path} is on {file_system(self.path)} without file locks: start no other validator on it")
         number = self.restore(training, notice)
         if not number:
-            note_untrained(self.path, config.model)
+            self._note_untrained(config.model)
         if unreadable := self.ledger.unreadable_receipts():
             notice(f"{unreadable} undelivered receipts were written by another version; this one cannot send them")
         orders = _order_settings(config, self.manifest)
@@ -133,6 +141,13 @@ class RunDirectory:
         self.write_info(config)
         mend_lines(self.path / "rounds.jsonl", self.ledger)
         return number
+
+    def _note_untrained(self, model: Model) -> None:
+        """Note by what exports recognise the untrained parts of the initial model, whose weights are here by now."""
+        recipe = read_recipe(self.path)
+        if recipe.extras and (digest := untrained_digest(model)):
+            extras = msgspec.structs.replace(recipe.extras, untrained=digest)
+            write_recipe(self.path, msgspec.structs.replace(recipe, extras=extras))
 
     def adopt(self, config: ValidatorConfig, manifest: Manifest) -> None:
         """After `resume`, take the settings and the manifest that follow from what the run's sites have declared."""
@@ -175,7 +190,7 @@ class RunDirectory:
             format=FORMAT,
             run_id=self.run_id,
             identity=msgspec.structs.replace(
-                _identity(config, self.manifest), init=_full_path(self.init), init_digest=self._init_digest
+                _identity(config, self.manifest), init=full_path(self.init), init_digest=self._init_digest
             ),
             seed=config.run.seed,
             manifest_digest=digest,
@@ -322,25 +337,26 @@ class RunDirectory:
 @contextlib.contextmanager
 def open_run_directory(
     config: ValidatorConfig,
-    manifest: Manifest,
+    data: DataSet,
     draw: Callable[[int], bytes] = secrets.token_bytes,
     *,
     followed: str | None = None,
-    tokenizer: Tokenizer = GPT2_TOKENIZER,
     template: ChatTemplate | None = None,
     base: BaseRef | None = None,
-    reading: Reading | None = None,
 ) -> Iterator[RunDirectory]:
     """Create or open `--run.dir`. Raises RunDirectoryError if it holds another run or is in use.
 
     `draw` (size -> random bytes) gives a new run its id and evaluation key; only simulations use predictable bytes.
     `followed`: for a follower, the id of the leader's run.
-    `tokenizer`: the one that the manifest names.
     `template`: the chat template to keep, unless the run has begun; a follower has none.
     `base`: for a follower, the leader's description of the base model.
-    `reading`: that of the data set, whose variables are kept with the template.
     """
     path = path_of("--run.dir", config.run.dir)
+    manifest = data.manifest
+    reading = reading_of(data.source)
+    if manifest.has_sites:  # the stored template says whether they have conversations, and only the terms say more
+        manifest = replace(manifest, template=(begun_manifest(config) or manifest).template)
+        reading = Reading(template=template, system=config.terms.system)
     with disk_errors(path):
         make_private(path)  # samples, logs and weights can all show the data
         (path / "checkpoints").mkdir(exist_ok=True)
@@ -355,10 +371,11 @@ def open_run_directory(
             key = _evaluation_key(path, draw, revealed=found is not None and found.finished)
             found = found if is_started else None
             ledger.create(draw(32).hex() if ledger.meta("run_id") is None else "")
-            store_tokenizer(path, tokenizer)
+            store_tokenizer(path, data.tokenizer)
+            recipe = read_recipe(path) if has_checkpoint(path) else new_recipe(config, data, template, reading)
+            recipe = msgspec.structs.replace(recipe, init=full_path(config.model.init) or recipe.init)  # it may move
+            write_recipe(path, with_place(recipe, config.data, path))
             if template and not has_checkpoint(path):
-                store_template(path, template)
-                store_extras(path, config.model, reading)
                 keep_initial(config.model.init, path, has_adapters=bool(config.model.shape.lora))
             write_manifest(path, manifest)
             directory = RunDirectory(path, config, manifest, ledger, key, found)
@@ -416,9 +433,8 @@ def check_same_run(config: ValidatorConfig, manifest: Manifest, *, started: bool
 
 def begun_manifest(config: ValidatorConfig) -> Manifest | None:
     """Return the last manifest of the run in `--run.dir`; None if the run begins anew, or has lost the file."""
-    path = path_of("--run.dir", config.run.dir)
-    with disk_errors(path):
-        return read_manifest(path) if has_checkpoint(path) else None
+    path = begun_run(config)
+    return read_manifest(path) if path else None
 
 
 def scratch_folder(config: ValidatorConfig) -> Path:
@@ -451,7 +467,7 @@ def _identity(config: ValidatorConfig, manifest: Manifest) -> Identity:
         state_codec=plain(config.codec.state),
         optimizer=plain(config.optimizer.name),
         text=manifest.text_digest(),
-        init=_full_path(config.model.init),
+        init=full_path(config.model.init),
     )
 
 
@@ -459,12 +475,6 @@ def _folder_digest(model: str) -> str | msgspec.UnsetType:
     """Return a digest of the weights in the folder `model`; UNSET if it is no folder."""
     digest = folder_digest(Path(model).expanduser()) if model else ""
     return digest or msgspec.UNSET
-
-
-def _full_path(model: str) -> str:
-    """Return the absolute path if `model` is a folder, so that it means the same in every working directory."""
-    folder = Path(model).expanduser()
-    return str(folder.resolve()) if model and folder.is_dir() else model
 
 
 def _evaluation_key(path: Path, draw: Callable[[int], bytes], *, revealed: bool) -> bytes:

@@ -8,8 +8,9 @@ import numpy as np
 
 from fedgpt2.batch import Batch
 from fedgpt2.config import Model, ValidatorConfig, path_of
-from fedgpt2.data.corpus import Corpus, counted_pages
-from fedgpt2.data.page_source import Pool, has_row_groups
+from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.dataset import DataSet
+from fedgpt2.data.page_source import has_row_groups
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.pretrained.bases.fetching import check_consent
@@ -33,7 +34,7 @@ async def fetch_initial_weights(model: Model, stop: Stop, observer: Observer) ->
     return await _fetch(initial_weights, model, stop, observer)
 
 
-async def fetch_base(config: ValidatorConfig, corpus: Corpus, stop: Stop, observer: Observer) -> Model:
+async def fetch_base(config: ValidatorConfig, corpus: DataSet, stop: Stop, observer: Observer) -> Model:
     """Fetch the adapters' base, if any; return the model with its digest, and with the new tokens of `corpus`.
 
     Raises Stopped, UsageError or SetupError.
@@ -56,14 +57,11 @@ async def fetch_base(config: ValidatorConfig, corpus: Corpus, stop: Stop, observ
     return await _fetch(fetched, config.model, stop, observer)
 
 
-def _local_data(corpus: Corpus) -> list[Batch]:
+def _local_data(corpus: DataSet) -> list[Batch]:
     """Return the beginning of the training data; none of a data set that would have to be downloaded."""
-    if has_row_groups(corpus.manifest.source):
-        return []
-    if corpus.manifest.has_sites:  # no site's file may decide for the others
+    if not isinstance(corpus, Corpus):  # no site's file may decide for the others
         return [Batch.of(np.array([[0, 0, *_written_by(corpus.manifest.template, corpus.tokenizer)]]))]
-    pages = counted_pages(corpus.manifest, lambda page: corpus.tokens(Pool.ASSIGN, page))
-    return [Batch.of(page) for page in pages]
+    return [] if has_row_groups(corpus.manifest.source) else list(corpus.counted_pages())
 
 
 def _written_by(template: ChatTemplate | None, tokenizer: Tokenizer) -> list[int]:

@@ -30,28 +30,28 @@ def calling_folder(data: DataSource, run: Path) -> str | None:
     return folder if folder.isprintable() else None  # JSON has no form for bytes that are not UTF-8
 
 
-def located_data(stored: Mapping[str, Any], found: RunInfo, run: Path) -> dict[str, str]:
+def located_data(stored: Mapping[str, Any], called_from: str, run: Path) -> dict[str, str]:
     """Return the paths of a run's data as they are valid in the working directory, by `Flag.key`.
 
     The manifest will tell whether the files are the same.
     `stored`: the run's settings, by `Flag.key`.
-    `found`: its config.json.
+    `called_from`: see `calling_folder`.
     `run`: its directory.
     """
-    located = {key: _located(stored[key], found, run) for key in DATA_PATHS if key in stored}
+    located = {key: _located(stored[key], called_from, run) for key in DATA_PATHS if key in stored}
     held_out = stored.get("data.held_out", "")
     source = _split(located.get("data.source", ""))[1]
     # The flag may also name files from inside the data set, which needs no working directory.
-    may_be_inside = _exists(os.path.join(source, held_out)) or not (found.called_from or os.path.exists(source))
+    may_be_inside = _exists(os.path.join(source, held_out)) or not (called_from or os.path.exists(source))
     if _is_relative(held_out) and may_be_inside:
         located["data.held_out"] = held_out
     return located
 
 
-def _located(value: str, found: RunInfo, run: Path) -> str:
+def _located(value: str, called_from: str, run: Path) -> str:
     reader, path = _split(value)
-    if _is_relative(path) and found.called_from:
-        folder = (run / found.called_from).resolve()
+    if _is_relative(path) and called_from:
+        folder = (run / called_from).resolve()
         is_elsewhere = folder != Path(os.curdir).resolve() and _exists(folder / path)
         return reader + str(folder / path) if is_elsewhere else value
     if not (_is_relative(path) or os.path.isabs(path)) or _exists(path):

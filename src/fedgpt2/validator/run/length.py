@@ -11,21 +11,12 @@ from typing import NamedTuple
 
 from fedgpt2.config import Optimizer, ValidatorConfig
 from fedgpt2.config.table import is_open
-from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.dataset import DataSet
 from fedgpt2.data.manifest import Manifest
-from fedgpt2.data.sources import Progress
-from fedgpt2.model.lengths import longest_on, longest_within
+from fedgpt2.data.spool import Progress
+from fedgpt2.model.lengths import longest_on
 
-__all__ = [
-    "Answers",
-    "longest_sequence",
-    "longest_within",
-    "steps_notice",
-    "with_batches",
-    "with_epochs",
-    "with_length",
-    "with_steps",
-]
+__all__ = ["Answers", "longest_sequence", "steps_notice", "with_batches", "with_epochs", "with_length", "with_steps"]
 
 _LEAST_STEPS = 8  # of an epoch; transformers' Trainer takes about as many for fifty examples
 _SHORT_ANSWER = 16  # short answers have fewer tokens on average, with their end token
@@ -52,7 +43,7 @@ class Answers(NamedTuple):
     tokens: float  # with its question and its share of the padding
 
 
-def with_steps(config: ValidatorConfig, typed: ValidatorConfig, corpus: Corpus) -> ValidatorConfig:
+def with_steps(config: ValidatorConfig, typed: ValidatorConfig, corpus: DataSet) -> ValidatorConfig:
     """Lower the default batches of fine-tuning, if an epoch would have only a few steps. Raises CorpusError.
 
     The first batch is at most an eighth of an epoch. With short answers, no batch exceeds `_short_answer_batch`.
@@ -62,7 +53,7 @@ def with_steps(config: ValidatorConfig, typed: ValidatorConfig, corpus: Corpus) 
 
 
 def with_batches(
-    config: ValidatorConfig, typed: ValidatorConfig, corpus: Corpus, answers: Callable[[], Answers | None]
+    config: ValidatorConfig, typed: ValidatorConfig, corpus: DataSet, answers: Callable[[], Answers | None]
 ) -> ValidatorConfig:
     """Do as `with_steps`. `answers` describes those of the data set if that matters; None stands for plain text."""
     optimizer = config.optimizer
@@ -80,7 +71,7 @@ def with_batches(
     return replace(config, optimizer=optimizer)
 
 
-def _short_answer_batch(corpus: Corpus, answers: Callable[[], Answers | None], usual: int) -> int:
+def _short_answer_batch(corpus: DataSet, answers: Callable[[], Answers | None], usual: int) -> int:
     """Return the tokens of a step with which an epoch of short answers has about 32 steps of at least 8 answers.
 
     Labels, names and numbers must come out exactly, which takes many steps however few rows there are. Plain text has
@@ -96,10 +87,10 @@ def _short_answer_batch(corpus: Corpus, answers: Callable[[], Answers | None], u
     return math.ceil(tokens / seq_len) * seq_len
 
 
-def _sampled_answers(corpus: Corpus) -> Answers | None:
+def _sampled_answers(corpus: DataSet) -> Answers | None:
     if not corpus.manifest.packed:
         return None
-    sample = corpus.first_pages()
+    sample = corpus.sample()
     return Answers(sample.n_targets / sample.n_answers, sample.n_tokens / sample.n_answers)
 
 
@@ -112,7 +103,7 @@ def steps_notice(usual: Optimizer, fitted: Optimizer) -> str | None:
     return f"the size of the data set sets {flags} (an epoch would otherwise have too few steps)"
 
 
-def with_epochs(config: ValidatorConfig, corpus: Corpus, progress: Progress | None = None) -> ValidatorConfig:
+def with_epochs(config: ValidatorConfig, corpus: DataSet, progress: Progress | None = None) -> ValidatorConfig:
     """Return `config` with the `tokens` of its epochs, unless it ends sooner. Raises CorpusError."""
     if not config.epochs:
         return config

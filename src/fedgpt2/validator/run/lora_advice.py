@@ -7,8 +7,8 @@ from msgspec import structs
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.model import preset_of
-from fedgpt2.reporting.observe.text import volume
 from fedgpt2.types import Adapters
+from fedgpt2.units import volume
 from fedgpt2.validator.step.device_needs import miner_bytes
 
 __all__ = ["link_advice", "memory_advice"]

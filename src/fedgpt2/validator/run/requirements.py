@@ -20,13 +20,14 @@ from fedgpt2.model.lora.frozen import base_dtype
 from fedgpt2.model.lora.memory import base_bytes, pass_bytes
 from fedgpt2.model.lora.network import fit_on_cpu, logit_tokens
 from fedgpt2.model.lora.spec import require_libraries
-from fedgpt2.reporting.observe.text import many, volume
+from fedgpt2.reporting.observe.text import many
 from fedgpt2.system.storage.files import existing, memory_backed
 from fedgpt2.training import codec
 from fedgpt2.training.buffers import Buffers, on_host, saved_bytes
 from fedgpt2.training.codec import Codec
 from fedgpt2.training.gradient.strategy import CPU_TOKENS
 from fedgpt2.types import Schema
+from fedgpt2.units import volume
 from fedgpt2.validator.plan.schedule import decays, max_order_windows
 from fedgpt2.validator.run.directory import scratch_folder
 from fedgpt2.validator.run.lora_advice import memory_advice
@@ -48,7 +49,6 @@ __all__ = [
     "check_direct",
     "check_machine",
     "check_model",
-    "device_bytes",
     "host_memory",
     "look_at",
     "needs",

@@ -96,7 +96,7 @@ def kept_settings(path: Path, found: RunInfo, given: Mapping[str, Any]) -> dict[
         changed.add("optimizer.warmup_exchanges")
     if given.get("codec.update", NO_UPDATES) != NO_UPDATES:
         changed.add("codec.state")  # updates need fp32
-    stored |= located_data(stored, found, path)
+    stored |= located_data(stored, found.called_from or "", path)
     kept = {key: value for key, value in stored.items() if key not in changed}
     return kept | without_origin(found, given)
 

@@ -2,7 +2,6 @@
 
 from dataclasses import replace
 
-from fedgpt2.batch import Batch
 from fedgpt2.config import Data, ValidatorConfig, path_of
 from fedgpt2.config.conditions import REMOTE
 from fedgpt2.config.data import NO_FILES, OFF
@@ -10,7 +9,6 @@ from fedgpt2.config.table import is_open
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.reading import NO_SPLIT
-from fedgpt2.data.validation import unseen_texts, validation_batch, validation_size
 from fedgpt2.errors import UsageError
 from fedgpt2.reporting.ledger.run_info import RunInfo, read_info
 from fedgpt2.reporting.observe.text import many
@@ -18,7 +16,7 @@ from fedgpt2.system.storage.files import disk_errors
 from fedgpt2.validator.plan.schedule import affordable_sequences
 from fedgpt2.validator.run.settings import has_checkpoint, new_run_advice
 
-__all__ = ["data_of", "overlap_notice", "report_batch", "with_validation"]
+__all__ = ["data_of", "overlap_notice", "with_validation"]
 
 
 def data_of(config: ValidatorConfig, begun: Manifest | None) -> Data:
@@ -55,7 +53,7 @@ def overlap_notice(config: ValidatorConfig, corpus: Corpus) -> str | None:
 
     Raises UsageError if no other is left, and only the validation loss would end the run.
     """
-    unseen = unseen_texts(corpus)
+    unseen = corpus.unseen_texts()
     if unseen is None:
         return None
     cause = "the initial model may have been trained on"
@@ -79,11 +77,4 @@ def with_validation(config: ValidatorConfig, typed: ValidatorConfig, corpus: Cor
     wanted = config.run.eval_windows
     if config.run.patience:  # otherwise the loss decides nothing, and miners would wait for it in vain
         wanted = max(wanted, affordable_sequences(config, corpus.training_tokens()))
-    return replace(config, run=replace(config.run, eval_windows=validation_size(corpus, wanted) or wanted))
-
-
-def report_batch(corpus: Corpus, count: int) -> Batch:
-    """Read up to `count` validation sequences of a run; none if it may have trained on them. Raises CorpusError."""
-    if corpus.manifest.trained_on_held_out:
-        return corpus.score_batch(())
-    return validation_batch(corpus, count)
+    return replace(config, run=replace(config.run, eval_windows=corpus.validation_size(wanted) or wanted))

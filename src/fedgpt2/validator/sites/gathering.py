@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from fedgpt2.data.dataset import RemoteData
 from fedgpt2.errors import UsageError
 from fedgpt2.event_loop import cancel_all, off_loop
 from fedgpt2.network.link.base import OrderResult
@@ -26,7 +27,6 @@ from fedgpt2.validator.miners.orders import OrderBook
 from fedgpt2.validator.sites.asking import POLL_SECONDS, Asker
 from fedgpt2.validator.sites.notices import vacancy_line
 from fedgpt2.validator.sites.orders import Task, document_of
-from fedgpt2.validator.sites.pooled import PooledCorpus
 from fedgpt2.validator.sites.seats import Seats
 from fedgpt2.validator.sites.terms import check_counts, with_members
 
@@ -209,5 +209,5 @@ class Gathering:
     def _use(self, seq_len: int, sequences: int = 0) -> None:
         ctx = self.ctx
         manifest = dataclasses.replace(ctx.corpus.manifest, seq_len=int(seq_len))
-        ctx.corpus = PooledCorpus(manifest, ctx.corpus.tokenizer, sequences)
+        ctx.corpus = RemoteData(manifest, ctx.corpus.tokenizer, sequences)
         ctx.orders = OrderBook(ctx.config, ctx.corpus, ctx.orders.signer, ctx.directory.run_id)

@@ -1,22 +1,16 @@
 """The data of all sites as a validator has it: how it is to be read, and how large it is."""
 
 import math
-from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 
-import numpy as np
-
-from fedgpt2.batch import Batch
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.conditions import is_protected
 from fedgpt2.config.table import is_open
-from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.corpus import WHOLE_SET
+from fedgpt2.data.dataset import NO_PAGES, DataSet
 from fedgpt2.data.manifest import PROTECTED_SITES, SITES, Manifest
-from fedgpt2.data.page_source import Pool, SourceFile, mark
+from fedgpt2.data.page_source import mark
 from fedgpt2.data.reading import SPLIT_BY_QUESTION
-from fedgpt2.data.sources import Progress
-from fedgpt2.data.validation import WHOLE_SET
-from fedgpt2.errors import CorpusError
 from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
@@ -25,29 +19,7 @@ from fedgpt2.settings import Auto, plain
 from fedgpt2.validator.plan.schedule import affordable_sequences
 from fedgpt2.validator.run.length import Answers, longest_sequence, with_batches, with_epochs, with_length
 
-__all__ = ["NO_PAGES", "PooledCorpus", "first_length", "fit_to_group", "manifest_for", "stored_manifest"]
-
-
-@dataclass(frozen=True)
-class _NoPages:
-    """The `PageSource` of data that is elsewhere."""
-
-    name: str = "sites"
-    page_documents: int = 0
-    page_tokens: int = 1
-    pools: Mapping[Pool, int] = field(default_factory=lambda: dict.fromkeys(Pool, 1))
-    attribution: str = ""
-    store: None = None
-    marks: tuple[SourceFile, ...] = ()
-
-    def files(self) -> list[SourceFile]:
-        return list(self.marks)
-
-    def documents(self, pool: Pool, page: int) -> list[str]:
-        raise CorpusError(f"the sites keep their data, so there is no shard {page} of the {pool} pool here")
-
-
-NO_PAGES = _NoPages()
+__all__ = ["first_length", "fit_to_group", "manifest_for", "stored_manifest"]
 
 
 def manifest_for(
@@ -96,30 +68,7 @@ def stored_manifest(sent: Manifest, group: Group | None) -> Manifest:
     return sent if has_conversations else replace(sent, template=None)
 
 
-class PooledCorpus(Corpus):
-    """A corpus of which only the size is known. It has no validation sequences, so the validator evaluates nothing."""
-
-    def __init__(self, manifest: Manifest, tokenizer: Tokenizer, sequences: int = 0) -> None:
-        """`sequences`: of all sites for training; 0 until they have declared them."""
-        super().__init__(_NoPages(marks=manifest.files), manifest, tokenizer)
-        self._sequences = sequences
-
-    def count_epoch(self, progress: Progress | None = None) -> int:
-        """Return the training sequences of all sites."""
-        del progress
-        return self._sequences
-
-    def training_tokens(self) -> int:
-        """Return the tokens of an epoch."""
-        return self._sequences * self.manifest.seq_len
-
-    def report_batch(self, key: bytes, n: int) -> Batch:
-        """Return no sequences."""
-        del key, n
-        return Batch(np.empty((0, self.manifest.seq_len + 1), np.int64))
-
-
-def fit_to_group(config: ValidatorConfig, typed: ValidatorConfig, corpus: Corpus, group: Group) -> ValidatorConfig:
+def fit_to_group(config: ValidatorConfig, typed: ValidatorConfig, corpus: DataSet, group: Group) -> ValidatorConfig:
     """Return resolved settings with the length, batches and validation set that the pooled files would give them.
 
     `typed`: the same settings before they were resolved; only those that are still open there follow the data.
@@ -130,7 +79,7 @@ def fit_to_group(config: ValidatorConfig, typed: ValidatorConfig, corpus: Corpus
     return _with_validation(config, corpus, group) if is_open(typed, "run.eval_windows") else config
 
 
-def _with_epochs(config: ValidatorConfig, corpus: Corpus, group: Group) -> ValidatorConfig:
+def _with_epochs(config: ValidatorConfig, corpus: DataSet, group: Group) -> ValidatorConfig:
     if not config.epochs:
         return config
     limit = 0 if config.tokens == group.length else config.tokens  # a resumed run keeps the tokens of its epochs too
@@ -141,7 +90,7 @@ def _with_epochs(config: ValidatorConfig, corpus: Corpus, group: Group) -> Valid
     return replace(fitted, epochs=config.epochs, tokens=tokens, optimizer=optimizer)
 
 
-def _answers(group: Group, corpus: Corpus) -> Answers | None:
+def _answers(group: Group, corpus: DataSet) -> Answers | None:
     sizes = [site.size for site in group.sites]
     if not any(size.conversations for size in sizes):
         return None
@@ -149,7 +98,7 @@ def _answers(group: Group, corpus: Corpus) -> Answers | None:
     return Answers(sum(size.targets for size in sizes) / answers, corpus.training_tokens() / answers)
 
 
-def _with_validation(config: ValidatorConfig, corpus: Corpus, group: Group) -> ValidatorConfig:
+def _with_validation(config: ValidatorConfig, corpus: DataSet, group: Group) -> ValidatorConfig:
     held_out = sum(site.size.held_out for site in group.sites)
     wanted = max(config.run.eval_windows, affordable_sequences(config, corpus.training_tokens()))
     count = held_out if held_out <= WHOLE_SET else min(wanted, held_out)

@@ -11,10 +11,12 @@ from msgspec.structs import replace
 
 from fedgpt2.config import DataSource, ValidatorConfig
 from fedgpt2.config.conditions import is_protected
+from fedgpt2.config.data import OFF
 from fedgpt2.config.defaults import with_profile
 from fedgpt2.config.privacy import TURN_OFF
-from fedgpt2.data.own import exposure, open_own, read_own, report_on
-from fedgpt2.data.reading import Reading, reading_of
+from fedgpt2.data.dataset import NO_PAGES, RemoteData
+from fedgpt2.data.own import count_held_out, exposure, open_own, read_own, report_on
+from fedgpt2.data.reading import reading_of
 from fedgpt2.errors import UsageError
 from fedgpt2.event_loop import Stop, Stopped, entered_off_loop, off_loop, until_stopped
 from fedgpt2.model.hardware import device_errors, prepare
@@ -39,26 +41,17 @@ from fedgpt2.validator.miners.ports import addresses_of, forwarding_line, open_l
 from fedgpt2.validator.miners.tenure import ALONE
 from fedgpt2.validator.parts import build_context, check_names, check_sequence
 from fedgpt2.validator.program import Attendance, report_start, say_addresses
-from fedgpt2.validator.run.chat_template import run_template
 from fedgpt2.validator.run.directory import begun_manifest, open_run_directory
 from fedgpt2.validator.run.initial_weights import fetch_base
 from fedgpt2.validator.run.length import steps_notice, with_length
+from fedgpt2.validator.run.recipe import OwnFiles, read_recipe, run_template, run_tokenizer, write_recipe
 from fedgpt2.validator.run.requirements import check_machine, check_model
 from fedgpt2.validator.run.settings import change_notices, new_run_advice, resolve_for_run
-from fedgpt2.validator.run.tokenizer import run_tokenizer
-from fedgpt2.validator.run.usage import store_own_reading
 from fedgpt2.validator.sites.asking import Asker
 from fedgpt2.validator.sites.gathering import Gathering, Trained
 from fedgpt2.validator.sites.leading import Sites
 from fedgpt2.validator.sites.notices import Naming, WaitNotices, group_lines, new_group_line
-from fedgpt2.validator.sites.pooled import (
-    NO_PAGES,
-    PooledCorpus,
-    first_length,
-    fit_to_group,
-    manifest_for,
-    stored_manifest,
-)
+from fedgpt2.validator.sites.pooled import first_length, fit_to_group, manifest_for, stored_manifest
 from fedgpt2.validator.sites.rounds import SiteRounds
 from fedgpt2.validator.sites.seats import Seats, seats_for
 from fedgpt2.validator.sites.telling import SiteNewsroom, SiteRecipients
@@ -165,7 +158,7 @@ class _Start:
         seats.trained = seats.members if trained.rounds else frozenset()
         return await self._play(ctx, discovery, seats, asker, group)
 
-    async def _open_corpus(self, config: ValidatorConfig) -> PooledCorpus:
+    async def _open_corpus(self, config: ValidatorConfig) -> RemoteData:
         """Return the corpus before any site has spoken, and check the host's own data."""
         template = await off_loop(run_template, config)
         if self.host.machine:
@@ -180,10 +173,10 @@ class _Start:
         begun = await off_loop(begun_manifest, config)
         manifest = manifest_for(config, tokenizer, template, await off_loop(first_length, config, begun), begun)
         check_sequence(config, manifest)
-        return PooledCorpus(manifest, tokenizer)
+        return RemoteData(manifest, tokenizer)
 
     async def _connect(
-        self, config: ValidatorConfig, corpus: PooledCorpus, device: torch.device
+        self, config: ValidatorConfig, corpus: RemoteData, device: torch.device
     ) -> tuple[RunContext, Discovery, Seats, Trained]:
         """Open the run, start the host's own site, and let the others in."""
         observer = self.observer
@@ -194,12 +187,7 @@ class _Start:
         config = await off_loop(with_port_of_links, dataclasses.replace(config, validator=self.typed.validator))
         say_addresses(config, addresses, signer, observer)
 
-        manifest = await off_loop(begun_manifest, config) or corpus.manifest
-        manifest = dataclasses.replace(corpus.manifest, template=manifest.template)
-        template = corpus.manifest.template
-        # An initial model's system message and variables are those of the files on which it was trained.
-        reading = Reading(template=template, system=config.terms.system)
-        opened = open_run_directory(config, manifest, tokenizer=corpus.tokenizer, template=template, reading=reading)
+        opened = open_run_directory(config, corpus, template=corpus.manifest.template)
         directory = await self.stack.enter_async_context(entered_off_loop(opened))
         if machine:
             device = await self.stack.enter_async_context(machine.mining(config, signer.hotkey))
@@ -208,7 +196,7 @@ class _Start:
         is_new = not await off_loop(directory.ledger.checkpoints, 1)
 
         def build(config: ValidatorConfig, weights: FlatState | None) -> Training:
-            if is_new and manifest.is_protected:
+            if is_new and corpus.manifest.is_protected:
                 weights = first_weights(config, corpus, config.terms.system, weights, device)
             return Training(config, device, weights)
 
@@ -268,11 +256,17 @@ class _Start:
     def _note_own_data(self, ctx: RunContext) -> list[str]:
         """Store how the host's own files are read, and return the report on them. Blocking."""
         data = part_of(ctx.config.data, DataSource)
-        store_own_reading(ctx.directory.path, reading_of(read_own(data, ctx.corpus.manifest.template)))
-        if ctx.corpus.manifest.is_protected:  # its own site reports on the rows
-            return []
-        with closing(open_own(data, ctx.corpus.manifest, ctx.corpus.tokenizer)) as own:
-            return report_on(own)
+        run = ctx.corpus.manifest
+        reading = reading_of(read_own(data, run.template))
+        lines: list[str] = []
+        holds_out = data.held_out != OFF
+        if not run.is_protected:  # or its own site reports on the rows
+            with closing(open_own(data, run, ctx.corpus.tokenizer)) as own:
+                lines = report_on(own)
+                holds_out = bool(count_held_out(own, 1))
+        files = OwnFiles(bool(reading.template), holds_out, reading.system, reading.variables)
+        write_recipe(ctx.directory.path, replace(read_recipe(ctx.directory.path), own=files))
+        return lines
 
     async def _play(self, ctx: RunContext, discovery: Discovery, seats: Seats, asker: Asker, group: Group) -> bool:
         """Run the rounds of the `group`, and end the run."""

@@ -8,28 +8,28 @@ from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import replace
 
+from msgspec import structs
+
 from fedgpt2.config import DataSource, ValidatorConfig
+from fedgpt2.data.dataset import NO_PAGES, DataSet, RemoteData
 from fedgpt2.data.examples import Example
 from fedgpt2.data.manifest import Manifest
-from fedgpt2.data.own import OwnData, needed_length, open_own, read_own
-from fedgpt2.data.page_source import CONVERSATIONS
+from fedgpt2.data.own import needed_length, open_own, read_own, size_of
 from fedgpt2.data.rows import fitted, read_rows, tokenised
-from fedgpt2.protocol.sites import Size
 from fedgpt2.reporting.ledger.site_groups import Group, Site
 from fedgpt2.settings import part_of
 from fedgpt2.training.privacy.recipe import recipe_for
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.parts import check_sequence
-from fedgpt2.validator.run.chat_template import run_template
 from fedgpt2.validator.run.directory import begun_manifest, check_same_run
-from fedgpt2.validator.run.tokenizer import run_tokenizer
-from fedgpt2.validator.sites.pooled import NO_PAGES, PooledCorpus, first_length, fit_to_group, manifest_for
+from fedgpt2.validator.run.recipe import run_template, run_tokenizer
+from fedgpt2.validator.sites.pooled import first_length, fit_to_group, manifest_for
 from fedgpt2.validator.sites.program import check_kind
 
 __all__ = ["first_corpus", "open_as_host", "own_examples", "with_pooled_data"]
 
 
-def first_corpus(config: ValidatorConfig) -> PooledCorpus:
+def first_corpus(config: ValidatorConfig) -> RemoteData:
     """Return the corpus with which a start begins, after checking that `--run.dir` holds no other run."""
     check_kind(config)
     tokenizer = run_tokenizer(config, NO_PAGES)
@@ -38,10 +38,10 @@ def first_corpus(config: ValidatorConfig) -> PooledCorpus:
     check_sequence(config, manifest)
     if begun:
         check_same_run(config, replace(manifest, template=begun.template), started=True)
-    return PooledCorpus(manifest, tokenizer)
+    return RemoteData(manifest, tokenizer)
 
 
-def open_as_host(config: ValidatorConfig, corpus: PooledCorpus, *, is_length_typed: bool) -> tuple[Manifest, OwnData]:
+def open_as_host(config: ValidatorConfig, corpus: RemoteData, *, is_length_typed: bool) -> tuple[Manifest, DataSet]:
     """Open `--data.source` as a site. Unless the run has a sequence length, the returned manifest has that of its rows.
 
     `corpus`: the result of `first_corpus`.
@@ -54,7 +54,7 @@ def open_as_host(config: ValidatorConfig, corpus: PooledCorpus, *, is_length_typ
     return manifest, open_own(own, manifest, corpus.tokenizer)
 
 
-def own_examples(config: ValidatorConfig, corpus: PooledCorpus) -> list[Example]:
+def own_examples(config: ValidatorConfig, corpus: RemoteData) -> list[Example]:
     """Return the rows of `--data.source` on which a protected site trains. `corpus`: the result of `first_corpus`."""
     own = part_of(config.data, DataSource)
     read_own(own)  # shows the faults of the files, as the start of a site does
@@ -82,16 +82,10 @@ def with_pooled_data(config: ValidatorConfig, typed: ValidatorConfig, hosts_shar
         return _with_protected_rows(config, own_examples(config, corpus), hosts_share)
     manifest, data = open_as_host(config, corpus, is_length_typed=bool(typed.data.seq_len))
     with closing(data):
-        sample = data.sample()
-        sequences = round(data.n_sequences / hosts_share)
-        size = Size(
-            fingerprint="",
-            sequences=sequences,
-            targets=sample.n_targets * sequences // len(sample),
-            answers=sample.n_answers * sequences // len(sample),
-            held_out=0,
-            conversations=data.source.name == CONVERSATIONS,
-        )
-    pooled = PooledCorpus(manifest, corpus.tokenizer, sequences)
+        own = size_of(data, key=bytes(32))
+    sequences = round(own.sequences / hosts_share)
+    counts = {name: getattr(own, name) * sequences // own.sequences for name in ("sequences", "targets", "answers")}
+    size = structs.replace(own, **counts, held_out=0)
+    pooled = RemoteData(manifest, corpus.tokenizer, sequences)
     config = fit_to_group(config, typed, pooled, Group(sites=(Site(hotkey=Hotkey("all"), size=size, joined=0),)))
     return replace(config, tokens=config.tokens or pooled.training_tokens())

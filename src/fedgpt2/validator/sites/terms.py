@@ -10,7 +10,7 @@ from msgspec import structs
 from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.config.conditions import is_protected
 from fedgpt2.config.privacy import DELTA, TURN_OFF
-from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.dataset import DataSet
 from fedgpt2.errors import UsageError, printable
 from fedgpt2.model.families.known.options import FAMILIES
 from fedgpt2.model.network import build_network, random_weights
@@ -116,7 +116,7 @@ def with_members(terms: Terms, hotkeys: Iterable[Hotkey], names: Names) -> Terms
 
 
 def first_weights(
-    config: ValidatorConfig, corpus: Corpus, system: str, start: FlatState | None, device: torch.device
+    config: ValidatorConfig, corpus: DataSet, system: str, start: FlatState | None, device: torch.device
 ) -> FlatState:
     """Return the adapters with which a protected run begins. Blocking. Raises ChatTemplateError.
 

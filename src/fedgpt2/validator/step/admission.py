@@ -37,7 +37,7 @@ from fedgpt2.validator.admitted import AdmittedGradient
 from fedgpt2.validator.aggregation.sparse import Row, Sparse
 from fedgpt2.validator.step.device_memory import Lease, RoundMemory
 
-__all__ = ["AdmissionResult", "Lease", "admit", "check_values"]
+__all__ = ["AdmissionResult", "admit", "check_values"]
 
 _MOST_SPARSE = 2**31 - 1  # parameters of a model whose positions fit into int32
 

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from fedgpt2.batch import Batch
 from fedgpt2.event_loop import Stop
+from fedgpt2.model.loss import part_sizes
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.tensors import blob_digest
 from fedgpt2.system.storage.mps import one_at_a_time
@@ -20,7 +21,7 @@ from fedgpt2.system.storage.pinned import host_buffer
 from fedgpt2.training.state.versions import WeightVersions
 from fedgpt2.validator.plan.schedule import Position
 from fedgpt2.validator.step.checkpoint_state import Best
-from fedgpt2.validator.step.evaluation import Evaluation, diverged, noise, part_sizes
+from fedgpt2.validator.step.evaluation import Evaluation, diverged, noise
 
 __all__ = ["BestWeights", "contest", "has_stalled"]
 

@@ -35,7 +35,7 @@ from fedgpt2.training.state.versions import WeightVersions
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.step.device_memory import free_bytes, working_bytes
 
-__all__ = ["Evaluation", "diverged", "noise", "part_sizes"]
+__all__ = ["Evaluation", "diverged", "noise"]
 
 _LOGGER = logging.getLogger(__name__)
 

@@ -51,7 +51,7 @@ from fedgpt2.validator.step.device_needs import fitting_buffers
 from fedgpt2.validator.step.evaluation import Evaluation
 from fedgpt2.validator.step.snapshot import Snapshot, substitute_for
 
-__all__ = ["Snapshot", "Training"]
+__all__ = ["Training"]
 
 
 class Training:

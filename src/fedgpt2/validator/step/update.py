@@ -15,7 +15,7 @@ from torch import Tensor
 from fedgpt2.batch import Batch
 from fedgpt2.config import Aggregation
 from fedgpt2.config.defaults import MUONS
-from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.dataset import DataSet
 from fedgpt2.errors import MinerFault, Reason, Refused
 from fedgpt2.protocol.round_record import GateRecord
 from fedgpt2.protocol.streaming import Fragment
@@ -105,7 +105,7 @@ def aggregate(
     seed: RoundSeed,
     *,
     out: Tensor,
-    corpus: Corpus,
+    corpus: DataSet,
     trust: Mapping[Hotkey, Trust] | None = None,
     optimizer: str = "",
 ) -> Combined:
@@ -146,7 +146,7 @@ def common_fragment(gradients: Sequence[AdmittedGradient]) -> Fragment | None:
     return fragments.pop() if len(fragments) == 1 else None
 
 
-def _heads(gradients: Sequence[AdmittedGradient], corpus: Corpus) -> dict[int, tuple[Matrix, Batch]]:
+def _heads(gradients: Sequence[AdmittedGradient], corpus: DataSet) -> dict[int, tuple[Matrix, Batch]]:
     """Return `Admitted.heads`, without the contributions whose text cannot be read."""
     spec = gradients[0].issued.order.model.spec()
     if spec.head in spec.frozen:

@@ -15,11 +15,10 @@ import torch
 from jaxtyping import Float32
 from torch import Tensor
 
-from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import PeerError
 from fedgpt2.miner.orders import answer_codec
 from fedgpt2.miner.work import ComputeResult, describe, step_entries
-from fedgpt2.model.tokenizer.base import Tokenizer
+from fedgpt2.model.tokenizer.base import Tokenizer, Tokens
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.protocol.messages import Contribution, Order

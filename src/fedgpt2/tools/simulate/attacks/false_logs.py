@@ -13,10 +13,10 @@ import torch
 from torch import Tensor
 
 from fedgpt2.batch import Batch, takes_batch
-from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import UsageError
 from fedgpt2.model.network import Network
 from fedgpt2.model.state import FlatState
+from fedgpt2.model.tokenizer.base import Tokens
 from fedgpt2.model_spec import TensorRole
 from fedgpt2.protocol.work_log import log_request
 from fedgpt2.tools.simulate.attacks.base import Attack, Gradients, Logged, LoggedAttack, RoundView, Shortcut

@@ -14,8 +14,7 @@ from jaxtyping import Float32
 from torch import Tensor
 
 from fedgpt2.config import Limits
-from fedgpt2.data.tokens import Tokens
-from fedgpt2.model.tokenizer.base import token_dtype
+from fedgpt2.model.tokenizer.base import Tokens, token_dtype
 from fedgpt2.tools.simulate.attacks.base import Attack, RoundView
 from fedgpt2.tools.simulate.attacks.noise import distinct
 from fedgpt2.validator.aggregation.gram import norm

@@ -7,5 +7,6 @@
     first_rounds the records and the ranking table of ledger format 1
     accounts     the miners' totals, credit and debts
     links        the invitations
+    recipe       the initial model, the template and the reading of the data
     reading      the data's manifest, when the run next opens its data
 """

@@ -27,7 +27,7 @@ from fedgpt2.data.reading import FREE_HEADER, NO_SPLIT, SPLIT_BY_KIND
 from fedgpt2.model.chat.template import RULES_MARK
 from fedgpt2.reporting.ledger.run_info import RunInfo, read_info, write_info
 from fedgpt2.system.storage.files import disk_errors, exclusive, write_durably
-from fedgpt2.validator.run.chat_template import store_template
+from fedgpt2.validator.run.recipe import read_recipe, write_recipe
 from fedgpt2.validator.run.settings import has_checkpoint
 
 __all__ = [
@@ -113,7 +113,7 @@ def adopt_reading(config: ValidatorConfig, today: Manifest, keep_best: KeepBest 
         for best in path.glob(f"checkpoints/round-*/{_BEST}"):
             _drop_best(best.parent)
         if today.template:
-            store_template(path, today.template)
+            write_recipe(path, msgspec.structs.replace(read_recipe(path), template=today.template))
         if info := read_info(path):
             identity = msgspec.structs.replace(info.identity, text=today.text_digest())
             write_info(path, msgspec.structs.replace(info, identity=identity))

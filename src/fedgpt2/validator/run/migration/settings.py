@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.errors import CorpusError, RunDirectoryError
-from fedgpt2.reporting.ledger.ledger import FORMAT
 from fedgpt2.reporting.ledger.run_info import RunInfo
+from fedgpt2.reporting.ledger.tables import FORMAT
 from fedgpt2.system.storage.files import disk_errors
 from fedgpt2.validator.run.migration.first_rounds import first_ranking
 

@@ -200,6 +200,8 @@ def _convert_ledger(file: Path) -> None:
 def _finish(directory: Path, info: "ConvertedInfo", say: Say) -> None:
     """Do what is left of step 3, and say in one line what goes on differently."""
     from fedgpt2.validator.run.migration.links import migrate_links
+    from fedgpt2.validator.run.migration.recipe import FORMER_FILES
+    from fedgpt2.validator.run.recipe import read_recipe, write_recipe
 
     with disk_errors(directory):
         keep_to_owner(directory)
@@ -212,6 +214,9 @@ def _finish(directory: Path, info: "ConvertedInfo", say: Say) -> None:
             fsync_folder(checkpoint)
         if (directory / "checks").exists():  # the opening accounts have no open checks
             shutil.rmtree(directory / "checks")
+        write_recipe(directory, read_recipe(directory))
+        for name in FORMER_FILES:
+            (directory / name).unlink(missing_ok=True)
     stored: dict[str, Any] = info.going_on.settings
     is_forwarded = bool(stored.get("validator", {}).get("address"))
     about_links = migrate_links(directory, people=stored["data"]["max_slots"], is_forwarded=is_forwarded)
