@@ -36,10 +36,10 @@ from fedgpt2.model.hardware import native_precision
 from fedgpt2.model.pretrained.download import find_model
 from fedgpt2.protocol.deal import Deck
 from fedgpt2.tools.bench.report import commit, hardware
-from fedgpt2.validator.direct.round import step_windows
+from fedgpt2.validator.plan.round_plan import step_windows
 from fedgpt2.validator.plan.schedule import Position, evaluation_due, learning_rate
-from fedgpt2.validator.program import open_text
 from fedgpt2.validator.run.settings import resolve_for_run
+from fedgpt2.validator.startup import open_text
 
 TOKENS = 16_384
 PAIRS = 3  # of a run and a loop

@@ -12,7 +12,7 @@ from fedgpt2.api.running import Background
 from fedgpt2.config import Dashboard
 from fedgpt2.reporting.dashboard.live import LiveRun
 from fedgpt2.reporting.dashboard.server import serve
-from fedgpt2.reporting.observe.observer import RunStart
+from fedgpt2.reporting.observe.observer import RunStart, Waiting
 from fedgpt2.system.launch.local_miners import free_ports
 
 ADA = miner_record("a")
@@ -26,7 +26,7 @@ def test_a_stall_is_marked_with_who_is_awaited_until_the_round_ends(browser, req
         run.started(RunStart(rounds=10))
         run.named(ADA.hotkey, "Ada")
         run.round_done(round_record(1, [ADA]))
-        run.waiting(f"round 2: waiting for {ADA.axon}")
+        run.waiting(Waiting(f"round 2: waiting for {ADA.axon}", 2, {ADA.hotkey: ADA.axon}))
         async with serve(run, Dashboard(*free_ports(1))) as address:
             ready.set_result((run, asyncio.get_running_loop(), address))
             await stop.wait()

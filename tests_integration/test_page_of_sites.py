@@ -12,6 +12,7 @@ from fedgpt2.api.running import Background
 from fedgpt2.config import Dashboard
 from fedgpt2.reporting.dashboard.live import LiveRun
 from fedgpt2.reporting.dashboard.server import serve
+from fedgpt2.reporting.observe.observer import Waiting
 from fedgpt2.system.launch.local_miners import free_ports
 from fedgpt2.validator.sites.notices import hold_up_line
 from tests_integration.test_page_of_friends import check_widths
@@ -40,7 +41,7 @@ def test_the_page_shows_each_sites_size_and_loss_and_whom_the_run_waits_for(brow
 
         soon(run.round_done, site_round(1, {HOST: 3.25, ADA: 4.5}))
         soon(run.round_done, site_round(2))
-        soon(run.waiting, hold_up_line(3, [TINY], []))
+        soon(run.waiting, Waiting(hold_up_line(3, [TINY], []), 3, {TINY: TINY}, is_held_up=True))
         expect(rows[TINY]).to_contain_text(re.compile("awaited.*only trains"), timeout=1000 * TIMEOUT)
         expect(rows[ADA]).to_contain_text(re.compile(r"4\.500.*round 1.*6\.000"))
         expect(rows[ADA]).not_to_contain_text("awaited")

@@ -102,7 +102,7 @@ def watch_speed(finish: Any) -> None:  # noqa: ANN401
     clock = Projection()
     project_work(clock)
     train = direct.DirectRound.train
-    commit = direct.DirectRound.commit
+    commit = direct.DirectCommit.commit
     end_steps = Training.end_steps
 
     async def after_commit(self: direct.DirectRound, judged: Any, **how: bool) -> object:  # noqa: ANN401
@@ -115,7 +115,7 @@ def watch_speed(finish: Any) -> None:  # noqa: ANN401
             finish(compared(clock, self._ctx.training.weights, self.now.number - 1))
         return await train(self, judged, **how)
 
-    async def timed_commit(self: direct.DirectRound, record: RoundRecord, checkpoint: str | None) -> object:
+    async def timed_commit(self: direct.DirectCommit, record: RoundRecord, checkpoint: str | None) -> object:
         began = clock.now()
         record = await commit(self, record, checkpoint)
         clock.committed = began + clock.skip()
@@ -126,7 +126,7 @@ def watch_speed(finish: Any) -> None:  # noqa: ANN401
         return end_steps(self)
 
     direct.DirectRound.train = after_commit
-    direct.DirectRound.commit = timed_commit
+    direct.DirectCommit.commit = timed_commit
     Training.end_steps = waiting
 
 
@@ -147,16 +147,16 @@ def compared(clock: Projection, weights: FlatState, rounds: int) -> dict[str, ob
 def watch_memory(finish: Any) -> None:  # noqa: ANN401
     """Call `finish` with the peak of the first round that evaluates; by then, the micro-batch fits."""
     second_device.state.memory = CARD - CONTEXT
-    commit = direct.DirectRound.commit
+    commit = direct.DirectCommit.commit
 
-    async def watched(self: direct.DirectRound, record: RoundRecord, checkpoint: str | None) -> object:
+    async def watched(self: direct.DirectCommit, record: RoundRecord, checkpoint: str | None) -> object:
         if record.val_loss is not None:
-            parameters = self._ctx.training.weights.flat.numel()
+            parameters = self.ctx.training.weights.flat.numel()
             finish({"gb": (second_device.state.peak + CONTEXT) / 1e9, "parameters": parameters})
         second_device.state.peak = 0
         return await commit(self, record, checkpoint)
 
-    direct.DirectRound.commit = watched
+    direct.DirectCommit.commit = watched
 
 
 def write_and_exit(path: Path, result: dict[str, object]) -> NoReturn:

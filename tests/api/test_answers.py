@@ -20,7 +20,7 @@ from fedgpt2.api.answers import Answer, Answers
 from fedgpt2.cli.main import main
 from fedgpt2.errors import UsageError
 from fedgpt2.model.sample import Written
-from fedgpt2.reporting.observe.text import Lines
+from fedgpt2.reporting.observe.lines import Lines
 from tests.model.families.models import save_model
 from tests.support.pasting import pasted
 

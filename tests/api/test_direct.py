@@ -23,8 +23,8 @@ from fedgpt2.config.direct import one_step_flags, why_checked
 from fedgpt2.errors import SetupError, UsageError
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.reporting.observe.lines import Lines
 from fedgpt2.reporting.observe.observer import Observer
-from fedgpt2.reporting.observe.text import Lines
 from fedgpt2.system.launch.local_miners import free_ports
 from fedgpt2.validator.step.training import Training
 

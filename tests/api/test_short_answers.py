@@ -8,8 +8,7 @@ import pytest
 from fedgpt2.config import Data, Lora, Model, Optimizer, Run, ValidatorConfig
 from fedgpt2.data.sources import open_source
 from fedgpt2.validator.plan.schedule import round_tokens
-from fedgpt2.validator.program import open_text
-from fedgpt2.validator.startup import fit_to_data, resolved
+from fedgpt2.validator.startup import fit_to_data, open_text, resolved
 from tests.api.test_validation import trained
 from tests.data.writers import lines, save
 from tests.model.families.models import save_model

@@ -8,7 +8,7 @@ import pytest
 
 import fedgpt2
 from fedgpt2.errors import UsageError
-from fedgpt2.reporting.observe.text import Lines
+from fedgpt2.reporting.observe.lines import Lines
 from tests.data.writers import lines, save
 
 pytestmark = pytest.mark.usefixtures("short_samples")

@@ -313,7 +313,7 @@ def test_a_demo_that_ends_before_an_evaluation_shows_its_training_loss(monkeypat
 
 
 def board_of(records: list[RoundRecord]) -> Board:
-    board = Board(RunStart(unigram_loss=6.7), initial=10.8)
+    board = Board(RunStart(unigram_loss=6.7), initial_loss=10.8)
     for record in records:
         board.round_done(record)
     return board

@@ -6,6 +6,7 @@ from functools import partial
 import numpy as np
 import pytest
 
+from fedgpt2.batch import Batch
 from fedgpt2.config import Data
 from fedgpt2.data.assignment import verify
 from fedgpt2.data.corpus import Corpus
@@ -94,37 +95,38 @@ def test_a_page_has_its_documents(corpus: Corpus, sample):
 
 
 def test_the_unigram_loss_of_the_sample(corpus: Corpus):
-    windows = corpus.report_batch(KEY, 200).tokens
-    loss = corpus.unigram(windows)
+    windows = corpus.report_batch(KEY, 200)
+    loss, _ = corpus.simple_losses(windows)
     assert 6.6 < loss < 6.8
-    windows[:, 0] = EOT  # the first token is not a target
-    assert corpus.unigram(windows) == loss
+    windows.tokens[:, 0] = EOT  # the first token is not a target
+    assert corpus.simple_losses(windows)[0] == loss
 
 
-def test_the_unigram_model_is_add_one_smoothed_counting(make_manifest):
-    pools = {Pool.ASSIGN: 3, Pool.SCORE: 1, Pool.REPORT: 1}
-    manifest = make_manifest(pools=pools, max_slots=1, max_pages=1)
-    pages = [np.array(tokens, dtype=np.uint16) for tokens in ([5, 5, 7], [5], [EOT])]
-    model = unigram_model(manifest, pages.__getitem__)
+def page_of(*tokens):
+    return Batch(np.array([tokens], np.uint16))
+
+
+def test_the_unigram_model_is_add_one_smoothed_counting():
+    model = unigram_model([page_of(5, 5, 7), page_of(5), page_of(EOT)], VOCAB_SIZE)
     assert np.exp(model).sum() == pytest.approx(1)
     total = 5 + VOCAB_SIZE
     assert model[[5, 0]] == pytest.approx([math.log(4 / total), math.log(1 / total)])
 
 
-def test_counting_stops_where_a_corpus_is_large(make_manifest):
+def test_counting_stops_where_a_corpus_is_large(corpus: Corpus, monkeypatch):
     read: list[int] = []
 
-    def page(number: int) -> np.ndarray:
+    def page(_pool, number: int) -> np.ndarray:
         read.append(number)
         return np.zeros(1_500_000, dtype=np.uint16)
 
-    unigram_model(make_manifest(), page)
-    assert len(read) == len(set(read)) == 3
+    monkeypatch.setattr(corpus, "tokens", page)
+    assert len(list(corpus.counted_pages())) == len(set(read)) == 3
 
 
 def test_a_bigram_model_falls_back_on_unigrams_by_witten_and_bell():
     unigram = np.full(VOCAB_SIZE, -np.log(VOCAB_SIZE))
-    model = BigramModel([np.array([1, 2, 1, 2, 1, 3], np.uint16), np.array([5, 1], np.uint16)], unigram)
+    model = BigramModel([page_of(1, 2, 1, 2, 1, 3), page_of(5, 1)], unigram)
     share = 1 / VOCAB_SIZE
     expected = {  # after 1 came 2 twice and 3 once: two different tokens in three places
         (1, 2): (2 + 2 * share) / 5,

@@ -87,7 +87,7 @@ def main(argv):
     Roster.not_relied_on = frozenset()  # each round waits for all miners, however busy the machine is
     RoundState.work = timed_work
     Collector.collect = phases.awaited("collect", Collector.collect)
-    training_loop.judge_round = phases.awaited("judge", training_loop.judge_round)
+    training_loop._Loop._commit = phases.awaited("judge", training_loop._Loop._commit)
     run_directory.save_blobs = phases.timed("updates", run_directory.save_blobs)
     RunDirectory.commit = phases.timed("commit", RunDirectory.commit)
     return real_main(argv)

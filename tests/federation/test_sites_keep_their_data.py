@@ -22,7 +22,7 @@ import pytest
 
 from fedgpt2.config import DataSource, Model
 from fedgpt2.data.manifest import read_manifest
-from fedgpt2.data.own import open_own
+from fedgpt2.data.own import content_of, count_held_out, open_own
 from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.pretrained.extras import Extras, Usage
 from fedgpt2.model.pretrained.writing import write_model
@@ -195,7 +195,7 @@ def seen(request, tmp_path_factory):
         seen.pages |= files_in(seen.machines["host"].home / "page")
         for machine in seen.machines.values():  # a run without sites would know these hashes
             with closing(own_data(seen, machine)) as data:
-                machine.traces.add_hashes_of(data.content)
+                machine.traces.add_hashes_of(content_of(data))
                 machine.traces.add_digests(bytes.fromhex(each.sha256) for each in data.source.files() if each.size)
         yield seen
 
@@ -317,7 +317,7 @@ def test_the_printed_command_asks_the_rows_that_the_site_has_held_out(seen, name
     asked = [json.loads(line)["question"] for line in (machine.home / "asked.jsonl").read_text().splitlines()]
 
     with closing(own_data(seen, machine)) as data:
-        text = tokenizer().decode(data.held_out(data.count_held_out(ROWS)).tokens.ravel().tolist()).decode()
+        text = tokenizer().decode(data.validation(count_held_out(data, ROWS)).tokens.ravel().tolist()).decode()
     assert asked
     assert sorted(asked) == sorted(re.findall(r"\|u (.*?)\|a", text))
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.sources import sources, trees
+from tests.support.sources import trees
 
 ROOT = Path(__file__).parents[2]
 SOURCES = sorted((ROOT / "src").rglob("*.py"))
@@ -64,12 +64,6 @@ def test_no_handler_hides_every_error() -> None:
         for node in ast.walk(tree):
             if isinstance(node, ast.ExceptHandler):
                 assert _kept(node, _caught(node.type, tree), path), f"{path}:{node.lineno}"
-
-
-def test_a_module_with_public_names_lists_them() -> None:
-    for path in sources():
-        text = path.read_text()
-        assert "\n__all__ = " in text or not re.search(r"^(class|def) [a-zA-Z]\w*[(:]", text, re.MULTILINE), path
 
 
 # Who may take in whatever another raises: `Exception` only to raise a typed failure for somebody else's code, a

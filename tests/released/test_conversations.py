@@ -10,7 +10,7 @@ import pytest
 import fedgpt2
 from fedgpt2.data.manifest import read_manifest
 from fedgpt2.errors import UsageError
-from fedgpt2.reporting.observe.text import Lines
+from fedgpt2.reporting.observe.lines import Lines
 from tests.released.archives import HERE
 from tests.support.platforms import TAR_FILTER
 

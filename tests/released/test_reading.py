@@ -7,7 +7,7 @@ import pytest
 import fedgpt2
 from fedgpt2.data.manifest import read_manifest
 from fedgpt2.errors import RunDirectoryError
-from fedgpt2.validator.run.migration import reading
+from fedgpt2.validator.run import former_reading as reading
 from tests.api.test_validation import trained
 from tests.federation.federation import write_corpus
 from tests.released.archives import unpack
@@ -74,7 +74,7 @@ def test_after_a_kill_the_next_start_completes_the_change(tmp_path, monkeypatch,
 
     with monkeypatch.context() as patch:
         if step == "open":
-            patch.setattr("fedgpt2.validator.program.open_run_directory", killed)
+            patch.setattr("fedgpt2.validator.startup.open_run_directory", killed)
         else:
             patch.setattr(reading, step, killed)
         with pytest.raises(RunDirectoryError, match="killed"):

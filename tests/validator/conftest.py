@@ -26,7 +26,7 @@ from fedgpt2.protocol.tensors import blob_digest, read_header, write_header
 from fedgpt2.system.storage.files import MemoryPool
 from fedgpt2.training import codec
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.context import Buffers, RunContext
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.orders import OrderBook
 from fedgpt2.validator.plan.membership import Membership, Rules
@@ -226,7 +226,9 @@ def running(opened, corpus, short_samples):
             orders = order_book(corpus, config, directory.run_id)
             report = corpus.report_batch(directory.key, config.run.eval_windows)
             membership = Membership(Rules(deadline=config.round.deadline, adapts=may_stream(config)))
-            yield RunContext(config, directory, training, corpus, orders, collector, report, membership=membership)
+            yield RunContext(
+                config, directory, Buffers(training), corpus, orders, collector, report, membership=membership
+            )
 
     start.notices = []
     return start

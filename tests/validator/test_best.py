@@ -9,7 +9,7 @@ from msgspec import structs
 
 import fedgpt2
 from fedgpt2.protocol.tensors import model_digest
-from fedgpt2.reporting.observe.text import Lines
+from fedgpt2.reporting.observe.lines import Lines
 from fedgpt2.validator.plan.schedule import Position
 from fedgpt2.validator.step.best import has_stalled
 from fedgpt2.validator.step.checkpoint_state import Best

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.flags import replace_values
 from fedgpt2.validator.miners.agreement import why_left_out
-from fedgpt2.validator.program import open_text
 from fedgpt2.validator.run.settings import resolve_for_run
+from fedgpt2.validator.startup import open_text
 from tests.support.sum_conversations import write_conversations
 
 from .test_compatibility import INFO

@@ -16,6 +16,7 @@ from fedgpt2.network.link.base import Traffic
 from fedgpt2.protocol.deal import Range
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.system.storage.files import MemoryPool
+from fedgpt2.validator.context import Buffers
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.parts import build_context
 from fedgpt2.validator.run.length import with_epochs, with_steps
@@ -61,7 +62,7 @@ async def train(opened, config, corpus, behaviours, change=lambda ctx, links: No
             collector = Collector(SIGNER, directory.outbox, MemoryPool().lease, lambda line: None)
             links = connected(collector, behaviours)
             report = corpus.report_batch(directory.key, 2)
-            ctx = build_context(config, directory, training, corpus, SIGNER, collector, report, Stop())
+            ctx = build_context(config, directory, Buffers(training), corpus, SIGNER, collector, report, Stop())
             observer = Between(lambda record, ctx=ctx, links=links: change(ctx, links))
             unfinished = await run_rounds(ctx, done, observer, first_pause=0.0)
             await collector.close()

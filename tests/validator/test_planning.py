@@ -10,7 +10,7 @@ from fedgpt2.config import Checkpoint, Run
 from fedgpt2.config.defaults import resolve
 from fedgpt2.errors import NetworkError, Reason
 from fedgpt2.network.link.base import OrderResult
-from fedgpt2.reporting.observe.text import Lines, plan_line
+from fedgpt2.reporting.observe.lines import Lines, plan_line
 from fedgpt2.system.storage import checkpoints
 from fedgpt2.system.storage.budget import WriteBudget
 from fedgpt2.validator.parts import run_start

@@ -13,6 +13,7 @@ from fedgpt2.errors import RunDirectoryError
 from fedgpt2.event_loop import Stop
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.validator import program
+from fedgpt2.validator.context import Buffers
 from fedgpt2.validator.parts import build_context
 from fedgpt2.validator.ranking.table import Table
 from fedgpt2.validator.run import summary
@@ -34,7 +35,7 @@ async def test_the_ranking_goes_on_to_the_bit(running, opened, config, corpus, r
             await run_row(run, number, 0)
         live = run.ranking.table
     with opened(config) as (directory, training, _):
-        past = build_context(config, directory, training, corpus, SIGNER, None, None, Stop())
+        past = build_context(config, directory, Buffers(training), corpus, SIGNER, None, None, Stop())
     assert past.ranking.table == live
     assert (past.membership, past.gain) == (run.membership, run.gain)
 
@@ -50,13 +51,13 @@ async def test_a_restart_reads_no_rounds_before_the_newest_summary(running, open
         ledger = run.directory.path / "ledger.sqlite"
     edit_entry(ledger, 1, lambda _body: "damaged")
     with opened(config) as (directory, training, _):
-        past = build_context(config, directory, training, corpus, SIGNER, None, None, Stop())
+        past = build_context(config, directory, Buffers(training), corpus, SIGNER, None, None, Stop())
         assert past.ranking == run.ranking
         assert (past.membership, past.gain) == (run.membership, run.gain)
         assert past.workload.__dict__ == run.workload.__dict__
         monkeypatch.setattr(summary, "_VERSION", (0, 0))
         with pytest.raises(RunDirectoryError, match="record of round 1 is damaged"):  # another version reads all rounds
-            build_context(config, directory, training, corpus, SIGNER, None, None, Stop())
+            build_context(config, directory, Buffers(training), corpus, SIGNER, None, None, Stop())
 
 
 async def test_summaries_are_removed_with_their_checkpoints(running, config, monkeypatch):
@@ -83,7 +84,7 @@ async def test_rounds_that_were_taken_back_are_forgotten(running, opened, config
     with running(config, {MINERS[0]: answer}) as run:
         await run_row(run, 1, 0)
     with opened(config) as (directory, training, _):
-        past = build_context(config, directory, training, corpus, SIGNER, None, None, Stop())
+        past = build_context(config, directory, Buffers(training), corpus, SIGNER, None, None, Stop())
         assert past.ranking.table == Table()
 
 
@@ -95,7 +96,7 @@ async def test_a_validator_that_still_remembers_is_stopped_at_once(config, words
         release.wait(FOREVER)
         return build_context(*parts)
 
-    monkeypatch.setattr(program, "build_context", long)
+    monkeypatch.setattr("fedgpt2.validator.startup.build_context", long)
     monkeypatch.setattr(program, "prepare", lambda device, threads: torch.device(device))
     config = with_settings(
         config,

@@ -103,7 +103,10 @@ def play(scene, folder, seed=0, log=None):
     with world.patches as stack:
         for owner, name, value in replaced:
             stack.enter_context(mock.patch.object(owner, name, value))
-        stack.enter_context(mock.patch("fedgpt2.validator.program.open_store", side_effect=lambda *_: world.bucket))
+        for module in ("program", "leader"):
+            stack.enter_context(
+                mock.patch(f"fedgpt2.validator.{module}.open_store", side_effect=lambda *_: world.bucket)
+            )
         stack.enter_context(without_bf16())  # a seed must not depend on the speed of the real CPU
         stack.callback(workers.close)
         with asyncio.Runner(loop_factory=lambda: VirtualLoop(clock, connect)) as runner:

@@ -17,8 +17,8 @@ from fedgpt2.reporting.ledger.samples import SAMPLES_FILE
 from fedgpt2.system.storage.checkpoints import check_complete
 from fedgpt2.system.storage.database import copy_database
 from fedgpt2.system.storage.files import disk_errors
-from fedgpt2.validator.run.migration.recipe import FORMER_FILES
-from fedgpt2.validator.run.recipe import RECIPE_FILE
+from fedgpt2.validator.run.migration.steps import FORMER_FILES
+from fedgpt2.validator.run.recipe_file import RECIPE_FILE
 
 __all__ = ["backup"]
 

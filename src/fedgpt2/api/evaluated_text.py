@@ -10,7 +10,6 @@ import numpy as np
 from fedgpt2.api.models import LanguageModel
 from fedgpt2.api.origin import Origin, origin_of
 from fedgpt2.api.settings import warn
-from fedgpt2.api.site_split import held_out_rows, split_as_site
 from fedgpt2.batch import Batch
 from fedgpt2.config import Data, DataSource
 from fedgpt2.config.data import NO_FILES, OFF
@@ -78,12 +77,12 @@ def evaluated_text(
     try:
         if files:
             return _whole(model, files, windows, seq_len, system, _held_out_advice(origin, source))
-        if only_held_out and origin.sites and origin.sites.is_protected:
-            return _of_rows(model, origin.sites, *held_out_rows(origin, source), windows, seq_len)
+        if only_held_out and (held_out := origin.held_out_rows(source)):
+            return _of_rows(model, *held_out, windows, seq_len)
         chosen = source
-        if only_held_out and origin.sites:
-            chosen = split_as_site(origin, origin.sites, source, model.tokenizer)
-            seq_len = seq_len or origin.sites.seq_len
+        if only_held_out and (split := origin.held_out_split(source, model.tokenizer)):
+            chosen, usual = split
+            seq_len = seq_len or usual
         elif only_held_out:
             chosen = split_as_trained(origin, source)
         check_held_out(model, origin, source, chosen)
@@ -252,7 +251,7 @@ def _held_out(
     model: LanguageModel, origin: Origin, config: Data, windows: int | None, manifest: Manifest | None, unfit: Seen
 ) -> EvaluatedText:
     """`manifest`: that of the model's run, if `config` names its data. `unfit`: rows that are not measured."""
-    template = (origin.sites and origin.sites.template) or template_of(model)
+    template = origin.template or template_of(model)
     source = open_source(config, manifest, template=template, split=origin.split)
     has_begin = model.tokenizer.begin is not None  # only data scheme 4 knows that token
     usual = model.network.shape.window

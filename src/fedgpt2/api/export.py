@@ -203,7 +203,7 @@ def _export_model(
         initial_extras(settings),
         initial_template(settings),
         learnt_template=origin.had_conversations,
-        sites_manifest=origin.sites.to_bytes().decode() if origin.sites else "",
+        sites_manifest=origin.shared_manifest,
     )
     usage = with_end_of_turn(usage.with_variables(variables), tokenizer)
     original = find_original(settings.shape, usage.extras, form, [str(folder)])

@@ -51,7 +51,7 @@ def facts_of(run: StoredRun, number: int) -> dict[str, Any]:
         "bytes_down": board.bytes_down,
         "bytes_up": board.bytes_up,
         "train_loss": [loss for _, loss in board.train[:1] + board.train[-1:]],
-        "initial_loss": board.initial,
+        "initial_loss": board.initial_loss,
         "val_loss": [{"round": round_, "loss": loss} for round_, loss in board.held_out],
         "miners": [_miner(stats, board.names) for stats in board.miners.values()],
     }

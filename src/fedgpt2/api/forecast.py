@@ -40,11 +40,10 @@ from fedgpt2.validator.plan.link import ROUND_TRIPS
 from fedgpt2.validator.plan.quorum import is_safe
 from fedgpt2.validator.plan.run_size import body_bytes, run_of
 from fedgpt2.validator.plan.schedule import evaluation_tokens
-from fedgpt2.validator.program import open_text
 from fedgpt2.validator.ranking.table import check_ranking
 from fedgpt2.validator.ranking.verified.account import PROBATION
 from fedgpt2.validator.sites.rehearsal import with_pooled_data
-from fedgpt2.validator.startup import fit_to_data
+from fedgpt2.validator.startup import fit_to_data, open_text
 from fedgpt2.validator.step.device_needs import miner_bytes
 
 __all__ = ["GRADIENTS", "Forecast", "forecast", "gpu_bytes", "planned_model", "with_data"]

@@ -3,6 +3,7 @@
 import os
 import sys
 from concurrent.futures import Future
+from pathlib import Path
 from typing import Any, Self
 
 from fedgpt2.api.running import Background, run
@@ -24,14 +25,15 @@ def run_miner(
     observer: Observer | None = None,
     handle_signals: bool = False,
     **settings: Any,  # noqa: ANN401  (each has the type of its setting)
-) -> None:
+) -> Path | None:
     """Compute gradients for validators until stopped, as `fedgpt2 miner` does.
 
+    Returns the folder of the model that the miner has kept at the end of a run; None if it has got none.
     If torchrun has started several processes, the first one runs the miner, and the others help it to compute.
     """
     chosen = _chosen(config, settings)
     say = (observer or lines_for(sys.stdout, chosen.log.format)).notice
-    screen = observer if isinstance(observer, MinerScreen) else None
+    screen = observer if isinstance(observer, MinerScreen) else MinerScreen(say)
     with connected(chosen.device) as processes:
         if processes is not None and processes.rank:
             program.assist(chosen, processes)
@@ -40,6 +42,7 @@ def run_miner(
                 lambda stop: program.run_miner(chosen, stop, say, processes=processes, screen=screen),
                 handle_signals=handle_signals,
             )
+    return screen.model
 
 
 def _chosen(config: MinerConfig | str | os.PathLike[str] | None, settings: dict[str, Any]) -> MinerConfig:

@@ -1,23 +1,27 @@
 """What a run or an export says of how its model was trained: from which model, and on which data."""
 
 import os
+from contextlib import closing
 from dataclasses import dataclass, replace
 from pathlib import Path, PurePath
-from typing import Any
+from typing import Any, NamedTuple
 
 from fedgpt2.api.card import is_export
 from fedgpt2.api.runs import holds_run
 from fedgpt2.config import DataSource
 from fedgpt2.config.data import OFF
+from fedgpt2.data.formats.base import Document
 from fedgpt2.data.manifest import Manifest, has_same_held_out, read_manifest
-from fedgpt2.data.own import split_rule
+from fedgpt2.data.own import count_held_out, open_own, split_rule
 from fedgpt2.data.packed import packed_for
 from fedgpt2.data.page_source import PageSource
 from fedgpt2.data.prepared import RENDERED, PreparedSource
 from fedgpt2.data.reading import NO_SPLIT
+from fedgpt2.data.rows import read_rows
 from fedgpt2.data.sides import Seen, Sides, SplitRule
 from fedgpt2.data.sources import open_source
 from fedgpt2.errors import CorpusError, UsageError
+from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.pretrained.bases.keeping import INITIAL
 from fedgpt2.model.pretrained.download import REPOSITORY
 from fedgpt2.model.pretrained.extras import SITES_FILE
@@ -28,15 +32,22 @@ from fedgpt2.reporting.ledger.run_info import RunInfo
 from fedgpt2.settings import Auto
 from fedgpt2.system.storage.moved import moved_to
 from fedgpt2.terminal import shell_command
+from fedgpt2.validator.run.former_reading import export_has_todays_split, rules_differ
 from fedgpt2.validator.run.inputs import located_data
-from fedgpt2.validator.run.migration.reading import export_has_todays_split, rules_differ
 from fedgpt2.validator.run.migration.steps import run_info
-from fedgpt2.validator.run.recipe import DRAW_FACT, READING, OwnFiles, published_draw, read_recipe, run_around
-
-__all__ = ["CHAT_FACT", "UNKNOWN_SPLIT_FACT", "Origin", "answers_advice", "origin_of"]
+from fedgpt2.validator.run.recipe import DRAW_FACT, published_draw, read_recipe, run_around
+from fedgpt2.validator.run.recipe_file import READING, OwnFiles
 
 CHAT_FACT = "trained_on_conversations"  # in run.json
 UNKNOWN_SPLIT_FACT = "split_unknown"  # there too: see `Origin.knows_split`
+
+
+class HeldOutRows(NamedTuple):
+    """Rows that are held out one by one."""
+
+    manifest: Manifest  # by which they are read
+    rows: list[Document]
+    name: str  # of their files
 
 
 @dataclass(frozen=True)
@@ -48,8 +59,6 @@ class Origin:
     data: DataSource | None = None  # as its run read it; an export without its run has only the names of the files
     manifest: Manifest | None = None  # of that data; None without the run, and with sites
     had_conversations: bool = False
-    sites: Manifest | None = None  # by which sites read their files; `data` is then the host's, if its run is here
-    own: OwnFiles | None = None  # of the host as a site, if its run is here
     info: RunInfo | None = None  # the config.json of its run, if that is here
     knows_split: bool = True  # False if the model may have been trained on what its data now holds out
     init_digest: str = ""  # of the weights of `init`, if that was a folder
@@ -68,25 +77,57 @@ class Origin:
         """Return the rows that a split of `source` must not call held out."""
         if self.sides:
             return self.sides.earlier if self.was_trained_on(source) and not source.held_out else self.seen_in(source)
-        return self.seen_in(source) if self.data and not (self.data.held_out or self.sites) else Seen()
+        return self.seen_in(source) if self.data and not self.data.held_out else Seen()
 
     @property
     def split(self) -> SplitRule:
         """The rule by which its conversations were held out."""
-        if self.sites:
-            return split_rule(self.sites)
         return SplitRule.TEXT if self.data and self.lowest_draw is None else SplitRule.QUESTION
+
+    @property
+    def has_run(self) -> bool:
+        """Whether the directory of its run is here."""
+        return self.manifest is not None
+
+    @property
+    def template(self) -> ChatTemplate | None:
+        """The template on which the split depends, if the model's own may differ from it."""
+        return None
+
+    @property
+    def shared_manifest(self) -> str:
+        """What an export passes on of how its data was read: see `Usage.sites_manifest`."""
+        return ""
+
+    @property
+    def has_questions(self) -> bool:
+        """Whether its data may have held-out conversations."""
+        return bool(self.manifest and self.manifest.packed)
+
+    def held_out_rows(self, typed: DataSource) -> HeldOutRows | None:
+        """Return the held-out rows; None if they follow from `held_out_split`. Blocking."""
+        return None
+
+    def held_out_split(self, typed: DataSource, tokenizer: Tokenizer) -> tuple[DataSource, int | None] | None:
+        """Return the settings and the sequence length with which its rows were split; None: as `train` does."""
+        return None
+
+    def by_heart(self, source: DataSource) -> str:
+        """Return a warning if the model may have been trained on rows of `source` that `seen_in` does not know."""
+        if not self.was_trained_on(source) or self.seen_in(source):
+            return ""
+        advice = "" if self.trained_on_all else "; add --only_held_out for questions that it has not seen"
+        return f"{self.name} was trained on {source.source}, so this shows what it has learnt by heart{advice}"
 
     def was_trained_on(self, source: DataSource) -> bool:
         """Whether `source` names the data of the run. One that the user has left out does, if the run is here."""
         if self.data is None:
             return False
-        has_run = bool(self.manifest or self.sites)
         if isinstance(source.source, Auto):
-            return has_run
+            return self.has_run
         named = PurePath(_place(source.source))
         trained = PurePath(_place(self.data.source))
-        if not has_run or trained.parent.name == "records":  # those from memory are named by their digest
+        if not self.has_run or trained.parent.name == "records":  # those from memory are named by their digest
             return named.name == trained.name
         return os.path.realpath(named) == os.path.realpath(trained)
 
@@ -95,8 +136,6 @@ class Origin:
         """Whether the run held nothing out."""
         if self.manifest:
             return self.manifest.split == NO_SPLIT
-        if self.own:
-            return not self.own.holds_out
         return self.data is not None and self.data.held_out == OFF
 
     def split_as_trained(self, source: DataSource) -> DataSource:
@@ -107,7 +146,7 @@ class Origin:
         if self.data is None or not self.was_trained_on(source):
             return source
         if self.trained_on_all and source.held_out in ("", OFF):
-            cause = f"--data.held_out {OFF}" if self.data.held_out == OFF or not self.sites else "it has few rows"
+            cause = f"--data.held_out {OFF}" if self.data.held_out == OFF or self.manifest else "it has few rows"
             raise UsageError(
                 f"{self.name} was trained on all of {self.data.source} ({cause}), so nothing is held "
                 "out; name a file to measure with --data.source, and leave out --only_held_out"
@@ -130,6 +169,95 @@ class Origin:
         return not rules_differ(self.info, self.manifest, source) or self.holds_out_the_same(source, tokenizer)
 
 
+@dataclass(frozen=True, kw_only=True)
+class SitesOrigin(Origin):
+    """How sites have trained a model. `data` is the host's, if its run is here; a site names its own files."""
+
+    sites: Manifest  # by which they have read their files
+    own: OwnFiles | None = None  # of the host as a site
+    is_here: bool = False  # see `has_run`
+
+    def unfit_to_report(self, source: DataSource) -> Seen:
+        """See `Origin`. All sites split by one rule."""
+        return super().unfit_to_report(source) if self.sides else Seen()
+
+    @property
+    def split(self) -> SplitRule:
+        """See `Origin`."""
+        return split_rule(self.sites)
+
+    @property
+    def has_run(self) -> bool:
+        """See `Origin`."""
+        return self.is_here
+
+    @property
+    def template(self) -> ChatTemplate | None:
+        """See `Origin`. It has the run's date."""
+        return self.sites.template
+
+    @property
+    def shared_manifest(self) -> str:
+        """See `Origin`."""
+        return self.sites.to_bytes().decode()
+
+    @property
+    def has_questions(self) -> bool:
+        """See `Origin`."""
+        return self.own.has_conversations if self.own else True
+
+    @property
+    def trained_on_all(self) -> bool:
+        """See `Origin`."""
+        return bool(self.own and not self.own.holds_out)
+
+    def by_heart(self, source: DataSource) -> str:
+        """See `Origin`."""
+        if self.data:
+            return super().by_heart(source)
+        return f"if a site has trained on {source.source}, this shows what {self.name} has learnt by heart"
+
+    def held_out_rows(self, typed: DataSource) -> HeldOutRows | None:
+        """See `Origin`. Raises UsageError or CorpusError."""
+        if not self.sites.is_protected:
+            return None
+        config = self._own_files(typed)
+        rows = [row.content for row in read_rows(config) if row.is_held_out]
+        if not rows:
+            raise _holds_nothing_out(config)
+        return HeldOutRows(self.sites, rows, config.source)
+
+    def held_out_split(self, typed: DataSource, tokenizer: Tokenizer) -> tuple[DataSource, int | None]:
+        """See `Origin`. Blocking. Raises CorpusError, and UsageError if the site holds nothing out."""
+        config = self._own_files(typed)
+        try:
+            with closing(open_own(config, self.sites, tokenizer)) as data:
+                holds_out = count_held_out(data, 1)
+        except CorpusError as error:
+            if not isinstance(typed.source, Auto):
+                raise
+            raise CorpusError(f"the host's data in {self.name}: {error}; name a file with --data.source") from error
+        if not holds_out:
+            raise _holds_nothing_out(config)
+        return config, self.sites.seq_len
+
+    def _own_files(self, typed: DataSource) -> DataSource:
+        config = self.split_as_trained(typed)
+        if isinstance(config.source, Auto):
+            raise UsageError(
+                f"{self.name} was trained by sites, which have kept their data; name your site's with --data.source, "
+                "and add --only_held_out"
+            )
+        return replace(config, cache=typed.cache, cache_gb=typed.cache_gb)
+
+
+def _holds_nothing_out(config: DataSource) -> UsageError:
+    return UsageError(
+        f"a site trains on all of {config.source}, and holds nothing out; name a file to measure with "
+        "--data.source, and leave out --only_held_out"
+    )
+
+
 def origin_of(name: str) -> Origin:
     """Return how the model in the run or export `name` was trained. Blocking. Raises UsageError or SetupError."""
     folder = Path(os.path.expanduser(name))
@@ -138,8 +266,8 @@ def origin_of(name: str) -> Origin:
     if holds_run(folder):
         return _of_run(name, folder)
     origin = _of_export(name, folder) if is_export(folder) else Origin(name)
-    if not origin.sites and (sites := _sites_manifest(folder)):  # also in the folder that a site has got
-        return Origin(name, origin.init, had_conversations=bool(sites.template), sites=sites)
+    if not origin.has_run and (sites := _sites_manifest(folder)):  # also in the folder that a site has got
+        return SitesOrigin(name, origin.init, had_conversations=bool(sites.template), sites=sites)
     return origin
 
 
@@ -171,9 +299,7 @@ def _of_export(name: str, folder: Path) -> Origin:
 def answers_advice(run: Path) -> str | None:
     """Return the line that names `evaluate --answers` for a run, if it has trained on conversations. Blocking."""
     origin = origin_of(str(run))
-    if not (origin.had_conversations and origin.data and origin.knows_split):
-        return None
-    if origin.sites and not (origin.own and origin.own.has_conversations):
+    if not (origin.had_conversations and origin.data and origin.knows_split and origin.has_questions):
         return None
     flags: dict[str, object] = {"--answers": True, "--model": run}
     if not origin.trained_on_all:
@@ -200,12 +326,13 @@ def _of_run(name: str, run: Path) -> Origin:
         init,
         init_digest=recipe.init_digest,
         kept_init=str(run / INITIAL) if (run / INITIAL).is_dir() else "",
-        had_conversations=bool(manifest and (manifest.template if manifest.has_sites else manifest.packed)),
+        had_conversations=bool(manifest and manifest.packed),
         sides=recipe.sides,
         lowest_draw=published_draw(recipe, manifest),
     )
     if manifest and manifest.has_sites:  # the file of a validator that has no site of its own is only an example
-        return replace(origin, sites=manifest, own=recipe.own, data=data if recipe.own else None)
+        origin = replace(origin, had_conversations=bool(manifest.template), data=data if recipe.own else None)
+        return SitesOrigin(**vars(origin), sites=manifest, own=recipe.own, is_here=True)
     info = run_info(run)
     is_unknown = manifest.trained_on_held_out if manifest else info and info.reading_unconfirmed
     return replace(origin, data=data, manifest=manifest, info=info, knows_split=not is_unknown)

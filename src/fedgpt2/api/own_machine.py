@@ -30,7 +30,7 @@ from fedgpt2.training.gradient.distributed import Distributed
 from fedgpt2.training.gradient.processes import LocalRank, connected_locally
 from fedgpt2.training.gradient.registry import build
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.direct.round import OwnDevice
+from fedgpt2.validator.mode import OwnDevice
 from fedgpt2.validator.run.requirements import check_machine
 from fedgpt2.validator.step.device_memory import leaving
 
@@ -128,7 +128,7 @@ class LocalMachine:
         """Run `fedgpt2 miner` for each device from `first_rank` on; yields the place of rank 0 among them."""
         with tempfile.TemporaryDirectory(dir=self._logs) as folder:
             first = LocalRank(0, len(self._devices), str(Path(folder, "store")))
-            async with entered_off_loop(ProcessGroup(self._logs)) as children:
+            async with entered_off_loop(ProcessGroup(self._logs, is_deaf=True)) as children:
                 # on the event loop, because a child ends with the thread that has started it
                 for rank in range(first_rank, first.size):
                     flags = changed_flags(replace(miner, device=self._devices[rank]))

@@ -9,7 +9,6 @@ from fedgpt2.api.evaluated_text import check_held_out, split_as_trained, templat
 from fedgpt2.api.models import LanguageModel
 from fedgpt2.api.origin import Origin
 from fedgpt2.api.settings import warn
-from fedgpt2.api.site_split import held_out_rows, split_as_site
 from fedgpt2.config import DataSource
 from fedgpt2.config.data import NO_FILES, OFF
 from fedgpt2.data.chats import read_chats
@@ -43,8 +42,8 @@ def read_questions(
     Blocking. Raises UsageError or CorpusError, also if there is none.
     """
     is_left_out = isinstance(source.source, Auto)
-    if is_left_out and not origin.sites and not (origin.manifest and origin.manifest.packed):
-        cause = "held out no conversations" if origin.manifest else "is no run, so its held-out data is unknown"
+    if is_left_out and not origin.has_questions:
+        cause = "held out no conversations" if origin.has_run else "is no run, so its held-out data is unknown"
         raise UsageError(f"--answers: {origin.name} {cause}; {_NAME_A_FILE}")
     if source.source in ("sample", "refinedweb") and not is_left_out:
         raise UsageError(f"--answers: {source.source} has no conversations; {_NAME_A_FILE}")
@@ -69,11 +68,8 @@ def read_questions(
 
 
 def _whole(origin: Origin, source: DataSource, template: ChatTemplate) -> tuple[list[Chat], str]:
-    if origin.was_trained_on(source) and not origin.seen_in(source):
-        advice = "" if origin.trained_on_all else "; add --only_held_out for questions that it has not seen"
-        warn(f"{origin.name} was trained on {source.source}, so this shows what it has learnt by heart{advice}")
-    elif origin.sites and not origin.data:  # nothing here says which files the sites have
-        warn(f"if a site has trained on {source.source}, this shows what {origin.name} has learnt by heart")
+    if warning := origin.by_heart(source):
+        warn(warning)
     if origin.data and origin.data.column and not source.column:
         try:
             chats, place = _read(replace(source, column=origin.data.column), template)
@@ -93,13 +89,11 @@ def _read(source: DataSource, template: ChatTemplate) -> tuple[list[Chat], str]:
 
 
 def _held_out(model: LanguageModel, origin: Origin, typed: DataSource) -> tuple[list[Chat], str]:
-    template = template_of(model)
-    if origin.sites and origin.sites.is_protected:
-        rows, name = held_out_rows(origin, typed)
-        return [row for row in rows if isinstance(row, Chat)], f"held out of {name}"
-    if origin.sites:
-        config = split_as_site(origin, origin.sites, typed, model.tokenizer)
-        template = origin.sites.template or template  # it has the run's date, on which the split may depend
+    template = origin.template or template_of(model)
+    if held_out := origin.held_out_rows(typed):
+        return [row for row in held_out.rows if isinstance(row, Chat)], f"held out of {held_out.name}"
+    if split := origin.held_out_split(typed, model.tokenizer):
+        config, _ = split
     else:
         config = split_as_trained(origin, typed)
         check_held_out(model, origin, typed, config)

@@ -49,10 +49,9 @@ from fedgpt2.system.launch.local_miners import free_ports, is_free
 from fedgpt2.system.launch.process_group import ProcessGroup
 from fedgpt2.system.storage.files import disk_errors, exclusive, make_private
 from fedgpt2.terminal import shell_command
-from fedgpt2.validator.program import open_text
 from fedgpt2.validator.run.length import longest_sequence, with_length
 from fedgpt2.validator.run.migration.steps import run_info
-from fedgpt2.validator.startup import resolved
+from fedgpt2.validator.startup import open_text, resolved
 from fedgpt2.validator.step.device_memory import leaving
 
 __all__ = ["devices_of", "programs_of", "train"]
@@ -87,7 +86,7 @@ def train(
     with disk_errors(folder):
         make_private(folder)
     with exclusive(folder / "logs", _IN_USE), ExitStack() as shares:
-        if chosen.direct == "off" and not chosen.data.sites:
+        if not _is_one_miner(chosen):
             validator, miners = _sharing(validator, miners, shares, last)
         try:  # the export's line comes after the live display has ended, so that it is the last one
             with observing(observer, sys.stdout, chosen.log.format, chosen.run.scalars) as shown:
@@ -157,7 +156,7 @@ def _train_checked(
     devices = ", ".join(dict.fromkeys(miner.device for miner in miners))
     shown.notice(f"the validator computes on {validator.device}, {many(len(miners), 'miner')} on {devices}")
     model = resolved(validator).model if validator.model.init else validator.model
-    with ProcessGroup(folder / "logs") as processes, ExitStack() as threads:
+    with ProcessGroup(folder / "logs", is_deaf=True) as processes, ExitStack() as threads:
         running: list[ProcessGroup | MinerThread] = [processes]
         for number, miner in enumerate(miners, 1):
             name = f"miner-{number}"

@@ -19,13 +19,13 @@ from fedgpt2.event_loop import Stop, Stopped, off_loop
 from fedgpt2.reporting.dashboard.program import watched
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.text import loss
-from fedgpt2.validator.direct.switch import OwnMachine
 from fedgpt2.validator.followers import roles
-from fedgpt2.validator.program import Leadership, lead
+from fedgpt2.validator.leader import Leadership
+from fedgpt2.validator.mode import OwnMachine
 from fedgpt2.validator.run.migration.steps import upgrade
 from fedgpt2.validator.run.outcome import fallen_training_loss, why_nothing_learnt
 from fedgpt2.validator.run.settings import kept_notice
-from fedgpt2.validator.sites.program import Host, check_kind, lead_sites
+from fedgpt2.validator.sites.program import check_kind
 
 __all__ = ["run_validator", "serve_validator", "trained_run"]
 
@@ -67,14 +67,10 @@ async def serve_validator(
     if not config.run.patience and (kept := await off_loop(keep_best_export, folder)):
         shown.notice(f"the best weights so far stay in {kept}, because rounds with --run.patience 0 keep only the last")
     async with watched(config.dashboard, shown, has_sites=bool(config.data.sites)) as observer:
-        if config.data.sites:
-            host = Host(machine, export, partial(keep_best_export, folder), partial(papers_of, folder))
-            await lead_sites(config, stop, observer, host)
-        elif machine is None:
-            await roles.run_validator(config, stop, observer, export=export, keep_best=keep_best_export)
-        else:
-            leadership = Leadership(machine=machine, export=export, keep_best=keep_best_export)
-            await lead(config, stop, observer, leadership=leadership)
+        leadership = Leadership(
+            machine=machine, export=export, keep_best=keep_best_export, papers=partial(papers_of, folder)
+        )
+        await roles.run_validator(config, stop, observer, leadership=leadership)
     if not (stop.is_set() or config.follow):
         await off_loop(_check_learnt, folder, shown)
 

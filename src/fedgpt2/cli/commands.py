@@ -315,7 +315,7 @@ class Command:
 _TRAINING = "data.source model.init model.preset lora.rank lora.bits epochs tokens"
 SECTIONS: Mapping[str, tuple[str, ...]] = {
     "Train and use a model": ("train", "sample", "evaluate", "export", "demo"),
-    "Train with friends": ("invite", "join", "plan"),
+    "Train with friends, or with sites that keep their data": ("invite", "join", "plan"),
     "Check and inspect": ("doctor", "data", "dashboard", "ranking", "backup"),
     "Run validators and miners separately": ("validator", "miner", "key", "promote", "evidence"),
     "Develop and measure": ("simulate", "bench", "conformance", "chaos"),
@@ -347,8 +347,8 @@ COMMANDS: Mapping[str, Command] = {
         "cli.validator:run_with_miners",
         "Train or fine-tune a language model on this machine's CPU or GPUs, and export the best weights.",
         "--data.source my.txt --model.init distilbert/distilgpt2",
-        shown=f"{_TRAINING} rounds run.dir device optimizer.lr optimizer.batch data.seq_len data.held_out run.patience "
-        "data.sites privacy.epsilon data.share base.share validator.share_model validator.relay",
+        shown=f"{_TRAINING} rounds run.dir device optimizer.lr optimizer.batch data.column data.seq_len data.held_out "
+        "run.patience data.sites privacy.epsilon data.share base.share validator.share_model validator.relay",
     ),
     "invite": Command(
         InviteSettings(),
@@ -359,10 +359,10 @@ COMMANDS: Mapping[str, Command] = {
     "join": Command(
         JoinConfig(),
         "cli.join:run",
-        "Contribute this machine to the run that an invitation link names, until the run ends.",
-        "fedgpt2://HOTKEY@HOST:PORT/SECRET --name Ada",
+        "Work for the run that a link names, until it ends: as a friend, or as a site with --data.own.",
+        "fedgpt2://KEY@HOST:PORT/SECRET --name Ada",
         "LINK",
-        shown="name device run.threads keep data.source data.own privacy.epsilon base.allow use_relay",
+        shown="name device run.threads keep data.source data.own data.column privacy.epsilon base.allow use_relay",
     ),
     "plan": Command(
         ForecastSettings(),
@@ -389,7 +389,7 @@ COMMANDS: Mapping[str, Command] = {
         DoctorJoinSettings(),
         "cli.doctor:run_join",
         "Check that `fedgpt2 join` with the same flags reaches the host, and measure how fast this machine computes.",
-        "fedgpt2://HOTKEY@HOST:PORT/SECRET --name Ada",
+        "fedgpt2://KEY@HOST:PORT/SECRET --name Ada",
         "LINK",
         shown="name device data.source data.own model.init lora.rank json",
     ),

@@ -1,6 +1,7 @@
 """`fedgpt2 data verify | prefetch`: inspect the text of a run, and fill its cache."""
 
 import tempfile
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import replace
@@ -20,10 +21,12 @@ from fedgpt2.api.run_export import exported_init
 from fedgpt2.api.settings import warn
 from fedgpt2.batch import Batch
 from fedgpt2.cli.commands import DataSettings, PrefetchSettings, VerifySettings
-from fedgpt2.config import Run, ValidatorConfig
+from fedgpt2.config import DataSource, Run, ValidatorConfig
 from fedgpt2.config.defaults import resolve
+from fedgpt2.data.chats import read_chats
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.epochs import buffer_pages
+from fedgpt2.data.files import Files
 from fedgpt2.data.own import report_on
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.parquet import ParquetSource
@@ -31,6 +34,7 @@ from fedgpt2.data.prepared import PreparedSource
 from fedgpt2.data.sample import SampleSource
 from fedgpt2.data.sources import divide, notices, open_source, split_notice
 from fedgpt2.errors import UsageError
+from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.tokenizer.base import Tokens
 from fedgpt2.protocol.deal import Deck
 from fedgpt2.reporting.observe.text import many
@@ -42,6 +46,8 @@ from fedgpt2.validator.run.recipe import new_template, new_tokenizer
 
 __all__ = ["describe", "open_new", "prefetch", "print_notices", "verify"]
 
+_MOST_LABELS = 200
+
 
 def verify(settings: VerifySettings) -> int:
     """Describe the data set, account for its documents, count an epoch, read some pages, and check the cache."""
@@ -49,7 +55,9 @@ def verify(settings: VerifySettings) -> int:
         return _verify_own(settings)
     _, corpus = open_new(settings)
     with closing(corpus):
-        describe(corpus)
+        source = corpus.source
+        _print_line("source", source.shards.name if isinstance(source, ParquetSource) else source.name)
+        _print_licence(corpus)
         if isinstance(corpus.source, ParquetSource | SampleSource):
             for subject, line in corpus.source.account().lines().items():
                 _print_line(subject, line)
@@ -58,6 +66,9 @@ def verify(settings: VerifySettings) -> int:
         if split := split_notice(settings.data, corpus.source):
             _print_line("held out", split)
         _print_epoch(corpus, remote=settings.data.source == "refinedweb" or "hf://" in settings.data.source)
+        if corpus.manifest.packed:
+            _print_answers(settings.data, corpus.manifest.template)
+        describe(corpus)
         _read_pages(corpus, settings.pages)
         _verify_cache(corpus)
     return 0
@@ -74,6 +85,7 @@ def _verify_own(settings: DataSettings) -> int:
             rows = len(own_examples(config, first_corpus(config)))
             needed = min_rows(config.data.sites, config.privacy.limit)
             print(f"{many(rows, 'different row')} can train; all sites together need at least {needed:,}")
+            _print_answers(settings.data, new_template(config.model))
             return 0
         _, data = open_as_host(config, first_corpus(config), is_length_typed=bool(settings.data.seq_len))
     with closing(data):
@@ -156,6 +168,18 @@ def print_notices(corpus: Corpus) -> None:
         _print_line(*line.split(": ", 1))
 
 
+def _print_answers(data: DataSource, template: ChatTemplate | None) -> None:
+    """Count the last answers of the conversations, if they are so few that they are labels."""
+    files = Files.of(data, lambda _: None)
+    answers: Counter[str] = Counter()
+    for chat in read_chats(files.by(replace(files.rules, template=template))):
+        answers[chat.messages[-1].content] += 1
+        if len(answers) > _MOST_LABELS:
+            return
+    if answers.total() >= 2 * len(answers) > 0:
+        _print_line("labels", ", ".join(f"{label[:40]!r} {times:,}" for label, times in answers.most_common()))
+
+
 def _print_epoch(corpus: Corpus, *, remote: bool) -> None:
     """Print the size of an epoch; it is estimated for row groups that would have to be downloaded."""
     seq_len = corpus.manifest.seq_len
@@ -176,10 +200,8 @@ def _print_licence(corpus: Corpus) -> None:
 
 
 def describe(corpus: Corpus) -> None:
-    """Print source, licence, files, schema, row groups, pools and manifest."""
+    """Print files, schema, row groups, pools and manifest."""
     source, manifest = corpus.source, corpus.manifest
-    _print_line("source", source.shards.name if isinstance(source, ParquetSource) else source.name)
-    _print_licence(corpus)
     if isinstance(source, ParquetSource):
         _describe_files(source)
     else:

@@ -14,6 +14,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from msgspec import structs
+
 from fedgpt2 import event_loop
 from fedgpt2.cli.browser import browse
 from fedgpt2.cli.commands import DemoSettings
@@ -30,6 +32,7 @@ from fedgpt2.config import (
 )
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.reporting.ledger.stored_end import EndCause, RunEnd
 from fedgpt2.reporting.observe.board import Board
 from fedgpt2.reporting.observe.console import Live
 from fedgpt2.reporting.observe.factory import observer_for
@@ -138,8 +141,17 @@ class _Watch(Observer):
 
     def started(self, start: RunStart) -> None:
         """Record the start of the run."""
+        start = structs.replace(start, seconds=max(1.0, self.began + self.seconds - time.monotonic()))
         self.board.started(start)
         self.shown.started(start)
+
+    def opened(self, run_dir: str) -> None:
+        """Pass on the directory."""
+        self.shown.opened(run_dir)
+
+    def finished(self, end: RunEnd) -> None:
+        """Pass on the end. The demo's time is its length."""
+        self.shown.finished(structs.replace(end, cause=EndCause.LENGTH) if self.is_over else end)
 
     def round_done(self, record: RoundRecord) -> None:
         """Add the round to the totals; end the run if its time is up."""

@@ -67,7 +67,7 @@ def unseen(board: Board, hostile: str | None) -> list[str]:
 
 def faults(board: Board, hostile: str | None) -> list[str]:
     """List faults: a held-out loss that rose, or a hostile miner with more weight or a better rank than honest ones."""
-    first, last = board.initial or 0.0, board.held_out[-1][1] if board.held_out else 0.0
+    first, last = board.initial_loss or 0.0, board.held_out[-1][1] if board.held_out else 0.0
     rise = [f"the validation loss rose from {first:.3f} to {last:.3f}"] if last > first > 0.0 else []
     return [*rise, *(_gains(board, board.miners[hostile]) if hostile in board.miners else ())]
 
@@ -92,7 +92,7 @@ def _losses(board: Board) -> str:
     if board.train and not board.held_out:  # on a slow machine, the time can be up before the first evaluation
         return f"training loss {board.train[0][1]:.2f} -> {board.train[-1][1]:.2f} {length}"
     last = board.held_out[-1][1] if board.held_out else None
-    ends = " -> ".join("-" if loss is None else f"{loss:.2f}" for loss in (board.initial, last))
+    ends = " -> ".join("-" if loss is None else f"{loss:.2f}" for loss in (board.initial_loss, last))
     return f"validation loss {ends} {length}"
 
 

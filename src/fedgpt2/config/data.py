@@ -107,7 +107,7 @@ class Data(DataSource):
     )
     share: bool = setting(
         False,
-        "send training sequences to miners that have no copy of the data set",
+        "send training sequences to machines that have no copy of the data set",
         note="See threats.md.",
     )
     trial_share: float = setting(
@@ -125,7 +125,7 @@ class Data(DataSource):
     )
     sites: int = setting(
         0,
-        "number of sites that each train on data of their own; 0: all miners use --data.source",
+        "number of sites that each train on data of their own; 0: all machines use --data.source",
         note="With `train`, this machine is one of them. See sites.md.",
         least=0,
         most=1024,

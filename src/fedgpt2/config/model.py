@@ -223,7 +223,7 @@ class BaseSharing(BaseConsent):
 
     share: bool = setting(
         False,
-        "send the base model to miners and followers that cannot get it from the hub",
+        "send the base model to machines that cannot get it from the hub",
         note="They keep it, so its licence must allow that. See lora.md.",
     )
 

@@ -96,7 +96,7 @@ class ReversePort(Settings):
     proxies: bool = setting(False, "accept connections that came through a reverse proxy; a run with links always does")
     invite: bool = setting(False, "accept miners that have an invitation link, and print one", note="See join.md.")
     address: str = setting("", "public HOST:PORT to put into invitation links; empty: this machine's address")
-    share_model: bool = setting(False, "send miners the model when the run ends or is stopped")
+    share_model: bool = setting(False, "send the other machines the model when the run ends or is stopped")
     relay: str = setting(
         "",
         "make links work from any network: public (a third party's relays), a relay's URL, or off",

@@ -41,7 +41,7 @@ class MinerConfig(Settings):
         note="See join.md.",
     )
     device: str = setting("cuda", _DEVICE, common=True)
-    name: str = setting("", "name under which this miner appears to the other participants", common=True)
+    name: str = setting("", "name under which this machine appears to the other participants", common=True)
     keep: str = setting("", "folder for final models that validators send; empty: take none")
     _: KW_ONLY
     base: BaseConsent = BaseConsent()

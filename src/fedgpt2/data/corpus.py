@@ -15,7 +15,6 @@ from threading import Event
 from typing import NamedTuple
 
 import numpy as np
-from numpy.typing import NDArray
 
 from fedgpt2.batch import Batch
 from fedgpt2.data.assignment import (
@@ -38,6 +37,7 @@ from fedgpt2.data.reading import NO_SPLIT
 from fedgpt2.data.sides import Keys, text_key
 from fedgpt2.data.store import Store
 from fedgpt2.data.tokens import TokenCache, page_windows
+from fedgpt2.data.validation import WHOLE_SET, repeated_share, spread
 from fedgpt2.errors import CorpusError, Refused, UsageError
 from fedgpt2.model.tokenizer.base import Tokenizer, Tokens
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
@@ -116,9 +116,7 @@ _COUNTED_TOKENS = 1 << 31  # most tokens of a data set that is tokenised whole t
 _SAMPLED_PAGES = 8
 _SAMPLED_TOKENS = 4_000_000  # of `counted_pages`; the embedded corpus has fewer
 _MAX_PREFETCHED = 2  # shuffle buffers for each order
-_PASSAGE = 32  # tokens; two texts seldom share so many by chance
 _NO_COUNTS: Mapping[int, int] = {}
-WHOLE_SET = 64  # sequences of a validation set that is used whole
 
 
 class Tokenised(NamedTuple):
@@ -359,16 +357,7 @@ class Corpus(DataSet):
         candidates = self._candidates()
         if candidates is None:
             return self.report_batch(self.manifest.seed.to_bytes(32, "little"), count)
-        if not len(candidates):
-            return candidates
-        count = min(count, len(candidates))
-        # Evenly spaced, so that each book has its share. A kind that is too rare for that still gets one sequence.
-        rows = (2 * np.arange(count) + 1) * len(candidates) // (2 * count)
-        has_prompt = _has_prompt(candidates)
-        for kind in (has_prompt, ~has_prompt):
-            if count > 1 and kind.any() and not kind[rows].any():
-                rows[0] = kind.argmax()
-        return candidates[rows]
+        return spread(candidates, count)
 
     def unseen_texts(self) -> list[str] | None:
         """Return the held-out documents that no earlier run has trained on; None if that is true of all."""
@@ -395,37 +384,13 @@ class Corpus(DataSet):
         if not len(rows):
             return self.report_batch(bytes(32), 1)  # which says why there is none
         if not manifest.packed and manifest.split != NO_SPLIT:
-            is_fresh = self._trained_share(rows) < 0.5
+            is_fresh = repeated_share(rows, self.counted_pages()) < 0.5
             rows = rows[is_fresh] if is_fresh.sum() > 1 else rows
         return batch_of(manifest, rows)
-
-    def _trained_share(self, rows: Tokens) -> NDArray[np.float64]:
-        """Estimate the share of each sequence of plain text that the first 4M training tokens repeat, [n].
-
-        That happens with overlapping chunks, or with two editions of a book.
-        """
-        trained = np.concatenate([_passages(page.tokens.ravel())[::_PASSAGE] for page in self.counted_pages()])
-        passages = _passages(rows)
-        return np.asarray(_PASSAGE * np.isin(passages, trained).sum(1) / max(_PASSAGE, passages.shape[1]))
 
     def _picked(self, pool: Pool, picks: Iterable[Pick]) -> Batch:
         rows = [self.page_rows(pool, pick.page)[pick.window] for pick in picks]
         return batch_of(self.manifest, np.array(rows, self.manifest.dtype).reshape(-1, self.manifest.seq_len + 1))
-
-
-def _has_prompt(batch: Batch) -> NDArray[np.bool_]:
-    """Return which sequences have a conversation, [n]: a target after a token that is neither learnt nor a first."""
-    if batch.learnt is None or batch.starts is None:
-        return np.zeros(len(batch), np.bool_)
-    return np.asarray((batch.learnt[:, 1:] & ~batch.learnt[:, :-1] & ~batch.starts[:, :-1]).any(1))
-
-
-def _passages(tokens: Tokens) -> NDArray[np.uint64]:
-    """Return a hash of the passage from each position, along the last axis: the sum of the hashes of its pairs."""
-    wide = tokens.astype(np.uint64)
-    pairs = ((wide[..., :-1] << 32) + wide[..., 1:]) * np.uint64(0x9E3779B97F4A7C15)
-    sums = np.cumsum(pairs * (pairs >> 29), axis=-1, dtype=np.uint64)
-    return sums[..., _PASSAGE:] - sums[..., :-_PASSAGE]
 
 
 def local(data: DataSet) -> Corpus:

@@ -138,18 +138,21 @@ def count_held_out(data: DataSet, most: int) -> int:
     return 0 if data.manifest.split == NO_SPLIT else data.validation_size(most)
 
 
+def content_of(data: DataSet) -> bytes:
+    """Return bytes that differ between data sets. They could confirm a guess of the text, so never send them."""
+    if isinstance(data, SmallData):
+        return data.all.tobytes()
+    manifest = data.manifest
+    column = [manifest.source] if manifest.source.startswith("parquet:") else []  # whose files have others too
+    return json.dumps([*column, *((file.size, file.sha256) for file in manifest.files)]).encode()
+
+
 def size_of(data: DataSet, key: bytes) -> Size:
     """Return what a site declares of its data. Without the secret `key`, nobody can confirm a guess of the text."""
     sequences = sum(map(data.size, range(data.manifest.buffers)))
     sample = data.sample()
-    if isinstance(data, SmallData):
-        content = data.all.tobytes()
-    else:
-        source = data.manifest.source
-        column = [source] if source.startswith("parquet:") else []  # whose files have others too
-        content = json.dumps([*column, *((file.size, file.sha256) for file in data.manifest.files)]).encode()
     return Size(
-        fingerprint=blake3.blake3(content, key=key).hexdigest(),
+        fingerprint=blake3.blake3(content_of(data), key=key).hexdigest(),
         sequences=sequences,
         targets=sample.n_targets * sequences // len(sample),
         answers=sample.n_answers * sequences // len(sample),

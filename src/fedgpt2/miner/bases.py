@@ -21,6 +21,7 @@ from fedgpt2.model.network import build_network
 from fedgpt2.model.pretrained.bases.fetching import BaseFetch, size_limit
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.base_model import BaseOffer, BaseStatus
+from fedgpt2.protocol.identity.links import SCHEME
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.public_detail import PublicDetail, public_detail
 from fedgpt2.reporting.observe.text import Phase
@@ -165,12 +166,15 @@ class Bases:
             is_final = isinstance(error, WrongBaseError)
             attempt.retry_at = float("inf") if is_final else time.monotonic() + _RETRY_SECONDS
             if str(error) != attempt.failure:
-                self._say(printable(f"cannot use the base model of validator {caller[:12]}: {error}"))
+                self._say(printable(f"cannot use the base model of {self._party(caller)}: {error}"))
             attempt.failure = str(error)
         else:
             self._ready.append((caller, attempt.offer.model))
             attempt.status = BaseStatus(state="ready")
-            self._say(f"the base model of validator {caller[:12]} is loaded")
+            self._say(f"the base model of {self._party(caller)} is loaded")
+
+    def _party(self, caller: Hotkey) -> str:
+        return "the host" if SCHEME in self._config.validator else f"validator {caller[:12]}"
 
     def _check_memory(self, offer: BaseOffer) -> None:
         device = self._trainer.device

@@ -76,7 +76,7 @@ class UnsentSteps:
                     self._changed.clear()
                     await asyncio.wait_for(self._changed.wait(), self._patience())
         if self._holds:
-            say("the validator has not collected the last steps, so those of up to six rounds are lost")
+            say("the last steps were not collected, so those of up to six rounds are lost")
 
     def _patience(self) -> float:
         """Return the seconds after which the next order is overdue. A closing round may take long."""

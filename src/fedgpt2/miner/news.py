@@ -43,7 +43,7 @@ from fedgpt2.units import volume
 
 __all__ = ["NewsReader"]
 
-_NOT_SENT = "the host has sent no model; it sends one if it runs with --validator.share_model while this miner waits"
+_NOT_SENT = "the host has sent no model; it sends one if it runs with --validator.share_model while this machine waits"
 
 
 class NewsReader:
@@ -127,7 +127,7 @@ class NewsReader:
         model = news.model
         if self._folder is None:
             if model:
-                self._say("the host offers the model, but this miner has no folder for it; --keep names one")
+                self._say("the host offers the model, but this machine has no folder for it; --keep names one")
             return ()
         if model is None:
             if not self._said:
@@ -171,6 +171,7 @@ class NewsReader:
             raise Refused(Reason.WRONG_STATE, str(error)) from error
         self._saved = download.news.run_id, download.model
         self._download = None
+        self._screen.model = folder
         for line in [*lines, *await off_loop(self._further_lines, download.news, folder)]:
             self._say(line)
 

@@ -153,7 +153,9 @@ async def _mine(
     except Stopped:
         return 0
     alone = is_loopback(config.axon.host) and not config.validator and subnet is None
-    signer = Signer(await off_loop(open_hotkey, config.wallet, create=alone or _is_guest(config), notice=say))
+    is_guest = _is_guest(config)
+    key = await off_loop(open_hotkey, config.wallet, create=alone or is_guest, notice=say, is_quiet=is_guest)
+    signer = Signer(key)
     # One folder per hotkey, so that miners on one machine share nothing.
     folder = path_of("--run.dir", config.run.dir) / signer.hotkey
     states = await off_loop(KeptStates, folder / "states")
@@ -383,7 +385,7 @@ async def _open(config: MinerConfig, server: Server, hotkey: Hotkey, say: Callab
     if config.validator:
         await server.prepare()
         say(
-            f"this miner's key is {hotkey}"
+            f"this machine's key is {hotkey}"
             if _is_guest(config)
             else f"the validator uses this miner with --axons {hotkey}"
         )

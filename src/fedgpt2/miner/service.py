@@ -254,7 +254,8 @@ class Miner:
             if self.last_order and self.last_order.sender == caller:
                 self.unsent.forget()
             say = self._say if self._exclusions.is_news(caller, receipt.detail or "") else self._routine
-            say(printable(f"validator {caller[:12]} has no orders for this miner: {receipt.detail}"))
+            idle = f"validator {caller[:12]} has no orders for this miner"
+            say(printable(f"{'the host has no work for this machine' if self.is_friend else idle}: {receipt.detail}"))
             return
         self.unsent.receipted(receipt.round)
         if await off_loop(self._journal.keep_receipt, envelope, receipt.run_id):  # False if it was stored before

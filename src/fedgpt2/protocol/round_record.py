@@ -7,7 +7,7 @@ A field of the type `Retired` is in the stored rounds of some runs. It is kept, 
 """
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -58,6 +58,11 @@ class Bytes(Record, frozen=True, kw_only=True):
 
     down: int = 0
     up: int = 0
+
+    @classmethod
+    def of(cls, miners: "Sequence[MinerRecord]") -> "Bytes":
+        """Return the sums over some miners."""
+        return cls(down=sum(each.bytes_down for each in miners), up=sum(each.bytes_up for each in miners))
 
 
 class PhaseSeconds(Record, frozen=True, kw_only=True):

@@ -18,29 +18,28 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
-from fedgpt2.reporting.ledger.stored_end import EndCause, StoredEnd, complete_end, read_end, record_end
+from fedgpt2.event_loop import Stopped, off_loop, until_stopped
+from fedgpt2.reporting.ledger.stored_end import EndCause, RunEnd, StoredEnd, complete_end, record_end, store_outcome
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.exact_checks import fetch_states
 from fedgpt2.validator.judging import evaluate_latest
-from fedgpt2.validator.plan.schedule import Position, is_over, stops_early
-from fedgpt2.validator.step.best import has_stalled
+from fedgpt2.validator.mode import Turn
+from fedgpt2.validator.parts import run_end
 
-__all__ = ["LastRounds", "Recipients", "cause_at_start", "end_run"]
+__all__ = ["LastRounds", "Recipients", "end_run"]
 
 
 class LastRounds(Protocol):
     """The rounds of a run that is about to end."""
 
-    is_over: bool  # whether they have reached the run's length
-    time_up: Stop  # is set a minute after a signal
+    turn: Turn
 
     async def await_commit(self) -> None:
         """Wait until the last round that has taken its step is committed."""
 
     async def close(self, end: StoredEnd) -> bool:
-        """Play the closing round, if the `end` needs one. Return False if it was given up because of `time_up`."""
+        """Play the closing round, if the `end` needs one. Return False if it was given up because the time is up."""
 
 
 @dataclass(kw_only=True)
@@ -49,39 +48,41 @@ class Recipients:
 
     keeps_run: bool = False  # whether anybody needs a last checkpoint; a temporary directory has no use for one
 
-    async def export(self, *, is_finished: bool) -> None:
-        """Write the model for the operator. `ctx.training` may be gone afterwards."""
+    async def export(self, *, is_finished: bool) -> str:
+        """Write the model for the operator, and return its folder, if any. `ctx.training` may be gone afterwards."""
+        return ""
 
     async def deliver(self, *, is_finished: bool) -> None:
         """Tell the miners of the end, and send them the model if the operator shares it."""
 
-    async def pay(self, *, is_finished: bool) -> None:
-        """Disconnect the miners, and pay out a finished run's credit on its subnet."""
+    async def pay(self, outcome: RunEnd) -> None:
+        """Disconnect the miners, report the `outcome`, and pay out a finished run's credit on its subnet."""
 
 
 async def end_run(
     ctx: RunContext, cause: EndCause, rounds: LastRounds, recipients: Recipients, observer: Observer
 ) -> bool:
     """Do the duties of an end with this `cause`, and return whether the run is finished."""
-    ctx.ending = cause
+    ctx.ending.begin(cause)
     ledger = ctx.directory.ledger
 
     # a scheduler kills soon after its signal; a running evaluation has seen that signal, and ends with its next layer
     await rounds.await_commit()
     await _save(ctx, recipients)
     end = await off_loop(record_end, ledger, cause, ctx.config.run.patience)
+    await off_loop(store_outcome, ledger, await off_loop(run_end, ctx, cause))
     if cause in (EndCause.OUTAGE, EndCause.TAKEOVER):
         return False
 
     # only a round can add the miners' unsent steps to the model, and the results of checks to their credit
     is_closed = await rounds.close(end)
     await _save(ctx, recipients)
-    await fetch_states(ctx, rounds.time_up, observer.announce)
+    await fetch_states(ctx, rounds.turn.time_up, observer.announce)
     if not ctx.collector.may_order:
         return False
-    if rounds.is_over:
+    if rounds.turn.is_over:
         end = replace(end, cause=EndCause.LENGTH)
-    is_finished = is_closed and (rounds.is_over or cause.finishes)
+    is_finished = is_closed and (rounds.turn.is_over or cause.finishes)
     if is_finished:
         await off_loop(ctx.directory.reveal_key)
 
@@ -90,7 +91,9 @@ async def end_run(
         await evaluate_latest(ctx, observer)
     if ctx.stop.repeated.is_set():
         return False
-    await recipients.export(is_finished=is_finished)
+    outcome = await off_loop(run_end, ctx, end.cause if is_finished else EndCause.SIGNAL)
+    outcome = replace(outcome, model=await recipients.export(is_finished=is_finished))
+    await off_loop(store_outcome, ledger, outcome)
     if is_finished:
         await off_loop(complete_end, ledger, end)
         with suppress(Stopped):
@@ -98,24 +101,8 @@ async def end_run(
     await recipients.deliver(is_finished=is_finished)
 
     # last, because the chain takes some epochs
-    await recipients.pay(is_finished=is_finished)
+    await recipients.pay(outcome)
     return is_finished
-
-
-def cause_at_start(ctx: RunContext, done: int) -> EndCause | None:
-    """Return why a run trains no further than round `done` with its present settings; None if it does. Blocking."""
-    config = ctx.config
-    if is_over(config, Position(done, ctx.workload.tokens)):
-        return EndCause.LENGTH
-    if not stops_early(config):
-        return None
-    end = read_end(ctx.directory.ledger)
-    if end and end.cause is EndCause.EARLY_STOP and config.run.patience <= end.patience:
-        return EndCause.EARLY_STOP  # whatever the evaluation after its closing round has found
-    if end and end.cause is EndCause.SIGNAL:
-        return None  # likewise
-    best = ctx.training.best.state if ctx.training.best else None
-    return EndCause.EARLY_STOP if has_stalled(best, config.run.patience) else None
 
 
 async def _save(ctx: RunContext, recipients: Recipients) -> None:

@@ -118,31 +118,31 @@ def initial_loss(ctx: RunContext, stop: Stop | None = None) -> float | None:
     return training.evaluation.loss(ctx.report, stop)
 
 
-async def evaluate_round(ctx: RunContext, now: RoundState, at: Position) -> tuple[float | None, str | None]:
-    """If it is due, compute the validation loss, keep the weights if they are the best, and let the model write a text.
+async def evaluate_round(ctx: RunContext, now: RoundState, record: RoundRecord, at: Position) -> RoundRecord:
+    """If it is due, add the validation loss and a text by the model to `record`, and keep the best weights.
 
-    Returns None for both otherwise, after a signal, and after an early stop (see `evaluate_latest`). Where the same
-    device also trains, both are done more rarely.
+    It is not due after a signal, nor after an early stop (see `evaluate_latest`). Where the same device also trains,
+    the model writes more rarely.
     """
-    if ctx.stop.is_set() or ctx.ending is EndCause.EARLY_STOP or not is_evaluated(ctx, at):
-        return None, None
-    evaluation = ctx.training.evaluation
-    best = ctx.training.best
+    if ctx.stop.is_set() or ctx.ending.cause is EndCause.EARLY_STOP or not is_evaluated(ctx, at):
+        return record
+    training = ctx.training
+    evaluation = training.evaluation
     try:
-        if best:
-            loss, state = await now.work(
-                "evaluate", best.compare, at, ctx.report, ctx.training.optimizer.steps, ctx.stop
-            )
+        if best := training.best:
+            loss, state = await now.work("evaluate", best.compare, at, ctx.report, training.optimizer.steps, ctx.stop)
             await now.work("evaluate", best.keep, state)
         else:
             loss = await now.work("evaluate", evaluation.loss, ctx.report, ctx.stop)
     except Stopped:
-        return None, None
-    if ctx.directory.direct and time.monotonic() < ctx.sampled_at + _SAMPLE_SECONDS:
-        return loss, None
-    sample = await now.work("evaluate", evaluation.sample, ctx.corpus.tokenizer, ctx.report)
-    ctx.sampled_at = time.monotonic()
-    return loss, sample
+        return record
+    tokenizer = ctx.corpus.tokenizer
+    record = structs.replace(record, val_loss=loss, val_bits_per_byte=tokenizer.bits_per_byte(loss, ctx.report.targets))
+    if ctx.directory.direct and time.monotonic() < evaluation.sampled_at + _SAMPLE_SECONDS:
+        return record
+    sample = await now.work("evaluate", evaluation.sample, tokenizer, ctx.report)
+    evaluation.sampled_at = time.monotonic()
+    return structs.replace(record, sample=sample)
 
 
 async def evaluate_latest(ctx: RunContext, observer: Observer) -> None:

@@ -5,7 +5,6 @@ nothing of these parts. A round without an admitted contribution ends before the
 """
 
 import dataclasses
-from asyncio import Future
 from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
@@ -32,6 +31,7 @@ from fedgpt2.validator.exact_checks import choose_checks, end_uploads, finish_ch
 from fedgpt2.validator.judging import initial_loss, table_before, trust_of
 from fedgpt2.validator.miners.outage import NoGradientError
 from fedgpt2.validator.miners.time_limit import wait_limit
+from fedgpt2.validator.mode import Judged
 from fedgpt2.validator.ordering import PreparedRound
 from fedgpt2.validator.plan.schedule import Position, is_over, server_rate
 from fedgpt2.validator.ranking.table import distrusted, doubts_in, no_evidence
@@ -42,10 +42,7 @@ from fedgpt2.validator.speculation import Speculator
 from fedgpt2.validator.step.admission import AdmissionResult, admit
 from fedgpt2.validator.step.update import Step, choose_rule, prepare_step, try_step
 
-__all__ = ["Judged", "Leading"]
-
-Judged = Future[RoundRecord]
-"""A running `judge_round`; its result is the record of the round."""
+__all__ = ["Leading"]
 
 
 class Leading:
@@ -57,7 +54,7 @@ class Leading:
         `ctx`: the validator's parts.
         `now`: its number, clock and threads.
         `prepared`: its miners, plan and orders.
-        `judged`: the `judge_round` of the round before, which may still be running.
+        `judged`: the rest of the round before, which may still be running.
         """
         self.now = now
         self.aggregate = ctx.training.aggregate.flat
@@ -166,7 +163,7 @@ class Leading:
 
     def _is_last(self, position: Position) -> bool:
         """Whether this round finishes the run, so that no later one can settle its checks."""
-        return self._ctx.ending is EndCause.EARLY_STOP or is_over(self._ctx.config, position)
+        return self._ctx.ending.cause is EndCause.EARLY_STOP or is_over(self._ctx.config, position)
 
     async def _draw_checks(self, aggregated: Aggregated) -> Checks:
         ctx = self._ctx
@@ -235,7 +232,7 @@ class Leading:
         combined = decided.aggregated.combined
         miners = decided.miner_records(speculates=self._speculator is not None)
         plan = self._prepared.plan.record
-        if ctx.ending is EndCause.EARLY_STOP:  # followers must know that the round is the last
+        if ctx.ending.cause is EndCause.EARLY_STOP:  # followers must know that the round is the last
             plan = replace(plan, limit="end")
         return RoundRecord(
             round=now.number,
@@ -256,7 +253,7 @@ class Leading:
             plan=plan,
             deal=self._prepared.deal or UNSET,
             seconds=now.clock.seconds(),
-            bytes=Bytes(down=sum(miner.bytes_down for miner in miners), up=sum(miner.bytes_up for miner in miners)),
+            bytes=Bytes.of(miners),
             miners=miners,
             evidence=decided.exact.added_to(no_evidence(ctx.config.ranking)),
         )

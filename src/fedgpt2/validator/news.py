@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 
@@ -19,10 +19,10 @@ from fedgpt2.protocol.news import NEWS_SECONDS, FinalModel, News, RunState
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.ledger.invitations import read_invitations
 from fedgpt2.reporting.observe.audience import concerns, is_among_friends
+from fedgpt2.reporting.observe.lines import stall_line
 from fedgpt2.reporting.observe.names import Names
-from fedgpt2.reporting.observe.observer import Observer, RunStart
-from fedgpt2.reporting.observe.progress import RECENT, Progress
-from fedgpt2.reporting.observe.text import some_of, stall_line
+from fedgpt2.reporting.observe.text import some_of
+from fedgpt2.reporting.observe.view import RunView
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.plan.queue import DOWNLOADS
@@ -42,19 +42,19 @@ _RESEND = "start this command again while their `fedgpt2 join` waits"
 Readers = Callable[[], Mapping[Hotkey, AxonClient]]
 
 
-class Newsroom(Observer):
+class Newsroom:
     """Sends news every few seconds, also while the run stalls. A miner that misses one gets the next."""
 
     def __init__(
         self,
         ctx: RunContext,
-        done: int,
+        view: RunView,
         readers: Readers,
         bystanders: Readers = dict,
         *,
         guests: Collection[Hotkey] | None = None,
     ) -> None:
-        """`done`: the last round so far; `readers` returns the connected miners that want news.
+        """`view`: of the run, which has started; `readers` returns the connected miners that want news.
 
         `bystanders` returns those that cannot work for the run. They get only the last news.
         `guests`: those who expect the model; None: all that have joined by a link.
@@ -63,32 +63,10 @@ class Newsroom(Observer):
         self._bystanders = bystanders
         self._ctx = ctx
         self._readers = readers
-        self._round = done
-        self._val_loss: float | None = None
-        config = ctx.config
-        start = RunStart(rounds=config.rounds, tokens=config.tokens, resumed_after=done, trained=ctx.workload.tokens)
-        self._progress = Progress(start)
-        self._recent: deque[RoundRecord] = deque(maxlen=RECENT)
-        self._round_ended = time.monotonic()
-        self.is_patient = True  # see `send_model`
-        self._returned_by = time.monotonic() + (_RETURN_SECONDS if done else 0.0)
+        self._view = view
+        self._returned_by = time.monotonic() + (_RETURN_SECONDS if view.round else 0.0)
         self._model: tuple[FinalModel, dict[str, Blob]] | None = None
         self._sending = ctx.collector.spawn(self._keep_telling())
-
-    def round_done(self, record: RoundRecord) -> None:
-        """Note a round for the next news."""
-        self._round = record.round
-        self._round_ended = time.monotonic()
-        for measured in (record.initial_val_loss, record.val_loss):
-            if measured is not None:
-                self._val_loss = measured
-        self._progress.add(record)
-        self._recent.append(record)
-
-    def evaluated_at_stop(self, number: int, loss: float) -> None:
-        """Note the loss for the last news."""
-        del number
-        self._val_loss = loss
 
     def amend(self, news: News) -> News:
         """Return the news for one miner as it is sent; a subclass may add to it. It is called in a thread."""
@@ -103,7 +81,7 @@ class Newsroom(Observer):
 
     async def keep_model(self) -> None:
         """Take the weights that `close` will send, if any, so that the run's other buffers can be freed before."""
-        if self._ctx.config.validator.share_model and self._round:
+        if self._ctx.config.validator.share_model and self._view.round:
             self._model = await off_loop(self._final_model)
 
     async def close(self, state: RunState, say: Callable[[str], None]) -> None:
@@ -114,7 +92,7 @@ class Newsroom(Observer):
         ctx = self._ctx
         self._sending.cancel()
         guests = await self._guests(say)
-        if ctx.config.validator.share_model and self._round:
+        if ctx.config.validator.share_model and self._view.round:
             try:
                 is_stopped = ctx.stop.is_set()
                 async with asyncio.timeout(_STOP_SECONDS if is_stopped else None):
@@ -123,7 +101,7 @@ class Newsroom(Observer):
                 say(f"some miners may lack the model, because sending it was cut short; to send it, {_RESEND}")
             else:
                 return
-        elif guests and self._round:
+        elif guests and self._view.round:
             say(f"your friends got no copy of the model; to send them one, add --validator.share_model and {_RESEND}")
         with suppress(TimeoutError):
             async with asyncio.timeout(_LAST_SECONDS):
@@ -178,7 +156,7 @@ class Newsroom(Observer):
 
         async def send(client: AxonClient, envelope: Envelope) -> str | None:
             async with turns:
-                return await send_model(client, envelope, blobs, is_patient=self.is_patient)
+                return await send_model(client, envelope, blobs, is_patient=not ctx.ending.has_given_up)
 
         results = await asyncio.gather(*map(send, readers.values(), news))
 
@@ -216,29 +194,31 @@ class Newsroom(Observer):
             return []
         # Rounds end on the event loop, so the thread, which runs this generator, gets copies.
         reasons = {miner: why for miner in miners if (why := self._ctx.membership.why_left_out(miner))}
-        reasons |= self._ctx.waiting
-        news = personal_news(miners, self._common(state, model), self._ctx.ranking.table, [*self._recent], reasons)
+        reasons |= self._ctx.outlook.waiting
+        news = personal_news(miners, self._common(state, model), self._ctx.ranking.table, [*self._view.recent], reasons)
         return await off_loop(lambda: [self._ctx.orders.signer.seal("news", self.amend(each)) for each in news])
 
     def _common(self, state: RunState, model: FinalModel | None) -> News:
         """Return what all miners are told, without a receiver."""
         trained = self._ctx.config.model
-        left = self._progress.seconds_left if state == "running" else None
+        view = self._view
+        progress = view.progress
+        left = view.seconds_left if state == "running" else None
         return News(
             run_id=self._ctx.directory.run_id,
             sender=self._ctx.orders.signer.hotkey,
             receiver="",
             state=state,
-            round=self._round,
-            tokens=self._progress.tokens,
-            progress=self._progress.done,
-            val_loss=self._val_loss,
+            round=self._view.round,
+            tokens=progress.tokens,
+            progress=progress.done,
+            val_loss=view.initial_loss if view.held_out_loss is None else view.held_out_loss,
             title=printable(trained.name),
             parameters=trained.shape.without_lora().spec().parameters,
             seconds_left=None if left is None else int(left),
-            stall=stall_line(self._progress, time.monotonic() - self._round_ended),
-            speedup=self._progress.speedup,
-            token_factor=self._progress.gain.token_factor if self._progress.gain else 1.0,
+            stall=stall_line(progress, view.idle_seconds),
+            speedup=progress.speedup,
+            token_factor=progress.gain.token_factor if progress.gain else 1.0,
             model=model,
             among_friends=is_among_friends(self._ctx.config),
         )

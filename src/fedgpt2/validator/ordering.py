@@ -24,7 +24,6 @@ from fedgpt2.validator.judging import trust_of
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.plan.candidates import Group
 from fedgpt2.validator.plan.gradient_orders import Plan
-from fedgpt2.validator.plan.lineup import time_outside
 from fedgpt2.validator.plan.queue import queued
 from fedgpt2.validator.plan.retrial import is_on_retrial
 from fedgpt2.validator.plan.roster import Known, Roster, select
@@ -98,11 +97,12 @@ async def prepare_round(ctx: RunContext, now: RoundState, *, everyone: bool) -> 
     _tell_excluded(selection, connected, left_out)
     for hotkey in left_out.keys() & selection.roster.slots.keys():
         ctx.membership.close_vacancies(hotkey, selection.roster.members)
-    _note_waiting(ctx, connected, plan)
-    _note_forecast(ctx, plan)
+    _note_plan(ctx, connected, plan)
     asked = {issued.miner.hotkey for issued in orders}
     is_closing = plan.record.streaming and plan.record.streaming.is_closing  # it waits for all that hold steps
-    roster = selection.roster.without(ctx.waiting).with_orders(asked, left_out, () if is_closing else plan.outside)
+    roster = selection.roster.without(ctx.outlook.waiting).with_orders(
+        asked, left_out, () if is_closing else plan.outside
+    )
     return PreparedRound(dataclasses.replace(selection, roster=roster), plan, deal, snapshot, orders)
 
 
@@ -152,7 +152,7 @@ class Selection:
             downloading=self.downloading,
             audited=audited,
             may_close=not self.everyone,
-            stops=ctx.ending is not None,
+            stops=ctx.ending.cause is not None,
         )
         return plan_for(ctx.config, dataclasses.replace(ctx.workload, tokens=position.before), self._supply(), request)
 
@@ -173,9 +173,9 @@ class Selection:
             checked=doubts_in(table).checked if any(is_unaudited(ctx.config, miner) for miner in miners) else None,
             may_wait=() if self.everyone else _may_wait(ctx, miners),
             on_retrial=[hotkey for hotkey, member in failed.items() if is_on_retrial(hotkey, member, table, records)],
-            outside=ctx.outside,
+            outside=ctx.outlook.outside,
             leaving=self.leaving,
-            parting=ctx.parting,
+            parting=ctx.outlook.parting,
             check_share=mean_check_share(budget) if trusts_friends(ctx.config) else budget,
         )
 
@@ -197,7 +197,7 @@ class Selection:
         # nobody has answered the last attempt, perhaps for lack of the memory or the time for all fragments
         if stream and stream.is_closing and self.everyone:
             return False
-        if stream and not stream.is_closing and self.ctx.ending:
+        if stream and not stream.is_closing and self.ctx.ending.cause:
             return False
         is_duplex = stream and stream.patience is not UNSET
         if is_duplex and not all(each.duplex for each in asked):
@@ -303,24 +303,15 @@ def _may_wait(ctx: RunContext, miners: Collection[ConnectedMiner]) -> Collection
     return unable if may_wait(miners, unable, ctx.membership, work, min_miners=ctx.config.round.min_miners) else ()
 
 
-def _note_waiting(ctx: RunContext, connected: Mapping[Hotkey, ConnectedMiner], plan: Plan) -> None:
-    """Note the miners that wait because the round of `plan` streams, and tell each why when that begins."""
+def _note_plan(ctx: RunContext, connected: Mapping[Hotkey, ConnectedMiner], plan: Plan) -> None:
+    """Tell each miner why it must wait if the round of `plan` streams, and say if the run is too short for them."""
     miners = connected.values()
+    outlook = ctx.outlook
     unable = reasons_to_wait(miners, audited=ctx.training.meter.audits(miners)) if plan.record.streaming else {}
-    waiting = {key: why for key, why in unable.items() if not (plan.windows.get(key) or key in plan.record.left_out)}
-    for hotkey in sorted(waiting.keys() - ctx.waiting.keys()):
-        ctx.collector.tell(connected[hotkey], waiting[hotkey], with_notice=True)
-    ctx.waiting.clear()
-    ctx.waiting.update(waiting)
-
-
-def _note_forecast(ctx: RunContext, plan: Plan) -> None:
-    """Note which miners `plan` would rather do without, and say if the run is too short for its group."""
-    kept = {hotkey: seconds for hotkey, seconds in ctx.outside.items() if hotkey not in plan.record.left_out}
-    ctx.outside = time_outside(kept, plan.outside, ctx.workload.seconds)
-    ctx.parting = plan.parting
-    if length := length_to_advise(ctx.config, plan, ctx.workload.tokens, ctx.named_length):
-        ctx.named_length = length
+    for hotkey in outlook.note(plan, unable, ctx.workload.seconds):
+        ctx.collector.tell(connected[hotkey], unable[hotkey], with_notice=True)
+    if length := length_to_advise(ctx.config, plan, ctx.workload.tokens, outlook.named_length):
+        outlook.advised(length)
         ctx.collector.notice(length_notice(ctx.config, length))
 
 

@@ -1,7 +1,7 @@
 """Check the settings of a validator, and build the parts that leaders, followers and simulations all have."""
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from fedgpt2.batch import Batch
 from fedgpt2.config import ValidatorConfig
@@ -14,19 +14,21 @@ from fedgpt2.event_loop import Stop
 from fedgpt2.model.hardware import peak_memory
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.terms import NO_TERM, Term
+from fedgpt2.reporting.ledger.stored_end import EndCause, RunEnd
 from fedgpt2.reporting.observe.audience import is_among_friends
-from fedgpt2.reporting.observe.observer import RunEnd, RunStart
+from fedgpt2.reporting.observe.observer import Observer, RunStart
 from fedgpt2.training import codec
 from fedgpt2.training.algorithms import all_algorithms
+from fedgpt2.types import Hotkey
 from fedgpt2.validator.aggregation.registry import rule_of
-from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.context import Buffers, RunContext
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.orders import OrderBook
+from fedgpt2.validator.plan.schedule import stops_early
 from fedgpt2.validator.ranking.rank import by_place
 from fedgpt2.validator.ranking.table import check_ranking, doubts_in, pays_by_period, ranks
 from fedgpt2.validator.run.directory import RunDirectory
 from fedgpt2.validator.run.summary import read_rounds
-from fedgpt2.validator.step.training import Training
 
 __all__ = ["build_context", "check_names", "check_sequence", "most_miners", "run_end", "run_start"]
 
@@ -66,7 +68,7 @@ def most_miners(config: ValidatorConfig) -> int:
 def build_context(
     config: ValidatorConfig,
     directory: RunDirectory,
-    training: Training,
+    buffers: Buffers,
     corpus: DataSet,
     signer: Signer,
     collector: Collector,
@@ -80,14 +82,13 @@ def build_context(
     orders = OrderBook(config, corpus, signer, directory.run_id, term)
     with contextlib.closing(directory.ledger.reader()) as ledger:
         known = read_rounds(config, ledger, timed=timed, direct=directory.direct)
-    ctx = RunContext(config, directory, training, corpus, orders, collector, report, stop, *known, timed=timed)
     if isinstance(corpus, Corpus):
-        ctx.workload.deck = corpus.usable(ctx.workload.deck)
-    if (config.run.patience or directory.direct) and len(report):
-        ctx.first_pass = corpus.training_tokens()
+        known.workload.deck = corpus.usable(known.workload.deck)
     if pays_by_period(config.ranking):
-        ctx.checks = directory.restore_checks(doubts_in(ctx.ranking.table).open_checks, signer.hotkey)
-    return ctx
+        directory.restore_checks(doubts_in(known.ranking.table).open_checks, signer.hotkey)
+    first_pass = corpus.training_tokens() if (config.run.patience or directory.direct) and len(report) else 0
+    parts = config, directory, buffers, corpus, orders, collector, report, stop
+    return RunContext(*parts, *known, timed=timed, first_pass=first_pass)
 
 
 def run_start(ctx: RunContext, axons: Sequence[str], done: int) -> RunStart:
@@ -102,6 +103,7 @@ def run_start(ctx: RunContext, axons: Sequence[str], done: int) -> RunStart:
         axons=() if ctx.directory.direct else tuple(axons),  # direct rounds expect no miner
         rounds=ctx.config.rounds,
         tokens=ctx.config.tokens,
+        stops_early=stops_early(ctx.config) and bool(len(ctx.report)),
         resumed_after=done,
         trained=ctx.workload.tokens,
         aggregation=ctx.config.aggregation.rule,
@@ -128,11 +130,24 @@ def _small(manifest: Manifest) -> bool:
     return manifest.pools[Pool.ASSIGN] <= pages and not has_row_groups(manifest.source)
 
 
-def run_end(ctx: RunContext) -> RunEnd:
-    """Return the data for observers, such as the console, at the end of the run."""
+def run_end(ctx: RunContext, cause: EndCause) -> RunEnd:
+    """Return the data for observers, such as the console, at the end of the run. Blocking."""
+    rounds = ctx.directory.ledger.last_round()
+    best = ctx.training.best.state if ctx.training.best else None
+    is_earlier = best is not None and not best.is_tie
     return RunEnd(
         run_dir=str(ctx.directory.path),
-        rounds=ctx.directory.ledger.last_round(),
+        rounds=rounds,
         peak_mb=peak_memory() / 1e6,
         verified_tokens={line.hotkey: line.total for line in by_place(ranks(ctx.ranking.table)) if line.total},
+        cause=cause,
+        kept_round=best.round if best and is_earlier else rounds,
+        kept_loss=best.loss if best and is_earlier else None,
     )
+
+
+def recall_names(names: Mapping[Hotkey, str], observer: Observer) -> None:
+    """Report the stored names in their order, whichever miners were the first to connect after a restart."""
+    for hotkey, name in names.items():
+        observer.named(hotkey, "")
+        observer.named(hotkey, name)

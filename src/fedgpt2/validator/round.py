@@ -1,10 +1,10 @@
-"""A round, for a leader and for its followers: `train_round`, `take_step` and `judge_round` show all steps in order.
+"""A round, for a leader and for its followers: `train_round`, `take_step` and `JudgedRound` show all steps in order.
 
 The leader orders the work and decides on the step (`leading`); a follower fetches both from the leader, and checks them
 (`followers.following`). Everything else is the same for both. Followers get the rounds through a `RoundListener`.
 
 `train_round` leaves the weights as they are, so it may be cancelled at any await; the other two must not be.
-`judge_round` runs while the miners already compute the next round. Blocking work runs in threads (`RoundState.work`).
+`JudgedRound` runs while the miners already compute the next round. Blocking work runs in threads (`RoundState.work`).
 
 Who could hurt the model, and where that is stopped: `step.admission` lists the checks of each contribution,
 `aggregation.default` the defences against valid ones, and `followers.replay` the checks of a leader.
@@ -12,7 +12,6 @@ Who could hurt the model, and where that is stopped: `step.admission` lists the 
 
 from functools import partial
 
-from msgspec import UNSET
 from msgspec.structs import replace
 
 from fedgpt2.event_loop import off_loop
@@ -20,7 +19,8 @@ from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.validator.audit.seed import RoundSeed
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.judging import commit_round, evaluate_round, measure_round, note_chores, note_round, trust_of
-from fedgpt2.validator.leading import Judged, Leading
+from fedgpt2.validator.leading import Leading
+from fedgpt2.validator.mode import Judged, PendingRound
 from fedgpt2.validator.ordering import prepare_round
 from fedgpt2.validator.plan.schedule import Position
 from fedgpt2.validator.roles import Role
@@ -35,7 +35,7 @@ async def lead_round(
 ) -> tuple[Leading, Decided]:
     """Select the miners, plan and write their orders, and run `train_round` as the leader. Raises a SetupError.
 
-    `judged`: the `judge_round` of the round before, which may still be running.
+    `judged`: the rest of the round before, which may still be running.
     `everyone`: the last attempt at this round has failed, so no miner is suspended or left out.
     """
     prepared = await prepare_round(ctx, now, everyone=everyone)
@@ -80,28 +80,42 @@ async def take_step(ctx: RunContext, role: Role, decided: Decided) -> Stepped:
     return stepped
 
 
+class JudgedRound(PendingRound):
+    """The rest of a round: publish it, audit the miners, evaluate and save the weights, rank, and send receipts."""
+
+    overlaps = True
+
+    def __init__(self, ctx: RunContext, role: Role, stepped: Stepped) -> None:
+        super().__init__(ctx, role.now, stepped.record)
+        self.position = stepped.position
+        self._role = role
+        self._stepped = stepped
+
+    async def audit(self) -> RoundRecord:
+        """Audit the answers, and recompute the local steps of earlier rounds whose states have arrived."""
+        # followers get the round first: should this validator fail during its audits, they need not repeat it
+        self._delivered = self.ctx.directory.outbox.delivered()
+        self._published = await self.ctx.listener.publish(self._stepped, self._delivered)
+        evidence = await self.now.work("rank", measure_round, self.ctx, self._stepped.decided)
+        return replace(self.record, evidence=evidence)
+
+    async def conclude(self, record: RoundRecord) -> RoundRecord:
+        """Add what only the role knows."""
+        record = await self._role.conclude(self._stepped.decided, record)
+        self.must_save = self._role.must_save
+        return record
+
+    async def commit(self, record: RoundRecord, checkpoint: str | None) -> RoundRecord:
+        """Rank the miners, commit the round, and send its receipts."""
+        ctx = self.ctx
+        signed, settled = self._role.stated or (self._published, self._delivered)
+        record, receipts = await off_loop(commit_round, ctx, record, signed, checkpoint, settled)
+        ctx.directory.outbox.forget(self._delivered)
+        ctx.listener.committed(self.now.number, partial(self._role.deliver, receipts))
+        return record
+
+
 async def judge_round(ctx: RunContext, role: Role, stepped: Stepped) -> RoundRecord:
-    """Publish the round, audit the miners, evaluate and save the weights if due, rank, commit, and send receipts."""
-    now = role.now
-    directory = ctx.directory
-
-    # followers get the round first: should this validator fail during its audits, they need not repeat it
-    delivered = directory.outbox.delivered()
-    published = await ctx.listener.publish(stepped, delivered)
-
-    # audit the answers, and recompute the local steps of earlier rounds whose states have arrived
-    evidence = await now.work("rank", measure_round, ctx, stepped.decided)
-    val_loss, sample = await evaluate_round(ctx, now, stepped.position)
-    record = replace(stepped.record, evidence=evidence, val_loss=val_loss, sample=sample)
-    record = await role.conclude(stepped.decided, record)
-
-    due = role.must_save or directory.checkpoint_due(now.number, ctx.config.checkpoint.every, ctx.training)
-    checkpoint = await now.work("checkpoint", directory.save, now.number, now.attempt, ctx.training) if due else None
-
-    bits = UNSET if val_loss is None else ctx.corpus.tokenizer.bits_per_byte(val_loss, ctx.report.targets)
-    record = replace(record, val_bits_per_byte=bits, seconds=now.clock.seconds())
-    signed, settled = role.stated or (published, delivered)
-    record, receipts = await off_loop(commit_round, ctx, record, signed, checkpoint, settled)
-    directory.outbox.forget(delivered)
-    ctx.listener.committed(now.number, partial(role.deliver, receipts))
-    return record
+    """Do the rest of a round at once, as a follower does, whose rounds come from its leader."""
+    pending = JudgedRound(ctx, role, stepped)
+    return await pending.commit(*await pending.secure(partial(evaluate_round, ctx)))

@@ -6,9 +6,9 @@ Stepped       the weights are new; audits, evaluation and ranking are still to c
 """
 
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple, ParamSpec, TypeVar
+from typing import ParamSpec, TypeVar
 
 from msgspec import UNSET
 from msgspec.structs import asdict, replace
@@ -33,7 +33,7 @@ from fedgpt2.validator.plan.schedule import Position
 from fedgpt2.validator.step.admission import AdmissionResult
 from fedgpt2.validator.step.update import Combined, SkipReason, Step
 
-__all__ = ["Aggregated", "Clock", "Decided", "ExactChecks", "PendingRound", "RoundState", "Stepped", "admitted_in"]
+__all__ = ["Aggregated", "Clock", "Decided", "ExactChecks", "RoundState", "Stepped", "admitted_in"]
 
 _NO_STEP: Mapping[SkipReason | None, str] = {
     SkipReason.TOO_FEW: "no step this round: too few gradients were admitted",
@@ -82,6 +82,12 @@ class Clock:
         saving = min(now - self._last, before.checkpoint)
         self._phases |= {"checkpoint_wait": saving, "rank_wait": now - self._last - saving}
         self._last = now
+
+    def skip(self, seconds: float) -> None:
+        """Leave `seconds` of the time since the last mark out of the round, such as the wait for an absent site."""
+        seconds = min(seconds, time.monotonic() - self._last)
+        self._began += seconds
+        self._last += seconds
 
     def begin_next(self) -> None:
         """Stop counting the total time of this round, because the next round starts now.
@@ -186,15 +192,6 @@ class Stepped:
     def position(self) -> Position:
         """The round's place in the run, with the tokens by which it has advanced the schedule."""
         return Position(self.record.round, self.decided.aggregated.position.before, self.record.progress)
-
-
-class PendingRound(NamedTuple):
-    """A checked or direct round after its steps. The next one may begin while `commit` runs."""
-
-    now: RoundState
-    record: RoundRecord  # so far
-    position: Position
-    commit: Callable[[], Awaitable[RoundRecord]]  # does the rest of the round, and returns its final record
 
 
 def admitted_in(results: Sequence[AdmissionResult]) -> list[AdmittedGradient]:

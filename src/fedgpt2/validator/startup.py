@@ -1,60 +1,53 @@
 """The start of a run, in the stages that leaders, followers, simulations and the doctor share.
 
     resolved        the typed settings, checked, with the model's sizes and all defaults that need no data
+    open_text       the data set, as the run in `--run.dir` reads it
     fit_to_data     the lengths that follow from the data set; the doctor and `fedgpt2 plan` stop here
     prepare_run     the same with the validation set and a frozen base; a follower has the leader's settings instead
-    load_run        the weights, the optimizer and the validation sequences, from the run's open directory
+    open_run        the directory, the weights, the miners and the context; a `Start` has the differences
 
 Each returns a value, and raises a FedGPT2Error with a one-line message. The last two raise Stopped after a stop.
 """
 
-from collections.abc import Callable
-from contextlib import suppress
-from dataclasses import replace
+import os
+from collections.abc import AsyncIterator
+from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from fedgpt2.batch import Batch
-from fedgpt2.config import ValidatorConfig
+import torch
+
+from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.config.defaults import with_profile
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.dataset import DataSet
-from fedgpt2.data.sources import notices, split_notice
+from fedgpt2.data.sources import divide, notices, open_source, split_notice
 from fedgpt2.data.spool import Progress
-from fedgpt2.errors import CheckpointError
-from fedgpt2.event_loop import Stop, off_loop, until_stopped
-from fedgpt2.model.chat.template import ChatTemplate
+from fedgpt2.errors import CheckpointError, UsageError
+from fedgpt2.event_loop import Stop, entered_off_loop, off_loop, until_stopped
 from fedgpt2.model.pretrained.folder import with_size
 from fedgpt2.model.state import FlatState
+from fedgpt2.protocol.identity.signing import Signer
+from fedgpt2.protocol.terms import NO_TERM, Term
+from fedgpt2.reporting.ledger.run_info import read_info
+from fedgpt2.reporting.ledger.stored_end import infer_end, store_outcome
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.text import announced
-from fedgpt2.validator.parts import check_names
-from fedgpt2.validator.run.directory import RunDirectory
+from fedgpt2.validator.context import Buffers, RunContext
+from fedgpt2.validator.miners.collector import Collector
+from fedgpt2.validator.parts import build_context, check_names, most_miners
+from fedgpt2.validator.plan.schedule import max_order_windows
+from fedgpt2.validator.run.directory import RunDirectory, begun_manifest, open_run_directory
+from fedgpt2.validator.run.former_reading import KeepBest, adopt_reading, replaced_manifest, with_split
 from fedgpt2.validator.run.initial_weights import fetch_base, fetch_initial_weights
-from fedgpt2.validator.run.length import steps_notice, with_epochs, with_length, with_steps
-from fedgpt2.validator.run.migration.reading import KeepBest, adopt_reading, replaced_manifest
-from fedgpt2.validator.run.recipe import run_template
+from fedgpt2.validator.run.length import longest_sequence, steps_notice, with_epochs, with_length, with_steps
+from fedgpt2.validator.run.recipe import earlier_rows, first_split, run_template, run_tokenizer
+from fedgpt2.validator.run.requirements import check_machine
 from fedgpt2.validator.run.settings import resolve_for_run
-from fedgpt2.validator.run.validation import overlap_notice, with_validation
+from fedgpt2.validator.run.validation import data_of, overlap_notice, with_validation
 from fedgpt2.validator.step.training import Training
 
-__all__ = ["LoadedRun", "PreparedRun", "fit_to_data", "load_run", "prepare_run", "resolved"]
-
-
-class PreparedRun(NamedTuple):
-    """All that a run's directory is opened with."""
-
-    config: ValidatorConfig  # with the lengths that follow from the data, and the digest of a frozen base
-    corpus: Corpus
-    template: ChatTemplate
-
-
-class LoadedRun(NamedTuple):
-    """A run that is ready for its next round."""
-
-    config: ValidatorConfig
-    training: Training
-    done: int  # the round after which a leader goes on
-    report: Batch  # the validation sequences
+__all__ = ["LoadedRun", "Start", "fit_to_data", "open_run", "open_text", "prepare_run", "resolved"]
 
 
 def resolved(given: ValidatorConfig) -> ValidatorConfig:
@@ -64,6 +57,38 @@ def resolved(given: ValidatorConfig) -> ValidatorConfig:
     """
     check_names(with_profile(given))
     return resolve_for_run(with_size(given))
+
+
+def open_text(config: ValidatorConfig, progress: Progress | None = None) -> Corpus:
+    """Open the text of a run; `config` must be resolved, and `with_length` then fits it to the text."""
+    begun = begun_manifest(config)
+    if _is_run_directory(config):
+        raise UsageError(
+            f"--run.dir {config.run.dir} is the folder of the data set; name another, which may lie inside it"
+        )
+    source = open_source(data_of(config, begun), begun, progress, run_template(config), first_split(config))
+    corpus = divide(
+        source,
+        config.data,
+        config.model.shape.window,
+        config.run.seed,
+        max_order_windows(config),
+        tokenizer=run_tokenizer(config, source),
+        eval_windows=config.run.eval_windows,
+        begun=begun,
+        longest=longest_sequence(config),
+        progress=progress,
+    )
+    corpus = with_split(config, corpus)
+    corpus.earlier = earlier_rows(config, corpus)
+    return corpus
+
+
+def _is_run_directory(config: ValidatorConfig) -> bool:
+    """Whether `--data.source` names the run's directory, whose files would become text."""
+    text = os.path.expanduser(config.data.source.removeprefix("text:"))
+    is_file = config.data.source not in ("sample", "refinedweb")
+    return is_file and os.path.realpath(text) == os.path.realpath(path_of("--run.dir", config.run.dir))
 
 
 def fit_to_data(
@@ -93,8 +118,8 @@ async def prepare_run(
     stop: Stop,
     observer: Observer,
     keep_best: KeepBest | None = None,
-) -> PreparedRun:
-    """Return a run with its final settings, after fetching the frozen base if it has one.
+) -> ValidatorConfig:
+    """Return the final settings of a run, after fetching the frozen base if it has one.
 
     `config`: the resolved settings.
     `typed`: the same before they were resolved; only those that are still open there follow the data.
@@ -108,9 +133,8 @@ async def prepare_run(
         config = await until_stopped(stop, off_loop(with_validation, config, typed, corpus))
     if line := steps_notice(usual, config.optimizer):
         observer.explain(line)
-    template = await off_loop(run_template, config)
     for line in notices(corpus.source):
-        observer.notice(line)
+        (observer.explain if line.startswith("packed: ") else observer.notice)(line)
     if split := split_notice(config.data, corpus.source):
         observer.notice(split)
     if overlap := await off_loop(overlap_notice, config, corpus):
@@ -120,38 +144,95 @@ async def prepare_run(
         observer.announce(await off_loop(adopt_reading, config, corpus.manifest, keep_best))
     elif corpus.manifest.trained_on_held_out:
         observer.notice("this run may have trained on its held-out data, so it has no validation loss")
-    return PreparedRun(config, corpus, template)
+    return config
 
 
-async def load_run(
-    config: ValidatorConfig,
-    corpus: DataSet,
-    directory: RunDirectory,
-    *,
-    build: Callable[[ValidatorConfig, FlatState | None], Training],
-    stop: Stop,
-    observer: Observer,
-    follows: bool = False,
-) -> LoadedRun:
-    """Load the newest checkpoint in `directory`, or the initial weights of a new run.
+@dataclass(kw_only=True)
+class Start:
+    """What the kinds of validators do differently while `open_run` opens their run. This one has no miners."""
 
-    `config`, `corpus`: the final settings and data set.
-    `build`: allocates the training state for some settings and initial weights (None: random ones).
-    `follows`: whether the weights will come from a leader.
-    """
+    signer: Signer
+    device: torch.device
+    stop: Stop
+    observer: Observer
+    term: Term = NO_TERM
+    follows: bool = False  # whether the weights will come from a leader
+    timed: bool = True  # see `RunContext`
+
+    def directory(self, config: ValidatorConfig, data: DataSet) -> AbstractContextManager[RunDirectory]:
+        """Create or open the run's directory. Blocking."""
+        return open_run_directory(config, data, template=run_template(config))
+
+    async def prepare(self, config: ValidatorConfig, directory: RunDirectory, stack: AsyncExitStack) -> None:
+        """Check that the run fits this machine. `stack` is closed after the run, and before its directory."""
+        miners = most_miners(config) or config.data.max_slots * self.follows
+        self.observer.explain(await off_loop(check_machine, config, self.device, miners))
+
+    def build(self, config: ValidatorConfig, directory: RunDirectory, weights: FlatState | None) -> Training:
+        """Allocate the training state, with the initial `weights`; None: random ones. Blocking."""
+        return Training(config, self.device, weights, direct=directory.direct)
+
+    async def connect(self, run: "LoadedRun", stack: AsyncExitStack) -> Collector:
+        """Let the miners in, until `stack` is closed."""
+        return Collector(self.signer, run.directory.outbox, run.directory.buffers.lease, self.observer.notice)
+
+    async def gather(self, run: "LoadedRun", collector: Collector) -> "LoadedRun":
+        """Return the run with the settings and the data that follow from what its miners say. It may be cancelled."""
+        return run
+
+    async def complete(self, ctx: RunContext) -> RunContext:
+        """Return the context with the parts that only this kind of validator has."""
+        return ctx
+
+
+class LoadedRun(NamedTuple):
+    """A run whose weights are in memory."""
+
+    config: ValidatorConfig
+    data: DataSet
+    directory: RunDirectory
+    buffers: Buffers
+    done: int  # the round after which a leader goes on
+
+
+@asynccontextmanager
+async def open_run(config: ValidatorConfig, data: DataSet, start: Start) -> AsyncIterator[tuple[RunContext, int]]:
+    """Open the run with these final settings, and build each of its parts once; yields them, and its last round."""
+    stop = start.stop
+    async with AsyncExitStack() as stack:
+        directory = await stack.enter_async_context(entered_off_loop(await off_loop(start.directory, config, data)))
+        start.observer.opened(str(directory.path))
+        await start.prepare(config, directory, stack)
+        run = await _load(config, data, directory, start)
+        if isinstance(data, Corpus):
+            data.prefetch_held_out()
+        report = await until_stopped(stop, off_loop(data.validation, config.run.eval_windows))
+
+        collector = await start.connect(run, stack)
+        run = await until_stopped(stop, start.gather(run, collector))
+
+        parts = run.config, directory, run.buffers, run.data, start.signer, collector, report, stop, start.term
+        ctx = await until_stopped(stop, off_loop(build_context, *parts, timed=start.timed))
+        yield await start.complete(ctx), run.done
+
+
+async def _load(config: ValidatorConfig, data: DataSet, directory: RunDirectory, start: Start) -> LoadedRun:
+    """Load the newest checkpoint in `directory`, or the initial weights of a new run."""
+    observer = start.observer
     weights = None
-    if not follows:
+    if not start.follows:
+        await off_loop(lambda: infer_end(directory.ledger, read_info(directory.path)))
         config = replace(config, model=replace(config.model, init=directory.init))
         if not await off_loop(directory.ledger.checkpoints, 1):
-            weights = await fetch_initial_weights(config.model, stop, observer)
+            weights = await fetch_initial_weights(config.model, start.stop, observer)
     async with announced("preparing the run", observer.waiting):
-        training = await off_loop(build, config, weights)
+        training = await off_loop(start.build, config, directory, weights)
         del weights  # or this copy would stay in memory beside the validation's
         done = 0
-        if follows:
+        if start.follows:
             with suppress(CheckpointError):  # the leader's checkpoint replaces all but history and best weights
                 await off_loop(directory.restore, training, observer.notice)
         else:
             done = await off_loop(directory.resume, config, training, observer.notice)
-        reading = off_loop(corpus.validation, config.run.eval_windows)
-        return LoadedRun(config, training, done, await until_stopped(stop, reading))
+        await off_loop(store_outcome, directory.ledger, None)
+        return LoadedRun(config, data, directory, Buffers(training), done)

@@ -251,6 +251,7 @@ class FakeChain:
             "MinAllowedWeights": lambda: self.fewest_weights,
             "MaxWeightsLimit": lambda: int(65535 * self.max_weight),
             "SubnetEpochConsensus": lambda: self.consensus,
+            "MechanismCountCurrent": lambda: 1,
             "Tempo": lambda: self.tempo,
             "RevealPeriodEpochs": lambda: self.reveal_epochs,
             "LastEpochBlock": lambda: self._epoch_block,

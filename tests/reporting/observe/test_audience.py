@@ -16,13 +16,14 @@ from fedgpt2.protocol.pay import NOT_AUDITED
 from fedgpt2.protocol.round_record import PhaseSeconds, Work
 from fedgpt2.reporting.dashboard.live import LiveRun
 from fedgpt2.reporting.ledger.receipts import receipts_of
+from fedgpt2.reporting.ledger.stored_end import RunEnd
 from fedgpt2.reporting.observe.audience import concerns, is_among_friends, was_among_friends
 from fedgpt2.reporting.observe.console import Live
 from fedgpt2.reporting.observe.json_lines import JsonLines
+from fedgpt2.reporting.observe.lines import Lines
 from fedgpt2.reporting.observe.miner_display import MinerDisplay
 from fedgpt2.reporting.observe.miner_screen import friendly_line, news_line
-from fedgpt2.reporting.observe.observer import Both, RunEnd, RunStart
-from fedgpt2.reporting.observe.text import Lines
+from fedgpt2.reporting.observe.observer import Both, RunStart
 from fedgpt2.validator.news import personal_news
 from fedgpt2.validator.ranking.table import Table
 from fedgpt2.validator.run.notices import Watch
@@ -91,10 +92,12 @@ def test_a_host_sees_who_helps_and_a_validator_the_audits(among_friends):
     live = Live(terminal())
     both = begun(Both(live, Lines(lines.append)), among_friends=among_friends)
     both.round_done(with_ada(ADA, val_loss=4.25, seconds=PhaseSeconds(total=2, rank=1, rank_wait=0.5)))
+    assert "left" in shown(live)
     both.finished(RunEnd(verified_tokens={HOST.hotkey: 3072, ADA.hotkey: 1024}))
+    assert "left" not in shown(live)
     for text in (shown(live), "\n".join(lines)):
         assert bool(TERMS.search(text)) != among_friends
-        assert all(part in text for part in ("4.250", "tokens/s", "left", "Ada", "1,024"))
+        assert all(part in text for part in ("4.250", "tokens/s", "Ada", "1,024"))
     assert ("25%" in row_of("Ada", live)) == among_friends
 
 

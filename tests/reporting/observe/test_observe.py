@@ -17,14 +17,17 @@ from rich.console import Console
 from fedgpt2.config import Model
 from fedgpt2.errors import Reason, UsageError
 from fedgpt2.protocol.round_record import MinerRecord, PhaseSeconds, PlanRecord, RoundRecord
+from fedgpt2.reporting.ledger.stored_end import RunEnd
 from fedgpt2.reporting.observe.board import Board
 from fedgpt2.reporting.observe.chart import HELD_OUT, TRAIN, UNIGRAM, loss_chart
 from fedgpt2.reporting.observe.console import Live, miners_table
 from fedgpt2.reporting.observe.factory import observer_for
+from fedgpt2.reporting.observe.lines import Lines, closing_line, round_line
 from fedgpt2.reporting.observe.names import short_key
-from fedgpt2.reporting.observe.observer import Both, RunEnd, RunStart
+from fedgpt2.reporting.observe.observer import Both, RunStart
+from fedgpt2.reporting.observe.progress import PhaseTimes
 from fedgpt2.reporting.observe.reasons import EXPLANATIONS
-from fedgpt2.reporting.observe.text import Lines, PhaseTimes, closing_line, count, duration, loss, round_line
+from fedgpt2.reporting.observe.text import count, duration, loss
 from fedgpt2.units import volume
 from tests.support.records import miner_record, round_record
 
@@ -69,7 +72,7 @@ def test_the_board_adds_up() -> None:
     for number in (1, 2, 3):
         initial = 10.8 if number == 1 else None
         board.round_done(row(number, 9.0 if number == 2 else None, applied=number != 3, initial_val_loss=initial))
-    assert board.initial == 10.8
+    assert board.initial_loss == 10.8
     assert board.train == [(1, 10.75), (2, 10.5), (3, 10.25)]
     assert board.held_out == [(2, 9.0)]
     assert (board.tokens, board.times.total, board.bytes_down, board.kept) == (3072, 4.5, 6_000_000, 1)
@@ -140,11 +143,12 @@ def test_plain_lines_tell_the_whole_run() -> None:
     lines.round_done(row(1))
     lines.notice("a miner left")
     lines.finished(END)
-    assert said[0] == "run runs/x: nano (7.3M parameters), data set sample, 2 miners"
+    assert said[0] == "run runs/x: nano (7.3M parameters), data set sample, 2 miners, for 20 rounds"
     assert said[1] == "baselines for the validation loss: unigram model 6.700"
     assert said[2] == "looking for miners"
     assert said[3].startswith("round 1/20  ")
-    assert said[5:] == ["a miner left", "3 rounds in runs/x, peak memory 700.0 MB, 1.50 s per round: sending 0.10"]
+    assert said[6].startswith("finished after round 3")
+    assert said[5::2] == ["a miner left", "3 rounds in runs/x, peak memory 700.0 MB, 1.50 s per round: sending 0.10"]
     lines.started(msgspec.structs.replace(START, resumed_after=7, unigram_loss=None))
     assert said[-1].endswith("resuming after round 7")
 

@@ -66,7 +66,8 @@ def test_wandb_has_one_run_for_each_run_directory_even_after_a_move(tmp_path, wa
     assert first == restarted == moved != copied
     run = wandb.init.return_value
     assert run.config.update.call_args.args == ({"optimizer": {"lr": 0.25}},)
-    assert run.log.call_args.kwargs["step"] == 700
+    assert run.log.call_args.args[0]["tokens"] == 700
+    assert "step" not in run.log.call_args.kwargs  # W&B would drop the rounds that are repeated after a crash
     assert run.finish.call_count == 4
 
 
@@ -74,7 +75,7 @@ def test_the_callers_wandb_run_keeps_its_steps_and_stays_open(tmp_path, wandb):
     wandb.run = wandb.init.return_value
     write_rounds("wandb", tmp_path)
     assert wandb.run.log.call_args.args[0]["tokens"] == 700
-    assert wandb.run.log.call_args.kwargs["step"] is None
+    assert "step" not in wandb.run.log.call_args.kwargs
     assert not wandb.run.finish.called
 
 

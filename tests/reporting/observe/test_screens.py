@@ -14,14 +14,15 @@ from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.news import News
 from fedgpt2.protocol.round_record import ForecastRecord, Gain, PhaseSeconds, PlanRecord, encode_record
 from fedgpt2.reporting.dashboard.live import LiveRun
+from fedgpt2.reporting.ledger.stored_end import RunEnd
 from fedgpt2.reporting.observe import console, miner_display
 from fedgpt2.reporting.observe.board import Board, totals_of
 from fedgpt2.reporting.observe.console import Live
 from fedgpt2.reporting.observe.earlier import read_losses, read_results
+from fedgpt2.reporting.observe.lines import Lines
 from fedgpt2.reporting.observe.miner_display import MinerDisplay
 from fedgpt2.reporting.observe.miner_screen import help_line
-from fedgpt2.reporting.observe.observer import Both, RunEnd, RunStart
-from fedgpt2.reporting.observe.text import Lines
+from fedgpt2.reporting.observe.observer import Both, RunStart, Waiting
 from fedgpt2.validator.news import personal_news
 from fedgpt2.validator.ranking.rank import by_place, lines_by_score
 from fedgpt2.validator.ranking.table import Table
@@ -59,6 +60,7 @@ def begun(observer):
 def clock(monkeypatch):
     made = SimpleNamespace(now=0.0, monotonic=lambda: made.now)
     monkeypatch.setattr(console, "time", made)
+    monkeypatch.setattr("fedgpt2.reporting.observe.view.time", made)
     monkeypatch.setattr(miner_display, "time", made)
     return made
 
@@ -67,7 +69,7 @@ async def test_a_stall_shows_with_who_is_awaited_until_the_round_ends(clock):
     live = Live(terminal())
     page = LiveRun()
     both = begun(Both(live, page))
-    both.waiting(f"round 3: waiting for {ADA.axon}")
+    both.waiting(Waiting(f"round 3: waiting for {ADA.axon}", 3, {ADA.hotkey: ADA.axon}))
     both.round_done(round_record(2, [ADA, BOB]))  # judged while round 3 runs
     clock.now += 2
     assert "no round" not in shown(live)
@@ -75,14 +77,14 @@ async def test_a_stall_shows_with_who_is_awaited_until_the_round_ends(clock):
     assert "no round has ended for 0:05" in shown(live)
     assert "awaited" in row_of("Ada", live)
     assert "admitted" in row_of("Bob", live)
-    assert "waiting for Ada" in page.state
-    assert json.loads(page.data())["awaited"] == [ADA.hotkey]
+    assert "waiting for Ada" in page.history.state
+    assert json.loads(page.data())["standing"]["awaited"] == [ADA.hotkey]
 
     both.round_done(round_record(3, [BOB], roster={ADA.hotkey: MinerStatus.SUSPENDED}))
     assert "no round" not in shown(live)
     assert "suspended" in row_of("Ada", live)
-    assert page.state == "training"
-    assert json.loads(page.data())["awaited"] == []
+    assert page.history.state == "training"
+    assert json.loads(page.data())["standing"]["awaited"] == []
 
 
 async def test_after_a_restart_page_and_terminal_have_the_same_figures(tmp_path):
@@ -209,7 +211,7 @@ def test_a_known_miner_has_its_name_before_the_first_round():
     both = Both(live, Lines(lines.append))
     both.started(RunStart(axons=(ADA.axon,), hotkeys={ADA.axon: ADA.hotkey}))
     both.named(ADA.hotkey, "host")
-    both.waiting(f"waiting for {ADA.axon}")
+    both.waiting(Waiting(f"waiting for {ADA.axon}", awaited={ADA.hotkey: ADA.axon}))
     assert ADA.axon not in shown(live) + lines[-1]
 
 

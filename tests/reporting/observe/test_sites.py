@@ -15,11 +15,13 @@ from fedgpt2.reporting.ledger.site_groups import Group, Site
 from fedgpt2.reporting.observe.audience import is_among_friends, was_among_friends
 from fedgpt2.reporting.observe.console import Live
 from fedgpt2.reporting.observe.earlier import read_losses
+from fedgpt2.reporting.observe.lines import Lines
 from fedgpt2.reporting.observe.miner_display import MinerDisplay
 from fedgpt2.reporting.observe.miner_screen import MinerScreen, news_line
+from fedgpt2.reporting.observe.observer import Waiting
 from fedgpt2.reporting.observe.sites import SiteRows
-from fedgpt2.reporting.observe.text import Lines
-from fedgpt2.validator.sites.notices import Naming, WaitNotices, gain_lines, group_lines, hold_up_line
+from fedgpt2.reporting.observe.view import RunView
+from fedgpt2.validator.sites.notices import WaitNotices, gain_lines, group_lines, hold_up_line
 from fedgpt2.validator.sites.seats import CODE, Seats
 from tests.reporting.observe.test_audience import TERMS
 from tests.reporting.observe.test_screens import NEWS, row_of, shown, terminal
@@ -94,7 +96,7 @@ def test_a_site_that_has_left_or_changed_its_data_shows_no_former_loss():
 
 def test_the_console_marks_the_sites_that_hold_the_run_up():
     live = begun(Live(terminal()))
-    live.waiting(hold_up_line(1, [ADA], [TINY]))
+    live.waiting(Waiting(hold_up_line(1, [ADA], [TINY]), 1, {ADA: ADA, TINY: TINY}, is_held_up=True))
     assert ["awaited" in row_of(name, live) for name in ("host", "Ada", "Tiny")] == [False, True, True]
     assert re.search("Ada .* connect.* Tiny .* succeed", shown(live))
 
@@ -113,7 +115,7 @@ def test_piped_lines_count_the_sites_and_list_their_losses_when_these_are_measur
 
 
 def test_announced_lines_name_the_sites_and_keep_the_code_for_the_flag():
-    names = begun(Naming()).names
+    names = begun(RunView()).names
     seats = Seats(len(SIZES), frozenset(SIZES), trained=frozenset(SIZES))
     missing = WaitNotices(seats, names).missing([ADA, TINY])
     (gain,) = gain_lines({HOST: (5.0, 3.25)}, names)

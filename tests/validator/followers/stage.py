@@ -22,15 +22,16 @@ from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.system.storage.files import MemoryPool
 from fedgpt2.tools.simulate.miners import SimulatedMiners
 from fedgpt2.tools.simulate.participants import Participants
+from fedgpt2.validator.context import Buffers
 from fedgpt2.validator.followers.leading import publishing
 from fedgpt2.validator.followers.program import follow
 from fedgpt2.validator.followers.server import FollowerPort, serving
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.orders import OrderBook
 from fedgpt2.validator.parts import build_context
-from fedgpt2.validator.program import open_text
 from fedgpt2.validator.run.directory import open_run_directory
 from fedgpt2.validator.run.settings import resolve_for_run
+from fedgpt2.validator.startup import open_text
 from fedgpt2.validator.step.training import Training
 from tests.validator.rounds import run_whole_round
 
@@ -156,7 +157,7 @@ async def leader(config, *, signer=VALIDATORS[0], port=0, term=0, miners=2, host
             miner = ConnectedMiner(each.signer.hotkey, f"miner-{number}", **abilities)
             collector.connect((Timed if miner.streams else MemoryLink)(each, miner, 1 << 20))
         report = corpus.report_batch(directory.key, config.run.eval_windows)
-        ctx = build_context(config, directory, training, corpus, signer, collector, report, Stop())
+        ctx = build_context(config, directory, Buffers(training), corpus, signer, collector, report, Stop())
         ctx = replace(ctx, orders=OrderBook(config, corpus, signer, directory.run_id, Term(term, ())), timed=False)
         try:
             async with listening(signer, port) as served, publishing(ctx, served, seen.notice) as publisher:

@@ -31,6 +31,7 @@ __all__ = ["Standing", "Subnet", "open_subnet", "poll", "repeat"]
 T = TypeVar("T")
 
 _FIRST_PAUSE = 5.0  # seconds; it doubles after each poll, because a new run gives up if it finds no miners in a minute
+_NULL_WEIGHTS = 2_500  # that a validator may set under Null consensus, over all mechanisms of the subnet
 _MAX_AGE = 240  # blocks; a node that is no archive discards the state of a block after about 256 more
 
 # raised by bittensor if it cannot read an answer, for example because the chain was upgraded and bittensor was not
@@ -84,7 +85,8 @@ class Subnet:
             limit = await client.query(("SubtensorModule", "MaxWeightsLimit"), [self.config.netuid], block=graph.block)
             held = weights_of(graph, uid, row, LARGEST if limit is None else int(limit))
             is_early = await self._is_revealed_early(client, uid, held)
-            return Standing(neurons, replace(held, is_null=is_null, is_revealed_early=is_early))
+            most = await self._longest_row(client) if is_null else None
+            return Standing(neurons, replace(held, most=most, is_null=is_null, is_revealed_early=is_early))
 
         standing = await self._request(read)
         self._recent = time.monotonic(), standing.neurons
@@ -154,6 +156,10 @@ class Subnet:
     async def _is_null(self, client: "Client") -> bool:
         consensus = await client.query(("SubtensorModule", "SubnetEpochConsensus"), [self.config.netuid])
         return consensus in ("Null", {"Null": None})
+
+    async def _longest_row(self, client: "Client") -> int:
+        mechanisms = await client.query(("SubtensorModule", "MechanismCountCurrent"), [self.config.netuid])
+        return max(1, _NULL_WEIGHTS // int(mechanisms or 1))
 
     async def _is_revealed_early(self, client: "Client", uid: int, held: ChainWeights) -> bool:
         """Whether the block that last paid has revealed new weights of the validator `uid`; False if it is too old."""

@@ -38,6 +38,7 @@ class ChainWeights:
     reveal_epochs: int = 0  # epochs that end before sent weights show; 0 without commit-reveal
     rate_limit: int = 0  # least time between two sendings
     fewest: int = 0  # hotkeys that must have a weight, unless the validator's own is the only one
+    most: int | None = None  # hotkeys that may have a weight; None: any number
     joined: Mapping[Hotkey, int] = field(default_factory=dict)  # when each hotkey was registered
     owner: Hotkey | None = None  # the hotkey of the subnet's owner, if it is registered; the chain burns its pay
     is_null: bool = False  # whether the subnet has Null consensus, which pays all hotkeys alike if no weight counts

@@ -61,6 +61,11 @@ class ValidatorAddress:
         """Host and port, as in a URL."""
         return host_and_port(self.host, self.port)
 
+    @property
+    def party(self) -> str:
+        """Who is there, as a miner's lines say. Whoever has a link knows the validator as the host."""
+        return f"the host at {self}" if self.secret else f"validator {self}"
+
     def __str__(self) -> str:
         return without_secret(f"{'https://' if self.encrypted else ''}{self.place}{self.prefix}")
 
@@ -84,7 +89,7 @@ async def keep_connected(
     `relay`: is used whenever the validator's address fails.
     Raises SetupError if the link is withdrawn or used up, and HotkeyInUseError.
     """
-    said = _Said(f"validator {to}", say)
+    said = _Said(to.party, say)
     try:
         async with asyncio.TaskGroup() as group:
             for _ in range(CONNECTIONS):
@@ -155,9 +160,9 @@ def _final(error: PeerError | OSError, to: ValidatorAddress) -> SetupError | Non
     if not isinstance(error, Refused):
         return None
     if error.reason is Reason.DUPLICATE_HOTKEY:
-        return HotkeyInUseError(f"validator {to}: {error.detail}; choose another --wallet.hotkey")
+        return HotkeyInUseError(f"{to.party}: {error.detail}; choose another --wallet.hotkey")
     if to.secret and error.reason is Reason.UNKNOWN_CALLER:
-        return SetupError(f"validator {to}: {error.detail}; ask its operator for a new link")
+        return SetupError(f"{to.party}: {error.detail}; ask for a new link")
     return None
 
 

@@ -18,10 +18,13 @@ _OURS = ("--wallet.name", "--wallet.hotkey", "--wallet.path")
 _BTCLI = ("--wallet", "--wallet-hotkey", "--wallet-path")
 
 
-def open_hotkey(wallet: config.Wallet, *, create: bool, notice: Callable[[str], None]) -> core.Keypair:
+def open_hotkey(
+    wallet: config.Wallet, *, create: bool, notice: Callable[[str], None], is_quiet: bool = False
+) -> core.Keypair:
     """Return the sr25519 key pair of `wallet`'s hotkey, with the secret key.
 
-    `create`: create a missing hotkey and report it by `notice`. A program does so only if all addresses are loopback.
+    `create`: create a missing hotkey. A program does so only if all addresses are loopback, or it has a link.
+    `notice` reports that, unless `is_quiet`.
     The mnemonic is not printed. The coldkey (the wallet's main key) is neither read nor written. Raises UsageError for
     a wallet that is missing, encrypted, unreadable, without its secret key, or of another signature scheme.
     """
@@ -30,7 +33,7 @@ def open_hotkey(wallet: config.Wallet, *, create: bool, notice: Callable[[str], 
         if not create:
             command = shell_command("fedgpt2 key", wallet_flags(wallet))
             raise UsageError(f"no hotkey at {file}; create it with: {command}")
-        if _create(wallet, file):
+        if _create(wallet, file) and not is_quiet:
             notice(f"created hotkey {wallet.hotkey} of wallet {wallet.name} in {file}")
     keypair = _read(file)
     if file.stat().st_mode & 0o077:

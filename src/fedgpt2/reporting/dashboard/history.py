@@ -6,19 +6,22 @@ ratings. So even a run of 2,000 rounds with 1,000 miners needs less than 100 MB,
 
 from array import array
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from statistics import fmean
 
 import msgspec
-from msgspec import Raw, Struct
+from msgspec import Raw, Struct, structs
 from msgspec.structs import asdict
 
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import MinerRecord, PhaseSeconds, RoundRecord
-from fedgpt2.reporting.observe.audience import concerns
+from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.reporting.ledger.stored_end import RunEnd
 from fedgpt2.reporting.observe.observer import RunStart
-from fedgpt2.reporting.observe.progress import Progress
-from fedgpt2.reporting.observe.sites import SiteRow, SiteRows
+from fedgpt2.reporting.observe.sites import SiteRow
+from fedgpt2.reporting.observe.view import RunView, Status
 from fedgpt2.types import Hotkey
 
 __all__ = ["PHASES", "History", "MinerRow", "MinerSeries", "Pace", "RoundRow", "RoundRows", "Totals", "Update"]
@@ -182,6 +185,17 @@ class Pace(Struct, frozen=True):
     throughput: float | None = None
 
 
+class Standing(Struct, frozen=True):
+    """Where a run stands; see `RunView`."""
+
+    status: Status
+    state: str
+    awaited: list[Hotkey]
+    present: list[Hotkey]
+    advice: str  # on how to go on without the awaited
+    end: RunEnd | None
+
+
 class Update(Struct, frozen=True):
     """What changes on the page with a round."""
 
@@ -192,46 +206,48 @@ class Update(Struct, frozen=True):
 
 
 @dataclass
-class History:
-    """All rounds of a run so far."""
+class History(RunView):
+    """The view with all rounds of a run, also those from before a restart."""
 
-    start: RunStart = field(default_factory=RunStart)
-    initial_loss: float | None = None  # held-out loss before the first step
-    held_out_loss: float | None = None  # the latest
     rounds: RoundRows = field(default_factory=RoundRows)
     totals: Totals = field(default_factory=Totals)
     miners: dict[str, MinerRow] = field(default_factory=dict)  # by hotkey
     series: dict[str, MinerSeries] = field(default_factory=dict)
-    _progress: Progress = field(default_factory=Progress)
-    _sites: SiteRows = field(default_factory=SiteRows, compare=False)
-
-    @property
-    def sites(self) -> list[SiteRow]:
-        """The sites of the run, if it has any."""
-        return self._sites.rows(self.start.sites)
 
     @property
     def pace(self) -> Pace:
         """How far the run is, and how fast it goes."""
-        # a history also has the rounds before a restart
-        progress = replace(self._progress, start=msgspec.structs.replace(self.start, resumed_after=0, trained=0))
-        return msgspec.convert(progress, Pace, from_attributes=True)
+        return structs.replace(
+            msgspec.convert(self.progress, Pace, from_attributes=True), seconds_left=self.seconds_left
+        )
+
+    @property
+    def standing(self) -> Standing:
+        """Where the run stands."""
+        advice = self.wait.advice if self.wait and not self.end else ""
+        return Standing(self.status, self.state, self.awaited, sorted(self.present or ()), advice, self.end)
+
+    def __post_init__(self) -> None:
+        if self.start != RunStart():
+            self.started(self.start)
+
+    def started(self, start: RunStart) -> None:
+        """See `Observer`. The progress counts the earlier rounds as they are added."""
+        progress = self.progress
+        super().started(start)
+        self.progress = replace(progress, start=structs.replace(start, resumed_after=0, trained=0))
 
     def add(self, record: RoundRecord) -> Update:
         """Add a round; returns what has changed."""
-        if record.initial_val_loss is not None:
-            self.initial_loss = record.initial_val_loss
+        self.round_done(record)
         row = _round_row(record)
         self.rounds.append(row)
         self.totals.add(row)
-        self._progress.add(record)
-        self._sites.add(record.round, record.sites or (), has_loss=record.train_loss is not None)
-        self.held_out_loss = self.held_out_loss if row.val_loss is None else row.val_loss
-        found = concerns(record)
+
         for miner in record.miners:
             known = self.miners.setdefault(miner.hotkey, MinerRow(hotkey=miner.hotkey, axon=miner.axon))
             known.add(record.round, miner)
-            known.concern = found.get(miner.hotkey)
+            known.concern = self.concerns.get(miner.hotkey)
             known.has_audits = bool(record.evidence.rule.audits)
             self.series.setdefault(miner.hotkey, MinerSeries()).add(record.round, miner)
         changed = dict.fromkeys([*(miner.hotkey for miner in record.miners), *self._set_statuses(record)])
@@ -282,3 +298,10 @@ def _computing(record: RoundRecord) -> float | None:
     if not spans or not record.seconds.total:
         return None
     return min(1.0, fmean(spans) / record.seconds.total)
+
+
+def with_stored_sizes(start: RunStart, folder: Path) -> RunStart:
+    """Add what counts the epochs, if the run in `folder` has stored it. Blocking."""
+    with closing(Ledger(folder / "ledger.sqlite", reading=True)) as ledger:
+        text_tokens = int(ledger.meta("text_tokens") or 0)
+        return structs.replace(start, text_tokens=text_tokens, epoch_offset=float(ledger.meta("epoch_offset") or 0))

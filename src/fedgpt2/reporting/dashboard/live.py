@@ -14,12 +14,12 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.reporting.dashboard.history import PHASES, History, MinerRow, Pace, RoundRow
+from fedgpt2.reporting.dashboard.history import PHASES, History, MinerRow, Pace, RoundRow, Standing
+from fedgpt2.reporting.ledger.stored_end import RunEnd
 from fedgpt2.reporting.observe.names import Names
 from fedgpt2.reporting.observe.notices import Notices
-from fedgpt2.reporting.observe.observer import Observer, RunEnd, RunStart
+from fedgpt2.reporting.observe.observer import Observer, RunStart
 from fedgpt2.reporting.observe.sites import SiteRow
-from fedgpt2.reporting.observe.text import outlasts
 from fedgpt2.types import Hotkey
 
 __all__ = ["LiveRun", "PageData"]
@@ -35,9 +35,8 @@ class PageData(Struct, frozen=True, kw_only=True):
     """All data of a run that a page needs to draw itself; the rows are arrays, whose fields `columns` names."""
 
     start: RunStart
-    state: str
+    standing: Standing
     updated: float | None  # Unix time at which the last round ended
-    ended: bool = False
     complete: bool = True  # False while earlier rounds are being read from the disk
     initial_loss: float | None
     columns: dict[str, tuple[str, ...]]
@@ -48,22 +47,21 @@ class PageData(Struct, frozen=True, kw_only=True):
     notices: list[str] = []
     pace: Pace
     now: float | None = None  # Unix time of the validator that trains the run; the browser's clock may differ
-    awaited: list[str] = []  # hotkeys of the miners that `state` names
     sites: list[SiteRow] = []
 
     @classmethod
-    def of(cls, history: History, names: Names, *, state: str, updated: float | None) -> "PageData":
+    def of(cls, history: History, *, updated: float | None) -> "PageData":
         """Return the data of a history that is complete, without notices."""
         return cls(
             start=history.start,
-            state=state,
+            standing=history.standing,
             updated=updated,
             initial_loss=history.initial_loss,
             columns=_COLUMNS,
             phases=PHASES,
             rounds=history.rounds.encoded,
             miners=list(history.miners.values()),
-            names=names.shown,
+            names=history.names.shown,
             pace=history.pace,
             sites=history.sites,
         )
@@ -75,20 +73,16 @@ _COLUMNS = {"rounds": RoundRow.__struct_fields__, "miners": MinerRow.__struct_fi
 class LiveRun(Observer):
     """The run that the page shows. Use it on the event loop's thread."""
 
-    def __init__(self, usual: str = "training", folder: Path | None = None, *, has_sites: bool = False) -> None:
-        """`usual`: what the page says about the run unless it waits; `folder`: see the property.
+    def __init__(self, folder: Path | None = None, *, has_sites: bool = False) -> None:
+        """`folder`: see the property.
 
         `has_sites`: whether the host is a site, of whose files other readers of the page must learn nothing.
         """
         self.has_sites = has_sites
         self._folder = folder
         self.history = History()
-        self.names = Names()
         self.updated: float | None = None  # Unix time at which the last round ended
-        self.ended = False
-        self.state = "starting"  # what the run does or waits for
-        self._usual = usual
-        self._awaited: list[str] = []
+        self._sent: Standing | None = None
         self._loop = asyncio.get_running_loop()
         self._notices = Notices(_NOTICES)
         self._streams: dict[asyncio.Queue[bytes], bool] = {}  # of each page; whether it `shows_all`
@@ -96,34 +90,47 @@ class LiveRun(Observer):
 
     # --- events of the run ---
 
+    @property
+    def names(self) -> Names:
+        """Those of the miners."""
+        return self.history.names
+
+    def opened(self, run_dir: str) -> None:
+        """Show the directory, and with it the invitation."""
+        self.history.start = replace(self.history.start, run_dir=run_dir)
+        self._send("reload", None)
+
     def started(self, start: RunStart) -> None:
         """Store the data of the run."""
-        self.history.start = start
-        self.names.recall(start.hotkeys)
+        self.history.started(start)
         self._notices.set_reader(among_friends=start.among_friends)
-        self.state = self._usual
+        self._sent = self.history.standing
         self._send("reload", None)
 
     def waiting(self, message: str) -> None:
         """Show what the run waits for."""
-        self.state, awaited = self.names.awaited(message)
-        self._send("state", self.state)
-        if awaited != self._awaited:
-            self._send("awaited", awaited)
-        self._awaited = awaited
+        self.history.waiting(message)
+        self._send_standing()
+
+    def miners_connected(self, hotkeys: Collection[Hotkey]) -> None:
+        """Show who is there while the run waits for the others."""
+        if not self.history.has_started:
+            self.history.miners_connected(hotkeys)
+
+    def detail(self, line: str) -> None:
+        """Leave the line out: the page of the settings reads it from the run's directory."""
 
     def round_done(self, record: RoundRecord) -> None:
         """Add a round."""
         self.updated = time.time()
-        self.names.locate(record.miners)
         if self._later is None:
             update = self.history.add(record)
             self._send("round", update, _TRUSTED)
             self._send("round", replace(update, round=replace(update.round, sample=None)), _OTHERS)
         else:
             self._later.append(record)
-        if self.state != self._usual and not outlasts(self.state, record):
-            self.waiting(self._usual)
+            self.history.round_done(record)
+        self._send_standing()
 
     def evaluated_at_stop(self, number: int, loss: float) -> None:
         """Add the loss to the last round. Those of earlier stops are read from the ledger with their rounds."""
@@ -131,7 +138,7 @@ class LiveRun(Observer):
         if rounds and (last := rounds[-1]).round == number:
             rounds.encoded.pop()
             rounds.append(replace(last, val_loss=loss))
-            self.history.held_out_loss = loss
+            self.history.evaluated_at_stop(number, loss)
             self._send("reload", None)
 
     def notice(self, line: str) -> None:
@@ -154,10 +161,15 @@ class LiveRun(Observer):
         if changed := self.names.set(hotkey, name):
             self._loop.call_soon_threadsafe(self._send, "names", changed)
 
-    def finished(self, end: RunEnd) -> None:
-        """Show that the run is over."""
-        self.ended, self.state = True, f"over after round {end.rounds}"
-        self._send("finished", self.state)
+    def finished(self, end: RunEnd | None) -> None:
+        """Show how the run has ended; None: it goes on again."""
+        self.history.end = end
+        self._send_standing()
+
+    def _send_standing(self) -> None:
+        if (standing := self.history.standing) != self._sent:
+            self._sent = standing
+            self._send("standing", standing)
 
     # --- earlier rounds ---
 
@@ -170,15 +182,20 @@ class LiveRun(Observer):
 
     def end_reading(self, earlier: History) -> None:
         """Continue from the history that was read, with the rounds that came meanwhile."""
-        earlier.start = self.history.start
-        self.history, later, self._later = earlier, self._later or [], None
-        for record in later:
-            self.history.add(record)
+        live = self.history
+        for record in self._later or ():
+            earlier.add(record)
+        earlier.names = live.names
+        earlier.started(live.start)
+        earlier.wait = live.wait
+        earlier.end = live.end
+        self.history = earlier
+        self._later = None
         self._send("reload", None)
 
     def renamed(self, stored: Mapping[Hotkey, str]) -> None:
         """Replace all names by those of `Ledger.names`."""
-        before, self.names = self.names, Names(stored)
+        before, self.history.names = self.names, Names(stored)
         if self.names.shown != before.shown:
             self._send("names", dict.fromkeys(before.shown, "") | self.names.shown)
 
@@ -192,17 +209,15 @@ class LiveRun(Observer):
     @property
     def complete(self) -> bool:
         """Whether the run has started and its earlier rounds are read."""
-        return bool(self.history.start.run_dir) and self._later is None
+        return self.history.has_started and self._later is None
 
     def data(self, *, shows_all: bool = True) -> bytes:
         """Return a `PageData` as JSON; without `shows_all`, it lacks samples, notices and the data set's name."""
-        data = PageData.of(self.history, self.names, state=self.state, updated=self.updated)
+        data = PageData.of(self.history, updated=self.updated)
         now = None if self._folder else time.time()
         data = replace(
             data,
             now=now,
-            awaited=self._awaited,
-            ended=self.ended,
             complete=self._later is None,
             notices=list(self._notices),
         )

@@ -12,6 +12,7 @@ from prometheus_client.registry import Collector
 
 from fedgpt2.reporting.dashboard.history import PHASES, History, MinerRow
 from fedgpt2.reporting.observe.names import Names
+from fedgpt2.reporting.observe.view import Status
 
 __all__ = ["exposition"]
 
@@ -47,6 +48,12 @@ class _Metrics(Collector):
         yield _counter("phase_seconds", "Time that each phase of the rounds took", seconds, "phase")
         moved = {"sent": totals.bytes_down, "received": totals.bytes_up}
         yield _counter("transferred_bytes", "Bytes sent to and received from miners", moved, "direction")
+        now = self._history.status
+        yield _gauge(
+            "status", "1 for the status that the run has", {each.value: each is now for each in Status}, "status"
+        )
+        awaited = {str(hotkey): 1.0 for hotkey in self._history.awaited[:_MINERS]}
+        yield _gauge("miner_awaited", "1 for each miner or site that the round waits for", awaited, "hotkey")
         if rounds:
             yield from self._last_round()
 

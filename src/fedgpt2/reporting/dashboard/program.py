@@ -1,23 +1,24 @@
 """Show a run on the live page: one that a validator trains now, or one on disk."""
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from functools import partial
 from itertools import takewhile
 from pathlib import Path
-
-from msgspec.structs import replace
+from typing import NamedTuple
 
 from fedgpt2.config import Dashboard
 from fedgpt2.errors import PortInUseError, SetupError
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.reporting.dashboard.history import History
+from fedgpt2.reporting.dashboard.history import History, with_stored_sizes
 from fedgpt2.reporting.dashboard.live import LiveRun
 from fedgpt2.reporting.dashboard.server import serve
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.ledger.stop_losses import records_with_stop_losses
+from fedgpt2.reporting.ledger.stored_end import RunEnd, read_outcome
 from fedgpt2.reporting.observe.observer import Both, Observer, RunStart
 from fedgpt2.settings import Auto
 from fedgpt2.types import Hotkey
@@ -33,7 +34,7 @@ async def watched(
 ) -> AsyncIterator[Observer]:
     """Serve the live page; yields an observer that passes all events to it and to `shown`.
 
-    `opened` gets the address of the page when the run is set up. For `has_sites`, see `LiveRun`.
+    `opened` gets the address of the page when the run is opened. For `has_sites`, see `LiveRun`.
     If the page cannot be served, a lasting line says so. Then, and with port 0, `shown` itself is yielded.
     """
     async with AsyncExitStack() as stack:
@@ -72,14 +73,19 @@ class _TrainedRun(LiveRun):
     If it is resumed, its rounds are read from the ledger when they are first requested, because there may be many.
     """
 
-    set_up: Callable[[], None] | None = None  # called when the run is set up: before that, it may still be refused
+    set_up: Callable[[], None] | None = None  # called when the run is opened: before that, it may still be refused
     _unread = 0  # the last round, if no round is read yet
     _reading: asyncio.Task[None] | None = None
 
-    def started(self, start: RunStart) -> None:
-        super().started(start)
+    def opened(self, run_dir: str) -> None:
+        super().opened(run_dir)
         if self.set_up:
             self.set_up()
+            self.set_up = None
+
+    def started(self, start: RunStart) -> None:
+        self.opened(start.run_dir)
+        super().started(start)
         if start.resumed_after:
             self.begin_reading()
             self._unread = start.resumed_after
@@ -118,25 +124,30 @@ async def show_run(
     `folder`: where the run's files are read, if not in `start.run_dir`.
     """
     folder = folder or Path(start.run_dir)
-    run = LiveRun("from disk", folder)
+    run = LiveRun(folder)
     run.updated = (folder / "ledger.sqlite").stat().st_mtime
     run.started(start)
     run.begin_reading()
     async with serve(run, config) as address:
         opened(address)
         with suppress(Stopped):
-            attempt = await off_loop(_attempt, folder)
-            run.renamed(await off_loop(_names, folder))
+            state = await off_loop(_stored, folder, start.run_dir, math.inf)
+            run.renamed(state.names)
+            run.finished(state.end)
             run.end_reading(await until_stopped(stop, off_loop(read_rounds, folder)))
-            run.started(await until_stopped(stop, off_loop(lambda: _with_size(simple(), folder))))
+            run.started(await until_stopped(stop, off_loop(lambda: with_stored_sizes(simple(), folder))))
+            run.finished(state.end)
             while True:  # another process may go on with the run
-                await until_stopped(stop, asyncio.sleep(_POLL_SECONDS))
-                if attempt != (attempt := await off_loop(_attempt, folder)):  # some rounds were discarded
+                attempt = state.attempt
+                state = await until_stopped(stop, off_loop(_stored, folder, start.run_dir, run.history.round))
+                if state.attempt != attempt:  # some rounds were discarded
                     run.end_reading(await until_stopped(stop, off_loop(read_rounds, folder)))
-                run.renamed(await off_loop(_names, folder))
-                last = run.history.rounds[-1].round if run.history.rounds else 0
-                for record in await until_stopped(stop, off_loop(_later, folder, last)):
-                    run.round_done(record)
+                run.renamed(state.names)
+                for record in state.later:
+                    if record.round > run.history.round:
+                        run.round_done(record)
+                run.finished(state.end)
+                await until_stopped(stop, asyncio.sleep(_POLL_SECONDS))
 
 
 def read_rounds(folder: Path, last: int = 0) -> History:
@@ -148,24 +159,17 @@ def read_rounds(folder: Path, last: int = 0) -> History:
     return history
 
 
-def _with_size(start: RunStart, folder: Path) -> RunStart:
-    """Add the size of the text, if the run has stored it."""
+class _Stored(NamedTuple):
+    """What may change in the ledger of a run that another process trains."""
+
+    attempt: int  # a validator raises it when it discards rounds
+    names: dict[Hotkey, str]
+    later: list[RoundRecord]
+    end: RunEnd | None
+
+
+def _stored(folder: Path, run_dir: str, last: float) -> _Stored:
+    """Read the ledger in `folder`, with the rounds after the `last` one, in order."""
     with closing(Ledger(folder / "ledger.sqlite", reading=True)) as ledger:
-        return replace(start, text_tokens=int(ledger.meta("text_tokens") or 0))
-
-
-def _attempt(folder: Path) -> int:
-    """Return the run's attempt number, which a validator raises when it discards rounds."""
-    with closing(Ledger(folder / "ledger.sqlite", reading=True)) as ledger:
-        return ledger.attempt()
-
-
-def _names(folder: Path) -> dict[Hotkey, str]:
-    with closing(Ledger(folder / "ledger.sqlite", reading=True)) as ledger:
-        return ledger.names()
-
-
-def _later(folder: Path, last: int) -> list[RoundRecord]:
-    """Read the rounds after round `last`, in order."""
-    with closing(Ledger(folder / "ledger.sqlite", reading=True)) as ledger:
-        return [*takewhile(lambda record: record.round > last, ledger.newest())][::-1]
+        later = [*takewhile(lambda record: record.round > last, ledger.newest())][::-1]
+        return _Stored(ledger.attempt(), ledger.names(), later, read_outcome(ledger, run_dir))

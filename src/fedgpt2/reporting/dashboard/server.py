@@ -45,6 +45,7 @@ from fedgpt2.reporting.ledger import invitations
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.ledger.run_info import read_info, without_site_data
 from fedgpt2.reporting.observe.reasons import EXPLANATIONS
+from fedgpt2.reporting.observe.view import DETAILS_FILE
 from fedgpt2.system.storage.files import disk_errors, write_durably
 
 __all__ = ["LAST_ROUNDS", "POLICY", "PUBLIC_TEXTS", "assets", "explanations", "is_operator", "names_loopback", "serve"]
@@ -210,9 +211,12 @@ class _Pages:
         info = await off_loop(read_info, self._run.folder) if self._run.history.start.run_dir else None
         groups = without_site_data(info.settings) if info else {}
         groups.pop("wallet", None)
+        details: list[str] = []
         if not await self._shows_all(request):
             groups.pop("data", None)
-        return _json(msgspec.json.encode({"settings": groups, **explanations()}))
+        elif info and (file := self._run.folder / DETAILS_FILE).exists():
+            details = (await off_loop(file.read_text, "utf-8")).splitlines()
+        return _json(msgspec.json.encode({"settings": groups, "details": details, **explanations()}))
 
     async def _invitation(self, request: web.Request) -> web.Response:
         if not self._run.history.start.run_dir:

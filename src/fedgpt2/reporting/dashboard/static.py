@@ -18,11 +18,12 @@ from msgspec.structs import replace
 
 from fedgpt2.errors import UsageError
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
-from fedgpt2.reporting.dashboard.history import History
+from fedgpt2.reporting.dashboard.history import History, with_stored_sizes
 from fedgpt2.reporting.dashboard.live import PageData
 from fedgpt2.reporting.dashboard.server import LAST_ROUNDS, POLICY, PUBLIC_TEXTS, assets, explanations
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.ledger.stop_losses import records_with_stop_losses
+from fedgpt2.reporting.ledger.stored_end import read_outcome
 from fedgpt2.reporting.observe.names import Names
 from fedgpt2.reporting.observe.observer import RunStart
 from fedgpt2.system.storage.files import disk_errors, write_durably
@@ -63,14 +64,15 @@ def _data_files(folder: Path, start: RunStart) -> dict[str, bytes]:
     """Return the content of page.json and of the miners' files, by name."""
     last_rounds: defaultdict[str, deque[object]] = defaultdict(lambda: deque(maxlen=LAST_ROUNDS))
     with closing(Ledger(folder / "ledger.sqlite", reading=True)) as ledger:
-        history = History(_public_start(start, int(ledger.meta("text_tokens") or 0)))
-        names = Names(ledger.names())
+        history = History(with_stored_sizes(_public_start(start), folder), names=Names(ledger.names()))
         for record in records_with_stop_losses(ledger):
             history.add(_public_round(record))
             for miner in record.miners:
                 last_rounds[miner.hotkey].appendleft(_miner_round(record, miner))
+        history.end = read_outcome(ledger)
+    history.waiting("a saved copy")
     updated = max(file.stat().st_mtime for file in folder.glob("ledger.sqlite*") if not file.name.endswith("-shm"))
-    data = PageData.of(history, names, state="a saved copy", updated=updated)
+    data = PageData.of(history, updated=updated)
     files = {"page.json": msgspec.json.encode({"run": data, **explanations()})}
     for row, hotkey in enumerate(history.miners):
         details = {"series": history.series[hotkey].columns(), "rounds": list(last_rounds[hotkey])}
@@ -78,7 +80,7 @@ def _data_files(folder: Path, start: RunStart) -> dict[str, bytes]:
     return files
 
 
-def _public_start(start: RunStart, text_tokens: int) -> RunStart:
+def _public_start(start: RunStart) -> RunStart:
     return RunStart(
         model=start.model,
         source=start.source if start.source in PUBLIC_TEXTS else "",
@@ -86,7 +88,6 @@ def _public_start(start: RunStart, text_tokens: int) -> RunStart:
         tokens=start.tokens,
         unigram_loss=start.unigram_loss,
         bigram_loss=start.bigram_loss,
-        text_tokens=text_tokens,
         among_friends=start.among_friends,
     )
 

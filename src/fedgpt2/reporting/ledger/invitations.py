@@ -89,12 +89,15 @@ class Invitations(Struct, kw_only=True):
         """Whether the miners of a link get the text from the validator."""
         return self.shares_text if invitation.text is None else invitation.text
 
+    def link(self, invitation: Invitation) -> str:
+        """Return the text of a link."""
+        via = Via(self.relay.endpoint, self.relay.url) if self.relay else None
+        return link_of(self.hotkey, invitation.place or self.place, invitation.secret, via)
+
     def command(self, invitation: Invitation) -> str:
         """Return the line with which a machine joins by this link."""
-        via = Via(self.relay.endpoint, self.relay.url) if self.relay else None
-        link = link_of(self.hotkey, invitation.place or self.place, invitation.secret, via)
         flags = [] if self.gives_text(invitation) else self.text_flags  # each is stored as one word, --name=value
-        return " ".join([shell_command("fedgpt2 join", link), *map(shell_word, flags)])
+        return " ".join([shell_command("fedgpt2 join", self.link(invitation)), *map(shell_word, flags)])
 
     def usable(self) -> Invitation | None:
         """Return the oldest open link that needs no copy of the text."""

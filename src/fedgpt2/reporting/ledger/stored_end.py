@@ -1,16 +1,17 @@
 """Why a run has ended, as its ledger keeps it beside the records. Blocking."""
 
 from enum import Enum
+from pathlib import PurePath
 
 import msgspec
 
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.ledger.run_info import RunInfo
-
-__all__ = ["EndCause", "StoredEnd", "complete_end", "infer_end", "read_end", "record_end"]
+from fedgpt2.types import Hotkey
 
 _KEY = "end"
+_OUTCOME = "outcome"
 
 
 class EndCause(Enum):
@@ -26,6 +27,24 @@ class EndCause(Enum):
     def finishes(self) -> bool:
         """Whether the same command trains no further after an end with this cause."""
         return self in (EndCause.LENGTH, EndCause.EARLY_STOP)
+
+
+class RunEnd(msgspec.Struct, frozen=True, kw_only=True):
+    """Data of a run, known at its end."""
+
+    run_dir: str = ""
+    rounds: int = 0
+    peak_mb: float | None = None
+    verified_tokens: dict[Hotkey, int] = {}  # of each miner in the whole run, most first; empty if none were counted
+    cause: EndCause = EndCause.LENGTH
+    kept_round: int | None = None  # after which the run had the weights that it exports; None if not known
+    kept_loss: float | None = None  # their validation loss; None if that is the latest one
+    model: str = ""  # the folder of the export; empty if the program writes none
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the same command trains no further."""
+        return self.cause.finishes
 
 
 class StoredEnd(msgspec.Struct, frozen=True, kw_only=True):
@@ -66,6 +85,29 @@ def record_end(ledger: Ledger, cause: EndCause, patience: int) -> StoredEnd:
 def complete_end(ledger: Ledger, end: StoredEnd) -> None:
     """Store that `end` has finished the run."""
     _store(ledger, msgspec.structs.replace(end, round=ledger.last_round(), is_complete=True))
+
+
+def store_outcome(ledger: Ledger, outcome: RunEnd | None) -> None:
+    """Store what screens show of the run's end; None while it goes on. Miners may get the ledger, so it has no path."""
+    if outcome:
+        outcome = msgspec.structs.replace(outcome, run_dir="", model=PurePath(outcome.model).name)
+    ledger.set_meta({_OUTCOME: msgspec.json.encode(outcome).decode()})
+
+
+def read_outcome(ledger: Ledger, run_dir: str = "") -> RunEnd | None:
+    """Return how the run in `run_dir` has ended; None if it goes on, or was killed. Raises RunDirectoryError."""
+    if (stored := ledger.meta(_OUTCOME)) is None:
+        end = read_end(ledger)
+        return RunEnd(run_dir=run_dir, rounds=ledger.last_round(), cause=end.cause) if end else None
+    try:
+        outcome: RunEnd | None = msgspec.json.decode(stored, type=RunEnd | None)
+    except msgspec.DecodeError as error:
+        raise RunDirectoryError(f"the ledger's entry on the end of the run is damaged: {error}") from error
+    if outcome is None or outcome.rounds != ledger.last_round():  # as in a backup of an earlier round
+        return None
+    return msgspec.structs.replace(
+        outcome, run_dir=run_dir, model=outcome.model and str(PurePath(run_dir, outcome.model))
+    )
 
 
 def infer_end(ledger: Ledger, info: RunInfo | None) -> None:

@@ -7,14 +7,10 @@ from itertools import count
 
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
-from fedgpt2.reporting.observe.audience import concerns
 from fedgpt2.reporting.observe.earlier import MinerResult, RoundLosses
-from fedgpt2.reporting.observe.names import Names
 from fedgpt2.reporting.observe.notices import Notices
-from fedgpt2.reporting.observe.observer import Observer, RunEnd, RunStart
-from fedgpt2.reporting.observe.progress import Progress
-from fedgpt2.reporting.observe.sites import SiteRows
-from fedgpt2.reporting.observe.text import PhaseTimes
+from fedgpt2.reporting.observe.observer import Absence, RunStart
+from fedgpt2.reporting.observe.view import RunView
 from fedgpt2.types import Hotkey
 
 __all__ = ["Board", "MinerStats", "totals_of"]
@@ -80,58 +76,38 @@ def totals_of(results: Iterable[MinerResult]) -> list[MinerStats]:
 
 
 @dataclass
-class Board(Observer):
-    """Totals of the rounds seen so far, and the last notices."""
+class Board(RunView):
+    """The view with all losses, the totals of each miner, and the last notices."""
 
-    start: RunStart = field(default_factory=RunStart)
-    last: RoundRecord | None = None
-    initial: float | None = None  # held-out loss before the first step
     train: list[tuple[int, float]] = field(default_factory=list)
     held_out: list[tuple[int, float]] = field(default_factory=list)
-    bits_per_byte: float | None = None  # the last held-out loss in this unit
     miners: dict[str, MinerStats] = field(default_factory=dict)  # by axon
     tokens: int = 0
-    progress: Progress = field(default_factory=Progress, compare=False)
-    times: PhaseTimes = field(default_factory=PhaseTimes)
     bytes_down: int = 0
     bytes_up: int = 0
     kept: int = 0  # rounds without an optimizer step
     notices: Notices = field(default_factory=lambda: Notices(_NOTICES))
-    names: Names = field(default_factory=Names, compare=False)
-    places: dict[str, int] = field(default_factory=dict)  # by hotkey, once the run is over
-    present: Collection[str] | None = None  # connected hotkeys; None if not known
-    concerns: dict[str, str] = field(default_factory=dict)  # of the last round, by hotkey
-    sites: SiteRows = field(default_factory=SiteRows, compare=False)
 
     @property
-    def is_calm(self) -> bool:
-        """Whether the run is among friends and nothing needs attention, so that screens leave out audits and ranks."""
-        return self.start.among_friends and not self.concerns
+    def places(self) -> dict[str, int]:
+        """The miners' places by hotkey, once the run is over."""
+        return {hotkey: place for place, hotkey in enumerate(self.end.verified_tokens, 1)} if self.end else {}
 
     def started(self, start: RunStart) -> None:
         """Store the data of the run; miners are listed in the order of `start.axons`."""
-        self.start, self.progress = start, Progress(start)
-        self.names.recall(start.hotkeys)
+        super().started(start)
         self.notices.set_reader(among_friends=start.among_friends)
         for axon in start.axons:
             self.miners.setdefault(axon, MinerStats(axon, start.hotkeys.get(axon, "")))
 
     def round_done(self, record: RoundRecord) -> None:
         """Add a round to the totals."""
-        self.last = record
-        self.concerns = concerns(record)
+        super().round_done(record)
         if record.train_loss is not None:
             self.train.append((record.round, record.train_loss))
-        if record.initial_val_loss is not None:
-            self.initial = record.initial_val_loss
         if record.val_loss is not None:
             self.held_out.append((record.round, record.val_loss))
-            self.bits_per_byte = record.val_bits_per_byte or None
-        self.sites.add(record.round, record.sites or (), has_loss=record.train_loss is not None)
         self.tokens += record.tokens
-        self.progress.add(record)
-        self.times.add(record.seconds, direct=record.is_direct)
-        self.names.locate(record.miners)
         self.bytes_down += record.bytes.down
         self.bytes_up += record.bytes.up
         self.kept += not record.applied
@@ -150,8 +126,10 @@ class Board(Observer):
                 row.add_earlier(self.miners.pop(moved.axon))
 
     def miners_connected(self, hotkeys: Collection[Hotkey]) -> None:
-        """Store which miners are connected."""
-        self.present = hotkeys
+        """Drop the notices that these miners have left."""
+        super().miners_connected(hotkeys)
+        for line in [each for each in self.notices if isinstance(each, Absence) and each.hotkey in hotkeys]:
+            self.notices.remove(line)
 
     def ranks(self) -> dict[str, int]:
         """Return the miners' ranks by axon, no two of them equal.
@@ -184,18 +162,14 @@ class Board(Observer):
         self.held_out[:0] = [(each.round, each.val_loss) for each in earlier if each.val_loss is not None]
         self.held_out.sort()
         for each in earlier:
-            self.sites.add(each.round, each.sites)
+            self.site_rows.add(each.round, each.sites)
         if earlier and earlier[0].initial_val_loss is not None:
-            self.initial = earlier[0].initial_val_loss
+            self.initial_loss = earlier[0].initial_val_loss
 
     def evaluated_at_stop(self, number: int, loss: float) -> None:
         """Add a validation loss that was measured at a stop."""
         self.held_out = sorted({*self.held_out, (number, loss)})
-        self.bits_per_byte = None  # it belongs to an earlier loss
-
-    def finished(self, end: RunEnd) -> None:
-        """Store the miners' places."""
-        self.places = {hotkey: place for place, hotkey in enumerate(end.verified_tokens, 1)}
+        super().evaluated_at_stop(number, loss)
 
     def notice(self, line: str) -> None:
         """Store the notice; only the newest ones are kept."""
@@ -204,7 +178,3 @@ class Board(Observer):
     def explain(self, line: str) -> None:
         """Store the line as a notice, unless the run is among friends."""
         self.notices.explain(line)
-
-    def named(self, hotkey: Hotkey, name: str) -> None:
-        """Store a miner's name."""
-        self.names.set(hotkey, name)

@@ -17,26 +17,26 @@ from rich.table import Table
 from rich.text import Text
 
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
+from fedgpt2.reporting.ledger.stored_end import RunEnd
 from fedgpt2.reporting.observe.board import Board, MinerStats, totals_of
 from fedgpt2.reporting.observe.chart import legend, loss_chart
 from fedgpt2.reporting.observe.display import BAR_WIDTH, Display
 from fedgpt2.reporting.observe.earlier import read_losses, read_results
-from fedgpt2.reporting.observe.names import short_key
-from fedgpt2.reporting.observe.observer import Observer, RunEnd, RunStart
-from fedgpt2.reporting.observe.sites import SiteRow
-from fedgpt2.reporting.observe.text import (
+from fedgpt2.reporting.observe.lines import (
     closing_line,
-    duration,
-    loss,
-    many,
+    data_words,
+    length_words,
     model_words,
-    outlasts,
     pace,
     plan_line,
     speedup_line,
     stall_line,
     step_line,
 )
+from fedgpt2.reporting.observe.names import short_key
+from fedgpt2.reporting.observe.observer import Observer, RunStart
+from fedgpt2.reporting.observe.sites import SiteRow
+from fedgpt2.reporting.observe.text import duration, loss
 from fedgpt2.terminal import escaped
 from fedgpt2.types import Hotkey
 from fedgpt2.units import volume
@@ -76,12 +76,10 @@ class Live(Display, Observer):
     def __init__(self, console: Console) -> None:
         super().__init__(console)
         self.board = Board()
-        self._message = "starting"
         self._announced: list[int] = []  # columns of each line above the display
         self._commands: deque[str] = deque(maxlen=_MOST_COMMANDS)  # the last notices with a command
         self._began = time.monotonic()
         self._lock = threading.Lock()
-        self._last_round = math.inf  # when it ended, by the monotonic clock; infinite while no round is expected
 
     def started(self, start: RunStart) -> None:
         """Show the model and the settings of the run."""
@@ -103,13 +101,10 @@ class Live(Display, Observer):
 
     def waiting(self, message: str) -> None:
         """Show what the run waits for."""
-        self._message = message
+        self.board.waiting(message)
 
     def round_done(self, record: RoundRecord) -> None:
         """Add the round to the totals shown."""
-        self._last_round = time.monotonic()
-        if not outlasts(self._message, record):
-            self._message = ""
         with self._lock:
             self.board.round_done(record)
 
@@ -137,6 +132,9 @@ class Live(Display, Observer):
         with self._lock:
             self.board.explain(line)
 
+    def detail(self, line: str) -> None:
+        """Leave the line out."""
+
     def announce(self, line: str) -> None:
         """Print the line above the display, which leaves room for it; unbroken, so that it can be copied."""
         self._announced += map(cell_len, line.splitlines())
@@ -149,8 +147,6 @@ class Live(Display, Observer):
 
     def finished(self, end: RunEnd) -> None:
         """Show the miners' places, the run directory, the peak memory and the mean time of each phase of a round."""
-        self._message = closing_line(end, self.board.times, among_friends=self.board.start.among_friends)
-        self._last_round = math.inf
         with self._lock:
             self.board.finished(end)
 
@@ -167,13 +163,15 @@ class Live(Display, Observer):
             top.append(Text(plan, style="dim"))
         if gain := board.progress.gain:
             top.append(Text(speedup_line(gain.speedup, gain.token_factor), style="dim"))
-        if stall := stall_line(board.progress, time.monotonic() - self._last_round):
+        if stall := stall_line(board.progress, board.idle_seconds):
             top.append(Text(stall, style="yellow"))
         if board.start.among_friends:
             listed = list(board.concerns.items())[:_MOST_CONCERNS]
             top += [Text(f"{board.names.label(hotkey)}: {why}", style="yellow") for hotkey, why in listed]
-        message, awaited = board.names.awaited(self._message)
-        top.append(Text(escaped(message, keep="\n"), style="cyan"))
+        awaited = board.awaited
+        top.append(Text(escaped(board.state, keep="\n"), style="cyan"))
+        if board.end:
+            top.append(Text(escaped(closing_line(board.end, board.times, among_friends=board.start.among_friends))))
         top += [Text(bar, style="dim", no_wrap=True) for stream in self._streams if (bar := stream.bar)]
         miners = self._miners(self._room(*top), awaited)
         notices = [Text(escaped(board.names.within(line), keep="\n"), style="dim") for line in board.notices]
@@ -203,15 +201,14 @@ def _heading(board: Board) -> RenderableType:
     start = board.start
     text = Text("Federated GPT2", style="bold")
     if start.model:
-        data = many(len(start.sites), "site") if start.sites else f"data set: {start.source}"
-        size = f"  {model_words(start)}  {data}"
+        size = f"  {model_words(start)}  {data_words(start)}  {length_words(start)}"
         text.append(escaped(size), style="dim")
     return text
 
 
 def _progress(board: Board, seconds: float, width: int) -> RenderableType:
     """Return the round, the bar, the time and the pace, which gets a line of its own if `width` is too small."""
-    number, rounds = (board.last.round if board.last else board.start.resumed_after), board.start.rounds
+    number, rounds = board.round, board.start.rounds
     grid = Table.grid(padding=(0, 2))
     title = f"round {number}{f' of {rounds}' if rounds else ''}"
     cells: list[RenderableType] = [Text(title, style="bold")]
@@ -219,7 +216,7 @@ def _progress(board: Board, seconds: float, width: int) -> RenderableType:
         cells.append(ProgressBar(total=1.0, completed=done, width=BAR_WIDTH))
     trained = [] if board.start.tokens or not board.progress.tokens else [f"{board.progress.tokens:,} tokens"]
     cells.append(Text(duration(seconds)))
-    figures = Text("  ".join([*trained, *pace(board.progress)]), style="dim")
+    figures = Text("  ".join([*trained, *pace(board)]), style="dim")
     taken = len(title) + (0 if done is None else BAR_WIDTH) + len(duration(seconds)) + _GAP * len(cells)
     if taken + len(figures) > width:
         grid.add_row(*cells)
@@ -230,7 +227,7 @@ def _progress(board: Board, seconds: float, width: int) -> RenderableType:
 
 def _losses(board: Board, width: int) -> RenderableType:
     train = board.train[-1][1] if board.train else None
-    held_out = board.held_out[-1][1] if board.held_out else board.initial
+    held_out = board.held_out[-1][1] if board.held_out else board.initial_loss
     text = Text()
     for name, value, style in (("train", train, "cyan"), ("val", held_out, "green")):
         text.append(f"{name} ", style="dim").append(f"{loss(value)}  ", style=style)
@@ -239,7 +236,9 @@ def _losses(board: Board, width: int) -> RenderableType:
     if board.bits_per_byte:
         text.append(f"{board.bits_per_byte:.3f} bits/byte  ", style="dim")
     for name, value in (("unigram", board.start.unigram_loss), ("bigram", board.start.bigram_loss)):
-        if value is not None and (board.initial is None or value <= board.initial):  # else it was never a goal
+        if value is not None and (
+            board.initial_loss is None or value <= board.initial_loss
+        ):  # else it was never a goal
             text.append(f"{name} ", style="dim").append(f"{loss(value)}  ", style="yellow")
     traffic = f"down {volume(board.bytes_down)}  up {volume(board.bytes_up)}"
     if not board.is_calm:  # a calm table has the traffic of each friend
@@ -252,7 +251,7 @@ def _losses(board: Board, width: int) -> RenderableType:
 def _chart(board: Board, width: int, height: int) -> RenderableType:
     lines = loss_chart(
         board.train,
-        board.held_out if board.initial is None else [(0, board.initial), *board.held_out],
+        board.held_out if board.initial_loss is None else [(0, board.initial_loss), *board.held_out],
         board.start.unigram_loss,
         width=min(width, _CHART_WIDTH),
         height=height - 1,
@@ -275,7 +274,7 @@ def miners_table(board: Board, width: int, most: int | None = None, awaited: Col
         board.miners.values(),
         key=lambda each: (board.places.get(each.hotkey, math.inf), ranks.get(each.axon, math.inf)),
     )
-    if sites := board.sites.rows(board.start.sites):
+    if sites := board.sites:
         rows = [_site_cells(site, board, awaited) for site in sites[:most]]
         shown = _fitting(list(rows[0]), rows, width)
     elif board.is_calm:

@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING, TextIO, cast
 
 from fedgpt2.errors import UsageError
 from fedgpt2.reporting.observe.json_lines import JsonLines
+from fedgpt2.reporting.observe.lines import Lines
 from fedgpt2.reporting.observe.observer import Both, Observer
 from fedgpt2.reporting.observe.scalars import scalars_to
-from fedgpt2.reporting.observe.text import Lines, SafeStream
+from fedgpt2.reporting.observe.text import SafeStream
 
 if TYPE_CHECKING:
     from rich.console import Console

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 import msgspec
 
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.reporting.observe.observer import Observer, Waiting
 from fedgpt2.settings import plain
 from fedgpt2.types import Hotkey
 
@@ -29,6 +29,11 @@ class JsonLines(Observer):
         admitted = sum(miner.admitted for miner in record.miners)
         self.event("round_done", data | {"miners": len(record.miners), "admitted": admitted})
 
+    def waiting(self, message: str) -> None:
+        """Write the line, and the miners that are awaited."""
+        wait = message if isinstance(message, Waiting) else Waiting(message)
+        self.event("waiting", {"text": str(wait), "awaited": list(wait.awaited), "held_up": wait.is_held_up})
+
     def named(self, hotkey: Hotkey, name: str) -> None:
         """Write a miner's name, if it has one."""
         if name:
@@ -37,5 +42,5 @@ class JsonLines(Observer):
     def event(self, name: str, value: object) -> None:
         """Write an event."""
         now = datetime.now(UTC).isoformat(timespec="milliseconds")
-        data = {"text": value} if isinstance(value, str) else msgspec.to_builtins(value)
+        data = {"text": str(value)} if isinstance(value, str) else msgspec.to_builtins(value)
         self._write(msgspec.json.encode({"time": now, "event": name, **data}).decode())

@@ -1,6 +1,7 @@
 """What a miner reports beside its notices, and the words for the news of a run."""
 
 from collections.abc import Callable
+from pathlib import Path
 
 from fedgpt2.errors import printable
 from fedgpt2.protocol.messages import Receipt
@@ -28,6 +29,7 @@ class MinerScreen(Observer):
     """Shows the events of a miner. This class writes a line for each; `observe.miner_display` draws them in place."""
 
     def __init__(self, say: Callable[[str], None]) -> None:
+        self.model: Path | None = None  # the folder of the last model that the miner has kept
         self._say = say
         self._last_news = ""
         self._has_run_ended = False

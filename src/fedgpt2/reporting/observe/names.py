@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping
 from fedgpt2.errors import printable
 from fedgpt2.protocol.names import clean_name
 from fedgpt2.protocol.round_record import MinerRecord
+from fedgpt2.reporting.observe.observer import Waiting
 from fedgpt2.types import Hotkey
 
 __all__ = ["Names", "short_key"]
@@ -64,17 +65,10 @@ class Names:
         """Note the miners' hotkeys by address from before a restart, for the lines before the first round."""
         self._hotkeys.update(hotkeys)
 
-    def awaited(self, message: str) -> tuple[str, list[str]]:
-        """Return a message of `Observer.waiting` with labels for the miners that it lists, and their hotkeys."""
-        hotkeys = []
-
-        def replaced(word: re.Match[str]) -> str:
-            if word[0] not in self._hotkeys and not _HOTKEY.fullmatch(word[0]):
-                return word[0]
-            hotkeys.append(self._hotkeys.get(word[0], word[0]))
-            return self.label(hotkeys[-1], word[0])
-
-        return re.sub(r"\S*\w", replaced, message), hotkeys
+    def labelled(self, wait: Waiting) -> str:
+        """Return the line with labels for the miners that it waits for."""
+        labels = {word: self.label(hotkey, word) for hotkey, word in wait.awaited.items()}
+        return re.sub(r"\S*\w", lambda word: labels.get(word[0], word[0]), wait)
 
     def _numbered(self, alike: list[str]) -> dict[str, str]:
         return {key: self._given[key] + (f" #{place}" if place > 1 else "") for place, key in enumerate(alike, 1)}

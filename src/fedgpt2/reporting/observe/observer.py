@@ -1,13 +1,60 @@
 """The events that a validator reports during a run, and the base class of the observers that receive them."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
+from typing import Self
 
 from msgspec import Struct
 
 from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.reporting.ledger.stored_end import RunEnd
 from fedgpt2.types import Hotkey
 
-__all__ = ["Both", "Observer", "RunEnd", "RunStart"]
+__all__ = ["Absence", "Both", "Invited", "Observer", "RunEnd", "RunStart", "Waiting"]
+
+
+class Waiting(str):
+    """The line of `Observer.waiting`, with what it is about. Observers may also get a plain string."""
+
+    round: int  # that waits; 0 outside of rounds
+    awaited: Mapping[Hotkey, str]  # the miners that it waits for, each with the word by which the line may name it
+    is_held_up: bool  # whether a machine is missing; otherwise they are at work
+    advice: str  # on how to go on without it
+
+    def __new__(
+        cls,
+        line: str,
+        round: int = 0,
+        awaited: Mapping[Hotkey, str] | None = None,
+        *,
+        is_held_up: bool = False,
+        advice: str = "",
+    ) -> Self:
+        """Return `line` with these attributes."""
+        self = super().__new__(cls, line)
+        self.round = round
+        self.awaited = awaited or {}
+        self.is_held_up = is_held_up
+        self.advice = advice
+        return self
+
+
+class Absence(str):
+    """A notice that a miner has left, which holds until that is back."""
+
+    hotkey: Hotkey
+
+    def __new__(cls, line: str, hotkey: Hotkey) -> Self:
+        """Return `line` with this attribute."""
+        self = super().__new__(cls, line)
+        self.hotkey = hotkey
+        return self
+
+
+class Invited(Struct, frozen=True):
+    """How other machines join a run. Both values hold a secret."""
+
+    link: str
+    command: str
 
 
 class RunStart(Struct, frozen=True, kw_only=True):
@@ -21,6 +68,7 @@ class RunStart(Struct, frozen=True, kw_only=True):
     axons: tuple[str, ...] = ()
     rounds: int = 0  # the run ends after so many rounds or tokens; 0: no limit
     tokens: int = 0
+    stops_early: bool = False  # whether it also ends when the validation loss stops falling
     resumed_after: int = 0  # last round before this start; 0 for a new run
     trained: int = 0  # tokens of the rounds before this start
     aggregation: str = ""
@@ -30,15 +78,8 @@ class RunStart(Struct, frozen=True, kw_only=True):
     hotkeys: dict[str, Hotkey] = {}  # by axon, of the miners that are known from before this start
     among_friends: bool = False  # as with `train`: screens then speak of audits and pay only if something is wrong
     sites: dict[Hotkey, int] = {}  # in a run with sites, the training sequences that each has declared
-
-
-class RunEnd(Struct, frozen=True, kw_only=True):
-    """Data of a run, known at its end."""
-
-    run_dir: str = ""
-    rounds: int = 0
-    peak_mb: float | None = None
-    verified_tokens: dict[Hotkey, int] = {}  # of each miner in the whole run, most first; empty if none were counted
+    epoch_offset: float = 0.0  # corrects the epochs for earlier groups of sites, whose epochs had other sizes
+    seconds: float = 0.0  # after which the caller stops the run; 0: never
 
 
 class Observer:
@@ -47,12 +88,19 @@ class Observer:
     Methods must return at once and raise nothing, because they run between the rounds.
     """
 
+    def opened(self, run_dir: str) -> None:
+        """Called when the run has its directory, before its miners are awaited; `event` is not called."""
+
+    def invited(self, invitation: Invited) -> None:
+        """Called with the link that an announced line has, too."""
+        self.event("invited", invitation)
+
     def started(self, start: RunStart) -> None:
         """Called when the run is set up."""
         self.event("started", start)
 
     def waiting(self, message: str) -> None:
-        """Called when the run waits for something."""
+        """Called when the run waits for something; a `Waiting` says for whom."""
         self.event("waiting", message)
 
     def round_done(self, record: RoundRecord) -> None:
@@ -69,6 +117,13 @@ class Observer:
         The screens of a run among friends leave it out.
         """
         self.notice(line)
+
+    def detail(self, line: str) -> None:
+        """Called with a line on what the run has chosen by itself; by default it is explained.
+
+        Terminals leave it out. A leader keeps it in the run's directory, and the page shows it with the settings.
+        """
+        self.explain(line)
 
     def announce(self, line: str) -> None:
         """Called with a line that the operator will need later, such as an address; by default it is a notice."""
@@ -99,6 +154,14 @@ class Both(Observer):
 
     def __init__(self, first: Observer, second: Observer) -> None:
         self._observers = first, second
+
+    def opened(self, run_dir: str) -> None:
+        """Pass on the directory."""
+        self.event("opened", run_dir)
+
+    def detail(self, line: str) -> None:
+        """Pass on the line."""
+        self.event("detail", line)
 
     def explain(self, line: str) -> None:
         """Pass on the line."""

@@ -1,10 +1,13 @@
 """How far a run is, how fast it goes, and how long it will still take."""
 
+import time
 from collections import deque
 from dataclasses import dataclass, field
 from statistics import median
 
-from fedgpt2.protocol.round_record import Gain, RoundRecord
+import msgspec
+
+from fedgpt2.protocol.round_record import Gain, PhaseSeconds, RoundRecord
 from fedgpt2.reporting.observe.observer import RunStart
 
 __all__ = ["RECENT", "Progress"]
@@ -13,12 +16,51 @@ RECENT = 10  # rounds from which the speed is taken
 _LEAST_DELAY = 3.0  # seconds by which a round must be late to count as stalled
 
 
+_PHASES = {
+    "snapshot": "encoding",
+    "send": "sending",
+    "wait": "waiting for miners",
+    "receive": "receiving",
+    "admit": "checking gradients",
+    "rank": "ranking",
+    "aggregate": "combining gradients",
+    "gate": "testing the step",
+    "step": "taking the step",
+    "evaluate": "evaluating",
+    "checkpoint": "saving",
+    "rank_wait": "waiting for the ranking",
+    "checkpoint_wait": "waiting for the disk",
+}
+_DIRECT_PHASES = _PHASES | {"wait": "training", "snapshot": "hashing the weights"}
+
+
+@dataclass
+class PhaseTimes:
+    """The seconds of each phase, summed over rounds."""
+
+    rounds: int = 0
+    total: float = 0.0
+    phases: dict[str, float] = field(default_factory=dict)
+    by_words: dict[str, float] = field(default_factory=dict)  # the same, by what the phase was in its kind of round
+
+    def add(self, seconds: PhaseSeconds, *, direct: bool = False) -> None:
+        """Add the times of a round; `direct`: see `RoundRecord.is_direct`."""
+        self.rounds += 1
+        self.total += seconds.total
+        for phase, spent in msgspec.structs.asdict(seconds).items():
+            if phase != "total":
+                self.phases[phase] = self.phases.get(phase, 0.0) + spent
+                words = (_DIRECT_PHASES if direct else _PHASES)[phase]
+                self.by_words[words] = self.by_words.get(words, 0.0) + spent
+
+
 @dataclass
 class Progress:
     """Follows the rounds of a run, from its start or restart."""
 
     start: RunStart = field(default_factory=RunStart)
     gain: Gain | None = None  # of the group in the last round; None for one machine, and until it is measured
+    _began: float = field(default_factory=time.monotonic)
     _rounds: int = 0  # since the start
     _tokens: int = 0
     _recent: deque[tuple[int, float]] = field(default_factory=lambda: deque(maxlen=RECENT))  # tokens, seconds
@@ -52,13 +94,14 @@ class Progress:
     @property
     def epochs(self) -> float | None:
         """The tokens of all rounds, in multiples of the text for training; None if its size is not known."""
-        return self.tokens / self.start.text_tokens if self.start.text_tokens else None
+        return self.start.epoch_offset + self.tokens / self.start.text_tokens if self.start.text_tokens else None
 
     @property
     def done(self) -> float | None:
         """Share of the run that is done, 0 to 1; None if it has no end."""
         ends = ((self.start.resumed_after + self._rounds, self.start.rounds), (self.tokens, self.start.tokens))
-        return max((min(1.0, done / end) for done, end in ends if end), default=None)
+        timed = (time.monotonic() - self._began, self.start.seconds)
+        return max((min(1.0, done / end) for done, end in (*ends, timed) if end), default=None)
 
     @property
     def speed(self) -> float | None:
@@ -80,6 +123,8 @@ class Progress:
     @property
     def seconds_left(self) -> float | None:
         """Seconds until the run ends, at the speed of the last rounds; None if it has no end, or no speed yet."""
+        if self.start.seconds:
+            return max(0.0, self._began + self.start.seconds - time.monotonic())
         speed = self.speed
         if speed is None or not (speed or self.start.rounds):  # the rounds of protected sites count no tokens
             return None

@@ -209,7 +209,7 @@ class _Wandb:
         return OSError, wandb.Error
 
     def write(self, values: Mapping[str, float], tokens: int) -> None:
-        self._run.log({**values, "tokens": tokens}, step=tokens if self._is_ours else None)
+        self._run.log({**values, "tokens": tokens})  # W&B would drop a repeated `step`, as after a crash
 
     def close(self) -> None:
         if self._is_ours:

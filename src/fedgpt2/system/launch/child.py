@@ -1,6 +1,7 @@
 """Start and end a child process. Every process that works for one of our programs is a `Child`.
 
-A terminal's Ctrl-C reaches only the parent, which then ends its children. Those that run untrusted input set their own
+A terminal's Ctrl-C reaches only the parent, which then ends its children. A scheduler signals all processes of a job,
+so a child is deaf to those signals unless it is a program of its own. Children that run untrusted input set their own
 limits of time and memory, because these depend on each request (`model.chat.worker`, `model.tokenizer.worker`).
 """
 
@@ -11,7 +12,7 @@ import subprocess
 import sys
 import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from subprocess import DEVNULL, PIPE
 from typing import IO, Any, Self, cast
@@ -36,6 +37,7 @@ class Child:
         environment: Mapping[str, str] | None = None,
         descriptors: Collection[int] = (),
         tied: bool = False,
+        is_deaf: bool = True,
     ) -> None:
         """Start `command`. Raises OSError.
 
@@ -43,8 +45,9 @@ class Child:
         `environment`: all its variables; by default those of this process.
         `descriptors`: further open files that it inherits.
         `tied`: let Linux kill it when the calling thread ends. Any other child must notice that its input is closed.
+        `is_deaf`: if false, a tied child gets SIGTERM, SIGHUP and SIGUSR1. It always gets SIGINT.
         """
-        with _signals_blocked() if tied else nullcontext():
+        with _signals_blocked():  # the child inherits that
             self.process = subprocess.Popen(  # noqa: S603  (the commands are this package's own)
                 command,
                 stdin=stdin,
@@ -54,7 +57,7 @@ class Child:
                 pass_fds=descriptors,
                 start_new_session=not tied,
                 process_group=0 if tied else None,
-                preexec_fn=_tie() if tied else None,
+                preexec_fn=_tie((signal.SIGINT,) if is_deaf else _end_signals()) if tied else None,
             )
             self.close = weakref.finalize(self, _kill, self.process)
 
@@ -119,13 +122,13 @@ def _signals_blocked() -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-def _tie() -> Callable[[], None]:
-    """Return a function that a new child runs: it unblocks signals and on Linux makes the child end with its parent."""
+def _tie(heard: Collection[int]) -> Callable[[], None]:
+    """Return a function that a new child runs: it unblocks the `heard` signals, and on Linux ties it to its parent."""
     libc = ctypes.CDLL(None) if sys.platform.startswith("linux") else None
     parent = os.getpid()
 
     def prepare() -> None:
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, _end_signals())
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, heard)
         if libc is not None:
             libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
         if os.getppid() != parent:  # the parent ended before the request

@@ -18,8 +18,9 @@ _GRACE_SECONDS = 4.0  # between SIGINT and SIGKILL
 class ProcessGroup:
     """Named child processes of a program; leaving the context ends them all."""
 
-    def __init__(self, logs: Path) -> None:
-        """`logs`: folder for the output of each child, NAME.log, and its errors, NAME.err."""
+    def __init__(self, logs: Path, *, is_deaf: bool = False) -> None:
+        """`logs`: folder for the output of each child, NAME.log, and its errors, NAME.err. `is_deaf`: see `Child`."""
+        self._is_deaf = is_deaf
         self._logs = logs
         self._children: dict[str, Child] = {}
         logs.mkdir(parents=True, exist_ok=True)
@@ -38,7 +39,9 @@ class ProcessGroup:
         """Start any program as the child `name`; `variables` are added to its environment."""
         environment = {**_environment(), **(variables or {})}
         with self.log(name).open("wb") as output, self.errors(name).open("wb") as errors:
-            self._children[name] = Child(command, stdout=output, stderr=errors, environment=environment, tied=True)
+            self._children[name] = Child(
+                command, stdout=output, stderr=errors, environment=environment, tied=True, is_deaf=self._is_deaf
+            )
 
     def log(self, name: str) -> Path:
         """Return the file with the output of a child."""

@@ -8,7 +8,7 @@ import torch
 from aiohttp import web
 
 from fedgpt2 import event_loop
-from fedgpt2.config import Chain, Lora, MinerConfig, Model, ValidatorConfig
+from fedgpt2.config import Chain, DataSource, Lora, MinerConfig, Model, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.config.network import is_loopback
 from fedgpt2.config.sites import check_site
@@ -38,6 +38,7 @@ from fedgpt2.tools.doctor.report import Report, Severity, run_checks
 from fedgpt2.tools.doctor.settings import DoctorJoinSettings, DoctorMinerSettings
 from fedgpt2.training.gradient.processes import Processes, connected
 from fedgpt2.types import Hotkey
+from fedgpt2.validator.run.recipe import new_template
 
 __all__ = ["run"]
 
@@ -76,6 +77,9 @@ async def _check(config: DoctorMinerSettings, processes: Processes | None, repor
         port = await report.check("port", _listen(config), lambda port: f"{config.axon.host}:{port} is free")
     if device:
         await _check_speed(report, config, device, processes)
+    if is_guest and not config.model.init:
+        unchecked = "the link does not name the run's model, so its memory, speed and chat template are unchecked"
+        report.add("model", f"{unchecked}; ask the host for --model.init and --lora.rank, and add them", Severity.NOTE)
     if keypair and port and not is_loopback(config.axon.host) and not config.chain.netuid:
         axon = f"{keypair.ss58_address}@{host_and_port(reachable(config.axon.host), port)}"
         command = shell_command("fedgpt2 doctor validator", {"--axons": axon})
@@ -101,7 +105,8 @@ def _settings(config: MinerConfig) -> str:
     check_consent(config.base)
     if config.own_data:
         check_site(config)
-    accepted = ", ".join(filter(None, (config.validator, *config.axon.validators)))
+    called = validator_addresses(config.validator) if config.validator else []
+    accepted = ", ".join([*(f"{each.hotkey}@{each}" for each in called), *config.axon.validators])  # without secrets
     others = (
         f"the validators of subnet {config.chain.netuid}" if config.chain.netuid else "every validator on this machine"
     )
@@ -120,9 +125,9 @@ async def _look_up(chain: Chain, hotkey: Hotkey) -> Neuron:
     return own_neuron(await subnet.neurons() if subnet else (), hotkey)
 
 
-async def _check_text(report: Report, config: MinerConfig, *, is_guest: bool) -> None:
+async def _check_text(report: Report, config: DoctorMinerSettings, *, is_guest: bool) -> None:
     if own := config.own_data:
-        await report.check("text", off_loop(read_own, own), _describe_own)
+        await report.check("text", off_loop(_read_own, own, config.model.init), _describe_own)
         report.add("sites", exposure(config.privacy), Severity.NOTE)
     elif is_guest and isinstance(config.data.source, Auto):
         report.add("text", "what the host sends")
@@ -154,6 +159,11 @@ def _describe_text(source: PageSource | None) -> str:
     if source is None:
         return "conversations; for a model with a chat template of its own, the validator needs --data.share"
     return f"{source.name}, {source.pools[Pool.ASSIGN]:,} shards to train on"
+
+
+def _read_own(own: DataSource, model: str) -> PageSource:
+    """Read a site's files in the template of the run's `model`, if that is known. Raises CorpusError or UsageError."""
+    return read_own(own, new_template(sized(Model(init=model)))) if model else read_own(own)
 
 
 def _describe_own(source: PageSource) -> str:

@@ -12,14 +12,13 @@ from fedgpt2.tools.doctor.machine import check_device, check_folder
 from fedgpt2.tools.doctor.pretrained import check_pretrained
 from fedgpt2.tools.doctor.report import Report, run_checks
 from fedgpt2.validator.parts import check_sequence, most_miners
-from fedgpt2.validator.program import open_text
 from fedgpt2.validator.run.directory import check_same_run
 from fedgpt2.validator.run.requirements import check_direct, check_machine
 from fedgpt2.validator.run.settings import has_checkpoint
 from fedgpt2.validator.sites.program import check_kind
 from fedgpt2.validator.sites.rehearsal import with_pooled_data
 from fedgpt2.validator.sites.terms import check_protectable
-from fedgpt2.validator.startup import fit_to_data, resolved
+from fedgpt2.validator.startup import fit_to_data, open_text, resolved
 
 __all__ = ["run"]
 

@@ -42,15 +42,15 @@ from fedgpt2.validator.miners.agreement import differences, overlap, why_left_ou
 from fedgpt2.validator.miners.payment import miners_on, too_little_stake
 from fedgpt2.validator.miners.ports import addresses_of, open_listener
 from fedgpt2.validator.parts import check_names, check_sequence, most_miners
-from fedgpt2.validator.program import open_text
 from fedgpt2.validator.run.directory import check_same_run
+from fedgpt2.validator.run.former_reading import replaced_manifest
 from fedgpt2.validator.run.length import with_length
-from fedgpt2.validator.run.migration.reading import replaced_manifest
 from fedgpt2.validator.run.requirements import check_machine
 from fedgpt2.validator.run.settings import has_checkpoint, resolve_for_run
 from fedgpt2.validator.sites.program import check_kind
 from fedgpt2.validator.sites.rehearsal import first_corpus
 from fedgpt2.validator.sites.terms import check_protectable
+from fedgpt2.validator.startup import open_text
 
 __all__ = ["run"]
 

@@ -6,9 +6,8 @@ On one CPU, the same `--run.seed` gives the same result to the last bit, except 
 import asyncio
 import json
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from contextlib import asynccontextmanager, contextmanager, suppress
-from dataclasses import fields, replace
-from functools import partial
+from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from types import MappingProxyType
@@ -18,13 +17,14 @@ import msgspec
 from fedgpt2.config import Axons, Checkpoint, Emulation, SimulationConfig, ValidatorConfig, path_of
 from fedgpt2.config.defaults import with_simulation_defaults
 from fedgpt2.config.flags import replace_values, values_of
+from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.dataset import DataSet
 from fedgpt2.errors import NoMinersError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.model.hardware import device_errors, prepare
 from fedgpt2.model.pretrained.folder import with_size
 from fedgpt2.model.state import FlatState
-from fedgpt2.protocol.identity.signing import Signer
-from fedgpt2.reporting.ledger.receipts import Outbox
+from fedgpt2.reporting.ledger.stored_end import read_outcome
 from fedgpt2.reporting.observe.observer import Observer, RunStart
 from fedgpt2.settings import Auto, plain
 from fedgpt2.system.storage.files import disk_errors, make_private
@@ -37,15 +37,15 @@ from fedgpt2.tools.simulate.result import Result, summarise
 from fedgpt2.training.gradient.registry import takes_masks
 from fedgpt2.validator.ending import Recipients
 from fedgpt2.validator.miners.collector import Collector
-from fedgpt2.validator.parts import build_context, check_names, check_sequence, run_end, run_start
-from fedgpt2.validator.program import open_text
+from fedgpt2.validator.parts import check_names, check_sequence, run_start
 from fedgpt2.validator.ranking.table import ranks
-from fedgpt2.validator.run.directory import open_run_directory
-from fedgpt2.validator.run.migration.reading import KeepBest
+from fedgpt2.validator.run.directory import RunDirectory, open_run_directory
+from fedgpt2.validator.run.former_reading import KeepBest
 from fedgpt2.validator.run.migration.steps import run_info, upgrade
+from fedgpt2.validator.run.recipe import run_template
 from fedgpt2.validator.run.requirements import check_model
 from fedgpt2.validator.run.settings import change_notices, kept_settings, resolve_for_run
-from fedgpt2.validator.startup import PreparedRun, load_run, prepare_run
+from fedgpt2.validator.startup import LoadedRun, Start, open_run, open_text, prepare_run
 from fedgpt2.validator.step.training import Training
 from fedgpt2.validator.training_loop import run_rounds
 
@@ -109,18 +109,18 @@ async def run_simulation(
         config = plain(replace(config, optimizer=optimizer))
         check_names(settings)
         for line in await off_loop(change_notices, typed):
-            observer.notice(line)
+            observer.detail(line)
         device = prepare(config.device, config.run.threads)
         if settings.model.shape.architecture or settings.model.shape.lora:  # many have billions of parameters
             await off_loop(check_model, settings, device)
         try:
-            async with _prepared(settings, typed, stop, observer, keep_best) as run:
-                data = replace(config.data, seq_len=run.config.data.seq_len)
-                config = replace(config, model=run.config.model, data=data)
+            async with _prepared(settings, typed, stop, observer, keep_best) as (settings, corpus):
+                data = replace(config.data, seq_len=settings.data.seq_len)
+                config = replace(config, model=settings.model, data=data)
                 made = attack() if attack else None
                 with device_errors(device):
-                    miners = SimulatedMiners(config, participants, run.corpus, device, made, behaviours)
-                    return await _train(run, miners, stop, observer)
+                    miners = SimulatedMiners(config, participants, corpus, device, made, behaviours)
+                    return await _train(settings, corpus, miners, stop, observer)
         except Stopped:
             return summarise(config, participants, RunStart(), (), {}, (), finished=False)
 
@@ -165,8 +165,8 @@ def _check(config: SimulationConfig) -> None:
 @asynccontextmanager
 async def _prepared(
     settings: ValidatorConfig, typed: SimulationConfig, stop: Stop, observer: Observer, keep_best: KeepBest | None
-) -> AsyncIterator[PreparedRun]:
-    """Open the data set, and yield the run. Its batch and its validation keep their sizes on any data set."""
+) -> AsyncIterator[tuple[ValidatorConfig, Corpus]]:
+    """Open the data set, and yield it with the final settings. Batch and validation keep their sizes on any data."""
     fixed = replace(settings, data=typed.data)
     corpus = await until_stopped(stop, off_loop(open_text, settings))
     try:
@@ -175,49 +175,56 @@ async def _prepared(
                 f"{typed.gradient.plugin or typed.gradient.strategy} does not support the loss masks of conversations: "
                 "a gradient plugin needs @fedgpt2.batch.takes_batch"
             )
-        yield await prepare_run(settings, fixed, corpus, stop=stop, observer=observer, keep_best=keep_best)
+        yield await prepare_run(settings, fixed, corpus, stop=stop, observer=observer, keep_best=keep_best), corpus
     finally:
         await off_loop(corpus.close)
 
 
-async def _train(run: PreparedRun, miners: SimulatedMiners, stop: Stop, observer: Observer) -> Result:
+async def _train(
+    settings: ValidatorConfig, corpus: Corpus, miners: SimulatedMiners, stop: Stop, observer: Observer
+) -> Result:
     """Run all rounds, or until `stop` is set. Raises Stopped if that happens before the first round begins."""
-    settings, corpus, template = run
     check_sequence(settings, corpus.manifest)
-    config, participants, data = miners.config, miners.participants, settings.data
+    config = miners.config
     shown = config.run.dir or "a temporary folder"
-    draw = seeded_bytes(config.run.seed)
-    opened = open_run_directory(settings, corpus, draw, template=template)
-    with opened as directory:
-        directory.ledger.lease_slots(participants.hotkeys, 0, data.max_slots, data.lease)  # absent miners keep theirs
-        loading = load_run(
-            settings, corpus, directory, build=partial(_WatchedTraining, miners), stop=stop, observer=observer
-        )
-        settings, training, done, report = await loading
-        signer = validator_signer(config.run.seed)
-        collector = _collector(miners, signer, directory.outbox, observer)
-        try:
-            parts = (settings, directory, training, corpus, signer, collector, report, stop)
-            # no miner is suspended or gets less text for being slow: all share this machine
-            ctx = await until_stopped(stop, off_loop(build_context, *parts, timed=False))
-            ctx.workload.stated_pause = config.emulate.pause if config.emulate.speed else None
-            start = await off_loop(run_start, ctx, [miner.axon for miner in collector.miners], done)
-            start = msgspec.structs.replace(start, run_dir=shown)
-            observer.started(start)
-            unfinished = await run_rounds(ctx, done, observer, recipients=Recipients(keeps_run=bool(config.run.dir)))
-        finally:
-            await collector.close()
-        observer.finished(msgspec.structs.replace(run_end(ctx), run_dir=shown))
-        records, ranking, finished = directory.ledger.records(), ranks(ctx.ranking.table), unfinished is None
-        return summarise(config, participants, start, records, miners.cosines, ranking, finished=finished)
+    signer = validator_signer(config.run.seed)
+    opening = _SimulationStart(signer=signer, device=miners.device, stop=stop, observer=observer, miners=miners)
+    async with open_run(settings, corpus, opening) as (ctx, done):
+        ctx.workload.stated_pause = config.emulate.pause if config.emulate.speed else None
+        start = await off_loop(run_start, ctx, [miner.axon for miner in ctx.collector.miners], done)
+        start = msgspec.structs.replace(start, run_dir=shown)
+        observer.started(start)
+        finished = await run_rounds(ctx, done, observer, recipients=Recipients(keeps_run=bool(config.run.dir))) is None
+        if outcome := await off_loop(read_outcome, ctx.directory.ledger):
+            observer.finished(msgspec.structs.replace(outcome, run_dir=shown))
+        records = ctx.directory.ledger.records()
+        ranking = ranks(ctx.ranking.table)
+        return summarise(config, miners.participants, start, records, miners.cosines, ranking, finished=finished)
 
 
-def _collector(miners: SimulatedMiners, signer: Signer, outbox: Outbox, observer: Observer) -> Collector:
-    """Return a collector connected to all miners, without deadlines, because the miners compute one after the other."""
-    collector = Collector(signer, outbox, miners.lease, observer.notice, deadlines=False)
-    for link in miners.links:
-        collector.connect(link)
-    return collector
+@dataclass(kw_only=True)
+class _SimulationStart(Start):
+    miners: SimulatedMiners
+    timed: bool = False  # no miner is suspended or gets less text for being slow: all share this machine
+
+    def directory(self, config: ValidatorConfig, data: DataSet) -> AbstractContextManager[RunDirectory]:
+        return open_run_directory(config, data, seeded_bytes(config.run.seed), template=run_template(config))
+
+    async def prepare(self, config: ValidatorConfig, directory: RunDirectory, stack: AsyncExitStack) -> None:
+        hotkeys = self.miners.participants.hotkeys
+        directory.ledger.lease_slots(hotkeys, 0, config.data.max_slots, config.data.lease)  # absent miners keep theirs
+
+    def build(self, config: ValidatorConfig, directory: RunDirectory, weights: FlatState | None) -> Training:
+        return _WatchedTraining(self.miners, config, weights)
+
+    async def connect(self, run: LoadedRun, stack: AsyncExitStack) -> Collector:
+        """The miners compute one after the other, so they have no deadlines."""
+        outbox = run.directory.outbox
+        collector = Collector(self.signer, outbox, self.miners.lease, self.observer.notice, deadlines=False)
+        stack.push_async_callback(collector.close)
+        for link in self.miners.links:
+            collector.connect(link)
+        return collector
 
 
 class _WatchedTraining(Training):

@@ -32,6 +32,7 @@ Function = Callable[[dict[str, np.ndarray], np.ndarray, ModelShape], tuple[dict[
 
 def main(name: str, descriptor: int) -> None:
     """Load the function, then call it for each request; end when the socket is closed, even while the function runs."""
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})  # with which `multiprocessing` ends its workers
     connection = socket.socket(fileno=descriptor)
     threading.Thread(target=_watch, args=(connection,), daemon=True).start()
     stream = cast("BinaryIO", connection.makefile("rwb"))

@@ -1,6 +1,6 @@
 """A direct round: some seconds of optimizer steps in place, and then the record that every round has.
 
-`train` needs the device. `commit` hashes a copy of the weights on the host, so a GPU goes on with the next round.
+The steps need the device. The commit hashes a copy of the weights on the host, so a GPU goes on with the next round.
 
 The batch size of a step (`step_windows`), and whether the round must end with it (`ends_round`), follow from the steps
 before it. So the weights do not depend on how the steps are divided into rounds, which varies with the machine's speed.
@@ -12,8 +12,6 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
-from functools import partial
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -24,40 +22,26 @@ from fedgpt2.data.corpus import local
 from fedgpt2.data.sampler import EpochSampler
 from fedgpt2.errors import CorpusError, Reason, Refused, SetupError
 from fedgpt2.event_loop import Stopped, off_loop
-from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.protocol.deal import Deal, joined
-from fedgpt2.protocol.messages import Envelope
 from fedgpt2.protocol.round_record import Bytes, MinerRecord, PlanRecord, RoundRecord
 from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.training.algorithms.steps import TakenStep
-from fedgpt2.training.gradient.strategy import Strategy
 from fedgpt2.types import Digest, WorkId
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.judging import commit_round, evaluate_round, initial_loss, note_round
-from fedgpt2.validator.leading import Judged
-from fedgpt2.validator.plan.gradient_orders import FIRST_WINDOWS, Plan
-from fedgpt2.validator.plan.round_plan import encode_plan, stored_plan
-from fedgpt2.validator.plan.schedule import Position, evaluation_due, learning_rate, round_tokens
+from fedgpt2.validator.judging import commit_round, initial_loss
+from fedgpt2.validator.mode import Judged, OwnDevice, PendingRound
+from fedgpt2.validator.plan.gradient_orders import Plan
+from fedgpt2.validator.plan.round_plan import encode_plan, step_windows, stored_plan
+from fedgpt2.validator.plan.schedule import Position, evaluation_due, learning_rate
 from fedgpt2.validator.ranking.table import no_evidence
-from fedgpt2.validator.round_state import PendingRound, RoundState
+from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.step.evaluation import diverged
-
-__all__ = ["DirectRound", "OwnDevice", "ends_round", "step_windows"]
 
 _SECONDS = 5.0  # of steps in a round: the screen moves, a friend gets in soon, and the record costs under 1 % on a GPU
 
 
-@dataclass(frozen=True)
-class OwnDevice:
-    """The operator's devices, as one miner that computes in the validator's process."""
-
-    miner: ConnectedMiner  # as which the records name it
-    strategy: Strategy
-    keep_receipt: Callable[[Envelope, str], object]  # stores a receipt of the run with this id; blocking
-
-
 class DirectRound:
-    """One direct round. `train` returns it with the call of `commit` that ends it."""
+    """The steps of one direct round."""
 
     def __init__(self, ctx: RunContext, own: OwnDevice, number: int, attempt: int) -> None:
         self.now = RoundState(number, attempt)
@@ -67,7 +51,7 @@ class DirectRound:
         self._deals: list[Deal] = []  # of each step that was begun
 
     async def train(self, judged: Judged | None, is_alone: Callable[[], bool] = lambda: True) -> PendingRound:
-        """Take the steps, and evaluate and save the weights if that is due. `judged`: `commit` of the round before.
+        """Take the steps. `judged`: the commit of the round before.
 
         `is_alone`: tells after the steps whether the next round is a direct one too.
         A stop ends the round with its last whole step. Raises Stopped or CorpusError only if there is no such step,
@@ -84,35 +68,8 @@ class DirectRound:
         if judged is not None:
             await judged
         parent = await now.work("snapshot", training.end_steps, for_download=not is_alone())
-        position = Position(now.number, ctx.workload.tokens, sum(step.tokens for step in self._taken))
-
-        val_loss, sample = await evaluate_round(ctx, now, position)
-        checkpoint = None
-        if ctx.directory.checkpoint_due(now.number, ctx.config.checkpoint.every, training):
-            checkpoint = await now.work("checkpoint", ctx.directory.save, now.number, now.attempt, training)
-        record = self._record(parent, position.tokens)
-        record = replace(record, initial_val_loss=initial, val_loss=val_loss, sample=sample)
-        note_round(ctx, record)
-        return PendingRound(now, record, position, partial(self.commit, record, checkpoint))
-
-    async def commit(self, record: RoundRecord, checkpoint: str | None) -> RoundRecord:
-        """Hash the weights, commit the round, and store the receipts of the operator's miner; return the final record.
-
-        `record`: as `train` has written it. `checkpoint`: the name of the one that it has saved, if any.
-        """
-        ctx = self._ctx
-        outbox = ctx.directory.outbox
-        record = await off_loop(self._complete, record)
-        delivered = outbox.delivered()
-        record, receipts = await off_loop(commit_round, ctx, record, None, checkpoint, delivered)
-        outbox.forget(delivered)
-        outbox.add(receipts)
-        signer = ctx.orders.signer
-        for receipt in outbox.waiting(self._own.miner.hotkey):
-            if receipt.sender == signer.hotkey:  # one of an earlier key cannot be signed
-                await off_loop(self._own.keep_receipt, signer.seal("receipt", receipt), receipt.run_id)
-                outbox.remove(receipt)
-        return record
+        record = self._record(parent, sum(step.tokens for step in self._taken))
+        return DirectCommit(ctx, now, replace(record, initial_val_loss=initial), self._own)
 
     async def _compute(self) -> None:
         """Take the steps in a thread. It changes the weights, so a stop waits until it has ended."""
@@ -173,7 +130,7 @@ class DirectRound:
         return Deal({slot: ranges}, deals[-1].rest) if deals else None
 
     def _record(self, parent: Digest, tokens: int) -> RoundRecord:
-        """Return the record of the steps; `_complete` puts the digest of the new weights into it."""
+        """Return the record of the steps; its commit puts the digest of the new weights into it."""
         ctx = self._ctx
         now = self.now
         seconds = now.clock.seconds()
@@ -215,27 +172,34 @@ class DirectRound:
             evidence=no_evidence(ctx.config.ranking),
         )
 
-    def _complete(self, record: RoundRecord) -> RoundRecord:
-        """Store the round's length as a plan for the validator itself, and return the final record. Blocking."""
-        ctx = self._ctx
-        windows = {ctx.orders.signer.hotkey: record.tokens // ctx.corpus.manifest.seq_len}
-        ctx.directory.ledger.store_plan(record.round, encode_plan(Plan(windows, PlanRecord(limit="time"))))
-        loss = record.val_loss
-        bits = UNSET if loss is None else ctx.corpus.tokenizer.bits_per_byte(loss, ctx.report.targets)
-        return replace(record, model=ctx.training.versions.digest(), val_bits_per_byte=bits)
 
+class DirectCommit(PendingRound):
+    """A direct round after its steps."""
 
-def step_windows(config: ValidatorConfig, seq_len: int, step: int, before: int) -> int:
-    """Return the number of sequences in `step`, counted from 1, after `before` tokens."""
-    left = -((before - config.tokens) // seq_len)
-    if config.data.windows:
-        return min(config.data.windows, left) if config.epochs else config.data.windows
-    windows = max(1, round_tokens(config, before) // seq_len)
-    if step <= windows.bit_length():  # it doubles as a new miner's orders do, so a slow device shows a first step soon
-        windows = min(windows, FIRST_WINDOWS << (step - 1))
-    if config.tokens:
-        windows = min(windows, left)
-    return windows
+    def __init__(self, ctx: RunContext, now: RoundState, record: RoundRecord, own: OwnDevice) -> None:
+        super().__init__(ctx, now, record)
+        self._own = own
+
+    async def commit(self, record: RoundRecord, checkpoint: str | None) -> RoundRecord:
+        """Hash the weights, commit the round, and store the receipts of the operator's miner."""
+        ctx = self.ctx
+        outbox = ctx.directory.outbox
+        signer = ctx.orders.signer
+
+        # the round's length is stored as a plan for the validator itself
+        plan = Plan({signer.hotkey: record.tokens // ctx.corpus.manifest.seq_len}, PlanRecord(limit="time"))
+        await off_loop(ctx.directory.ledger.store_plan, record.round, encode_plan(plan))
+        record = replace(record, model=await off_loop(ctx.training.versions.digest))
+        delivered = outbox.delivered()
+        record, receipts = await off_loop(commit_round, ctx, record, None, checkpoint, delivered)
+        outbox.forget(delivered)
+        outbox.add(receipts)
+
+        for receipt in outbox.waiting(self._own.miner.hotkey):
+            if receipt.sender == signer.hotkey:  # one of an earlier key cannot be signed
+                await off_loop(self._own.keep_receipt, signer.seal("receipt", receipt), receipt.run_id)
+                outbox.remove(receipt)
+        return record
 
 
 def ends_round(config: ValidatorConfig, step: Position, first_pass: int) -> bool:

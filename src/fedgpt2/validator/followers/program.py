@@ -3,7 +3,7 @@
 import asyncio
 import shutil
 from collections.abc import AsyncIterator, Coroutine, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 
 import aiohttp
@@ -11,11 +11,12 @@ import torch
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.corpus import Corpus, Tokenised
+from fedgpt2.data.dataset import DataSet
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.page_source import has_row_groups
 from fedgpt2.data.sources import corpus_for
 from fedgpt2.errors import CorpusError, Refused, SetupError, UsageError, printable
-from fedgpt2.event_loop import Stop, Stopped, entered_off_loop, off_loop, until_stopped
+from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.ref import TokenizerRef
 from fedgpt2.network.chain.subnet import Subnet, repeat
@@ -26,6 +27,8 @@ from fedgpt2.protocol.following import Report, RunStatement
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef, Envelope
 from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.reporting.ledger.run_info import read_info
+from fedgpt2.reporting.ledger.stored_end import EndCause, infer_end, read_end, store_outcome
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.system.storage.files import MemoryPool
 from fedgpt2.validator.context import RunContext
@@ -37,15 +40,12 @@ from fedgpt2.validator.followers.reports import Reporter
 from fedgpt2.validator.followers.server import FollowerPort, named_validators
 from fedgpt2.validator.followers.shared_settings import settings_for
 from fedgpt2.validator.followers.witnesses import Witnesses
-from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.epoch_pay import EpochPay, open_epoch_pay, pay_stored_run
 from fedgpt2.validator.miners.payment import PayWeights, miners_on
-from fedgpt2.validator.parts import build_context, check_names, check_sequence, most_miners, run_end, run_start
-from fedgpt2.validator.run.directory import open_run_directory
-from fedgpt2.validator.run.migration.reading import adopt_leaders_reading
-from fedgpt2.validator.run.requirements import check_machine
-from fedgpt2.validator.startup import load_run
-from fedgpt2.validator.step.training import Training
+from fedgpt2.validator.parts import check_names, check_sequence, run_end, run_start
+from fedgpt2.validator.run.directory import RunDirectory, open_run_directory
+from fedgpt2.validator.run.former_reading import adopt_leaders_reading
+from fedgpt2.validator.startup import Start, open_run
 
 __all__ = ["Followed", "follow", "leader_of"]
 
@@ -106,6 +106,16 @@ async def follow(
             while not program.result.over:
                 await program.follow_run(config)
         return program.result
+
+
+@dataclass(kw_only=True)
+class _FollowerStart(Start):
+    run_id: str  # the leader's
+    base: BaseRef | None
+    follows: bool = True
+
+    def directory(self, config: ValidatorConfig, data: DataSet) -> AbstractContextManager[RunDirectory]:
+        return open_run_directory(config, data, followed=self.run_id, base=self.base)
 
 
 @dataclass
@@ -227,25 +237,12 @@ class _Program:
         """Yield the parts of a validator, whose collector has no miners; afterwards save the last round."""
         if line := await off_loop(adopt_leaders_reading, config, corpus, run.run_id):
             self.observer.announce(line)
-        opening = open_run_directory(config, corpus, followed=run.run_id, base=base)
-        async with entered_off_loop(opening) as directory:
-            miners = most_miners(config) or config.data.max_slots
-            self.observer.notice(await off_loop(check_machine, config, self.device, miners))
-            _, training, _, report = await load_run(
-                config,
-                corpus,
-                directory,
-                build=lambda config, weights: Training(config, self.device, weights),
-                stop=self.stop,
-                observer=self.observer,
-                follows=True,
-            )
-            collector = Collector(self.signer, directory.outbox, directory.buffers.lease, self.observer.notice)
-            parts = config, directory, training, corpus, self.signer, collector, report, self.stop
-            ctx = await off_loop(build_context, *parts)
-            corpus.prefetch_held_out()
+        start = _FollowerStart(
+            signer=self.signer, device=self.device, stop=self.stop, observer=self.observer, run_id=run.run_id, base=base
+        )
+        async with open_run(config, corpus, start) as (ctx, _):
             self.observer.started(await off_loop(run_start, ctx, (), ctx.ranking.table.round))
-            self._serve(directory.ledger)
+            self._serve(ctx.directory.ledger)
             try:
                 yield ctx
             except Stopped:
@@ -264,7 +261,12 @@ class _Program:
         result.term = await off_loop(directory.ledger.statements.term)
         if result.over:
             await off_loop(directory.reveal_key)
-            self.observer.finished(await off_loop(run_end, ctx))
+            await off_loop(lambda: infer_end(directory.ledger, read_info(directory.path)))
+        end = await off_loop(read_end, directory.ledger) if result.over else None
+        outcome = await off_loop(run_end, ctx, end.cause if end else EndCause.SIGNAL)
+        await off_loop(store_outcome, directory.ledger, outcome)
+        if result.over:
+            self.observer.finished(outcome)
         by_epochs, self.by_epochs = self.by_epochs, None
         if by_epochs and result.over:
             await by_epochs.finish(self.stop, is_over=True)

@@ -1,6 +1,6 @@
 """Run `fedgpt2 validator` in the role that its settings name: as the leader, as a follower, or as both in turn."""
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
@@ -15,9 +15,9 @@ from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.followers.leading import open_port, publishing
 from fedgpt2.validator.followers.program import follow, leader_of
 from fedgpt2.validator.followers.switching import switch_roles
-from fedgpt2.validator.program import Leadership, lead
+from fedgpt2.validator.leader import Leadership
+from fedgpt2.validator.program import lead
 from fedgpt2.validator.roles import RoundListener
-from fedgpt2.validator.run.migration.reading import KeepBest
 
 __all__ = ["run_validator"]
 
@@ -28,20 +28,22 @@ async def run_validator(
     observer: Observer,
     *,
     subnet: Subnet | None = None,
-    export: Callable[[], None] | None = None,
-    keep_best: KeepBest | None = None,
+    leadership: Leadership | None = None,
 ) -> int:
     """Train until the run is over or `stop` is set; returns the exit code.
 
-    `subnet` replaces the one that `config.chain` names. `export`, `keep_best`: see `Leadership`.
+    `subnet` replaces the one that `config.chain` names. `leadership`: for a validator that only leads.
     Raises a FedGPT2Error with a one-line message if the run cannot start or go on.
     """
+    leadership = leadership or Leadership()
     if config.takeover.validators or config.takeover.etcd:
-        await switch_roles(config, stop, observer, subnet, keep_best)
+        await switch_roles(config, stop, observer, subnet, leadership.keep_best)
     elif config.follow:
         await _follow(config, stop, observer, subnet)
+    elif config.followers.port:
+        await _lead(config, stop, observer, subnet, leadership)
     else:
-        await _lead(config, stop, observer, subnet, Leadership(export=export, keep_best=keep_best))
+        await lead(config, stop, observer, subnet, leadership)
     return 0
 
 

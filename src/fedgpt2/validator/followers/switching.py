@@ -28,12 +28,13 @@ from fedgpt2.validator.followers.program import follow
 from fedgpt2.validator.followers.server import FollowerPort
 from fedgpt2.validator.followers.takeover.candidate import Candidate, Group, Role
 from fedgpt2.validator.followers.takeover.roles import election_for, group_of, open_candidate, play_roles
+from fedgpt2.validator.leader import Leadership
 from fedgpt2.validator.miners.ports import addresses_of, open_listener
 from fedgpt2.validator.miners.tenure import Tenure
 from fedgpt2.validator.parts import check_names
-from fedgpt2.validator.program import Leadership, lead
+from fedgpt2.validator.program import lead
 from fedgpt2.validator.roles import RoundListener
-from fedgpt2.validator.run.migration.reading import KeepBest
+from fedgpt2.validator.run.former_reading import KeepBest
 from fedgpt2.validator.run.settings import has_checkpoint
 
 __all__ = ["switch_roles"]

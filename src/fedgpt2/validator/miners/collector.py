@@ -22,6 +22,7 @@ from fedgpt2.network.link.dial import DialLink
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import NO_WEIGHTS_YET, Envelope
 from fedgpt2.reporting.ledger.receipts import Outbox
+from fedgpt2.reporting.observe.observer import Absence
 from fedgpt2.reporting.observe.text import Phase, some_of
 from fedgpt2.types import Digest, Hotkey
 from fedgpt2.validator.miners.downloads import Downloads
@@ -126,7 +127,9 @@ class Collector:
         """
         before = self._absent.get(axon)
         if not quiet and not (before and before.why == why):
-            self.notice(f"{axon}: {why}{self._goes_on}")
+            line = f"{axon}: {why}{self._goes_on}"
+            link = self._links.get(axon)
+            self.notice(Absence(line, link.miner.hotkey) if link else line)
         self._axons[axon] = _Absence(why, is_running=running, has_left=bool(before and before.has_left))
         self._changed.set()
 
@@ -276,19 +279,23 @@ class Collector:
         waiting = {issued.miner.axon: traffic for issued, task, traffic in self._offers if not task.done()}
         if not waiting:
             return None
-        name = f"round {self._offers[0][0].order.round}"
+        number = self._offers[0][0].order.round
+        hotkeys = {issued.miner.axon: issued.miner.hotkey for issued, _, _ in self._offers}
+
+        def phase(what: str, axons: Sequence[str], done: int = 0, whole: int = 0) -> Phase:
+            named = {hotkeys[axon]: axon for axon in axons}
+            return Phase(f"round {number}: {what} {some_of(axons)}", done, whole, number, named)
+
         # a miner that is gone holds up the round only if nobody else does
         present = [axon for axon, traffic in waiting.items() if not traffic.away]
         if queued := [axon for axon in present if waiting[axon].queued]:
-            return Phase(f"{name}: waiting for a turn at {some_of(queued)}")
+            return phase("waiting for a turn at", queued)
         sending = [axon for axon in present if not waiting[axon].sent]
         if sending and all(waiting[axon].bytes_mirrored == 0 for axon in sending):
-            return Phase(f"{name}: uploading the weights to the mirror for {some_of(sending)}")
+            return phase("uploading the weights to the mirror for", sending)
         awaited = sending or present or [*waiting]
         done, whole = (sum(waiting[axon].transfer()[i] for axon in awaited) for i in (0, 1))
-        return Phase(
-            f"{name}: {'sending the weights to' if sending else 'waiting for'} {some_of(awaited)}", done, whole
-        )
+        return phase("sending the weights to" if sending else "waiting for", awaited, done, whole)
 
     async def _offer(self, issued: IssuedOrder, blobs: Mapping[Digest, Blob], traffic: Traffic) -> OrderResult:
         """Send an order; if the miner cannot be reached, send it again when it has come back."""

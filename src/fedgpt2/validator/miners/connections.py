@@ -31,6 +31,8 @@ from fedgpt2.validator.step.device_memory import Lease
 
 __all__ = ["connected_miners"]
 
+CheckSeat = Callable[[Info, Collection[Hotkey]], str | None]
+
 
 @asynccontextmanager
 async def connected_miners(
@@ -41,7 +43,7 @@ async def connected_miners(
     lease: Lease,
     observer: Observer,
     tenure: Tenure,
-    check_seat: Callable[[Info, Collection[Hotkey]], str | None] | None = None,
+    check_seat: CheckSeat | None = None,
 ) -> AsyncIterator[tuple[Collector, Discovery]]:
     """Yield a `Collector`, which sends orders to miners, and a `Discovery`, which connects them.
 

@@ -14,7 +14,7 @@ from fedgpt2.network.link.reverse import ReverseListener
 from fedgpt2.network.link.wsl import wsl_advice
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.reporting.ledger.invitations import Invitations, read_invitations
-from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.reporting.observe.observer import Invited, Observer
 from fedgpt2.settings import Auto, auto
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.invitation import (
@@ -69,6 +69,8 @@ async def open_door(config: ValidatorConfig, signer: Signer, directory: RunDirec
         lines.append(await off_loop(wsl_advice, own.host, own.port, new_link))
     for line in filter(None, lines):
         observer.announce(line)
+    if usable := invitations.usable():
+        observer.invited(Invited(invitations.link(usable), invitations.command(usable)))
     return Door(directory.path, invitations, observer.notice)
 
 

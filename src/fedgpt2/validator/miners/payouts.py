@@ -147,6 +147,8 @@ def payout_weights(
     if len(shares) * held.limit >= 1:
         cut = held.cut(shares)
         shares = dict.fromkeys(waiting, max(cut.values()) / LARGEST) | cut
+    if held.most and len(shares) > held.most:  # the chain would refuse the whole row
+        shares = dict(sorted(shares.items(), key=lambda each: -each[1])[: held.most])
     return weights_for(shares, validator, neurons, held.fewest)
 
 

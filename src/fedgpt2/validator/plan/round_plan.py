@@ -27,8 +27,8 @@ from fedgpt2.validator.plan.algorithm import WORTH
 from fedgpt2.validator.plan.candidates import Group, as_believed
 from fedgpt2.validator.plan.closing import closing_lineup
 from fedgpt2.validator.plan.forecast import Run, speculation_estimate
-from fedgpt2.validator.plan.gradient_orders import Plan, plan_round
-from fedgpt2.validator.plan.lineup import Lineup, lineup_for
+from fedgpt2.validator.plan.gradient_orders import FIRST_WINDOWS, Plan, plan_round
+from fedgpt2.validator.plan.lineup import Lineup, lineup_for, time_outside
 from fedgpt2.validator.plan.membership import Weights
 from fedgpt2.validator.plan.run_size import run_of
 from fedgpt2.validator.plan.schedule import Overheads, round_tokens
@@ -37,17 +37,6 @@ from fedgpt2.validator.plan.streaming_orders import StreamTerms, plan_streaming
 from fedgpt2.validator.plan.supply import Supply
 from fedgpt2.validator.plan.waiting import TRIED, reasons_to_wait
 from fedgpt2.validator.plan.workload import Workload
-
-__all__ = [
-    "Request",
-    "encode_plan",
-    "fair_orders",
-    "forecast_of",
-    "plan_for",
-    "planned_miners",
-    "run_for",
-    "stored_plan",
-]
 
 _SETTLED = TRIED + 2  # rounds after which the miners that can stream have had their chance to
 _UPLINK = (
@@ -265,3 +254,43 @@ def _within_next_text(record: PlanRecord, supply: Supply, number: int, left: int
             stream = msgspec.structs.replace(record.streaming, next_tokens=tokens)
             record = msgspec.structs.replace(record, streaming=stream, limit=record.limit if is_last else "text")
     return msgspec.structs.replace(record, limit="end") if left is not None and left <= 0 else record
+
+
+@dataclass
+class Outlook:
+    """What the plans of the last rounds leave for the next, and a restart may forget."""
+
+    waiting: Mapping[Hotkey, str] = field(default_factory=dict)  # the miners that wait while the run streams, and why
+    outside: Mapping[Hotkey, float] = field(default_factory=dict)  # seconds; see `time_outside`
+    parting: Mapping[Hotkey, str] = field(default_factory=dict)  # see `Plan.parting`, of the last round
+    named_length: float = 1.0  # the factor on the run's length that the operator was last advised to give
+
+    def note(self, plan: Plan, unable: Mapping[Hotkey, str], seconds: float) -> list[Hotkey]:
+        """Note a round's `plan`, and return the miners that begin to wait with it.
+
+        `unable`: why miners cannot take part in it. `seconds`: the length of the last round.
+        """
+        left_out = plan.record.left_out
+        before = self.waiting
+        self.waiting = {key: why for key, why in unable.items() if not (plan.windows.get(key) or key in left_out)}
+        kept = {hotkey: spent for hotkey, spent in self.outside.items() if hotkey not in left_out}
+        self.outside = time_outside(kept, plan.outside, seconds)
+        self.parting = plan.parting
+        return sorted(self.waiting.keys() - before.keys())
+
+    def advised(self, length: float) -> None:
+        """Note the factor on the run's length that the operator has been advised to give."""
+        self.named_length = length
+
+
+def step_windows(config: ValidatorConfig, seq_len: int, step: int, before: int) -> int:
+    """Return the number of sequences in `step`, counted from 1, after `before` tokens."""
+    left = -((before - config.tokens) // seq_len)
+    if config.data.windows:
+        return min(config.data.windows, left) if config.epochs else config.data.windows
+    windows = max(1, round_tokens(config, before) // seq_len)
+    if step <= windows.bit_length():  # it doubles as a new miner's orders do, so a slow device shows a first step soon
+        windows = min(windows, FIRST_WINDOWS << (step - 1))
+    if config.tokens:
+        windows = min(windows, left)
+    return windows

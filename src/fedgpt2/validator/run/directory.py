@@ -50,15 +50,8 @@ from fedgpt2.types import Hotkey, WorkId
 from fedgpt2.validator.audit.exact.open_checks import OpenChecks
 from fedgpt2.validator.run.check_files import CheckFiles
 from fedgpt2.validator.run.inputs import calling_folder
-from fedgpt2.validator.run.recipe import (
-    begun_run,
-    full_path,
-    new_recipe,
-    read_recipe,
-    store_tokenizer,
-    with_place,
-    write_recipe,
-)
+from fedgpt2.validator.run.recipe import begun_run, full_path, new_recipe, read_recipe, store_tokenizer, with_place
+from fedgpt2.validator.run.recipe_file import write_recipe
 from fedgpt2.validator.run.round_lines import append_round, mend_lines
 from fedgpt2.validator.run.settings import (
     earlier_schedule,
@@ -95,7 +88,7 @@ class RunDirectory:
         self.buffers = BufferPool(scratch_folder(config))
         self.outbox = Outbox(ledger.waiting_receipts())
         self.check_files = CheckFiles(path / "checks")
-        self._checks = OpenChecks()
+        self.checks = OpenChecks()
         self.manifest = manifest
         self.base: BaseRef | None = None  # where the frozen weights below its adapters come from
         self._blobs: set[str] | None = None  # digests of the blobs saved with the last checkpoint; None until `save`
@@ -237,10 +230,9 @@ class RunDirectory:
         training.restore(checkpoint, read_blobs(self.path / "updates", read_state(checkpoint.state).updates))
         return number
 
-    def restore_checks(self, listed: Mapping[Hotkey, int], leader: str) -> OpenChecks:
-        """Return the open exact checks, which each checkpoint saves from now on. Arguments: `CheckFiles.load`."""
-        self._checks = OpenChecks(self.check_files.load(listed, leader, self.buffers.take))
-        return self._checks
+    def restore_checks(self, listed: Mapping[Hotkey, int], leader: str) -> None:
+        """Load the open exact checks, which each checkpoint saves from now on. Arguments: `CheckFiles.load`."""
+        self.checks = OpenChecks(self.check_files.load(listed, leader, self.buffers.take))
 
     def _there(self) -> set[str]:
         """Names of the checkpoints on disk; somebody may have removed a damaged one."""
@@ -275,7 +267,7 @@ class RunDirectory:
         """Write a checkpoint after round `number`; returns its name, which the caller commits to the ledger."""
         began, blobs = time.monotonic(), training.versions.kept
         save_blobs(self.path / "updates", blobs)
-        self.check_files.save(self._checks.held)
+        self.check_files.save(self.checks.held)
         self._blobs = {blob.ref.digest for blob in blobs}
         name = checkpoints.save(self.checkpoints, number, training.capture(self.run_id, number, attempt))
         self._budget.add(time.monotonic() - began, _checkpoint_bytes(training))

@@ -6,12 +6,11 @@ The functions raise RunDirectoryError, and UsageError for the files of `--model.
 """
 
 import os
-from dataclasses import fields
 from pathlib import Path, PurePath
 from typing import Any
 
 import msgspec
-from msgspec import UNSET, Struct, structs
+from msgspec import UNSET, structs
 
 from fedgpt2.config import DataSource, Model, ValidatorConfig, path_of
 from fedgpt2.data.corpus import Corpus
@@ -35,53 +34,17 @@ from fedgpt2.reporting.ledger.run_info import read_info
 from fedgpt2.system.storage.bases import folder_digest
 from fedgpt2.system.storage.files import disk_errors, write_durably
 from fedgpt2.validator.run.inputs import calling_folder
+from fedgpt2.validator.run.migration.steps import deduced_recipe
+from fedgpt2.validator.run.recipe_file import READING, Recipe, stored_recipe
 from fedgpt2.validator.run.settings import has_checkpoint
 
-RECIPE_FILE = "recipe.msgpack"
 DRAW_FACT = "trained_from_draw"  # in an export's run.json: `Seen.lowest_draw`
-READING = tuple(each.name for each in fields(DataSource) if not each.name.startswith("cache"))
 _TOKENIZER_FILE = "tokenizer.json"
-
-
-class OwnFiles(Struct, frozen=True):
-    """What the host of sites knows of its own files, and what no export and no other site gets."""
-
-    has_conversations: bool
-    holds_out: bool
-    system: str = ""  # see `Reading`
-    variables: dict[str, Any] = {}
-
-
-class Recipe(Struct, frozen=True, kw_only=True):
-    """What a run has learnt from. Its manifest, which has the digests of the data, is public, and a file of its own."""
-
-    init: str = ""  # the model that it began from: a name on the hub, or the full path of a folder; "": random weights
-    init_digest: str = ""  # of the weights in that folder
-    data: dict[str, str] = {}  # the settings of `READING` at the latest start
-    called_from: str = ""  # the folder at which their relative paths start, relative to the run's
-    template: ChatTemplate | None = None  # a follower has none, unless the data has conversations
-    extras: Extras | None = None  # of the initial model, with the system message and variables of the data
-    sides: Sides | None = None  # the digests of the rows on each side of the split, if they are known
-    own: OwnFiles | None = None  # only if the host of sites is one of them
 
 
 def read_recipe(run: Path) -> Recipe:
     """Return the recipe of the run in a folder; an empty one if there is no run."""
-    file = run / RECIPE_FILE
-    try:
-        with disk_errors(file):
-            if file.exists():
-                return msgspec.msgpack.decode(file.read_bytes(), type=Recipe)
-    except (msgspec.DecodeError, UnicodeError) as error:
-        raise RunDirectoryError(f"{file} is damaged: {error}; restore it from a backup of the run") from error
-    from fedgpt2.validator.run.migration.recipe import deduced_recipe
-
-    return deduced_recipe(run)
-
-
-def write_recipe(run: Path, recipe: Recipe) -> None:
-    """Write the recipe of the run in a folder. Also raises DiskFullError."""
-    write_durably(run / RECIPE_FILE, msgspec.msgpack.encode(recipe), mode=0o600)
+    return stored_recipe(run) or deduced_recipe(run)
 
 
 def new_recipe(config: ValidatorConfig, data: DataSet, template: ChatTemplate | None, reading: Reading) -> Recipe:

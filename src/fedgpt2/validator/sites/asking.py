@@ -3,8 +3,10 @@
 import asyncio
 import math
 import time
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TypeVar
 
 from msgspec.structs import replace
@@ -12,15 +14,19 @@ from msgspec.structs import replace
 from fedgpt2.errors import PeerError, Reason
 from fedgpt2.event_loop import cancel_all, off_loop
 from fedgpt2.network.link.base import ConnectedMiner, OrderResult
+from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.sites import SiteRequest, Size, Terms
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.text import Phase
 from fedgpt2.types import Digest, Hotkey
-from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.outage import attempt_after_refusal
 from fedgpt2.validator.miners.time_limit import WaitLimit
+from fedgpt2.validator.mode import store_attempt
+from fedgpt2.validator.round_state import Clock
 from fedgpt2.validator.sites.notices import WaitNotices, hold_up_line
-from fedgpt2.validator.sites.orders import Task, document_of, site_order
+from fedgpt2.validator.sites.orders import SiteOrders, Task, document_of
+from fedgpt2.validator.startup import LoadedRun
 
 __all__ = ["POLL_SECONDS", "Asker"]
 
@@ -44,12 +50,25 @@ _PASSING = _OF_THE_LINK | {
 class Asker:
     """Asks the sites of a run, for one thing at a time. Its calls may be cancelled at any await."""
 
-    def __init__(self, ctx: RunContext, observer: Observer, notices: WaitNotices, attempt: int, terms: Terms) -> None:
-        """`attempt`: the number of the first orders; it rises whenever a site must work again on the same round."""
-        self.attempt = attempt
+    def __init__(
+        self,
+        run: LoadedRun,
+        collector: Collector,
+        signer: Signer,
+        observer: Observer,
+        notices: WaitNotices,
+        terms: Terms,
+    ) -> None:
+        """Blocking."""
+        self.attempt = run.directory.ledger.attempt()  # it rises whenever a site must work again on the same round
         self.terms = terms  # that every order states
         self.lengths: dict[Hotkey, int] = {}  # of the sites whose sequences are longer than the run's
-        self._ctx = ctx
+        self.collector = collector
+        self.orders = SiteOrders(run.config, run.data, signer, run.directory.run_id)
+        self.waited = 0.0  # seconds for which a site was away, until somebody takes them
+        self.bytes_down: Counter[Hotkey] = Counter()  # of all orders, likewise
+        self.bytes_up: Counter[Hotkey] = Counter()
+        self._run = run
         self._observer = observer
         self._notices = notices
         self._number = 0
@@ -63,7 +82,12 @@ class Asker:
 
     def seq_len(self, hotkey: Hotkey) -> int:
         """Return the length of a site's sequences."""
-        return self.lengths.get(hotkey) or self._ctx.corpus.manifest.seq_len
+        return self.lengths.get(hotkey) or self.orders.seq_len
+
+    def book(self, clock: Clock) -> None:
+        """Take the wait for absent sites out of a round's time, where it would spoil the estimate of the time left."""
+        clock.skip(self.waited)
+        self.waited = 0.0
 
     def _complete(self, hotkey: Hotkey, task: Task) -> Task:
         return task._replace(request=replace(task.request, terms=self.terms, seq_len=self.lengths.get(hotkey, 0)))
@@ -71,8 +95,11 @@ class Asker:
     def phase(self) -> Phase | None:
         """Describe whom the run waits for: the sites that hold it up, or else those that are at work."""
         if self.holding_up:
-            return Phase(hold_up_line(self._number, self._missing, self._failed))
-        return self._ctx.collector.phase()
+            awaited = sorted({*self._missing, *self._failed})
+            line = hold_up_line(self._number, self._missing, self._failed)
+            named: dict[Hotkey, str] = {each: each for each in awaited}
+            return Phase(line, round=self._number, awaited=named, advice=self._notices.way_on(awaited))
+        return self.collector.phase()
 
     async def ask(self, number: int, tasks: Mapping[Hotkey, Task], read: Callable[[OrderResult], T]) -> dict[Hotkey, T]:
         """Return each site's answer to its task at the present weights, in the order of `tasks`.
@@ -87,7 +114,7 @@ class Asker:
         watching = asyncio.create_task(self._watch(lambda: tasks.keys() - answers.keys()))
         try:
             while pending := tasks.keys() - answers.keys():
-                miners = [miner for miner in await self._ctx.collector.present(0) if miner.hotkey in pending]
+                miners = [miner for miner in await self.collector.present(0) if miner.hotkey in pending]
                 if not miners:
                     await asyncio.sleep(POLL_SECONDS)
                     continue
@@ -115,22 +142,15 @@ class Asker:
         self, number: int, miners: Sequence[ConnectedMiner], tasks: Mapping[Hotkey, Task]
     ) -> list[OrderResult]:
         """Send orders to the `miners`. If one loses its connection, this waits until it is back, or takes leave."""
-        ctx = self._ctx
-        snapshot = await off_loop(ctx.training.snapshot, miners)
-        orders = [
-            await off_loop(
-                site_order,
-                ctx,
-                number,
-                self.attempt,
-                snapshot,
-                miner,
-                self._complete(miner.hotkey, tasks[miner.hotkey]),
-            )
-            for miner in miners
-        ]
-        blobs = {Digest(blob.ref.digest): blob for blob in (*snapshot.every_blob, *ctx.orders.documents)}
-        return await ctx.collector.collect(orders, blobs, WaitLimit(deadline=math.inf, quorum=len(orders)))
+        snapshot = await off_loop(self._run.buffers.training.snapshot, miners)
+        write = partial(self.orders.write, number, self.attempt, snapshot)
+        orders = [await off_loop(write, miner, self._complete(miner.hotkey, tasks[miner.hotkey])) for miner in miners]
+        blobs = {Digest(blob.ref.digest): blob for blob in (*snapshot.every_blob, *self.orders.documents)}
+        results = await self.collector.collect(orders, blobs, WaitLimit(deadline=math.inf, quorum=len(orders)))
+        for result in results:
+            self.bytes_down[result.issued.miner.hotkey] += result.traffic.bytes_down
+            self.bytes_up[result.issued.miner.hotkey] += result.traffic.bytes_up
+        return results
 
     async def _report(
         self, number: int, failures: Mapping[ConnectedMiner, PeerError], tasks: Mapping[Hotkey, Task], told: set[str]
@@ -152,11 +172,11 @@ class Asker:
 
     async def _before_retry(self, failures: Mapping[ConnectedMiner, PeerError], pause: float) -> None:
         """Raise the attempt if a site must work again, and wait `pause` seconds, or until one has restarted."""
-        collector = self._ctx.collector
+        collector = self.collector
         reasons = {failure.reason for failure in failures.values()}
         if reasons - _OF_THE_LINK:
             self.attempt = attempt_after_refusal(self.attempt) if Reason.STALE_ORDER in reasons else self.attempt + 1
-            await off_loop(self._ctx.directory.ledger.set_meta, {"attempt": str(self.attempt)})
+            await store_attempt(self._run.directory, self.attempt)
         links = {miner.hotkey: collector.link_to(miner.hotkey) for miner in failures}
         end = time.monotonic() + pause
         while time.monotonic() < end:
@@ -170,14 +190,15 @@ class Asker:
         while True:
             await asyncio.sleep(POLL_SECONDS)
             now = time.monotonic()
-            away = [hotkey for hotkey in sorted(pending()) if self._ctx.collector.link_to(hotkey) is None]
+            away = [hotkey for hotkey in sorted(pending()) if self.collector.link_to(hotkey) is None]
+            self.waited += POLL_SECONDS * bool(away or self._failed)
             since = {hotkey: since.get(hotkey, now) for hotkey in away}
             self._note_missing([hotkey for hotkey in away if now - since[hotkey] >= _AWAY_SECONDS])
 
     def _note_missing(self, missing: list[Hotkey]) -> None:
         """Store which sites stay away, and tell the host who has returned and who has gone."""
         for hotkey in self._missing:
-            if hotkey not in missing and self._ctx.collector.link_to(hotkey) is not None:
+            if hotkey not in missing and self.collector.link_to(hotkey) is not None:
                 self._observer.announce(self._notices.returned(hotkey))
         if set(missing).difference(self._missing):
             self._observer.announce(self._notices.missing(missing))

@@ -9,7 +9,7 @@ from fractions import Fraction
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.protocol.deal import Range, Ranges
-from fedgpt2.validator.direct.round import step_windows
+from fedgpt2.validator.plan.round_plan import step_windows
 
 __all__ = ["batch_size", "ranges_of", "shares"]
 

@@ -19,16 +19,15 @@ from fedgpt2.network.link.base import OrderResult
 from fedgpt2.protocol.sites import Count, Lengths, SiteRequest, Size
 from fedgpt2.reporting.ledger.site_groups import Group, Site
 from fedgpt2.reporting.observe.names import Names
-from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.reporting.observe.observer import Observer, Waiting
 from fedgpt2.settings import Auto
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.miners.orders import OrderBook
 from fedgpt2.validator.sites.asking import POLL_SECONDS, Asker
 from fedgpt2.validator.sites.notices import vacancy_line
-from fedgpt2.validator.sites.orders import Task, document_of
+from fedgpt2.validator.sites.orders import SiteOrders, Task, document_of
 from fedgpt2.validator.sites.seats import Seats
 from fedgpt2.validator.sites.terms import check_counts, with_members
+from fedgpt2.validator.startup import LoadedRun
 
 __all__ = ["Gathering", "Trained", "regrouped", "shared_length"]
 
@@ -83,20 +82,19 @@ def _as_size(count: Count) -> Size:
     )
 
 
-@dataclasses.dataclass(frozen=True)
+@dataclasses.dataclass
 class Gathering:
-    """The start of a run's sites. It gives `ctx` the corpus and the orders of the sequence length that it finds."""
+    """The start of a run's sites. It leaves the `asker` with the orders for the data that it finds."""
 
-    ctx: RunContext
+    run: LoadedRun
     asker: Asker
     seats: Seats
     trained: Trained
     observer: Observer
     names: Names
 
-    async def group(self) -> Group:
-        """Return the group that trains from now on, and close the seats to all others. It may be cancelled."""
-        ctx = self.ctx
+    async def group(self) -> tuple[Group, RemoteData]:
+        """Return the group that trains from now on with its data, and close the seats. It may be cancelled."""
         earlier = self.trained.group.sites if self.trained.group else ()
         sizes = {site.hotkey: site.size for site in earlier if site.hotkey in self.seats.members}
         self.asker.lengths = {site.hotkey: site.seq_len for site in earlier}
@@ -107,19 +105,18 @@ class Gathering:
             self.observer.notice(f"--data.accept {code} changes nothing, because no site has such data now")
         self.seats.members = frozenset(sizes)
         self.asker.terms = with_members(self.asker.terms, sizes, self.names)
-        seq_len = ctx.corpus.manifest.seq_len
-        group = regrouped(self.trained, sizes, seq_len, ctx.config.epochs, self.asker.lengths)
+        seq_len = self.asker.orders.seq_len
+        group = regrouped(self.trained, sizes, seq_len, self.run.config.epochs, self.asker.lengths)
         if not self.trained.group:
             group = replace(group, has_fixed_length=not self._is_length_open)
-        self._use(seq_len, group.sequences)
-        return group
+        return group, self._use(seq_len, group.sequences)
 
     def _accepts(self, size: Size) -> bool:
-        return size.fingerprint.startswith(self.ctx.config.data.accept)
+        return size.fingerprint.startswith(self.run.config.data.accept)
 
     def _unused_codes(self, sizes: Mapping[Hotkey, Size]) -> list[str]:
         fingerprints = [size.fingerprint for size in sizes.values()]
-        return [code for code in self.ctx.config.data.accept if not any(each.startswith(code) for each in fingerprints)]
+        return [code for code in self.run.config.data.accept if not any(each.startswith(code) for each in fingerprints)]
 
     async def _declared(self) -> dict[Hotkey, Size]:
         """Return the sizes of a full house. Until then, another site may take the seat of a newcomer that has left."""
@@ -135,11 +132,11 @@ class Gathering:
                 await cancel_all([asking])
 
     def _seated(self) -> set[Hotkey]:
-        return {*self.seats.members, *(miner.hotkey for miner in self.ctx.collector.miners)}
+        return {*self.seats.members, *(miner.hotkey for miner in self.asker.collector.miners)}
 
     async def _full_house(self) -> list[Hotkey]:
         """Wait until every seat has a site, and tell those that are there."""
-        collector = self.ctx.collector
+        collector = self.asker.collector
         told: set[Hotkey] | None = None
         while True:
             miners = await collector.present(0)
@@ -149,17 +146,18 @@ class Gathering:
             if seated != told:
                 told = seated
                 line = vacancy_line(self.seats.count - len(seated), self.seats.count)
-                self.observer.waiting(line)
+                self.observer.miners_connected(seated)
+                self.observer.waiting(Waiting(line, is_held_up=True))
                 for miner in miners:
                     collector.tell(miner, line)
             await asyncio.sleep(POLL_SECONDS)
 
     async def _ask(self, sites: Sequence[Hotkey]) -> dict[Hotkey, Size]:
-        config = self.ctx.config
+        config = self.run.config
         number = self.trained.rounds + 1
         self.observer.waiting("the sites are reading their data")
         self.asker.terms = with_members(self.asker.terms, sites, self.names)
-        if self.ctx.corpus.manifest.is_protected:
+        if self.run.data.manifest.is_protected:
             return await self._ask_protected(sites)
         if self.trained.group and not self.trained.group.has_fixed_length:
             await self._lengthen(sites, self.trained.group)
@@ -173,7 +171,7 @@ class Gathering:
 
     @property
     def _is_length_open(self) -> bool:
-        seq_len = self.ctx.config.data.seq_len
+        seq_len = self.run.config.data.seq_len
         return isinstance(seq_len, Auto) or not seq_len
 
     async def _lengthen(self, sites: Sequence[Hotkey], earlier: Group) -> None:
@@ -183,20 +181,22 @@ class Gathering:
         tasks = {each: Task(slot, SiteRequest("lengths")) for slot, each in enumerate(sites) if each not in members}
         answers = await self.asker.ask(self.trained.rounds + 1, tasks, partial(document_of, kind=Lengths))
         for hotkey, lengths in answers.items():
-            own = shared_length([lengths], self.ctx.config.model.shape.block_size)
-            self.asker.lengths[hotkey] = own if own > self.ctx.corpus.manifest.seq_len else 0
+            own = shared_length([lengths], self.run.config.model.shape.block_size)
+            self.asker.lengths[hotkey] = own if own > self.asker.orders.seq_len else 0
 
     async def _ask_protected(self, sites: Sequence[Hotkey]) -> dict[Hotkey, Size]:
         """Ask for the noised counts. Raises UsageError, which the sites are told too, if they have too few rows."""
         tasks = {hotkey: Task(slot, SiteRequest("size")) for slot, hotkey in enumerate(sites)}
         counts = await self.asker.ask(self.trained.rounds + 1, tasks, partial(document_of, kind=Count))
         rows = {hotkey: count.rows for hotkey, count in counts.items()}
-        epsilon = self.ctx.config.privacy.limit
+        epsilon = self.run.config.privacy.limit
         try:
             await off_loop(check_counts, rows, epsilon, self.names, has_begun=bool(self.trained.group))
         except UsageError:
-            for miner in self.ctx.collector.miners:
-                self.ctx.collector.tell(miner, f"the run cannot go on: the sites have too few rows for ε = {epsilon:g}")
+            for miner in self.asker.collector.miners:
+                self.asker.collector.tell(
+                    miner, f"the run cannot go on: the sites have too few rows for ε = {epsilon:g}"
+                )
             await asyncio.sleep(_LAST_WORD_SECONDS)
             raise
         return {hotkey: _as_size(count) for hotkey, count in counts.items()}
@@ -206,8 +206,8 @@ class Gathering:
         size.check(self.asker.seq_len(result.issued.miner.hotkey))
         return size
 
-    def _use(self, seq_len: int, sequences: int = 0) -> None:
-        ctx = self.ctx
-        manifest = dataclasses.replace(ctx.corpus.manifest, seq_len=int(seq_len))
-        ctx.corpus = RemoteData(manifest, ctx.corpus.tokenizer, sequences)
-        ctx.orders = OrderBook(ctx.config, ctx.corpus, ctx.orders.signer, ctx.directory.run_id)
+    def _use(self, seq_len: int, sequences: int = 0) -> RemoteData:
+        run = self.run
+        data = RemoteData(dataclasses.replace(run.data.manifest, seq_len=int(seq_len)), run.data.tokenizer, sequences)
+        self.asker.orders = SiteOrders(run.config, data, self.asker.orders.signer, run.directory.run_id)
+        return data

@@ -1,34 +1,31 @@
-"""The validator's part of a round with sites: it deals one batch, waits for every share, and has the sites evaluate."""
+"""The validator's part of a round with sites: it deals one batch, and waits for every share."""
 
 import dataclasses
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 
 from msgspec.structs import replace
 
 from fedgpt2.batch import mean_over_targets
 from fedgpt2.config import Limits
 from fedgpt2.errors import MinerFault, Reason
-from fedgpt2.event_loop import Stopped, until_stopped
 from fedgpt2.network.link.base import OrderResult
 from fedgpt2.protocol.deal import Range
 from fedgpt2.protocol.messages import Receipt
 from fedgpt2.protocol.round_record import Bytes, RoundRecord, SiteRecord
-from fedgpt2.protocol.sites import Done, SiteRequest, check_targets
+from fedgpt2.protocol.sites import SiteRequest, check_targets
 from fedgpt2.reporting.ledger.ledger import Admission
 from fedgpt2.reporting.ledger.site_groups import Group
 from fedgpt2.types import Digest, Hotkey
 from fedgpt2.validator.aggregation.base import Terms
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.plan.schedule import is_over, server_rate
+from fedgpt2.validator.plan.schedule import server_rate
 from fedgpt2.validator.ranking.table import no_evidence
 from fedgpt2.validator.roles import Stated
 from fedgpt2.validator.round_state import Aggregated, Decided, RoundState, Stepped, admitted_in
 from fedgpt2.validator.sites.asking import Asker
 from fedgpt2.validator.sites.deck import batch_size, ranges_of, shares
-from fedgpt2.validator.sites.orders import Task, document_of, received_in
+from fedgpt2.validator.sites.orders import Task, received_in
 from fedgpt2.validator.sites.validation import Validation
 from fedgpt2.validator.step.admission import AdmissionResult, admit
 from fedgpt2.validator.step.update import Step, prepare_step
@@ -58,7 +55,6 @@ class LeadingSites:
         self.aggregate = ctx.training.aggregate.flat
         self.must_save = number == sites.group.after + 1  # a restart must find the group's length and settings
         self.stated: Stated | None = None
-        self.is_cut_short = False  # whether a signal has kept the sites from an evaluation that was due
         self._ctx = ctx
         self._sites = sites
         self._results: dict[Hotkey, AdmissionResult] = {}
@@ -85,6 +81,7 @@ class LeadingSites:
         self._results = await sites.asker.ask(self.now.number, self._tasks(), self._admitted)
         self.now.attempt = sites.asker.attempt
         received = [each.result for each in self._results.values()]
+        sites.asker.book(self.now.clock)
         self.now.clock.mark_collected([each.traffic for each in received])
         return received
 
@@ -118,20 +115,13 @@ class LeadingSites:
         return Stepped(decided, self._record(decided, model))
 
     async def conclude(self, decided: Decided, record: RoundRecord) -> RoundRecord:
-        """Add the sites' validation losses if they are due; after a signal, the next start asks for them."""
-        validation = self._sites.validation
-        at = Stepped(decided, record).position
-        if not validation.is_due(at):
-            return record
-        evaluated = None
-        with suppress(Stopped):
-            evaluated = await until_stopped(self._ctx.stop, validation.measure(at.round))
-        if evaluated is None:
-            self.is_cut_short = True
-            return record
-        await self.now.work("evaluate", validation.compete, at, evaluated)
-        sites = tuple(replace(site, val_loss=evaluated.by_site.get(site.hotkey)) for site in record.sites or ())
-        return replace(record, val_loss=evaluated.loss, sites=sites)
+        """Count the bytes of all orders since the last record, among them those for the validation losses."""
+        asker = self._sites.asker
+        miners = tuple(
+            replace(each, bytes_down=asker.bytes_down.pop(each.hotkey, 0), bytes_up=asker.bytes_up.pop(each.hotkey, 0))
+            for each in record.miners
+        )
+        return replace(record, miners=miners, bytes=Bytes.of(miners))
 
     def deliver(self, receipts: Sequence[Receipt]) -> None:
         """Send the receipts of the committed round to the sites, in the background."""
@@ -187,7 +177,7 @@ class LeadingSites:
             f=combined.by.f,
             tokens=sum(miner.tokens for miner in miners),
             seconds=self.now.clock.seconds(),
-            bytes=Bytes(down=sum(miner.bytes_down for miner in miners), up=sum(miner.bytes_up for miner in miners)),
+            bytes=Bytes.of(miners),
             miners=miners,
             sites=tuple(
                 SiteRecord(
@@ -228,14 +218,3 @@ class LeadingProtectedSites(LeadingSites):
         record = super()._record(decided, model)
         miners = tuple(replace(miner, claimed_loss=None) for miner in record.miners)
         return replace(record, train_loss=None, miners=miners)
-
-    async def conclude(self, decided: Decided, record: RoundRecord) -> RoundRecord:
-        """Show the last weights to the sites, so that each can measure its own loss."""
-        if is_over(self._ctx.config, Stepped(decided, record).position):
-            tasks = {
-                site.hotkey: Task(slot, SiteRequest("losses")) for slot, site in enumerate(self._sites.group.sites)
-            }
-            asking = self._sites.asker.ask(record.round, tasks, partial(document_of, kind=Done))
-            with suppress(Stopped):
-                await until_stopped(self._ctx.stop, asking)
-        return record

@@ -8,25 +8,13 @@ from fedgpt2.errors import PeerError
 from fedgpt2.protocol.sites import Size
 from fedgpt2.reporting.ledger.site_groups import Group, Site
 from fedgpt2.reporting.observe.names import Names
-from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.text import loss, many, some_of
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.sites.seats import CODE, Seats
 
-__all__ = ["Naming", "WaitNotices", "gain_lines", "group_lines", "hold_up_line", "new_group_line", "vacancy_line"]
+__all__ = ["WaitNotices", "gain_lines", "group_lines", "hold_up_line", "new_group_line", "vacancy_line"]
 
 _REPEAT = "press Ctrl-C and repeat your command with"
-
-
-class Naming(Observer):
-    """Learns the sites' names, because screens print an announced line as it is."""
-
-    def __init__(self) -> None:
-        self.names = Names()
-
-    def named(self, hotkey: Hotkey, name: str) -> None:
-        """Store the name."""
-        self.names.set(hotkey, name)
 
 
 @dataclass(frozen=True)
@@ -41,12 +29,12 @@ class WaitNotices:
         """Return the line on sites that are not connected."""
         are = "is" if len(hotkeys) == 1 else "are"
         sites = " and ".join(map(self.names.label, hotkeys))
-        return f"{sites} {are} not connected, and the run waits{self._way_on(hotkeys)}"
+        return f"{sites} {are} not connected, and the run waits{self._advice(hotkeys)}"
 
     def failed(self, hotkey: Hotkey, failure: PeerError) -> str:
         """Return the line on a site whose answer is of no use."""
         site = self.names.label(hotkey)
-        return f"{site} has failed ({failure}), and the run waits until it succeeds{self._way_on([hotkey])}"
+        return f"{site} has failed ({failure}), and the run waits until it succeeds{self._advice([hotkey])}"
 
     def changed(self, hotkey: Hotkey, size: Size) -> str:
         """Return the line on a site whose data is now of this `size`."""
@@ -64,7 +52,12 @@ class WaitNotices:
         """Return the line that ends a site's failure."""
         return f"{self.names.label(hotkey)} has succeeded now"
 
-    def _way_on(self, hotkeys: Sequence[Hotkey]) -> str:
+    def _advice(self, hotkeys: Sequence[Hotkey]) -> str:
+        way_on = self.way_on(hotkeys)
+        return way_on and f"; {way_on}"
+
+    def way_on(self, hotkeys: Sequence[Hotkey]) -> str:
+        """Say how the host goes on without these sites; empty if it cannot."""
         seats = self.seats
         left = seats.count - len(hotkeys)
         if not left or self.own.intersection(hotkeys):
@@ -72,7 +65,7 @@ class WaitNotices:
         flags = f"--data.sites {left}"
         if named := sorted(seats.dismissed | seats.trained.intersection(hotkeys)):
             flags += f" --data.without {' '.join(hotkey[:CODE] for hotkey in named)}"
-        return f"; to go on without {'it' if len(hotkeys) == 1 else 'them'}, {_REPEAT} {flags}"
+        return f"to go on without {'it' if len(hotkeys) == 1 else 'them'}, {_REPEAT} {flags}"
 
 
 def hold_up_line(number: int, missing: Collection[Hotkey], failed: Collection[Hotkey]) -> str:

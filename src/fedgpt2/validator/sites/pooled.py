@@ -6,11 +6,11 @@ from dataclasses import replace
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.conditions import is_protected
 from fedgpt2.config.table import is_open
-from fedgpt2.data.corpus import WHOLE_SET
 from fedgpt2.data.dataset import NO_PAGES, DataSet
 from fedgpt2.data.manifest import PROTECTED_SITES, SITES, Manifest
 from fedgpt2.data.page_source import mark
 from fedgpt2.data.reading import SPLIT_BY_QUESTION
+from fedgpt2.data.validation import WHOLE_SET
 from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer

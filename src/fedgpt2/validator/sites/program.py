@@ -1,80 +1,57 @@
-"""Lead a run with sites: build its parts without any data, gather the sites, and train."""
+"""The start of a run with sites: it has no data, until it has gathered the sites."""
 
 import dataclasses
-from collections.abc import Callable
+from collections.abc import Sequence
 from contextlib import AsyncExitStack, closing
 from dataclasses import dataclass, field
-from pathlib import Path
+from itertools import pairwise
 
-import torch
 from msgspec.structs import replace
 
 from fedgpt2.config import DataSource, ValidatorConfig
 from fedgpt2.config.conditions import is_protected
 from fedgpt2.config.data import OFF
-from fedgpt2.config.defaults import with_profile
 from fedgpt2.config.privacy import TURN_OFF
-from fedgpt2.data.dataset import NO_PAGES, RemoteData
+from fedgpt2.data.dataset import NO_PAGES, DataSet, RemoteData
 from fedgpt2.data.own import count_held_out, exposure, open_own, read_own, report_on
 from fedgpt2.data.reading import reading_of
 from fedgpt2.errors import UsageError
-from fedgpt2.event_loop import Stop, Stopped, entered_off_loop, off_loop, until_stopped
-from fedgpt2.model.hardware import device_errors, prepare
-from fedgpt2.model.pretrained.extras import Papers
-from fedgpt2.model.pretrained.folder import with_size
+from fedgpt2.event_loop import Stop, off_loop, until_stopped
+from fedgpt2.model.hardware import resolve
 from fedgpt2.model.state import FlatState
-from fedgpt2.protocol.identity.signing import Signer
-from fedgpt2.protocol.identity.wallet import open_hotkey
-from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.protocol.sites import Terms
 from fedgpt2.reporting.ledger.site_groups import Group, read_groups, store_group
-from fedgpt2.reporting.observe.names import Names
 from fedgpt2.reporting.observe.observer import Both, Observer
 from fedgpt2.reporting.observe.text import announced
 from fedgpt2.settings import Auto, part_of
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.direct.switch import OwnMachine
-from fedgpt2.validator.miners.connections import connected_miners
-from fedgpt2.validator.miners.discovery import Discovery
-from fedgpt2.validator.miners.links import with_port_of_links
-from fedgpt2.validator.miners.ports import addresses_of, forwarding_line, open_listener
-from fedgpt2.validator.miners.tenure import ALONE
-from fedgpt2.validator.parts import build_context, check_names, check_sequence
-from fedgpt2.validator.program import Attendance, report_start, say_addresses
-from fedgpt2.validator.run.directory import begun_manifest, open_run_directory
+from fedgpt2.validator.leader import Attendance, Leadership, LeaderStart
+from fedgpt2.validator.miners.collector import Collector
+from fedgpt2.validator.miners.connections import CheckSeat
+from fedgpt2.validator.mode import Mode
+from fedgpt2.validator.parts import recall_names
+from fedgpt2.validator.recipients import LeaderRecipients
+from fedgpt2.validator.run.directory import RunDirectory, begun_manifest
 from fedgpt2.validator.run.initial_weights import fetch_base
 from fedgpt2.validator.run.length import steps_notice, with_length
-from fedgpt2.validator.run.recipe import OwnFiles, read_recipe, run_template, run_tokenizer, write_recipe
+from fedgpt2.validator.run.recipe import read_recipe, run_template, run_tokenizer
+from fedgpt2.validator.run.recipe_file import OwnFiles, write_recipe
 from fedgpt2.validator.run.requirements import check_machine, check_model
-from fedgpt2.validator.run.settings import change_notices, new_run_advice, resolve_for_run
+from fedgpt2.validator.run.settings import new_run_advice
+from fedgpt2.validator.run.summary import read_rounds
 from fedgpt2.validator.sites.asking import Asker
 from fedgpt2.validator.sites.gathering import Gathering, Trained
 from fedgpt2.validator.sites.leading import Sites
-from fedgpt2.validator.sites.notices import Naming, WaitNotices, group_lines, new_group_line
+from fedgpt2.validator.sites.notices import WaitNotices, group_lines, new_group_line
 from fedgpt2.validator.sites.pooled import first_length, fit_to_group, manifest_for, stored_manifest
 from fedgpt2.validator.sites.rounds import SiteRounds
 from fedgpt2.validator.sites.seats import Seats, seats_for
 from fedgpt2.validator.sites.telling import SiteNewsroom, SiteRecipients
 from fedgpt2.validator.sites.terms import check_protectable, first_weights, protection_line, terms_for, with_schedule
 from fedgpt2.validator.sites.validation import Validation
-from fedgpt2.validator.startup import load_run
+from fedgpt2.validator.startup import LoadedRun
 from fedgpt2.validator.step.training import Training
-from fedgpt2.validator.training_loop import recall_names
 
-__all__ = ["Host", "check_kind", "lead_sites"]
-
-
-@dataclass(frozen=True)
-class Host:
-    """What the operator has beside the validator. The functions are blocking, and work on the run's directory."""
-
-    machine: OwnMachine | None = None  # a site that trains on `--data.source`
-    export: Callable[[], None] | None = None  # writes the model when the run ends
-    keep_best: Callable[[], Path | None] = lambda: None  # exports the best weights so far, and returns their folder
-    papers: Callable[[], Papers | None] = lambda: None  # of the model that the sites get
-
-
-_NO_HOST = Host()
+__all__ = ["SitesStart", "check_kind", "first_data"]
 
 
 def check_kind(config: ValidatorConfig) -> None:
@@ -106,204 +83,153 @@ def check_kind(config: ValidatorConfig) -> None:
         )
 
 
-async def lead_sites(config: ValidatorConfig, stop: Stop, observer: Observer, host: Host = _NO_HOST) -> bool:
-    """Train with `--data.sites` until the run is over or `stop` is set; returns whether the run is over.
+@dataclass(kw_only=True)
+class SitesStart(LeaderStart):
+    """The `Start` of a run with sites. Its settings and its data follow from what they declare."""
 
-    `config`: after `with_sites`. Raises a FedGPT2Error with a one-line message if the run cannot start or go on.
-    """
-    device = prepare(config.device, config.run.threads)
-    config = dataclasses.replace(config, device=str(device)) if config.device == "auto" else config
-    addresses_of(config)
-    check_names(with_profile(config))
-    try:
-        async with announced("loading the model", observer.waiting):
-            typed = await until_stopped(stop, off_loop(with_size, config))
-        config = await off_loop(resolve_for_run, typed)
+    seats: Seats = field(init=False)
+    asker: Asker = field(init=False)
+    group: Group = field(init=False)
+    _data: DataSet = field(init=False)  # before any site has spoken
+
+    @staticmethod
+    async def open_data(config: ValidatorConfig, stop: Stop, observer: Observer, leadership: Leadership) -> DataSet:
+        """Return the data before any site has spoken, and check the host's own files."""
         await off_loop(check_protectable, config)
-        with device_errors(device):
-            await off_loop(check_model, config, device)
-            async with AsyncExitStack() as stack:
-                naming = Naming()
-                start = _Start(typed, stop, Both(observer, naming), naming.names, host, stack)
-                return await start.train(config, device)
-    except Stopped:
-        observer.notice("stopped before the sites began to train")
-        return False
-
-
-@dataclass
-class _Start:
-    """One start of a run, in its stages. `typed`: the settings before they were resolved."""
-
-    typed: ValidatorConfig
-    stop: Stop
-    observer: Observer
-    names: Names  # of the sites, as `observer` has been told them
-    host: Host
-    stack: AsyncExitStack
-    connections: AsyncExitStack = field(default_factory=AsyncExitStack)
-
-    async def train(self, config: ValidatorConfig, device: torch.device) -> bool:
+        await off_loop(check_model, config, resolve(config.device))
         await off_loop(terms_for, config, None)  # shows a list of answers that cannot be read, before any download
-        corpus = await until_stopped(self.stop, self._open_corpus(config))
-        config = dataclasses.replace(config, model=await fetch_base(config, corpus, self.stop, self.observer))
-        await off_loop(check_protectable, config)  # the base may show further tokens that it has not learnt
-        ctx, discovery, seats, trained = await self._connect(config, corpus, device)
-        attempt = await off_loop(ctx.directory.ledger.attempt)
-        own = frozenset(miner.hotkey for miner in ctx.collector.miners if miner.own and self.host.machine)
-        terms = await off_loop(terms_for, ctx.config, trained.group)
-        asker = Asker(ctx, self.observer, WaitNotices(seats, self.names, own), attempt, terms)
-        group = await until_stopped(self.stop, Gathering(ctx, asker, seats, trained, self.observer, self.names).group())
-        group = await self._adopt(ctx, group, trained, terms)
-        seats.trained = seats.members if trained.rounds else frozenset()
-        return await self._play(ctx, discovery, seats, asker, group)
-
-    async def _open_corpus(self, config: ValidatorConfig) -> RemoteData:
-        """Return the corpus before any site has spoken, and check the host's own data."""
-        template = await off_loop(run_template, config)
-        if self.host.machine:
-            async with announced("reading the data set", self.observer.waiting) as progress:
-                await off_loop(read_own, part_of(config.data, DataSource), template, progress)
-            self.observer.announce(exposure(config.privacy))
+        data = await until_stopped(stop, off_loop(first_data, config))
+        if leadership.machine:
+            async with announced("reading the data set", observer.waiting) as progress:
+                reading = off_loop(read_own, part_of(config.data, DataSource), data.manifest.template, progress)
+                await until_stopped(stop, reading)
+            observer.announce(exposure(config.privacy))
         elif config.data.source != DataSource().source:
-            self.observer.notice(f"nobody trains on {config.data.source}, because each site has data of its own")
-        for line in await off_loop(change_notices, self.typed):
-            self.observer.explain(line)
-        tokenizer = await off_loop(run_tokenizer, config, NO_PAGES)
-        begun = await off_loop(begun_manifest, config)
-        manifest = manifest_for(config, tokenizer, template, await off_loop(first_length, config, begun), begun)
-        check_sequence(config, manifest)
-        return RemoteData(manifest, tokenizer)
+            observer.notice(f"nobody trains on {config.data.source}, because each site has data of its own")
+        return data
 
-    async def _connect(
-        self, config: ValidatorConfig, corpus: RemoteData, device: torch.device
-    ) -> tuple[RunContext, Discovery, Seats, Trained]:
-        """Open the run, start the host's own site, and let the others in."""
+    async def fit(self, config: ValidatorConfig, data: DataSet) -> ValidatorConfig:
+        """See `LeaderStart`."""
+        self._data = data
+        config = dataclasses.replace(config, model=await fetch_base(config, data, self.stop, self.observer))
+        await off_loop(check_protectable, config)  # the base may show further tokens that it has not learnt
+        return config
+
+    async def prepare(self, config: ValidatorConfig, directory: RunDirectory, stack: AsyncExitStack) -> None:
+        """Start the host's own site, if it has one."""
+        if machine := self.leadership.machine:
+            self.device = await stack.enter_async_context(machine.mining(config, self.signer.hotkey))
+        else:
+            self.observer.explain(await off_loop(check_machine, config, self.device, config.data.sites))
+
+    def build(self, config: ValidatorConfig, directory: RunDirectory, weights: FlatState | None) -> Training:
+        """See `Start`."""
+        if self._data.manifest.is_protected and not directory.ledger.checkpoints(1):
+            weights = first_weights(config, self._data, config.terms.system, weights, self.device)
+        return super().build(config, directory, weights)
+
+    async def connect(self, run: LoadedRun, stack: AsyncExitStack, seats: CheckSeat | None = None) -> Collector:
+        """Let in the members of the run's group, and newcomers while there is room."""
+        ledger = run.directory.ledger
+        self.seats = seats_for(run.config.data, await off_loop(read_groups, ledger, run.done))
+        recall_names(await off_loop(ledger.names), self.observer)
+        return await super().connect(run, stack, self.seats.why_refused)
+
+    async def gather(self, run: LoadedRun, collector: Collector) -> LoadedRun:
+        """Wait for the sites, and ask for the sizes of their data."""
         observer = self.observer
-        machine = self.host.machine
-        addresses = addresses_of(config)
-        is_local = all(address.loopback for address in addresses)
-        signer = Signer(await off_loop(open_hotkey, config.wallet, create=is_local, notice=observer.notice))
-        config = await off_loop(with_port_of_links, dataclasses.replace(config, validator=self.typed.validator))
-        say_addresses(config, addresses, signer, observer)
+        names = self.view.names
+        if machine := self.leadership.machine:
+            await machine.started(collector.wait_for(machine.axon))
+        trained = await off_loop(_trained, run)
+        own = frozenset(miner.hotkey for miner in collector.miners if miner.own and machine)
+        terms = await off_loop(terms_for, run.config, trained.group)
+        notices = WaitNotices(self.seats, names, own)
+        self.asker = await off_loop(Asker, run, collector, self.signer, observer, notices, terms)
+        group, data = await Gathering(run, self.asker, self.seats, trained, observer, names).group()
+        self.seats.trained = self.seats.members if trained.rounds else frozenset()
 
-        opened = open_run_directory(config, corpus, template=corpus.manifest.template)
-        directory = await self.stack.enter_async_context(entered_off_loop(opened))
-        if machine:
-            device = await self.stack.enter_async_context(machine.mining(config, signer.hotkey))
-        else:
-            observer.notice(await off_loop(check_machine, config, device, config.data.sites))
-        is_new = not await off_loop(directory.ledger.checkpoints, 1)
+        usual = run.config.optimizer
+        is_new = trained.group and group is not trained.group
+        config, self.group = await off_loop(self._fitted, run.config, data, replace(group, terms=terms))
+        run = run._replace(config=config, data=data)
+        await off_loop(store_group, run.directory.ledger, self.group)
+        await off_loop(run.directory.adopt, config, stored_manifest(data.manifest, self.group))
 
-        def build(config: ValidatorConfig, weights: FlatState | None) -> Training:
-            if is_new and corpus.manifest.is_protected:
-                weights = first_weights(config, corpus, config.terms.system, weights, device)
-            return Training(config, device, weights)
+        if self.group.schedule:
+            observer.announce(protection_line(config, self.group))
+        for line in await off_loop(self._note_own_data, run) if machine else ():
+            observer.announce(line)  # the console keeps only a few notices
+        for line in group_lines(config, self.group, data.manifest.seq_len):
+            observer.notice(line)
+        if is_new and not self.group.schedule:
+            observer.notice(new_group_line(config, self.group, data.manifest.seq_len))
+        if steps := steps_notice(usual, config.optimizer):
+            observer.detail(steps)
+        return run
 
-        config, training, done, report = await load_run(
-            config,
-            corpus,
-            directory,
-            build=build,
-            stop=self.stop,
-            observer=observer,
-        )
-        groups = await off_loop(read_groups, directory.ledger, done)
-        seats = seats_for(config.data, groups)
-        recall_names(await off_loop(directory.ledger.names), observer)
+    async def rounds(self, ctx: RunContext, done: int, kind: type[Mode]) -> tuple[Mode, LeaderRecipients]:
+        """See `LeaderStart`. Sites have a mode of their own."""
+        observer = self.observer
+        group = self.group
+        leadership = self.leadership
+        last = await off_loop(lambda: next(ctx.directory.ledger.newest(), None))
+        dealt = [each.dealt for each in last.sites] if last and last.sites and done > group.after else None
+        sites = Sites(group, self.asker, Validation(ctx, self.asker, group), dealt or [0] * len(group.sites))
+        keep_best = leadership.keep_best if sites.validation.replaces_best else None
+        if keep_best and (kept := await off_loop(keep_best, ctx.directory.path)):
+            observer.announce(f"the best weights so far stay in {kept}")
+        sizes = {site.hotkey: site.size.sequences for site in group.sites}
+        groups = await off_loop(read_groups, ctx.directory.ledger, done + 1)
+        offset = _epoch_offset(groups, ctx.corpus.manifest.seq_len)
+        await self._report(ctx, done, self.asker.phase, sizes, offset)
 
-        await self.stack.enter_async_context(self.connections)
-        listening = open_listener(config, addresses, signer.hotkey, observer.notice)
-        port = await self.connections.enter_async_context(listening)
-        lease = training.contributions.receiving(directory.buffers.lease)
-        connecting = connected_miners(config, port, signer, directory, lease, observer, ALONE, seats.why_refused)
-        collector, discovery = await self.connections.enter_async_context(connecting)
-        if port and (forwarding := forwarding_line(config, port.port)):
-            observer.announce(forwarding)
-        ctx = await off_loop(build_context, config, directory, training, corpus, signer, collector, report, self.stop)
-        if machine:
-            await until_stopped(self.stop, machine.started(collector.wait_for(machine.axon)))
-        return ctx, discovery, seats, Trained(done, ctx.workload.tokens, groups[-1] if groups else None)
+        newsroom = SiteNewsroom(ctx, self.view, self.discovery, self.seats.members, self.asker, leadership.papers)
+        mode = SiteRounds(ctx, Both(Attendance(ctx, observer), observer), sites, self.seats)
+        disconnect = self.connections.aclose
+        return mode, SiteRecipients(ctx, observer, newsroom, mode, leadership.export, disconnect, None, self.view.names)
 
-    async def _adopt(self, ctx: RunContext, group: Group, trained: Trained, terms: Terms) -> Group:
-        """Fit the settings to the `group`, store both, and describe them."""
-        corpus = ctx.corpus
-        usual = ctx.config.optimizer
-        is_new = group is not trained.group
-        group = replace(group, terms=terms)
-        if corpus.manifest.is_protected:
-            ctx.config, group = await off_loop(with_schedule, with_length(ctx.config, corpus.manifest), group)
-            self.observer.announce(protection_line(ctx.config, group))
-        else:
-            ctx.config = fit_to_group(ctx.config, self.typed, corpus, group)
-            is_by_epochs = ctx.config.epochs and ctx.config.tokens != self.typed.tokens
-            group = replace(group, length=ctx.config.tokens) if is_by_epochs else group
-        await off_loop(store_group, ctx.directory.ledger, group)
-        await off_loop(ctx.directory.adopt, ctx.config, stored_manifest(corpus.manifest, group))
+    def _fitted(self, config: ValidatorConfig, data: DataSet, group: Group) -> tuple[ValidatorConfig, Group]:
+        """Return the settings and the group with the length that follows from the sites' sizes. Blocking."""
+        if data.manifest.is_protected:
+            return with_schedule(with_length(config, data.manifest), group)
+        config = fit_to_group(config, self.typed, data, group)
+        is_by_epochs = config.epochs and config.tokens != self.typed.tokens
+        return config, replace(group, length=config.tokens) if is_by_epochs else group
 
-        if self.host.machine:
-            for line in await off_loop(self._note_own_data, ctx):
-                self.observer.announce(line)  # the console keeps only a few notices
-        lines = group_lines(ctx.config, group, corpus.manifest.seq_len)
-        if is_new and trained.group and not group.schedule:
-            lines.append(new_group_line(ctx.config, group, corpus.manifest.seq_len))
-        for line in lines:
-            self.observer.notice(line)
-        if steps := steps_notice(usual, ctx.config.optimizer):
-            self.observer.explain(steps)
-        return group
-
-    def _note_own_data(self, ctx: RunContext) -> list[str]:
+    def _note_own_data(self, run: LoadedRun) -> list[str]:
         """Store how the host's own files are read, and return the report on them. Blocking."""
-        data = part_of(ctx.config.data, DataSource)
-        run = ctx.corpus.manifest
-        reading = reading_of(read_own(data, run.template))
+        data = part_of(run.config.data, DataSource)
+        manifest = run.data.manifest
+        reading = reading_of(read_own(data, manifest.template))
         lines: list[str] = []
         holds_out = data.held_out != OFF
-        if not run.is_protected:  # or its own site reports on the rows
-            with closing(open_own(data, run, ctx.corpus.tokenizer)) as own:
+        if not manifest.is_protected:  # or its own site reports on the rows
+            with closing(open_own(data, manifest, run.data.tokenizer)) as own:
                 lines = report_on(own)
                 holds_out = bool(count_held_out(own, 1))
         files = OwnFiles(bool(reading.template), holds_out, reading.system, reading.variables)
-        write_recipe(ctx.directory.path, replace(read_recipe(ctx.directory.path), own=files))
+        write_recipe(run.directory.path, replace(read_recipe(run.directory.path), own=files))
         return lines
 
-    async def _play(self, ctx: RunContext, discovery: Discovery, seats: Seats, asker: Asker, group: Group) -> bool:
-        """Run the rounds of the `group`, and end the run."""
-        observer = self.observer
-        last = await off_loop(lambda: next(ctx.directory.ledger.newest(), None))
-        done = last.round if last else 0
-        dealt = [each.dealt for each in last.sites] if last and last.sites and done > group.after else None
-        sites = Sites(group, asker, Validation(ctx, asker, group), dealt or [0] * len(group.sites))
-        if sites.validation.replaces_best and (kept := await off_loop(self.host.keep_best)):
-            observer.announce(f"the best weights so far stay in {kept}")
-        sizes = {site.hotkey: site.size.sequences for site in group.sites}
-        addresses = addresses_of(ctx.config)
-        await report_start(ctx, addresses, done, observer, self.host.machine, sites=sizes, phase=asker.phase)
 
-        newsroom = SiteNewsroom(ctx, done, discovery, seats.members, asker, self.host.papers)
-        told = Both(Both(Attendance(ctx, observer), _Seating(seats)), Both(observer, newsroom))
-        rounds = SiteRounds(ctx, sites, told, last)
-        recipients = SiteRecipients(
-            ctx,
-            observer,
-            newsroom,
-            switch=None,
-            write_export=self.host.export,
-            disconnect=self.connections.aclose,
-            by_epochs=None,
-            rounds=rounds,
-            names=self.names,
-        )
-        return await rounds.run(recipients)
+def _epoch_offset(groups: Sequence[Group], seq_len: int) -> float:
+    """Return `RunStart.epoch_offset` for a run whose last group is the present one."""
+    earlier = sum((after.tokens - group.tokens) / group.sequences for group, after in pairwise(groups))
+    return (earlier - groups[-1].tokens / groups[-1].sequences) / seq_len
 
 
-class _Seating(Observer):
-    """Notes that the members have trained, so that a restart keeps their seats."""
+def _trained(run: LoadedRun) -> Trained:
+    """Read where a run stands. Blocking."""
+    groups = read_groups(run.directory.ledger, run.done)
+    with closing(run.directory.ledger.reader()) as ledger:
+        tokens = read_rounds(run.config, ledger).workload.tokens
+    return Trained(run.done, tokens, groups[-1] if groups else None)
 
-    def __init__(self, seats: Seats) -> None:
-        self._seats = seats
 
-    def round_done(self, record: RoundRecord) -> None:
-        del record
-        self._seats.trained = self._seats.members
+def first_data(config: ValidatorConfig) -> RemoteData:
+    """Return the data with which a start begins. Blocking. Raises UsageError or RunDirectoryError."""
+    tokenizer = run_tokenizer(config, NO_PAGES)
+    begun = begun_manifest(config)
+    manifest = manifest_for(config, tokenizer, run_template(config), first_length(config, begun), begun)
+    return RemoteData(manifest, tokenizer)

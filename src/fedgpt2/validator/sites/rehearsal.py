@@ -11,7 +11,7 @@ from dataclasses import replace
 from msgspec import structs
 
 from fedgpt2.config import DataSource, ValidatorConfig
-from fedgpt2.data.dataset import NO_PAGES, DataSet, RemoteData
+from fedgpt2.data.dataset import DataSet, RemoteData
 from fedgpt2.data.examples import Example
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.own import needed_length, open_own, read_own, size_of
@@ -22,9 +22,8 @@ from fedgpt2.training.privacy.recipe import recipe_for
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.parts import check_sequence
 from fedgpt2.validator.run.directory import begun_manifest, check_same_run
-from fedgpt2.validator.run.recipe import run_template, run_tokenizer
-from fedgpt2.validator.sites.pooled import first_length, fit_to_group, manifest_for
-from fedgpt2.validator.sites.program import check_kind
+from fedgpt2.validator.sites.pooled import fit_to_group
+from fedgpt2.validator.sites.program import check_kind, first_data
 
 __all__ = ["first_corpus", "open_as_host", "own_examples", "with_pooled_data"]
 
@@ -32,13 +31,11 @@ __all__ = ["first_corpus", "open_as_host", "own_examples", "with_pooled_data"]
 def first_corpus(config: ValidatorConfig) -> RemoteData:
     """Return the corpus with which a start begins, after checking that `--run.dir` holds no other run."""
     check_kind(config)
-    tokenizer = run_tokenizer(config, NO_PAGES)
-    begun = begun_manifest(config)
-    manifest = manifest_for(config, tokenizer, run_template(config), first_length(config, begun), begun)
-    check_sequence(config, manifest)
-    if begun:
-        check_same_run(config, replace(manifest, template=begun.template), started=True)
-    return RemoteData(manifest, tokenizer)
+    data = first_data(config)
+    check_sequence(config, data.manifest)
+    if begun := begun_manifest(config):
+        check_same_run(config, replace(data.manifest, template=begun.template), started=True)
+    return data
 
 
 def open_as_host(config: ValidatorConfig, corpus: RemoteData, *, is_length_typed: bool) -> tuple[Manifest, DataSet]:

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from fedgpt2.model.pretrained.extras import Papers
 from fedgpt2.network.link.client import AxonClient
 from fedgpt2.protocol.news import News
-from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.observe.names import Names
+from fedgpt2.reporting.observe.view import RunView
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.miners.discovery import Discovery
@@ -30,34 +30,28 @@ class SiteNewsroom(Newsroom):
     def __init__(
         self,
         ctx: RunContext,
-        done: int,
+        view: RunView,
         discovery: Discovery,
         members: frozenset[Hotkey],
         asker: Asker,
         papers: Callable[[], Papers | None],
     ) -> None:
         own = {miner.hotkey for miner in ctx.collector.miners if miner.own}  # the operator has the run's directory
-        self.own_losses: Mapping[Hotkey, tuple[float, float]] = {}  # see `News.own_losses`
+        self.gains: Mapping[Hotkey, tuple[float, float]] | None = None  # at the end; see `News.own_losses`
         self._others = members - own
         self._discovery = discovery
         self._asker = asker
         self._papers = papers
-        super().__init__(ctx, done, self._connected, guests=self._others)
-
-    def round_done(self, record: RoundRecord) -> None:
-        """Note a round, and the losses of the sites that have evaluated it."""
-        super().round_done(record)
-        for site in record.sites or ():
-            if site.initial_val_loss is not None and site.val_loss is not None:
-                self.own_losses = {**self.own_losses, site.hotkey: (site.initial_val_loss, site.val_loss)}
+        super().__init__(ctx, view, self._connected, guests=self._others)
 
     def amend(self, news: News) -> News:
         """Add the receiver's own losses, and how many sites the run waits for."""
         has_share = not (news.idle and news.round)
+        losses = self._view.site_losses() if self.gains is None else self.gains
         return replace(
             news,
             idle="" if has_share else _SITS_OUT,
-            own_losses=self.own_losses.get(Hotkey(news.receiver)),
+            own_losses=losses.get(Hotkey(news.receiver)),
             awaited=self._asker.holding_up,
         )
 
@@ -74,13 +68,12 @@ class SiteRecipients(LeaderRecipients):
     """Those who get the model of a run with sites. Each is told what it has gained by the weights that are kept."""
 
     newsroom: SiteNewsroom
-    rounds: SiteRounds
+    mode: SiteRounds
     names: Names
 
     async def deliver(self, *, is_finished: bool) -> None:
         """See `ending.Recipients`."""
-        self.newsroom.own_losses = self.rounds.gains
-        self.newsroom.is_patient = not self.rounds.has_given_up  # it has waited long enough for a site that is away
-        for line in gain_lines(self.rounds.gains, self.names):
+        self.newsroom.gains = self.mode.gains
+        for line in gain_lines(self.mode.gains, self.names):
             self.observer.announce(line)
         await super().deliver(is_finished=is_finished)

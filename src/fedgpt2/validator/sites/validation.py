@@ -101,9 +101,9 @@ class Validation:
         best = self._ctx.training.best
         return bool(best and best.state and best.state.windows != self._digest)
 
-    def is_due(self, at: Position) -> bool:
-        """Whether the weights after the round `at` are evaluated."""
-        return is_due(self._ctx.config, self._group, self._ctx.corpus.manifest.seq_len, at)
+    def is_due(self, config: ValidatorConfig, at: Position) -> bool:
+        """Whether the weights after the round `at` are evaluated, in a run with the length of `config`."""
+        return is_due(config, self._group, self._ctx.corpus.manifest.seq_len, at)
 
     async def measure(self, number: int) -> Evaluated:
         """Ask for the losses of the present weights, which are those after round `number`. It may be cancelled."""

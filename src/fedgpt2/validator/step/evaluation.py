@@ -49,6 +49,8 @@ _STANDARD_ERRORS = 2.0
 class Evaluation:
     """Computes the loss of the broadcast weights (those that miners receive), and loss and gradient of any weights."""
 
+    sampled_at = -math.inf  # when the model last wrote a text, by the monotonic clock
+
     def __init__(self, versions: WeightVersions, shape: ModelShape, loss_precision: str = "fp32") -> None:
         self.loss_precision = loss_precision
         self._measuring = threading.Lock()  # the loss gate of an abandoned round goes on in its thread

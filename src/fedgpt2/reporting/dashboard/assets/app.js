@@ -36,16 +36,18 @@ function draw() {
 
 function drawState() {
   if (!run.data) return;
-  const { start, complete, ended, sites } = run.data;
+  const { start, complete, standing, sites } = run.data;
+  const ended = Boolean(standing.end);
   const source = sites.length ? many(sites.length, "site") : start.source;
   about.textContent = [start.model_name || start.model, source, start.run_dir].filter(Boolean).join(" · ");
   const last = run.data.updated ? `; last round ended ${ago(Date.now() / 1000 - run.data.updated)}` : "";
   const { stalled } = run;
   const age = stalled ? `; no round has ended for ${seconds(stalled)}; one usually takes ${seconds(run.data.pace.round_seconds)}` : last;
-  const now = complete ? `${run.data.state}${age}` : "reading the earlier rounds";
+  const now = complete ? `${standing.state}${age}` : "reading the earlier rounds";
   const text = run.connected || ended ? now : `no connection: the validator has ended or cannot be reached${age}`;
   if (state.textContent !== text) state.textContent = text;
-  state.className = run.connected ? (ended || STATIC ? "over" : stalled ? "stalled" : "live") : "lost";
+  state.className = ended || STATIC ? "over" : !run.connected ? "lost" : stalled || standing.status === "waiting" ? "stalled" : "live";
+  state.dataset.status = standing.status;
 }
 
 function open() {
@@ -60,6 +62,10 @@ function open() {
   draw();
 }
 
+document.querySelector(".skip").addEventListener("click", (event) => {
+  event.preventDefault(); // its address would count as that of a page
+  content.focus();
+});
 addEventListener("hashchange", () => {
   open();
   content.focus();

@@ -128,12 +128,13 @@ export class LossChart {
     ];
     const marks = rounds.filter((row) => !row.applied || row.reason);
     this.marks = marks;
+    this.kept = run.data.standing.end?.kept_loss ? run.data.standing.end.kept_round : null;
     const options = (colours) => ({
-      scales: { x: { time: false }, y: this.log.checked ? { distr: 3 } : {} },
+      scales: { x: { time: false }, y: this.log.checked ? { distr: 3, range: (_plot, low, high) => [low / 1.05, high * 1.05] } : {} },
       axes: [{ values: whole }, {}],
       series: [
         { label: "round" },
-        { label: "training loss", stroke: colours("train"), width: 1.5, value: text, points: { show: false } },
+        { label: Number(this.smoothing.value) ? "training loss, smoothed" : "training loss", stroke: colours("train"), width: 1.5, value: text, points: { show: false } },
         { label: "validation loss", stroke: colours("held-out"), width: 2.5, value: text, spanGaps: true },
         ...lines.map(([label]) => ({
           label, stroke: colours(isBigram(label) ? "bigram" : "unigram"), width: 2, dash: isBigram(label) ? [2, 4] : [8, 5], value: text, points: { show: false },
@@ -141,15 +142,20 @@ export class LossChart {
       ],
       hooks: { draw: [(plot) => this.drawMarks(plot, colours)] },
     });
-    this.chart.show(options, data, `${this.log.checked} ${lines.length}`);
+    this.chart.show(options, data, `${this.log.checked} ${lines.length} ${Number(this.smoothing.value) > 0} ${begins.length}`);
     const last = marks.at(-1);
-    this.note.textContent = last
-      ? `▲ ${marks.length} of ${rounds.length} rounds had a smaller step or none. Round ${last.round}: ${STEPS[last.reason] ?? last.reason}.`
-      : "";
+    this.note.textContent = [
+      last && `▲ ${marks.length} of ${rounds.length} rounds had a smaller step or none. Round ${last.round}: ${STEPS[last.reason] ?? last.reason}.`,
+      this.kept !== null && `The line marks round ${this.kept}, whose weights are kept.`,
+    ].filter(Boolean).join(" ");
   }
 
   drawMarks(plot, colours) {
     const { ctx, bbox } = plot;
+    if (this.kept !== null) {
+      ctx.fillStyle = colours("held-out");
+      ctx.fillRect(plot.valToPos(this.kept, "x", true), bbox.top, devicePixelRatio, bbox.height);
+    }
     for (const row of this.marks) {
       const x = plot.valToPos(row.round, "x", true);
       const size = 5 * devicePixelRatio;

@@ -6,6 +6,11 @@ import { fixed, many } from "./dom.js";
 export function lossTile(data) {
   const evaluated = data.rounds.findLast((row) => row.val_loss !== null);
   if (data.sites?.some((site) => site.keeps_losses)) return ["Validation loss", "–", "each site sees only its own"];
+  const end = data.standing?.end;
+  if (end && end.kept_loss !== null) {
+    const last = evaluated ? `; the last ones have ${fixed(evaluated.val_loss, 3)}` : "";
+    return ["Validation loss", fixed(end.kept_loss, 3), `of the kept weights, after round ${end.kept_round}${last}`];
+  }
   if (!evaluated) {
     const note = data.initial_loss === null ? "not measured yet" : "before training; not measured since";
     return ["Validation loss", fixed(data.initial_loss, 3), note];

@@ -65,7 +65,13 @@ export class MinerPage {
     ];
     this.facts.replaceChildren(...tiles.map(([name, value, about]) =>
       h("div", {}, h("dt", {}, name), h("dd", {}, h("strong", {}, value), h("small", {}, about)))));
-    const { series, rounds } = await run.fetchMiner(this.hotkey);
+    const found = await run.fetchMiner(this.hotkey).catch((error) => {
+      if (!(error instanceof TypeError)) throw error; // as fetch reports that nobody answers
+      this.at = 0;
+      this.note.textContent = `The run's program has ended. To see these rounds, enter: fedgpt2 dashboard --run.dir ${run.data.start.run_dir}`;
+    });
+    if (!found) return;
+    const { series, rounds } = found;
     this.chart.update([[miner.percent ? "share of its assigned tokens" : "rating", series]], miner.percent);
     this.body.replaceChildren(...rounds.map((row) => h("tr", {}, receipt(run, row, calm).slice(0, columns))));
     this.failures.replaceChildren(...failures(run, rounds));

@@ -1,6 +1,6 @@
 // The table of all miners, and the invitation for further ones.
 
-import { count, h, many, seconds, short, volume } from "./dom.js";
+import { count, h, many, percent, seconds, short, volume } from "./dom.js";
 import { ranks } from "./figures.js";
 import { fetchJson, judged, result } from "./run.js";
 
@@ -16,6 +16,7 @@ const COLUMNS = [
   ["rank", "Rank", (row) => row.position ?? Infinity],
   ["who", "Miner", (row, run) => run.name(row).toLowerCase()],
   ["credit", "Tokens", (row, _run, verified) => -credit(row, verified)],
+  ["extra pay", "Pay", (row) => -(row.pay ?? 0)],
   ["result", "Last result", (row) => row.status],
   ["extra", "Last gradient took", (row) => row.seconds],
   ["extra", "Total received, sent", (row) => -(row.bytes_down + row.bytes_up)],
@@ -83,12 +84,13 @@ function line(run, row, verified) {
   const status = run.status(row);
   const calm = run.calm(row);
   const outcome = row.status === "admitted" && row.unpaid && !calm ? "admitted, not paid" : result(row, calm);
-  const awaited = !run.over && run.data.awaited.includes(row.hotkey);
+  const awaited = !run.over && run.data.standing.awaited.includes(row.hotkey);
   return h(
     "tr", { class: away ? "away" : null },
     h("td", { class: "rank number" }, String(row.position ?? "–")),
     h("th", { scope: "row", class: "who" }, h("a", { href: `#/miner/${row.hotkey}` }, isolated(name)), name === key || calm ? null : h("small", {}, key)),
     h("td", { class: "credit number" }, h("strong", {}, count(credit(row, verified)))),
+    h("td", { class: "extra pay number" }, row.pay === null ? "–" : percent(row.pay)),
     h("td", { class: "result" },
       awaited ? h("span", { class: "status warn" }, "awaited") : h("span", { class: `status ${judged(row, calm)}` }, outcome, away ? ` in round ${row.round}` : null),
       h("small", {}, awaited ? "the round waits for its gradient" : run.words(row)), status ? h("small", {}, status) : null),
@@ -106,7 +108,7 @@ function absent(run) {
   return missing.map((axon) => h(
     "tr", { class: "away" }, h("td", { class: "rank" }, "–"),
     h("th", { scope: "row", class: "who" }, axon.includes(":") ? axon : isolated(run.name({ hotkey: axon, axon }))),
-    h("td", { class: "credit" }, "–"),
+    h("td", { class: "credit" }, "–"), h("td", { class: "extra pay" }, "–"),
     h("td", { class: "result", colspan: 3 }, h("span", { class: "status warn" }, "not here yet"), h("small", {}, "it has not taken part in a round"))));
 }
 
@@ -136,11 +138,12 @@ export class Invitation {
 
   async update({ data, connected }) {
     this.title.textContent = data.sites.length ? "Invite a site" : "Invite a miner";
+    if (!data.rounds.length && !data.sites.length) this.title.textContent = "Invite another machine";
     const who = data.sites.length
       ? "Give this line only to your sites. A new one also needs a restart of the run with a higher --data.sites."
       : "Whoever has this line can join, so send it in private.";
     this.caution.textContent = `${who} Only a browser on the validator's machine shows it.`;
-    const answer = connected && !data.ended ? await fetchJson("invitation") : {};
+    const answer = connected && !data.standing.end ? await fetchJson("invitation") : {};
     const command = answer.command ?? "";
     this.element.hidden = !answer.possible;
     this.error.hidden = !answer.error;

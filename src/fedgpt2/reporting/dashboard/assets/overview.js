@@ -1,7 +1,7 @@
 // The first page: whether the model learns, who helps, and where time and bytes go.
 
 import { LossChart, RatingChart, ratingTitle } from "./charts.js";
-import { count, fixed, h, many, percent, roughly, seconds, volume } from "./dom.js";
+import { count, fixed, h, many, percent, roughly, seconds, short, volume } from "./dom.js";
 import { helpersTile, lossTile } from "./figures.js";
 import { Invitation, Miners, audited } from "./miners.js";
 import { STATIC } from "./run.js";
@@ -12,6 +12,25 @@ const SAMPLES = 5; // texts shown: the first one, and the newest
 const CHARTED = 6; // miners in the chart of ratings
 
 const mean = (values) => (values.length ? values.reduce((sum, value) => sum + value, 0) / values.length : null);
+
+/** What the operator can do while the run waits, or once it has ended. */
+class Next {
+  constructor() {
+    this.element = h("p", { class: "full why", id: "next", hidden: true });
+  }
+
+  update({ data }) {
+    const { status, present, advice, end } = data.standing;
+    const there = present.map((hotkey) => data.names[hotkey] || short(hotkey)).sort().join(", ");
+    const sentences = [
+      status === "waiting" && there && !data.sites.length && `Here so far: ${there}.`,
+      advice && `The run waits; ${advice}.`,
+      end?.model && !STATIC && `The model is in ${end.model}.`,
+    ];
+    this.element.textContent = sentences.filter(Boolean).join(" ");
+    this.element.hidden = !this.element.textContent;
+  }
+}
 
 /** The most important numbers, in large type. */
 class Tiles {
@@ -24,8 +43,9 @@ class Tiles {
     const last = recent.at(-1);
     const computing = mean(recent.map((row) => row.computing).filter((share) => share !== null));
     const { tokens, epochs, speed, throughput } = data.pace;
-    const left = over ? 0 : data.pace.seconds_left;
-    const until = data.start.rounds ? `of ${data.start.rounds}` : data.start.tokens ? `until ${count(data.start.tokens)} tokens` : "until stopped";
+    const { status, end } = data.standing;
+    const left = over || status !== "training" ? 0 : data.pace.seconds_left;
+    const until = data.start.rounds ? `of ${data.start.rounds}` : data.start.tokens ? `until ${count(data.start.tokens)} tokens` : end ? status : data.start.seconds ? `for ${seconds(data.start.seconds)}` : "until it stops learning, or is stopped";
     const transfers = data.sites.length ? "the rest is transfers, waiting and the step" : "when streaming, also during transfers";
     const otherwise = last?.direct ? "the rest is evaluating and saving" : transfers;
     const tiles = [
@@ -75,8 +95,9 @@ class Costs {
     }));
     const [down, up] = ["bytes_down", "bytes_up"].map((name) => mean(recent.map((row) => row[name])) ?? 0);
     const together = data.sites.length ? "All sites together" : "Checking, evaluating and saving may overlap the next round. All miners together";
+    const traffic = direct ? "" : ` ${together} receive ${volume(down)} and send ${volume(up)} a round.`;
     this.note.textContent = recent.length
-      ? `A round takes ${seconds(mean(recent.map((row) => row.seconds)))} (mean of ${many(recent.length, "round")}). ${together} receive ${volume(down)} and send ${volume(up)} a round.`
+      ? `A round takes ${seconds(mean(recent.map((row) => row.seconds)))} (mean of ${many(recent.length, "round")}).${traffic}`
       : "";
   }
 }
@@ -144,7 +165,7 @@ export class Overview {
 
   constructor() {
     this.invitation = STATIC ? null : new Invitation();
-    this.parts = [new Tiles(), new LossChart(), new Costs(), new Sites(), new Miners(), new Ratings(), new Samples(), new Notices()];
+    this.parts = [new Next(), new Tiles(), new LossChart(), new Costs(), new Sites(), new Miners(), new Ratings(), new Samples(), new Notices()];
     this.element = h("div", { class: "grid" }, h("h1", { class: "hidden" }, "The run"), this.parts.map((part) => part.element));
     if (this.invitation) this.parts.find((part) => part instanceof Miners).element.before(this.invitation.element);
   }

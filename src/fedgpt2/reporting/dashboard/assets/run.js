@@ -18,6 +18,7 @@ export class Run {
     this.reasons = {}; // reason -> {meaning, remedy}
     this.statuses = {}; // status of a miner -> its words and meaning
     this.settings = {};
+    this.details = []; // lines on what the run has chosen by itself
     this.connected = false;
     this.version = 0; // raised when there is something new to draw
   }
@@ -34,21 +35,19 @@ export class Run {
     const on = (name, handle) => events.addEventListener(name, (event) => handle(JSON.parse(event.data)));
     on("reload", () => this.load());
     on("round", (update) => this.addRound(update));
-    on("finished", (state) => this.data && this.set({ data: { ...this.data, state, ended: true } }));
-    on("state", (state) => this.data && (this.data.state = state, this.changed()));
-    on("awaited", (hotkeys) => this.data && (this.data.awaited = hotkeys, this.drawAgain()));
+    on("standing", (standing) => this.data && (this.data.standing = standing, this.drawAgain()));
     on("names", (names) => this.data && (Object.assign(this.data.names, names), this.drawAgain()));
     on("notice", (line) => this.data && (this.data.notices.push(line), this.drawAgain()));
   }
 
   async load() {
     const parts = STATIC ? [await fetchJson("page.json")] : await Promise.all([fetchJson("run"), fetchJson("settings")]);
-    const { settings = {}, reasons, statuses } = parts.at(-1);
+    const { settings = {}, details = [], reasons, statuses } = parts.at(-1);
     const data = STATIC ? parts[0].run : parts[0];
     if (data.now && data.updated) data.updated += Date.now() / 1000 - data.now; // by this browser's clock
     data.rounds = data.rounds.map((row) => named(data.columns.rounds, row));
     this.miners = new Map(data.miners.map((row) => [row[0], named(data.columns.miners, row)]));
-    this.set({ data, settings, reasons, statuses, connected: true });
+    this.set({ data, settings, details, reasons, statuses, connected: true });
   }
 
   addRound({ round: row, miners, pace, sites }) {
@@ -67,7 +66,7 @@ export class Run {
 
   /** Whether no further rounds will appear. */
   get over() {
-    return STATIC || this.data.ended || this.data.pace.done === 1;
+    return STATIC || Boolean(this.data.standing.end) || this.data.pace.done === 1;
   }
 
   /** The seconds since the last round, if a validator trains the run and they are unusually many; else 0. */

@@ -7,11 +7,16 @@ export class SettingsPage {
 
   constructor() {
     this.list = h("div", { class: "grid full" });
-    this.element = h("div", { class: "grid" }, h("h1", { class: "full" }, "Settings of the run"), this.list);
+    this.chosen = h("section", { class: "full", "aria-labelledby": "chosen-title", hidden: true },
+      h("h2", { id: "chosen-title" }, "What the run has chosen"), h("ul", { class: "plain" }));
+    this.element = h("div", { class: "grid" }, h("h1", { class: "full" }, "Settings of the run"), this.chosen, this.list);
   }
 
-  update({ settings }) {
-    if (this.list.childElementCount) return; // they do not change
+  update({ settings, details }) {
+    if (settings === this.shown) return; // they change only with a restart
+    this.shown = settings;
+    this.chosen.hidden = !details.length;
+    this.chosen.lastChild.replaceChildren(...details.map((line) => h("li", {}, line)));
     const [groups, single] = [true, false].map((group) =>
       Object.entries(settings).filter(([, value]) => (typeof value === "object" && !Array.isArray(value)) === group));
     this.list.replaceChildren(...[["run", Object.fromEntries(single)], ...groups].map(([name, values], i) =>

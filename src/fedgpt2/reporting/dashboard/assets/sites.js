@@ -26,7 +26,7 @@ export class Sites {
 function line(run, site) {
   const key = short(site.hotkey);
   const name = run.data.names[site.hotkey] || key;
-  const awaited = !run.data.ended && run.data.awaited.includes(site.hotkey);
+  const awaited = run.data.standing.awaited.includes(site.hotkey);
   const { bytes_down: down = 0, bytes_up: up = 0 } = run.miners.get(site.hotkey) ?? {};
   const [loss, note] = lossOf(site);
   return h(

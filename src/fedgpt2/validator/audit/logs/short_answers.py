@@ -9,14 +9,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedgpt2.batch import Batch
-from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.page_source import Pool
+from fedgpt2.data.dataset import DataSet
 
 __all__ = ["has_short_answers", "varied_rows"]
 
 _DIFFERENT = 16  # fewest different targets of a varied sequence
 _MIN_SHARE = 0.75  # of varied sequences; checks at other weights may overlook a quarter of plain text too
-_PAGES = 8  # that stand for the data set, whose conversations are packed in a random order
 
 
 def varied_rows(batch: Batch) -> NDArray[np.bool_]:
@@ -31,13 +29,9 @@ def varied_rows(batch: Batch) -> NDArray[np.bool_]:
     return varied
 
 
-def has_short_answers(corpus: Corpus) -> bool:
-    """Whether over a quarter of the sequences on the first eight training pages have under 16 different targets.
+def has_short_answers(data: DataSet) -> bool:
+    """Whether over a quarter of a sample of the sequences have under 16 different targets.
 
     Always False for a data set that is not packed. Blocking.
     """
-    if not corpus.manifest.packed:
-        return False
-    pages = range(min(_PAGES, corpus.manifest.pools[Pool.ASSIGN]))
-    rows = np.concatenate([corpus.page_rows(Pool.ASSIGN, page) for page in pages])
-    return bool(varied_rows(Batch.from_marked(rows)).mean() < _MIN_SHARE)
+    return data.manifest.packed and bool(varied_rows(data.sample()).mean() < _MIN_SHARE)

@@ -19,18 +19,25 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from itertools import count
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
+import msgspec
+
+from fedgpt2.data.manifest import read_manifest
 from fedgpt2.errors import CheckpointError, RunDirectoryError, SetupError
+from fedgpt2.model.chat.template import ChatTemplate
+from fedgpt2.model.pretrained.extras import Extras
+from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.ledger.run_info import RunInfo, read_info, write_info
+from fedgpt2.reporting.ledger.site_groups import read_groups
 from fedgpt2.reporting.ledger.tables import FORMAT, TABLES
 from fedgpt2.system.storage.database import Database, copy_database, copy_untouched
 from fedgpt2.system.storage.files import disk_errors, exclusive, fsync_folder, keep_to_owner
+from fedgpt2.validator.run.recipe_file import READING, OwnFiles, Recipe, stored_recipe, write_recipe
 
 if TYPE_CHECKING:
     from fedgpt2.validator.run.migration.settings import ConvertedInfo
 
-__all__ = ["readable", "run_info", "upgrade"]
 
 Say = Callable[[str], None]
 
@@ -200,8 +207,6 @@ def _convert_ledger(file: Path) -> None:
 def _finish(directory: Path, info: "ConvertedInfo", say: Say) -> None:
     """Do what is left of step 3, and say in one line what goes on differently."""
     from fedgpt2.validator.run.migration.links import migrate_links
-    from fedgpt2.validator.run.migration.recipe import FORMER_FILES
-    from fedgpt2.validator.run.recipe import read_recipe, write_recipe
 
     with disk_errors(directory):
         keep_to_owner(directory)
@@ -214,7 +219,7 @@ def _finish(directory: Path, info: "ConvertedInfo", say: Say) -> None:
             fsync_folder(checkpoint)
         if (directory / "checks").exists():  # the opening accounts have no open checks
             shutil.rmtree(directory / "checks")
-        write_recipe(directory, read_recipe(directory))
+        write_recipe(directory, stored_recipe(directory) or deduced_recipe(directory))
         for name in FORMER_FILES:
             (directory / name).unlink(missing_ok=True)
     stored: dict[str, Any] = info.going_on.settings
@@ -278,3 +283,49 @@ def _link_checkpoint(link: Path, checkpoint: Path, *, is_committed: bool, is_sec
                 _link_or_copy(file, link / name)
             else:
                 (link / name).symlink_to(file)
+
+
+# --- the recipe, from the files in which earlier releases kept its parts ---
+
+T = TypeVar("T")
+
+
+FORMER_FILES = ("chat_template.json", "model_extras.json", "own_reading.json")
+
+
+def deduced_recipe(run: Path) -> Recipe:
+    """Return the recipe of the run in a folder, without the sides of its rows. Blocking. Raises RunDirectoryError."""
+    info = run_info(run)
+    if info is None:
+        return Recipe()
+    template, extras, own = (run / name for name in FORMER_FILES)
+    manifest = read_manifest(run)
+    stored = info.settings.get("data")
+    return Recipe(
+        init=info.identity.init or "",
+        init_digest=info.identity.init_digest or "",
+        data={name: stored[name] for name in READING if name in stored} if isinstance(stored, dict) else {},
+        called_from=info.called_from or "",
+        template=_read(template, ChatTemplate) or (manifest.template if manifest else None),
+        extras=_read(extras, Extras),
+        own=_own_files(run, _read(own, Extras)),
+    )
+
+
+def _own_files(run: Path, reading: Extras | None) -> OwnFiles | None:
+    """Return what the site that `train` runs has declared of its data, if there is one."""
+    if reading is None:
+        return None
+    with readable(run, lambda _line: None) as folder, closing(Ledger(folder / "ledger.sqlite", reading=True)) as ledger:
+        groups = read_groups(ledger, ledger.last_round())
+    sizes = [site.size for group in groups for site in group.sites if (run / "miners" / site.hotkey).is_dir()]
+    has_conversations, holds_out = (sizes[-1].conversations, bool(sizes[-1].held_out)) if sizes else (False, True)
+    return OwnFiles(has_conversations, holds_out, reading.system, reading.variables)
+
+
+def _read(file: Path, kind: type[T]) -> T | None:
+    try:
+        with disk_errors(file):
+            return msgspec.json.decode(file.read_bytes(), type=kind) if file.exists() else None
+    except (msgspec.DecodeError, UnicodeError) as error:
+        raise RunDirectoryError(f"{file} is damaged: {error}; restore it from a backup of the run") from error

@@ -27,7 +27,8 @@ from fedgpt2.data.reading import FREE_HEADER, NO_SPLIT, SPLIT_BY_KIND
 from fedgpt2.model.chat.template import RULES_MARK
 from fedgpt2.reporting.ledger.run_info import RunInfo, read_info, write_info
 from fedgpt2.system.storage.files import disk_errors, exclusive, write_durably
-from fedgpt2.validator.run.recipe import read_recipe, write_recipe
+from fedgpt2.validator.run.recipe import read_recipe
+from fedgpt2.validator.run.recipe_file import write_recipe
 from fedgpt2.validator.run.settings import has_checkpoint
 
 __all__ = [

@@ -1,0 +1,197 @@
+"""A *mode* is a way of training: it supplies the next round, its evaluation, and what must be done before the end.
+
+`training_loop` does all else: signals, retries, checkpoints, early stopping, giving up, the end and the screens. A new
+mode is a subclass of `Mode` with `suits` and `next_round`, and a line in `program.MODES`.
+"""
+
+from abc import ABC, abstractmethod
+from asyncio import Future
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass, field
+from typing import Protocol
+
+import torch
+from msgspec.structs import replace
+
+from fedgpt2.config import ValidatorConfig
+from fedgpt2.errors import SetupError
+from fedgpt2.event_loop import Stop, off_loop
+from fedgpt2.network.link.base import ConnectedMiner
+from fedgpt2.protocol.messages import Envelope
+from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.reporting.ledger.stored_end import EndCause, StoredEnd, read_end
+from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.training.gradient.strategy import Strategy
+from fedgpt2.types import Hotkey
+from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.judging import commit_round, evaluate_round, note_round
+from fedgpt2.validator.miners.discovery import Discovery
+from fedgpt2.validator.plan.schedule import Position, is_over, stops_early
+from fedgpt2.validator.round_state import RoundState
+from fedgpt2.validator.run.directory import RunDirectory
+from fedgpt2.validator.step.best import has_stalled
+
+Judged = Future[RoundRecord]
+"""The rest of a round while it runs; its result is the record of the round."""
+Evaluate = Callable[[RoundState, RoundRecord, Position], Awaitable[RoundRecord]]
+
+
+@dataclass(frozen=True)
+class OwnDevice:
+    """The operator's devices, as one miner that computes in the validator's process."""
+
+    miner: ConnectedMiner  # as which the records name it
+    strategy: Strategy
+    keep_receipt: Callable[[Envelope, str], object]  # stores a receipt of the run with this id; blocking
+
+
+class OwnMachine(Protocol):
+    """The operator's devices. They work in one of two ways, for as long as its context lasts."""
+
+    axon: str  # the address of their miner
+    name: str  # by which the screens show it
+
+    def computing(self) -> AbstractAsyncContextManager[OwnDevice]:
+        """Let them compute for this process."""
+
+    def mining(self, config: ValidatorConfig, validator: Hotkey) -> AbstractAsyncContextManager[torch.device]:
+        """Run them as a miner for `validator` only; yields its device. Raises SetupError if both do not fit."""
+
+    async def started(self, connecting: Awaitable[None]) -> None:
+        """Wait until their miner is connected. Raises SetupError if it ends before that."""
+
+
+class PendingRound:
+    """A round whose steps are taken. `secure` and `commit` do the rest; a subclass may add to them."""
+
+    overlaps = False  # whether the next round may begin before this one is secured, since it leaves the weights alone
+    must_save = False  # whether the round needs a checkpoint, even if none is due
+
+    def __init__(self, ctx: RunContext, now: RoundState, record: RoundRecord) -> None:
+        """`record`: what is known so far. Its round must not have been noted in `ctx.workload` yet."""
+        self.ctx = ctx
+        self.now = now
+        self.record = record
+        self.position = Position(record.round, ctx.workload.tokens, record.progress)
+
+    async def secure(self, evaluate: Evaluate) -> tuple[RoundRecord, str | None]:
+        """Do all that needs the round's weights; return the record, and the name of the checkpoint if one was due."""
+        ctx = self.ctx
+        now = self.now
+        record = await self.conclude(await evaluate(now, await self.audit(), self.position))
+        checkpoint = None
+        if self.must_save or ctx.directory.checkpoint_due(now.number, ctx.config.checkpoint.every, ctx.training):
+            checkpoint = await now.work("checkpoint", ctx.directory.save, now.number, now.attempt, ctx.training)
+        record = replace(record, seconds=now.clock.seconds())
+        if not self.overlaps:  # otherwise the next round has needed that before
+            note_round(ctx, record)
+        return record, checkpoint
+
+    async def audit(self) -> RoundRecord:
+        """Return the record with what checks of the round's work have found."""
+        return self.record
+
+    async def conclude(self, record: RoundRecord) -> RoundRecord:
+        """Do what must follow the evaluation and precede the checkpoint."""
+        return record
+
+    async def commit(self, record: RoundRecord, checkpoint: str | None) -> RoundRecord:
+        """Store the results of `secure` in the ledger, and return the final record."""
+        record, _ = await off_loop(commit_round, self.ctx, record, None, checkpoint, with_receipts=False)
+        return record
+
+
+@dataclass
+class Turn:
+    """Where the loop stands."""
+
+    number: int  # of the next round
+    attempt: int
+    judged: Judged | None = None  # the rest of the last round, which may still be running
+    has_failed: bool = False  # whether an earlier attempt at this round has
+    is_failing: bool = False  # whether the loop waits to repeat one
+    is_over: bool = False  # whether the run has reached its length
+    time_up: Stop = field(default_factory=Stop)  # is set a minute after a signal
+
+
+Finish = Callable[[PendingRound], Awaitable[object]]  # lets the loop do the rest of a round
+
+
+class Mode(ABC):
+    """The rounds of one start of a run."""
+
+    overlaps = False  # whether a round may begin before the last one is committed
+    waits_for_all = False  # whether `next_round` waits for missing machines; otherwise it raises, and is called again
+
+    def __init__(
+        self,
+        ctx: RunContext,
+        observer: Observer,
+        machine: OwnMachine | None = None,
+        discovery: Discovery | None = None,
+    ) -> None:
+        """`machine`: the operator's devices, with `fedgpt2 train`. `discovery`: connects the miners."""
+        self.ctx = ctx
+        self.observer = observer
+        self.machine = machine
+        self.discovery = discovery
+
+    @staticmethod
+    def suits(config: ValidatorConfig, machine: OwnMachine | None) -> bool:
+        """Whether this is the mode of a run with these resolved settings."""
+        return True
+
+    async def begin(self, done: int) -> EndCause | None:
+        """Prepare for the round after `done`; return the cause if the run trains no further. Raises Stopped."""
+        return await off_loop(cause_at_start, self.ctx, done)
+
+    @abstractmethod
+    async def next_round(self, turn: Turn) -> PendingRound:
+        """Take the steps of a round. Raises Stopped after a signal; CorpusError if it may be tried again."""
+
+    async def failed(self, turn: Turn, error: SetupError) -> None:  # noqa: B027
+        """Prepare for another attempt at a round that has raised `error`."""
+
+    async def evaluate(self, now: RoundState, record: RoundRecord, at: Position) -> RoundRecord:
+        """Add the validation loss to a round's `record` if it is due, and let the weights compete for the export."""
+        return await evaluate_round(self.ctx, now, record, at)
+
+    async def review(self, cause: EndCause | None) -> EndCause | None:
+        """Return the cause with which the run ends after a round, given the one that the loop has found."""
+        return cause
+
+    @property
+    def has_unsent(self) -> bool:
+        """Whether other machines hold steps that the model lacks, and that `close` can still collect."""
+        return False
+
+    async def abandon(self) -> None:  # noqa: B027
+        """Cancel the round in progress, if `next_round` has left one."""
+
+    async def close(self, turn: Turn, end: StoredEnd, finish: Finish) -> None:  # noqa: B027
+        """Do what the `end` needs, such as a closing round. Raises as `next_round` does, at `turn.time_up`."""
+
+    async def release(self) -> None:  # noqa: B027
+        """End the mode's own processes, and let go of `ctx.training`. It may be called twice."""
+
+
+def cause_at_start(ctx: RunContext, done: int) -> EndCause | None:
+    """Return why a run trains no further than round `done` with its present settings; None if it does. Blocking."""
+    config = ctx.config
+    if is_over(config, Position(done, ctx.workload.tokens)):
+        return EndCause.LENGTH
+    if not stops_early(config):
+        return None
+    end = read_end(ctx.directory.ledger)
+    if end and end.cause is EndCause.EARLY_STOP and config.run.patience <= end.patience:
+        return EndCause.EARLY_STOP  # whatever the evaluation after its closing round has found
+    if end and end.cause is EndCause.SIGNAL:
+        return None  # likewise
+    best = ctx.training.best.state if ctx.training.best else None
+    return EndCause.EARLY_STOP if has_stalled(best, config.run.patience) else None
+
+
+async def store_attempt(directory: RunDirectory, attempt: int) -> None:
+    """Store the attempt number of the next orders: after a restart, miners would refuse a lower one."""
+    await off_loop(directory.ledger.set_meta, {"attempt": str(attempt)})
