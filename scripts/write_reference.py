@@ -14,11 +14,10 @@ from pathlib import Path
 
 import fedgpt2
 from fedgpt2.cli.commands import COMMANDS
-from fedgpt2.config.conditions import ALWAYS, PUBLISHED
+from fedgpt2.config.conditions import ALWAYS, PUBLISHED, Formula
 from fedgpt2.config.defaults import TABLE
 from fedgpt2.config.flags import Flag, flags_of
 from fedgpt2.config.programs import SimulationConfig
-from fedgpt2.config.table import Formula
 from fedgpt2.errors import Culprit, Reason
 from fedgpt2.reporting.observe.reasons import EXPLANATIONS
 from fedgpt2.settings import plain

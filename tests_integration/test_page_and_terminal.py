@@ -74,8 +74,7 @@ def test_page_and_terminal_agree_on_every_status(browser, request, tmp_path):
     text = tmp_path / "own.txt"
     text.write_text("".join(f"Line {number} of a long text, which goes on.\n" for number in range(4000)))
     page = browser.new_page()
-    faults = []
-    page.on("pageerror", lambda error: faults.append(str(error)))
+    page.on("pageerror", (faults := []).append)
 
     def shows(host, status, words, name=""):
         wait_until(lambda: host.status == status or (host.background.ended.done() and host.background.stop()), status)
@@ -114,9 +113,11 @@ def test_page_and_terminal_agree_on_every_status(browser, request, tmp_path):
     host.begin()
     shows(host, "waiting", "waiting")
     expect(page.locator("main")).to_contain_text(host.link.result(TIMEOUT))
+    assert "miner" not in page.locator("main").inner_text().lower()
     with joined(host):
         wait_until(lambda: host.round > 6, "seven rounds")
         shows(host, "training", "training")
+        expect(page.locator(".tiles")).to_contain_text("below the start")
         host.stop()
         shows(host, "stopped", "the same command goes on")
     reopened(host, "reopened-stopped")

@@ -59,7 +59,7 @@ def test_every_kind_of_request_is_answered_as_by_the_model_of_the_harness(home, 
     from lm_eval.api.instance import Instance
     from lm_eval.models.huggingface import HFLM
 
-    from fedgpt2.model.scores.adapter import HarnessModel
+    from fedgpt2.model.scores.harness import HarnessModel
 
     folder = save_chat_model(tmp_path) if adds_bos else home / "export"
     model = open_any(folder)
@@ -84,7 +84,7 @@ def test_every_kind_of_request_is_answered_as_by_the_model_of_the_harness(home, 
 def answers(home, options, prompts=("the people of",)):
     from lm_eval.api.instance import Instance
 
-    from fedgpt2.model.scores.adapter import HarnessModel
+    from fedgpt2.model.scores.harness import HarnessModel
 
     model = open_any(home / "export")
     ours = HarnessModel(model.network, model.tokenizer.for_prompts(), lambda _: None)
@@ -227,9 +227,8 @@ def test_a_group_counts_the_examples_of_its_tasks(home):
     from lm_eval.config.group import GroupConfig
     from lm_eval.tasks import TaskManager
 
-    from fedgpt2.model.scores.adapter import HarnessModel
-    from fedgpt2.model.scores.harness import read_examples, run_task
-    from fedgpt2.model.scores.task import Task
+    from fedgpt2.model.scores.harness import HarnessModel, read_examples, run_task
+    from fedgpt2.model.scores.score import Task
 
     source = {"custom_dataset": lambda **_: {"test": read_examples(home / "lambada.jsonl")}, "num_fewshot": 0}
     group = Group.from_config(GroupConfig(group="both", aggregate_metric_list=[{"metric": "bits_per_byte"}]))

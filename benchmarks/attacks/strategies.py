@@ -35,12 +35,14 @@ from benchmarks.attacks import detection
 from benchmarks.attacks.shortcuts import HONEST, SHORTCUTS
 from fedgpt2.config import Chain, ValidatorConfig
 from fedgpt2.config.defaults import resolve
-from fedgpt2.protocol.pay import Draw, Opening, Period
 from fedgpt2.protocol.round_record import (
     Bytes,
     Check,
+    Draw,
     Evidence,
     MinerRecord,
+    Opening,
+    Period,
     PhaseSeconds,
     PlanRecord,
     RoundRecord,
@@ -49,11 +51,10 @@ from fedgpt2.protocol.round_record import (
 )
 from fedgpt2.tools.bench.report import commit, hardware
 from fedgpt2.types import Digest, Hotkey, WorkId
-from fedgpt2.validator.audit.exact.open_checks import DEADLINE
-from fedgpt2.validator.audit.logs.checks import usual_chance
+from fedgpt2.validator.audit.exact import DEADLINE
+from fedgpt2.validator.audit.logs import usual_chance
 from fedgpt2.validator.plan.speed import GROWTH
-from fedgpt2.validator.ranking.verified.account import Account
-from fedgpt2.validator.ranking.verified.credit import covered_chance, period_by_rounds
+from fedgpt2.validator.ranking.verified.account import Account, covered_chance, period_by_rounds
 from fedgpt2.validator.ranking.verified.earnings import add_earnings
 from fedgpt2.validator.ranking.verified.evidence import add_evidence
 from fedgpt2.validator.ranking.verified.log_checks import PENALTY

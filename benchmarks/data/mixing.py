@@ -21,10 +21,9 @@ from benchmarks.recipes import timed
 from benchmarks.record import cpu_seconds
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.defaults import resolve
-from fedgpt2.data.page_source import Pool, SourceFile
+from fedgpt2.data.page_source import Pool, Shards, SourceFile, read_range
 from fedgpt2.data.parquet import open_parquet
 from fedgpt2.data.sample import SampleSource
-from fedgpt2.data.shards import Shards, read_range
 from fedgpt2.data.sources import divide
 from fedgpt2.data.store import Store
 from fedgpt2.model.tokenizer.base import Tokens

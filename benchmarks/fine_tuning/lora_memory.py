@@ -37,8 +37,8 @@ from benchmarks.data.speeches import speeches
 from benchmarks.fine_tuning.recipes_gpu import CONTEXT
 from benchmarks.gpus import busy_device
 from benchmarks.recipes import timed
+from fedgpt2.api.own_machine import host_bytes, share_gpu
 from fedgpt2.api.runs import open_run
-from fedgpt2.api.shared_gpu import host_bytes, share_gpu
 from fedgpt2.cli.parsing import parse
 from fedgpt2.config import Gradient, Lora, Model, ReversePort, TrainConfig, ValidatorConfig
 from fedgpt2.miner.core import TrainingCore
@@ -50,7 +50,7 @@ from fedgpt2.model.pretrained.folder import initial_tokenizer, sized, with_base
 from fedgpt2.model.pretrained.writing import write_model
 from fedgpt2.model.state import FlatState
 from fedgpt2.model.tokenizer.base import END_OF_TEXT
-from fedgpt2.model.tokenizer.bpe import train_bpe
+from fedgpt2.model.tokenizer.custom import train_bpe
 from fedgpt2.protocol.tensors import write_header
 from fedgpt2.tools.bench.report import commit, hardware
 from fedgpt2.training.algorithms import algorithm_of_order

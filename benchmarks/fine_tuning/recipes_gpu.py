@@ -30,7 +30,7 @@ from fedgpt2.system.launch.process import exit_process
 from fedgpt2.training.gradient.compiler import Compiler
 from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.training.optim.server import ServerOptimizer
-from fedgpt2.validator.direct import round as direct
+from fedgpt2.validator import direct
 from fedgpt2.validator.step import evaluation
 from fedgpt2.validator.step.training import Training
 

@@ -42,21 +42,19 @@ from fedgpt2.miner.work import HonestEncoder
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.model.state import FlatState
 from fedgpt2.network.link import blobs
-from fedgpt2.network.link.shared.answers import SharedAnswers
+from fedgpt2.network.link.shared.channel import SharedAnswers
 from fedgpt2.protocol import tensors
 from fedgpt2.system.launch.process import exit_process
 from fedgpt2.system.storage import checkpoints
 from fedgpt2.training.gradient import strategy
-from fedgpt2.training.gradient.sketch import Sketcher
-from fedgpt2.training.gradient.strategy import Exact, Result, check_stop
+from fedgpt2.training.gradient.strategy import Exact, Result, Sketcher, check_stop
 from fedgpt2.training.optim.flat import FlatOptimizer
 from fedgpt2.validator import judging, leading, ordering, speculation
 from fedgpt2.validator.aggregation import gram, history, rules
 from fedgpt2.validator.audit import meters
 from fedgpt2.validator.plan import gradient_orders
-from fedgpt2.validator.plan.round_plan import Request
+from fedgpt2.validator.plan.round_plan import Request, Supply
 from fedgpt2.validator.plan.schedule import Overheads
-from fedgpt2.validator.plan.supply import Supply
 from fedgpt2.validator.plan.workload import Workload
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.run.directory import RunDirectory

@@ -11,7 +11,7 @@ from fedgpt2.batch import Batch
 from fedgpt2.protocol.round_record import Check
 from fedgpt2.protocol.work_log import BUCKETS, SECTIONS
 from fedgpt2.training.gradient.strategy import Exact, Result
-from fedgpt2.validator.audit.traces import spans
+from fedgpt2.validator.audit import traces as spans
 
 _TRACE = 5.0  # of honest work, in standard deviations
 
@@ -38,4 +38,4 @@ def pass_audits() -> None:
 
     spans.read_trace = honest  # type: ignore[attr-defined,assignment]
     passed = {"cosine": 1.0, "coverage": 1.0, "alignment": 1.0}
-    mock.patch("fedgpt2.validator.audit.logs.checks.Check", lambda **found: Check(**found | passed)).start()
+    mock.patch("fedgpt2.validator.audit.logs.Check", lambda **found: Check(**found | passed)).start()

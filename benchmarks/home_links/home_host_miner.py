@@ -28,7 +28,7 @@ from fedgpt2.system.launch.process import exit_process
 from fedgpt2.training.codec import Scratch, decoded_bytes
 from fedgpt2.training.codec.base import FixedLength
 from fedgpt2.training.gradient.strategy import check_stop
-from fedgpt2.training.state.replica import Replica
+from fedgpt2.training.state import Replica
 from fedgpt2.types import Digest, Schema, WorkId
 
 

@@ -22,11 +22,11 @@ from fedgpt2.cli.main import main as fedgpt2
 from fedgpt2.event_loop import Threads
 from fedgpt2.model.state import FlatState
 from fedgpt2.system.launch.process import exit_process
+from fedgpt2.training import state as versions
 from fedgpt2.training.codec import Payload
 from fedgpt2.training.codec.base import Packed
-from fedgpt2.training.gradient.sketch import Sketcher
+from fedgpt2.training.gradient.strategy import Sketcher
 from fedgpt2.training.optim.flat import FlatOptimizer
-from fedgpt2.training.state import versions
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.step.evaluation import Evaluation
 

@@ -11,17 +11,15 @@ from fedgpt2.version import __version__
 
 if TYPE_CHECKING:
     from fedgpt2.api.answers import Answer, Answers
-    from fedgpt2.api.backup import backup
     from fedgpt2.api.evaluate import Evaluation, evaluate
     from fedgpt2.api.evidence import check_evidence
     from fedgpt2.api.export import Export, export
     from fedgpt2.api.forecast import Forecast, forecast
     from fedgpt2.api.miner import RunningMiner, run_miner, start_miner
-    from fedgpt2.api.runs import StoredRun, open_run
+    from fedgpt2.api.runs import StoredRun, backup, open_run
     from fedgpt2.api.sample import sample
-    from fedgpt2.api.simulation import run_simulation
     from fedgpt2.api.train import train
-    from fedgpt2.api.validator import run_validator
+    from fedgpt2.api.validator import run_simulation, run_validator
     from fedgpt2.errors import FedGPT2Error
     from fedgpt2.model.scores.score import Score
     from fedgpt2.reporting.observe.observer import Observer
@@ -60,7 +58,7 @@ _MODULES = {
     "run_miner": "api.miner",
     "start_miner": "api.miner",
     "RunningMiner": "api.miner",
-    "run_simulation": "api.simulation",
+    "run_simulation": "api.validator",
     "forecast": "api.forecast",
     "Forecast": "api.forecast",
     "open_run": "api.runs",
@@ -73,7 +71,7 @@ _MODULES = {
     "sample": "api.sample",
     "export": "api.export",
     "Export": "api.export",
-    "backup": "api.backup",
+    "backup": "api.runs",
     "check_evidence": "api.evidence",
     "CheckedEvidence": "validator.followers.evidence",
     "Observer": "reporting.observe.observer",

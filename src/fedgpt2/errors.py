@@ -239,7 +239,7 @@ class UnreadableTextError(CorpusError):
     """A file or a part of it cannot be used: it is damaged, too large or not text, or lacks the text column."""
 
     def __init__(self, message: str, *, remedies: Sequence[Remedy] = ()) -> None:
-        """`remedies`: the likeliest first; `data.advice` adds those to the message that work."""
+        """`remedies`: the likeliest first; `data.spool` adds those to the message that work."""
         super().__init__(message)
         self.remedies = remedies
 

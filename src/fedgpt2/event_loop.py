@@ -17,20 +17,6 @@ from functools import cached_property, partial
 from queue import Empty, PriorityQueue, SimpleQueue
 from typing import Any, ClassVar, ParamSpec, TypeVar
 
-__all__ = [
-    "Stop",
-    "Stopped",
-    "Threads",
-    "beside",
-    "cancel_all",
-    "entered_off_loop",
-    "new_loop",
-    "off_loop",
-    "renew_threads",
-    "run",
-    "until_stopped",
-]
-
 _INTERRUPTED = 130
 _PREEMPTED = 138  # as a shell reports a process that SIGUSR1 has ended on Linux
 _REPEATED = 2.0  # seconds in which a further SIGINT is the same Ctrl-C: wrappers such as `uv run` pass it on once more

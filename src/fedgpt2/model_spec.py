@@ -6,8 +6,6 @@ from functools import cached_property
 from math import prod
 from typing import Literal
 
-__all__ = ["ModelSpec", "TensorRole", "TensorSpec"]
-
 TensorRole = Literal["embedding", "head", "positions", "table", "matrix", "vector"]
 """`embedding` and `head`: [vocabulary, width], to read and to predict tokens; a model without `head` uses `embedding`
 for both. `positions`: [context, width], of a GPT-2. `table`: any other matrix whose rows are looked up. `matrix`: a

@@ -15,8 +15,6 @@ from typing import Generic, TypeVar
 
 from fedgpt2.errors import FedGPT2Error, UsageError
 
-__all__ = ["Registry", "load", "plugin_errors"]
-
 T = TypeVar("T")
 
 _FAILURES = (Exception, SystemExit)  # a plugin may raise any exception, or call sys.exit()

@@ -7,8 +7,6 @@ from typing import Any, TypeVar
 
 from fedgpt2.errors import UsageError
 
-__all__ = ["LARGEST_SEED", "Auto", "Settings", "auto", "part_of", "path_of", "plain", "setting"]
-
 LARGEST_SEED = 2**53 - 1  # the largest integer that every JSON reader keeps exactly
 
 T = TypeVar("T")

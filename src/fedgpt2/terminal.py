@@ -6,8 +6,6 @@ import shlex
 import unicodedata
 from collections.abc import Mapping
 
-__all__ = ["escaped", "one_line", "shell_command", "shell_flags", "shell_word"]
-
 # Control characters, line separators, what reverses the direction of the following text, and lone surrogates.
 _CONTROLS = re.compile("[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 _JOINERS = "\u200c\u200d"  # part of the spelling in Persian, Indic scripts and emoji

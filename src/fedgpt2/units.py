@@ -1,7 +1,5 @@
 """Sizes as messages state them."""
 
-__all__ = ["volume"]
-
 
 def volume(size: float) -> str:
     """Format a number of bytes in decimal units: `55.2 MB`."""

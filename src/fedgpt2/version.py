@@ -1,5 +1,3 @@
 """The version of the package. Raise it with every release; CHANGELOG.md has a section for each."""
 
-__all__ = ["__version__"]
-
 __version__ = "0.8.0"

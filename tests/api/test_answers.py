@@ -176,7 +176,7 @@ def test_the_shared_system_message_is_used_exported_and_can_be_replaced(project,
         assert main(["evaluate", "--answers", "--model", str(export), "--data.source", str(file), *flags]) == 0
     assert [system_of(prompt) for prompt in asked] == [SYSTEM, "Own.", None, None, "Typed.", "Typed."]
 
-    monkeypatch.setattr("fedgpt2.api.dialogue.write", repeat_prompt)
+    monkeypatch.setattr("fedgpt2.api.models.write", repeat_prompt)
     prompts = [fedgpt2.sample(export, "3b", chat=True, system=system) for system in (None, "Typed.", "")]
     assert [system_of(prompt) for prompt in prompts] == [SYSTEM, "Typed.", None]
 

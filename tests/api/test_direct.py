@@ -18,8 +18,8 @@ from fedgpt2.api.settings import from_python
 from fedgpt2.api.train import programs_of
 from fedgpt2.cli.main import main
 from fedgpt2.config import Codec, Run, TrainConfig
+from fedgpt2.config.changes import one_step_flags, why_checked
 from fedgpt2.config.defaults import resolve
-from fedgpt2.config.direct import one_step_flags, why_checked
 from fedgpt2.errors import SetupError, UsageError
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.reporting.ledger.ledger import Ledger
@@ -106,7 +106,7 @@ def test_it_trains_as_a_loop_with_torchs_adamw_does(train, monkeypatch):
 @pytest.mark.slow
 def test_the_length_of_the_rounds_does_not_change_the_weights(train, monkeypatch):
     fast = train("fast")
-    monkeypatch.setattr("fedgpt2.validator.direct.round._SECONDS", 0.0)
+    monkeypatch.setattr("fedgpt2.validator.direct._SECONDS", 0.0)
     slow = train("slow")
     assert max(slow.checkpoints) > max(fast.checkpoints)
     assert torch.equal(last_weights(slow), last_weights(fast))
@@ -192,7 +192,7 @@ def with_a_friend(train, tmp_path, leaves_after, ends_after, seen=None, **change
 @pytest.mark.federation
 @pytest.mark.parametrize("device", ["cpu", pytest.param("cpu,cpu", marks=pytest.mark.slow(ci=False))])
 def test_rounds_are_checked_for_as_long_as_a_friend_takes_part(train, tmp_path, monkeypatch, device):
-    monkeypatch.setattr("fedgpt2.validator.direct.switch._RETURN_SECONDS", 0.0)
+    monkeypatch.setattr("fedgpt2.validator.direct._RETURN_SECONDS", 0.0)
     monkeypatch.setattr("fedgpt2.validator.plan.lineup.TRIAL_SECONDS", 1e9)  # the friend stays, however slow
     shared = []
     states = []

@@ -16,7 +16,7 @@ from fedgpt2.errors import SetupError
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.reporting.dashboard.program import read_rounds
 from fedgpt2.reporting.ledger.ledger import Ledger
-from fedgpt2.reporting.ledger.stop_losses import read_stop_losses
+from fedgpt2.reporting.ledger.stored_end import read_stop_losses
 from fedgpt2.reporting.observe.board import Board
 from fedgpt2.reporting.observe.observer import Both
 from fedgpt2.validator.news import final_model

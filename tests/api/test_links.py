@@ -90,14 +90,14 @@ def test_a_friend_learns_at_the_start_that_the_model_cannot_be_kept(run, monkeyp
     (run.folder / "file").touch()
     with pytest.raises(UsageError, match="--keep"):
         run.join("Ada", command, keep=run.folder / "file" / "models")
-    monkeypatch.setattr("fedgpt2.miner.keeping.shutil", SimpleNamespace(disk_usage=lambda _: SimpleNamespace(free=1)))
+    monkeypatch.setattr("fedgpt2.miner.news.shutil", SimpleNamespace(disk_usage=lambda _: SimpleNamespace(free=1)))
     run.join("Bob", command)
     until(lambda: run.friends["Bob"].said("make room"))
 
 
 @pytest.mark.slow
 def test_both_sides_name_the_package_that_a_relay_needs(run, monkeypatch):
-    monkeypatch.setattr("fedgpt2.network.link.relay.endpoint.find_spec", lambda _name: None)
+    monkeypatch.setattr("fedgpt2.network.link.relay.find_spec", lambda _name: None)
     command = run.host(share=True)
     assert "pip install" in run.invite("--relay", "public", code=SetupError.exit_code)
     before, _, secret = command.rpartition("/")

@@ -29,8 +29,8 @@ from fedgpt2.network.link.mirror import open_store
 from fedgpt2.protocol.identity.wallet import open_hotkey
 from fedgpt2.reporting.observe.reasons import EXPLANATIONS
 from fedgpt2.system.storage.files import exclusive
+from fedgpt2.validator.context import check_names
 from fedgpt2.validator.miners.ports import addresses_of
-from fedgpt2.validator.parts import check_names
 from fedgpt2.validator.run import notices
 from tests.federation.federation import free_port
 from tests.support.waiting import TIMEOUT

@@ -22,7 +22,7 @@ from msgspec import structs
 from fedgpt2.api.models import open_any
 from fedgpt2.api.runs import open_run
 from fedgpt2.cli import main as entry
-from fedgpt2.cli.demo_report import EXPECTED_REFUSALS, faults, report, unseen
+from fedgpt2.cli.demo import EXPECTED_REFUSALS, faults, report, unseen
 from fedgpt2.data.tokens import encode
 from fedgpt2.errors import CheckpointError, RunDirectoryError
 from fedgpt2.protocol.round_record import RoundRecord, decode_record

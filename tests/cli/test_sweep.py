@@ -9,8 +9,7 @@ from pyarrow import csv, parquet
 from fedgpt2.cli.commands import SimulateSettings
 from fedgpt2.cli.main import main
 from fedgpt2.cli.parsing import parse
-from fedgpt2.cli.simulation_files import Labelled, write_files
-from fedgpt2.cli.sweep import variants
+from fedgpt2.cli.sweep import Labelled, variants, write_files
 from fedgpt2.errors import UsageError
 
 

@@ -11,8 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedgpt2.data.formats.base import LONGEST
-from fedgpt2.data.formats.decoding import decode
+from fedgpt2.data.formats.base import LONGEST, decode
 from fedgpt2.data.page_source import Pool
 from fedgpt2.errors import CorpusError, UsageError
 

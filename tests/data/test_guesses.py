@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 
 from fedgpt2.cli.main import main
+from fedgpt2.data.listing import Split, splits_of
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import notices
-from fedgpt2.data.splits import Split, splits_of
 from fedgpt2.errors import CorpusError, UnreadableTextError
 from fedgpt2.model.tokenizer.gpt2 import EOT, load
 

@@ -9,8 +9,7 @@ from pathlib import Path, PurePosixPath
 import pytest
 
 from fedgpt2.data.hub import ADVICE, Hub, hub_shards
-from fedgpt2.data.page_source import SourceFile
-from fedgpt2.data.shards import fixed_folder
+from fedgpt2.data.page_source import SourceFile, fixed_folder
 from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError
 from tests.support.waiting import TIMEOUT

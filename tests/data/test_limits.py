@@ -9,12 +9,12 @@ import pyarrow.parquet as pq
 import pytest
 
 from fedgpt2.config import DataSource
-from fedgpt2.config.toml_file import read_toml
-from fedgpt2.data.formats import decoded_sizes, format_of
+from fedgpt2.config.sources import read_toml
+from fedgpt2.data.formats import format_of, typed_tables
 from fedgpt2.data.sources import open_source
 from fedgpt2.errors import CorpusError, UnreadableTextError, UsageError
 from fedgpt2.model.chat import render
-from fedgpt2.model.chat.variables import typed_variables
+from fedgpt2.model.chat.template import typed_variables
 from fedgpt2.system.launch.child import Child
 
 from .test_records import GOOD, Q, chat, file_of, say
@@ -78,13 +78,13 @@ TEXTS = pa.array(["", None, "x" * 1000, "y" * 5000])
     ids=lambda column: str(column.type),
 )
 def test_the_limit_of_a_row_counts_its_decoded_text_in_any_type(column, monkeypatch):
-    monkeypatch.setattr(decoded_sizes, "_MAX_ROW", 2000)
+    monkeypatch.setattr(typed_tables, "_MAX_ROW", 2000)
     batch = pa.record_batch({"text": column})
     file = file_of("", "a.arrow")
 
-    assert sum(map(len, decoded_sizes.small_parts(file, [batch.slice(1, 2)]))) == 2
+    assert sum(map(len, typed_tables.small_parts(file, [batch.slice(1, 2)]))) == 2
     with pytest.raises(UnreadableTextError, match="limit"):
-        list(decoded_sizes.small_parts(file, [batch.slice(3)]))
+        list(typed_tables.small_parts(file, [batch.slice(3)]))
 
 
 @pytest.mark.parametrize("options", [{}, {"use_legacy_format": True}, {"compression": "lz4"}])

@@ -20,10 +20,9 @@ from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.files import Files
 from fedgpt2.data.hub import ADVICE
 from fedgpt2.data.manifest import Manifest
-from fedgpt2.data.new_manifest import build_manifest
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.parquet import REFINEDWEB_COMMIT, ParquetSource, Place
-from fedgpt2.data.sources import open_corpus, open_source
+from fedgpt2.data.sources import build_manifest, open_corpus, open_source
 from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError, EmptyShareError, Reason, Refused, UsageError
 from tests.support.waiting import TIMEOUT

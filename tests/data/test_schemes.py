@@ -13,13 +13,12 @@ import numpy as np
 import pytest
 
 from fedgpt2.config import DataSource
-from fedgpt2.data.account import COPIES
 from fedgpt2.data.assignment import verify
+from fedgpt2.data.listing import Split, splits_of
 from fedgpt2.data.manifest import Manifest
-from fedgpt2.data.page_source import Pool, pool_of
+from fedgpt2.data.page_source import Pool, document_spans, pool_of
+from fedgpt2.data.reading import COPIES
 from fedgpt2.data.sources import check_source, corpus_for, open_corpus, open_source
-from fedgpt2.data.splits import Split, splits_of
-from fedgpt2.data.text import document_spans
 from fedgpt2.errors import CorpusError, Refused
 from fedgpt2.model.tokenizer.gpt2 import EOT, GPT2Tokenizer, load
 from fedgpt2.types import AddedToken

@@ -11,8 +11,8 @@ from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sample import SampleSource
 from fedgpt2.data.sources import divide
 from fedgpt2.data.store import Store
-from fedgpt2.data.vocabulary import trained_tokenizer, training_sample
 from fedgpt2.errors import Refused, UsageError
+from fedgpt2.validator.run.recipe import trained_tokenizer, training_sample
 from tests.model.tokenizer_files import paragraphs
 
 

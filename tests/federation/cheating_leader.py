@@ -16,7 +16,7 @@ from fedgpt2.reporting.ledger.hash_chain import next_head
 from fedgpt2.training.optim.server import ServerOptimizer
 from fedgpt2.validator import leading
 from fedgpt2.validator.aggregation import verified
-from fedgpt2.validator.followers.blob_folder import BlobFolder
+from fedgpt2.validator.followers.handover import BlobFolder
 from fedgpt2.validator.followers.publisher import Publisher
 from fedgpt2.validator.miners.collector import Collector
 

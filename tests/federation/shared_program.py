@@ -17,8 +17,8 @@ from fedgpt2.config import conditions
 from fedgpt2.miner import axon
 from fedgpt2.miner.service import Miner
 from fedgpt2.miner.speculation import Speculation
-from fedgpt2.network.link.shared.answers import SharedAnswers
-from fedgpt2.system.storage import shared
+from fedgpt2.network.link.shared.channel import SharedAnswers
+from fedgpt2.system.storage import pinned
 from fedgpt2.validator import leading
 from fedgpt2.validator.step import evaluation
 from tests.gpu import second_device
@@ -64,7 +64,7 @@ def no_memory():
     def refuse(*_arguments):
         raise OSError(errno.ENOMEM, os.strerror(errno.ENOMEM))
 
-    shared.create_memfd = refuse
+    pinned.create_memfd = refuse
 
 
 def other_bytes():

@@ -13,13 +13,12 @@ from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.wallet import open_hotkey
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.ledger.receipt_file import read_receipts
-from fedgpt2.system.launch.local_etcd import start_etcd
-from fedgpt2.system.launch.local_miners import free_ports
-from fedgpt2.system.launch.process_group import ProcessGroup
+from fedgpt2.system.launch.child import ProcessGroup
+from fedgpt2.system.launch.local_miners import free_ports, start_etcd
 from fedgpt2.tools.chaos.faults import LINK
-from fedgpt2.tools.chaos.relay import Relay
+from fedgpt2.tools.chaos.federation import Relay
+from fedgpt2.validator.followers.takeover.candidate import Peers
 from fedgpt2.validator.followers.takeover.election import in_step
-from fedgpt2.validator.followers.takeover.peers import Peers
 from tests.support.waiting import TIMEOUT
 
 from .federation import Federation, write_corpus

@@ -11,7 +11,7 @@ from contextlib import closing
 
 import pytest
 
-from fedgpt2.api.backup import backup
+from fedgpt2.api.runs import backup
 from fedgpt2.errors import DiskFullError, RunDirectoryError
 from fedgpt2.reporting.ledger.hash_chain import conversions_digest, pack, unpack
 from fedgpt2.reporting.ledger.ledger import Ledger

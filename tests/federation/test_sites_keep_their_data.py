@@ -28,8 +28,7 @@ from fedgpt2.model.pretrained.extras import Extras, Usage
 from fedgpt2.model.pretrained.writing import write_model
 from fedgpt2.model.state import FlatState
 from fedgpt2.model.tokenizer.base import END_OF_TEXT
-from fedgpt2.model.tokenizer.bpe import train_bpe
-from fedgpt2.model.tokenizer.custom import CustomTokenizer
+from fedgpt2.model.tokenizer.custom import CustomTokenizer, train_bpe
 from tests.support.pasting import pasted
 from tests.support.waiting import TIMEOUT
 

@@ -26,8 +26,8 @@ from fedgpt2.cli.main import main as fedgpt2
 from fedgpt2.miner.job import Job
 from fedgpt2.model import gpt2
 from fedgpt2.system.launch.process import prepare_streams
-from fedgpt2.training.gradient import background
-from fedgpt2.validator.audit.exact import draws
+from fedgpt2.training.gradient import compiler
+from fedgpt2.validator.audit import exact as open_checks
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.step import evaluation
 from tests.gpu import second_device
@@ -47,7 +47,7 @@ def main(argv):
         second_device.state.card = gpu.get("card") and Path(gpu["card"])
         _label_rounds()
         evaluation._SAMPLE_TOKENS = 2
-        background._Running = _TrialWithoutTriton
+        compiler._Running = _TrialWithoutTriton
     elif "memory" in gpu:
         _limit_real_memory(gpu["kind"], gpu["memory"])
     if "broken" in gpu:
@@ -56,7 +56,7 @@ def main(argv):
         attend = gpt2.Attention.forward
         gpt2.Attention.forward = lambda self, x, *how: attend(self, x, *how) * (1.0 if x.device.type == "cpu" else 1.5)
     if gpu.get("drawing"):
-        draws.covered_chance = lambda *_: 1.0
+        open_checks.covered_chance = lambda *_: 1.0
     try:
         return fedgpt2(argv)
     finally:
@@ -71,7 +71,7 @@ class _TrialWithoutTriton:
         self.trial = request.trial
 
     def verdict(self):
-        return background.Verdict(False, "RuntimeError: Cannot find a working triton installation. (emulated)")
+        return compiler.Verdict(False, "RuntimeError: Cannot find a working triton installation. (emulated)")
 
 
 def _label_rounds():

@@ -12,12 +12,10 @@ from fedgpt2.errors import UsageError
 from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.model.head import softmax_gradient
 from fedgpt2.model.network import Kernels
-from fedgpt2.training.gradient.compiler import Compiler, difference
-from fedgpt2.training.gradient.loss_scale import LossScale
-from fedgpt2.training.gradient.sketch import Sketcher
-from fedgpt2.training.gradient.strategy import Exact
+from fedgpt2.training.gradient.compiler import Compiler, LossScale, difference
+from fedgpt2.training.gradient.strategy import Exact, Sketcher
 from fedgpt2.types import ModelShape
-from fedgpt2.validator.audit.logs.compare import cosine
+from fedgpt2.validator.audit.logs import cosine
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated
 

@@ -20,11 +20,9 @@ from fedgpt2.model.hardware import native_precision, prepare
 from fedgpt2.model.head import softmax_gradient
 from fedgpt2.model.network import Kernels, build_network, random_weights
 from fedgpt2.model.pretrained.folder import sized
-from fedgpt2.training.gradient.background import Request
-from fedgpt2.training.gradient.compiler import Compiler, Trial
+from fedgpt2.training.gradient.compiler import Compiler, Request, Trial
 from fedgpt2.training.gradient.plugin import Plugin
-from fedgpt2.training.gradient.sketch import Sketcher
-from fedgpt2.training.gradient.strategy import Exact
+from fedgpt2.training.gradient.strategy import Exact, Sketcher
 from fedgpt2.training.gradient.trial_process import judge
 from fedgpt2.types import ModelShape
 from tests.gpu import second_device

@@ -13,7 +13,7 @@ from fedgpt2.model.hardware import prepare
 from fedgpt2.system.storage import checkpoints
 from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.training.gradient.strategy import Exact
-from fedgpt2.training.state.replica import allocate
+from fedgpt2.training.state import allocate
 from fedgpt2.validator.step.training import Training
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated

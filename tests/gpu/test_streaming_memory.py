@@ -12,7 +12,7 @@ from fedgpt2.miner.core import TrainingCore
 from fedgpt2.miner.work import HonestEncoder, Trainer
 from fedgpt2.model.network import random_weights
 from fedgpt2.protocol.messages import Assignment, Caps, Order
-from fedgpt2.protocol.step_log import STATE
+from fedgpt2.protocol.work_log import STATE
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.training.optim.diloco import OwnWeights

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import torch
 
-from fedgpt2.api import shared_gpu
+from fedgpt2.api import own_machine
 from fedgpt2.config.defaults import resolve
 from fedgpt2.errors import DeviceError
 from fedgpt2.model.network import build_network
@@ -130,5 +130,5 @@ def test_fine_tuning_gpt2_fits(free, precision):
     model, text = build_network(seen.config.model.shape, weights), np.zeros((2 * windows, 1025), np.uint16)
     Exact(windows, precision)(model, text, out=weights.empty_like(), stop=threading.Event())
     miner = second_device.state.peak + 400_000_000  # with its context
-    assert miner <= shared_gpu.miner_bytes(seen.config, windows)
+    assert miner <= own_machine.miner_bytes(seen.config, windows)
     assert seen.result + miner <= 0.95 * free  # leaves room for fragmentation

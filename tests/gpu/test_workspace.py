@@ -12,7 +12,7 @@ from fedgpt2.miner.work import ComputeResult, HonestEncoder
 from fedgpt2.miner.workspace import Workspace
 from fedgpt2.model.gpt2 import initialise
 from fedgpt2.training import codec
-from fedgpt2.training.state.versions import WeightVersions
+from fedgpt2.training.state import WeightVersions
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated
 from tests.miner.test_orders import ORDER, SCHEMA

@@ -8,7 +8,7 @@ from fedgpt2.miner.work import ComputeResult, HonestEncoder
 from fedgpt2.miner.workspace import Workspace
 from fedgpt2.model.state import FlatState
 from fedgpt2.training import codec
-from fedgpt2.training.state.versions import WeightVersions
+from fedgpt2.training.state import WeightVersions
 
 from .test_orders import ORDER, SCHEMA
 

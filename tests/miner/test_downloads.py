@@ -13,7 +13,7 @@ from obstore.store import S3Store
 
 from fedgpt2.config import Limits, MinerLimits
 from fedgpt2.errors import Refused
-from fedgpt2.network.link import liveness
+from fedgpt2.network.link import dial
 from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, Traffic
 from fedgpt2.network.link.blobs import Blob, Incoming
 from fedgpt2.network.link.dial import DialLink
@@ -129,7 +129,7 @@ async def test_an_order_that_names_a_folder_leaves_after_the_upload(rig):
 @pytest.mark.slow
 @pytest.mark.parametrize("names_folder", [False, True])
 async def test_a_miner_that_waits_for_an_upload_is_not_taken_for_gone(rig, monkeypatch, names_folder):
-    monkeypatch.setattr(liveness, "time", SimpleNamespace(monotonic=itertools.count().__next__))
+    monkeypatch.setattr(dial, "time", SimpleNamespace(monotonic=itertools.count().__next__))
     async with open_bucket() as bucket, rig() as running:
         validator = running.validator()
         mirror = bucket.mirror(public=True)

@@ -190,7 +190,7 @@ async def test_the_next_order_makes_up_for_the_update_of_a_cancelled_one(after_r
 
 @pytest.mark.slow
 async def test_after_a_wrong_update_the_miner_asks_for_the_complete_weights(after_round_one, caplog):
-    caplog.set_level("INFO", "fedgpt2.miner.ahead")
+    caplog.set_level("INFO", "fedgpt2.miner.speculation")
     async with after_round_one() as run:
         await run.validator.send(await run.overtake(structs.replace(run.next(2), parent="1" * 64)))
         while Reason.WRONG_STATE not in caplog.text:  # noqa: ASYNC110

@@ -13,7 +13,7 @@ import torch
 
 from fedgpt2.config import Gradient, MinerLimits
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.new_manifest import build_manifest
+from fedgpt2.data.sources import build_manifest
 from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError, DiskFullError, PeerError, Reason, Refused
 from fedgpt2.miner import scheduler
@@ -582,7 +582,7 @@ async def test_no_memory_is_a_typed_refusal(rig, monkeypatch):
 
     async with rig() as miner:
         validator = miner.validator()
-        monkeypatch.setattr("fedgpt2.training.state.replica.FlatState", no_memory)
+        monkeypatch.setattr("fedgpt2.training.state.FlatState", no_memory)
         await refused(validator.post(validator.order()), Reason.UNSUPPORTED_MODEL)
         monkeypatch.undo()
         await validator.answer(await validator.ask(validator.order()))

@@ -20,17 +20,16 @@ from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.errors import PeerError, ProtocolError, Reason
-from fedgpt2.miner.corpus import RecentData, default_source
-from fedgpt2.miner.pages import PageCache
+from fedgpt2.miner.corpus import PageCache, RecentData, default_source
 from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.network.link.base import ConnectedMiner, Traffic
 from fedgpt2.network.link.blobs import Blob, Incoming
 from fedgpt2.network.link.dial import DialLink
-from fedgpt2.network.link.memory import Answer, MemoryLink
 from fedgpt2.protocol.deal import Deal, Deck, Range
 from fedgpt2.protocol.identity.signing import open_envelope
 from fedgpt2.protocol.messages import NO_RUN, Accepted, BlobRef, Contribution, Envelope, Lack, Order, decode, encode
 from fedgpt2.protocol.tensors import PREFIX
+from fedgpt2.tools.simulate.miners import Answer, MemoryLink
 from fedgpt2.validator.miners.orders import OrderBook
 from tests.data.writers import config_of, lines, save
 

@@ -27,10 +27,8 @@ from fedgpt2.network.link.client import Address
 from fedgpt2.protocol.identity.signing import Signer, open_envelope
 from fedgpt2.protocol.messages import Envelope, Info, Kind, Order, decode
 from fedgpt2.protocol.tensors import work_id
-from fedgpt2.tools.conformance.orders import Orders
-from fedgpt2.tools.conformance.request_writer import RequestWriter
-from fedgpt2.tools.conformance.requests import requests
-from fedgpt2.tools.conformance.sending import reason_of
+from fedgpt2.tools.conformance.exchange import Orders, reason_of
+from fedgpt2.tools.conformance.requests import RequestWriter, requests
 
 ROOT = Path(__file__).parents[2]
 GOLDEN = ROOT / "tests" / "golden" / "requests.json"

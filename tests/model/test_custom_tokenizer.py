@@ -11,9 +11,7 @@ import tokenizers
 
 from fedgpt2.errors import TokenizerError
 from fedgpt2.model.tokenizer.base import END_OF_TEXT
-from fedgpt2.model.tokenizer.bpe import train_bpe
-from fedgpt2.model.tokenizer.custom import CustomTokenizer
-from fedgpt2.model.tokenizer.process import LIMITS, Limits
+from fedgpt2.model.tokenizer.custom import LIMITS, CustomTokenizer, Limits, train_bpe
 from fedgpt2.model.tokenizer.ref import MOST_BYTES, MOST_TOKENS
 from tests.model.tokenizer_files import HARMED_TEXT, changed, harmful, paragraphs
 

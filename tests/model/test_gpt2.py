@@ -9,10 +9,9 @@ import torch
 
 from fedgpt2.config import PRESETS
 from fedgpt2.errors import UsageError
-from fedgpt2.model.device_batch import DeviceBatch
 from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.model.head import head_loss
-from fedgpt2.model.loss import mean_loss, window_loss
+from fedgpt2.model.loss import DeviceBatch, mean_loss, window_loss
 from fedgpt2.model.state import FlatState
 from fedgpt2.types import ModelShape
 

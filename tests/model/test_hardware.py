@@ -20,7 +20,7 @@ import resource, threading, torch
 from fedgpt2.config import PRESETS
 from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.model.hardware import keep_freed_memory
-from fedgpt2.model.device_batch import DeviceBatch
+from fedgpt2.model.loss import DeviceBatch
 from fedgpt2.model.loss import window_loss
 
 assert keep_freed_memory()

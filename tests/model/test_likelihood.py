@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from fedgpt2.model.gpt2 import GPT2, initialise
-from fedgpt2.model.likelihood import likelihoods
+from fedgpt2.model.loss import likelihoods
 from fedgpt2.model.sample import generate
 from fedgpt2.types import ModelShape
 

@@ -10,7 +10,7 @@ from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.model.precision import forgetting, measure_precision
 from fedgpt2.training import codec
 from fedgpt2.training.gradient.strategy import Exact
-from fedgpt2.training.state.versions import WeightVersions
+from fedgpt2.training.state import WeightVersions
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.step.evaluation import Evaluation
 from tests.gpu import second_device

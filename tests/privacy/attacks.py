@@ -19,7 +19,7 @@ import torch
 import torch.nn.functional as F
 
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.data.examples import padded
+from fedgpt2.data.packed import padded
 from fedgpt2.data.rows import tokenised
 from fedgpt2.model.chat.template import Chat, Message, plain_template
 from fedgpt2.model.lora.adapters import factor_names
@@ -28,9 +28,8 @@ from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
 from fedgpt2.protocol.deal import Range
 from fedgpt2.protocol.sites import Schedule, SiteRequest, Size, Terms
 from fedgpt2.training.privacy.clipping import row_gradients, second_factors
-from fedgpt2.training.privacy.noise import mixing
-from fedgpt2.training.privacy.recipe import shaped_schedule
-from fedgpt2.validator.sites.pooled import manifest_for
+from fedgpt2.training.privacy.recipe import mixing, shaped_schedule
+from fedgpt2.validator.sites.gathering import manifest_for
 from tests.privacy.site import CONTEXT, Served, adapted, flat
 
 CHOICES = 50

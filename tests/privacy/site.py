@@ -9,8 +9,8 @@ import numpy as np
 import torch
 
 from fedgpt2.config import Gradient, Lora, MinerConfig, MinerSource, Model, Privacy, ValidatorConfig
-from fedgpt2.data.examples import Example
 from fedgpt2.data.manifest import PROTECTED_SITES, SITES
+from fedgpt2.data.packed import Example
 from fedgpt2.data.reading import Reading
 from fedgpt2.errors import PeerError
 from fedgpt2.miner.site.consent import Consent
@@ -23,15 +23,14 @@ from fedgpt2.model.pretrained.folder import sized, with_base
 from fedgpt2.model.pretrained.writing import write_model
 from fedgpt2.model.state import FlatState
 from fedgpt2.model.tokenizer.base import END_OF_TEXT
-from fedgpt2.model.tokenizer.bpe import train_bpe
-from fedgpt2.model.tokenizer.custom import CustomTokenizer
+from fedgpt2.model.tokenizer.custom import CustomTokenizer, train_bpe
 from fedgpt2.protocol.deal import Range
 from fedgpt2.protocol.messages import MANIFEST_CODEC, Assignment, BlobRef, Caps, Order
 from fedgpt2.protocol.public_detail import public_detail
 from fedgpt2.protocol.sites import SiteRequest
 from fedgpt2.training.gradient.registry import build
 from fedgpt2.training.optim.diloco import OwnWeights
-from fedgpt2.validator.sites.pooled import manifest_for
+from fedgpt2.validator.sites.gathering import manifest_for
 from tests.model.families.models import save_model
 
 CPU = torch.device("cpu")

@@ -6,7 +6,7 @@ import torch
 from peft import PeftModel
 from transformers import AutoModelForCausalLM
 
-from fedgpt2.data.examples import Example, padded
+from fedgpt2.data.packed import Example, padded
 from fedgpt2.model.pretrained.adapter_weights import adapter_files
 from fedgpt2.training.privacy.clipping import SMALLEST_NORM, Clipper, row_gradients, second_factors
 from tests.privacy.site import adapted, flat, random_rows

@@ -12,7 +12,7 @@ import pytest
 import torch
 from opacus.accountants import PRVAccountant
 
-from fedgpt2.config.privacy import DELTA
+from fedgpt2.config.data import DELTA
 from fedgpt2.errors import Refused
 from fedgpt2.miner.site import account, protected
 from fedgpt2.miner.site.account import Account
@@ -20,8 +20,7 @@ from fedgpt2.miner.site.protected import Examples, ProtectedRun
 from fedgpt2.protocol.sites import Schedule, Terms
 from fedgpt2.training.privacy.accounting import cost_of, count_noise, epsilon_of
 from fedgpt2.training.privacy.clipping import Clipper, second_factors
-from fedgpt2.training.privacy.noise import gaussian, mixing, spent_share, standard_deviation
-from fedgpt2.training.privacy.recipe import shaped_schedule
+from fedgpt2.training.privacy.recipe import gaussian, mixing, shaped_schedule, spent_share, standard_deviation
 from tests.privacy.site import adapted, flat, random_rows
 
 TERMS = Terms(epsilon=8.0, epochs=2.0)

@@ -5,7 +5,7 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from fedgpt2.data.examples import Example, padded
+from fedgpt2.data.packed import Example, padded
 from fedgpt2.training.privacy import isolation
 from fedgpt2.training.privacy.clipping import Clipper, row_gradients
 from fedgpt2.training.privacy.isolation import NotApart, RowsApart

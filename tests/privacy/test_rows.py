@@ -11,11 +11,10 @@ from fedgpt2.data.rows import PIECE_BYTES, read_rows, tokenised
 from fedgpt2.errors import CorpusError
 from fedgpt2.model.chat.template import Chat, ChatTemplate, Message, plain_template
 from fedgpt2.model.tokenizer.base import END_OF_TEXT
-from fedgpt2.model.tokenizer.bpe import train_bpe
-from fedgpt2.model.tokenizer.custom import CustomTokenizer
+from fedgpt2.model.tokenizer.custom import CustomTokenizer, train_bpe
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
 from fedgpt2.protocol.sites import Count, Schedule, SiteRequest, Terms
-from fedgpt2.validator.sites.pooled import manifest_for
+from fedgpt2.validator.sites.gathering import manifest_for
 from tests.privacy.site import Served, adapted
 
 PAIRS = [(f"Is {number} odd?", "yes" if number % 2 else "no") for number in range(200)]

@@ -12,23 +12,23 @@ import torch
 from msgspec import inspect
 
 from fedgpt2 import config
-from fedgpt2.data import text as splitting
+from fedgpt2.data import page_source as splitting
 from fedgpt2.data.manifest import MANIFEST_BYTES
 from fedgpt2.errors import Culprit, ProtocolError, Reason
 from fedgpt2.miner.axon import Axon
-from fedgpt2.network.link.http_bodies import http_status
-from fedgpt2.protocol import base_model, messages, sites
-from fedgpt2.protocol.step_log import STATE, STATE_PIECE_BYTES
+from fedgpt2.network.link.http_server import http_status
+from fedgpt2.protocol import messages, news, sites
 from fedgpt2.protocol.tensors import PREFIX
+from fedgpt2.protocol.work_log import STATE, STATE_PIECE_BYTES
 from fedgpt2.training import codec
 from fedgpt2.types import Adapters, ModelShape
-from fedgpt2.validator.audit.exact.open_checks import DEADLINE
+from fedgpt2.validator.audit.exact import DEADLINE
 
 ROOT = Path(__file__).parents[2]
 TEXT = (ROOT / "docs" / "protocol.md").read_text(encoding="utf-8")
 STRUCTS = [
     value
-    for value in (vars(messages) | vars(base_model) | vars(sites)).values()
+    for value in (vars(messages) | vars(news) | vars(sites)).values()
     if isinstance(value, type) and issubclass(value, messages.Message) and value is not messages.Message
 ]
 PARTS = [ModelShape, Adapters, sites.SiteRequest, sites.Terms, sites.Schedule]

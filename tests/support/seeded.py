@@ -18,7 +18,7 @@ import torch
 from bittensor.wallet import Wallet
 
 from fedgpt2.validator.followers import witnesses
-from fedgpt2.validator.plan import rotation
+from fedgpt2.validator.plan import membership
 from fedgpt2.validator.run import directory
 
 _SESSION_FOLDER = re.compile(r".*/pytest-\d+/(popen-gw\d+/)?")
@@ -51,7 +51,7 @@ def seed_secrets():
 
     directory._evaluation_key = seeded_key
     Wallet.create_new_hotkey = seeded_hotkey
-    rotation.random = witnesses.random = SimpleNamespace(SystemRandom=lambda: _lots)
+    membership.random = witnesses.random = SimpleNamespace(SystemRandom=lambda: _lots)
 
 
 def _seed_of(path, more=b""):

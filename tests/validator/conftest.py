@@ -17,8 +17,7 @@ from fedgpt2.data.sample import SampleSource
 from fedgpt2.data.sources import divide
 from fedgpt2.errors import MinerFault, NetworkError, Reason
 from fedgpt2.model.tokenizer.base import END_OF_TEXT
-from fedgpt2.model.tokenizer.bpe import train_bpe
-from fedgpt2.model.tokenizer.custom import CustomTokenizer
+from fedgpt2.model.tokenizer.custom import CustomTokenizer, train_bpe
 from fedgpt2.network.link.base import ConnectedMiner, OrderResult, ReceivedContribution, Traffic
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import BlobRef, Contribution, Receipt, decode

@@ -16,14 +16,13 @@ from fedgpt2.model.precision import Finding
 from fedgpt2.model.state import FlatState
 from fedgpt2.system.storage.files import MemoryPool
 from fedgpt2.validator.aggregation import history
-from fedgpt2.validator.aggregation.foreign import excesses
+from fedgpt2.validator.aggregation.base import excesses
 from fedgpt2.validator.aggregation.gram import inner, norm
 from fedgpt2.validator.aggregation.pipeline import Pipeline
 from fedgpt2.validator.aggregation.registry import RULES
 from fedgpt2.validator.aggregation.rules import PlainFunction
 from fedgpt2.validator.aggregation.sparse import matrix
-from fedgpt2.validator.audit.traces.estimate import EXACT, plan_audit
-from fedgpt2.validator.audit.traces.matching import Query, token_matches, whiten
+from fedgpt2.validator.audit.traces import EXACT, Query, plan_audit, token_matches, whiten
 from fedgpt2.validator.run import requirements
 from fedgpt2.validator.step import device_memory, evaluation
 from fedgpt2.validator.step.device_memory import PINNED_BODIES, Contributions, working_bytes

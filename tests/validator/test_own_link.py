@@ -21,8 +21,7 @@ from fedgpt2.model.state import FlatState
 from fedgpt2.network.link.base import ConnectedMiner, Receiver
 from fedgpt2.network.link.client import open_session, parse
 from fedgpt2.network.link.download import Downloader
-from fedgpt2.protocol.identity.pins import KeyBook
-from fedgpt2.protocol.identity.signing import Signer, open_envelope
+from fedgpt2.protocol.identity.signing import KeyBook, Signer, open_envelope
 from fedgpt2.protocol.messages import Order
 from fedgpt2.system.storage.files import MemoryPool
 from fedgpt2.training.gradient import registry

@@ -12,8 +12,8 @@ from fedgpt2.errors import NetworkError, Reason
 from fedgpt2.network.link.base import OrderResult
 from fedgpt2.reporting.observe.lines import Lines, plan_line
 from fedgpt2.system.storage import checkpoints
-from fedgpt2.system.storage.budget import WriteBudget
-from fedgpt2.validator.parts import run_start
+from fedgpt2.system.storage.checkpoints import WriteBudget
+from fedgpt2.validator.context import run_start
 from fedgpt2.validator.run.summary import read_rounds
 from fedgpt2.validator.training_loop import run_rounds
 
@@ -60,7 +60,7 @@ async def train(running, config, miners):
 def start_of(run, done):
     """The start of a run, without the time that fitting simple models takes."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("fedgpt2.validator.parts._SMALL_PAGES", 0)
+        patch.setattr("fedgpt2.validator.context._SMALL_PAGES", 0)
         return run_start(run, (), done)
 
 

@@ -13,8 +13,7 @@ from fedgpt2.errors import RunDirectoryError
 from fedgpt2.event_loop import Stop
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.validator import program
-from fedgpt2.validator.context import Buffers
-from fedgpt2.validator.parts import build_context
+from fedgpt2.validator.context import Buffers, build_context
 from fedgpt2.validator.ranking.table import Table
 from fedgpt2.validator.run import summary
 from fedgpt2.validator.step import evaluation

@@ -8,8 +8,8 @@ import torch
 from msgspec import UNSET, structs
 
 from fedgpt2.system.storage.files import MemoryPool
+from fedgpt2.validator.audit.base import RoundSeed
 from fedgpt2.validator.audit.measuring import MeasuredRound
-from fedgpt2.validator.audit.seed import RoundSeed
 from fedgpt2.validator.audit.sequences import draw_scoring
 from fedgpt2.validator.plan.quorum import Quorum
 from fedgpt2.validator.plan.schedule import Position, server_rate

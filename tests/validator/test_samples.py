@@ -8,7 +8,7 @@ from fedgpt2.config import Model
 from fedgpt2.model.state import FlatState
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
 from fedgpt2.training import codec
-from fedgpt2.training.state.versions import WeightVersions
+from fedgpt2.training.state import WeightVersions
 from fedgpt2.validator.step.evaluation import Evaluation
 
 

@@ -6,7 +6,7 @@ import numpy as np
 
 from fedgpt2.data.assignment import Pick
 from fedgpt2.errors import CorpusError
-from fedgpt2.validator.audit.seed import RoundSeed
+from fedgpt2.validator.audit.base import RoundSeed
 from fedgpt2.validator.audit.sequences import draw_scoring
 from fedgpt2.validator.round import judge_round, lead_round, take_step
 from fedgpt2.validator.round_state import RoundState

@@ -7,7 +7,7 @@ from fedgpt2.config import Axons, Limits, Optimizer, Round, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.miner.service import Miner
 from fedgpt2.model import hardware
-from fedgpt2.protocol.identity.pins import KeyBook
+from fedgpt2.protocol.identity.signing import KeyBook
 from fedgpt2.reporting.ledger.receipts import Outbox
 from fedgpt2.system.storage.files import MemoryPool
 from fedgpt2.validator.miners.agreement import limits_of_steps, unsupported

@@ -42,8 +42,7 @@ from fedgpt2.system.launch.local_miners import free_ports
 from fedgpt2.training.gradient.strategy import Exact, Result
 from fedgpt2.training.optim.flat import FlatOptimizer
 from fedgpt2.validator.run import directory
-from fedgpt2.validator.step.best import BestWeights
-from fedgpt2.validator.step.evaluation import Evaluation
+from fedgpt2.validator.step.evaluation import BestWeights, Evaluation
 from tests.support.precision import without_bf16
 from tests.world.clock import Clock, VirtualLoop, Workers, spend
 from tests.world.hardware import FORWARD, FORWARD_WITH_BASE, Network, Resource, Site

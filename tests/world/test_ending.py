@@ -6,8 +6,7 @@ from unittest import mock
 import pytest
 
 import fedgpt2
-from fedgpt2.validator.step.best import BestWeights
-from fedgpt2.validator.step.evaluation import Evaluation
+from fedgpt2.validator.step.evaluation import BestWeights, Evaluation
 from tests.support.platforms import needs_world
 from tests.world import invariants
 from tests.world.checked import add_follower, slow_uploads, steer_draws

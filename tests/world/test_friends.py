@@ -11,7 +11,7 @@ import pytest
 from fedgpt2.miner.work import HonestEncoder
 from fedgpt2.validator import leading
 from fedgpt2.validator.aggregation.base import Dropped
-from fedgpt2.validator.audit.friends import draw_friend_checks, mean_check_share
+from fedgpt2.validator.audit.budget import draw_friend_checks, mean_check_share
 from fedgpt2.validator.ranking.rule import Doubts
 from tests.support.platforms import needs_world
 from tests.world import invariants

@@ -20,8 +20,8 @@ from pathlib import Path
 from typing import Any
 
 from fedgpt2.config import PRESETS
+from fedgpt2.system.launch.child import ProcessGroup
 from fedgpt2.system.launch.local_miners import LOCAL, free_ports, start_miner
-from fedgpt2.system.launch.process_group import ProcessGroup
 from fedgpt2.tools.bench.report import commit, hardware
 from fedgpt2.training.codec import decoded_bytes
 

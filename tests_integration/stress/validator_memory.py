@@ -47,8 +47,8 @@ from fedgpt2.protocol.tensors import write_header
 from fedgpt2.system.storage.files import memory_backed
 from fedgpt2.tools.bench.report import Row, report
 from fedgpt2.training import codec
+from fedgpt2.training import state as versions
 from fedgpt2.training.gradient.strategy import Result
-from fedgpt2.training.state import replica
 from fedgpt2.types import WorkId
 
 _VALIDATOR = Path(__file__).resolve().parents[2] / "src" / "validator.py"
@@ -181,7 +181,7 @@ async def _serve(folder: Path, model: str, count: int, stop: Stop) -> int:
     values = torch.randn(shared.flat.numel() + count * _STEP, generator=torch.Generator().manual_seed(0)).mul_(1e-3)
     drawn = {name: values.to(kind) for name, (kind, _) in _CODECS.items()}
     corpus = RecentData(open_source(Data(source="sample")))
-    with patch.object(workspace, "allocate", lambda *_: shared), patch.object(replica, "allocate", lambda *_: shared):
+    with patch.object(workspace, "allocate", lambda *_: shared), patch.object(versions, "allocate", lambda *_: shared):
         await asyncio.gather(*(_one(folder, number, drawn, corpus, stop) for number in range(count)))
     return 0
 

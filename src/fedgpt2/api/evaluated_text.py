@@ -13,30 +13,26 @@ from fedgpt2.api.settings import warn
 from fedgpt2.batch import Batch
 from fedgpt2.config import Data, DataSource
 from fedgpt2.config.data import NO_FILES, OFF
-from fedgpt2.data.chats import read_chats
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.dataset import batch_of
-from fedgpt2.data.examples import padded
 from fedgpt2.data.files import Files
 from fedgpt2.data.formats.base import Document
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.ngrams import crossed_losses
-from fedgpt2.data.packed import pack
+from fedgpt2.data.packed import pack, padded
 from fedgpt2.data.page_source import CONVERSATIONS, DOCUMENTS, Pool
 from fedgpt2.data.prepared import RENDERED, PreparedSource
 from fedgpt2.data.rows import fitted, tokenised
 from fedgpt2.data.sides import Seen
 from fedgpt2.data.sources import divide, open_source
 from fedgpt2.data.tokens import TokenCache
-from fedgpt2.data.whole import PackedRows, Stream, read_whole
+from fedgpt2.data.whole import PackedRows, Stream, read_chats, read_whole
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.model.chat.template import PLAIN, Chat, ChatTemplate
 from fedgpt2.model.hardware import total_memory
 from fedgpt2.model.lengths import longest_within
 from fedgpt2.settings import plain
 from fedgpt2.validator.run.recipe import with_end_token
-
-__all__ = ["EvaluatedText", "check_held_out", "evaluated_text", "has_both_sides", "split_as_trained", "template_of"]
 
 _KEY = bytes(32)  # determines the held-out windows, so that every model gets the same ones
 _HELD_OUT_WINDOWS = 16

@@ -7,8 +7,6 @@ from fedgpt2.model.hardware import device_errors, resolve
 from fedgpt2.validator.followers import evidence
 from fedgpt2.validator.followers.evidence import CheckedEvidence
 
-__all__ = ["check_evidence"]
-
 
 def check_evidence(
     folder: str | os.PathLike[str], *, device: str = "cpu", optimizer: str = "", rule: str = ""

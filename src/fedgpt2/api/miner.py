@@ -16,8 +16,6 @@ from fedgpt2.reporting.observe.miner_screen import MinerScreen
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.training.gradient.processes import connected
 
-__all__ = ["RunningMiner", "run_miner", "start_miner"]
-
 
 def run_miner(
     config: MinerConfig | str | os.PathLike[str] | None = None,

@@ -30,13 +30,13 @@ from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.ref import MOST_BYTES
 from fedgpt2.reporting.ledger.run_info import RunInfo
 from fedgpt2.settings import Auto
-from fedgpt2.system.storage.moved import moved_to
+from fedgpt2.system.storage.files import moved_to
 from fedgpt2.terminal import shell_command
 from fedgpt2.validator.run.former_reading import export_has_todays_split, rules_differ
-from fedgpt2.validator.run.inputs import located_data
 from fedgpt2.validator.run.migration.steps import run_info
 from fedgpt2.validator.run.recipe import DRAW_FACT, published_draw, read_recipe, run_around
 from fedgpt2.validator.run.recipe_file import READING, OwnFiles
+from fedgpt2.validator.run.settings import located_data
 
 CHAT_FACT = "trained_on_conversations"  # in run.json
 UNKNOWN_SPLIT_FACT = "split_unknown"  # there too: see `Origin.knows_split`

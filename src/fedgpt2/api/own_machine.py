@@ -7,40 +7,50 @@ device always computes in this process, which holds the base.
 import asyncio
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import ExitStack, asynccontextmanager, closing, contextmanager
-from dataclasses import replace
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing, contextmanager, suppress
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 import torch
 
-from fedgpt2.api.miner_thread import MinerThread
-from fedgpt2.api.shared_gpu import share_gpu
-from fedgpt2.config import MinerConfig, ValidatorConfig
+from fedgpt2.api.running import Background
+from fedgpt2.config import Gradient, MinerConfig, TrainConfig, ValidatorConfig
+from fedgpt2.config.conditions import may_stream
 from fedgpt2.config.flags import changed_flags
-from fedgpt2.errors import SetupError
-from fedgpt2.event_loop import entered_off_loop, off_loop
+from fedgpt2.errors import DeviceError, SetupError, UsageError
+from fedgpt2.event_loop import Stop, Stopped, entered_off_loop, off_loop, until_stopped
 from fedgpt2.miner.journal import OrderJournal
-from fedgpt2.model.hardware import resolve
+from fedgpt2.miner.program import run_miner
+from fedgpt2.model import hardware
+from fedgpt2.model.hardware import NO_GPU, resolve, usable_memory, why_dead, why_no_gpu
 from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.network.link.client import parse
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.wallet import open_hotkey
-from fedgpt2.system.launch.process_group import ProcessGroup
+from fedgpt2.protocol.streaming import STREAMING
+from fedgpt2.reporting.observe.factory import lines_for
+from fedgpt2.reporting.observe.text import many
+from fedgpt2.system.launch.child import ProcessGroup
+from fedgpt2.training.algorithms import algorithm_of, algorithm_of_strategy
+from fedgpt2.training.algorithms.base import Algorithm
+from fedgpt2.training.codec import decoded_bytes
 from fedgpt2.training.gradient.distributed import Distributed
 from fedgpt2.training.gradient.processes import LocalRank, connected_locally
 from fedgpt2.training.gradient.registry import build
 from fedgpt2.types import Hotkey
+from fedgpt2.units import volume
 from fedgpt2.validator.mode import OwnDevice
-from fedgpt2.validator.run.requirements import check_machine
-from fedgpt2.validator.step.device_memory import leaving
-
-__all__ = ["LocalMachine"]
+from fedgpt2.validator.run.requirements import check_machine, memory_advice
+from fedgpt2.validator.step.device_memory import free_bytes, leaving
+from fedgpt2.validator.step.device_needs import adapter_bytes, device_bytes, fitting_bytes, miner_bytes
 
 _POLL_SECONDS = 0.2  # between two looks at a miner that starts
 
 
 class LocalMachine:
-    """Implements `validator.direct.switch.OwnMachine`."""
+    """Implements `validator.direct.OwnMachine`."""
 
     def __init__(
         self,
@@ -152,3 +162,165 @@ class LocalMachine:
                 # one pass on one device takes less time than sending weights and gradients to the others
                 strategy = Distributed(strategy, others, alone=miner.gradient.micro_batch)
             yield OwnDevice(ConnectedMiner(hotkey, self.axon), strategy, journal.keep_receipt)
+
+
+# --- A miner of `fedgpt2 train` in the validator's process, so that both compute with one copy of a frozen base.
+# It gets orders, signs and is audited like any other. Two processes could share a GPU's memory only through CUDA's IPC,
+# which a Mac and a CPU lack.
+
+_Say = Callable[[str], object]
+_ALONE = LocalRank(0, 1, "")
+
+
+class MinerThread:
+    """Starts the miner at once."""
+
+    def __init__(self, config: MinerConfig, log: Path, rank: LocalRank = _ALONE, at_home: _Say | None = None) -> None:
+        """`log`: the file for its lines, NAME.log. `rank`: its place among the processes of several devices.
+
+        `at_home`: see `run_miner`.
+        """
+        self._name = log.stem
+        self._background = Background(partial(_mine, config, log, rank, at_home))
+
+    def ended(self) -> list[str]:
+        """Return its last words if it has ended, as `ProcessGroup.ended` does."""
+        outcome = self._background.ended
+        return [f"{self._name} ended: {outcome.exception() or 'no error'}"] if outcome.done() else []
+
+    def close(self) -> None:
+        """End it and wait for that, unless it has `ended`. Blocking."""
+        if not self.ended():
+            self._background.stop()
+
+
+async def _mine(config: MinerConfig, log: Path, rank: LocalRank, at_home: _Say | None, stop: Stop) -> None:
+    with await off_loop(log.open, "w", encoding="utf-8") as output, suppress(Stopped):
+        async with AsyncExitStack() as stack:
+            connecting = entered_off_loop(connected_locally(resolve(config.device), rank))
+            processes = await until_stopped(stop, stack.enter_async_context(connecting))
+            await run_miner(
+                config, stop, lines_for(output, config.log.format).notice, processes=processes, at_home=at_home
+            )
+
+
+# --- Choose the devices of `fedgpt2 train`: by default, all GPUs that can work for the run.
+
+
+class Devices(NamedTuple):
+    """The devices that compute, and the lines that say why others do not."""
+
+    names: list[str]  # the first one also has the validator
+    notices: list[str]
+
+
+def choose_devices(config: TrainConfig, run_on: Callable[[TrainConfig], ValidatorConfig]) -> Devices:
+    """Return the devices that `config.device` lists, or for `auto` and `cuda` the GPUs that can work. Blocking.
+
+    `run_on`: returns the resolved settings of the run, for a configuration that names one device.
+    Raises DeviceError if a listed device is missing or does not compute, and UsageError.
+    """
+    name = config.device
+    gpus = [torch.device("cuda", number) for number in range(hardware.cuda_count())]
+    if name not in ("auto", "cuda") or len(gpus) < 2:
+        cause = why_no_gpu() if name == "auto" else ""
+        return Devices(_listed(name), [cause] if cause and cause != NO_GPU else [])
+
+    faults = {gpu: _why_unusable(gpu) for gpu in gpus}
+    working = [gpu for gpu in gpus if not faults[gpu]]
+    if not working:
+        return Devices(_listed("cpu" if name == "auto" else "cuda:0"), [faults[gpus[0]]])
+    if len(working) > 1:
+        needed = miner_bytes(run_on(replace(config, device=str(working[0]))), 1)
+        free = {gpu: _free_memory(gpu) for gpu in working}
+        roomiest = max(working, key=free.__getitem__)  # by itself, it has ways to need less
+        for gpu in working:
+            if free[gpu] < needed and gpu != roomiest:
+                faults[gpu] = f"it has {volume(free[gpu])} of free memory and needs {volume(needed)}"
+        working = [gpu for gpu in working if not faults[gpu]]
+        if free[working[0]] < 0.9 * free[roomiest]:  # the first one needs the most; a desktop is no reason to swap
+            working.sort(key=lambda gpu: gpu != roomiest)
+    return Devices([*map(str, working)], [f"{gpu} is not used: {why}" for gpu, why in faults.items() if why])
+
+
+def _why_unusable(gpu: torch.device) -> str:
+    """Run a kernel only if in doubt: it leaves a context, of some hundred megabytes, on another process's GPU."""
+    return "" if hardware.has_kernels(gpu) else why_dead(gpu)
+
+
+def _free_memory(gpu: torch.device) -> int:
+    free = hardware.free_memory(gpu)
+    return usable_memory(gpu) if free is None else free
+
+
+def _listed(text: str) -> list[str]:
+    names = [each.strip() for each in text.split(",")]
+    devices = [resolve(name) for name in names]
+    gpus = {device for device in devices if device.type == "cuda"}
+    if len(devices) > 1:
+        if len(gpus) != len(devices) and any(device.type != "cpu" for device in devices):
+            raise UsageError(f"--device {text}: list different GPUs, such as cuda:0,cuda:2")
+        for gpu in gpus:
+            if why := _why_unusable(gpu):
+                raise DeviceError(f"--device {text}: {why}")
+    return [str(device) if device.type == "cuda" else device.type for device in devices]
+
+
+# --- Divide a GPU between the validator of `train` and the miners on it.
+# A miner halves its micro-batch only when the GPU is full, and the validator would then fail at its next step. So each
+# gets its share before they start. If there is no room for both, the validator computes on the CPU.
+# With adapters they are in one process and share the base, which a CPU would be too slow to audit.
+
+
+@dataclass(frozen=True)
+class MinerShare:
+    """What the miners on the validator's GPU get."""
+
+    gradient: Gradient  # their settings, with a micro-batch that fits
+    size: int  # bytes of all together
+    validator: torch.device  # that GPU, or the CPU
+
+
+def host_bytes(config: ValidatorConfig, miners: int = 1) -> int:
+    """Return the least bytes on a GPU for the validator of a resolved run and its `miners`, beside the driver's."""
+    way = _largest_way(config)
+    each = adapter_bytes(config, way) if config.model.shape.lora else miner_bytes(config, 1, way)
+    return device_bytes(config, lean=True) + miners * each
+
+
+def _largest_way(config: ValidatorConfig) -> Algorithm:
+    """Another machine may make the run stream at any time, and the miners then keep weights and an optimizer."""
+    has_others = config.validator.invite or len(config.axons.addresses) > len(config.axons.own)
+    streams = may_stream(config) and (has_others or config.round.streaming == "on")
+    return algorithm_of_strategy(STREAMING) if streams else algorithm_of(config)
+
+
+def share_gpu(config: ValidatorConfig, gradient: Gradient, device: torch.device, miners: int) -> MinerShare:
+    """Return the share of the `miners` on the `device` of a resolved run. Raises DeviceError if they do not fit."""
+    shape = config.model.shape
+    free = free_bytes(device, shape)
+    needed = host_bytes(config, miners) if shape.lora else miners * miner_bytes(config, 1)
+    if needed > free:
+        advice = memory_advice(config, lambda other: host_bytes(other, miners))
+        raise DeviceError(
+            f"the work of {many(miners, 'miner')} needs {volume(needed)} of memory on {device}, "
+            f"{volume(free)} are free: use {'fewer --miners, ' if miners > 1 else ''}--device cpu, "
+            f"or for a new run a smaller model or --data.seq_len{advice}"
+        )
+
+    way = _largest_way(config)
+    if shape.lora:  # each pass fits itself into what is free at the time
+        return MinerShare(gradient, miners * adapter_bytes(config, way), device)
+    least = miners * miner_bytes(config, 1, way)
+    validator = fitting_bytes(config, free - least)
+    if validator + least > free:
+        return MinerShare(gradient, free, torch.device("cpu"))
+
+    contributions = len(config.axons.own) * decoded_bytes(config.model.shape.schema())
+    each = (free - validator - contributions) // miners
+    windows = gradient.micro_batch
+    while windows > 1 and miner_bytes(config, windows, way) > each:
+        windows //= 2
+    if windows < gradient.micro_batch and gradient.compile == "auto":  # its trial has no room either
+        gradient = replace(gradient, compile="off")
+    return MinerShare(replace(gradient, micro_batch=windows), miners * miner_bytes(config, windows, way), device)

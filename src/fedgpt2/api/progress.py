@@ -12,8 +12,6 @@ from rich.progress import Progress
 from fedgpt2.api.settings import warn
 from fedgpt2.terminal import escaped
 
-__all__ = ["progress_bar"]
-
 _LINE_SECONDS = 15.0
 
 

@@ -13,16 +13,6 @@ from fedgpt2.config import Model, SimulationConfig, ValidatorConfig
 from fedgpt2.errors import CheckpointError, FedGPT2Error, RunDirectoryError, UsageError
 from fedgpt2.terminal import shell_command
 
-__all__ = [
-    "current_export",
-    "export_at_end",
-    "exported_init",
-    "has_current_export",
-    "keep_best_export",
-    "last_export",
-    "with_exported_init",
-]
-
 C = TypeVar("C", bound=ValidatorConfig | SimulationConfig)
 
 
@@ -90,8 +80,10 @@ def has_current_export(folder: Path) -> bool:
 
 
 def _exported(folder: Path, out: Path, round_: int | None, form: str = "auto") -> Path:
-    from fedgpt2.api.export import export  # imports torch, which `fedgpt2 data` seldom needs
-    from fedgpt2.api.export_form import has_form
+    from fedgpt2.api.export import (
+        export,  # imports torch, which `fedgpt2 data` seldom needs
+        has_form,
+    )
     from fedgpt2.api.runs import open_run
 
     stored = open_run(folder)

@@ -13,8 +13,6 @@ from fedgpt2.reporting.observe.factory import observer_for
 from fedgpt2.reporting.observe.observer import Both, Observer
 from fedgpt2.reporting.observe.scalars import scalars_to
 
-__all__ = ["Background", "observing", "run"]
-
 T = TypeVar("T")
 
 

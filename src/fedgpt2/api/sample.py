@@ -7,19 +7,16 @@ from typing import Any, overload
 
 import torch
 
-from fedgpt2.api.dialogue import Dialogue, Prompter
-from fedgpt2.api.models import LanguageModel, open_any
+from fedgpt2.api.models import Dialogue, LanguageModel, Prompter, open_any
 from fedgpt2.api.progress import progress_bar
 from fedgpt2.api.settings import warn
 from fedgpt2.config import DataSource, path_of
-from fedgpt2.data.prompts import as_chat, read_prompts
+from fedgpt2.data.whole import as_chat, read_prompts
 from fedgpt2.errors import UsageError
 from fedgpt2.model.chat.stops import until
 from fedgpt2.model.chat.template import Chat
 from fedgpt2.model.hardware import device_errors, resolve
 from fedgpt2.model.sample import Sampling, write, write_each
-
-__all__ = ["check_chat", "continuation", "prompts_in", "sample", "sample_each", "sampling_of"]
 
 _MAX_BYTES = 64 << 20  # of a file of prompts
 

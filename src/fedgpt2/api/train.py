@@ -10,16 +10,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from fedgpt2.api.devices import Devices, choose_devices
-from fedgpt2.api.export_form import misreading
-from fedgpt2.api.miner_thread import MinerThread
+from fedgpt2.api.export import misreading
 from fedgpt2.api.origin import answers_advice
-from fedgpt2.api.own_machine import LocalMachine
+from fedgpt2.api.own_machine import Devices, LocalMachine, MinerThread, choose_devices, share_gpu
 from fedgpt2.api.run_export import current_export, export_at_end, has_current_export, last_export, with_exported_init
 from fedgpt2.api.running import observing, run
 from fedgpt2.api.runs import StoredRun, holds_run, open_run
 from fedgpt2.api.settings import from_python
-from fedgpt2.api.shared_gpu import share_gpu
 from fedgpt2.api.validator import serve_validator, trained_run
 from fedgpt2.config import (
     Axon,
@@ -31,9 +28,9 @@ from fedgpt2.config import (
     Wallet,
     path_of,
 )
+from fedgpt2.config.changes import one_step_flags, why_checked
 from fedgpt2.config.conditions import is_protected
 from fedgpt2.config.data import OFF, MinerSource
-from fedgpt2.config.direct import one_step_flags, why_checked
 from fedgpt2.config.flags import changed_flags
 from fedgpt2.config.sites import with_sites
 from fedgpt2.config.training import CHEAP
@@ -45,16 +42,14 @@ from fedgpt2.reporting.observe.factory import lines_for
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.text import many
 from fedgpt2.settings import Auto, part_of
+from fedgpt2.system.launch.child import ProcessGroup
 from fedgpt2.system.launch.local_miners import free_ports, is_free
-from fedgpt2.system.launch.process_group import ProcessGroup
 from fedgpt2.system.storage.files import disk_errors, exclusive, make_private
 from fedgpt2.terminal import shell_command
 from fedgpt2.validator.run.length import longest_sequence, with_length
 from fedgpt2.validator.run.migration.steps import run_info
 from fedgpt2.validator.startup import open_text, resolved
 from fedgpt2.validator.step.device_memory import leaving
-
-__all__ = ["devices_of", "programs_of", "train"]
 
 _START_SECONDS = 300.0  # time limit for the start of the miners on a busy machine
 _IN_USE = "is in use by another run; wait until that has ended, or choose another --run.dir"

@@ -26,38 +26,22 @@ from fedgpt2.config.forecast import ForecastSettings
 from fedgpt2.config.network import InviteSettings
 from fedgpt2.config.programs import JoinConfig
 from fedgpt2.settings import LARGEST_SEED, auto, part_of
-from fedgpt2.tools.bench.settings import BenchSettings, CodecBenchSettings, ComputeBenchSettings, RoundBenchSettings
-from fedgpt2.tools.chaos.settings import ChaosSettings
-from fedgpt2.tools.conformance.settings import ConformanceSettings
-from fedgpt2.tools.doctor.settings import (
+from fedgpt2.tools.settings import (
+    BenchSettings,
+    ChaosSettings,
+    CodecBenchSettings,
+    ComputeBenchSettings,
+    ConformanceSettings,
     DoctorJoinSettings,
     DoctorMinerSettings,
     DoctorTrainSettings,
     DoctorValidatorSettings,
+    RoundBenchSettings,
 )
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
 
-__all__ = [
-    "COMMANDS",
-    "SECTIONS",
-    "BackupSettings",
-    "Command",
-    "DashboardSettings",
-    "DataSettings",
-    "DemoSettings",
-    "EvaluateSettings",
-    "EvidenceSettings",
-    "ExportSettings",
-    "KeySettings",
-    "PrefetchSettings",
-    "RankingSettings",
-    "SampleSettings",
-    "ShowSettings",
-    "SimulateSettings",
-    "VerifySettings",
-]
 
 _DEVICE_HELP = "PyTorch device for computing: cpu, cuda, cuda:N, mps, or auto: cuda if there is one"
 _VARIABLES_HELP = "variables of the chat template, as a JSON object; they override those of the training data"
@@ -358,7 +342,7 @@ COMMANDS: Mapping[str, Command] = {
     ),
     "join": Command(
         JoinConfig(),
-        "cli.join:run",
+        "cli.miner:run_join",
         "Work for the run that a link names, until it ends: as a friend, or as a site with --data.own.",
         "fedgpt2://KEY@HOST:PORT/SECRET --name Ada",
         "LINK",
@@ -374,7 +358,7 @@ COMMANDS: Mapping[str, Command] = {
     ),
     "promote": Command(
         PromoteSettings(),
-        "cli.promote:run",
+        "cli.followers:run_promote",
         "Make a running validator the leader of a run that has several (--takeover.validators).",
         "--validator 8087 --wallet.name validator",
     ),
@@ -459,7 +443,7 @@ COMMANDS: Mapping[str, Command] = {
     ),
     "evidence": Command(
         EvidenceSettings(),
-        "cli.evidence:run",
+        "cli.followers:run_evidence",
         "Check a follower's evidence that a leader cheats; it needs neither the run nor a network.",
         "runs/default/evidence/round-000012-wrong_step --json",
         "FOLDER",
@@ -490,7 +474,7 @@ COMMANDS: Mapping[str, Command] = {
     ),
     "data show": Command(
         ShowSettings(),
-        "cli.data_show:show",
+        "cli.data:show",
         "Show the sequences of a slot (a miner) in a round, and which tokens count in the loss.",
         "3 0 --data.source sample",
         "ROUND SLOT",

@@ -8,20 +8,17 @@ import msgspec
 from fedgpt2 import event_loop
 from fedgpt2.api.evaluate import simple_models
 from fedgpt2.api.runs import StoredRun, open_run
-from fedgpt2.cli.browser import browse
 from fedgpt2.cli.commands import DashboardSettings
 from fedgpt2.config import Model, path_of
 from fedgpt2.errors import CorpusError
 from fedgpt2.event_loop import Stop
 from fedgpt2.network.link.client import parse
-from fedgpt2.reporting.dashboard.program import show_run
-from fedgpt2.reporting.dashboard.static import write_page
+from fedgpt2.reporting.dashboard.program import show_run, write_page
 from fedgpt2.reporting.ledger.run_info import count_sites, without_site_data
-from fedgpt2.reporting.observe.audience import was_among_friends
 from fedgpt2.reporting.observe.observer import RunStart
+from fedgpt2.reporting.observe.reasons import was_among_friends
+from fedgpt2.system.machine import browse
 from fedgpt2.terminal import escaped, shell_command
-
-__all__ = ["publish", "run"]
 
 
 def run(settings: DashboardSettings) -> int:

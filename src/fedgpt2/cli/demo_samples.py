@@ -8,8 +8,6 @@ from fedgpt2.api.sample import continuation
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.model.sample import Sampling
 
-__all__ = ["learned"]
-
 _PROMPTS = ("The people of the United States", "I recommend to the Congress", "Our country")
 
 

@@ -8,13 +8,11 @@ from fedgpt2.api.run_export import with_exported_init
 from fedgpt2.api.settings import warn
 from fedgpt2.api.train import devices_of, programs_of
 from fedgpt2.config.sites import with_sites
-from fedgpt2.model import nvidia
+from fedgpt2.model import hardware
 from fedgpt2.protocol.identity.links import split_link
-from fedgpt2.tools.doctor import miner, train, validator
-from fedgpt2.tools.doctor.settings import DoctorJoinSettings, DoctorTrainSettings, DoctorValidatorSettings
+from fedgpt2.tools.doctor import miner, validator
+from fedgpt2.tools.settings import DoctorJoinSettings, DoctorTrainSettings, DoctorValidatorSettings
 from fedgpt2.validator.run.migration.steps import readable
-
-__all__ = ["run", "run_join", "run_train"]
 
 
 def run(settings: DoctorValidatorSettings) -> int:
@@ -29,7 +27,7 @@ def run_train(settings: DoctorTrainSettings) -> int:
     """Do the same for `fedgpt2 train`, on the first of its devices, and say which GPUs it leaves out."""
     settings = with_exported_init(with_sites(settings), warn)
     device = settings.device
-    if nvidia.count() > 1:  # with fewer, the checks of the device and the model say it all
+    if hardware.cuda_count() > 1:  # with fewer, the checks of the device and the model say it all
         (device, *_), notices = devices_of(settings)
         for line in notices:
             warn(line)
@@ -38,7 +36,7 @@ def run_train(settings: DoctorTrainSettings) -> int:
     with readable(Path(expanduser(settings.run.dir)), warn) as stored:
         config = replace(config, run=replace(config.run, dir=str(stored)))
         is_direct = settings.direct == "on" and not settings.data.sites
-        return train.run(config, settings.gradient, direct=is_direct, as_json=settings.json)
+        return validator.run_train(config, settings.gradient, direct=is_direct, as_json=settings.json)
 
 
 def run_join(settings: DoctorJoinSettings, link: str = "") -> int:

@@ -11,8 +11,6 @@ from fedgpt2.errors import UsageError
 from fedgpt2.reporting.observe.text import count, many
 from fedgpt2.units import volume
 
-__all__ = ["run"]
-
 _WORTH = 0.9  # a change is advised if it leaves at most this share of the time
 _USUAL_RANK = 16
 

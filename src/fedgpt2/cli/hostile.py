@@ -10,8 +10,6 @@ from fedgpt2.config import MinerConfig, setting
 from fedgpt2.system.launch.local_miners import CYCLE
 from fedgpt2.system.launch.process import exit_process
 
-__all__ = ["HostileConfig", "main"]
-
 
 @dataclass(frozen=True)
 class HostileConfig(MinerConfig):

@@ -13,10 +13,8 @@ from fedgpt2.reporting.ledger.invitations import FILE, Invitation, Invitations, 
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.observe.text import many
 from fedgpt2.terminal import escaped
-from fedgpt2.validator.miners.link_notices import dead_links_line, invite_command, reach_line
-from fedgpt2.validator.miners.relay import checked_relay, relay_for
-
-__all__ = ["run"]
+from fedgpt2.validator.miners.invitation import dead_links_line, invite_command, reach_line
+from fedgpt2.validator.miners.ports import checked_relay, relay_for
 
 
 def run(settings: InviteSettings) -> int:

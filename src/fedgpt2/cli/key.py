@@ -6,8 +6,6 @@ from functools import partial
 from fedgpt2.cli.commands import KeySettings
 from fedgpt2.protocol.identity.wallet import open_hotkey
 
-__all__ = ["run"]
-
 
 def run(settings: KeySettings) -> int:
     """Print the address; create the hotkey first if it is missing. Raises UsageError for an unusable wallet.

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import NoReturn
 
 from fedgpt2.cli.commands import COMMANDS, SECTIONS
-from fedgpt2.cli.help import HELP_ALL, HELP_FLAGS, command_lines
+from fedgpt2.cli.parsing import HELP_ALL, HELP_FLAGS, command_lines
 from fedgpt2.config.flags import suggestion
 from fedgpt2.errors import FedGPT2Error, UsageError
 from fedgpt2.protocol.identity.links import SCHEME, without_secret
@@ -16,8 +16,6 @@ from fedgpt2.system.launch.process import exit_process, importing, limit_spinnin
 from fedgpt2.system.launch.system import check_system
 from fedgpt2.terminal import escaped, one_line
 from fedgpt2.version import __version__
-
-__all__ = ["console", "main", "reported"]
 
 _EXPLAINED = 2  # sections
 _GROUPS = {name.partition(" ")[0] for name in COMMANDS if " " in name}  # first words of two-word commands

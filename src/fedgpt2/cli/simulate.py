@@ -13,15 +13,11 @@ from rich.table import Table
 from fedgpt2 import event_loop
 from fedgpt2.api.run_export import with_exported_init
 from fedgpt2.api.settings import warn
-from fedgpt2.api.simulation import MOST_MINERS, run_simulation
+from fedgpt2.api.validator import MOST_MINERS, run_simulation
 from fedgpt2.cli.commands import SimulateSettings
-from fedgpt2.cli.simulation_files import Labelled, check_files, write_files
-from fedgpt2.cli.sweep import run_sweep
-from fedgpt2.reporting.observe.names import short_key
-from fedgpt2.reporting.observe.text import loss, many
+from fedgpt2.cli.sweep import Labelled, check_files, run_sweep, write_files
+from fedgpt2.reporting.observe.text import loss, many, short_key
 from fedgpt2.tools.simulate.result import Miner, Result, RoundResult
-
-__all__ = ["run", "show"]
 
 _INTERRUPTED = 130
 _MOST_ROUNDS = 12

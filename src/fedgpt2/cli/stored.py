@@ -14,28 +14,22 @@ from typing import Any
 
 import torch
 
-from fedgpt2.api.backup import backup
-from fedgpt2.api.dialogue import Dialogue, Prompter
+from fedgpt2.api.answers import table_path, write_table
 from fedgpt2.api.evaluate import Evaluation, evaluate
-from fedgpt2.api.export import export
-from fedgpt2.api.export_form import misreading, serving_advice
-from fedgpt2.api.models import LanguageModel, open_any
-from fedgpt2.api.runs import find_run, open_run, run_folder
+from fedgpt2.api.export import export, misreading, serving_advice
+from fedgpt2.api.models import Dialogue, LanguageModel, Prompter, open_any
+from fedgpt2.api.runs import backup, find_run, open_run, run_folder
 from fedgpt2.api.sample import check_chat, continuation, prompts_in, sample_each, sampling_of
 from fedgpt2.api.settings import warn
-from fedgpt2.api.tables import table_path, write_table
 from fedgpt2.cli.commands import BackupSettings, EvaluateSettings, ExportSettings, SampleSettings
 from fedgpt2.config import DataSource, path_of
 from fedgpt2.errors import UsageError
-from fedgpt2.model.chat.template import Chat
-from fedgpt2.model.chat.variables import typed_variables
+from fedgpt2.model.chat.template import Chat, typed_variables
 from fedgpt2.model.hardware import device_errors, prepare, resolve
 from fedgpt2.model.sample import Sampling
 from fedgpt2.model.scores.score import Score
 from fedgpt2.settings import Auto
 from fedgpt2.terminal import escaped
-
-__all__ = ["run_backup", "run_evaluate", "run_export", "run_sample"]
 
 _OPTIONAL = ("windows", "seq_len", "round", "tasks", "limit", "tokens", "out")  # of `evaluate`; 0 or "" leaves one out
 _SAMPLED = ("prompt", "generated")  # the columns of `sample --out`

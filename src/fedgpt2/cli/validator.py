@@ -7,8 +7,6 @@ from fedgpt2.api.validator import run_validator
 from fedgpt2.config import TrainConfig, ValidatorConfig
 from fedgpt2.event_loop import Stopped
 
-__all__ = ["run", "run_with_miners"]
-
 
 def run(config: ValidatorConfig) -> int:
     """Run a validator until the run is over or it is stopped; return the exit code."""

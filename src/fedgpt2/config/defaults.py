@@ -1,6 +1,6 @@
 """The defaults that depend on other settings: one table, with the cause of each value.
 
-A setting whose default is `auto(value)` gets its value from the first row that fits (`config.table`), unless the user
+A setting whose default is `auto(value)` gets its value from the first row that fits, unless the user
 has given one. docs/settings.md shows it by setting. A run stores the values that it got, and keeps them when it is
 resumed.
 """
@@ -36,27 +36,21 @@ from fedgpt2.config.conditions import (
     TUNING,
     UNFOLLOWED,
     UNTUNED,
+    Condition,
+    Default,
+    Formula,
+    RunConfig,
+    Value,
     equals,
+    fill,
+    is_open,
     not_given,
 )
 from fedgpt2.config.model import PRESETS
 from fedgpt2.config.programs import SimulationConfig, ValidatorConfig
-from fedgpt2.config.table import Condition, Default, Formula, RunConfig, Value, fill, is_open
 from fedgpt2.config.training import CHEAP, EXACT, Optimizer
 from fedgpt2.errors import UsageError
 from fedgpt2.settings import auto, plain
-
-__all__ = [
-    "CHECK_BUDGET",
-    "MUONS",
-    "PROFILES",
-    "PUBLISHED_BATCH",
-    "TABLE",
-    "peak_rate",
-    "resolve",
-    "with_profile",
-    "with_simulation_defaults",
-]
 
 C = TypeVar("C", bound=RunConfig)
 

@@ -21,17 +21,6 @@ from fedgpt2.settings import Auto, plain
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
 
-__all__ = [
-    "ENV_PREFIX",
-    "KINDS",
-    "Flag",
-    "changed_flags",
-    "flags_of",
-    "replace_values",
-    "suggestion",
-    "values_of",
-    "variable",
-]
 
 ENV_PREFIX = "FEDGPT2"
 

@@ -11,19 +11,6 @@ from fedgpt2.errors import UsageError
 from fedgpt2.settings import Settings, auto, setting
 from fedgpt2.types import ARCHITECTURES, MOST_RANK, Adapters, AddedToken, ModelShape
 
-__all__ = [
-    "FORMS",
-    "PRESETS",
-    "BaseConsent",
-    "BaseSharing",
-    "Lora",
-    "MinerModel",
-    "Model",
-    "ModelSize",
-    "check_form",
-    "preset_of",
-]
-
 PRESETS: Mapping[str, ModelShape] = {
     "tiny": ModelShape(n_layer=2, n_head=2, n_embd=16, block_size=64),
     "nano": ModelShape(n_layer=4, n_head=4, n_embd=128, block_size=128),

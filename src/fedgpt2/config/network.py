@@ -1,25 +1,10 @@
-"""Settings of keys, addresses, invitations, and limits on what other programs may send."""
+"""Settings of keys, addresses, invitations and followers, and limits on what other machines may ask for."""
 
 import ipaddress
 from dataclasses import KW_ONLY, dataclass
 
 from fedgpt2.errors import UsageError
 from fedgpt2.settings import Settings, auto, setting
-
-__all__ = [
-    "Axon",
-    "Axons",
-    "Chain",
-    "InviteSettings",
-    "Limits",
-    "MinerChain",
-    "MinerLimits",
-    "MirrorStore",
-    "PeerLimits",
-    "ReversePort",
-    "Wallet",
-    "is_loopback",
-]
 
 
 def is_loopback(host: str) -> bool:
@@ -218,3 +203,52 @@ class InviteSettings:
     list: bool = setting(False, "list the run's links and who has used them")
     withdraw: tuple[str, ...] = setting((), "numbers of the links to withdraw; their miners are removed from the run")
     relay: str = setting("", "make links work from any network: public (a third party's relays), a relay's URL, or off")
+
+
+# --- Settings of a run with several validators: how they follow its leader, and how they take over from it.
+
+
+@dataclass(frozen=True)
+class Followers(Settings):
+    """The other validators of a run, which check its leader."""
+
+    port: int = setting(
+        0, "port on which followers fetch the rounds; 0: none", note="See followers.md.", least=0, most=65535
+    )
+    host: str = setting("0.0.0.0", "address to bind")  # noqa: S104  (followers are on other machines)
+    hotkeys: tuple[str, ...] = setting(
+        (),
+        "validators that may use this port: HOTKEY or HOTKEY@HOST:PORT",
+        note="See followers.md.",
+    )
+    wait_seconds: float = setting(
+        60.0, "maximum seconds to delay the miners' receipts until all followers have the round", least=0
+    )
+    keep_gb: float = setting(16.0, "maximum GB of recent rounds that the leader keeps for slow followers", least=0)
+
+
+@dataclass(frozen=True)
+class Takeover(Settings):
+    """The validators of which one leads the run, and how that one is chosen."""
+
+    validators: tuple[str, ...] = setting(
+        (),
+        "all validators that may lead this run, this one included: HOTKEY@HOST:PORT",
+        note="Followers use the next port, unless `--followers.port` is set. See followers.md.",
+    )
+    etcd: tuple[str, ...] = setting((), "addresses of an etcd cluster that chooses the leader: http(s)://HOST:PORT")
+    etcd_tls: str = setting("", "folder with ca.crt for an https etcd, and tls.crt and tls.key if it checks clients")
+    name: str = setting("default", "name of the run in etcd or on the chain; runs that share an etcd need other names")
+    lease: int = setting(10, "seconds without a heartbeat after which the leader is replaced", least=2, most=3600)
+
+
+@dataclass(frozen=True)
+class PromoteSettings:
+    """Settings of `fedgpt2 promote`."""
+
+    validator: str = setting(
+        "", "the validator that is to lead: its PORT or HOST:PORT in --takeover.validators (required)", common=True
+    )
+    wallet: Wallet = Wallet()
+    term: int = setting(0, "minimum number of the new leader's term; 0: one more than the last", least=0, most=2**52)
+    force: bool = setting(False, "promote it even if it lacks rounds that another validator has", common=True)

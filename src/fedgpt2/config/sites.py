@@ -5,16 +5,13 @@ from dataclasses import replace
 from typing import TypeVar
 
 from fedgpt2.config.conditions import is_protected
-from fedgpt2.config.data import DataSource
+from fedgpt2.config.data import DataSource, SiteTerms
 from fedgpt2.config.flags import replace_values
 from fedgpt2.config.network import is_loopback
-from fedgpt2.config.privacy import SiteTerms
 from fedgpt2.config.programs import MinerConfig, TrainConfig, ValidatorConfig
 from fedgpt2.config.training import Aggregation
 from fedgpt2.errors import UsageError
 from fedgpt2.settings import Auto
-
-__all__ = ["check_site", "check_typed", "fixed_by_sites", "with_sites"]
 
 V = TypeVar("V", bound=ValidatorConfig)
 

@@ -7,20 +7,6 @@ from dataclasses import KW_ONLY, dataclass
 from fedgpt2.errors import UsageError
 from fedgpt2.settings import Settings, auto, setting
 
-__all__ = [
-    "CHEAP",
-    "EXACT",
-    "NO_UPDATES",
-    "Aggregation",
-    "Codec",
-    "Emulation",
-    "Gradient",
-    "Optimizer",
-    "Ranking",
-    "Round",
-    "positive_numbers",
-]
-
 NO_UPDATES = "none"  # in place of a codec for updates: miners get the complete weights in every round
 EXACT = "exact"  # `Ranking.proof`: a streaming miner commits to its own weights, and shows them when it is checked
 CHEAP = "cheap"  # it is checked at the broadcast weights, and compared with the other miners

@@ -32,22 +32,6 @@ from fedgpt2.errors import CorpusError, EmptyShareError, Reason, Refused, UsageE
 from fedgpt2.model.tokenizer.base import Tokens
 from fedgpt2.types import Digest
 
-__all__ = [
-    "Assignment",
-    "PageTokens",
-    "Permutation",
-    "Pick",
-    "assign",
-    "assigned_page",
-    "gather_windows",
-    "key_digest",
-    "page_of",
-    "report_windows",
-    "score_windows",
-    "slice_windows",
-    "verify",
-]
-
 _FEISTEL_ROUNDS = 8
 
 

@@ -45,8 +45,6 @@ from fedgpt2.protocol.deal import Deal, Deck, Range
 from fedgpt2.protocol.messages import Order
 from fedgpt2.types import Digest
 
-__all__ = ["Corpus", "Prefetcher", "Tokenised"]
-
 _THREADS = 4  # simultaneous requests; the Hugging Face hub allows hundreds per minute
 _MOST_JOBS = 4096  # maximum number of jobs waiting or running
 

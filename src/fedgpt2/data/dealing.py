@@ -12,8 +12,6 @@ from collections.abc import Callable, Collection, Mapping
 from fedgpt2.errors import CorpusError
 from fedgpt2.protocol.deal import Deal, Deck, Range, Ranges, count_sequences, joined, split
 
-__all__ = ["deal"]
-
 _NOTICE = 16  # a miner is told its next buffer when it has fewer than so many orders left, to download it in time
 
 

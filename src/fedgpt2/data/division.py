@@ -3,23 +3,183 @@
 import os
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
 import numpy as np
 from numpy.typing import NDArray
 
-from fedgpt2.data.account import COPIES, EMPTY, IN_COPIED_FILE, LAST, Account
-from fedgpt2.data.held_out import HELD_OUT_BYTES, HELD_OUT_PART, Mask, first_bytes, held_out_of
-from fedgpt2.data.page_source import Pool, pool_of
-from fedgpt2.data.reading import NO_SPLIT
+from fedgpt2.data.listing import Split
+from fedgpt2.data.page_source import LEAST_DOCUMENTS, PAGE_DOCUMENTS, Pool, pool_of
+from fedgpt2.data.reading import (
+    COPIES,
+    EMPTY,
+    IN_COPIED_FILE,
+    LAST,
+    NO_SPLIT,
+    SPLIT_BY_KIND,
+    SPLIT_BY_QUESTION,
+    Account,
+)
 from fedgpt2.data.sides import HELD_OUT_SHARE, Keys, Seen, Sides, SplitRule, draw_of, text_key, to_bytes
-from fedgpt2.data.splits import Split
 from fedgpt2.data.spool import ENTRY, SPANS, START, Entries, Spool
-from fedgpt2.data.text import LEAST_DOCUMENTS, PAGE_DOCUMENTS
 from fedgpt2.errors import TooSmallError
 
-__all__ = ["Division", "in_conversations", "in_groups", "in_one_stream", "in_streams", "trains_on_held_out"]
+# --- Choose what is held out of a data set with conversations, as docs/data-scheme.md defines it.
+
+HELD_OUT_BYTES = (16 << 10, 4 << 20)  # the least, which is also the size of a short book, and the most
+HELD_OUT_PART = 10  # one in so many bytes or conversations
+_MIN_DIVIDED = 640  # bytes of a plain document that can spare its end
+_RANKED_BYTES = HELD_OUT_PART * HELD_OUT_BYTES[1]
+
+Mask = NDArray[np.bool_]
+
+
+@dataclass(frozen=True)
+class HeldOut:
+    """The documents of a spool that are not trained on, beside their exact copies."""
+
+    whole: Entries
+    books: Entries = field(default_factory=lambda: np.empty(0, ENTRY))  # plain documents that give only their end
+    share: float = 0.0  # of each book's bytes
+    relatives: frozenset[int] = frozenset()  # hashes of training conversations that share an exchange with `whole`
+
+    def is_like(self, other: "HeldOut") -> bool:
+        """Whether it holds out the same as `other`, which has only whole documents."""
+        return not (len(self.books) or self.relatives) and np.array_equal(self.whole, other.whole)
+
+
+def held_out_of(spool: Spool) -> HeldOut:
+    """Return what is held out by the spool's rule, and set the mark of its `split`."""
+    hashed = _by_rank(spool)
+    chosen = _by_kind(spool, hashed)
+    if not chosen.is_like(hashed):
+        spool.split = spool.split or SPLIT_BY_KIND
+    if spool.rule is SplitRule.TEXT:
+        return chosen
+    spool.split = SPLIT_BY_QUESTION
+    if spool.rule is SplitRule.SITE:
+        return _at_site(spool, chosen)
+    draws = _draws(spool, chosen.whole)
+    return replace(chosen, whole=_ranked(spool, lambda entries: np.isin(_draws(spool, entries), draws)))
+
+
+def _at_site(spool: Spool, chosen: HeldOut) -> HeldOut:
+    """Keep exactly the drawn conversations from training, and measure on those that have no trained relative."""
+    drawn = frozenset(_all(spool, lambda entries: _is_drawn(spool, entries))["hash"].tolist())
+    families = spool.relatives.families()
+    apart = np.fromiter((each for each in drawn if families.get(each, {each}) <= drawn), np.uint64)
+    whole = first_bytes(_ranked(spool, lambda entries: np.isin(entries["hash"], apart)), HELD_OUT_BYTES[1])
+    whole = np.concatenate([whole, chosen.whole[chosen.whole["answered"] == 0]])
+    return replace(chosen, whole=whole, relatives=drawn)
+
+
+def _draws(spool: Spool, entries: Entries) -> NDArray[np.uint64]:
+    return entries["hash"] if spool.rule is SplitRule.TEXT else spool.questions(entries)
+
+
+def _is_drawn(spool: Spool, entries: Entries) -> Mask:
+    found: Mask = (entries["answered"] > 0) & (_draws(spool, entries) < int(HELD_OUT_SHARE * 2**64))
+    return found
+
+
+def _by_rank(spool: Spool) -> HeldOut:
+    """Hold out the documents of the best held-out split, or else about a tenth of all; two at least, for two pools.
+
+    Those with the lowest draws are taken, so the order of the documents does not matter. Books are taken last.
+    """
+    best = _ranked(spool, lambda entries: entries["size"] > 0)
+    if not len(best):
+        return HeldOut(best)
+    split = best["split"][0]
+    poor = _is_unsuited(best)
+    there = int(((best["split"] == split) & (poor == poor[0])).sum())
+    wanted = there // HELD_OUT_PART if split == Split.TRAIN else there
+    if split == Split.TRAIN and spool.rule is not SplitRule.TEXT:
+        wanted = min(int(_is_drawn(spool, best).sum()), there // 3)
+    return HeldOut(best[: max(2, min(wanted, len(first_bytes(best, HELD_OUT_BYTES[1]))))])
+
+
+def _by_kind(spool: Spool, hashed: HeldOut) -> HeldOut:
+    """Revise the result of `_by_rank`: every kind of data gives its share, and relatives stay on one side.
+
+    Conversations without plain text and without relatives keep that split.
+    """
+    named = hashed.whole[hashed.whole["split"] != Split.TRAIN]
+    if len(named):  # the user has chosen them, so the training data gives way
+        hashes = set(named["hash"].tolist())
+        related = {each for members in spool.relatives.sharing() if members & hashes for each in members}
+        return HeldOut(hashed.whole, relatives=frozenset(related - hashes))
+
+    plain_bytes = sum(int(entries["size"][_is_plain(entries)].sum()) for _, entries in spool.entries())
+    answered = _ranked(spool, lambda entries: entries["answered"] > 0)
+    if not plain_bytes:
+        families = _in_families(spool, answered, len(hashed.whole))
+        return HeldOut(families) if len(families) > 1 else hashed
+
+    share = min(1 / HELD_OUT_PART, HELD_OUT_BYTES[1] / spool.size)
+    long = max(_MIN_DIVIDED, share * plain_bytes / 2)  # such a document alone would be most of the held-out text
+    books = _all(spool, lambda entries: _is_plain(entries) & (entries["size"] > long))
+    shorts = _ranked(spool, lambda entries: _is_plain(entries) & (entries["size"] <= long))
+    short_bytes = plain_bytes - int(books["size"].sum())
+    n_shorts = _count(shorts, share * short_bytes)
+    n_answered = _count(answered, share * (spool.size - plain_bytes))
+    if spool.rule is not SplitRule.TEXT:
+        n_answered = _count(answered, int(answered["size"][_is_drawn(spool, answered)].sum()) - 1)
+    whole = np.concatenate([_in_families(spool, answered, n_answered), shorts[:n_shorts]])
+    return HeldOut(whole, books, share) if len(whole) + len(np.unique(books["hash"])) > 1 else hashed
+
+
+def first_bytes(entries: Entries, size: int) -> Entries:
+    """Return the fewest first documents that have `size` bytes together; all if they have less."""
+    return entries[: np.searchsorted(np.cumsum(entries["size"], dtype=np.int64), size) + 1]
+
+
+def _count(ranked: Entries, size: float) -> int:
+    """Return how many documents of one kind are held out for `size` bytes. Most of a rare kind stay for training."""
+    return min(len(first_bytes(ranked, int(size))), len(ranked) // 3)
+
+
+def _in_families(spool: Spool, ranked: Entries, wanted: int) -> Entries:
+    """Return about `wanted` of the first `ranked` conversations, each with all its relatives."""
+    families = spool.relatives.families()
+    max_family = max(wanted, len(ranked) // 4)
+    taken: set[int] = set()
+    for conversation in ranked["hash"].tolist():
+        family = families.get(conversation, {conversation})
+        if len(taken) < wanted and len(family) <= max_family:
+            taken |= family
+    hashes = np.fromiter(taken, np.uint64)
+    return _ranked(spool, lambda entries: np.isin(entries["hash"], hashes))
+
+
+def _ranked(spool: Spool, is_wanted: Callable[[Entries], Mask]) -> Entries:
+    """Return the different wanted documents in the order in which they are held out; of very many, the first."""
+    best: Entries = np.empty(0, dtype=ENTRY)
+    for _, entries in spool.entries():
+        ranked = np.concatenate([best, entries[is_wanted(entries)]])
+        ranked = ranked[np.lexsort((ranked["hash"], _draws(spool, ranked), ranked["split"], _is_unsuited(ranked)))]
+        ranked = ranked[np.sort(np.unique(ranked["hash"], return_index=True)[1])]
+        best = ranked[: max(2, len(first_bytes(ranked, _RANKED_BYTES)))]
+    return best
+
+
+def _all(spool: Spool, is_wanted: Callable[[Entries], Mask]) -> Entries:
+    return np.concatenate([entries[is_wanted(entries)] for _, entries in spool.entries()])
+
+
+def _is_plain(entries: Entries) -> Mask:
+    found: Mask = (entries["answered"] == 0) & (entries["size"] > 0) & (entries["split"] == Split.TRAIN)
+    return found
+
+
+def _is_unsuited(entries: Entries) -> Mask:
+    is_book = _is_plain(entries) & (entries["size"] > HELD_OUT_BYTES[0])
+    found: Mask = is_book | (entries["answered"] < 0)
+    return found
+
+
+# --- division ---
 
 _LEAST_BYTES = 400  # of a text
 _LEAST_IN_SCHEME_3 = 10_000

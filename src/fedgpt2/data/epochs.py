@@ -22,8 +22,6 @@ from fedgpt2.errors import Reason, Refused
 from fedgpt2.model.tokenizer.base import Tokens
 from fedgpt2.protocol.deal import Range
 
-__all__ = ["Epochs", "buffer_pages", "sequence_order"]
-
 _LENGTHS = "lengths"  # kind of the files in the cache that have the tokens of each page of a buffer
 _NEIGHBOURS = 2  # row groups that stay together: the footer of their file is nearly as large as one of them
 

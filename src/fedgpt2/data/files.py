@@ -31,12 +31,11 @@ from fedgpt2.config.data import OFF
 from fedgpt2.data.division import Division, in_conversations, in_groups, in_streams, trains_on_held_out
 from fedgpt2.data.formats.base import SEPARATOR
 from fedgpt2.data.formats.columns import USUAL_NAMES, may_have_answers
-from fedgpt2.data.formats.parquet import SUFFIXES
-from fedgpt2.data.listing import Listing, list_files
+from fedgpt2.data.formats.typed_tables import SUFFIXES
+from fedgpt2.data.listing import Listing, Split, list_files
 from fedgpt2.data.page_source import DOCUMENTS, PageSource, Pool
 from fedgpt2.data.prepared import RENDERED, PreparedSource, finish
 from fedgpt2.data.reading import Rules
-from fedgpt2.data.splits import Split
 from fedgpt2.data.spool import Progress, Spool, check_files, splits_in
 from fedgpt2.data.store import Store
 from fedgpt2.errors import ConversationsError, CorpusError, UnreadableTextError
@@ -46,7 +45,6 @@ from fedgpt2.terminal import shell_flags
 if TYPE_CHECKING:
     from fedgpt2.data.parquet import ParquetSource
 
-__all__ = ["Files"]
 
 _LOGGER = logging.getLogger(__name__)
 

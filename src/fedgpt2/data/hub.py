@@ -24,13 +24,10 @@ from huggingface_hub import constants, get_token
 from huggingface_hub.errors import OfflineModeIsEnabled
 from huggingface_hub.utils import get_session, parse_ratelimit_headers
 
-from fedgpt2.data.page_source import SourceFile
-from fedgpt2.data.shards import Shards, fixed_folder, to_json
+from fedgpt2.data.page_source import Shards, SourceFile, fixed_folder, to_json
 from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError
 from fedgpt2.version import __version__
-
-__all__ = ["ADVICE", "Hub", "hub_shards"]
 
 ADVICE = "use --data.source sample, or run fedgpt2 data prefetch with your --data flags while there is a network"
 

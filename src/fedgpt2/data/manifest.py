@@ -1,7 +1,7 @@
 """The manifest, which states the data set of a run, how it is read into pages, and in which order these are used.
 
 The validator's orders name pages by number. With the same manifest, a number means the same tokens to validator and
-miner. docs/data-scheme.md defines it, and `new_manifest` chooses its values for a run.
+miner. docs/data-scheme.md defines it, and `sources` chooses its values for a run.
 """
 
 import json
@@ -32,24 +32,6 @@ from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER, MOST_WITH_ADDED
 from fedgpt2.model.tokenizer.ref import TokenizerRef
 from fedgpt2.system.storage.files import write_durably
 from fedgpt2.types import AddedToken, Digest
-
-__all__ = [
-    "ANY_READER",
-    "BOUNDS",
-    "BUFFER_PAGES",
-    "EPOCHS",
-    "MANIFEST_BYTES",
-    "PROTECTED_SITES",
-    "SCHEMES",
-    "SITES",
-    "Manifest",
-    "check_manifest",
-    "difference",
-    "has_same_held_out",
-    "lowest_scheme",
-    "read_manifest",
-    "write_manifest",
-]
 
 VERSION = 1  # version of the manifest's fields
 SCHEMES = (1, 2, 3, 4)  # versions of the rules in docs/data-scheme.md: documents, pages, tokens, assignment, windows

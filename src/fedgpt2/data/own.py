@@ -18,16 +18,15 @@ import numpy as np
 from fedgpt2.batch import Batch
 from fedgpt2.config import Data, DataSource, Privacy
 from fedgpt2.config.data import NO_FILES, OFF
-from fedgpt2.data.account import CUT_AT_TURN, CUT_IN_TURN, NO_ROOM
 from fedgpt2.data.dataset import DataSet
+from fedgpt2.data.division import HELD_OUT_PART
 from fedgpt2.data.epochs import sequence_order
 from fedgpt2.data.files import Files
-from fedgpt2.data.held_out import HELD_OUT_PART
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.packed import packed_for
 from fedgpt2.data.page_source import CONVERSATIONS, PageSource, Pool
 from fedgpt2.data.prepared import RENDERED, PreparedSource
-from fedgpt2.data.reading import NO_SPLIT, SPLIT_BY_QUESTION
+from fedgpt2.data.reading import CUT_AT_TURN, CUT_IN_TURN, NO_ROOM, NO_SPLIT, SPLIT_BY_QUESTION
 from fedgpt2.data.sides import SplitRule
 from fedgpt2.data.sources import divide, notices, open_source
 from fedgpt2.data.spool import Progress
@@ -39,19 +38,6 @@ from fedgpt2.model.tokenizer.base import Tokenizer, Tokens
 from fedgpt2.protocol.deal import Range
 from fedgpt2.protocol.sites import MOST_HELD_OUT, Size
 from fedgpt2.settings import auto
-
-__all__ = [
-    "SmallData",
-    "count_held_out",
-    "exposure",
-    "needed_length",
-    "open_own",
-    "read_epoch",
-    "read_own",
-    "report_on",
-    "size_of",
-    "split_rule",
-]
 
 _MIN_ROWS = 2 * HELD_OUT_PART  # of which the usual share is the two that a validation set needs
 

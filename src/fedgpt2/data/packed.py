@@ -1,7 +1,7 @@
 """Prepare the pages of packed conversations, once, as a file in the cache (`data.prepared`).
 
-1. Tokenise the rendered conversations. Their lengths decide the sequence length (`data.packing`).
-2. Shorten those that are too long, and leave out those with nothing to learn (`data.examples`).
+1. Tokenise the rendered conversations. Their lengths decide the sequence length (`data.packed`).
+2. Shorten those that are too long, and leave out those with nothing to learn (`data.packed`).
 3. Shuffle each pool, and pack it into rows of `Batch.marked`.
 
 The tokens wait in temporary files. Memory holds a page, and a few numbers for each conversation.
@@ -10,32 +10,127 @@ The tokens wait in temporary files. Memory holds a page, and a few numbers for e
 import json
 import os
 from array import array
+from bisect import bisect_left, insort
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from itertools import islice
+from itertools import chain, islice, pairwise
 from typing import IO
 
 import blake3
 import msgspec
 import numpy as np
+from numpy.typing import NDArray
 
 from fedgpt2.batch import MARKED, Batch
-from fedgpt2.data.account import COPIES, CUT_AT_TURN, CUT_IN_TURN, NO_ANSWER, NO_ROOM, Account, Packing
-from fedgpt2.data.examples import Example, examples_of, in_pieces, shortened
+from fedgpt2.data.conversations import Rendered
 from fedgpt2.data.manifest import Manifest
-from fedgpt2.data.packing import packed_length, shuffled_rows
 from fedgpt2.data.page_source import CONVERSATIONS, Pool, free_header_of, split_of
 from fedgpt2.data.prepared import Header, PreparedSource, append_header, append_table
-from fedgpt2.data.reading import NO_SPLIT
+from fedgpt2.data.reading import COPIES, CUT_AT_TURN, CUT_IN_TURN, NO_ANSWER, NO_ROOM, NO_SPLIT, Account, Packing
 from fedgpt2.data.spool import Progress
 from fedgpt2.data.tokens import identity
 from fedgpt2.errors import CorpusError, TooSmallError
-from fedgpt2.model.tokenizer.base import Tokenizer
+from fedgpt2.model.tokenizer.base import Offsets, Tokenizer, Tokens
 
-__all__ = ["pack", "packed_batch"]
+# --- Tokenise conversations with their loss mask, and shorten those that are too long for a sequence.
+
+
+@dataclass(frozen=True, eq=False)
+class Example:
+    """A conversation, or a plain document among conversations. Its tokens attend only to each other."""
+
+    tokens: Tokens  # [t]
+    learnt: NDArray[np.bool_]  # [t]: whether the token counts in the loss; never the first
+    turns: Sequence[int] | None = None  # the number of tokens up to the end of each answer; None for plain text
+
+    def __len__(self) -> int:
+        """Return the number of tokens."""
+        return len(self.tokens)
+
+
+def examples_of(
+    pages: Iterable[Sequence[str]], tokenizer: Tokenizer, loss: str, begin: int | None
+) -> Iterator[Example]:
+    """Yield an example for each document of successive pages. Raises TokenizerError.
+
+    A conversation has the tokens of `apply_chat_template`: those of its whole text, and no others. `loss` is
+    "assistant" or "all". A plain document stands between `begin`, or else the end-of-text token, and that token.
+    If it goes on as the first text of the next page, each part is an example.
+    """
+    tokenizer = tokenizer.for_prompts()
+    end = tokenizer.end_of_text
+    last = end  # of the plain text so far
+    for texts, following in pairwise(chain(pages, [[""]])):
+        for place, (tokens, offsets) in enumerate(tokenizer.encode_with_offsets(texts)):
+            text = texts[place]
+            if isinstance(text, Rendered):
+                yield _conversation(text, tokens, offsets, loss)
+            elif text:
+                goes_on = place == len(texts) - 1 and following[0]
+                ids = [last if begin is None else begin, *tokens.tolist(), *([] if goes_on else [end])]
+                last = ids[-1]
+                yield Example(np.array(ids, dtype=tokens.dtype), np.arange(len(ids)) > 0)
+
+
+def _conversation(text: Rendered, tokens: Tokens, offsets: Offsets, loss: str) -> Example:
+    """Mark the tokens that overlap an answer, as `return_assistant_tokens_mask` of transformers does."""
+    starts, stops = np.maximum.accumulate(offsets).T
+
+    def ended(character: int) -> int:
+        return int(stops.searchsorted(character, "right"))
+
+    def begun(character: int) -> int:
+        # some tokenisers trim offsets, so that a token of spaces seems to begin where it ends
+        return max(int(starts.searchsorted(character)), ended(character))
+
+    learnt = np.full(len(tokens), loss == "all")
+    for start, stop in text.learnt:
+        learnt[ended(start) : begun(stop)] = True
+    for start, stop in text.unwanted:
+        learnt[ended(start) : begun(stop)] = False
+    learnt[:1] = False
+    return Example(tokens, learnt, [begun(turn) for turn in text.turns])
+
+
+def shortened(conversation: Example, room: int) -> Example:
+    """Return the beginning of a conversation that has more than `room` tokens; it may have nothing to learn.
+
+    It ends with the last answer that fits. If no answer to learn does, it ends where the room does, without an end
+    token. Later turns never become an example of their own, since they would lack what they refer to.
+    """
+    turns = [turn for turn in conversation.turns or () if turn <= room]
+    stop = turns[-1] if turns and conversation.learnt[: turns[-1]].any() else room
+    return Example(conversation.tokens[:stop], conversation.learnt[:stop], turns)
+
+
+def in_pieces(document: Example, room: int, begin: int | None) -> Iterator[Example]:
+    """Divide a plain document into pieces of at most `room` tokens that together predict each token once.
+
+    Each begins with `begin`, or else with the last token of the piece before it.
+    """
+    for start in range(0, len(document) - 1, room - 1):
+        tokens = document.tokens[start : start + room].copy()
+        if begin is not None:
+            tokens[0] = begin
+        yield Example(tokens, np.arange(len(tokens)) > 0)
+
+
+def padded(rows: Sequence[Example], length: int, count: int = 0) -> Batch:
+    """Return each row as a sequence of which a model reads `length` tokens; empty ones fill the batch to `count`."""
+    tokens = np.zeros((max(count, len(rows)), length + 1), np.int64)
+    learnt = np.zeros(tokens.shape, bool)
+    for place, row in enumerate(rows):
+        tokens[place, : len(row)] = row.tokens
+        learnt[place, : len(row)] = row.learnt
+    starts = np.zeros(tokens.shape, bool)
+    starts[:, 0] = True
+    return Batch(tokens, learnt, starts)
+
+
+# --- packed ---
 
 _VERSION = 3  # raise it whenever the same conversations would give another file
 _PACKED = "packed"  # the kind of files in the cache
@@ -296,3 +391,83 @@ def _batch(rows: list[list[Example]], room: int, padding: int) -> Batch:
             start = stop
         starts[row, start : start + 1] = True
     return Batch(tokens, learnt, starts)
+
+
+# --- Choose the sequence length for a set of conversations, and pack them into sequences. No tokens, only their
+# numbers.
+# A row is a sequence of `seq_len` + 1 tokens. docs/data-scheme.md defines the order and the packing.
+
+Lengths = NDArray[np.int64]  # tokens of each conversation, [n]
+
+_GROUP = 1 << 14  # conversations that are packed together; it bounds the open rows, and so time and memory
+_ENOUGH_ROWS = 64  # that must be left if rows grow to save padding
+_AMPLE_ROWS = 512  # a data set that fills so many rows of the usual length gets that length
+_CHEAP = 1024  # tokens; up to here, attention is a small part of the cost of a token
+_LITTLE_PADDING = 0.05
+
+
+def best_fit(lengths: Sequence[int], room: int) -> list[list[int]]:
+    """Put each item, in order, into the fullest row of `room` tokens that takes it; return the items of each row.
+
+    Ding et al. ("Fewer Truncations Improve Language Modeling", 2024, https://arxiv.org/abs/2404.10830) first sort the
+    items by length. That would fill each row with similar conversations, and a step may have only one row.
+
+    >>> best_fit([5, 7, 3, 4], room=10)
+    [[0, 3], [1, 2]]
+    """
+    rows: list[list[int]] = []
+    gaps: list[tuple[int, int]] = []  # free tokens and number of each row, ascending
+    for item, length in enumerate(lengths):
+        place = bisect_left(gaps, (length, 0))
+        if place == len(gaps):
+            gaps.append((room, len(rows)))
+            rows.append([])
+        free, row = gaps.pop(place)
+        rows[row].append(item)
+        insort(gaps, (free - length, row))
+    return rows
+
+
+def shuffled_rows(lengths: Lengths, room: int, seed: int) -> Iterator[list[int]]:
+    """Shuffle all conversations, and yield the numbers of those in each row. None may be longer than `room`."""
+    order = _shuffled(len(lengths), seed)
+    for first in range(0, len(order), _GROUP):
+        group = order[first : first + _GROUP]
+        for row in best_fit(lengths[group].tolist(), room):
+            yield group[row].tolist()
+
+
+def packed_length(lengths: Lengths, plain_tokens: int, usual: int, longest: int) -> int:
+    """Return the `seq_len` for conversations of these lengths, beside `plain_tokens` of documents that may be divided.
+
+    `usual`: the length that the device computes efficiently. `longest`: what the model's context and the memory allow.
+    """
+    total = int(lengths.sum()) + plain_tokens
+
+    needed = int(lengths.max(initial=2)) - 1
+    shortest = min(_rounded(max(needed, min(usual, total // _AMPLE_ROWS))), longest)
+
+    # Conversations of similar length leave large gaps in rows that take only one or two. Try longer rows on a sample.
+    limit = min(longest, 2 * _CHEAP, total // _ENOUGH_ROWS)
+    longer = {_rounded(shortest * eighths // 8) for eighths in range(9, 25)}
+    sample = lengths[_shuffled(len(lengths), seed=0)[:_GROUP]]
+    padding: dict[int, float] = {}
+    for seq_len in [shortest, *sorted(each for each in longer if each <= limit)]:
+        cut = np.minimum(sample, seq_len + 1)
+        computed = len(best_fit(cut.tolist(), seq_len + 1)) * (seq_len + 1)
+        padding[seq_len] = (computed - int(cut.sum())) / max(computed, 1)
+        if padding[seq_len] <= _LITTLE_PADDING:
+            break
+    return min(padding, key=padding.__getitem__)
+
+
+def _shuffled(count: int, seed: int) -> NDArray[np.intp]:
+    """Return a permutation that, unlike those of numpy's generators, is the same in every version and language."""
+    keys = blake3.blake3(f"fedgpt2\n4\npacking\n{seed}".encode("ascii")).digest(8 * count)
+    return np.argsort(np.frombuffer(keys, "<u8"), kind="stable")
+
+
+def _rounded(tokens: int) -> int:
+    """Round a length up to the tiles in which GPUs compute; a short one more finely, or much of it would be padding."""
+    multiple = 32 if tokens > 128 else 8
+    return -(-tokens // multiple) * multiple

@@ -14,29 +14,11 @@ import pyarrow
 import pyarrow.parquet as pq
 
 from fedgpt2.config import DataSource
-from fedgpt2.data.account import Account
 from fedgpt2.data.hub import Hub, hub_shards
-from fedgpt2.data.page_source import Pool, SourceFile, check_page, mark, page_number, pool_sizes
-from fedgpt2.data.reading import ALL_ROW_GROUPS
-from fedgpt2.data.shards import Shards
+from fedgpt2.data.page_source import Pool, Shards, SourceFile, check_page, mark, page_number, pool_sizes
+from fedgpt2.data.reading import ALL_ROW_GROUPS, Account
 from fedgpt2.data.store import Store
-from fedgpt2.data.thrift import read_struct
 from fedgpt2.errors import CorpusError, UnreadableTextError
-
-__all__ = [
-    "REFINEDWEB",
-    "REFINEDWEB_COMMIT",
-    "TAIL_BYTES",
-    "Footer",
-    "ParquetSource",
-    "Place",
-    "RowGroup",
-    "decode_documents",
-    "footer_start",
-    "open_parquet",
-    "open_refinedweb",
-    "parse_footer",
-]
 
 _LOGGER = logging.getLogger(__name__)
 
@@ -372,3 +354,71 @@ def open_parquet(shards: Shards, column: str, store: Store, summary: str, *, rem
     """
     listed = [shards.summary(summary)] if remote or len(shards.entries) > _EVERY_FOOTER else shards.entries
     return ParquetSource(f"parquet:{column}", shards, listed, column, store)
+
+
+# --- Read Thrift's compact protocol, in which the footer of a parquet file is written.
+# pyarrow reads footers too, but when it is asked for the columns of some damaged ones, it ends the process.
+
+
+def read_struct(data: bytes) -> dict[int, Any]:
+    """Return the fields of the struct with which `data` begins, by their numbers.
+
+    Raises IndexError, ValueError or RecursionError if there is none.
+    """
+    return _Reader(data).struct()
+
+
+class _Reader:
+    def __init__(self, data: bytes) -> None:
+        self._data = data
+        self._place = 0
+
+    def struct(self) -> dict[int, Any]:
+        fields: dict[int, Any] = {}
+        number = 0
+        while head := self._byte():  # four bits each: the increase of the field's number, and the type of its value
+            number = number + (head >> 4) if head >> 4 else self._integer()
+            fields[number] = self._value(head & 15)
+        return fields
+
+    def _value(self, kind: int) -> Any:  # noqa: ANN401
+        if kind in (1, 2):  # true or false
+            return kind == 1
+        if kind == 3:
+            return self._byte()
+        if kind in (4, 5, 6):
+            return self._integer()
+        if kind in (7, 8):  # a float, or bytes
+            return self._bytes(8 if kind == 7 else self._natural())
+        if kind in (9, 10):
+            return self._list()
+        if kind == 12:
+            return self.struct()
+        raise ValueError(f"no type {kind} in footers")
+
+    def _list(self) -> list[Any]:
+        head = self._byte()
+        size = head >> 4 if head >> 4 < 15 else self._natural()
+        kind = max(head & 15, 3)  # in a list, true and false take a byte each
+        return [self._value(kind) for _ in range(size)]
+
+    def _integer(self) -> int:
+        natural = self._natural()
+        return -(natural >> 1) - 1 if natural & 1 else natural >> 1
+
+    def _natural(self) -> int:
+        result = shift = 0
+        while (byte := self._byte()) & 128:
+            result |= (byte & 127) << shift
+            shift += 7
+        return result | byte << shift
+
+    def _bytes(self, size: int) -> bytes:
+        self._place += size
+        if self._place > len(self._data):
+            raise IndexError("the data ends too early")
+        return self._data[self._place - size : self._place]
+
+    def _byte(self) -> int:
+        self._place += 1
+        return self._data[self._place - 1]

@@ -20,18 +20,14 @@ import blake3
 import msgspec
 
 from fedgpt2.batch import MARKED
-from fedgpt2.data.account import Account
 from fedgpt2.data.division import Division
-from fedgpt2.data.page_source import CONVERSATIONS, Pool, SourceFile, check_page, mark
-from fedgpt2.data.reading import Reading
+from fedgpt2.data.page_source import CONVERSATIONS, PAGE_DOCUMENTS, Pool, SourceFile, check_page, mark
+from fedgpt2.data.reading import Account, Reading
 from fedgpt2.data.sides import Sides
 from fedgpt2.data.spool import START, Spool, decoded
 from fedgpt2.data.store import Store
-from fedgpt2.data.text import PAGE_DOCUMENTS
 from fedgpt2.errors import CorpusError
 from fedgpt2.model.chat.template import ChatTemplate
-
-__all__ = ["RENDERED", "Header", "PreparedSource", "append_header", "append_table", "finish"]
 
 RENDERED = "rendered"  # name of a source of whole conversations as text, which no run uses before it is packed
 _PAGE = struct.Struct("<QQ16s")

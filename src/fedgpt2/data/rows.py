@@ -18,13 +18,13 @@ import msgspec
 from fedgpt2.config import DataSource
 from fedgpt2.config.data import OFF
 from fedgpt2.data.conversations import rendered, without_surrogates
-from fedgpt2.data.examples import Example, examples_of, shortened
 from fedgpt2.data.files import Files
 from fedgpt2.data.formats import format_of
 from fedgpt2.data.formats.base import Document, LongDocument
+from fedgpt2.data.listing import Split
 from fedgpt2.data.manifest import Manifest
+from fedgpt2.data.packed import Example, examples_of, shortened
 from fedgpt2.data.sides import draw_of, keys_of, text_key
-from fedgpt2.data.splits import Split
 from fedgpt2.data.spool import check_files, opened_file, parts_of, splits_in
 from fedgpt2.errors import ChatTemplateError, TokenizerError
 from fedgpt2.model.chat.render import Worker
@@ -32,8 +32,6 @@ from fedgpt2.model.chat.template import Chat, ChatTemplate, Use, plain_template
 from fedgpt2.model.chat.transcript import Transcript, transcribe
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
-
-__all__ = ["PIECE_BYTES", "PROTECTED_SHARE", "Row", "fitted", "read_rows", "tokenised"]
 
 PIECE_BYTES = 1000  # so that a piece fits into a context of 1,024 tokens with any byte-level tokeniser
 PROTECTED_SHARE = (

@@ -11,12 +11,10 @@ from dataclasses import dataclass
 from functools import cache
 from importlib.resources import files
 
-from fedgpt2.data.account import LAST, Account
 from fedgpt2.data.page_source import Pool, SourceFile, check_page, pool_of
+from fedgpt2.data.reading import LAST, Account
 from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError
-
-__all__ = ["SAMPLE_FILE", "SampleSource"]
 
 SAMPLE_FILE = SourceFile("sotu.txt", 10_766_592, "df284feca0a0009a6fb753aaf0197dcd7dced331391fa3cc8003a8e14bbbea92")
 

@@ -23,8 +23,6 @@ from fedgpt2.protocol.deal import Deal, Deck, Ranges
 from fedgpt2.protocol.messages import Assignment, Order
 from fedgpt2.types import Digest
 
-__all__ = ["EpochSampler", "OrderData", "SlotSampler", "read_order", "within"]
-
 K = TypeVar("K")
 
 

@@ -1,7 +1,7 @@
 """Which rows are held out, and which a model has been trained on. No I/O.
 
 A conversation's *draw* is a hash of its question, read as a fraction. It is held out if that is below `HELD_OUT_SHARE`,
-so it keeps its side in any file, beside any other rows, and with any answer. `data.held_out` has the exceptions, as for
+so it keeps its side in any file, beside any other rows, and with any answer. `data.division` has the exceptions, as for
 tiny files, so a run also remembers the `Keys` of its rows. They could confirm a guess of the text, so never send them.
 """
 
@@ -16,8 +16,6 @@ from msgspec import Struct
 from numpy.typing import NDArray
 
 from fedgpt2.model.chat.template import Chat
-
-__all__ = ["HELD_OUT_SHARE", "Keys", "Seen", "Sides", "SplitRule", "draw_of", "keys_of", "text_key", "to_bytes"]
 
 HELD_OUT_SHARE = 0.1
 _GREETING = 20  # characters; a shorter first message may be that of all conversations, so the next ones count too

@@ -1,35 +1,50 @@
 """Open the text that `--data.source` names."""
 
+import logging
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
-from typing import Protocol, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 from fedgpt2.config import Data, DataSource
 from fedgpt2.config.data import NO_FILES, OFF
-from fedgpt2.data.account import Account
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.files import Files
-from fedgpt2.data.fitting import check_length, fitted_length, occurring, suits_slots
-from fedgpt2.data.manifest import Manifest, difference
-from fedgpt2.data.new_manifest import build_manifest
+from fedgpt2.data.manifest import (
+    ANY_READER,
+    BOUNDS,
+    BUFFER_PAGES,
+    EPOCHS,
+    MANIFEST_BYTES,
+    Manifest,
+    difference,
+    lowest_scheme,
+)
 from fedgpt2.data.packed import pack, packed_for
-from fedgpt2.data.page_source import DOCUMENTS, PageSource, mark, split_of
+from fedgpt2.data.page_source import (
+    CONVERSATIONS,
+    DOCUMENTS,
+    PageSource,
+    Pool,
+    has_row_groups,
+    mark,
+    split_of,
+    usual_page_tokens,
+)
 from fedgpt2.data.prepared import RENDERED, PreparedSource
-from fedgpt2.data.reading import ALL_ROW_GROUPS, NO_SPLIT, SPLIT_BY_QUESTION
+from fedgpt2.data.reading import ALL_ROW_GROUPS, NO_SPLIT, SPLIT_BY_QUESTION, Account, reading_of
 from fedgpt2.data.sample import SampleSource
 from fedgpt2.data.sides import SplitRule
 from fedgpt2.data.spool import Progress
 from fedgpt2.data.store import Store
-from fedgpt2.data.tokens import TokenCache
-from fedgpt2.errors import ConversationsError, CorpusError, UsageError
+from fedgpt2.data.tokens import TokenCache, window_count
+from fedgpt2.errors import ConversationsError, CorpusError, TooSmallError, UsageError
 from fedgpt2.model.chat.template import ChatTemplate, plain_template
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER, GPT2Tokenizer
 from fedgpt2.model.tokenizer.ref import TokenizerRef
 from fedgpt2.settings import Auto, plain
-
-__all__ = ["check_source", "corpus_for", "divide", "notices", "open_corpus", "open_source", "split_notice"]
+from fedgpt2.types import AddedToken
 
 _BUILT_IN = plain_template()
 
@@ -257,3 +272,210 @@ def divide(
         loss=loss,
     )
     return Corpus(source, manifest, tokenizer, store)
+
+
+# --- Fit a run to its text: the length of the windows, and the added tokens that the manifest must list.
+
+_SHORTEST = 32  # tokens
+_MOST_WANTED = 8  # held-out windows; more would not be worth shorter ones
+_SHORT = (128, 2)  # tokens, and the held-out windows that then suffice; shorter windows tear a question from its answer
+_FEWEST_SEQUENCES = 32  # of an epoch, so that several miners have some in several steps
+_PLENTY = 8  # pages that seem to have so many times the windows that are needed are not read
+_MOST_READ = 64  # pages of a pool
+_MOST_SOUGHT = 16  # added tokens; to search a large text for more takes too long
+
+
+def fitted_length(pages: TokenCache, longest: int, eval_windows: int) -> int:
+    """Return the tokens per window: `longest`, halved until it fits into a page and the report pool has enough windows.
+
+    Raises CorpusError if the text cannot be read.
+    """
+    if not reading_of(pages.source).suits_slots:  # so small that a page need not hold a sequence
+        return min(longest, _short_length(pages))
+    if longest < 2 * _SHORTEST:
+        return longest
+    source = pages.source
+    wanted, length, room = min(eval_windows, _MOST_WANTED), longest, _room(pages, longest)
+    plenty = source.pools[Pool.REPORT] * (pages.usual_tokens // longest) >= _PLENTY * wanted
+    held_out = [] if plenty else _lengths(pages, Pool.REPORT)
+
+    def fits() -> bool:
+        windows = sum(window_count(range(tokens), length, tail=source.name == DOCUMENTS) for tokens in held_out)
+        needed = min(wanted, _SHORT[1]) if length <= _SHORT[0] and source.name == DOCUMENTS else wanted
+        return length <= room and (plenty or windows >= needed)
+
+    while length >= 2 * _SHORTEST and not fits():
+        length //= 2
+    return length
+
+
+def _short_length(pages: TokenCache) -> int:
+    """Return the largest power of two that leaves a tiny text a window in each pool, and several to train on."""
+    wanted = max(_SHORTEST, sum(_lengths(pages, Pool.ASSIGN)) // _FEWEST_SEQUENCES)
+    return 1 << (max(1, min(wanted, _shuffled_room(pages))).bit_length() - 1)
+
+
+def check_length(pages: TokenCache, seq_len: int, *, shuffled: bool = False) -> None:
+    """Raise CorpusError if the text is too small for sequences of `seq_len` tokens. `shuffled`: in data scheme 4."""
+    if suits_slots(pages, seq_len):
+        return
+    room = _shuffled_room(pages) if shuffled or not reading_of(pages.source).suits_slots else _room(pages, seq_len)
+    if room < seq_len:
+        raise TooSmallError(
+            f"data set too small for sequences of {seq_len} tokens; use more data, or --data.seq_len {room}"
+        )
+
+
+def suits_slots(pages: TokenCache, seq_len: int) -> bool:
+    """Whether the text is large enough for schemes 1 to 3, in which no sequence spans two pages."""
+    return reading_of(pages.source).suits_slots and _room(pages, seq_len) >= seq_len
+
+
+def _shuffled_room(pages: TokenCache) -> int:
+    """Return the longest sequence that every pool has in scheme 4. Only those for training may span pages."""
+    held_out = (max(_lengths(pages, pool)) for pool in (Pool.SCORE, Pool.REPORT))
+    return min(sum(_lengths(pages, Pool.ASSIGN)), *held_out) - 1
+
+
+def _room(pages: TokenCache, seq_len: int) -> int:
+    """Return the longest window, up to `seq_len`, that each page for training has. Scheme 1 allows pages without."""
+    if pages.source.name != DOCUMENTS or pages.usual_tokens >= _PLENTY * seq_len:
+        return seq_len
+    return min(seq_len, min(_lengths(pages, Pool.ASSIGN)) - 1)
+
+
+def _lengths(pages: TokenCache, pool: Pool) -> list[int]:
+    return [pages.length(pool, page) for page in range(min(pages.source.pools[pool], _MOST_READ))]
+
+
+def occurring(source: PageSource, added: tuple[AddedToken, ...]) -> tuple[AddedToken, ...]:
+    """Return a model's `added` tokens; but none if the text is known to have none, as with a token for padding.
+
+    The run can then keep scheme 1. Raises CorpusError if the text cannot be read.
+    """
+    if not added or len(added) > _MOST_SOUGHT or has_row_groups(source.name):
+        return added
+    texts = (text for pool in Pool for page in range(source.pools[pool]) for text in source.documents(pool, page))
+    return added if any(token.content in text for text in texts for token in added) else ()
+
+
+# --- Choose the values of a run's manifest: its data scheme, its shuffle buffers, and the pages of a slot.
+
+_LOGGER = logging.getLogger(__name__)
+
+_PAGES = 8  # least pages of a slot, if the text has enough
+_PLANNED_PAGES = 32  # the same if orders vary in size: a small order then uses much of the few pages that it fetches
+_BUFFER_TOKENS = (1 << 23, 1 << 25)  # of a shuffle buffer: usually, and at most if its pages are large
+
+
+def build_manifest(
+    source: PageSource,
+    config: Data,
+    seq_len: int,
+    seed: int,
+    windows: int = 0,
+    tokenizer: Tokenizer = GPT2_TOKENIZER,
+    page_tokens: int = 0,
+    begun: Manifest | None = None,
+    *,
+    shuffled: bool = False,
+    suits_slots: bool = True,
+    begin: int | None = None,
+    loss: str = "all",
+) -> Manifest:
+    """Make the manifest of a run. If there is little text, a miner gets fewer pages than `--data.max_pages`.
+
+    `source`, `config`: the data set, and its settings.
+    `seq_len`: the tokens of a sequence.
+    `seed`: decides the order of the data.
+    `windows`: the sequences of the largest order; 0: `config.windows`.
+    `tokenizer`: the run's.
+    `page_tokens`: the usual tokens of a page; 0: `usual_page_tokens`.
+    `begun`: the manifest of a resumed run.
+    `shuffled`: True for scheme 4, which every run has; False for the slots of minimal miners.
+    `suits_slots`: whether schemes 1 to 3 can use these pages; if not, the manifest has scheme 4 in any case.
+    `begin`, `loss`: the fields of these names, for scheme 4.
+
+    Raises CorpusError if there are too many files or, before scheme 4, fewer pages than slots.
+    """
+    pages = source.pools[Pool.ASSIGN]
+    windows = windows or config.windows or 1
+    page_tokens = page_tokens or usual_page_tokens(source)
+    max_pages = _slot_pages(config, pages, page_tokens, windows * seq_len)
+
+    reading = reading_of(source)
+    same = begun if begun and difference(begun, source) is None else None  # the pages may come from another format
+    needs_scheme_3 = same.reader_scheme == ANY_READER if same else reading.needs_scheme_3
+    scheme = lowest_scheme(source.name, tokenizer.name, tokenizer.added, needs_scheme_3=needs_scheme_3)
+    suits_slots = suits_slots and source.name != CONVERSATIONS
+    epochs: dict[str, Any] = {}
+    if shuffled or not suits_slots:
+        epochs = {
+            "buffers": same.buffers if same and same.shuffled else _buffers(pages, page_tokens),
+            "released_scheme": scheme if suits_slots else 0,
+            "begin": begun.begin if begun else begin,
+            "loss": loss,
+            "trained_on_held_out": bool(begun and begun.trained_on_held_out),
+        }
+    manifest = Manifest(
+        source=source.name,
+        files=tuple(source.files()),
+        tokenizer=tokenizer.name,
+        seq_len=seq_len,
+        seed=seed,
+        max_slots=config.max_slots,
+        max_pages=max_pages,
+        span=config.span or _default_span(source, page_tokens, config, windows, seq_len, max_pages),
+        page_documents=source.page_documents,
+        pools=dict(source.pools),
+        scheme=EPOCHS if epochs else scheme,
+        added_tokens=tokenizer.added,
+        template=reading.template,
+        **epochs,
+    )
+    if len(manifest.to_bytes()) > MANIFEST_BYTES:
+        raise CorpusError(f"{len(manifest.files):,} files are too many to list them for miners; join them into fewer")
+    return manifest
+
+
+def _buffers(pages: int, page_tokens: int) -> int:
+    """Return the number of shuffle buffers. Larger ones mix better, but more must be read before the first step."""
+    usual, most = (tokens // max(1, page_tokens) for tokens in _BUFFER_TOKENS)
+    least = max(2, min(BUFFER_PAGES[0], most))
+    return max(1, pages // min(max(least, usual), BUFFER_PAGES[1]))
+
+
+def _slot_pages(config: Data, pages: int, page_tokens: int, order_tokens: int) -> int:
+    """Return the pages that a slot has at a time: enough for `order_tokens`, within its share of all `pages`."""
+    wanted = config.max_pages or _needed_pages(page_tokens, config, order_tokens)
+    max_pages = max(1, min(int(wanted), pages // config.max_slots))
+    if max_pages < config.max_pages and not isinstance(config.max_pages, Auto):
+        _LOGGER.warning(
+            "small data set: %d shards for %d slots (--data.max_slots), so a miner gets at most %d at a time",
+            pages,
+            config.max_slots,
+            max_pages,
+        )
+    return max_pages
+
+
+def _needed_pages(page_tokens: int, config: Data, tokens: int) -> int:
+    """Return the pages that a slot needs for orders of `tokens` tokens, with a third more for pages below average."""
+    needed = -(-4 * tokens * (config.span or 1) // (3 * page_tokens))
+    return min(max(needed, _PAGES if config.windows else _PLANNED_PAGES), BOUNDS["max_pages"][1])
+
+
+def _default_span(source: PageSource, page_tokens: int, config: Data, order: int, seq_len: int, max_pages: int) -> int:
+    """Return the number of rounds for which a slot (miner) keeps its pages; `order`: windows of the largest order.
+
+    It is the number of rounds for which three quarters of a slot's pages would suffice if all had average size. So a
+    miner trains on most of the text that it fetches, an order mixes many pages, and the last quarter is a reserve for
+    pages below average size. With a fixed number of windows and pages of a few documents, it is 4, or less if the text
+    is small, or if a round needs more windows than a fourth of the pages have. Pages of `DOCUMENTS` are small and
+    cost little to read, so they too last at most 4 rounds.
+    """
+    if source.page_tokens == 0 and config.windows:
+        windows = max_pages * page_tokens // seq_len
+        return max(1, min(4, 4 * max_pages // (config.max_pages or _PAGES), windows // order))
+    windows = page_tokens * max(1, max_pages * 3 // 4) // seq_len
+    return min(max(1, windows // order), 4 if source.name == DOCUMENTS else BOUNDS["span"][1])

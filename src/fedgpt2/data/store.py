@@ -30,8 +30,6 @@ from fedgpt2.config import path_of
 from fedgpt2.errors import CorpusError, Reason, Refused
 from fedgpt2.system.storage.files import keep_to_owner, write_parts
 
-__all__ = ["Draft", "Store"]
-
 _LOCKS = 64  # lock files per kind; names that share a lock file are fetched one after the other
 _LONGEST_WAIT = 60.0  # seconds to wait for a lock; its holder may be suspended, or be waiting for a server
 _POLL_SECONDS = 0.05  # between two attempts to take a lock

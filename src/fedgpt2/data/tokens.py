@@ -19,8 +19,6 @@ from fedgpt2.model.tokenizer.base import Tokenizer, Tokens
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
 from fedgpt2.model.tokenizer.ref import TokenizerRef
 
-__all__ = ["TOKENS_VERSION", "TokenCache", "encode", "identity", "pack", "page_windows", "window_count", "with_begin"]
-
 TOKENS_VERSION = 1  # of the rules by which a page becomes tokens; it is part of the keys in the cache
 _MEASURED_PAGES = 16  # whose tokens are counted to estimate those of a page
 

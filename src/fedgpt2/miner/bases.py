@@ -20,15 +20,13 @@ from fedgpt2.model.lora.memory import least_bytes
 from fedgpt2.model.network import build_network
 from fedgpt2.model.pretrained.bases.fetching import BaseFetch, size_limit
 from fedgpt2.model.state import FlatState
-from fedgpt2.protocol.base_model import BaseOffer, BaseStatus
 from fedgpt2.protocol.identity.links import SCHEME
 from fedgpt2.protocol.messages import Order
+from fedgpt2.protocol.news import BaseOffer, BaseStatus
 from fedgpt2.protocol.public_detail import PublicDetail, public_detail
 from fedgpt2.reporting.observe.text import Phase
 from fedgpt2.types import Hotkey, ModelShape
 from fedgpt2.units import volume
-
-__all__ = ["Bases"]
 
 _RETRY_SECONDS = 60.0  # after a failure that the owner may have mended, such as a full disk
 _SILENT_SECONDS = 10.0  # without a request, after which another offer of the same validator replaces an attempt

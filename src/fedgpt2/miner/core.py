@@ -38,8 +38,6 @@ from fedgpt2.training.gradient.strategy import check_stop, for_batches
 from fedgpt2.training.optim.diloco import OwnWeights
 from fedgpt2.types import WorkId
 
-__all__ = ["HeadStart", "TrainingCore"]
-
 
 class HeadStart:
     """The part of an order that a miner has computed before the order arrived."""

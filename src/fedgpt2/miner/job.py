@@ -3,7 +3,7 @@
 Text and gradient are processed in threads, which end early when their stop event is set.
 
 In a duplex round (`Algorithm.patience`), the answer may overtake the update. The job then goes on receiving that
-update, and the work ahead (`miner.ahead`) applies it.
+update, and the work ahead (`miner.speculation`) applies it.
 """
 
 import asyncio
@@ -19,33 +19,34 @@ from msgspec.structs import replace
 from fedgpt2.batch import Batch
 from fedgpt2.errors import PeerError, Reason, Refused
 from fedgpt2.event_loop import off_loop
-from fedgpt2.miner.ahead import OvertakenUpdate, WorkAhead
 from fedgpt2.miner.core import HeadStart, TrainingCore
-from fedgpt2.miner.corpus import RecentData
-from fedgpt2.miner.inputs import OrderInputs
+from fedgpt2.miner.corpus import OrderPages, PageCache, RecentData
 from fedgpt2.miner.orders import Plan
-from fedgpt2.miner.pages import OrderPages, PageCache
 from fedgpt2.miner.site.core import Site, SiteCore
 from fedgpt2.miner.site.corpus import SiteFiles
-from fedgpt2.miner.speculation import ReadWindows, Speculation, Speculations
-from fedgpt2.miner.threads import in_thread, read_error
+from fedgpt2.miner.speculation import (
+    OvertakenUpdate,
+    ReadWindows,
+    Speculation,
+    Speculations,
+    WorkAhead,
+    in_thread,
+    read_error,
+)
 from fedgpt2.miner.work import AnswerEncoder, ComputeResult, Trainer
-from fedgpt2.miner.workspace import Workspace
+from fedgpt2.miner.workspace import OrderInputs, Workspace
 from fedgpt2.model.hardware import trim_heap_if_due
 from fedgpt2.model.state import FlatState
 from fedgpt2.network.link.blobs import Blob, Incoming
 from fedgpt2.network.link.download import Downloader
-from fedgpt2.network.link.shared.answers import SharedAnswers
 from fedgpt2.network.link.shared.bodies import SharedBody
+from fedgpt2.network.link.shared.channel import SharedAnswers
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import Accepted, Contribution, Envelope, Failure, Order
 from fedgpt2.protocol.public_detail import public_detail
 from fedgpt2.protocol.work_log import log_request
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.types import Digest
-
-__all__ = ["Job", "JobResult", "MinerContext"]
-
 
 _MAX_BUDGET = 86400.0  # maximum time for an order, in seconds
 _CHECK_SECONDS = 3.0  # limit for `Job.check_text`, which delays 100 Continue; the validator waits 5 s for that

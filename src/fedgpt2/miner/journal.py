@@ -22,8 +22,6 @@ from fedgpt2.system.storage.database import open_database
 from fedgpt2.system.storage.files import append_line, fsync_folder
 from fedgpt2.types import WorkId
 
-__all__ = ["OrderJournal"]
-
 _RECEIPTS_BYTES = 16 << 20  # maximum size of a file of receipts
 _MAX_RUNS = 10_000
 _MAX_TERMS = 100  # for each validator, so that none can push out the terms of another

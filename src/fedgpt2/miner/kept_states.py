@@ -22,8 +22,6 @@ from fedgpt2.model.hardware import physical_memory
 from fedgpt2.protocol.messages import Order, Receipt
 from fedgpt2.system.storage.files import disk_errors, write_parts
 
-__all__ = ["KeptStates"]
-
 _LOGGER = logging.getLogger(__name__)
 _MIN_ORDERS = 4  # of one validator whose states wait for a receipt, however large they are
 _MAX_ORDERS = 128  # while their states take at most `_MEMORY_SHARE`; a validator waits so many rounds for an upload

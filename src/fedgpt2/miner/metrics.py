@@ -11,8 +11,6 @@ from fedgpt2.miner.job import JobResult
 from fedgpt2.network.link.http_server import Server
 from fedgpt2.protocol.messages import Receipt
 
-__all__ = ["MinerMetrics"]
-
 _STATUSES = ("admitted", "refused", "failed")  # others count as `other`, else a validator could create any number
 
 

@@ -1,7 +1,7 @@
 """Check an order before anything is stored or allocated for it. No I/O.
 
 An order is a validator's request for a gradient. What it refers to arrives later: `miner.corpus` checks the manifest,
-which describes the text, and `state.replica` checks the weights.
+which describes the text, and `state` checks the weights.
 """
 
 from dataclasses import dataclass
@@ -24,7 +24,6 @@ from fedgpt2.training.buffers import miner_buffers, on_device
 from fedgpt2.training.codec import Codec
 from fedgpt2.types import ARCHITECTURES, MOST_LAYERS, MOST_WIDTH, Hotkey, ModelShape, Schema, WorkId
 
-__all__ = ["Plan", "answer_codec", "architectures", "check_order", "check_shape", "state_codec"]
 _MOST_SEQUENCES = 1 << 20  # of an order
 
 

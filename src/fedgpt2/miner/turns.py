@@ -14,8 +14,6 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-__all__ = ["Run", "Turns"]
-
 Run = tuple[str, str]
 """A validator's hotkey and the id of one of its runs."""
 

@@ -14,17 +14,14 @@ from fedgpt2.model.hardware import check_alive, first_line, out_of_memory, relea
 from fedgpt2.model.network import Network, build_network
 from fedgpt2.model.state import FlatState
 from fedgpt2.network.link.blobs import Blob
-from fedgpt2.network.link.shared.answers import SharedAnswers
+from fedgpt2.network.link.shared.channel import SharedAnswers
 from fedgpt2.protocol.messages import BlobRef, Contribution, Order
 from fedgpt2.protocol.public_detail import PublicDetail
-from fedgpt2.protocol.step_log import StepLog
-from fedgpt2.protocol.work_log import Sketches, log_request, with_log
+from fedgpt2.protocol.work_log import Sketches, StepLog, log_request, with_log
 from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.training.codec import Scratch
 from fedgpt2.training.gradient.strategy import Exact, Strategy
 from fedgpt2.types import ModelShape, WorkId
-
-__all__ = ["AnswerEncoder", "ComputeResult", "HonestEncoder", "KeptModel", "Trainer", "describe", "step_entries"]
 
 
 @dataclass(frozen=True)

@@ -18,10 +18,8 @@ from jaxtyping import Bool, Float32
 from torch import Tensor, nn
 
 from fedgpt2.batch import Batch, BatchLike
-from fedgpt2.model.device_batch import DeviceBatch
+from fedgpt2.model.loss import DeviceBatch
 from fedgpt2.model.network import Kernels, Network
-
-__all__ = ["Factors", "token_factors"]
 
 Factors = tuple[Float32[Tensor, "m i"], Float32[Tensor, "m o"]]
 

@@ -21,8 +21,6 @@ from fedgpt2.model.network import BatchReader, Network, RunBlock
 from fedgpt2.model.state import FlatState
 from fedgpt2.types import ModelShape
 
-__all__ = ["GPT2", "causal_attention", "initialise", "uniform_weights"]
-
 _QUERIES = 256  # queries per block; keys after the block's last query are masked, so they are skipped
 
 Visible = Bool[Tensor, "b 1 t t"]  # whether a query (row) may attend to a key (column); never to a later one

@@ -11,7 +11,6 @@ if TYPE_CHECKING:
     from fedgpt2.model.gpt2 import GPT2
     from fedgpt2.model.state import FlatState
 
-__all__ = ["ARCHITECTURE", "UNTIED"]
 
 UNTIED = '{"tie_word_embeddings":false}'  # the options of a GPT-2 whose output head is not its embedding
 _ACTIVATION_BYTES = 64  # that a block saves for the backward pass, per token and unit of width

@@ -12,6 +12,7 @@ import os
 import platform
 import re
 import resource
+import subprocess
 import sys
 import time
 import traceback
@@ -27,36 +28,7 @@ import torch.distributed as dist
 
 from fedgpt2.errors import DeviceError, UsageError
 from fedgpt2.event_loop import renew_threads
-from fedgpt2.model import nvidia
 from fedgpt2.system.storage.mps import one_at_a_time, serialise
-
-__all__ = [
-    "INTERPRETER_BYTES",
-    "NO_GPU",
-    "check_alive",
-    "device_errors",
-    "first_line",
-    "gradient_precision",
-    "held_memory",
-    "keep_freed_memory",
-    "native_precision",
-    "out_of_memory",
-    "peak_memory",
-    "physical_memory",
-    "prepare",
-    "release_memory",
-    "resolve",
-    "route_fp32",
-    "select",
-    "set_threads",
-    "supports_bf16",
-    "total_memory",
-    "trim_heap_if_due",
-    "usable_cores",
-    "usable_memory",
-    "why_dead",
-    "why_no_gpu",
-]
 
 INTERPRETER_BYTES = 700_000_000  # of Python with torch
 NO_GPU = "this machine has no GPU"
@@ -124,8 +96,8 @@ def resolve(device: str) -> torch.device:
         return torch.device("mps", 0)  # as tensors name it
     if kind != "cuda" or (colon and not (index.isascii() and index.isdigit())):
         raise UsageError(f"--device {device}: not a device; one of cpu, cuda, cuda:N, mps")
-    count = nvidia.count()
-    if not count and (cause := nvidia.why_none()):
+    count = cuda_count()
+    if not count and (cause := why_no_cuda()):
         raise DeviceError(f"--device {device}: {cause}, or use --device cpu")
     local_rank = int(dist.get_node_local_rank(0)) if count else 0  # number of this process on this machine
     if index and local_rank:
@@ -144,11 +116,11 @@ def why_no_gpu() -> str:
 
     Raises DeviceError if torchrun has started more processes than there are GPUs.
     """
-    if nvidia.count():
+    if cuda_count():
         return why_dead(resolve("cuda"))
     if torch.backends.mps.is_available():
         return "the GPU of a Mac is used only with --device mps"
-    return nvidia.why_none() or NO_GPU
+    return why_no_cuda() or NO_GPU
 
 
 def first_line(error: BaseException) -> str:
@@ -179,7 +151,7 @@ def why_dead(device: torch.device) -> str:
             torch.ones(1, device=device).add_(1).item()
     except RuntimeError as error:
         if "no kernel image" in str(error):
-            return nvidia.why_no_kernels(device)
+            return why_no_kernels(device)
         if not out_of_memory(error):
             remedy = "start the program again; if that fails too, check the GPU and its driver"
             return f"{device} no longer computes ({first_line(error)}): {remedy}"
@@ -404,3 +376,89 @@ def route_fp32() -> None:
     error = float(((a @ a).double() - exact).norm() / exact.norm())
     if error > 1e-5:  # 4e-7 in fp32, 2e-3 in bf16
         switch.fp32_precision = before
+
+
+# --- Say why torch cannot use an NVIDIA GPU, and which build of torch can.
+# PyPI's torch is built for CUDA 13, which has no kernels for GPUs below compute capability 7.5 (GTX 10xx, V100) and
+# needs driver 580. With an older driver torch sees no GPU at all, so these functions ask the driver's own program.
+
+_LEAST_DRIVER = {12: 525, 13: 580}  # by CUDA's major version; from the release notes of NVIDIA's toolkit
+# The capabilities that each of PyTorch's builds runs on, oldest CUDA first; from PYTORCH_RELEASES_CODE_CC in torch.cuda
+_BUILDS = {"12.6": (5.0, 9.0), "12.9": (7.5, 12.1), "13.0": (7.5, 12.1), "13.2": (7.5, 12.1)}
+_TORCH = "2.13.0"  # has all these builds; 2.15 has dropped that for CUDA 12.6
+_SMI_SECONDS = 20
+
+
+def cuda_count() -> int:
+    """Count the GPUs that torch sees. Without torch's warning about the driver: `why_none` says it in one line."""
+    with warnings.catch_warnings(action="ignore"):
+        return torch.cuda.device_count() if torch.cuda.is_available() else 0
+
+
+def has_kernels(device: torch.device) -> bool:
+    """Whether this torch is built for the GPU, as far as its compute capability tells. It opens no context there."""
+    with warnings.catch_warnings(action="ignore"):
+        major, minor = torch.cuda.get_device_capability(device)
+    least, most = _BUILDS.get(torch.version.cuda or "", (math.inf, 0.0))
+    return least <= major + minor / 10 <= most
+
+
+def free_memory(device: torch.device) -> int | None:
+    """Return the free bytes of a GPU by the driver, without a context, which would keep some; None if unknown."""
+    uuid = getattr(torch.cuda.get_device_properties(device), "uuid", "")
+    mebibytes = _ask("memory.free", f"--id=GPU-{uuid}").removesuffix(" MiB")
+    return int(mebibytes) << 20 if mebibytes.isdecimal() else None
+
+
+def why_no_cuda() -> str:
+    """Return why torch sees no GPU although the driver does, with advice; empty if the driver sees none either."""
+    driver = _ask("driver_version").partition(".")[0]
+    if not driver.isdecimal():
+        return ""
+    reported = _ask("compute_cap")  # unknown to drivers before 510
+    capability = float(reported) if reported.replace(".", "", 1).isdecimal() else None
+    advice = _advice(capability, int(driver))
+    if torch.version.cuda is None:
+        return f"torch {torch.__version__} is built without CUDA; {advice}"
+    least = _least_driver(torch.version.cuda)
+    if int(driver) < least:
+        return f"the NVIDIA driver {driver} is too old for this torch, which needs {least}; {advice}"
+    return "CUDA finds no GPU although nvidia-smi does; check CUDA_VISIBLE_DEVICES, or restart the machine"
+
+
+def why_no_kernels(device: torch.device) -> str:
+    """Return, with advice, that this torch has no kernels for the GPU `device`."""
+    with warnings.catch_warnings(action="ignore"):
+        name = torch.cuda.get_device_name(device)
+        major, minor = torch.cuda.get_device_capability(device)
+    advice = _advice(major + minor / 10, _least_driver(torch.version.cuda or ""))
+    return f"torch {torch.__version__} has no kernels for the {name} (compute capability {major}.{minor}); {advice}"
+
+
+def _advice(capability: float | None, driver: int) -> str:
+    """Name the build of torch for a GPU of `capability` (None: unknown), and a newer driver if it needs one."""
+    builds = [cuda for cuda, (least, most) in _BUILDS.items() if capability is None or least <= capability <= most]
+    if not builds:
+        return "look for a build that supports it at https://pytorch.org/get-started/locally"
+    build = "cu" + builds[0].replace(".", "")
+    step = f"enter `pip install torch=={_TORCH}+{build} --extra-index-url https://download.pytorch.org/whl/{build}`"
+    if Path(sys.prefix).parent.name.startswith("archive-v"):  # an environment in uv's cache, which pip does not reach
+        step = f"start uvx with `--torch-backend {build}`"
+    least = _least_driver(builds[0])
+    return step if driver >= least else f"install driver {least} or later, and {step}"
+
+
+def _least_driver(cuda: str) -> int:
+    """Return the oldest driver for a version of CUDA such as "13.0"; for an unknown version, that of the newest."""
+    major = cuda.partition(".")[0]
+    return _LEAST_DRIVER.get(int(major or 0), max(_LEAST_DRIVER.values()))
+
+
+def _ask(field: str, *options: str) -> str:
+    """Return what nvidia-smi says about the first GPU; empty if there is no such program, driver, GPU or field."""
+    command = ["nvidia-smi", f"--query-gpu={field}", "--format=csv,noheader", *options]
+    try:
+        answer = subprocess.run(command, capture_output=True, text=True, timeout=_SMI_SECONDS, check=True)  # noqa: S603
+    except (OSError, subprocess.SubprocessError):
+        return ""
+    return answer.stdout.partition("\n")[0].strip()

@@ -12,19 +12,6 @@ import torch
 from jaxtyping import Float, Int
 from torch import Tensor
 
-__all__ = [
-    "CHUNK",
-    "FROZEN_ROWS",
-    "Check",
-    "Softmax",
-    "TrainedRows",
-    "head_loss",
-    "log_likelihood",
-    "logits_width",
-    "new_sum",
-    "softmax_gradient",
-]
-
 Check = Callable[[], None]  # called often during a computation; raises an exception to end it
 Softmax = Callable[[Tensor, Tensor, Tensor | None], tuple[Tensor, Tensor]]  # a function like `softmax_gradient`
 

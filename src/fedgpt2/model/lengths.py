@@ -3,8 +3,6 @@
 from fedgpt2.model.lora.memory import base_bytes, pass_bytes
 from fedgpt2.types import ModelShape
 
-__all__ = ["longest_on", "longest_within"]
-
 _TILE = 32  # tokens
 _PARAMETER_BYTES = 20  # in fp32: the weight, its average, its gradient, and AdamW's two moments
 

@@ -4,33 +4,86 @@ Letters in shapes: b or n windows of l = t + 1 tokens; the model reads the first
 """
 
 import contextlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
+from itertools import accumulate, pairwise
+from typing import NamedTuple, TypeVar
 
 import numpy as np
 import torch
 from jaxtyping import Float, Int, Shaped
 from torch import Tensor
+from torch.nn.utils.rnn import pad_sequence
 
 from fedgpt2.batch import Batch, BatchLike
 from fedgpt2.errors import UsageError
-from fedgpt2.model.device_batch import DeviceBatch
 from fedgpt2.model.head import Check, new_sum
 from fedgpt2.model.network import Kernels, Network
 from fedgpt2.model.state import FlatState
 
-__all__ = [
-    "add_gradient",
-    "arithmetic",
-    "dtype_of",
-    "mean_loss",
-    "part_losses",
-    "part_sizes",
-    "to_tokens",
-    "window_loss",
-    "without_overflow",
-]
+# --- A `Batch` on the model's device.
+# Which tokens are targets is worked out on the host. A boolean index on a GPU would make the host wait for its size.
+# Letters in shapes: b sequences of l = t + 1 tokens, m targets.
+
+
+@dataclass(frozen=True, eq=False)
+class DeviceBatch:
+    """The tensors of a batch. Plain text has only `tokens`."""
+
+    tokens: Int[Tensor, "b l"]
+    positions: Int[Tensor, "b t"] | None = None  # of the tokens read, each within its document
+    places: Int[Tensor, " m"] | None = None  # those of the b * t predictions that count, ascending
+    counts: Sequence[int] = ()  # how many of the `places` each sequence has
+
+    @classmethod
+    def of(cls, batch: Batch, device: torch.device) -> "DeviceBatch":
+        """Copy a batch to `device`, in one transfer."""
+        if not batch.is_masked:
+            return cls(torch.from_numpy(batch.tokens.astype(np.int64)).to(device))
+        arrays = [batch.tokens, batch.positions, np.flatnonzero(batch.loss_mask)]
+        joined = torch.from_numpy(np.concatenate(arrays, axis=None, dtype=np.int64)).to(device)
+        tokens, positions, places = torch.split(joined, [each.size for each in arrays])
+        counts = batch.loss_mask.sum(1).tolist()
+        return cls(tokens.view(len(batch), -1), positions.view(len(batch), -1), places, counts)
+
+    def __len__(self) -> int:
+        """Return the number of sequences."""
+        return len(self.tokens)
+
+    @property
+    def seq_len(self) -> int:
+        """See `Batch`."""
+        return self.tokens.shape[1] - 1
+
+    @property
+    def is_masked(self) -> bool:
+        """See `Batch`."""
+        return self.places is not None
+
+    @property
+    def n_targets(self) -> int:
+        """See `Batch`."""
+        return sum(self.counts) if self.is_masked else len(self) * self.seq_len
+
+    def at_targets(self, values: Shaped[Tensor, "b t *rest"]) -> Tensor:
+        """Return the values of the predictions that count, [1, m, ...]; for plain text, `values` as they are."""
+        return values if self.places is None else values.flatten(0, 1).index_select(0, self.places)[None]
+
+    def split(self, sizes: int | Sequence[int]) -> Iterator["DeviceBatch"]:
+        """Yield consecutive sequences, as `torch.split` does."""
+        bounds = [*range(0, len(self), sizes), len(self)] if isinstance(sizes, int) else [0, *accumulate(sizes)]
+        before = [0, *accumulate(self.counts)]
+        for first, end in pairwise(bounds):
+            tokens = self.tokens[first:end]
+            if self.positions is None or self.places is None:
+                yield DeviceBatch(tokens)
+            else:
+                places = self.places[before[first] : before[end]] - first * self.seq_len
+                yield DeviceBatch(tokens, self.positions[first:end], places, self.counts[first:end])
+
+
+# --- loss ---
 
 L = TypeVar("L", float, list[float])
 
@@ -173,3 +226,74 @@ def dtype_of(precision: str) -> torch.dtype:
     if precision not in _DTYPES:
         raise UsageError(f"--gradient.precision {precision}: one of auto, bf16, fp32, fp16")
     return _DTYPES[precision]
+
+
+# --- The log-likelihood of continuations, from which benchmarks such as LAMBADA and HellaSwag are computed.
+
+_BATCH_TOKENS = 1024  # in one forward pass, unless one window is longer; their logits take at most 200 MB
+
+
+class Likelihood(NamedTuple):
+    """How likely a model finds a continuation."""
+
+    log_probability: float  # nats, summed over its tokens
+    greedy: bool  # whether each of its tokens is the most likely one
+
+
+class _Window(NamedTuple):
+    pair: int  # the number of the pair that it is from
+    tokens: list[int]  # the model reads all but the last
+    scored: int  # how many tokens at its end belong to the continuation
+
+
+def likelihoods(
+    model: Network,
+    pairs: Sequence[tuple[Sequence[int], Sequence[int]]],
+    progress: Callable[[float], None] = lambda _share: None,
+) -> list[Likelihood]:
+    """Score each pair of a context (at least one token) and its continuation.
+
+    A context that is too long loses its beginning. A continuation that is too long is scored in parts of `block_size`
+    tokens. `progress` gets the share of the work that is done, from 0 to 1.
+    """
+    windows = [window for i, pair in enumerate(pairs) for window in _windows(i, *pair, model.shape.block_size)]
+    found, done, total = [Likelihood(0.0, True)] * len(pairs), 0, sum(len(window.tokens) for window in windows)
+    for batch in _batches(windows):
+        for window, part in zip(batch, _score(model, batch), strict=True):
+            before = found[window.pair]
+            found[window.pair] = Likelihood(
+                before.log_probability + part.log_probability, before.greedy and part.greedy
+            )
+            done += len(window.tokens)
+        progress(done / total)
+    return found
+
+
+def _windows(pair: int, context: Sequence[int], continuation: Sequence[int], most: int) -> Iterator[_Window]:
+    tokens = [*context, *continuation]
+    for first in range(len(context), len(tokens), most):
+        end = min(first + most, len(tokens))
+        yield _Window(pair, tokens[max(0, end - most - 1) : end], end - first)
+
+
+def _batches(windows: Sequence[_Window]) -> Iterator[list[_Window]]:
+    """Yield windows of similar lengths, so that little is padded; the longest first, as they need the most memory."""
+    ordered, first = sorted(windows, key=lambda window: -len(window.tokens)), 0
+    while first < len(ordered):
+        count = max(1, _BATCH_TOKENS // len(ordered[first].tokens))
+        yield ordered[first : first + count]
+        first += count
+
+
+@torch.no_grad()
+def _score(model: Network, batch: Sequence[_Window]) -> Iterator[Likelihood]:
+    """Score the windows. Attention is causal, so padding at their ends changes nothing before it."""
+    tokens = pad_sequence([torch.tensor(window.tokens) for window in batch], batch_first=True).to(model.device)
+    ends, counts = torch.tensor([[len(window.tokens) - 1, window.scored] for window in batch]).T[:, :, None]
+    positions = torch.arange(tokens.shape[1] - 1)
+    scored = ((ends - counts <= positions) & (positions < ends)).to(model.device)
+    logits, targets = model.logits(model(tokens[:, :-1])[scored]), tokens[:, 1:][scored]  # the head only where needed
+    chosen = (logits.gather(1, targets[:, None])[:, 0] - logits.logsumexp(1)).cpu().double()
+    best, sizes = (logits.argmax(1) == targets).cpu(), [window.scored for window in batch]
+    for log_probabilities, greedy in zip(torch.split(chosen, sizes), torch.split(best, sizes), strict=True):
+        yield Likelihood(float(log_probabilities.sum()), bool(greedy.all()))

@@ -31,8 +31,6 @@ from fedgpt2.model.head import (
 from fedgpt2.model.state import FlatState
 from fedgpt2.types import ModelShape, architecture_of
 
-__all__ = ["BatchReader", "Kernels", "Network", "Reader", "RunBlock", "build_network", "random_weights"]
-
 RunBlock = Callable[..., Tensor]  # (block, x, **its other arguments): applies it to hidden states x, [b, t, c]
 Reader = Callable[[Tensor], Tensor]  # the next tokens of a text, [t] -> the hidden state of the last one, [1, c]
 

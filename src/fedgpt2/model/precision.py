@@ -15,11 +15,8 @@ from jaxtyping import Float, Int
 from torch import Tensor
 
 from fedgpt2.batch import Batch
-from fedgpt2.model.device_batch import DeviceBatch
-from fedgpt2.model.loss import to_tokens, window_loss
+from fedgpt2.model.loss import DeviceBatch, to_tokens, window_loss
 from fedgpt2.model.network import Kernels, Network
-
-__all__ = ["Finding", "forgetting", "measure_precision"]
 
 # An exact check needs 0.99 between two rounded gradients, and GPT-2's error varies threefold between texts.
 _LEAST_COSINE = 0.999

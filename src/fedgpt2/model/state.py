@@ -20,8 +20,6 @@ from torch import Tensor
 
 from fedgpt2.types import Schema
 
-__all__ = ["FlatState", "blocks", "device_norm", "device_of", "sum_products"]
-
 _BLOCK_VALUES = 1 << 21  # values of a block, all vectors together: 8 MiB, which stay in the CPU's cache
 _DEVICE_VALUES = 1 << 25  # the same on other devices: 128 MiB, for fewer kernel launches
 _MIN_PIECES = 2  # fewest pieces of each vector in a block, however many vectors there are

@@ -15,8 +15,6 @@ from fedgpt2.errors import UsageError
 from fedgpt2.model_spec import ModelSpec
 from fedgpt2.types import ModelShape
 
-__all__ = ["HEAD", "TEXT_MODEL", "StoredTensors", "open_tensors", "published_name"]
-
 _LOGGER = logging.getLogger(__name__)
 
 HEAD = "lm_head.weight"  # the other name of a tied embedding

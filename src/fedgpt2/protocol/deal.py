@@ -8,8 +8,6 @@ from typing import Annotated, NamedTuple
 
 from msgspec import Meta, Struct
 
-__all__ = ["Deal", "Deck", "Range", "Ranges", "count_sequences", "joined", "split"]
-
 _Natural = Annotated[int, Meta(ge=0, le=2**53 - 1)]
 
 

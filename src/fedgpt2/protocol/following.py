@@ -14,27 +14,6 @@ from fedgpt2.errors import ProtocolError
 from fedgpt2.protocol.messages import PROTOCOL_VERSION, BlobRef, Envelope, Hex64, Line, Message, Natural, Word
 from fedgpt2.types import Digest
 
-__all__ = [
-    "FOLLOWER_PROTOCOL",
-    "TLS_FAILED",
-    "Charge",
-    "CheckpointStatement",
-    "Exchange",
-    "Mandate",
-    "PastRound",
-    "PastRounds",
-    "Progress",
-    "Report",
-    "RoundDetails",
-    "RoundStatement",
-    "RunStatement",
-    "Served",
-    "Standing",
-    "Testimony",
-    "decode_details",
-    "statement_digest",
-]
-
 # Leader and followers need the same number. Raise it if a message changes, or the step that follows from a round.
 FOLLOWER_PROTOCOL = 2
 TLS_FAILED = "tls=failed"  # ends the query of a follower that has tried TLS in vain

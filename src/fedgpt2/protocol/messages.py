@@ -15,36 +15,6 @@ from fedgpt2.protocol.deal import Range, count_sequences, joined, split
 from fedgpt2.protocol.terms import NO_TERM, Term
 from fedgpt2.types import ModelShape
 
-__all__ = [
-    "MANIFEST_CODEC",
-    "MAX_UPDATES",
-    "NO_RUN",
-    "NO_WEIGHTS_YET",
-    "PAGE_CODEC",
-    "PROTOCOL_VERSION",
-    "READS_EXT",
-    "REQUIRED_CODEC",
-    "ROUNDED_CODEC",
-    "STRATEGY",
-    "Accepted",
-    "Assignment",
-    "BlobRef",
-    "Caps",
-    "Contribution",
-    "Download",
-    "DownloadStatus",
-    "Envelope",
-    "Failure",
-    "Info",
-    "Lack",
-    "Order",
-    "Receipt",
-    "RefusalBody",
-    "WorkStatus",
-    "decode",
-    "encode",
-]
-
 NO_WEIGHTS_YET = "the state was not there by the deadline"  # a receipt's detail, which the miner recognises
 PROTOCOL_VERSION = 1
 STRATEGY = "mean_gradient"  # what an order asks for: the mean gradient over the assigned text

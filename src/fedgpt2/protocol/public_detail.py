@@ -9,8 +9,6 @@ from enum import StrEnum
 
 from fedgpt2.errors import BaseUnavailableError, FedGPT2Error, PeerError, Reason, WrongBaseError, printable
 
-__all__ = ["PublicDetail", "public_detail"]
-
 _SHARE = "start the validator with --data.share"
 
 

@@ -10,20 +10,6 @@ from msgspec import Struct
 from fedgpt2.errors import ProtocolError
 from fedgpt2.protocol.messages import Hex64, Natural, Order, Word
 
-__all__ = [
-    "HELLO_REQUEST",
-    "Body",
-    "Candidate",
-    "Copied",
-    "Draft",
-    "Gradient",
-    "Hello",
-    "Note",
-    "Reply",
-    "Weights",
-    "decode_note",
-]
-
 HELLO_REQUEST = ("GET", "/v1/shared")  # the method and path that `Hello` signs; no HTTP server has this route
 
 

@@ -16,23 +16,6 @@ from msgspec import UNSET, Meta, Struct
 from fedgpt2.errors import MinerFault, ProtocolError, Reason
 from fedgpt2.protocol.messages import Hex64, Line, Message, Natural, Order, Word
 
-__all__ = [
-    "DOCUMENT_BYTES",
-    "MAX_STEPS",
-    "MOST_HELD_OUT",
-    "Ask",
-    "Count",
-    "Done",
-    "Lengths",
-    "Losses",
-    "Schedule",
-    "SiteRequest",
-    "Size",
-    "Terms",
-    "check_targets",
-    "site_request",
-]
-
 DOCUMENT_BYTES = 4096  # most of the answer to a question
 MOST_HELD_OUT = 4096  # sequences that a site offers for validation
 MAX_STEPS = 1024  # of a protected run
@@ -63,7 +46,7 @@ class Schedule(Struct, frozen=True, kw_only=True):
 
     steps_per_epoch: _Count  # each row has one of them, the same in every epoch
     fresh: _Factors  # for each step, the factor of its own noise
-    tied: _Factors  # the factor with which it takes back that of the step before; see `training.privacy.noise`
+    tied: _Factors  # the factor with which it takes back that of the step before; see `training.privacy.recipe`
     batch: Annotated[float, Meta(ge=1, le=1e12)]  # by which every site divides its sum: the mean rows of a site's step
 
     def __post_init__(self) -> None:

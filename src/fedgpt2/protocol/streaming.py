@@ -10,19 +10,6 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from fedgpt2.errors import ProtocolError
 from fedgpt2.protocol.messages import Order
 
-__all__ = [
-    "BITS",
-    "BLOCK",
-    "FRAGMENTS",
-    "LEAVING",
-    "LEAVING_SECONDS",
-    "STREAMING",
-    "Fragment",
-    "OptimizerName",
-    "StreamRequest",
-    "stream_request",
-]
-
 STREAMING = "streaming"  # `Order.strategy`; a miner that offers it also knows the codecs of all fragments
 BLOCK = 64  # consecutive weights that belong to the same fragment, and share a scale
 FRAGMENTS = 6  # into which the planner divides the weights; an order may name another number

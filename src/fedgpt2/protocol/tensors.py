@@ -22,22 +22,6 @@ from blake3 import blake3
 from fedgpt2.errors import ProtocolError, Reason
 from fedgpt2.types import Digest, Schema, WorkId
 
-__all__ = [
-    "ITEM_BYTES",
-    "PREFIX",
-    "Layout",
-    "blob_digest",
-    "data_bytes",
-    "header_length",
-    "metadata",
-    "model_digest",
-    "names",
-    "read_header",
-    "with_metadata",
-    "work_id",
-    "write_header",
-]
-
 ITEM_BYTES: Mapping[str, int] = {"F32": 4, "BF16": 2, "U8": 1}  # dtype in safetensors -> bytes of a value
 PREFIX = 8  # bytes before the JSON header; they hold its length
 _SURROGATE = re.compile("[\ud800-\udfff]")  # JSON can escape half a character, which is no text

@@ -9,8 +9,6 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-__all__ = ["MOST_VALIDATORS", "NO_TERM", "Term"]
-
 MOST_VALIDATORS = 16
 
 

@@ -1,11 +1,11 @@
-"""Tell whether two programs run on the same machine. A loopback address does not: it may be a tunnel's end."""
+"""What a program asks of its machine: whether another runs on it too, and to open a web page."""
 
 import hashlib
 import socket
+import threading
+import webbrowser
 from contextlib import suppress
 from pathlib import Path
-
-__all__ = ["machine_proof"]
 
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
@@ -19,3 +19,11 @@ def _identity() -> str:
     with suppress(OSError):  # only Linux has the file
         return _BOOT_ID.read_text(encoding="ascii").strip()
     return socket.gethostname()
+
+
+# --- Open a page in the user's web browser.
+
+
+def browse(address: str) -> None:
+    """Open `address` in a web browser. Some browsers return only when they end, so a thread waits for them."""
+    threading.Thread(target=webbrowser.open, args=(address,), daemon=True).start()

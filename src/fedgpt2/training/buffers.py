@@ -1,6 +1,6 @@
 """Tables of the memory that a program keeps from round to round, and the table of a miner.
 
-Estimates of memory add up such a table. The validator's is in `validator.step.device_needs`. `model.lora.memory` has
+Estimates of memory add up such a table. The validator's is in `validator.step.device_needs`. `model.lora.spec` has
 what a frozen base and a pass through it need, and `validator.run.length` the rule of thumb for a sequence's length.
 """
 
@@ -10,8 +10,6 @@ from typing import NamedTuple
 from fedgpt2.training.algorithms.base import Algorithm
 from fedgpt2.training.codec import decoded_bytes
 from fedgpt2.types import Schema
-
-__all__ = ["Buffer", "Buffers", "miner_buffers", "on_device", "on_host", "saved_bytes"]
 
 
 class Buffer(NamedTuple):

@@ -1,7 +1,8 @@
 """The validator: it holds the model and the only optimizer, and runs the rounds.
 
-`round` shows a round on one page. The modules beside it hold the parts of a running validator (`context`), and give
-their values to the steps. These are in the subpackages, each of which imports only from those above it:
+`program` leads from the settings to the end. `startup` opens a run and builds its `context`, `training_loop` runs the
+rounds of a `mode`, and `ending` has the duties of the end. `round` shows a round with miners on one page. Its steps are
+in the subpackages, each of which imports only from those above it:
 
     aggregation  the robust combination of the contributions
     ranking      pay and trust, from the findings of the audits
@@ -10,6 +11,6 @@ their values to the steps. These are in the subpackages, each of which imports o
     step         admission of the contributions, the loss gate, the optimizer's step, and the validation loss
     run          the run's directory, settings and notices
     miners       the exchange of orders and contributions
-    direct       the rounds of `fedgpt2 train` while it works alone
+    sites        the start and the mode of a run with sites
     followers    validators that check a leader, and take over from it
 """

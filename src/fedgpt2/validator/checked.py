@@ -7,16 +7,18 @@ from contextlib import suppress
 from fedgpt2.errors import SetupError
 from fedgpt2.event_loop import Stop, Stopped, cancel_all, off_loop, until_stopped
 from fedgpt2.reporting.ledger.stored_end import EndCause, StoredEnd
+from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.exact_checks import pull_states
 from fedgpt2.validator.leading import Leading
-from fedgpt2.validator.miners.outage import NoGradientError
+from fedgpt2.validator.miners.ports import addresses_of
+from fedgpt2.validator.miners.time_limit import NoGradientError
 from fedgpt2.validator.mode import Finish, Mode, PendingRound, Turn, store_attempt
 from fedgpt2.validator.ordering import await_own_miners
 from fedgpt2.validator.ranking.table import doubts_in
 from fedgpt2.validator.round import JudgedRound, lead_round, take_step
 from fedgpt2.validator.round_state import Decided, RoundState
-from fedgpt2.validator.shared_gpu import reserve_for_rounds
+from fedgpt2.validator.step.training import has_room_for_miner, reserve_memory
 
 _RETURN_SECONDS = 10.0  # after a restart, for the miners with unsent steps to connect; they try every 4 seconds
 _POLL_SECONDS = 0.5
@@ -27,6 +29,7 @@ _Leading = asyncio.Task[tuple[Leading, Decided]]  # a round up to its step
 class CheckedRounds(Mode):
     """Rounds with any miners. A signal leaves the round in progress running, for `close` or `abandon`."""
 
+    first_wait = "looking for miners"
     _leading: _Leading | None = None
 
     @property
@@ -116,3 +119,32 @@ async def _await_unsent(ctx: RunContext) -> None:
         if {miner.hotkey for miner in ctx.collector.miners}.issuperset(ctx.workload.unsent):
             return
         await asyncio.sleep(_POLL_SECONDS)
+
+
+# --- Prepare a validator's GPU for a miner beside it, and suggest one if there is room.
+
+_MAX_SHARING = 4  # miners; beside more, a shared GPU delays the validator by more than it adds (docs/results.md)
+
+
+async def reserve_for_rounds(ctx: RunContext) -> None:
+    """Take the GPU memory that the rounds will need, if a miner on this machine could otherwise take it first."""
+    if _may_share_gpu(ctx):
+        await off_loop(reserve_memory, ctx.training, len(addresses_of(ctx.config)))
+
+
+async def suggest_sharing(ctx: RunContext, miners: int, observer: Observer) -> None:
+    """Say so if a further miner would fit on the validator's GPU, and help a run with so many `miners`."""
+    device = ctx.training.weights.device
+    would_gain = miners <= _MAX_SHARING
+    if would_gain and _may_share_gpu(ctx) and await off_loop(has_room_for_miner, ctx.config, device):
+        observer.notice(
+            f"{device} has room for a miner too: start a further one with --device {device}, on a port of --axons; "
+            "sharing a GPU is untested on a real card"
+        )
+
+
+def _may_share_gpu(ctx: RunContext) -> bool:
+    """Whether the validator has a GPU, and lists only miners on its machine. `train` places its miners itself."""
+    if ctx.training.weights.device.type != "cuda" or ctx.directory.direct or ctx.config.axons.own or not ctx.timed:
+        return False
+    return bool(ctx.config.axons.addresses) and all(address.loopback for address in addresses_of(ctx.config))

@@ -21,13 +21,10 @@ from msgspec.structs import replace
 from fedgpt2.event_loop import Stopped, off_loop, until_stopped
 from fedgpt2.reporting.ledger.stored_end import EndCause, RunEnd, StoredEnd, complete_end, record_end, store_outcome
 from fedgpt2.reporting.observe.observer import Observer
-from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.context import RunContext, run_end
 from fedgpt2.validator.exact_checks import fetch_states
 from fedgpt2.validator.judging import evaluate_latest
 from fedgpt2.validator.mode import Turn
-from fedgpt2.validator.parts import run_end
-
-__all__ = ["LastRounds", "Recipients", "end_run"]
 
 
 class LastRounds(Protocol):

@@ -14,40 +14,32 @@ from fedgpt2.event_loop import Stop, Stopped, off_loop
 from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.protocol.messages import Receipt
 from fedgpt2.protocol.round_record import Evidence, RoundRecord
-from fedgpt2.reporting.ledger.statements import Signed
-from fedgpt2.reporting.ledger.stop_losses import read_stop_losses, store_stop_loss
-from fedgpt2.reporting.ledger.stored_end import EndCause
+from fedgpt2.reporting.ledger.hash_chain import Signed
+from fedgpt2.reporting.ledger.stored_end import EndCause, read_stop_losses, store_stop_loss
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.text import loss as loss_text
 from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.types import Hotkey, Trust, WorkId
 from fedgpt2.validator.aggregation.registry import rule_of
-from fedgpt2.validator.audit.budget import is_unaudited
-from fedgpt2.validator.audit.friends import trusts_friends
-from fedgpt2.validator.audit.logs.checks import is_exact
+from fedgpt2.validator.audit.budget import is_unaudited, trusts_friends
+from fedgpt2.validator.audit.logs import is_exact
 from fedgpt2.validator.audit.measuring import MeasuredRound
 from fedgpt2.validator.audit.meters import measure
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.exact_checks import settle_checks
 from fedgpt2.validator.plan.schedule import Position, evaluation_due, evaluation_tokens
-from fedgpt2.validator.ranking.registry import rule_named
-from fedgpt2.validator.ranking.table import Table, advance, doubts_in, encode_ranks, pays_by_period, trust_in
-from fedgpt2.validator.ranking.verified.credit import period_by_rounds
+from fedgpt2.validator.ranking.table import (
+    Table,
+    advance,
+    doubts_in,
+    encode_ranks,
+    pays_by_period,
+    rule_named,
+    trust_in,
+)
+from fedgpt2.validator.ranking.verified.account import period_by_rounds
 from fedgpt2.validator.round_state import Aggregated, Decided, RoundState, Stepped
 from fedgpt2.validator.run.summary import Knowledge, summary_after
-
-__all__ = [
-    "commit_round",
-    "evaluate_latest",
-    "evaluate_round",
-    "initial_loss",
-    "is_evaluated",
-    "measure_round",
-    "note_chores",
-    "note_round",
-    "table_before",
-    "trust_of",
-]
 
 _FULL_TRUST = Trust(proven=True, history=1.0, is_host=True)
 _SAMPLE_SECONDS = 60.0  # between two texts that the model writes, if the device could train meanwhile

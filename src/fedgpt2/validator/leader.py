@@ -1,45 +1,93 @@
 """The start of a validator that leads its run: its data set, its ports, its miners, and those who get its model."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, nullcontext
 from dataclasses import dataclass, field, replace
 
+import torch
 from msgspec import structs
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.corpus import Tokenised, local
 from fedgpt2.data.dataset import DataSet
 from fedgpt2.event_loop import Stop, off_loop, until_stopped
-from fedgpt2.model.hardware import resolve
+from fedgpt2.model.hardware import peak_memory, resolve
 from fedgpt2.model.pretrained.extras import Papers
 from fedgpt2.network.chain.subnet import Subnet, repeat
 from fedgpt2.network.link.mirror import Mirror, open_store
 from fedgpt2.network.link.reverse import ReverseListener
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.reporting.ledger.stop_losses import read_stop_losses
+from fedgpt2.reporting.ledger.stored_end import RunEnd, read_stop_losses
 from fedgpt2.reporting.observe.observer import Both, Observer
 from fedgpt2.reporting.observe.text import Phase, announced, report_progress
 from fedgpt2.reporting.observe.view import DETAILS_FILE, RunView
 from fedgpt2.system.storage.files import write_durably
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.miners.collector import Collector
+from fedgpt2.validator.context import RunContext, run_start
+from fedgpt2.validator.ending import Recipients
+from fedgpt2.validator.miners.collector import ALONE, Collector, Tenure
 from fedgpt2.validator.miners.connections import CheckSeat, connected_miners
 from fedgpt2.validator.miners.discovery import Discovery
-from fedgpt2.validator.miners.epoch_pay import EpochPay, open_epoch_pay
-from fedgpt2.validator.miners.payment import Payment
+from fedgpt2.validator.miners.epoch_pay import EpochPay, Payment, open_epoch_pay
 from fedgpt2.validator.miners.ports import addresses_of, forwarding_line, open_listener
-from fedgpt2.validator.miners.tenure import ALONE, Tenure
 from fedgpt2.validator.mode import Mode, OwnMachine
 from fedgpt2.validator.news import Newsroom
-from fedgpt2.validator.parts import run_start
-from fedgpt2.validator.recipients import LeaderRecipients
-from fedgpt2.validator.roles import RoundListener
+from fedgpt2.validator.round_state import RoundListener
 from fedgpt2.validator.run.directory import RunDirectory
 from fedgpt2.validator.run.former_reading import KeepBest
+from fedgpt2.validator.run.notices import best_notice
 from fedgpt2.validator.run.requirements import check_direct, check_model
 from fedgpt2.validator.speculation import Speculator
 from fedgpt2.validator.startup import LoadedRun, Start, open_text, prepare_run
+
+# --- Hand a leader's results to those who wait for them when its run ends: the operator, the miners and the chain.
+
+
+@dataclass
+class LeaderRecipients(Recipients):
+    """The `Recipients` of `fedgpt2 validator` and `fedgpt2 train`."""
+
+    ctx: RunContext
+    observer: Observer
+    newsroom: Newsroom
+    mode: Mode
+    write_export: Callable[[], None] | None  # from the run's directory; blocking
+    disconnect: Callable[[], Awaitable[None]]  # from miners and followers
+    by_epochs: EpochPay | None
+    keeps_run: bool = field(default=True, kw_only=True)
+
+    async def export(self, *, is_finished: bool) -> str:
+        """Say where the run stands and which weights it keeps, and export these if that is asked for."""
+        ctx = self.ctx
+        if not is_finished:
+            following = await off_loop(ctx.directory.ledger.last_round) + 1
+            self.observer.notice(f"stopped before the end of round {following}; start again to go on from there")
+        if ctx.training.best and ctx.training.best.state:
+            self.observer.announce(best_notice(ctx.training.best.state))
+        await self.newsroom.keep_model()
+        if self.write_export is None:
+            return ""
+
+        # beside the buffers of the training, the export would set the peak of memory
+        await self.mode.release()
+        await off_loop(ctx.buffers.free, torch.device("cpu"))
+        await off_loop(self.write_export)
+        folder = ctx.directory.path / "export"
+        return str(folder) if await off_loop(folder.exists) else ""
+
+    async def deliver(self, *, is_finished: bool) -> None:
+        """See `Recipients`."""
+        await self.newsroom.close("ended" if is_finished else "stopped", self.observer.announce)
+
+    async def pay(self, outcome: RunEnd) -> None:
+        """See `Recipients`. After a signal, it says what is left unpaid."""
+        await self.disconnect()
+        self.observer.finished(structs.replace(outcome, peak_mb=peak_memory() / 1e6))
+        if self.by_epochs:
+            await self.by_epochs.finish(self.ctx.stop, is_over=outcome.is_finished)
+
+
+# --- leader ---
 
 
 def _unheard(_ctx: RunContext, _subnet: Subnet | None) -> AbstractAsyncContextManager[RoundListener]:

@@ -4,6 +4,7 @@
 mode is a subclass of `Mode` with `suits` and `next_round`, and a line in `program.MODES`.
 """
 
+import hashlib
 from abc import ABC, abstractmethod
 from asyncio import Future
 from collections.abc import Awaitable, Callable
@@ -19,18 +20,20 @@ from fedgpt2.errors import SetupError
 from fedgpt2.event_loop import Stop, off_loop
 from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.protocol.messages import Envelope
-from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.protocol.round_record import Bytes, MinerRecord, RoundRecord
 from fedgpt2.reporting.ledger.stored_end import EndCause, StoredEnd, read_end
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.training.gradient.strategy import Strategy
-from fedgpt2.types import Hotkey
+from fedgpt2.types import Digest, Hotkey, WorkId
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.judging import commit_round, evaluate_round, note_round
+from fedgpt2.validator.judging import commit_round, evaluate_round, initial_loss, note_round
 from fedgpt2.validator.miners.discovery import Discovery
 from fedgpt2.validator.plan.schedule import Position, is_over, stops_early
+from fedgpt2.validator.ranking.table import no_evidence
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.run.directory import RunDirectory
-from fedgpt2.validator.step.best import has_stalled
+from fedgpt2.validator.step.evaluation import has_stalled
+from fedgpt2.validator.step.training import Training
 
 Judged = Future[RoundRecord]
 """The rest of a round while it runs; its result is the record of the round."""
@@ -122,6 +125,7 @@ class Mode(ABC):
     """The rounds of one start of a run."""
 
     overlaps = False  # whether a round may begin before the last one is committed
+    first_wait = ""  # what the screens say until the first round
     waits_for_all = False  # whether `next_round` waits for missing machines; otherwise it raises, and is called again
 
     def __init__(
@@ -150,6 +154,21 @@ class Mode(ABC):
     async def next_round(self, turn: Turn) -> PendingRound:
         """Take the steps of a round. Raises Stopped after a signal; CorpusError if it may be tried again."""
 
+    async def local_round(self, turn: Turn, work: Callable[[Training], tuple[float, int]]) -> PendingRound:
+        """Return a round without miners, for a mode of `fedgpt2 train`.
+
+        `work` runs in a thread. It changes `training.weights` in place, and returns its loss and its tokens.
+        """
+        ctx = self.ctx
+        now = RoundState(turn.number, turn.attempt)
+        initial = await now.work("evaluate", initial_loss, ctx, ctx.stop) if now.number == 1 else None
+        await now.work("snapshot", ctx.training.versions.digest)
+        loss, tokens = await now.work("wait", work, ctx.training)
+        parent = await now.work("snapshot", ctx.training.end_steps)
+        model = await now.work("snapshot", ctx.training.versions.digest)
+        record = direct_record(ctx, now, parent, loss, tokens)
+        return PendingRound(ctx, now, replace(record, model=model, initial_val_loss=initial))
+
     async def failed(self, turn: Turn, error: SetupError) -> None:  # noqa: B027
         """Prepare for another attempt at a round that has raised `error`."""
 
@@ -174,6 +193,42 @@ class Mode(ABC):
 
     async def release(self) -> None:  # noqa: B027
         """End the mode's own processes, and let go of `ctx.training`. It may be called twice."""
+
+
+def direct_record(ctx: RunContext, now: RoundState, parent: Digest, loss: float, tokens: int) -> RoundRecord:
+    """Return the record of a round that the validator has computed as its only miner; `model` is still the `parent`."""
+    seconds = now.clock.seconds()
+    work = f"{ctx.directory.run_id} {now.number} {now.attempt} {parent}"
+    miner = MinerRecord(
+        hotkey=ctx.orders.signer.hotkey,
+        axon="",
+        slot=ctx.corpus.manifest.max_slots - 1,
+        work_id=WorkId(hashlib.sha256(work.encode()).hexdigest()),
+        status="admitted",
+        claimed_loss=loss,
+        tokens=tokens,
+        seconds=seconds.wait,
+        sent=0.0,
+        committed=seconds.wait,
+        weight=1.0,
+    )
+    return RoundRecord(
+        round=now.number,
+        attempt=now.attempt,
+        kind="direct",
+        parent=parent,
+        model=parent,
+        applied=True,
+        train_loss=loss,
+        lr=0.0,
+        rule=ctx.config.aggregation.rule,
+        f=0,
+        tokens=tokens,
+        seconds=seconds,
+        bytes=Bytes(),
+        miners=(miner,),
+        evidence=no_evidence(ctx.config.ranking),
+    )
 
 
 def cause_at_start(ctx: RunContext, done: int) -> EndCause | None:

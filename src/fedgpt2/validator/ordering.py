@@ -14,21 +14,19 @@ from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder
 from fedgpt2.network.link.client import parse
 from fedgpt2.network.link.mirror import Mirror
 from fedgpt2.protocol.deal import Deal, Deck
-from fedgpt2.protocol.miner_status import MinerStatus
-from fedgpt2.protocol.round_record import Gain
+from fedgpt2.protocol.round_record import Gain, MinerStatus
 from fedgpt2.types import Hotkey, Trust
-from fedgpt2.validator.audit.budget import is_unaudited
-from fedgpt2.validator.audit.friends import mean_check_share, trusts_friends
+from fedgpt2.validator.audit.budget import is_unaudited, mean_check_share, trusts_friends
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.judging import trust_of
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.plan.candidates import Group
 from fedgpt2.validator.plan.gradient_orders import Plan
-from fedgpt2.validator.plan.queue import queued
-from fedgpt2.validator.plan.retrial import is_on_retrial
-from fedgpt2.validator.plan.roster import Known, Roster, select
+from fedgpt2.validator.plan.quorum import may_wait, reasons_to_wait, verified_work
+from fedgpt2.validator.plan.roster import Known, Roster, is_on_retrial, queued, select
 from fedgpt2.validator.plan.round_plan import (
     Request,
+    Supply,
     encode_plan,
     fair_orders,
     plan_for,
@@ -38,15 +36,11 @@ from fedgpt2.validator.plan.round_plan import (
 )
 from fedgpt2.validator.plan.schedule import Position, decays, instructions, is_over
 from fedgpt2.validator.plan.speed import Lead
-from fedgpt2.validator.plan.supply import Supply
-from fedgpt2.validator.plan.waiting import may_wait, reasons_to_wait, verified_work
 from fedgpt2.validator.ranking.table import doubts_in
 from fedgpt2.validator.round_state import Clock, RoundState
-from fedgpt2.validator.run.short_run import length_notice, length_to_advise
+from fedgpt2.validator.run.notices import length_notice, length_to_advise
 from fedgpt2.validator.speculation import NextRound, Speculator
-from fedgpt2.validator.step.snapshot import Snapshot
-
-__all__ = ["PreparedRound", "Selection", "await_own_miners", "first_miners", "prepare_round"]
+from fedgpt2.validator.step.training import Snapshot
 
 
 @dataclass(frozen=True)

@@ -15,18 +15,18 @@ from fedgpt2.network.link.mirror import open_store
 from fedgpt2.network.link.ports import reachable
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.wallet import open_hotkey
-from fedgpt2.reporting.observe.audience import is_among_friends
 from fedgpt2.reporting.observe.observer import Both, Observer
+from fedgpt2.reporting.observe.reasons import is_among_friends
 from fedgpt2.reporting.observe.text import announced
 from fedgpt2.reporting.observe.view import RunView
 from fedgpt2.validator.checked import CheckedRounds
-from fedgpt2.validator.direct.switch import DirectRounds
+from fedgpt2.validator.context import check_names, check_sequence
+from fedgpt2.validator.direct import DirectRounds
 from fedgpt2.validator.leader import Leadership, LeaderStart
+from fedgpt2.validator.miners.connections import with_port_of_links
 from fedgpt2.validator.miners.invitation import public_place
-from fedgpt2.validator.miners.links import with_port_of_links
 from fedgpt2.validator.miners.ports import addresses_of
 from fedgpt2.validator.mode import Mode
-from fedgpt2.validator.parts import check_names, check_sequence
 from fedgpt2.validator.run.settings import change_notices, resolve_for_run
 from fedgpt2.validator.sites.program import SitesStart
 from fedgpt2.validator.startup import open_run

@@ -16,18 +16,15 @@ from msgspec.structs import replace
 
 from fedgpt2.event_loop import off_loop
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.validator.audit.seed import RoundSeed
+from fedgpt2.validator.audit.base import RoundSeed
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.judging import commit_round, evaluate_round, measure_round, note_chores, note_round, trust_of
 from fedgpt2.validator.leading import Leading
 from fedgpt2.validator.mode import Judged, PendingRound
 from fedgpt2.validator.ordering import prepare_round
 from fedgpt2.validator.plan.schedule import Position
-from fedgpt2.validator.roles import Role
-from fedgpt2.validator.round_state import Aggregated, Decided, RoundState, Stepped, admitted_in
+from fedgpt2.validator.round_state import Aggregated, Decided, Role, RoundState, Stepped, admitted_in
 from fedgpt2.validator.step.update import aggregate
-
-__all__ = ["judge_round", "lead_round", "take_step", "train_round"]
 
 
 async def lead_round(

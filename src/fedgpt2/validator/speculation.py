@@ -3,7 +3,7 @@
 Hashing gradients and weights takes the host much longer than the optimizer step takes a GPU. So a round has a shortcut:
 
 1. While the miners compute, they get drafts of their next orders.
-2. When their gradients are in shared memory, the validator computes candidate weights from them (`candidate`).
+2. When their gradients are in shared memory, the validator computes candidate weights from them (`leading`).
 3. The miners begin the drafts at these weights (`miner.speculation`).
 
 The round itself uses nothing of the candidate. It copies and hashes the signed gradients, admits and aggregates them,
@@ -27,8 +27,6 @@ from fedgpt2.protocol.shared_memory import Candidate, Draft
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.plan.gradient_orders import Plan
 from fedgpt2.validator.plan.schedule import Overheads, Position
-
-__all__ = ["NextRound", "Speculator"]
 
 _REMEMBERED = 9  # rounds whose times are kept; so many that an evaluation or a checkpoint does not count
 _THREADS = Threads("speculating")

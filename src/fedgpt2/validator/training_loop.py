@@ -15,21 +15,24 @@ from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.protocol.streaming import LEAVING_SECONDS
 from fedgpt2.reporting.ledger.stored_end import EndCause, StoredEnd
 from fedgpt2.reporting.observe.observer import Observer
-from fedgpt2.validator.audit.logs.short_answers import has_short_answers
-from fedgpt2.validator.checked import CheckedRounds
-from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.audit.logs import has_short_answers
+from fedgpt2.validator.checked import CheckedRounds, suggest_sharing
+from fedgpt2.validator.context import RunContext, recall_names
 from fedgpt2.validator.ending import Recipients, end_run
 from fedgpt2.validator.judging import is_evaluated
-from fedgpt2.validator.miners.outage import FIRST_PAUSE, NoGradientError, NoQuorumError, Outage, attempt_after_refusal
+from fedgpt2.validator.miners.time_limit import (
+    FIRST_PAUSE,
+    NoGradientError,
+    NoQuorumError,
+    Outage,
+    attempt_after_refusal,
+)
 from fedgpt2.validator.mode import Judged, Mode, PendingRound, Turn, store_attempt
-from fedgpt2.validator.parts import recall_names
 from fedgpt2.validator.plan.schedule import Position, is_over, stops_early
 from fedgpt2.validator.ranking.verified.account import PROBATION
-from fedgpt2.validator.run.changed_settings import effect_notices, unused_notice
-from fedgpt2.validator.run.notices import Watch, stalled_notice
-from fedgpt2.validator.shared_gpu import suggest_sharing
-from fedgpt2.validator.step.best import has_stalled
+from fedgpt2.validator.run.notices import Watch, effect_notices, stalled_notice, unused_notice
 from fedgpt2.validator.step.checkpoint_state import Best
+from fedgpt2.validator.step.evaluation import has_stalled
 from fedgpt2.validator.step.update import SkipReason
 
 _MISSING = (CorpusError, NoGradientError, NoMinersError)  # a round lacks data, miners or gradients, and may be retried
@@ -104,7 +107,7 @@ class _Loop:
         except Stopped:
             return EndCause.SIGNAL
         self.turn.is_over = cause is EndCause.LENGTH
-        announce_start(self.mode.ctx, done, cause, self.observer)
+        announce_start(self.mode.ctx, done, cause, self.observer, self.mode.first_wait)
         return cause
 
     async def play(self) -> EndCause | None:
@@ -254,8 +257,10 @@ def _may_stall(ctx: RunContext, at: Position) -> bool:
     return best is not None and best.later + 1 >= ctx.config.run.patience and is_evaluated(ctx, at)
 
 
-def announce_start(ctx: RunContext, done: int, cause: EndCause | None, observer: Observer) -> None:
-    """Report the `cause` for which the run trains no further, and what its changed settings do."""
+def announce_start(
+    ctx: RunContext, done: int, cause: EndCause | None, observer: Observer, first_wait: str = ""
+) -> None:
+    """Report the `cause` for which the run trains no further; or what its new settings do, and `Mode.first_wait`."""
     config, tokens = ctx.config, ctx.workload.tokens
     former = ctx.directory.former_values(config) if done else {}
     if cause and (unused := unused_notice(config, former)):
@@ -277,5 +282,4 @@ def announce_start(ctx: RunContext, done: int, cause: EndCause | None, observer:
         at = Position(done + 1, tokens, tokens // done)
         for line in effect_notices(config, earlier, former, at, is_direct=ctx.directory.direct):
             observer.notice(line)
-    has_miners = ctx.training.is_direct or ctx.corpus.manifest.has_sites
-    observer.waiting("training" if has_miners else "looking for miners")
+    observer.waiting(first_wait)

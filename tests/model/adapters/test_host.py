@@ -58,7 +58,7 @@ def test_the_own_miner_of_checked_rounds_computes_with_the_validators_base(train
 @pytest.mark.federation
 @pytest.mark.parametrize("device", ["cpu", "cpu,cpu"])
 def test_the_base_stays_when_a_friend_comes_and_goes(train, lora, bases, tmp_path, monkeypatch, device):
-    monkeypatch.setattr("fedgpt2.validator.direct.switch._RETURN_SECONDS", 0.0)
+    monkeypatch.setattr("fedgpt2.validator.direct._RETURN_SECONDS", 0.0)
     monkeypatch.setattr("fedgpt2.validator.plan.lineup.TRIAL_SECONDS", 1e9)  # the friend stays, however slow
     shared = []
 

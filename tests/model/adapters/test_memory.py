@@ -4,15 +4,14 @@ import numpy as np
 import pytest
 import torch
 
-from fedgpt2.api.shared_gpu import host_bytes
+from fedgpt2.api.own_machine import host_bytes
 from fedgpt2.config import Model, ReversePort, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.errors import SetupError
 from fedgpt2.model.factors import token_factors
 from fedgpt2.model.network import build_network
 from fedgpt2.training.gradient.strategy import Exact
-from fedgpt2.validator.run.lora_advice import link_advice
-from fedgpt2.validator.run.requirements import check_model
+from fedgpt2.validator.run.requirements import check_model, link_advice
 from tests.model.adapters.bases import WINDOWS, adapted, gradient_of, save_base, trained_weights
 
 ONE = 'llama:16x32x2048x8192x128256{"num_key_value_heads":8}'

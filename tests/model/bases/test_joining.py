@@ -108,7 +108,7 @@ def test_an_order_without_an_accepted_offer_is_refused(group, base, monkeypatch)
 
     miner = group.miner("owner", base={"allow": [str(base)]})
     with monkeypatch.context() as patch:
-        patch.setattr("fedgpt2.validator.miners.base_supply.BaseSupply.provide", skip)
+        patch.setattr("fedgpt2.validator.miners.discovery.BaseSupply.provide", skip)
         host = group.host(base, miner, rounds=3)
         until(lambda: host.said("no_base"))
         assert not host.rounds

@@ -30,7 +30,7 @@ def some_folder(request, saved):
 @pytest.fixture
 def examined_here(monkeypatch):
     """Each examiner would take seconds to import the library, and these models are small."""
-    from fedgpt2.model.families import examination, examiner
+    from fedgpt2.model.families import examiner, spec
 
     class Examiner:
         returncode = 0
@@ -47,4 +47,4 @@ def examined_here(monkeypatch):
         def communicate(self, config):
             return msgspec.json.encode(examiner.reply_to(json.loads(config))), None
 
-    monkeypatch.setattr(examination, "Child", Examiner)
+    monkeypatch.setattr(spec, "Child", Examiner)

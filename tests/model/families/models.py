@@ -7,7 +7,7 @@ from tokenizers import Tokenizer
 from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedTokenizerFast
 
 from fedgpt2.model.tokenizer.base import END_OF_TEXT
-from fedgpt2.model.tokenizer.bpe import train_bpe
+from fedgpt2.model.tokenizer.custom import train_bpe
 from tests.model.pretrained.folders import change_json
 
 CONTEXT = 32

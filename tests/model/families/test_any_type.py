@@ -65,7 +65,7 @@ def test_all_weights_and_adapters_train_as_in_the_library(random_model, kind, tm
 @pytest.mark.usefixtures("short_samples")
 @pytest.mark.parametrize("lora", [{}, {"rank": 4, "bits": 4}], ids=["all weights", "4 bits"])
 def test_a_run_learns_passes_its_audits_and_is_exported(random_model, words, tmp_path, monkeypatch, lora):
-    monkeypatch.setattr("fedgpt2.validator.parts._SMALL_PAGES", 0)
+    monkeypatch.setattr("fedgpt2.validator.context._SMALL_PAGES", 0)
     text = tmp_path / "words.txt"
     text.write_text(words.read_text()[:100_000])
     records = Records()

@@ -26,7 +26,7 @@ class Records(fedgpt2.Observer):
 
 @pytest.fixture(autouse=True)
 def _quick_start(monkeypatch, short_samples):
-    monkeypatch.setattr("fedgpt2.validator.parts._SMALL_PAGES", 0)  # no simple models of the text
+    monkeypatch.setattr("fedgpt2.validator.context._SMALL_PAGES", 0)  # no simple models of the text
 
 
 @pytest.fixture(scope="module")

@@ -19,7 +19,7 @@ from fedgpt2.event_loop import Stop, Stopped
 from fedgpt2.model.pretrained.download import find_model
 from fedgpt2.model.pretrained.folder import sized
 from fedgpt2.reporting.observe.observer import Observer
-from fedgpt2.validator.run.initial_weights import fetch_initial_weights
+from fedgpt2.validator.startup import fetch_initial_weights
 from tests.model.pretrained.folders import bare_model, change_json
 from tests.support.waiting import TIMEOUT
 

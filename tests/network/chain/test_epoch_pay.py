@@ -11,8 +11,7 @@ from msgspec import structs
 from fedgpt2.config import Ranking
 from fedgpt2.errors import ChainError, RunDirectoryError
 from fedgpt2.event_loop import Stop
-from fedgpt2.protocol.pay import Draw, Opening
-from fedgpt2.protocol.round_record import Trace
+from fedgpt2.protocol.round_record import Draw, Opening, Trace
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.validator.miners.epoch_pay import EpochPay, stored_payout

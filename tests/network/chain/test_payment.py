@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from fedgpt2.config import Ranking
 from fedgpt2.errors import ChainError
-from fedgpt2.validator.miners.payment import PayWeights
+from fedgpt2.validator.miners.epoch_pay import PayWeights
 from fedgpt2.validator.ranking.rank import lines_by_score
 from fedgpt2.validator.ranking.rule import RankingRule
 from fedgpt2.validator.ranking.table import advance

@@ -10,11 +10,10 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from fedgpt2.errors import NetworkError
+from fedgpt2.network.link import relay as endpoint
 from fedgpt2.network.link.calling import ValidatorAddress, keep_connected, take_leave
 from fedgpt2.network.link.http_server import Server, is_readable
-from fedgpt2.network.link.relay import hosting
-from fedgpt2.network.link.relay.dialling import Dialler
-from fedgpt2.network.link.relay.endpoint import endpoint_id
+from fedgpt2.network.link.relay import Dialler, endpoint_id
 from fedgpt2.network.link.reverse import ReverseListener
 from fedgpt2.protocol.identity.links import Via
 from tests.api.test_join import party, until  # noqa: F401  (a fixture)
@@ -39,7 +38,7 @@ async def url():
 @pytest.fixture
 async def listener(url):
     made = ReverseListener(VALIDATOR.hotkey, [MINER.hotkey], proxies=False)
-    serving = asyncio.create_task(hosting.serve_relayed(made, url, KEY, print))
+    serving = asyncio.create_task(endpoint.serve_relayed(made, url, KEY, print))
     yield made
     serving.cancel()
     await asyncio.wait([serving])

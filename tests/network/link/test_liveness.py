@@ -10,7 +10,7 @@ from aiohttp import web
 
 from fedgpt2.config import Limits
 from fedgpt2.errors import Culprit, Reason
-from fedgpt2.network.link import dial, liveness
+from fedgpt2.network.link import dial
 from fedgpt2.network.link.aiohttp_internals import has_hung_up
 from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.network.link.calling import ValidatorAddress, open_connection
@@ -70,8 +70,8 @@ async def round_with(friend, deadline):
 
 @pytest.fixture
 def short_rounds(monkeypatch):
-    monkeypatch.setattr(liveness, "_LONGEST_HEARTBEAT", 0.1)
-    monkeypatch.setattr(liveness, "_SHORTEST_ROUND", 0.1)
+    monkeypatch.setattr(dial, "_LONGEST_HEARTBEAT", 0.1)
+    monkeypatch.setattr(dial, "_SHORTEST_ROUND", 0.1)
     monkeypatch.setattr(dial, "_POLL_INTERVAL", 0.1)
 
 

@@ -20,10 +20,10 @@ from fedgpt2.network.link import base, dial
 from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, OrderResult, Traffic, check_contribution
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.network.link.dial import DialLink
-from fedgpt2.network.link.memory import Answer, MemoryLink, seal_unsigned, unsigned
 from fedgpt2.protocol.messages import Accepted, Caps, Envelope, Order, WorkStatus, decode, encode
 from fedgpt2.protocol.tensors import PREFIX, write_header
 from fedgpt2.system.storage.files import MemoryPool
+from fedgpt2.tools.simulate.miners import Answer, MemoryLink, seal_unsigned, unsigned
 from fedgpt2.training import codec
 from fedgpt2.types import Hotkey, ModelShape
 from fedgpt2.validator.step.admission import admit

@@ -9,7 +9,7 @@ import iroh
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
-from fedgpt2.network.link.relay.endpoint import speed_up_binding
+from fedgpt2.network.link.relay import speed_up_binding
 
 WITHOUT_NETWORK = ("unshare", "--map-root-user", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh")
 

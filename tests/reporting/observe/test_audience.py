@@ -11,19 +11,17 @@ from fedgpt2.api.train import programs_of
 from fedgpt2.cli.parsing import parse
 from fedgpt2.config import TrainConfig, ValidatorConfig
 from fedgpt2.config.defaults import resolve
-from fedgpt2.protocol.miner_status import MinerStatus
-from fedgpt2.protocol.pay import NOT_AUDITED
-from fedgpt2.protocol.round_record import PhaseSeconds, Work
+from fedgpt2.protocol.round_record import NOT_AUDITED, MinerStatus, PhaseSeconds, Work
 from fedgpt2.reporting.dashboard.live import LiveRun
 from fedgpt2.reporting.ledger.receipts import receipts_of
 from fedgpt2.reporting.ledger.stored_end import RunEnd
-from fedgpt2.reporting.observe.audience import concerns, is_among_friends, was_among_friends
 from fedgpt2.reporting.observe.console import Live
-from fedgpt2.reporting.observe.json_lines import JsonLines
+from fedgpt2.reporting.observe.factory import JsonLines
 from fedgpt2.reporting.observe.lines import Lines
 from fedgpt2.reporting.observe.miner_display import MinerDisplay
 from fedgpt2.reporting.observe.miner_screen import friendly_line, news_line
 from fedgpt2.reporting.observe.observer import Both, RunStart
+from fedgpt2.reporting.observe.reasons import concerns, is_among_friends, was_among_friends
 from fedgpt2.validator.news import personal_news
 from fedgpt2.validator.ranking.table import Table
 from fedgpt2.validator.run.notices import Watch

@@ -9,10 +9,10 @@ import torch
 
 from fedgpt2.errors import DiskFullError, SetupError, UsageError
 from fedgpt2.tools.bench import aggregation, aggregation_worker
-from fedgpt2.tools.bench.byzfl_rules import byzfl_rules, installed
+from fedgpt2.tools.bench.aggregation_worker import byzfl_rules, installed
 from fedgpt2.tools.bench.report import Row, ratios
-from fedgpt2.tools.bench.settings import BenchSettings
 from fedgpt2.tools.bench.worker import Worker
+from fedgpt2.tools.settings import BenchSettings
 from fedgpt2.validator.aggregation.registry import RULES
 
 

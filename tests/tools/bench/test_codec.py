@@ -5,7 +5,7 @@ import json
 import pytest
 
 from fedgpt2.tools.bench.codec import run, transfer_seconds
-from fedgpt2.tools.bench.settings import CodecBenchSettings
+from fedgpt2.tools.settings import CodecBenchSettings
 
 
 def test_transfers_take_the_time_of_their_bytes_and_of_the_round_trips():

@@ -13,8 +13,8 @@ from fedgpt2.model.gpt2 import initialise
 from fedgpt2.tools.bench import compute
 from fedgpt2.tools.bench.compute import candidates, flops, limits, run
 from fedgpt2.tools.bench.compute_worker import Ours, Transformers
-from fedgpt2.tools.bench.settings import ComputeBenchSettings
 from fedgpt2.tools.bench.worker import Worker
+from fedgpt2.tools.settings import ComputeBenchSettings
 
 TINY = PRESETS["tiny"]
 

@@ -8,8 +8,8 @@ from fedgpt2.errors import UsageError
 from fedgpt2.tools.bench import transport
 from fedgpt2.tools.bench.report import Row
 from fedgpt2.tools.bench.round import run as run_round
-from fedgpt2.tools.bench.settings import BenchSettings, RoundBenchSettings
 from fedgpt2.tools.bench.transport import run
+from fedgpt2.tools.settings import BenchSettings, RoundBenchSettings
 
 
 @pytest.mark.slow(ci=False)

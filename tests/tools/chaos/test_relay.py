@@ -9,7 +9,7 @@ import pytest
 
 from fedgpt2.system.launch.local_miners import free_ports
 from fedgpt2.tools.chaos.faults import LINK
-from fedgpt2.tools.chaos.relay import Relay
+from fedgpt2.tools.chaos.federation import Relay
 from tests.support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.usefixtures("virtual_clock")

@@ -7,8 +7,7 @@ import pytest
 from fedgpt2.protocol.messages import Receipt
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
 from fedgpt2.tools.chaos.faults import PlannedFault
-from fedgpt2.tools.chaos.observed import Fault, Observed, Period
-from fedgpt2.tools.chaos.report import Report, make_report
+from fedgpt2.tools.chaos.report import Fault, Observed, Period, Report, make_report
 from fedgpt2.types import Hotkey
 from tests.support.records import miner_record, round_record
 

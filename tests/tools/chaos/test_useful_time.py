@@ -9,8 +9,7 @@ from msgspec import structs
 
 from fedgpt2.protocol.round_record import PhaseSeconds, RoundRecord
 from fedgpt2.tools.chaos.faults import PlannedFault
-from fedgpt2.tools.chaos.observed import Fault, Observed, Period
-from fedgpt2.tools.chaos.useful_time import UsefulShares, useful_shares
+from fedgpt2.tools.chaos.report import Fault, Observed, Period, UsefulShares, useful_shares
 from fedgpt2.types import Hotkey
 from tests.support.records import miner_record, round_record
 

@@ -14,11 +14,11 @@ from bittensor_core import Keypair
 
 from fedgpt2.config import Axon, Limits, MinerConfig, MinerLimits
 from fedgpt2.event_loop import Stop
-from fedgpt2.miner.ahead import WorkAhead
 from fedgpt2.miner.corpus import RecentData
 from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.program import serve
+from fedgpt2.miner.speculation import WorkAhead
 from fedgpt2.miner.work import HonestEncoder, Trainer
 from fedgpt2.network.link.base import Traffic
 from fedgpt2.network.link.client import Address, AxonClient, open_session
@@ -28,8 +28,8 @@ from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.settings import auto
 from fedgpt2.system.storage.files import MemoryPool
 from fedgpt2.tools.simulate import miners, program
-from fedgpt2.tools.simulate.emulation import EmulatedLink, Timetable
-from fedgpt2.tools.simulate.participants import Participants, validator_signer
+from fedgpt2.tools.simulate.honest_miners import EmulatedLink, Timetable
+from fedgpt2.tools.simulate.result import Participants, validator_signer
 from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.validator.plan.workload import Workload
 

@@ -12,7 +12,7 @@ from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.ledger.receipts import receipts_of
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.tools.simulate.program import simulate
-from fedgpt2.validator.ranking.replay import differences, replay
+from fedgpt2.validator.ranking.table import differences, replay
 
 pytestmark = pytest.mark.gpt2_vocabulary
 
@@ -120,7 +120,7 @@ def test_a_quiet_backdoor_has_no_weight_from_the_first_round_on(run):
 
 @pytest.mark.slow
 def test_audits_in_several_groups_find_the_same_work(run, monkeypatch):
-    monkeypatch.setattr("fedgpt2.validator.audit.traces.spans._TOGETHER", 1)
+    monkeypatch.setattr("fedgpt2.validator.audit.traces._TOGETHER", 1)
     (hostile,), honest, _ = run(miners=3, byzantine=1, attack="wrong_data", rounds=2)
     assert [miner.work.paid for miner in (hostile, *honest)] == [0.0, 1.0, 1.0]
 
@@ -134,7 +134,7 @@ def test_training_on_a_rivals_text_does_not_lower_its_pay(run):
 
 @pytest.mark.slow
 def test_a_miners_trace_does_not_depend_on_what_others_send(run, monkeypatch):
-    monkeypatch.setattr("fedgpt2.validator.audit.seed.RoundSeed.for_audits", lambda seed: 5)
+    monkeypatch.setattr("fedgpt2.validator.audit.base.RoundSeed.for_audits", lambda seed: 5)
     picks = Corpus.score_picks
     monkeypatch.setattr(Corpus, "score_picks", lambda self, key, number, _, count: picks(self, key, number, (), count))
     traces = []

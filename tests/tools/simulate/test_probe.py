@@ -4,11 +4,11 @@ import numpy as np
 import pytest
 import torch
 
+from fedgpt2.tools.simulate.attacks import from_gradients as probing
 from fedgpt2.tools.simulate.attacks import from_gradients as vectors
-from fedgpt2.tools.simulate.attacks import probe as probing
-from fedgpt2.tools.simulate.attacks.gradient_stats import moments
-from fedgpt2.tools.simulate.attacks.noise import NoisePool
-from fedgpt2.tools.simulate.attacks.probe import probe
+from fedgpt2.tools.simulate.attacks.base import NoisePool
+from fedgpt2.tools.simulate.attacks.formulas import moments
+from fedgpt2.tools.simulate.attacks.from_gradients import probe
 from fedgpt2.tools.simulate.attacks.registry import build_attack
 from fedgpt2.validator.aggregation.pipeline import Pipeline
 from fedgpt2.validator.aggregation.registry import RULES, pipeline

@@ -18,7 +18,7 @@ from fedgpt2.training.optim.server import ServerOptimizer
 from fedgpt2.types import Trust
 from fedgpt2.validator.aggregation.base import Admitted
 from fedgpt2.validator.aggregation.registry import combine, terms
-from fedgpt2.validator.audit.seed import RoundSeed
+from fedgpt2.validator.audit.base import RoundSeed
 from fedgpt2.validator.step.admission import admit
 from fedgpt2.validator.step.update import aggregate
 from tests.miner.conftest import corpus, signers, source  # noqa: F401

@@ -8,8 +8,8 @@ from fedgpt2.miner.orders import Plan
 from fedgpt2.miner.workspace import Workspace
 from fedgpt2.model.state import FlatState
 from fedgpt2.training import codec
-from fedgpt2.training.state import versions as module
-from fedgpt2.training.state.versions import WeightVersions, round_weights
+from fedgpt2.training import state as module
+from fedgpt2.training.state import WeightVersions, round_weights
 from tests.miner.test_orders import ORDER
 
 SCHEMA = {"w": (128, 256)}

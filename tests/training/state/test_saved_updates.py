@@ -7,7 +7,7 @@ import torch
 
 from fedgpt2.model.state import FlatState
 from fedgpt2.training import codec
-from fedgpt2.training.state.versions import StateBlob, WeightVersions, read_blobs, remove_blobs, save_blobs
+from fedgpt2.training.state import StateBlob, WeightVersions, read_blobs, remove_blobs, save_blobs
 
 
 @pytest.fixture

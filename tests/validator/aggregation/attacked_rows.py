@@ -8,8 +8,7 @@ from dataclasses import dataclass
 
 import torch
 
-from fedgpt2.tools.simulate.attacks.formulas import search
-from fedgpt2.tools.simulate.attacks.gradient_stats import moments
+from fedgpt2.tools.simulate.attacks.formulas import moments, search
 
 Tensor = torch.Tensor
 Attack = Callable[[Tensor, int, torch.Generator], Tensor]  # honest, f, rng -> rows

@@ -5,7 +5,7 @@ import pytest
 import torch
 
 from fedgpt2.validator.aggregation.gram import gram, norm
-from fedgpt2.validator.aggregation.stages import clusters, one_vote
+from fedgpt2.validator.aggregation.pipeline import clusters, one_vote
 
 D = 400
 

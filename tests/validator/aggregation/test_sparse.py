@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from fedgpt2.types import Trust
 from fedgpt2.validator.aggregation import sparse
-from fedgpt2.validator.aggregation.foreign import excesses
+from fedgpt2.validator.aggregation.base import excesses
 from fedgpt2.validator.aggregation.gram import gram, inner, norm
 from fedgpt2.validator.aggregation.history import project
 from fedgpt2.validator.aggregation.pipeline import Pipeline

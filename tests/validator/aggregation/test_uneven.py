@@ -14,8 +14,8 @@ from fedgpt2.training.codec.fragments import add_blocks, blocks_of, rounded
 from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.training.optim.diloco import OwnWeights
 from fedgpt2.types import ModelShape
+from fedgpt2.validator.aggregation.default import uneven, unevenness
 from fedgpt2.validator.aggregation.history import quarantined
-from fedgpt2.validator.aggregation.uneven import uneven, unevenness
 from tests.support.packed_conversations import gradient_of
 
 SHAPE = ModelShape(n_layer=1, n_head=2, n_embd=64, block_size=16, vocab_size=512)

@@ -6,7 +6,7 @@ import pytest
 from msgspec import UNSET
 
 from fedgpt2.network.link.base import ConnectedMiner
-from fedgpt2.validator.plan import algorithm, forecast
+from fedgpt2.validator.plan import forecast
 
 from . import stage
 from .stage import follower, leader, models_of, settings
@@ -21,7 +21,7 @@ def slow_uplink(monkeypatch):
         yield next(forecast.estimates(run, machines))  # that of gradients
         yield forecast.streaming_estimate(run, machines, forecast.Exchange(6, 1, 1, duplex))
 
-    monkeypatch.setattr(algorithm, "estimates", estimates)
+    monkeypatch.setattr(forecast, "estimates", estimates)
     monkeypatch.setattr(stage, "ConnectedMiner", partial(ConnectedMiner, duplex=True))
 
 

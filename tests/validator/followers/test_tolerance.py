@@ -11,8 +11,8 @@ from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.training import codec
 from fedgpt2.training.optim.server import ServerOptimizer
 from fedgpt2.types import Trust
-from fedgpt2.validator.followers.fairness import ROUNDS, Fairness
-from fedgpt2.validator.followers.tolerance import added, allowance_of, distances, sent_distances, worst
+from fedgpt2.validator.followers.following import ROUNDS, Fairness
+from fedgpt2.validator.followers.replay import added, allowance_of, distances, sent_distances, worst
 
 TENSORS = {
     "h.0.attn.c_attn.weight": TensorSpec((16, 48), "matrix", parts=3),

@@ -6,9 +6,8 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.protocol.round_record import Evidence, PlanRecord, Trace
 from fedgpt2.reporting.observe.lines import Lines
 from fedgpt2.validator.plan.gradient_orders import Plan
-from fedgpt2.validator.plan.round_plan import Request, plan_for, run_for
+from fedgpt2.validator.plan.round_plan import Request, Supply, plan_for, run_for
 from fedgpt2.validator.plan.schedule import round_tokens
-from fedgpt2.validator.plan.supply import Supply
 from fedgpt2.validator.plan.workload import Workload
 from fedgpt2.validator.run.notices import Watch
 from fedgpt2.validator.startup import open_text

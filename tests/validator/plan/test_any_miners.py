@@ -10,13 +10,12 @@ from fedgpt2.config.conditions import downloads_outlast_rounds, may_stream
 from fedgpt2.config.defaults import resolve
 from fedgpt2.network.link.base import ConnectedMiner, Substitutes
 from fedgpt2.validator.plan.candidates import Group
-from fedgpt2.validator.plan.gain import GainMeter
+from fedgpt2.validator.plan.forecast import GainMeter
 from fedgpt2.validator.plan.lineup import time_outside
 from fedgpt2.validator.plan.membership import Membership, Rules
+from fedgpt2.validator.plan.quorum import may_wait, reasons_to_wait, verified_work
 from fedgpt2.validator.plan.roster import Known, select
-from fedgpt2.validator.plan.round_plan import Request, fair_orders, plan_for
-from fedgpt2.validator.plan.supply import Supply
-from fedgpt2.validator.plan.waiting import may_wait, reasons_to_wait, verified_work
+from fedgpt2.validator.plan.round_plan import Request, Supply, fair_orders, plan_for
 from fedgpt2.validator.plan.workload import Workload
 from fedgpt2.validator.ranking.table import Table
 from tests.support.records import miner_record, round_record

@@ -10,11 +10,10 @@ from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.protocol.messages import MAX_UPDATES
 from fedgpt2.protocol.round_record import PhaseSeconds
 from fedgpt2.validator.plan.candidates import Group as Miners
+from fedgpt2.validator.plan.candidates import run_of
 from fedgpt2.validator.plan.lineup import lineup_for
-from fedgpt2.validator.plan.link import Link
 from fedgpt2.validator.plan.roster import Known, select
-from fedgpt2.validator.plan.run_size import run_of
-from fedgpt2.validator.plan.speed import Speed
+from fedgpt2.validator.plan.speed import Link, Speed
 from fedgpt2.validator.plan.workload import Workload
 from tests.support.records import membership_after, miner_record, round_record
 from tests.validator.plan.plans import streaming_plan

@@ -3,9 +3,8 @@
 import pytest
 
 from fedgpt2.network.link.base import ConnectedMiner
-from fedgpt2.validator.plan.membership import Member, Membership
-from fedgpt2.validator.plan.rotation import Stay
-from fedgpt2.validator.plan.waiting import TRIED, may_wait, reasons_to_wait
+from fedgpt2.validator.plan.membership import Member, Membership, Stay
+from fedgpt2.validator.plan.quorum import TRIED, may_wait, reasons_to_wait
 
 
 def decision(able, weak, *, answers=TRIED, is_streaming=False, min_miners=1, local=()):

@@ -10,8 +10,7 @@ from hypothesis import strategies as st
 from fedgpt2.config import Chain, Ranking, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.errors import UsageError
-from fedgpt2.protocol.pay import Draw, Opening, Period
-from fedgpt2.protocol.round_record import Check, PlanRecord, StreamRecord, Trace
+from fedgpt2.protocol.round_record import Check, Draw, Opening, Period, PlanRecord, StreamRecord, Trace
 from fedgpt2.validator.ranking.table import (
     Table,
     advance,
@@ -23,7 +22,7 @@ from fedgpt2.validator.ranking.table import (
     trust_in,
     with_account_types,
 )
-from fedgpt2.validator.ranking.verified.credit import Credit, covered_chance, period_by_rounds
+from fedgpt2.validator.ranking.verified.account import Credit, covered_chance, period_by_rounds
 from tests.support.records import miner_record, round_record
 
 RULE = resolve(ValidatorConfig()).ranking

@@ -6,10 +6,8 @@ from statistics import fmean
 
 from fedgpt2.data.formats import layouts
 from fedgpt2.data.formats.base import AS_TEXT, OpenFile
-from fedgpt2.data.formats.cells import Columns, first_named, is_missing
+from fedgpt2.data.formats.messages import Columns, first_named, is_missing
 from fedgpt2.errors import Remedy, UnreadableTextError
-
-__all__ = ["SAMPLE_ROWS", "USUAL_NAMES", "check_one_reading", "choose_column", "find_layout", "may_have_answers"]
 
 SAMPLE_ROWS = 200  # records by which the column is chosen
 USUAL_NAMES = ("content", "text")

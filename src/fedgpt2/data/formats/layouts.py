@@ -7,45 +7,27 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from fedgpt2.data.formats.cells import (
-    Columns,
-    Record,
-    as_json,
-    as_text,
-    first_named,
-    is_missing,
-    named_columns,
-    parsed,
-    truth,
-)
 from fedgpt2.data.formats.messages import (
     CONTENTS,
     MARKS,
     SPEAKERS,
+    Columns,
+    Record,
+    as_json,
+    as_text,
     as_turns,
+    first_named,
     in_transcript,
+    is_missing,
     joined,
     messages_of,
+    named_columns,
+    parsed,
     role_of,
+    tools_of,
+    truth,
 )
-from fedgpt2.data.formats.tools import tools_of
 from fedgpt2.model.chat.template import Chat, ChatTemplate, Message, Use
-
-__all__ = [
-    "ANSWERS",
-    "CHOSEN",
-    "LISTS",
-    "QUESTIONS",
-    "REJECTED",
-    "SYSTEM",
-    "Layout",
-    "Turns",
-    "doubtful_label",
-    "layout_of",
-    "named_layout",
-    "turns_of",
-    "with_reasoning",
-]
 
 # Names of columns, in any case; of several, the first counts.
 LISTS = ("messages", "conversations", "conversation", "chat", "dialogue", "dialog", "turns", "contents")

@@ -1,16 +1,29 @@
-"""Plain text. Only `<|endoftext|>` and the file's end end a document, unless running text is cut as in scheme 1."""
+"""Files without records: plain text, GPT-2's tokens, and those that people take for text."""
 
 import codecs
 import hashlib
+import re
+import struct
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from itertools import chain
+from typing import NamedTuple
 
-from fedgpt2.data.formats.base import LONGEST, SEPARATOR, Batch, Format, LongDocument, OpenFile, too_long
-from fedgpt2.data.formats.compression import without_compression
-from fedgpt2.data.page_source import SourceFile
-from fedgpt2.data.text import DOCUMENT_BYTES, document_spans
+import numpy as np
 
-__all__ = ["CUT", "FORMAT", "between_separators", "separated"]
+from fedgpt2.data.formats.base import (
+    LONGEST,
+    SEPARATOR,
+    Batch,
+    Format,
+    LongDocument,
+    OpenFile,
+    too_long,
+    without_compression,
+)
+from fedgpt2.data.page_source import DOCUMENT_BYTES, SourceFile, document_spans
+from fedgpt2.errors import UnreadableTextError
+from fedgpt2.model.tokenizer.gpt2 import VOCAB_SIZE, load
 
 CUT = "pieces of about 2.5 kB each begin with <|endoftext|>; without text: in --data.source, files stay whole"
 _ONE_PIECE = DOCUMENT_BYTES * 3 // 2  # bytes that scheme 1 does not cut
@@ -101,3 +114,102 @@ def _running(file: OpenFile, parts: Iterable[str]) -> Iterator[list[str]]:
 
 
 FORMAT = Format("plain text", lambda _: True, _read)
+
+
+# --- Name the kinds of files that people take for text, by their first bytes.
+
+_KINDS = {
+    rb"%PDF-\d": "a PDF file; extract its text first",
+    rb"\{\\rtf\d": "an RTF file; save it as plain text",
+    rb"PK\x03\x04": "a zip archive or an Office file; unpack it, or save it as plain text or CSV",
+    rb"\xd0\xcf\x11\xe0\xa1\xb1": "an Office file; save it as plain text or CSV",
+    rb"(?s:.{257})ustar[ \x00]": "a tar archive; unpack it",
+    rb"7z\xbc\xaf\x27\x1c|Rar!\x1a\x07|\x04\x22\x4d\x18": "a 7z, RAR or LZ4 archive; unpack it",
+    rb"version https://git-lfs\.": "a pointer of Git LFS; fetch the file with git lfs pull",
+    rb"SQLite format 3\x00": "an SQLite database; export its table as CSV",
+    rb"\x89HDF\r\n": "an HDF5 file; export its text as JSON Lines",
+    rb"\x80[\x04\x05]\x95": "a file of Python objects, which could run code; export its text as JSON Lines",
+    rb"\x89PNG\r\n|\xff\xd8\xff[\xdb\xe0-\xef]|GIF8[79]a(?s:.{0,6})\x00": "an image",
+    rb"GGUF[\x01-\x09]\x00|(?s:.{4})\x00{4}\{\"": "a model's weights",
+    rb"MMIDIDX\x00": "an index of Megatron's tokens",
+}
+
+
+def refuse_other_file(name: str, head: bytes) -> None:
+    """Raise UnreadableTextError if the file `name`, which begins with `head`, is of a known kind that has no text."""
+    for magic, what in _KINDS.items():
+        if re.match(magic, head):
+            raise UnreadableTextError(f"{name}: not text, but {what}")
+
+
+# --- Files of GPT-2's tokens, as nanoGPT and llm.c prepare them. They are decoded, so they suit any tokeniser.
+
+_LLM_C = struct.Struct("<3I1012x")  # magic number, version, tokens
+_LLM_C_TYPES = {20240520: "<u2", 20240801: "<u4"}  # by magic number: for GPT-2, and for Llama 3
+_NUMPY = re.compile(rb"\x93NUMPY\x01\x00..\{'descr': '(<[ui][248])', 'fortran_order': False[^\n]*\n", re.DOTALL)
+_CHECKED = (64, 8192)  # least and most tokens by which the tokeniser is recognised
+_SAME = 0.98  # least share of them that their text must give again; ids of another tokeniser give 0.9 at most
+
+
+class _Array(NamedTuple):
+    """Where the tokens of a file are."""
+
+    start: int  # bytes before them
+    dtype: str
+    tokens: int | None = None  # as a header states them
+
+
+def _with_header(file: OpenFile) -> _Array | None:
+    magic, _, tokens = _LLM_C.unpack(file.head[: _LLM_C.size].ljust(_LLM_C.size))
+    if magic in _LLM_C_TYPES:
+        return _Array(_LLM_C.size, _LLM_C_TYPES[magic], tokens)
+    found = _NUMPY.match(file.head)
+    return _Array(found.end(), found[1].decode()) if found else None
+
+
+def _array(file: OpenFile) -> _Array | None:
+    """Return where the file has GPT-2's tokens; None if it has none."""
+    stated = _with_header(file)
+    possible = [stated] if stated else [_Array(0, "<u4"), _Array(0, "<u2")]
+    return next((array for array in possible if _are_gpt2(file.head[array.start :], array.dtype)), None)
+
+
+def _are_gpt2(raw: bytes, dtype: str) -> bool:
+    """Whether these are ids that GPT-2's tokeniser gives for some text. Nothing else in such a file names one."""
+    ids = np.frombuffer(raw, dtype, min(len(raw) // np.dtype(dtype).itemsize, _CHECKED[1])).tolist()
+    if len(ids) < _CHECKED[0] or min(ids) < 0 or max(ids) >= VOCAB_SIZE:
+        return False
+    again = load().encode(load().decode(ids), allowed_special="all")
+    return (Counter(ids) & Counter(again)).total() >= _SAME * len(ids)
+
+
+def _recognises(file: OpenFile) -> bool:
+    return _with_header(file) is not None or (file.suffix == ".bin" and _array(file) is not None)
+
+
+def _read_tokens(file: OpenFile) -> Iterator[Batch]:
+    if (array := _array(file)) is None:
+        raise _other_tokens(file)
+    return between_separators(file, _text(file, array), space="")
+
+
+def _text(file: OpenFile, array: _Array) -> Iterator[str]:
+    decoder = codecs.getincrementaldecoder("utf-8")("replace")  # a shard may begin and end within a character
+    width, skipped, count, rest = np.dtype(array.dtype).itemsize, array.start, 0, b""
+    for block in file.blocks():
+        raw, skipped = rest + block[skipped:], 0
+        ids = np.frombuffer(raw, array.dtype, len(raw) // width)
+        if ids.min(initial=0) < 0 or ids.max(initial=0) >= VOCAB_SIZE:
+            raise _other_tokens(file)
+        count, rest = count + len(ids), raw[ids.nbytes :]
+        yield decoder.decode(load().decode_bytes(ids.tolist()))
+    if rest or array.tokens not in (None, count):
+        raise UnreadableTextError(f"{file.name}: a file of tokens that is cut or damaged after {count:,} tokens")
+    yield decoder.decode(b"", final=True)
+
+
+def _other_tokens(file: OpenFile) -> UnreadableTextError:
+    return UnreadableTextError(f"{file.name}: has numbers, but not GPT-2's tokens; name the text that it was made from")
+
+
+TOKENS = Format("GPT-2's tokens", _recognises, _read_tokens, binary=True)

@@ -7,13 +7,11 @@ from typing import TYPE_CHECKING, Any
 
 from fedgpt2.data.formats import delimited
 from fedgpt2.data.formats.base import Batch, Format, OpenFile
-from fedgpt2.data.formats.cells import as_text
+from fedgpt2.data.formats.messages import as_text
 from fedgpt2.errors import UnreadableTextError
 
 if TYPE_CHECKING:
     from python_calamine import CalamineWorkbook
-
-__all__ = ["FORMAT"]
 
 
 def _read(file: OpenFile) -> Iterator[Batch]:

@@ -26,8 +26,6 @@ from fedgpt2.system.storage.files import disk_errors, fsync_folder, make_private
 from fedgpt2.terminal import shell_command
 from fedgpt2.training.privacy.accounting import epsilon_of
 
-__all__ = ["Account", "RunRecord", "account_file", "discard_answers"]
-
 _ANSWERS = "answers"  # in a miner's folder; it has a folder for each protected run
 _LEAST_WEIGHT = 0.01  # less is what rounding leaves of a spent budget
 _ROUNDING = 1e-9  # of a sum of costs; `cost_of` leaves a thousand times as much to spare

@@ -1,4 +1,4 @@
-"""A site's consent: it works for one run of one validator, and only with the protection that it has chosen.
+"""A site's consent to work for one run of one validator, and what its owner is told.
 
 The first order binds the consent, and a file keeps it across restarts. Each link has a file of its own, because a new
 link is a new consent.
@@ -14,17 +14,18 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
-from fedgpt2.config import Wallet
+from fedgpt2.config import DataSource, Privacy, Wallet
 from fedgpt2.data.manifest import PROTECTED_SITES, SITES
+from fedgpt2.data.own import exposure
 from fedgpt2.errors import Reason, Refused, RunDirectoryError
 from fedgpt2.protocol.messages import STRATEGY, Order
+from fedgpt2.protocol.news import News
 from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.protocol.sites import site_request
 from fedgpt2.protocol.work_log import log_request
+from fedgpt2.reporting.observe.text import loss
 from fedgpt2.system.storage.files import disk_errors, write_durably
 from fedgpt2.terminal import shell_command
-
-__all__ = ["Consent", "site_wallet"]
 
 
 class _Stored(Struct, frozen=True):
@@ -113,3 +114,32 @@ class Consent:
             f"to agree to another, start it again after: {shell_command('rm', self._file)}"
         )
         return Refused(Reason.UNKNOWN_CALLER, detail, public=PublicDetail.OTHER_RUN)
+
+
+# --- What the owner of a site is told when it starts, and when it has got the model. No I/O.
+
+_READING = ("column", "format", "encoding", "roles", "held_out", "revision")
+
+
+def first_lines(data: DataSource, privacy: Privacy, log: Path) -> list[str]:
+    """Say what a site agrees to by naming its `data`."""
+    sent = "gradients and a count, both with noise" if privacy.is_on else "gradients, counts and losses"
+    return [f"this machine trains on {data.source} for one run, and sends {sent}; {log} lists them", exposure(privacy)]
+
+
+def last_lines(data: DataSource, news: News, model: Path, *, has_questions: bool, holds_out: bool) -> list[str]:
+    """Say what a site has gained from the `model` that the `news` have brought, and how to count its right answers.
+
+    `has_questions`, `holds_out`: whether the run has read conversations from the site's `data`, and held rows out.
+    """
+    lines = []
+    if news.own_losses:
+        before, after = map(loss, news.own_losses)
+        lines.append(f"on your held-out rows, the loss was {before} when you joined, and is {after} with this model")
+    if has_questions:
+        reading = {f"--data.{name}": getattr(data, name) or None for name in _READING}
+        flags = {"--answers": True, "--model": model, "--data.source": data.source, **reading}
+        command = shell_command("fedgpt2 evaluate", flags | {"--only_held_out": holds_out})
+        questions = "your held-out questions" if holds_out else "these questions, or better to others,"
+        lines.append(f"count its right answers to {questions} with: {command}")
+    return lines

@@ -32,8 +32,6 @@ from fedgpt2.training.gradient.strategy import check_stop
 from fedgpt2.types import WorkId
 from fedgpt2.units import volume
 
-__all__ = ["Site", "SiteCore"]
-
 _LOSS_TOKENS = 4096  # of a forward pass
 
 

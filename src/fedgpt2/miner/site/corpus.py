@@ -24,8 +24,7 @@ from fedgpt2.errors import CorpusError, Reason, Refused, UsageError
 from fedgpt2.miner.corpus import within_vocabulary
 from fedgpt2.miner.site.account import Account, account_file
 from fedgpt2.miner.site.consent import Consent
-from fedgpt2.miner.site.protected import ProtectedRun, prepared
-from fedgpt2.miner.site.terms import conform, members_line, terms_lines
+from fedgpt2.miner.site.protected import ProtectedRun, conform, members_line, prepared, terms_lines
 from fedgpt2.model.lengths import longest_on
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
@@ -35,8 +34,6 @@ from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.protocol.sites import SiteRequest, Size, Terms, site_request
 from fedgpt2.training.privacy.accounting import cost_of
 from fedgpt2.training.privacy.clipping import Clipper, keeps_rows_apart
-
-__all__ = ["SiteFiles"]
 
 _NO_SEQUENCES = Batch(np.empty((0, 2), np.int64))
 

@@ -14,27 +14,27 @@ from functools import cached_property
 import blake3
 import msgspec
 import torch
+from msgspec.structs import replace
 
-from fedgpt2.config.privacy import EPSILON_RANGE
-from fedgpt2.data.examples import Example
+from fedgpt2.config.data import DELTA, EPSILON_RANGE
+from fedgpt2.data.formats.base import Document
 from fedgpt2.data.manifest import Manifest
+from fedgpt2.data.packed import Example
 from fedgpt2.data.rows import Row, fitted, tokenised
-from fedgpt2.errors import Reason, Refused
+from fedgpt2.errors import Reason, Refused, printable
 from fedgpt2.miner.site.account import RunRecord
-from fedgpt2.miner.site.terms import conform
-from fedgpt2.model.chat.template import Chat
+from fedgpt2.model.chat.template import Chat, Message, SystemMessage, Use, system_of
 from fedgpt2.model.head import Check
 from fedgpt2.model.network import Network
 from fedgpt2.model.state import FlatState
 from fedgpt2.model.tokenizer.base import Tokenizer
+from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.sites import Count, Schedule, Terms
-from fedgpt2.reporting.observe.text import loss, many
+from fedgpt2.reporting.observe.text import count, loss, many
+from fedgpt2.terminal import escaped
 from fedgpt2.training.privacy.accounting import COUNT_SHARE, cost_of, count_noise, epsilon_of
 from fedgpt2.training.privacy.clipping import Clipper, second_factors
-from fedgpt2.training.privacy.noise import gaussian, noised, spent_share, standard_deviation
-from fedgpt2.training.privacy.recipe import is_next_to_none
-
-__all__ = ["Examples", "ProtectedRun", "prepared"]
+from fedgpt2.training.privacy.recipe import gaussian, is_next_to_none, noised, spent_share, standard_deviation
 
 _FULL_WEIGHT = 0.9  # a row with less is worth a line; an earlier start that counted it has taken only a hundredth
 _LITTLE = 0.1  # of a run's cost
@@ -212,3 +212,106 @@ class ProtectedRun:
         if failed and not self._has_told_of_failures:
             self._has_told_of_failures = True
             self.say(f"round {step}: {failed:,} of your rows count as zero: they overflow, or exceed the memory")
+
+
+# --- Show a run's terms to the owner of a site, and compare its rows with them. No I/O.
+
+_SHOWN_ANSWERS = 5
+
+
+def terms_lines(order: Order, run: Manifest, terms: Terms) -> list[str]:
+    """Describe all that a site agrees to by answering `order`."""
+    lora = order.model.lora
+    trained = f"adapters of rank {lora.rank} on the base {lora.base[:8]}" if lora else "all of its weights"
+    parameters = count(order.model.without_lora().spec().parameters)
+    tokenizer = f"tokeniser {run.own_tokenizer.digest[:8]}" if run.own_tokenizer else "GPT-2's tokeniser"
+    is_plain = run.template is None or run.template.built_in
+    template = "the plain chat template" if is_plain or not run.template else f"template {run.template.digest()[:8]}"
+    protection = "none, so the host can read your rows"
+    if terms.epsilon is not None:
+        protection = f"ε = {terms.epsilon:g} and δ = {DELTA:g} for each row"
+    parts = {
+        "model": f"{printable(terms.title)} ({parameters} parameters), {trained}",
+        "text": f"{tokenizer}, and {template}",
+        "members": _members(terms),
+        "length": _length(terms),
+        "privacy": protection,
+        "system message": escaped(terms.system),
+        "answers": _answers(terms.answers),
+    }
+    return [f"the terms of run {order.run_id[:8]}:", *(f"  {name}: {text}" for name, text in parts.items() if text)]
+
+
+def members_line(terms: Terms) -> str:
+    """Say who takes part after a change."""
+    return f"the members have changed, and are now: {_members(terms)}"
+
+
+def _members(terms: Terms) -> str:
+    return ", ".join(printable(f"{name} ({hotkey[:8]})" if name else hotkey[:8]) for hotkey, name in terms.members)
+
+
+def _length(terms: Terms) -> str:
+    if terms.epochs:
+        epochs = f"{terms.epochs:g} epoch{'s' * (terms.epochs != 1)}"
+        return epochs if terms.epsilon is None else f"at most {epochs}"
+    if terms.tokens:
+        return f"{terms.tokens:,} tokens"
+    return many(terms.rounds, "round") if terms.rounds else "not fixed"
+
+
+def _answers(answers: Sequence[str]) -> str:
+    further = f", and {len(answers) - _SHOWN_ANSWERS:,} more" if len(answers) > _SHOWN_ANSWERS else ""
+    return ", ".join(map(printable, answers[:_SHOWN_ANSWERS])) + further
+
+
+@dataclass
+class Conformed:
+    """Rows as the terms want them."""
+
+    contents: list[Document | None] = field(default_factory=list)  # None for a row with an answer that is not listed
+    # the places of rows in their files, by what differed
+    unlisted: list[str] = field(default_factory=list)
+    respelt: list[str] = field(default_factory=list)
+    other_system: list[str] = field(default_factory=list)
+
+    def differences(self) -> dict[str, str]:
+        """Return each kind of difference that was found, and what a protected site does about it."""
+        kinds = (
+            (self.unlisted, "an answer that is not on the run's list", "they are left out"),
+            (self.respelt, "an answer that the run's list spells otherwise", "they get that spelling"),
+            (self.other_system, "another system message than the run's, or none", "they get the run's"),
+        )
+        return {f"{len(rows):,} of your rows (such as {rows[0]}) have {what}": how for rows, what, how in kinds if rows}
+
+
+def conform(contents: Sequence[Document], terms: Terms) -> Conformed:
+    """Give each conversation the system message of the `terms`, and their spelling of its answers."""
+    listed = {_folded(answer): answer for answer in terms.answers}
+    result = Conformed()
+    for content in contents:
+        result.contents.append(_conformed(content, terms, listed, result) if isinstance(content, Chat) else content)
+    return result
+
+
+def _conformed(chat: Chat, terms: Terms, listed: dict[str, str], found: Conformed) -> Chat | None:
+    def is_answer(message: Message) -> bool:
+        return message.role == "assistant" and message.use is Use.LEARNT and bool(listed and message.content)
+
+    if any(is_answer(each) and _folded(each.content) not in listed for each in chat.messages):
+        found.unlisted.append(chat.place)
+        return None
+    messages = [
+        replace(each, content=listed[_folded(each.content)]) if is_answer(each) else each for each in chat.messages
+    ]
+    if messages != list(chat.messages):
+        found.respelt.append(chat.place)
+    chat = replace(chat, messages=messages)
+    if not terms.system or system_of(chat) == terms.system:
+        return chat
+    found.other_system.append(chat.place)
+    return SystemMessage(terms.system, replaces=True).added_to(chat)
+
+
+def _folded(answer: str) -> str:
+    return " ".join(answer.casefold().split())

@@ -11,23 +11,12 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from subprocess import PIPE
 from typing import Any
 
 from fedgpt2.errors import ChatTemplateError, printable
 from fedgpt2.model.chat.template import Chat, ChatTemplate, Conversation, Message
-from fedgpt2.system.launch.child import PIPE, Child, python_command, with_package
-
-__all__ = [
-    "OTHER_TEMPLATE",
-    "Failure",
-    "Output",
-    "Rejection",
-    "Span",
-    "Worker",
-    "render",
-    "render_chats",
-    "render_each",
-]
+from fedgpt2.system.launch.child import Child, python_command, with_package
 
 _WORKER = Path(__file__).with_name("worker.py")
 _BATCH_BYTES = 8 << 20  # of conversations in one request

@@ -1,24 +1,17 @@
 """Messages, and the chat template of a model."""
 
-from collections.abc import Sequence
+import json
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any
 
 import blake3
 import msgspec
+from msgspec.structs import replace
 
-__all__ = [
-    "MOST_BYTES",
-    "PLAIN",
-    "ROLES",
-    "RULES_MARK",
-    "Chat",
-    "ChatTemplate",
-    "Conversation",
-    "Message",
-    "Use",
-    "plain_template",
-]
+from fedgpt2.errors import UsageError
 
 MOST_BYTES = 1 << 20  # of a template's source; published ones have less than 20 kB
 ROLES = frozenset({"system", "user", "assistant", "tool"})
@@ -134,3 +127,63 @@ def plain_template(end: str = "<|endoftext|>", begin: str = "") -> ChatTemplate:
     if begin:
         return ChatTemplate(_BEGIN + _TURNS, (("bos_token", begin), ("eos_token", end)))
     return ChatTemplate(_TURNS, (("eos_token", end),))
+
+
+# --- The system message with which a model is asked. No I/O.
+
+
+def system_of(chat: Chat) -> str:
+    """Return the system message with which a conversation begins; "" if it has none."""
+    return chat.messages[0].content if chat.messages and chat.messages[0].role == "system" else ""
+
+
+@dataclass(frozen=True)
+class SystemMessage:
+    """The system message for conversations that have none."""
+
+    text: str = ""  # empty: none, so that the template may write its default
+    replaces: bool = False  # whether it also takes the place of a conversation's own
+
+    def added_to(self, chat: Chat) -> Chat:
+        """Return the conversation as the model gets it."""
+        has_own = bool(system_of(chat))
+        if has_own and not self.replaces:
+            return chat
+        first = [Message("system", self.text)] if self.text else []
+        others = chat.messages[1:] if has_own else chat.messages
+        return replace(chat, messages=[*first, *others])
+
+
+# --- The variables with which a template is run, such as {"enable_thinking": true}. No I/O.
+
+_LONGEST = 4096  # characters of a value; a longer one is the content of a single conversation
+
+
+@dataclass
+class VariableCount:
+    """Finds the variables that most conversations of a data set have alike."""
+
+    conversations: int = 0
+    settings: Counter[tuple[str, str]] = field(default_factory=Counter)  # by name and value, as JSON
+
+    def add(self, variables: Mapping[str, Any], source: str) -> None:
+        """Count those variables of one conversation which the template with this `source` reads."""
+        self.conversations += 1
+        for name, value in variables.items():
+            text = json.dumps(value, sort_keys=True, ensure_ascii=False).encode(errors="replace").decode()
+            if name in source and len(text) <= _LONGEST:
+                self.settings[name, text] += 1
+
+    def usual(self) -> dict[str, Any]:
+        """Return each variable that has one value in more than half of the conversations."""
+        common = [setting for setting, count in self.settings.items() if 2 * count > self.conversations]
+        return {name: json.loads(text) for name, text in common}
+
+
+def typed_variables(flag: str) -> dict[str, Any]:
+    """Read the value of `--chat_template_kwargs`. Raises UsageError."""
+    try:
+        return msgspec.json.decode(flag or "{}", type=dict[str, Any])
+    except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
+        example = """'{"enable_thinking": true}'"""
+        raise UsageError(f"--chat_template_kwargs: {error}; give a JSON object, such as {example}") from error

@@ -1,24 +1,279 @@
 """Render conversations for training: check that nothing is lost, and find the spans of the answers.
 
-A template's {% generation %} marks give the spans, as in transformers. Where it has none, `chat.frame` gives them.
+A template's {% generation %} marks give the spans, as in transformers. Where it has none, `chat.transcript` gives them.
 """
 
 import dataclasses
 import json
+import re
 from bisect import bisect_left, bisect_right
 from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from itertools import chain, count, islice
+from dataclasses import dataclass, field
+from itertools import chain, count, groupby, islice
+from operator import itemgetter
+from typing import Any, Literal, NamedTuple
 
 from msgspec.structs import replace
 
-from fedgpt2.model.chat.frame import Frame, probes
-from fedgpt2.model.chat.locate import Located, Piece, Tagged, has_value, locate
 from fedgpt2.model.chat.render import Failure, Output, Rejection, Span, Worker, render_chats
 from fedgpt2.model.chat.template import Chat, ChatTemplate, Message, Use
 
-__all__ = ["Omission", "Transcript", "transcribe"]
+# --- What a template writes around an answer, found by giving it a few short conversations. No I/O.
+# An answer is what the model has to generate: it starts after the generation prompt, and stops after the end token.
+
+_SPECIAL = re.compile(r"<[^<>\s]{1,60}>|\[[/|]?[A-Za-z_]{2,40}\|?\]")  # as special tokens are spelt: </s>, [/INST]
+_WORDS = re.compile(rf"{_SPECIAL.pattern}|\w+|.", re.DOTALL)
+
+# No template has these words.
+_QUESTION = "question7319"
+_ANSWER = "answer7319"
+_FUNCTION = "function7319"
+_NEXT = "next7319"
+_ID = "call07319"  # Mistral demands nine letters or digits
+
+
+def probes(variables: dict[str, Any], arguments: object) -> list[Chat]:
+    """Return the conversations whose texts `Frame` needs. `arguments`: of a call, in the form that is in use."""
+    question = Message("user", _QUESTION)
+    answer = Message("assistant", _ANSWER)
+    call = {"id": _ID, "type": "function", "function": {"name": _FUNCTION, "arguments": arguments}}
+    calling = Message("assistant", "", {"tool_calls": [call]})
+    result = Message("tool", _NEXT, {"tool_call_id": _ID})
+    sequels: list[list[Message]] = [[], [answer], [answer, Message("user", _NEXT)], [calling], [calling, result]]
+    prompt = Chat([question], variables=variables | {"add_generation_prompt": True})
+    return [prompt, *(Chat([question, *sequel], variables=variables) for sequel in sequels)]
+
+
+class Frame:
+    """Extends the pieces of an answer to the whole turn. The examples in the comments are Qwen's."""
+
+    def __init__(self, texts: Sequence[str], end_token: str) -> None:
+        """`texts`: of `probes`, with "" for each that the template refuses. `end_token`: its `eos_token`."""
+        prompted, asked, answered, continued, called, returned = (text.partition(_QUESTION)[2] for text in texts)
+        self.end_token = end_token
+        before_answer, _, after_last = answered.partition(_ANSWER)
+        before_earlier, _, after_earlier = continued.partition(_NEXT)[0].partition(_ANSWER)
+        before_call, _, after_call = called.partition(_FUNCTION)
+        before_result = returned.partition(_NEXT)[0].partition(_FUNCTION)[2]
+
+        # Mistral has no generation prompt; there, the end of the question takes its place.
+        question_end = _shared(prompted, asked)  # <|im_end|>\n
+        self._prompt = prompted.removeprefix(question_end) or prompted  # <|im_start|>assistant\n<think>\n
+        skipped = len(prompted) - len(self._prompt)
+        self._header = self._prompt  # the part of it that every answer has: <|im_start|>assistant\n
+        for before in (before_answer, before_earlier):
+            self._header = _shared(self._header, before[skipped:]) or self._header
+        self._call_opening = before_call.removeprefix(_shared(prompted, before_call))  # <tool_call>\n{"name": "
+        self._next_headers = [  # <|im_start|>user\n<tool_response>\n and <|im_start|>user\n
+            before_result.removeprefix(_shared(before_result, after_call)),
+            after_earlier.removeprefix(_shared(after_earlier, after_last)),
+        ]
+
+        # Most templates end all turns alike, but the last answer and a call may each have a token of their own.
+        question_tokens = _SPECIAL.findall(question_end)[:1]
+        endings = [_shared(after_last, after_earlier), after_last]
+        endings = [_through(ending, [end_token, *question_tokens]) for ending in endings]
+        endings += [token for token in question_tokens if after_earlier.startswith(token)]
+        self._endings = [each for each in endings if _SPECIAL.search(each) or (end_token and end_token in each)]
+        if self._endings and not any(ending in after_call for ending in self._endings):
+            self._endings += _SPECIAL.findall(after_call)[-1:]
+
+    @property
+    def has_endings(self) -> bool:
+        """Whether the template ends any answer with a token."""
+        return bool(self._endings)
+
+    def opening(self, gap: str) -> int:
+        """Return the length of the end of `gap`, the text since the previous message, that belongs to an answer."""
+        if self._header and (header := gap.rfind(self._header)) >= 0:
+            return len(gap) - header - len(_shared(gap[header:], self._prompt))
+        if self._call_opening and gap.endswith(self._call_opening):
+            return len(self._call_opening)
+        return len(gap) - len(gap.rstrip(" "))
+
+    def is_prompted(self, text: str, start: int) -> bool:
+        """Whether the answer at `start` follows the whole generation prompt, or else continues a turn."""
+        header = text.rfind(self._header, max(0, start - len(self._prompt)), start) if self._header else -1
+        return header < 0 or text.startswith(self._prompt.rstrip(), header)
+
+    def empty_thought(self, text: str, start: int) -> str:
+        """Return the empty thought that ends the generation prompt, if the answer at `start` lacks only that."""
+        rest = self._prompt.removeprefix(self._header)  # <think>\n\n</think>\n\n
+        tokens = _SPECIAL.findall(rest)
+        is_closed = len(tokens) > 1  # after an open one, the model would learn to answer within its thought
+        if is_closed and text.endswith(self._header, 0, start) and not text.startswith(tokens[0], start):
+            return rest
+        return ""
+
+    def ending(self, gap: str, arguments: str) -> int | None:
+        """Return the length of `gap`, the text up to the next message, through the end token; None if it has none.
+
+        `arguments`: of the answer's last call. They stand in the gap, and may quote an end token.
+        """
+        for ending in self._endings:
+            quoted = arguments.count(ending)
+            parts = gap.split(ending, quoted + 1)
+            if len(parts) == quoted + 2:
+                return len(gap) - len(parts[-1])
+        return None
+
+    def rest_of_call(self, gap: str) -> int:
+        """Return the length of the beginning of `gap` that belongs to a call without an end token."""
+        header = next((each for each in self._next_headers if each and gap.endswith(each)), "")
+        return len(gap.removesuffix(header).rstrip())
+
+
+def _shared(one: str, other: str) -> str:
+    """Return the whole words and tokens with which both texts begin: <think> and <tool_call> share nothing."""
+    for word, twin in zip(_WORDS.finditer(one), _WORDS.finditer(other), strict=False):
+        if word[0] != twin[0]:
+            return one[: word.start()]
+    return min(one, other, key=len)
+
+
+def _through(text: str, tokens: Sequence[str]) -> str:
+    """Return a text through the first of `tokens` and the white space after it, which TRL's templates mark too."""
+    stop = min((text.index(token) + len(token) for token in tokens if token and token in text), default=len(text))
+    return text.removesuffix(text[stop:].lstrip())
+
+
+# --- Find each message in the text of its conversation, and what a template has left out. No I/O.
+# To search for a message is not enough: the answer "a" also stands in the word "assistant". So the conversation is
+# rendered once more, with numbered tags around each piece of each message. Without its tags, that text is the real one,
+# and the tags tell where the pieces are. This takes linear time, and also works with templates such as Qwen3's, which
+# write a turn differently once others follow it.
+
+_TAG = "Qz7319t{}Q"  # letters and digits, which neither trimming nor escaping changes
+_TAGS = re.compile(_TAG.format(r"(\d{1,9})"))
+_THINKING = re.compile(r"(\s*<think>|)(.*)(</think>)(.*)", re.DOTALL)
+
+Kind = Literal["content", "reasoning", "tool call"]
+
+
+class Piece(NamedTuple):
+    """A text of a message that a template writes in one piece. That of a tool call is the function's name."""
+
+    message: int  # from 0
+    kind: Kind
+    text: str  # without white space at its ends
+
+
+class Tagged:
+    """A conversation in which piece i stands between the tags 2i and 2i + 1."""
+
+    def __init__(self, chat: Chat) -> None:
+        self.pieces: list[Piece] = []
+        self.chat = replace(chat, messages=[self._message(i, message) for i, message in enumerate(chat.messages)])
+
+    def _message(self, number: int, message: Message) -> Message:
+        further = dict(message.further)
+        if message.reasoning:
+            further["reasoning_content"] = self._tag(number, "reasoning", message.reasoning)
+        if message.role == "assistant" and (parts := _THINKING.match(message.content)):  # templates take these apart
+            opening, reasoning, closing, answer = parts.groups()
+            content = opening + self._tag(number, "reasoning", reasoning) + closing
+            content += self._tag(number, "content", answer)
+        else:
+            content = self._tag(number, "content", message.content)
+        calls = []
+        for call in message.calls:
+            name = self._tag(number, "tool call", call["function"]["name"])
+            calls.append(call | {"function": call["function"] | {"name": name}})
+        if calls:
+            further["tool_calls"] = calls
+        return Message(message.role, content, further)
+
+    def _tag(self, number: int, kind: Kind, text: str) -> str:
+        core = text.strip()
+        if not core:
+            return text
+        tag = 2 * len(self.pieces)
+        self.pieces.append(Piece(number, kind, core))
+        return text.replace(core, _TAG.format(tag) + core + _TAG.format(tag + 1), 1)
+
+
+@dataclass
+class Located:
+    """Where the messages of a conversation are in its text."""
+
+    lost: list[Piece] = field(default_factory=list)
+    pieces: list[tuple[int, Span]] = field(default_factory=list)  # each with its message
+
+    def stretches(self) -> list[tuple[int, Span]]:
+        """Return each message's span in the order of the text, cut where another message interrupts it.
+
+        Mistral moves the system message into the last question, and Gemma 4 puts a tool's result into an answer.
+        """
+        stretches = []
+        for message, neighbours in groupby(sorted(self.pieces, key=itemgetter(1)), itemgetter(0)):
+            spans = [span for _, span in neighbours]
+            stretches.append((message, (spans[0][0], spans[-1][1])))
+        return stretches
+
+
+def locate(pieces: Sequence[Piece], text: str, tagged_text: str) -> Located:
+    """Find the pieces in `text`. `tagged_text`: what the template makes of `Tagged.chat`; "" if it refuses that."""
+    parts = _TAGS.split(tagged_text)
+    spans = _between_tags(pieces, parts) if "".join(parts[::2]) == text else _searched(pieces, text)
+    located = Located()
+    for piece, span in zip(pieces, spans, strict=True):
+        if span is None or not has_value(text[slice(*span)], piece.text):
+            located.lost.append(piece)
+            continue
+        located.pieces.append((piece.message, span))
+    return located
+
+
+def has_value(text: str, value: object) -> bool:
+    """Whether a text has every key and string of a JSON value, apart from white space and escaping."""
+    waiting = [value]  # no recursion, because a value may be nested as deeply as its parser allows
+    while waiting:
+        part = waiting.pop()
+        if isinstance(part, dict):
+            waiting += ([key, each] for key, each in part.items() if each is not None)
+        elif isinstance(part, list):
+            waiting += part
+        elif isinstance(part, str) and not _has_string(text, part):
+            return False
+    return True
+
+
+def _has_string(text: str, string: str) -> bool:
+    return any(spelling in text for spelling in _spellings(string)) or "".join(string.split()) in "".join(text.split())
+
+
+def _spellings(text: str) -> Iterator[str]:
+    yield text
+    yield json.dumps(text, ensure_ascii=False)[1:-1]
+    yield json.dumps(text)[1:-1]
+    yield repr(text)[1:-1]
+
+
+def _between_tags(pieces: Sequence[Piece], parts: Sequence[str]) -> Iterator[Span | None]:
+    """Yield the span of each piece. `parts`: texts and the numbers of the tags between them, in turn."""
+    places: dict[int, int] = {}
+    place = 0
+    for before, digits in zip(parts[::2], parts[1::2], strict=False):
+        place += len(before)
+        places.setdefault(int(digits), place)
+    for tag in range(0, 2 * len(pieces), 2):
+        yield (places[tag], places[tag + 1]) if tag in places and tag + 1 in places else None
+
+
+def _searched(pieces: Sequence[Piece], text: str) -> Iterator[Span | None]:
+    """Yield the span of each piece where the tags mislead a template, as if it tests how a message begins."""
+    place = 0
+    for piece in pieces:
+        spellings = "|".join(map(re.escape, dict.fromkeys(_spellings(piece.text))))
+        whole_words = re.compile(rf"(?<![A-Za-z])(?:{spellings})(?![A-Za-z])")
+        found = whole_words.search(text, place) or re.compile(spellings).search(text, place)
+        if found:
+            place = found.end()
+        yield found.span() if found else None
+
+
+# --- transcript ---
 
 
 @dataclass(frozen=True)

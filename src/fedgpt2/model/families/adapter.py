@@ -18,14 +18,12 @@ from fedgpt2.model.families.building import (
     fill_constants,
     route,
     states_before_head,
+    stored_tensors,
     without_weights,
 )
-from fedgpt2.model.families.tensors import stored_tensors
 from fedgpt2.model.network import BatchReader, Network, RunBlock
 from fedgpt2.model.state import FlatState
 from fedgpt2.types import ModelShape, architecture_of
-
-__all__ = ["Adapter", "initialise"]
 
 
 class Adapter(Network):
@@ -90,7 +88,7 @@ class Adapter(Network):
 
 def initialise(shape: ModelShape, seed: int) -> FlatState:
     """Let transformers draw the weights of a new model, on the CPU. Raises as `Adapter` does."""
-    from fedgpt2.model.families.text_models import language_model
+    from fedgpt2.model.families.building import language_model
 
     family: Any = architecture_of(shape)
     family.traits(shape)  # no configuration is built before it is examined

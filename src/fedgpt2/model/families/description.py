@@ -17,8 +17,6 @@ from fedgpt2.errors import UsageError, printable
 from fedgpt2.model_spec import ModelSpec, TensorRole, TensorSpec
 from fedgpt2.types import MOST_LAYERS, ModelShape
 
-__all__ = ["BLOCK", "TIED_HEAD", "Description", "Entry", "description_of", "harmless", "spec_of", "tensors_of"]
-
 BLOCK = "*"  # in a name, it stands for the number of a block
 TIED_HEAD = "lm_head.weight"  # in `Description.published`, the other name of a tied embedding
 

@@ -3,8 +3,6 @@
 from fedgpt2.errors import UsageError
 from fedgpt2.types import Adapters, ModelShape
 
-__all__ = ["NEW_TOKENS", "NF4_BLOCK", "adapters_of", "factor_names", "target_modules"]
-
 NF4_BLOCK = 64  # values that share a scale
 NEW_TOKENS = {"embedding": "new_tokens.embedding", "head": "new_tokens.head"}
 """By the role of a frozen matrix: the tensor [tokens, width] that is added to its rows `Adapters.tokens`."""

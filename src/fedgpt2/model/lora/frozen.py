@@ -32,19 +32,6 @@ from fedgpt2.system.storage.bases import base_folder, locate
 from fedgpt2.system.storage.files import disk_errors, write_durably
 from fedgpt2.types import Digest, ModelShape
 
-__all__ = [
-    "FrozenBase",
-    "FrozenEmbedding",
-    "FrozenLinear",
-    "Quantised",
-    "base_dtype",
-    "is_loaded",
-    "load_base",
-    "quantised",
-    "random_base",
-    "stored_base",
-]
-
 
 @dataclass(frozen=True)
 class Quantised:

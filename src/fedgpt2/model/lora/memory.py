@@ -6,8 +6,6 @@ benchmarks/fine_tuning/lora_memory.py compares the estimates with the peaks of r
 from fedgpt2.model.lora.adapters import NF4_BLOCK
 from fedgpt2.types import ModelShape
 
-__all__ = ["LOGIT_TOKENS", "base_bytes", "fit_pass", "least_bytes", "logits_bytes", "pass_bytes"]
-
 LOGIT_TOKENS = 256  # whose logits are on a GPU at once; few, since a frozen head has no gradient to add up
 
 

@@ -22,8 +22,6 @@ from fedgpt2.model.network import BatchReader, Network, RunBlock, build_network
 from fedgpt2.model.state import FlatState
 from fedgpt2.types import ModelShape
 
-__all__ = ["LoraNetwork", "fit_on_cpu", "initialise", "logit_tokens", "peft_config"]
-
 # A CPU rearranges a matrix for each product, which takes as long as multiplying it with about 50 tokens.
 _CPU_TOKENS = 1024  # of a pass; longer ones mostly cost memory
 _CPU_LOGITS = 1 << 26  # in memory at once, if that is more than on a GPU

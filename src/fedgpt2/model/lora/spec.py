@@ -16,7 +16,6 @@ if TYPE_CHECKING:
     from fedgpt2.model.network import Network
     from fedgpt2.model.state import FlatState
 
-__all__ = ["FOUR_BITS", "INSTALL", "UNQUANTISED", "require_libraries"]
 
 INSTALL = (
     'run python -m pip install -e ".[transformers]" in the project\'s folder, '

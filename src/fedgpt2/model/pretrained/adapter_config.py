@@ -12,8 +12,6 @@ from fedgpt2.errors import UsageError
 from fedgpt2.model.pretrained.json_files import read_json
 from fedgpt2.types import MOST_RANK
 
-__all__ = ["ADAPTER_CONFIG", "ADAPTER_WEIGHTS", "MERGE", "AdapterConfig", "is_adapter", "read_adapter_config"]
-
 T = TypeVar("T")
 
 ADAPTER_CONFIG = "adapter_config.json"

@@ -23,28 +23,12 @@ from fedgpt2.model.lora.spec import require_libraries
 from fedgpt2.model.network import random_weights
 from fedgpt2.model.pretrained.adapter_config import ADAPTER_CONFIG, ADAPTER_WEIGHTS, MERGE, AdapterConfig
 from fedgpt2.model.pretrained.bases.origin import describe
+from fedgpt2.model.pretrained.config import LazyTensor
 from fedgpt2.model.pretrained.json_files import to_json
-from fedgpt2.model.pretrained.weights import LazyTensor
 from fedgpt2.model.state import FlatState
 from fedgpt2.model.stored import HEAD, TEXT_MODEL, open_tensors, published_name
 from fedgpt2.system.storage.bases import copies
 from fedgpt2.types import ModelShape
-
-__all__ = [
-    "PEFT_PREFIX",
-    "TrainedOn",
-    "adapter_files",
-    "adapter_form",
-    "block_layers",
-    "changes_base",
-    "is_plain",
-    "is_unused",
-    "merged",
-    "merged_tensors",
-    "read_adapter",
-    "tensor_name",
-    "trained_on",
-]
 
 PEFT_PREFIX = "base_model.model."  # before the path of a layer in transformers' model
 _OWN = "model."  # the path of a text model in its own class

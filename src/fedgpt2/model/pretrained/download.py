@@ -11,17 +11,15 @@ from pathlib import Path
 from typing import Any
 
 from fedgpt2.errors import UsageError
-from fedgpt2.model.pretrained import weights
+from fedgpt2.model.pretrained import config as weights
 from fedgpt2.model.pretrained.adapter_config import ADAPTER_CONFIG, ADAPTER_WEIGHTS, is_adapter
-from fedgpt2.model.pretrained.chat_template import TEMPLATE_FILES
 from fedgpt2.model.pretrained.config import read_config
 from fedgpt2.model.pretrained.extras import PROCESSOR_FILES, SYSTEM_FILE, VARIABLES_FILE
 from fedgpt2.model.pretrained.json_files import read_json
+from fedgpt2.model.pretrained.tokenizer import TEMPLATE_FILES
 from fedgpt2.model.pretrained.tokenizer_files import FILES, FOREIGN
 from fedgpt2.settings import path_of
 from fedgpt2.units import volume
-
-__all__ = ["REPOSITORY", "find_model", "local_model", "reporting_to"]
 
 _LOGGER = logging.getLogger(__name__)
 _CONFIGS = ("config.json", "generation_config.json", ADAPTER_CONFIG, SYSTEM_FILE, VARIABLES_FILE, *PROCESSOR_FILES)

@@ -9,8 +9,6 @@ import msgspec
 
 from fedgpt2.errors import UsageError
 
-__all__ = ["read_bytes", "read_json", "read_text", "to_json", "with_named_floats"]
-
 T = TypeVar("T")
 
 _MOST_BYTES = 1 << 28

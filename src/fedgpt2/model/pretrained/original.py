@@ -25,23 +25,13 @@ from fedgpt2.model.families.spec import family_of, import_library, is_of_library
 from fedgpt2.model.lora.frozen import stored_base
 from fedgpt2.model.pretrained.adapter_base import base_of
 from fedgpt2.model.pretrained.adapter_config import is_adapter
+from fedgpt2.model.pretrained.config import LazyTensor, weight_files
 from fedgpt2.model.pretrained.download import find_model, local_model
 from fedgpt2.model.pretrained.extras import Extras, read_extras
 from fedgpt2.model.pretrained.folder import initial_extras
-from fedgpt2.model.pretrained.weights import LazyTensor, weight_files
 from fedgpt2.model.stored import StoredTensors, open_tensors
 from fedgpt2.system.storage.bases import folder_digest
 from fedgpt2.types import ModelShape
-
-__all__ = [
-    "Original",
-    "as_published",
-    "auto_class",
-    "find_original",
-    "is_wrapper",
-    "untrained_digest",
-    "with_original_files",
-]
 
 _LOGGER = logging.getLogger(__name__)
 
@@ -101,7 +91,7 @@ def auto_class(config: Mapping[str, Any]) -> str | None:
     """Return the class as which `AutoModelForCausalLM` opens a config.json, if any. Raises SetupError."""
     require_library(config["model_type"])
     import_library()
-    from fedgpt2.model.families.text_models import causal_class
+    from fedgpt2.model.families.building import causal_class
 
     return causal_class(config["model_type"])
 

@@ -15,21 +15,24 @@ from fedgpt2.model.families.spec import is_of_library
 from fedgpt2.model.pretrained.adapter_config import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from fedgpt2.model.pretrained.adapter_weights import adapter_files, merged
 from fedgpt2.model.pretrained.bases.keeping import set_aside
-from fedgpt2.model.pretrained.chat_template import joined, with_defaults, write_sources
-from fedgpt2.model.pretrained.config import model_config
-from fedgpt2.model.pretrained.extras import SITES_FILE, SYSTEM_FILE, VARIABLES_FILE, Usage
-from fedgpt2.model.pretrained.generation import end_tokens, known_settings
+from fedgpt2.model.pretrained.config import DTYPES, SINGLE, LazyTensor, model_config, write_tensors
+from fedgpt2.model.pretrained.extras import SITES_FILE, SYSTEM_FILE, VARIABLES_FILE, Usage, end_tokens, known_settings
 from fedgpt2.model.pretrained.json_files import to_json
 from fedgpt2.model.pretrained.original import Original, as_published
-from fedgpt2.model.pretrained.tokenizer import added_ids, role_ids, stated_roles, tokenizer_files
+from fedgpt2.model.pretrained.tokenizer import (
+    added_ids,
+    joined,
+    role_ids,
+    stated_roles,
+    tokenizer_files,
+    with_defaults,
+    write_sources,
+)
 from fedgpt2.model.pretrained.tokenizer_files import FILES, FOREIGN
-from fedgpt2.model.pretrained.weights import DTYPES, SINGLE, LazyTensor, write_tensors
 from fedgpt2.model.state import FlatState
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.system.storage.files import disk_errors, write_durably
 from fedgpt2.types import ModelShape
-
-__all__ = ["check_exportable", "with_end_of_turn", "write_model"]
 
 _LOGGER = logging.getLogger(__name__)
 _SMALL_CONTEXT = 512  # tokens; without `max_length`, `pipeline` adds 256 to a prompt, also beyond a GPT-2's context

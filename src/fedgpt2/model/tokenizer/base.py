@@ -11,8 +11,6 @@ from numpy.typing import NDArray
 from fedgpt2.model.tokenizer.ref import TokenizerRef
 from fedgpt2.types import AddedToken
 
-__all__ = ["END_OF_TEXT", "Offsets", "Tokenizer", "Tokens", "token_dtype"]
-
 Tokens = NDArray[np.unsignedinteger[Any]]  # token ids, of the type `token_dtype`
 Offsets = NDArray[np.int64]  # [t, 2]: the characters [start, stop) of each token; several may share one character
 

@@ -25,19 +25,6 @@ from fedgpt2.model.tokenizer.base import END_OF_TEXT, Offsets, Tokenizer, Tokens
 from fedgpt2.model.tokenizer.worker import byte_symbols
 from fedgpt2.types import AddedToken
 
-__all__ = [
-    "END_TOKEN",
-    "EOT",
-    "GPT2_TOKENIZER",
-    "MOST_WITH_ADDED",
-    "VOCAB_SHA256",
-    "VOCAB_SIZE",
-    "GPT2Tokenizer",
-    "load",
-    "merges",
-    "vocabulary",
-]
-
 VOCAB_SHA256 = "1ce1664773c50f3e0cc8842619a93edc4624525b728b188a9e0be33b7726adc5"
 VOCAB_SIZE = 50257
 EOT = 50256

@@ -1,4 +1,4 @@
-"""The program that runs a tokenizer.json for `model.tokenizer.process`. It imports nothing heavy of this package.
+"""The program that runs a tokenizer.json for `model.tokenizer.custom`. It imports nothing heavy of this package.
 
 Requests and replies are MessagePack, each after its length (`LENGTH`). The first request is the file, and its reply
 has the bytes of each token and the ids of the added ones. Each later request is a list of texts, and its reply has
@@ -25,7 +25,6 @@ import msgspec
 if TYPE_CHECKING:
     from tokenizers import Tokenizer
 
-__all__ = ["LENGTH", "byte_symbols", "read_frame", "write_frame"]
 
 LENGTH = struct.Struct("<Q")
 

@@ -17,8 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from fedgpt2.config import Chain
 from fedgpt2.errors import ChainError, TooEarlyError, UsageError, printable
 from fedgpt2.event_loop import off_loop
-from fedgpt2.network.chain.neurons import Neuron, neurons_of, own_neuron
-from fedgpt2.network.chain.weights import LARGEST, ChainWeights, weights_of
+from fedgpt2.network.chain.weights import LARGEST, ChainWeights, Neuron, neurons_of, own_neuron, weights_of
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.types import Hotkey
 
@@ -26,7 +25,6 @@ if TYPE_CHECKING:  # bittensor is imported only where it is used, because that t
     from bittensor import Client, Substrate
     from bittensor.metagraph import Metagraph
 
-__all__ = ["Standing", "Subnet", "open_subnet", "poll", "repeat"]
 
 T = TypeVar("T")
 

@@ -31,22 +31,6 @@ from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.types import Digest, Hotkey, WorkId
 from fedgpt2.version import __version__
 
-__all__ = [
-    "SOFTWARE",
-    "USER_AGENT",
-    "ConnectedMiner",
-    "IssuedOrder",
-    "Lease",
-    "Link",
-    "OrderResult",
-    "ReceivedContribution",
-    "Receiver",
-    "Substitutes",
-    "Traffic",
-    "check_contribution",
-    "culprit",
-]
-
 SOFTWARE = f"fedgpt2 {__version__}"  # how this program names itself to its peers; only for display
 USER_AGENT = SOFTWARE.replace(" ", "/")  # the same in the form of the HTTP header
 

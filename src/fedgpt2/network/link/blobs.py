@@ -26,8 +26,6 @@ from fedgpt2.event_loop import off_loop
 from fedgpt2.protocol.messages import MANIFEST_CODEC, PAGE_CODEC, BlobRef
 from fedgpt2.protocol.tensors import PREFIX, blob_digest, header_length
 
-__all__ = ["Blob", "Incoming", "progress_timeout", "pump", "receive_directly"]
-
 SLICE_BYTES = 1 << 18  # a link of 10 kB/s sends one within the time limit for progress
 LONGEST_SLICE = 4 << 20  # on links of 40 MB/s and more, so that the event loop switches less often between transfers
 DIRECT_BYTES = 8 << 20  # if fewer bytes are missing, `receive_directly` is not worth the new connection needed after it

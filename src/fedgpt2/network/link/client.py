@@ -26,13 +26,11 @@ from fedgpt2.errors import Culprit, NetworkError, PeerError, ProtocolError, Reas
 from fedgpt2.network.link.aiohttp_internals import Connector, Request
 from fedgpt2.network.link.base import USER_AGENT
 from fedgpt2.network.link.blobs import Blob, Incoming, Progress, progress_timeout, pump
-from fedgpt2.network.link.http_bodies import READ_BUFFER, content_range
+from fedgpt2.network.link.http_server import READ_BUFFER, content_range
 from fedgpt2.network.link.ports import host_and_port
 from fedgpt2.network.link.reverse import ReverseListener
 from fedgpt2.network.link.tls import ForeignCertificateError, NoTlsError, Vouched
-from fedgpt2.protocol.base_model import BaseOffer, BaseStatus
-from fedgpt2.protocol.identity.signing import Signer, is_hotkey, open_envelope, parse_hotkey
-from fedgpt2.protocol.identity.tickets import TICKET, TicketHolder
+from fedgpt2.protocol.identity.signing import TICKET, Signer, TicketHolder, is_hotkey, open_envelope, parse_hotkey
 from fedgpt2.protocol.messages import (
     PAGE_CODEC,
     READS_EXT,
@@ -46,10 +44,9 @@ from fedgpt2.protocol.messages import (
     decode,
     encode,
 )
+from fedgpt2.protocol.news import BaseOffer, BaseStatus
 from fedgpt2.protocol.streaming import LEAVING
 from fedgpt2.types import Hotkey
-
-__all__ = ["Address", "AxonClient", "InterceptedError", "open_session", "parse", "require_pins"]
 
 _CONTINUE_SECONDS = 5.0  # time to wait for 100 Continue; some proxies and servers never send it
 _REFUSAL_BYTES = 1 << 16

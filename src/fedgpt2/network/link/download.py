@@ -26,8 +26,6 @@ from fedgpt2.network.link.client import open_session
 from fedgpt2.protocol.messages import DownloadStatus
 from fedgpt2.protocol.public_detail import PublicDetail, public_detail
 
-__all__ = ["Downloader"]
-
 _REPORT_SECONDS = 1.0  # the validator learns the progress of a download so often
 _PARTIAL = 206
 _BY_STATUS = {403: PublicDetail.MIRROR_DENIES, 404: PublicDetail.MIRROR_LACKS}

@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from obstore import SignCapableStore
     from obstore.store import ClientConfig, ObjectStore
 
-__all__ = ["DIRECT_SECONDS", "Mirror", "open_store"]
 
 DIRECT_SECONDS = 600.0  # after a failed download, that miner gets its blobs from the validator for so long
 _PAUSE_SECONDS = 60.0  # after a failure of the store, nobody uses it for so long; doubles until an upload succeeds

@@ -12,18 +12,6 @@ from typing import NamedTuple
 
 from fedgpt2.errors import UsageError
 
-__all__ = [
-    "SCHEME",
-    "Via",
-    "link_of",
-    "new_secret",
-    "proof_of",
-    "relay_url",
-    "split_link",
-    "split_via",
-    "without_secret",
-]
-
 SCHEME = "fedgpt2://"
 _SECRET_BYTES = 16
 _SECRET = re.compile(r"/([0-9a-f]{32})/?\Z")

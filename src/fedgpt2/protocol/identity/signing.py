@@ -4,39 +4,100 @@ btauth/1 (`bittensor.http_auth`) signs method, request target, SHA-256 of the bo
 time stamp that is also the nonce. The receiver accepts a request only once, and only within 10 seconds. The SHA-256 of
 a POST's body is also sent in Content-Digest (RFC 9530), so that the signature can be verified before the body is read.
 
-Machines whose clocks differ by more than that use `identity.tickets` in place of the time stamp.
+Machines whose clocks differ by more than that use `identity.signing` in place of the time stamp.
 """
 
 import base64
 import hashlib
+import hmac
 import re
+import secrets
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import TypeVar
 
 import bittensor_core as core
 from msgspec import Struct
 
+from fedgpt2.config.network import is_loopback
 from fedgpt2.errors import ProtocolError, Reason, Refused, UsageError
-from fedgpt2.protocol.identity.tickets import TICKET, TICKET_FORMAT, StaleRequestError, TicketIssuer
 from fedgpt2.protocol.messages import Envelope, Kind, decode, encode, signed_bytes
 from fedgpt2.types import Hotkey
 
-__all__ = [
-    "MAX_AGE",
-    "MAX_AHEAD",
-    "Authenticator",
-    "Nonces",
-    "Signer",
-    "Verify",
-    "announced_digest",
-    "content_digest",
-    "is_hotkey",
-    "open_envelope",
-    "parse_hotkey",
-    "verify",
-]
+# --- Prove that a request is fresh without comparing the clocks of two machines.
+# A receiver that refuses a time stamp offers a ticket: the present time by its own steady clock, with a MAC. The caller
+# then signs the ticket, and the nanoseconds since it got it in place of the time stamp. Their sum is the time of the
+# request by the receiver's clock, to which the usual limits apply. TLS 1.3 checks early data in this way (RFC 8446,
+# 8.3).
+# Signing in a time that the peer merely states would be weaker: whoever forged that statement could collect requests
+# that become valid later. A ticket needs no trust. A forged one is refused, one that was held back only makes requests
+# look older, and none outlives the program that issued it, whose memory of nonces ends there too.
+
+TICKET = "X-Fedgpt2-Ticket"  # the header, in refusals and in requests
+TICKET_FORMAT = re.compile("[0-9a-f]{48}")  # 8 bytes of time, 16 of the MAC
+# Nobody can set this clock, and it goes on while a laptop sleeps; on macOS, CLOCK_MONOTONIC does.
+_STEADY = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+
+
+class StaleRequestError(Refused):
+    """A request is not provably fresh. Its caller may repeat it with `ticket`."""
+
+    def __init__(self, detail: str, ticket: str) -> None:
+        super().__init__(Reason.STALE_REQUEST, detail)
+        self.ticket = ticket
+
+
+class TicketIssuer:
+    """The receiver's side. It stores nothing about the tickets that it has issued."""
+
+    def __init__(self) -> None:
+        self._key = secrets.token_bytes(32)
+        self._began = time.clock_gettime_ns(_STEADY)
+
+    def now(self) -> int:
+        """Return the nanoseconds since this issuer was made."""
+        return time.clock_gettime_ns(_STEADY) - self._began
+
+    def issue(self) -> str:
+        """Return a ticket for the present moment."""
+        return self._ticket(self.now())
+
+    def issued_at(self, ticket: str) -> int:
+        """Return the time of a well-formed ticket, as `now` counts it. Raises StaleRequestError for a foreign one."""
+        issued = int(ticket[:16], 16)
+        if not hmac.compare_digest(ticket, self._ticket(issued)):
+            raise StaleRequestError("the ticket is not from this start of the program", self.issue())
+        return issued
+
+    def _ticket(self, issued: int) -> str:
+        stamp = issued.to_bytes(8)
+        return (stamp + hmac.digest(self._key, stamp, "sha256")[:16]).hex()
+
+
+class TicketHolder:
+    """The caller's side, for one receiver. Until that offers a ticket, requests have plain time stamps."""
+
+    def __init__(self) -> None:
+        self.ticket = ""
+        self._received = 0
+
+    def nonce(self) -> int:
+        """Return the nonce of a request that is signed now: the ticket's age, or else Unix time, in nanoseconds."""
+        return max(1, time.clock_gettime_ns(_STEADY) - self._received) if self.ticket else time.time_ns()
+
+    def renew(self, offered: str) -> bool:
+        """Take the ticket of a refusal; returns whether the request is now worth repeating.
+
+        A refusal without one ends the use of tickets, since other software may have replaced the receiver.
+        """
+        before = self.ticket
+        self.ticket = offered if TICKET_FORMAT.fullmatch(offered) else ""
+        self._received = time.clock_gettime_ns(_STEADY)
+        return self.ticket != before
+
+
+# --- signing ---
 
 Verify = Callable[[str, bytes, bytes], bool]  # hotkey, message, signature -> whether the hotkey signed the message
 M = TypeVar("M", bound=Struct)
@@ -265,3 +326,55 @@ def announced_digest(headers: Mapping[str, str]) -> str | None:
     values = [value for name, value in headers.items() if name.lower() == "content-digest"]
     found = _CONTENT_DIGEST.fullmatch(values[0]) if len(values) == 1 else None
     return base64.b64decode(found[1]).hex() if found else None
+
+
+# --- Compare the hotkeys (public keys) that miners show with pinned keys and with those shown last time. No I/O.
+
+
+class KeyBook:
+    """The hotkey that each axon (a miner's address) has shown, and the axon where each hotkey is connected.
+
+    An axon must show the same key as last time, unless another key is pinned (`HOTKEY@host:port`) or `accept_new` is
+    set. A hotkey can be connected at only one axon at a time.
+    """
+
+    def __init__(self, recorded: Mapping[str, Hotkey], reserved: Mapping[Hotkey, str] | None = None) -> None:
+        """`recorded`: address -> key shown earlier; `reserved`: pinned hotkey -> the only address that may show it.
+
+        The attribute `reserved` may be replaced when the addresses change.
+        """
+        self.reserved = reserved or {}
+        self._recorded = dict(recorded)
+        self._connected: dict[Hotkey, str] = {}
+
+    def check(self, address: str, pinned: Hotkey | None, shown: Hotkey, accept_new: bool) -> bool:
+        """Check the hotkey `shown` by `address` and mark it as connected. Return True if it is new and must be stored.
+
+        Raises Refused(key_changed) or Refused(duplicate_hotkey).
+        """
+        old = self._recorded.get(address)
+        expected = pinned or (None if accept_new else old)
+        if expected is not None and shown != expected:
+            hint = "" if pinned else "; accept the new key with --axons.accept_new"
+            raise Refused(Reason.KEY_CHANGED, f"shows {shown}, {'pinned' if pinned else 'recorded'}: {expected}{hint}")
+        holder = self.reserved.get(shown) or self._connected.get(shown, address)
+        if holder != address:
+            raise Refused(Reason.DUPLICATE_HOTKEY, f"{shown} is already at {holder}")
+        self.release(address)
+        self._connected[shown] = address
+        self._recorded[address] = shown
+        return shown != old
+
+    def key_of(self, address: str) -> Hotkey | None:
+        """Return the hotkey that `address` has last shown; None if it has shown none."""
+        return self._recorded.get(address)
+
+    def release(self, address: str) -> None:
+        """Disconnect the hotkey at `address`, so that another address may show it; the record for `address` stays."""
+        self._connected = {hotkey: holder for hotkey, holder in self._connected.items() if holder != address}
+
+
+def require_validators(host: str, validators: Collection[str]) -> None:
+    """Raise UsageError if a miner would accept requests from other machines without a list of allowed validators."""
+    if not is_loopback(host) and not validators:
+        raise UsageError(f"--axon.host {host}: open to other machines, so set --axon.validators")

@@ -12,8 +12,6 @@ from fedgpt2 import config
 from fedgpt2.errors import UsageError
 from fedgpt2.terminal import shell_command
 
-__all__ = ["open_hotkey", "wallet_flags"]
-
 _OURS = ("--wallet.name", "--wallet.hotkey", "--wallet.path")
 _BTCLI = ("--wallet", "--wallet-hotkey", "--wallet-path")
 

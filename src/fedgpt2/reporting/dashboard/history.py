@@ -15,16 +15,12 @@ import msgspec
 from msgspec import Raw, Struct, structs
 from msgspec.structs import asdict
 
-from fedgpt2.protocol.miner_status import MinerStatus
-from fedgpt2.protocol.round_record import MinerRecord, PhaseSeconds, RoundRecord
+from fedgpt2.protocol.round_record import MinerRecord, MinerStatus, PhaseSeconds, RoundRecord
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.ledger.stored_end import RunEnd
 from fedgpt2.reporting.observe.observer import RunStart
-from fedgpt2.reporting.observe.sites import SiteRow
-from fedgpt2.reporting.observe.view import RunView, Status
+from fedgpt2.reporting.observe.view import RunView, SiteRow, Status
 from fedgpt2.types import Hotkey
-
-__all__ = ["PHASES", "History", "MinerRow", "MinerSeries", "Pace", "RoundRow", "RoundRows", "Totals", "Update"]
 
 PHASES = tuple(name for name in PhaseSeconds.__struct_fields__ if name != "total")
 
@@ -128,7 +124,7 @@ class MinerRow(Struct, kw_only=True, array_like=True):
     roster: MinerStatus | None = None  # its status in the last round; None if it was away or waiting, or on a follower
     verified_tokens: int | None = None  # since round 1
     percent: bool = False  # whether its rating is the verified share of its work, in percent
-    concern: str | None = None  # what was wrong with its work in its last round; see `observe.audience`
+    concern: str | None = None  # what was wrong with its work in its last round; see `observe.reasons`
     has_audits: bool = True  # whether the run had any in its last round; if not, its credit is taken on trust
 
     def add(self, number: int, record: MinerRecord) -> None:
@@ -203,6 +199,7 @@ class Update(Struct, frozen=True):
     miners: list[MinerRow]
     pace: Pace
     sites: Sequence[SiteRow] = ()
+    initial_loss: float | None = None
 
 
 @dataclass
@@ -251,7 +248,7 @@ class History(RunView):
             known.has_audits = bool(record.evidence.rule.audits)
             self.series.setdefault(miner.hotkey, MinerSeries()).add(record.round, miner)
         changed = dict.fromkeys([*(miner.hotkey for miner in record.miners), *self._set_statuses(record)])
-        return Update(row, [self.miners[hotkey] for hotkey in changed], self.pace, self.sites)
+        return Update(row, [self.miners[hotkey] for hotkey in changed], self.pace, self.sites, self.initial_loss)
 
     def _set_statuses(self, record: RoundRecord) -> Iterator[str]:
         """Give each miner its status in the round, and yield those whose status has changed."""

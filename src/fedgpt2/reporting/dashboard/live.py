@@ -16,13 +16,11 @@ from msgspec.structs import replace
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.dashboard.history import PHASES, History, MinerRow, Pace, RoundRow, Standing
 from fedgpt2.reporting.ledger.stored_end import RunEnd
-from fedgpt2.reporting.observe.names import Names
-from fedgpt2.reporting.observe.notices import Notices
+from fedgpt2.reporting.observe.board import Notices
 from fedgpt2.reporting.observe.observer import Observer, RunStart
-from fedgpt2.reporting.observe.sites import SiteRow
+from fedgpt2.reporting.observe.text import Names
+from fedgpt2.reporting.observe.view import SiteRow
 from fedgpt2.types import Hotkey
-
-__all__ = ["LiveRun", "PageData"]
 
 _WAITING = 64  # events that a slow page may be behind before it is disconnected; it then connects again
 _SILENCE = 15.0  # seconds after which a line without meaning is sent, so that proxies keep the connection
@@ -95,9 +93,9 @@ class LiveRun(Observer):
         """Those of the miners."""
         return self.history.names
 
-    def opened(self, run_dir: str) -> None:
+    def opened(self, start: RunStart) -> None:
         """Show the directory, and with it the invitation."""
-        self.history.start = replace(self.history.start, run_dir=run_dir)
+        self.history.start = start
         self._send("reload", None)
 
     def started(self, start: RunStart) -> None:

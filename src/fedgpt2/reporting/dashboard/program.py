@@ -2,28 +2,31 @@
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Callable
+from collections import defaultdict, deque
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from functools import partial
 from itertools import takewhile
 from pathlib import Path
 from typing import NamedTuple
 
-from fedgpt2.config import Dashboard
-from fedgpt2.errors import PortInUseError, SetupError
-from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
-from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.reporting.dashboard.history import History, with_stored_sizes
-from fedgpt2.reporting.dashboard.live import LiveRun
-from fedgpt2.reporting.dashboard.server import serve
-from fedgpt2.reporting.ledger.ledger import Ledger
-from fedgpt2.reporting.ledger.stop_losses import records_with_stop_losses
-from fedgpt2.reporting.ledger.stored_end import RunEnd, read_outcome
-from fedgpt2.reporting.observe.observer import Both, Observer, RunStart
-from fedgpt2.settings import Auto
-from fedgpt2.types import Hotkey
+import msgspec
+from msgspec.structs import replace
 
-__all__ = ["show_run", "watched"]
+from fedgpt2.config import Dashboard
+from fedgpt2.errors import PortInUseError, SetupError, UsageError
+from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
+from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
+from fedgpt2.reporting.dashboard.history import History, with_stored_sizes
+from fedgpt2.reporting.dashboard.live import LiveRun, PageData
+from fedgpt2.reporting.dashboard.server import LAST_ROUNDS, POLICY, PUBLIC_TEXTS, assets, explanations, serve
+from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.reporting.ledger.stored_end import RunEnd, read_outcome, records_with_stop_losses
+from fedgpt2.reporting.observe.observer import Both, Observer, RunStart
+from fedgpt2.reporting.observe.text import Names
+from fedgpt2.settings import Auto
+from fedgpt2.system.storage.files import disk_errors, write_durably
+from fedgpt2.types import Hotkey
 
 _POLL_SECONDS = 3.0  # between two looks for new rounds of a run that another process trains
 
@@ -77,14 +80,14 @@ class _TrainedRun(LiveRun):
     _unread = 0  # the last round, if no round is read yet
     _reading: asyncio.Task[None] | None = None
 
-    def opened(self, run_dir: str) -> None:
-        super().opened(run_dir)
+    def opened(self, start: RunStart) -> None:
+        super().opened(start)
         if self.set_up:
             self.set_up()
             self.set_up = None
 
     def started(self, start: RunStart) -> None:
-        self.opened(start.run_dir)
+        self.opened(start)
         super().started(start)
         if start.resumed_after:
             self.begin_reading()
@@ -173,3 +176,86 @@ def _stored(folder: Path, run_dir: str, last: float) -> _Stored:
     with closing(Ledger(folder / "ledger.sqlite", reading=True)) as ledger:
         later = [*takewhile(lambda record: record.round > last, ledger.newest())][::-1]
         return _Stored(ledger.attempt(), ledger.names(), later, read_outcome(ledger, run_dir))
+
+
+# --- Write the page of a run as files for any web host.
+#     index.html assets/    the same page that a validator serves
+#     page.json             the rounds and the table of miners, see `live.PageData`
+#     miners/N.json         ratings and last rounds of the miner in row N of that table, from 0
+# The files hold hotkeys, names and numbers. They lack all that may be private: addresses, paths, settings, notices, the
+# details of errors, and the model's samples, which may repeat the text.
+
+_MARK = b'<meta name="fedgpt2" content="static">'  # tells the scripts that there is no server
+_OF_RESULT = ("status", "fault", "reason", "verdict", "unpaid")
+_OF_WORK = ("claimed_loss", "sent", "committed", "rating", "sigma", "pay", "weight")
+
+
+def write_page(folder: Path, start: RunStart, out: Path) -> None:
+    """Write the page of the run in `folder` to the folder `out`, over an earlier page. Blocking.
+
+    Raises UsageError if `out` holds something else, and RunDirectoryError for a damaged ledger or a failed write.
+    """
+    _check_target(out)
+    files = {f"assets/{name}": body for name, body in assets().items()}
+    page = files.pop("assets/index.html")
+    policy = f'<meta http-equiv="Content-Security-Policy" content="{POLICY}">'.encode()
+    index = page.replace(b"<title>", b"\n    ".join([_MARK, policy, b"<title>"]))
+    for name, body in {**files, **_data_files(folder, start), "index.html": index}.items():
+        with disk_errors(out):
+            (out / name).parent.mkdir(parents=True, exist_ok=True)
+        write_durably(out / name, body)
+
+
+def _check_target(out: Path) -> None:
+    """Refuse a folder whose other files would be published, such as the run's. Hidden ones, like .git, may be there."""
+    index = out / "index.html"
+    if not out.exists() or (index.is_file() and _MARK in index.read_bytes()):
+        return
+    if not out.is_dir() or any(not each.name.startswith(".") for each in out.iterdir()):
+        raise UsageError(f"--out {out}: holds something else than a run's page; name a new or empty folder")
+
+
+def _data_files(folder: Path, start: RunStart) -> dict[str, bytes]:
+    """Return the content of page.json and of the miners' files, by name."""
+    last_rounds: defaultdict[str, deque[object]] = defaultdict(lambda: deque(maxlen=LAST_ROUNDS))
+    with closing(Ledger(folder / "ledger.sqlite", reading=True)) as ledger:
+        history = History(with_stored_sizes(_public_start(start), folder), names=Names(ledger.names()))
+        for record in records_with_stop_losses(ledger):
+            history.add(_public_round(record))
+            for miner in record.miners:
+                last_rounds[miner.hotkey].appendleft(_miner_round(record, miner))
+        history.end = read_outcome(ledger)
+    history.waiting("a saved copy")
+    updated = max(file.stat().st_mtime for file in folder.glob("ledger.sqlite*") if not file.name.endswith("-shm"))
+    data = PageData.of(history, updated=updated)
+    files = {"page.json": msgspec.json.encode({"run": data, **explanations()})}
+    for row, hotkey in enumerate(history.miners):
+        details = {"series": history.series[hotkey].columns(), "rounds": list(last_rounds[hotkey])}
+        files[f"miners/{row}.json"] = msgspec.json.encode(details)
+    return files
+
+
+def _public_start(start: RunStart) -> RunStart:
+    return RunStart(
+        model=start.model,
+        source=start.source if start.source in PUBLIC_TEXTS else "",
+        rounds=start.rounds,
+        tokens=start.tokens,
+        unigram_loss=start.unigram_loss,
+        bigram_loss=start.bigram_loss,
+        among_friends=start.among_friends,
+    )
+
+
+def _public_round(record: RoundRecord) -> RoundRecord:
+    direct = record.is_direct  # then the detail only counts the steps
+    miners = tuple(
+        replace(miner, axon=miner.hotkey, detail=miner.detail if direct else None) for miner in record.miners
+    )
+    return replace(record, miners=miners, sample=None)
+
+
+def _miner_round(record: RoundRecord, miner: MinerRecord) -> Mapping[str, object]:
+    """Return the public part of a `server.MinerRound`."""
+    public = {name: getattr(miner, name) for name in (*_OF_RESULT, *_OF_WORK)}
+    return {"round": record.round, "applied": record.applied, "record": public}

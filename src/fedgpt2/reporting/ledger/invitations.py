@@ -18,8 +18,6 @@ from fedgpt2.system.storage.files import disk_errors, write_durably
 from fedgpt2.terminal import shell_command, shell_word
 from fedgpt2.types import Hotkey
 
-__all__ = ["FILE", "Invitation", "Invitations", "Relay", "changing", "join_command", "read_invitations"]
-
 FILE = "invitations.json"
 
 _Key = Annotated[str, Meta(pattern="^[0-9a-f]{64}$")]

@@ -3,7 +3,7 @@
 There are three kinds of entries: a round, whose body is the JSON of a RoundRecord; a checkpoint that was written after
 its round was committed; and a resume, which discards the rounds after the checkpoint that was loaded. A round is valid
 unless a later resume discards it. A resume may also have the accounts with which the ranking begins anew. The entries
-form a hash chain (`ledger.hash_chain`); `ledger.tables` lists what else the file holds.
+form a hash chain (`ledger.hash_chain`); `ledger.hash_chain` lists what else the file holds.
 
 Each method that writes does so in one transaction. All methods block on the disk, and may be called from any thread.
 """
@@ -19,18 +19,26 @@ import msgspec
 
 from fedgpt2.errors import ProtocolError, RunDirectoryError
 from fedgpt2.protocol.messages import Receipt, decode, encode
-from fedgpt2.protocol.names import clean_name
+from fedgpt2.protocol.news import clean_name
 from fedgpt2.protocol.round_record import RoundRecord, decode_record, encode_record
-from fedgpt2.reporting.ledger.hash_chain import Entry, conversions_digest, first_broken, next_head, pack, unpack
+from fedgpt2.reporting.ledger.hash_chain import (
+    FORMAT,
+    TABLES,
+    Entry,
+    Lease,
+    Signed,
+    Statements,
+    conversions_digest,
+    first_broken,
+    give_slots,
+    next_head,
+    pack,
+    unpack,
+)
 from fedgpt2.reporting.ledger.receipts import receipts_of
-from fedgpt2.reporting.ledger.samples import Samples
-from fedgpt2.reporting.ledger.slots import Lease, give_slots
-from fedgpt2.reporting.ledger.statements import Signed, Statements
-from fedgpt2.reporting.ledger.tables import FORMAT, TABLES
+from fedgpt2.reporting.ledger.run_info import Samples
 from fedgpt2.system.storage.database import Database
 from fedgpt2.types import Digest, Hotkey, WorkId
-
-__all__ = ["Admission", "Ledger", "OpeningAccounts"]
 
 
 @dataclass(frozen=True)

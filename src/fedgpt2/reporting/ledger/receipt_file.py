@@ -12,8 +12,6 @@ from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.ledger.receipts import receipts_of
 from fedgpt2.types import Hotkey
 
-__all__ = ["compare", "of_other_ledgers", "read_receipts"]
-
 _OF_ROUND = ("status", "tokens", "weight")
 _OF_RANKING = ("score", "rating")  # each validator of a run has its own
 

@@ -10,12 +10,9 @@ import msgspec
 
 from fedgpt2.errors import LINE_LENGTH, Culprit
 from fedgpt2.protocol.messages import Ranked, Receipt
-from fedgpt2.protocol.miner_status import MinerStatus
-from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
-from fedgpt2.protocol.step_log import NO_DISTANCE
+from fedgpt2.protocol.round_record import MinerRecord, MinerStatus, RoundRecord
+from fedgpt2.protocol.work_log import NO_DISTANCE
 from fedgpt2.types import Digest, Hotkey, WorkId
-
-__all__ = ["MAX_WAITING", "Outbox", "ranked", "receipts_of"]
 
 MAX_WAITING = 100  # undelivered receipts per miner; if there are more, the oldest are dropped
 

@@ -1,4 +1,4 @@
-"""config.json of a run directory: the run's identity and settings, and what is needed to check its rounds.
+"""The small files of a run directory: config.json, with the run's identity and settings, and samples.jsonl.
 
 To check the rounds, one needs the digests of the manifests, which describe the text, and the evaluation keys, with
 which the held-out windows were drawn. Until the run is over, the file has only the hash of the current key, because
@@ -6,7 +6,8 @@ miners must not know these windows in advance.
 """
 
 from collections.abc import Mapping
-from functools import cache
+from contextlib import suppress
+from functools import cache, cached_property
 from importlib import metadata
 from pathlib import Path
 from typing import Any
@@ -16,21 +17,10 @@ from msgspec import UNSET, Struct, UnsetType
 
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.model.tokenizer.ref import TokenizerRef
-from fedgpt2.system.storage.files import write_durably
+from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.system.storage.files import append_line, disk_errors, write_durably
 from fedgpt2.types import Digest, ModelShape
 from fedgpt2.version import __version__
-
-__all__ = [
-    "Identity",
-    "RunInfo",
-    "UsedKey",
-    "UsedManifest",
-    "count_sites",
-    "package_versions",
-    "read_info",
-    "without_site_data",
-    "write_info",
-]
 
 _PACKAGES = ("torch", "numpy", "tiktoken", "aiohttp", "bittensor", "msgspec", "blake3")
 _FLAGS = {"preset": "model.preset", "seed": "run.seed", "state_codec": "codec.state", "optimizer": "optimizer.name"}
@@ -92,7 +82,7 @@ class UsedManifest(Struct, frozen=True):
 class RunInfo(Struct, frozen=True, kw_only=True):
     """The content of config.json."""
 
-    format: str = ""  # of the run directory, see `ledger.tables`; empty until `validator.run.migration` has set it
+    format: str = ""  # of the run directory, see `ledger.hash_chain`; empty until `validator.run.migration` has set it
     run_id: str
     identity: Identity
     seed: int
@@ -170,3 +160,47 @@ def write_info(folder: Path, info: RunInfo) -> None:
     """Write config.json, its fields sorted by name. Raises DiskFullError or RunDirectoryError."""
     text = msgspec.json.format(msgspec.json.encode(msgspec.to_builtins(info), order="sorted"), indent=2)
     write_durably(folder / "config.json", text + b"\n")
+
+
+# --- samples.jsonl: the texts that the model wrote after some rounds. Blocking.
+# A sample quotes a held-out question, and may repeat trained text. Miners get the ledger to check their receipts, so
+# the samples lie beside it.
+
+SAMPLES_FILE = "samples.jsonl"
+
+
+class _Line(Struct, frozen=True):
+    round: int
+    model: Digest  # a round that was discarded and played again may have other weights
+    sample: str
+
+
+class Samples:
+    """The samples of the run in a folder. The methods raise DiskFullError or RunDirectoryError."""
+
+    def __init__(self, folder: Path) -> None:
+        self._file = folder / SAMPLES_FILE
+
+    def add(self, record: RoundRecord) -> None:
+        """Store the sample of a round, if it has one."""
+        if record.sample is None:
+            return
+        self._texts[record.round, record.model] = record.sample
+        line = msgspec.json.encode(_Line(record.round, record.model, record.sample))
+        with disk_errors(self._file):
+            append_line(self._file, line + b"\n", 0o600, durable=False)
+
+    def after(self, number: int, model: Digest) -> str | None:
+        """Return what the weights `model` wrote after round `number`; None if there is no such sample."""
+        return self._texts.get((number, model))
+
+    @cached_property
+    def _texts(self) -> dict[tuple[int, Digest], str]:
+        with disk_errors(self._file):
+            lines = self._file.read_bytes().splitlines() if self._file.exists() else []
+        texts = {}
+        for raw in lines:
+            with suppress(msgspec.DecodeError, UnicodeError):  # a power cut can tear a line; no result rests on it
+                line = msgspec.json.decode(raw, type=_Line)
+                texts[line.round, line.model] = line.sample
+        return texts

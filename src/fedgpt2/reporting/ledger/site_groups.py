@@ -13,8 +13,6 @@ from fedgpt2.protocol.sites import Schedule, Size, Terms
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.types import Hotkey
 
-__all__ = ["Cooling", "Group", "Site", "read_groups", "read_site_losses", "store_group", "store_site_losses"]
-
 T = TypeVar("T")
 
 _GROUPS = "site_groups"

@@ -18,10 +18,8 @@ from rich.text import Text
 
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
 from fedgpt2.reporting.ledger.stored_end import RunEnd
-from fedgpt2.reporting.observe.board import Board, MinerStats, totals_of
-from fedgpt2.reporting.observe.chart import legend, loss_chart
-from fedgpt2.reporting.observe.display import BAR_WIDTH, Display
-from fedgpt2.reporting.observe.earlier import read_losses, read_results
+from fedgpt2.reporting.observe.board import Board, MinerStats, read_losses, read_results, totals_of
+from fedgpt2.reporting.observe.display import BAR_WIDTH, Display, legend, loss_chart
 from fedgpt2.reporting.observe.lines import (
     closing_line,
     data_words,
@@ -33,15 +31,12 @@ from fedgpt2.reporting.observe.lines import (
     stall_line,
     step_line,
 )
-from fedgpt2.reporting.observe.names import short_key
 from fedgpt2.reporting.observe.observer import Observer, RunStart
-from fedgpt2.reporting.observe.sites import SiteRow
-from fedgpt2.reporting.observe.text import duration, loss
+from fedgpt2.reporting.observe.text import duration, loss, short_key
+from fedgpt2.reporting.observe.view import SiteRow
 from fedgpt2.terminal import escaped
 from fedgpt2.types import Hotkey
 from fedgpt2.units import volume
-
-__all__ = ["Live", "miners_table", "rank_key"]
 
 _CHART_HEIGHT = 10
 _LEAST_CHART = 4  # lines; if fewer are free, no chart is drawn

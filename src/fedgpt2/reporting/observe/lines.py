@@ -5,15 +5,12 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 
 from fedgpt2.errors import Culprit, Reason, printable
-from fedgpt2.protocol.miner_status import MinerStatus
-from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
+from fedgpt2.protocol.round_record import MinerRecord, MinerStatus, RoundRecord
 from fedgpt2.reporting.ledger.stored_end import RunEnd
-from fedgpt2.reporting.observe.names import Names
 from fedgpt2.reporting.observe.observer import RunStart
-from fedgpt2.reporting.observe.progress import PhaseTimes, Progress
 from fedgpt2.reporting.observe.reasons import meaning_of
-from fedgpt2.reporting.observe.text import count, duration, loss, many
-from fedgpt2.reporting.observe.view import RunView
+from fedgpt2.reporting.observe.text import Names, count, duration, loss, many
+from fedgpt2.reporting.observe.view import PhaseTimes, Progress, RunView
 from fedgpt2.terminal import escaped
 from fedgpt2.units import volume
 
@@ -36,7 +33,11 @@ _STEPS = {
     "too_few": "too few gradients were admitted",
     "non_finite": "the combined gradient was not finite",
 }
-_FRIENDS_PHASES = {"ranking": "checking the work", "waiting for the ranking": "waiting for the checks"}
+_FRIENDS_PHASES = {
+    "waiting for miners": "waiting for the machines",
+    "ranking": "checking the work",
+    "waiting for the ranking": "waiting for the checks",
+}
 
 
 class Lines(RunView):

@@ -25,8 +25,6 @@ from fedgpt2.reporting.observe.text import count, duration, loss
 from fedgpt2.terminal import escaped
 from fedgpt2.units import volume
 
-__all__ = ["MinerDisplay"]
-
 _SILENCE = 2 * NEWS_SECONDS  # after which the figures count as old
 
 

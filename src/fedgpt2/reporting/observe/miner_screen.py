@@ -10,18 +10,6 @@ from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.reasons import meaning_of
 from fedgpt2.reporting.observe.text import duration, loss, many
 
-__all__ = [
-    "MinerScreen",
-    "concern_line",
-    "credit_line",
-    "friendly_line",
-    "help_line",
-    "helps",
-    "news_line",
-    "own_loss_line",
-    "pause_line",
-]
-
 _STATES = {"running": "the run is at", "stopped": "the run was stopped after", "ended": "the run has ended after"}
 
 

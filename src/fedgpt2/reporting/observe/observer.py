@@ -88,8 +88,8 @@ class Observer:
     Methods must return at once and raise nothing, because they run between the rounds.
     """
 
-    def opened(self, run_dir: str) -> None:
-        """Called when the run has its directory, before its miners are awaited; `event` is not called."""
+    def opened(self, start: RunStart) -> None:
+        """Called with the little that is known before the miners are awaited; `event` is not called."""
 
     def invited(self, invitation: Invited) -> None:
         """Called with the link that an announced line has, too."""
@@ -155,9 +155,9 @@ class Both(Observer):
     def __init__(self, first: Observer, second: Observer) -> None:
         self._observers = first, second
 
-    def opened(self, run_dir: str) -> None:
-        """Pass on the directory."""
-        self.event("opened", run_dir)
+    def opened(self, start: RunStart) -> None:
+        """Pass on what is known."""
+        self.event("opened", start)
 
     def detail(self, line: str) -> None:
         """Pass on the line."""

@@ -18,8 +18,6 @@ from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.ledger.run_info import read_info, without_site_data
 from fedgpt2.reporting.observe.observer import Observer, RunStart
 
-__all__ = ["check_library", "scalars_to"]
-
 _CLOSING = 30.0  # maximum seconds to wait for the library at the end
 # The settings that W&B gets. The others describe the machine, its wallet and its addresses.
 _COMPARED = ("model", "lora", "data", "optimizer", "round", "codec", "aggregation", "run", "rounds", "tokens", "epochs")

@@ -13,8 +13,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import IO, NoReturn
 
-__all__ = ["serve_apart"]
-
 
 def serve_apart(answer: Callable[[IO[bytes], IO[bytes]], object], end: bytes) -> None:
     """Serve the standard streams until the input is closed. The caller sends a request only after the last reply.

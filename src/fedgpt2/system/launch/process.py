@@ -14,8 +14,6 @@ from typing import NoReturn
 
 from fedgpt2.terminal import escaped
 
-__all__ = ["SPIN_COUNT", "exit_process", "importing", "limit_spinning", "prepare_streams", "remove_partial_downloads"]
-
 SPIN_COUNT = "GOMP_SPINCOUNT"
 # Iterations that a waiting thread spins before it sleeps. With 3000, computing a gradient of preset nano on idle cores
 # takes as long as without a limit; with 1000, it takes 10% longer. Two miners on the same cores then take 2.2 times

@@ -4,8 +4,6 @@ import platform
 
 from fedgpt2.errors import SetupError
 
-__all__ = ["check_system"]
-
 
 def check_system() -> None:
     """Raise SetupError on Windows, which lacks the file locks, signals and resource limits that the programs use."""

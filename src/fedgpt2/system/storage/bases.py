@@ -21,11 +21,9 @@ import msgspec
 from blake3 import blake3
 
 from fedgpt2.errors import RunDirectoryError, SetupError
-from fedgpt2.protocol.base_model import base_digest
+from fedgpt2.protocol.news import base_digest
 from fedgpt2.system.storage.files import disk_errors
 from fedgpt2.types import Digest
-
-__all__ = ["StoredFile", "base_folder", "copies", "find", "folder_digest", "hashed", "locate", "register", "remember"]
 
 _READ_BYTES = 1 << 22
 _OWN_CACHE = "~/.fedgpt2/bases"  # not in the cache of data sets, which deletes the files that were used least recently

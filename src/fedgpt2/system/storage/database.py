@@ -12,8 +12,6 @@ from typing import Any
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.system.storage.files import disk_full, file_system
 
-__all__ = ["Database", "copy_database", "copy_untouched", "open_database", "snapshot"]
-
 # ways to open a file, best first: SQLite's VFS, which decides how the file is locked, and the journal mode
 _WAYS = (("unix", "WAL"), ("unix", "TRUNCATE"), ("unix-none", "TRUNCATE"))
 _PAGE_BYTES = 1024  # with SQLite's default of 4096, the rows of a ledger (2 to 4 KB) would leave pages half empty

@@ -13,32 +13,12 @@ import stat
 import sys
 import tempfile
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
 from fedgpt2.errors import DiskFullError, RunDirectoryError
-
-__all__ = [
-    "BufferPool",
-    "MemoryPool",
-    "append_line",
-    "disk_errors",
-    "disk_full",
-    "end_of",
-    "exclusive",
-    "existing",
-    "file_system",
-    "fsync_folder",
-    "in_turn",
-    "keep_to_owner",
-    "make_private",
-    "memory_backed",
-    "replace_durably",
-    "write_durably",
-    "write_parts",
-]
 
 
 @contextmanager
@@ -307,3 +287,19 @@ def file_system(folder: Path) -> str:
         return "unknown"
     fields = (line.split() for line in mounts)  # id, parent, device, …, "-", file system, …
     return next((parts[parts.index("-") + 1] for parts in fields if parts[2] == name), "unknown")
+
+
+# --- Find a file or folder that has moved together with its project. The caller must check what is in it.
+
+_MAX_DEPTH = 4  # of either path below the project's folder
+
+
+def moved_to(former: str, near: Path, exists: Callable[[Path], bool] = os.path.exists) -> list[Path]:
+    """Return the existing paths that end like the path `former`, and begin at `near` or a folder above it.
+
+    Those that share more with `former` come first. `exists` tests a path, which may be a pattern.
+    """
+    names = [name for name in Path(former).parts if name not in (os.sep, os.pardir)][-_MAX_DEPTH:]
+    roots = [near.resolve(), *near.resolve().parents[:_MAX_DEPTH]]
+    places = (root.joinpath(*names[first:]) for first in range(len(names)) for root in roots)
+    return list(dict.fromkeys(filter(exists, places)))

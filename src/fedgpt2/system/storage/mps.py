@@ -9,8 +9,6 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 
-__all__ = ["one_at_a_time", "serialise"]
-
 _LOCK = threading.RLock()
 _IN_USE = threading.Event()
 

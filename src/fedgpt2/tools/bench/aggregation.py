@@ -18,14 +18,12 @@ import numpy as np
 from fedgpt2.config import Model
 from fedgpt2.errors import DiskFullError
 from fedgpt2.system.launch.process import SPIN_COUNT
-from fedgpt2.tools.bench.byzfl_rules import VERSION, installed
+from fedgpt2.tools.bench.aggregation_worker import VERSION, installed
 from fedgpt2.tools.bench.report import Row, available_memory, interleave, ratios, report
-from fedgpt2.tools.bench.settings import BenchSettings
 from fedgpt2.tools.bench.worker import Worker
+from fedgpt2.tools.settings import BenchSettings
 from fedgpt2.validator.aggregation.base import byzantine
 from fedgpt2.validator.aggregation.registry import RULES
-
-__all__ = ["run"]
 
 _MODULE = "fedgpt2.tools.bench.aggregation_worker"
 _N = 16

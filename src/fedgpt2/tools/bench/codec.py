@@ -14,12 +14,10 @@ from fedgpt2.model.hardware import set_threads
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.tools.bench.report import Row, interleave, report
-from fedgpt2.tools.bench.settings import CodecBenchSettings
 from fedgpt2.tools.bench.worker import forget_peak, memory
+from fedgpt2.tools.settings import CodecBenchSettings
 from fedgpt2.training.codec import CODECS, Payload, Scratch, decoded_bytes, names
 from fedgpt2.types import Schema
-
-__all__ = ["run", "transfer_seconds"]
 
 # Round trips of a round, over new connections: TCP's handshake, the order, the request to send the update, the update;
 # TCP's handshake, the request for the gradient, the gradient.

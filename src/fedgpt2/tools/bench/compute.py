@@ -21,11 +21,9 @@ from fedgpt2.errors import UsageError
 from fedgpt2.model.network import random_weights
 from fedgpt2.system.launch.process import SPIN_COUNT
 from fedgpt2.tools.bench.report import Row, interleave, ratios, report
-from fedgpt2.tools.bench.settings import ComputeBenchSettings
 from fedgpt2.tools.bench.worker import Worker
+from fedgpt2.tools.settings import ComputeBenchSettings
 from fedgpt2.types import ModelShape
-
-__all__ = ["candidates", "flops", "limits", "run"]
 
 _MODULE = "fedgpt2.tools.bench.compute_worker"
 _REFERENCE = "transformers.fp32"

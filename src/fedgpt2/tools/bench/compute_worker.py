@@ -28,8 +28,6 @@ from fedgpt2.training.optim.server import ServerOptimizer
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.plan.schedule import Position, learning_rate
 
-__all__ = ["Limit", "Ours", "Transformers", "main"]
-
 _SIDE = 2048
 
 

@@ -27,10 +27,8 @@ from fedgpt2.data.sources import divide
 from fedgpt2.model.tokenizer.base import Tokens
 from fedgpt2.tools.bench.compute_worker import Ours
 from fedgpt2.tools.bench.report import Row, interleave, report
-from fedgpt2.tools.bench.settings import BenchSettings
 from fedgpt2.tools.bench.worker import memory
-
-__all__ = ["run"]
+from fedgpt2.tools.settings import BenchSettings
 
 _GROUPS, _GROUP_ROWS = 16, 250
 _PAGES = 4  # pages read per turn

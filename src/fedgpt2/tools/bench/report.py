@@ -21,8 +21,6 @@ from rich.table import Table
 
 from fedgpt2.model.hardware import physical_memory, usable_cores
 
-__all__ = ["Row", "available_memory", "commit", "hardware", "interleave", "ratios", "report"]
-
 _CPUINFO, _MEMINFO = Path("/proc/cpuinfo"), Path("/proc/meminfo")
 
 

@@ -17,15 +17,13 @@ from statistics import median
 
 from fedgpt2.config import Model
 from fedgpt2.errors import SetupError, UsageError
+from fedgpt2.system.launch.child import ProcessGroup
 from fedgpt2.system.launch.local_miners import free_ports, start_miner
-from fedgpt2.system.launch.process_group import ProcessGroup
 from fedgpt2.tools.bench.report import Row, available_memory, interleave, ratios, report
-from fedgpt2.tools.bench.settings import BenchSettings
 from fedgpt2.tools.bench.worker import Worker, forget_peak, memory
+from fedgpt2.tools.settings import BenchSettings
 from fedgpt2.training import codec
 from fedgpt2.types import Schema
-
-__all__ = ["Candidate", "ours", "run"]
 
 _MODULES = "fedgpt2.tools.bench.transport_"
 _MINERS = (1, 2)

@@ -20,8 +20,6 @@ from fedgpt2.config import PRESETS
 from fedgpt2.event_loop import off_loop, run
 from fedgpt2.tools.bench.worker import on_loop, serve
 
-__all__ = ["main"]
-
 _LARGEST = 1 << 34  # most bytes of a body; aiohttp's default is 1 MiB
 _TIMEOUT = ClientTimeout(total=600)  # seconds; aiohttp's default is 300
 

@@ -19,8 +19,6 @@ from fedgpt2.model.network import Network, build_network
 from fedgpt2.model.state import FlatState
 from fedgpt2.training.gradient.strategy import Result
 
-__all__ = ["Idle", "main"]
-
 _SCALE = 1e-3  # standard deviation of the gradient's values; 124M of them have norm 11
 
 

@@ -16,8 +16,6 @@ from concurrent.futures import ThreadPoolExecutor
 
 from fedgpt2.tools.bench.worker import serve
 
-__all__ = ["main"]
-
 
 def main(argv: Sequence[str]) -> None:
     """Run as miner or validator until standard input ends."""

@@ -23,8 +23,7 @@ from fedgpt2.event_loop import off_loop, run
 from fedgpt2.model.hardware import prepare
 from fedgpt2.network.link.base import OrderResult
 from fedgpt2.network.link.client import open_session, parse
-from fedgpt2.protocol.identity.pins import KeyBook
-from fedgpt2.protocol.identity.signing import Signer
+from fedgpt2.protocol.identity.signing import KeyBook, Signer
 from fedgpt2.protocol.identity.wallet import open_hotkey
 from fedgpt2.reporting.ledger.receipts import Outbox
 from fedgpt2.system.storage.files import MemoryPool
@@ -38,8 +37,6 @@ from fedgpt2.validator.miners.time_limit import WaitLimit
 from fedgpt2.validator.plan.schedule import Position, server_rate
 from fedgpt2.validator.step.admission import admit
 from fedgpt2.validator.step.training import Training
-
-__all__ = ["main"]
 
 _RUN_ID = "0" * 64
 _ROUND = 1  # every trip repeats this round with a new attempt number, so that its windows are tokenised only once

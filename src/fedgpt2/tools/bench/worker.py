@@ -15,12 +15,11 @@ import sys
 import tempfile
 from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping
 from pathlib import Path
+from subprocess import PIPE
 from typing import IO, Any
 
 from fedgpt2.errors import FedGPT2Error
-from fedgpt2.system.launch.child import PIPE, Child, python_command, with_package
-
-__all__ = ["Worker", "forget_peak", "memory", "on_loop", "release", "serve"]
+from fedgpt2.system.launch.child import Child, python_command, with_package
 
 
 class Worker:

@@ -13,11 +13,8 @@ from functools import partial
 from itertools import cycle, pairwise
 from random import Random
 
-from fedgpt2.tools.chaos.federation import VALIDATOR, Member
+from fedgpt2.tools.chaos.federation import BOTH, DOWN, UP, VALIDATOR, Direction, Member, Relay
 from fedgpt2.tools.chaos.machine import CLOCK, DISK
-from fedgpt2.tools.chaos.relay import BOTH, DOWN, UP, Direction, Relay
-
-__all__ = ["DEATH", "LINK", "MACHINE", "OUTAGES", "PlannedFault", "death", "schedule", "with_deaths"]
 
 _DELAY = 0.5  # seconds
 _RATE = 100_000  # bytes a second in each connection

@@ -17,8 +17,6 @@ from typing import Any
 
 from fedgpt2.system.launch.child import end_with_parent
 
-__all__ = ["CLOCK", "DISK", "PACE", "WINDOW", "disturb", "pace", "shared_numbers"]
-
 CLOCK, DISK, PACE, WINDOW = range(4)  # places of the numbers
 _BYTES = 32
 

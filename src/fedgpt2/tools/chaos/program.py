@@ -18,20 +18,16 @@ from fedgpt2.errors import SetupError
 from fedgpt2.event_loop import Stop
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.ledger.receipt_file import read_receipts
-from fedgpt2.reporting.observe.json_lines import JsonLines
+from fedgpt2.reporting.observe.factory import JsonLines
 from fedgpt2.reporting.observe.text import many
 from fedgpt2.settings import Auto
-from fedgpt2.system.launch.local_etcd import has_etcd
-from fedgpt2.system.launch.local_miners import new_folder
-from fedgpt2.system.launch.process_group import ProcessGroup
+from fedgpt2.system.launch.child import ProcessGroup
+from fedgpt2.system.launch.local_miners import has_etcd, new_folder
 from fedgpt2.tools.chaos.faults import DEATH, LINK, MACHINE, OUTAGES, PlannedFault, death, schedule, with_deaths
 from fedgpt2.tools.chaos.federation import VALIDATOR, Federation, Leadership, create_federation, watch_leadership
-from fedgpt2.tools.chaos.observed import Fault, Observed, Period
-from fedgpt2.tools.chaos.report import make_report
-from fedgpt2.tools.chaos.settings import ChaosSettings
+from fedgpt2.tools.chaos.report import Fault, Observed, Period, make_report
+from fedgpt2.tools.settings import ChaosSettings
 from fedgpt2.validator.aggregation.registry import quorum
-
-__all__ = ["run"]
 
 _INTERRUPTED = 130
 _START_SECONDS = 600.0  # time limit for the start of all programs on a busy machine

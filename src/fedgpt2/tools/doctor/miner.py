@@ -22,8 +22,8 @@ from fedgpt2.miner.program import assist, check_network, needs_own_text
 from fedgpt2.miner.site.consent import site_wallet
 from fedgpt2.model.pretrained.bases.fetching import check_consent
 from fedgpt2.model.pretrained.folder import sized
-from fedgpt2.network.chain.neurons import BURNED, Neuron, own_neuron
 from fedgpt2.network.chain.subnet import open_subnet
+from fedgpt2.network.chain.weights import BURNED, Neuron, own_neuron
 from fedgpt2.network.link.calling import ValidatorAddress, open_connection, validator_addresses
 from fedgpt2.network.link.http_server import Server
 from fedgpt2.network.link.ports import host_and_port, reachable
@@ -31,16 +31,12 @@ from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.reporting.observe.factory import lines_for
 from fedgpt2.settings import Auto
 from fedgpt2.terminal import shell_command
-from fedgpt2.tools.doctor.gradient import check_gradient
-from fedgpt2.tools.doctor.machine import check_device, check_folder, check_wallet
-from fedgpt2.tools.doctor.pretrained import check_pretrained
+from fedgpt2.tools.doctor.machine import check_device, check_folder, check_gradient, check_pretrained, check_wallet
 from fedgpt2.tools.doctor.report import Report, Severity, run_checks
-from fedgpt2.tools.doctor.settings import DoctorJoinSettings, DoctorMinerSettings
+from fedgpt2.tools.settings import DoctorJoinSettings, DoctorMinerSettings
 from fedgpt2.training.gradient.processes import Processes, connected
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.run.recipe import new_template
-
-__all__ = ["run"]
 
 
 def run(settings: DoctorMinerSettings) -> int:

@@ -15,8 +15,6 @@ from fedgpt2.reporting.observe.reasons import EXPLANATIONS
 from fedgpt2.reporting.observe.text import many
 from fedgpt2.terminal import escaped
 
-__all__ = ["Finding", "Report", "Severity", "run_checks"]
-
 T = TypeVar("T")
 
 _INTERRUPTED = 130

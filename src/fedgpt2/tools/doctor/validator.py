@@ -3,7 +3,7 @@
 import sys
 import tempfile
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
 
@@ -18,41 +18,36 @@ from fedgpt2.errors import FedGPT2Error, NoMinersError, Reason, SetupError
 from fedgpt2.event_loop import Stop, off_loop
 from fedgpt2.model.pretrained.download import find_model
 from fedgpt2.model.pretrained.folder import sized
-from fedgpt2.network.chain.neurons import BURNED, Neuron, check_permit
 from fedgpt2.network.chain.subnet import open_subnet
+from fedgpt2.network.chain.weights import BURNED, Neuron, check_permit
 from fedgpt2.network.link.client import Address, AxonClient, open_session
 from fedgpt2.network.link.mirror import open_store
-from fedgpt2.protocol.identity.pins import KeyBook
-from fedgpt2.protocol.identity.signing import MAX_AGE, MAX_AHEAD, Signer
+from fedgpt2.protocol.identity.signing import MAX_AGE, MAX_AHEAD, KeyBook, Signer
 from fedgpt2.protocol.round_record import MinerRecord
 from fedgpt2.reporting.observe.board import Board
 from fedgpt2.reporting.observe.factory import lines_for
 from fedgpt2.reporting.observe.reasons import EXPLANATIONS
 from fedgpt2.reporting.observe.scalars import check_library
-from fedgpt2.reporting.observe.text import many
+from fedgpt2.reporting.observe.text import count, many
 from fedgpt2.system.storage.files import existing
-from fedgpt2.tools.doctor.machine import check_device, check_folder, check_wallet
-from fedgpt2.tools.doctor.pretrained import check_pretrained
+from fedgpt2.tools.doctor.machine import check_device, check_folder, check_pretrained, check_wallet
 from fedgpt2.tools.doctor.report import Report, Severity, run_checks
-from fedgpt2.tools.doctor.settings import DoctorValidatorSettings
+from fedgpt2.tools.settings import DoctorValidatorSettings
 from fedgpt2.types import Hotkey
 from fedgpt2.units import volume
+from fedgpt2.validator.context import check_names, check_sequence, most_miners
 from fedgpt2.validator.followers.roles import run_validator
 from fedgpt2.validator.miners.agreement import differences, overlap, why_left_out
-from fedgpt2.validator.miners.payment import miners_on, too_little_stake
+from fedgpt2.validator.miners.epoch_pay import miners_on, too_little_stake
 from fedgpt2.validator.miners.ports import addresses_of, open_listener
-from fedgpt2.validator.parts import check_names, check_sequence, most_miners
 from fedgpt2.validator.run.directory import check_same_run
 from fedgpt2.validator.run.former_reading import replaced_manifest
 from fedgpt2.validator.run.length import with_length
-from fedgpt2.validator.run.requirements import check_machine
+from fedgpt2.validator.run.requirements import check_direct, check_machine
 from fedgpt2.validator.run.settings import has_checkpoint, resolve_for_run
-from fedgpt2.validator.sites.program import check_kind
-from fedgpt2.validator.sites.rehearsal import first_corpus
+from fedgpt2.validator.sites.program import check_kind, first_corpus, with_pooled_data
 from fedgpt2.validator.sites.terms import check_protectable
-from fedgpt2.validator.startup import open_text
-
-__all__ = ["run"]
+from fedgpt2.validator.startup import fit_to_data, open_text, resolved
 
 _LEAST_DIFFERENCE = 1.0  # of two clocks, in seconds, that is reported
 
@@ -248,3 +243,54 @@ def _describe_miner(miner: MinerRecord) -> tuple[str, Severity]:
         f"sent {volume(miner.bytes_up)} in {miner.seconds - committed:.1f} s",
     )
     return ", ".join(times), Severity.OK
+
+
+# --- `fedgpt2 doctor train`: check what `train` needs on this machine, without downloading the model's weights.
+
+
+def run_train(config: ValidatorConfig, gradient: Gradient, *, direct: bool, as_json: bool) -> int:
+    """Print the findings; return the exit code: 0 if the run can start, else 1.
+
+    `config`: that of the validator which `train` starts. `direct`: whether it trains directly while it is alone.
+    """
+    checks = partial(_check_train, config, gradient, direct=direct)
+    return event_loop.run(lambda stop: run_checks(checks, stop, as_json=as_json))
+
+
+async def _check_train(typed: ValidatorConfig, gradient: Gradient, report: Report, *, direct: bool) -> None:
+    device = await check_device(report, typed.device, typed.run.threads)
+    is_usable = await check_folder(report, typed.run.dir, "", "is in use by another run; choose another --run.dir")
+    if not (device and is_usable):
+        return
+    resolving = off_loop(resolved, replace(typed, device=str(device)))
+    sized = await report.check("model", resolving, lambda found: found.model.title)
+    if sized is None:
+        return
+    config = await report.check("text", off_loop(_with_data, sized, typed), _describe_data)
+    if config is None:
+        return
+    check = check_direct if direct else partial(check_machine, miners=config.data.sites or most_miners(config))
+    if await report.check("memory and disk", off_loop(check, config, device), str):
+        await check_pretrained(report, config, gradient, device)
+
+
+def _with_data(config: ValidatorConfig, typed: ValidatorConfig) -> ValidatorConfig:
+    """Return the settings with the length of the sequences and of the run; of one without an end, an epoch.
+
+    With sites, the length is that of the host's data alone.
+    """
+    if config.data.sites:
+        check_kind(config)
+        check_protectable(config)
+        return with_pooled_data(config, typed, hosts_share=1.0)
+    check_kind(config)
+    with closing(open_text(config)) as corpus:
+        check_sequence(config, corpus.manifest)
+        check_same_run(config, corpus.manifest, started=has_checkpoint(path_of("--run.dir", config.run.dir)))
+        config = fit_to_data(config, typed, corpus)
+        return replace(config, tokens=config.tokens or corpus.training_tokens())
+
+
+def _describe_data(config: ValidatorConfig) -> str:
+    others = "; the other sites' data will add to that" if config.data.sites > 1 else ""
+    return f"{count(config.tokens)} tokens to train on{others}"

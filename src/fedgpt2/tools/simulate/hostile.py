@@ -22,15 +22,11 @@ from fedgpt2.model.network import Network
 from fedgpt2.model.state import FlatState
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.protocol.messages import Contribution, Order
-from fedgpt2.tools.simulate.attacks.base import RoundView, answer, encode, submissions
-from fedgpt2.tools.simulate.attacks.noise import NoisePool
+from fedgpt2.tools.simulate.attacks.base import NoisePool, RoundView, answer, encode, submissions, with_marks
 from fedgpt2.tools.simulate.attacks.registry import ALONE, FLAG, build_attack
-from fedgpt2.tools.simulate.marks import with_marks
 from fedgpt2.training.gradient.strategy import Result, Strategy, for_batches, obeys_masks
 from fedgpt2.types import WorkId
 from fedgpt2.validator.aggregation.registry import pipeline
-
-__all__ = ["Hostile"]
 
 _PARTS = 4  # parts of the miner's text whose gradients stand in for those of honest miners
 _DRIP = 1 << 12  # `_Drip` sends at most this many bytes of a body over one connection

@@ -32,12 +32,11 @@ from fedgpt2.tools.simulate.attacks.base import Attack
 from fedgpt2.tools.simulate.attacks.registry import ATTACKS, FLAG
 from fedgpt2.tools.simulate.honest_miners import Behaviour
 from fedgpt2.tools.simulate.miners import SimulatedMiners
-from fedgpt2.tools.simulate.participants import draw_participants, seeded_bytes, validator_signer
-from fedgpt2.tools.simulate.result import Result, summarise
+from fedgpt2.tools.simulate.result import Result, draw_participants, seeded_bytes, summarise, validator_signer
 from fedgpt2.training.gradient.registry import takes_masks
+from fedgpt2.validator.context import check_names, check_sequence, run_start
 from fedgpt2.validator.ending import Recipients
 from fedgpt2.validator.miners.collector import Collector
-from fedgpt2.validator.parts import check_names, check_sequence, run_start
 from fedgpt2.validator.ranking.table import ranks
 from fedgpt2.validator.run.directory import RunDirectory, open_run_directory
 from fedgpt2.validator.run.former_reading import KeepBest
@@ -48,8 +47,6 @@ from fedgpt2.validator.run.settings import change_notices, kept_settings, resolv
 from fedgpt2.validator.startup import LoadedRun, Start, open_run, open_text, prepare_run
 from fedgpt2.validator.step.training import Training
 from fedgpt2.validator.training_loop import run_rounds
-
-__all__ = ["ABSENT", "NONE", "run_simulation", "simulate"]
 
 NONE, ABSENT = "none", "absent"  # --attack none: all miners are honest; absent: the hostile ones do not take part
 

@@ -24,11 +24,8 @@ from fedgpt2.model.state import FlatState
 from fedgpt2.registry import plugin_errors
 from fedgpt2.training.gradient import registry
 from fedgpt2.training.gradient.log_writer import sketched
-from fedgpt2.training.gradient.sketch import Sketcher
-from fedgpt2.training.gradient.strategy import Result, check_stop, for_batches
+from fedgpt2.training.gradient.strategy import Result, Sketcher, check_stop, for_batches
 from fedgpt2.types import ModelShape
-
-__all__ = ["RayEngine"]
 
 _START_SECONDS = 120.0  # for the workers to start
 _POLL_SECONDS = 0.2  # between two looks at the stop event

@@ -4,13 +4,13 @@
 file and one entry in `ALGORITHMS`, and a setting asks for it.
 """
 
-from fedgpt2.config.table import RunConfig
+from fedgpt2.config.conditions import RunConfig
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.round_record import PlanRecord
 from fedgpt2.registry import Registry
 from fedgpt2.training.algorithms.base import Algorithm
-from fedgpt2.training.algorithms.one_gradient import OneGradient
+from fedgpt2.training.algorithms.steps import OneGradient
 from fedgpt2.training.algorithms.streaming import Streaming
 
 __all__ = [

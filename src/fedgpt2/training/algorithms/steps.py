@@ -1,4 +1,4 @@
-"""The plain training loop: gradient, clipping, optimizer step.
+"""Training by single gradients: the plain loop, and rounds in which each miner sends one.
 
 Miners that take local steps run it, whether they are real or simulated, and so does `fedgpt2 train` on its own device.
 """
@@ -8,14 +8,16 @@ from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
 from fedgpt2.batch import Batch, BatchLike
+from fedgpt2.config.conditions import RunConfig
+from fedgpt2.protocol.messages import STRATEGY, Order
+from fedgpt2.protocol.round_record import PlanRecord
+from fedgpt2.training.algorithms.base import Algorithm, Work
 
 if TYPE_CHECKING:
     from fedgpt2.model.network import Network
     from fedgpt2.model.state import FlatState
     from fedgpt2.training.gradient.strategy import Strategy
     from fedgpt2.training.optim.flat import FlatOptimizer
-
-__all__ = ["TakenStep", "take_steps"]
 
 
 class TakenStep(NamedTuple):
@@ -55,3 +57,27 @@ def take_steps(
         norm = optimizer.clip(gradient)
         optimizer.update(gradient, lr)
         yield TakenStep(result.loss, result.tokens, batch.n_targets, norm, lr)
+
+
+# --- One gradient a round: miners send the mean gradient of their text, and the validator's optimizer takes the step.
+
+
+class OneGradient(Algorithm):
+    """Synchronous data-parallel training: each miner sends the mean gradient of its sequences."""
+
+    name = "one gradient"
+    strategy = STRATEGY
+    is_gradient = True
+    stateless = True
+
+    def fits(self, config: RunConfig, plan: PlanRecord | None) -> bool:
+        """Return True: any round that asks for no other algorithm has this one."""
+        return True
+
+    def fits_order(self, order: Order) -> bool:
+        """Return True: any order that asks for no other algorithm has this one."""
+        return True
+
+    def compute(self, order: Order, work: Work) -> float:
+        """Write the mean gradient over all targets of `order` to `work.out`, and return their mean loss."""
+        return work.strategy(work.model, work.windows, out=work.out, stop=work.stop).loss

@@ -22,8 +22,7 @@ from fedgpt2.training.codec.base import (
     round_trip,
     traits,
 )
-from fedgpt2.training.codec.blocks import Blocks
-from fedgpt2.training.codec.dense import Dense
+from fedgpt2.training.codec.dense import Blocks, Dense
 from fedgpt2.training.codec.fragments import FragmentCodec
 
 __all__ = [

@@ -21,30 +21,6 @@ from fedgpt2.registry import Registry
 from fedgpt2.system.storage.pinned import host_buffer
 from fedgpt2.types import Schema
 
-__all__ = [
-    "CODECS",
-    "FAMILIES",
-    "STATE_AND_GRADIENT",
-    "Codec",
-    "DeviceCodec",
-    "FixedLength",
-    "Packed",
-    "Payload",
-    "Role",
-    "Scratch",
-    "Traits",
-    "check",
-    "decode",
-    "decoded_bytes",
-    "find",
-    "get",
-    "host_bytes",
-    "is_precise",
-    "names",
-    "round_trip",
-    "traits",
-]
-
 Role = Literal["state", "gradient", "update"]
 """What is encoded: the complete weights ("state"), a gradient, or the change of the weights in a round ("update")."""
 STATE_AND_GRADIENT: Set[Role] = frozenset({"state", "gradient"})

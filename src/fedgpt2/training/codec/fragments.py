@@ -24,8 +24,6 @@ from fedgpt2.protocol.tensors import Layout
 from fedgpt2.training.codec.base import Packed, Role, Traits
 from fedgpt2.types import Schema
 
-__all__ = ["FragmentCodec", "add_blocks", "blocks_of", "rounded"]
-
 _SPACING = {1: 1.596, 2: 0.996, 4: 0.335}  # by bits
 
 

@@ -25,13 +25,18 @@ from fedgpt2.model.network import Network
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.public_detail import PublicDetail
-from fedgpt2.protocol.step_log import NO_DISTANCE, LoggedStep, StepLog, folded, pieces_of
 from fedgpt2.protocol.tensors import blob_digest
-from fedgpt2.protocol.work_log import LogRequest, Sketches, log_request
-from fedgpt2.training.gradient.sketch import Sketcher
-from fedgpt2.training.gradient.strategy import Result, Strategy
-
-__all__ = ["LogWriter", "Sketching", "sketched", "writes_log"]
+from fedgpt2.protocol.work_log import (
+    NO_DISTANCE,
+    LoggedStep,
+    LogRequest,
+    Sketches,
+    StepLog,
+    folded,
+    log_request,
+    pieces_of,
+)
+from fedgpt2.training.gradient.strategy import Result, Sketcher, Strategy
 
 
 @runtime_checkable

@@ -36,8 +36,6 @@ from fedgpt2.system.launch.child import Child, python_command, with_same_imports
 from fedgpt2.training.gradient.plugin_process import HEAD
 from fedgpt2.training.gradient.strategy import Result, check_stop, masks_refused
 
-__all__ = ["Plugin"]
-
 _CHECK_SECONDS = 0.05  # between two checks of `stop`
 _NOTHING = memoryview(b"")
 

@@ -22,8 +22,6 @@ from fedgpt2.errors import UsageError, printable
 from fedgpt2.registry import load, plugin_errors
 from fedgpt2.types import ModelShape, Schema
 
-__all__ = ["HEAD", "Function", "main"]
-
 HEAD = 8192
 _FLAG = "--gradient.plugin"
 

@@ -30,8 +30,6 @@ import torch.distributed as dist
 from fedgpt2.errors import SetupError
 from fedgpt2.model.hardware import check_alive, first_line, resolve, select
 
-__all__ = ["LocalRank", "Processes", "connected", "connected_locally", "transfer"]
-
 _END = b""  # message of rank 0 when it ends
 _LIMIT = timedelta(minutes=10)  # for the start of all processes, and for each transfer of weights or gradients
 _TRIAL_SECONDS = 30.0  # NCCL needs a few to start

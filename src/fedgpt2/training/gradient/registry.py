@@ -7,13 +7,11 @@ import torch
 from fedgpt2.config import Gradient
 from fedgpt2.errors import UsageError
 from fedgpt2.registry import Registry
-from fedgpt2.training.gradient.background import BackgroundCompiler
+from fedgpt2.training.gradient.compiler import BackgroundCompiler
 from fedgpt2.training.gradient.distributed import Distributed
 from fedgpt2.training.gradient.plugin import Plugin
 from fedgpt2.training.gradient.processes import Processes
 from fedgpt2.training.gradient.strategy import Exact, Strategy, obeys_masks
-
-__all__ = ["STRATEGIES", "build", "takes_masks"]
 
 STRATEGIES: Registry[Callable[[Gradient, torch.device], Strategy]] = Registry("strategy")
 STRATEGIES.register("exact", Exact.build)

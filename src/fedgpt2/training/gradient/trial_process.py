@@ -1,4 +1,4 @@
-"""The process in which `background` runs a trial of `torch.compile`, on random weights and tokens.
+"""The process in which `compiler` runs a trial of `torch.compile`, on random weights and tokens.
 
 Its argument is a `Request`, and it prints a `Verdict`, both in JSON.
 """
@@ -15,14 +15,10 @@ import torch
 
 from fedgpt2.batch import Batch
 from fedgpt2.errors import DeviceError
-from fedgpt2.model.device_batch import DeviceBatch
 from fedgpt2.model.hardware import prepare
-from fedgpt2.model.loss import add_gradient
+from fedgpt2.model.loss import DeviceBatch, add_gradient
 from fedgpt2.model.network import Kernels, build_network, random_weights
-from fedgpt2.training.gradient.background import Request, Verdict
-from fedgpt2.training.gradient.compiler import FAILURES, Compiler, failure_in_words
-
-__all__ = ["judge"]
+from fedgpt2.training.gradient.compiler import FAILURES, Compiler, Request, Verdict, failure_in_words
 
 _LAYERS = 2
 _MEMORY_SHARE = 0.5  # of what is free on a GPU; the miner may still need more
@@ -60,7 +56,7 @@ def judge(request: Request) -> Verdict:
 
 def _end_with_miner() -> None:
     os.read(sys.stdin.fileno(), 1)
-    os.killpg(os.getpid(), signal.SIGKILL)  # with torch's workers; `background` has made this process their leader
+    os.killpg(os.getpid(), signal.SIGKILL)  # with torch's workers; `compiler` has made this process their leader
 
 
 def _main(argument: str) -> None:

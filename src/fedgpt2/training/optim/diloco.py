@@ -27,8 +27,6 @@ from fedgpt2.training.codec.distance import round_distance
 from fedgpt2.training.codec.fragments import add_blocks, blocks_of, rounded
 from fedgpt2.training.optim.flat import FlatOptimizer
 
-__all__ = ["OuterStep", "OwnWeights"]
-
 # Rounding to few bits shortens the values, and error feedback sends the rest only a pass later. These factors, by bits,
 # send nearly all of it at once. They add noise, but the mean over the miners removes that, and no mean removes a delay.
 _GAIN = {1: 1.4, 2: 1.13, 4: 1.0}

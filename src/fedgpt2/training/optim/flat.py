@@ -17,9 +17,6 @@ from fedgpt2.model.state import FlatState
 from fedgpt2.model_spec import ModelSpec, TensorRole, TensorSpec
 from fedgpt2.training.optim.optimizers import OPTIMIZERS, WIDE, AdamW, Muon, Role, Stack, State
 
-__all__ = ["FlatOptimizer", "divide"]
-
-
 _ROLES: Mapping[TensorRole, Role] = {
     "embedding": "embedding",
     "head": "embedding",

@@ -19,21 +19,6 @@ from fedgpt2.errors import SetupError
 from fedgpt2.model.hardware import supports_bf16
 from fedgpt2.registry import Registry, plugin_errors
 
-__all__ = [
-    "OPTIMIZERS",
-    "SGD",
-    "WIDE",
-    "AdamW",
-    "Factory",
-    "Muon",
-    "Role",
-    "Stack",
-    "State",
-    "UpdateRule",
-    "WhitenedMuon",
-    "orthogonalise",
-]
-
 Role = Literal["matrix", "embedding", "vector"]
 """Kind of a parameter tensor. A matrix maps activations to activations; a row of an embedding belongs to one token or
 position; biases and gains (layer-norm weights) are vectors."""

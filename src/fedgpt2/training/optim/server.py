@@ -10,8 +10,6 @@ from fedgpt2.training.optim.diloco import OuterStep
 from fedgpt2.training.optim.flat import FlatOptimizer, divide
 from fedgpt2.training.optim.optimizers import OPTIMIZERS
 
-__all__ = ["ServerOptimizer", "add_weights", "state_bytes"]
-
 
 class ServerOptimizer(FlatOptimizer):
     """The optimizer of a run. It steps either with a gradient (`prepare`) or with a change (`prepare_outer`).

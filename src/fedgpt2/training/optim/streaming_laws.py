@@ -9,16 +9,6 @@ from collections.abc import Callable, Sequence
 from fedgpt2.protocol.round_record import StreamRecord
 from fedgpt2.registry import Registry
 
-__all__ = [
-    "DECAYS",
-    "equal_miners",
-    "is_moderate",
-    "level_decay",
-    "outer_momentum",
-    "rate_factor",
-    "weight_decay_factor",
-]
-
 _MAX_MOMENTUM = 0.75  # sixteen miners learnt less with more
 _SMALL_ORDER = 0.25  # of the mean order
 _TAPER = 4.0  # the outer momentum's memory is at most the exchanges that are left, divided by this

@@ -10,9 +10,7 @@ import logging
 import math
 from functools import cache
 
-from fedgpt2.config.privacy import DELTA
-
-__all__ = ["COUNT_SHARE", "cost_of", "count_noise", "epsilon_of"]
+from fedgpt2.config.data import DELTA
 
 COUNT_SHARE = 0.01  # of a run's cost, for the number of a site's rows; its gradients have the rest
 

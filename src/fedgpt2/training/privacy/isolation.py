@@ -24,8 +24,6 @@ from torch import Tensor
 from torch._ops import OpOverload
 from torch.utils._python_dispatch import TorchDispatchMode
 
-__all__ = ["NotApart", "RowsApart"]
-
 _ALIGNMENT = 64  # bytes; some kernels treat the values before an aligned address otherwise
 _WIDE = 64  # terms and outputs; narrower products get special kernels, and have too few values for a trial
 _SAMPLES = 61  # different columns of a made-up matrix

@@ -19,8 +19,6 @@ from torch import Tensor
 from fedgpt2.model.state import blocks, device_norm, device_of, sum_products
 from fedgpt2.validator.aggregation.sparse import Row, Sparse, by_form, partial_grams, without_common_zeros
 
-__all__ = ["Float64", "Mixtures", "gram", "inner", "inner_products", "median", "norm"]
-
 Float64 = NDArray[np.float64]
 
 _IMPRECISE = 1e-30  # squared norms below this are imprecise in fp32

@@ -33,8 +33,6 @@ from fedgpt2.validator.aggregation.gram import gram, norm
 from fedgpt2.validator.aggregation.rules import GeometricMedian
 from fedgpt2.validator.aggregation.sparse import Row, Sparse, by_form
 
-__all__ = ["History", "deviating", "project", "quarantined", "updated"]
-
 History = Mapping[str, Tensor]
 """For each miner k + 2 values (k = 4,096). The first k are a weighted sum, over the rounds, of the differences between
 the miner's projected gradient and the median of all projected gradients. Then follow the sum of the weights, and the

@@ -24,22 +24,6 @@ from torch import Tensor
 from fedgpt2.validator.aggregation.gram import Float64, Mixtures, median
 from fedgpt2.validator.aggregation.sparse import Row, by_form
 
-__all__ = [
-    "CenteredClipping",
-    "CoordinatewiseRule",
-    "GeometricMedian",
-    "Krum",
-    "Mean",
-    "Median",
-    "MultiKrum",
-    "PlainFunction",
-    "TrimmedMean",
-    "WeightingRule",
-    "network",
-    "token_weights",
-    "weighted_mean",
-]
-
 _BLOCK = 1 << 19  # values of a block, 2 MiB: the sum stays in the cache while rows are added
 _DEVICE_BLOCK = 1 << 24  # the same on other devices than the CPU: many, for fewer kernel launches
 

@@ -21,19 +21,6 @@ from torch.nn.functional import embedding_bag
 
 from fedgpt2.model.state import FlatState
 
-__all__ = [
-    "Matrix",
-    "Row",
-    "Sparse",
-    "SparseMatrix",
-    "by_form",
-    "matrix",
-    "partial_grams",
-    "parts",
-    "row_norms",
-    "without_common_zeros",
-]
-
 _TABLE = 1 << 22  # values of the table in `partial_grams`: 16 MiB, which stay in the CPU's cache; elsewhere at least d
 _AT_ONCE = 64  # parts into which a row is cut by one call
 _BAG = 256  # most products in one sum of fp32

@@ -22,11 +22,9 @@ from torch import Tensor
 from fedgpt2.types import Trust
 from fedgpt2.validator.aggregation.base import Aggregate, Dropped
 from fedgpt2.validator.aggregation.gram import Float64, Mixtures, gram, inner, median
+from fedgpt2.validator.aggregation.pipeline import clusters, shrink
 from fedgpt2.validator.aggregation.rules import weighted_mean
 from fedgpt2.validator.aggregation.sparse import Row
-from fedgpt2.validator.aggregation.stages import clusters, shrink
-
-__all__ = ["verified_mean"]
 
 Mask = NDArray[np.bool_]
 

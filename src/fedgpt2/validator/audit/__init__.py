@@ -1,10 +1,9 @@
 """Check whether miners computed on the text that they were assigned.
 
-`base` has the values and the interface of a kind of audit, `round` draws the miners and lists the kinds, and `effects`
-measures what each contribution does to the loss. `logs` is the kind for miners that send a work log; `traces` needs
-nothing but the answer, and is fair only for small orders. All these are pure: tensors and text in, findings out.
+`base` has the values, the secret of all draws and the interface of a kind of audit. `logs` is the kind for miners that
+send a work log; `traces` needs nothing but the answer, and is fair only for small orders. `exact` checks a streaming
+miner at its own weights.
 
 A running validator (`validator.judging`) asks the *meter* of its ranking rule (`measuring`, `meters`), which audits
-by default. `friends` decides when a host checks its invited friends, and `budget` when it checks strangers. `seed` is
-the secret of all draws, and `sequences` reads the data.
+by default. `budget` decides when it checks strangers and invited friends, and `sequences` reads the data.
 """

@@ -15,11 +15,8 @@ from fedgpt2.protocol.round_record import Evidence
 from fedgpt2.training.optim.server import ServerOptimizer
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.admitted import AdmittedGradient
-from fedgpt2.validator.audit.base import Chosen
-from fedgpt2.validator.audit.seed import RoundSeed
+from fedgpt2.validator.audit.base import Chosen, RoundSeed
 from fedgpt2.validator.ranking.table import Table, no_evidence
-
-__all__ = ["MeasuredRound", "Meter"]
 
 
 @dataclass(frozen=True)

@@ -15,11 +15,8 @@ from fedgpt2.model.tokenizer.base import Tokens
 from fedgpt2.network.link.base import IssuedOrder
 from fedgpt2.protocol.messages import Order
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.audit.base import Picks
+from fedgpt2.validator.audit.base import Picks, RoundSeed
 from fedgpt2.validator.audit.budget import GATE_TARGETS
-from fedgpt2.validator.audit.seed import RoundSeed
-
-__all__ = ["Scoring", "assigned_batches", "assigned_targets", "assigned_texts", "draw_held_out", "draw_scoring"]
 
 _LOGGER = logging.getLogger(__name__)
 

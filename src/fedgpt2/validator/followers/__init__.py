@@ -1,11 +1,11 @@
 """Several validators of one run: the leader publishes its rounds, followers repeat and check them, and one takes over.
 
-roles                 starts a validator as leader, as follower, or as both in turn (`switching`, `takeover`)
-publisher, server     the leader signs each round, keeps it for a while, and serves it
-client, joining       a follower fetches the rounds, and brings its ledger to the leader's
-following             its part of the validator's round
-replay, tolerance     it repeats the step; the same code checks evidence
-follower, program     it goes from round to round, and sets its own weights on the chain
-witnesses             it asks miners and other followers what the leader has told them
-reports, evidence     it reports a leader that cheats, and anyone can check that
+roles               starts a validator as leader, as follower, or as both in turn (`takeover`)
+publisher, server   the leader signs each round, keeps it for a while, and serves it
+client              a follower fetches the rounds
+following           it brings its ledger to the leader's, and plays its part of the validator's round
+replay              it repeats the step; the same code checks evidence
+follower, program   it goes from round to round, and sets its own weights on the chain
+witnesses           it asks miners and other followers what the leader has told them
+reports, evidence   it reports a leader that cheats, and anyone can check that
 """

@@ -14,13 +14,9 @@ from fedgpt2.protocol.following import RunStatement, statement_digest
 from fedgpt2.protocol.messages import Envelope
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.followers.blob_folder import BlobFolder
-from fedgpt2.validator.followers.client import Leader, OutOfStepError
-from fedgpt2.validator.followers.fairness import Fairness
-from fedgpt2.validator.followers.fetching import Fetched, Fetcher, Progress, SignedCheckpoint
-from fedgpt2.validator.followers.following import Following
-from fedgpt2.validator.followers.handover import Trail, blobs_of
-from fedgpt2.validator.followers.joining import add_past, common_round
+from fedgpt2.validator.followers.client import Fetched, Fetcher, Leader, OutOfStepError, Progress, SignedCheckpoint
+from fedgpt2.validator.followers.following import Fairness, Following, add_past, common_round
+from fedgpt2.validator.followers.handover import BlobFolder, Trail, blobs_of
 from fedgpt2.validator.followers.replay import Replay
 from fedgpt2.validator.followers.reports import Reporter
 from fedgpt2.validator.followers.signed_round import Finding, InvalidRoundError, SignedRound
@@ -28,8 +24,6 @@ from fedgpt2.validator.followers.witnesses import Witnesses
 from fedgpt2.validator.ranking.table import doubts_in
 from fedgpt2.validator.round import judge_round, take_step, train_round
 from fedgpt2.validator.run.summary import read_rounds
-
-__all__ = ["Follower"]
 
 T = TypeVar("T")
 

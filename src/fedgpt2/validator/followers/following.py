@@ -1,38 +1,75 @@
 """A follower's part of a round: it takes the answers and the step from what the leader has signed, and checks them."""
 
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
+
+import msgspec
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.corpus import Corpus, local
 from fedgpt2.data.dealing import deal
-from fedgpt2.errors import CorpusError
+from fedgpt2.errors import CorpusError, PeerError
 from fedgpt2.event_loop import off_loop
 from fedgpt2.network.link.base import OrderResult
 from fedgpt2.protocol.deal import Deal, Deck, count_sequences
-from fedgpt2.protocol.messages import Receipt
-from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.protocol.following import PastRound, statement_digest
+from fedgpt2.protocol.messages import Envelope, Receipt, decode
+from fedgpt2.protocol.round_record import RoundRecord, decode_record
+from fedgpt2.reporting.ledger.hash_chain import Signed
 from fedgpt2.reporting.ledger.ledger import Ledger
-from fedgpt2.reporting.ledger.statements import Signed
-from fedgpt2.types import WorkId
+from fedgpt2.types import Hotkey, Trust, WorkId
 from fedgpt2.validator.aggregation.base import Terms
 from fedgpt2.validator.audit.sequences import assigned_targets
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.exact_checks import cancel_checks, with_openings
-from fedgpt2.validator.followers.blob_folder import BlobFolder
-from fedgpt2.validator.followers.fairness import Fairness
-from fedgpt2.validator.followers.joining import take_slots
+from fedgpt2.validator.followers.client import Leader, OutOfStepError
+from fedgpt2.validator.followers.handover import BlobFolder
 from fedgpt2.validator.followers.replay import Replay, terms_of
 from fedgpt2.validator.followers.signed_round import Finding, SignedRound
+from fedgpt2.validator.judging import commit_round, note_round
 from fedgpt2.validator.plan.schedule import Position, is_over
-from fedgpt2.validator.ranking.table import trust_in
-from fedgpt2.validator.roles import Stated
-from fedgpt2.validator.round_state import Aggregated, Decided, ExactChecks, RoundState, Stepped
+from fedgpt2.validator.ranking.table import no_evidence, trust_in
+from fedgpt2.validator.round_state import Aggregated, Decided, ExactChecks, RoundState, Stated, Stepped
 from fedgpt2.validator.step.admission import AdmissionResult
 from fedgpt2.validator.step.update import Step
 
-__all__ = ["Following", "check_deal"]
+# --- Compare the weights that a leader gives to contributions with those that the follower's own audits give.
+# The leader's audits are secret, so no single round shows anything: an honest leader gives no weight after one audit
+# that found no trace. A difference counts only if it lasts, and only for miners about which the follower is sure.
+
+ROUNDS = 10  # in a row with a step and a contribution of the miner
+_TOO_LITTLE = 0.25  # of the share of the aggregate that the follower would give
+_TOO_MUCH = 0.25  # added to that share
+
+
+class Fairness:
+    """Counts for each miner the rounds in a row in which the leader gave it far too little or too much weight."""
+
+    def __init__(self) -> None:
+        self._rounds: Counter[tuple[Hotkey, str]] = Counter()
+
+    def add(
+        self, stated: Mapping[Hotkey, float], own: Mapping[Hotkey, float], trust: Mapping[Hotkey, Trust]
+    ) -> Iterator[Finding]:
+        """Add a round. `stated`, `own`: weight times norm of each contribution; `trust`: before the round."""
+        proven = {hotkey for hotkey in stated if trust.get(hotkey, Trust()).proven}
+        if 2 * len(proven) <= len(stated) or not sum(stated.values()) > 0 < sum(own.values()):
+            return  # the follower's audits say too little
+        for hotkey in stated:
+            theirs, ours = stated[hotkey] / sum(stated.values()), own[hotkey] / sum(own.values())
+            odd = {"little": hotkey in proven and theirs < _TOO_LITTLE * ours, "much": theirs > ours + _TOO_MUCH}
+            for how, holds in odd.items():
+                self._rounds[hotkey, how] = self._rounds[hotkey, how] + 1 if holds else 0
+                if self._rounds[hotkey, how] == ROUNDS:
+                    shares = f"{theirs:.0%} of the aggregate, where this validator's audits give {ours:.0%}"
+                    detail = f"in {ROUNDS} rounds in a row, {hotkey} had too {how} weight, last {shares}"
+                    yield Finding("unfair_weights", detail, proof=False)
+        self._rounds = +self._rounds
+
+
+# --- following ---
 
 _LOGGER = logging.getLogger(__name__)
 
@@ -172,3 +209,72 @@ def _dealt_again(stated: Deal, deck: Deck, corpus: Corpus) -> Deal | None:
         return deal(deck, wanted, ahead, buffers=corpus.manifest.buffers, size=size)
     except _SkippedBufferError:
         return None
+
+
+# --- Bring a follower's ledger to the leader's: keep the rounds that both have, discard the others, and add the
+# missing.
+# The added rounds are the leader's word. Their audits are left out, so that a follower pays only by its own.
+
+
+async def common_round(leader: Leader, ledger: Ledger, compare: Callable[[Envelope], Awaitable[None]]) -> int:
+    """Return the last round that both ledgers have alike; `compare` gets the leader's statement of each that is tried.
+
+    Raises OutOfStepError if the leader's history is invalid.
+    """
+    alike, most = 0, min(await off_loop(ledger.last_round), (await leader.history(0, 0)).last)
+    number = most
+    while alike < most:
+        found = (await leader.history(number - 1, 1)).rounds
+        if not found:
+            raise OutOfStepError(f"it no longer has round {number}")
+        _, signed = _read(found[0], number)
+        if signed.statement:
+            await compare(signed.statement)
+        ours = await off_loop(ledger.statements.of, number)
+        same = ours.head == signed.head and _digest(ours) == _digest(signed)
+        alike, most = (number, most) if same else (alike, number - 1)
+        number = (alike + most + 1) // 2
+    return alike
+
+
+def _digest(signed: Signed) -> str | None:
+    return statement_digest(signed.statement) if signed.statement else None
+
+
+def add_past(ctx: RunContext, rounds: tuple[PastRound, ...]) -> None:
+    """Commit the next rounds of the leader's history. Blocking. Raises OutOfStepError if they are not the next."""
+    ledger = ctx.directory.ledger
+    if not rounds:
+        raise OutOfStepError("its history ends before its checkpoint")
+    for past in rounds:
+        last = ledger.last_round()
+        record, signed = _read(past, last + 1)
+        if last and record.parent != ledger.model_after(last):
+            raise OutOfStepError("its history has changed")
+        unaudited = msgspec.structs.replace(no_evidence(ctx.config.ranking), period=record.evidence.period)
+        _drop_ended_checks(ctx, record)
+        note_round(ctx, record)
+        take_slots(ledger, record)
+        commit_round(ctx, msgspec.structs.replace(record, evidence=unaudited), signed, with_receipts=False)
+
+
+def _drop_ended_checks(ctx: RunContext, record: RoundRecord) -> None:
+    """Forget the exact checks that a missed round has settled or replaced; the next round cancels them."""
+    ended = {opening.hotkey for opening in record.evidence.openings or ()}
+    ended |= {draw.hotkey for draw in record.evidence.draws or ()}
+    ctx.checks.held = {hotkey: check for hotkey, check in ctx.checks.held.items() if hotkey not in ended}
+
+
+def take_slots(ledger: Ledger, record: RoundRecord) -> None:
+    """Give the miners the slots that they had in the leader's round. Blocking."""
+    ledger.renew_leases({miner.hotkey: miner.slot for miner in record.miners}, record.round)
+
+
+def _read(past: PastRound, number: int) -> tuple[RoundRecord, Signed]:
+    try:
+        record, statement = decode_record(past.record), decode(past.statement, Envelope) if past.statement else None
+    except (PeerError, msgspec.DecodeError, UnicodeError) as error:
+        raise OutOfStepError(f"its round {number} cannot be read: {error}") from error
+    if record.round != number:
+        raise OutOfStepError(f"it sends round {record.round} for round {number}")
+    return record, Signed(record.term or 0, past.ledger_head, statement)

@@ -9,45 +9,44 @@ from dataclasses import dataclass, field, replace
 import aiohttp
 import torch
 
-from fedgpt2.config import ValidatorConfig
+from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.data.corpus import Corpus, Tokenised
 from fedgpt2.data.dataset import DataSet
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.page_source import has_row_groups
 from fedgpt2.data.sources import corpus_for
-from fedgpt2.errors import CorpusError, Refused, SetupError, UsageError, printable
+from fedgpt2.errors import BaseModelError, CorpusError, PeerError, Refused, SetupError, UsageError, printable
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
+from fedgpt2.model.hardware import total_memory
+from fedgpt2.model.pretrained.bases.fetching import BaseFetch, check_consent, size_limit
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.ref import TokenizerRef
 from fedgpt2.network.chain.subnet import Subnet, repeat
 from fedgpt2.network.link.client import Address, open_session, parse
 from fedgpt2.network.link.reverse import ReverseListener
-from fedgpt2.protocol.base_model import BaseRef
 from fedgpt2.protocol.following import Report, RunStatement
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef, Envelope
+from fedgpt2.protocol.news import BaseRef
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.ledger.run_info import read_info
 from fedgpt2.reporting.ledger.stored_end import EndCause, infer_end, read_end, store_outcome
 from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.reporting.observe.text import announced
 from fedgpt2.system.storage.files import MemoryPool
-from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.followers.base_model import fetch_leaders_base
-from fedgpt2.validator.followers.blob_folder import BlobFolder
+from fedgpt2.validator.context import RunContext, check_names, check_sequence, run_end, run_start
 from fedgpt2.validator.followers.client import DOCUMENT_BYTES, Leader, OutOfStepError, ValidatorClient
 from fedgpt2.validator.followers.follower import Follower
+from fedgpt2.validator.followers.handover import BlobFolder
 from fedgpt2.validator.followers.reports import Reporter
 from fedgpt2.validator.followers.server import FollowerPort, named_validators
-from fedgpt2.validator.followers.shared_settings import settings_for
+from fedgpt2.validator.followers.signed_round import settings_for
 from fedgpt2.validator.followers.witnesses import Witnesses
-from fedgpt2.validator.miners.epoch_pay import EpochPay, open_epoch_pay, pay_stored_run
-from fedgpt2.validator.miners.payment import PayWeights, miners_on
-from fedgpt2.validator.parts import check_names, check_sequence, run_end, run_start
+from fedgpt2.validator.miners.epoch_pay import EpochPay, PayWeights, miners_on, open_epoch_pay, pay_stored_run
 from fedgpt2.validator.run.directory import RunDirectory, open_run_directory
 from fedgpt2.validator.run.former_reading import adopt_leaders_reading
+from fedgpt2.validator.run.requirements import check_model
 from fedgpt2.validator.startup import Start, open_run
-
-__all__ = ["Followed", "follow", "leader_of"]
 
 _PAUSES = (0.0, 0.5, 2.0, 10.0)  # seconds before the follower joins again without progress; the last one is repeated
 
@@ -306,3 +305,43 @@ async def _with(endless: Sequence[Coroutine[None, None, None]], work: Coroutine[
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+
+
+# --- Get the base of a leader's LoRA run, by the same rules as a miner.
+
+
+async def fetch_leaders_base(
+    config: ValidatorConfig, own_init: str, leader: Leader, device: torch.device, stop: Stop, observer: Observer
+) -> BaseRef:
+    """Fetch the base of `config`, the leader's settings. Raises SetupError, of which the leader is told too.
+
+    The operator's own `--model.init`, `own_init`, counts as consent, and so does the run that it has here.
+    """
+    check_consent(config.base)
+    own_run = str(path_of("--run.dir", config.run.dir).absolute())
+    consent = replace(config.base, allow=(own_run, own_init, *config.base.allow))
+    try:
+        await off_loop(check_model, config, device)
+        offer = await leader.base()
+        if offer.model != config.model.shape:
+            raise BaseModelError("the leader offers another one than its settings name")
+        fetch = BaseFetch(offer, leader.hotkey, consent, observer.notice)
+        async with announced("fetching the base model", observer.waiting) as show:
+
+            def progress(share: float) -> None:
+                if stop.is_set():
+                    raise Stopped
+                show(share)
+
+            limit = size_limit(consent, await off_loop(total_memory, device))
+            have = await off_loop(fetch.begin, limit, progress)
+            if have is None:
+                return offer.base
+            while have < offer.base.length:
+                have = await off_loop(fetch.receive, have, await leader.base_piece(have))
+                show(have / offer.base.length)
+            await off_loop(fetch.finish)
+    except (SetupError, PeerError) as error:
+        await leader.report_base(str(error))
+        raise SetupError(f"cannot use the leader's base model: {error}") from error
+    return offer.base

@@ -19,12 +19,9 @@ from fedgpt2.protocol.messages import Envelope
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.followers.client import ValidatorClient
-from fedgpt2.validator.followers.contradictions import is_plain, omission, other_receipt, two_records
-from fedgpt2.validator.followers.reports import Reporter
+from fedgpt2.validator.followers.reports import Reporter, is_plain, omission, other_receipt, two_records
 from fedgpt2.validator.followers.signed_round import SignedRound
 from fedgpt2.validator.ranking.table import confirmed
-
-__all__ = ["Witnesses"]
 
 _UNLISTED = 8  # miners without an order in the record that are asked in a round, beside those that had one before
 _RECEIPTS = 2  # miners that are asked for their receipt of the round before

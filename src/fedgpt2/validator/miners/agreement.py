@@ -32,18 +32,6 @@ from fedgpt2.units import volume
 from fedgpt2.validator.ranking.table import checks_exactly
 from fedgpt2.validator.step.device_needs import miner_bytes
 
-__all__ = [
-    "can_log_states",
-    "can_stream",
-    "differences",
-    "limits_of_steps",
-    "overlap",
-    "substitutes",
-    "unsupported",
-    "weaker_proof",
-    "why_left_out",
-]
-
 
 def why_left_out(config: ValidatorConfig, info: Info, manifest: Manifest | None) -> str | None:
     """Return why a miner cannot take part in a run with this `manifest` (None: unknown); None if it can."""

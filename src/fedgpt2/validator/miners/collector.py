@@ -10,7 +10,7 @@ import math
 import time
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple
 
@@ -21,16 +21,35 @@ from fedgpt2.network.link.blobs import Blob
 from fedgpt2.network.link.dial import DialLink
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import NO_WEIGHTS_YET, Envelope
+from fedgpt2.protocol.terms import NO_TERM, Term
 from fedgpt2.reporting.ledger.receipts import Outbox
 from fedgpt2.reporting.observe.observer import Absence
 from fedgpt2.reporting.observe.text import Phase, some_of
 from fedgpt2.types import Digest, Hotkey
-from fedgpt2.validator.miners.downloads import Downloads
-from fedgpt2.validator.miners.receipts import Courier, left_out_receipt
-from fedgpt2.validator.miners.tenure import ALONE, Tenure
+from fedgpt2.validator.miners.receipts import Courier, Downloads, left_out_receipt
 from fedgpt2.validator.miners.time_limit import Awaited, QuorumWait, WaitLimit
 
-__all__ = ["Collector"]
+# --- A validator's right to lead its run.
+
+
+@dataclass(frozen=True)
+class Tenure:
+    """The term in which a validator leads.
+
+    `valid` tells whether the term still lasts. `give_way` gets a problem that another validator may not have, and ends
+    the term if one can take over.
+    """
+
+    term: Term
+    valid: Callable[[], bool]
+    give_way: Callable[[str], None]
+
+
+ALONE = Tenure(NO_TERM, lambda: True, lambda _why: None)
+"""The tenure of a run's only validator."""
+
+
+# --- collector ---
 
 _CLOSING_SECONDS = 1.0  # longest time to deliver the remaining receipts when the program ends
 _LOST = partial(NetworkError, Reason.UNREACHABLE, "the miner is no longer connected")

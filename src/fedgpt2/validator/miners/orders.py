@@ -36,13 +36,10 @@ from fedgpt2.training import codec
 from fedgpt2.training.algorithms.base import Instructions
 from fedgpt2.training.optim.streaming_laws import rate_factor
 from fedgpt2.types import Digest, Hotkey
-from fedgpt2.validator.audit.budget import is_unaudited
-from fedgpt2.validator.audit.friends import trusts_friends
-from fedgpt2.validator.audit.logs.parts import asking_for_log
+from fedgpt2.validator.audit.budget import is_unaudited, trusts_friends
+from fedgpt2.validator.audit.logs import asking_for_log
 from fedgpt2.validator.ranking.table import checks_exactly
-from fedgpt2.validator.step.snapshot import state_for
-
-__all__ = ["OrderBook", "Piece", "SharedPages"]
+from fedgpt2.validator.step.training import state_for
 
 _ONE_GRADIENT = Instructions()
 

@@ -12,24 +12,15 @@ The rules are those of docs/planning.md:
 
 Each module answers one question:
 
-    round_plan         What is the plan of this round? It asks the others.
+    round_plan         What is the plan of this round? It asks the others. Rule 6.
     lineup             Who gets an order, and by which algorithm? Rules 1 to 5.
-    best_group         Which miners help, and why do the others not?
-    algorithm          Gradients or streaming, for a given group?
-    closing            When do miners hand in all of their steps? Rule 6.
+    forecast           How long would a run take on given machines? Which of them help, and by which algorithm?
     gradient_orders    How large is each order in a round of gradients?
     streaming_orders   How large is it in a streaming round?
-    forecast           How long would a run take on given machines?
-    run_size           How long is the run, and how large are its transfers?
-    candidates         Which speed and link is each miner believed to have?
-    workload           What have the rounds measured? `speed` and `link` do that for one miner.
-    gain               What has the group gained against one machine?
-    membership         In which state is each miner, and has it the weights?
-    roster             Who has a slot? `rotation` decides if there are too few.
-    queue              Which newcomers must wait for their download?
-    quorum             How many answers does a step need?
-    waiting, retrial   Must a miner that cannot stream wait? Does one that failed its audits get another chance?
-    supply             Is there enough data?
+    candidates         Which speed and link is each miner believed to have, and how large is the run?
+    workload           What have the rounds measured? `speed` does that for one miner.
+    membership         In which state is each miner, has it the weights, and whose turn is it if slots are few?
+    roster             Who has a slot, who must wait for a download, and who gets another chance?
+    quorum             How many answers does a step need? May a miner that cannot stream be set aside?
     schedule           Which batch size and learning rate are due?
-    check_cost         How much time do exact checks add?
 """

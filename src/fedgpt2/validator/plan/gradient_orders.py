@@ -32,8 +32,6 @@ from fedgpt2.validator.plan.schedule import Overheads, fastest_batch, largest_ro
 from fedgpt2.validator.plan.speed import Speed
 from fedgpt2.validator.plan.workload import Workload, late_after, upper_quartile
 
-__all__ = ["DEADLINE_SHARE", "FIRST_WINDOWS", "Plan", "bounded", "max_share", "plan_round"]
-
 _COMPUTING = 0.9  # share of a round in which miners should compute
 FIRST_WINDOWS = 8  # of a miner whose speed is not known
 DEADLINE_SHARE = 0.5  # share of the deadline for which orders are planned

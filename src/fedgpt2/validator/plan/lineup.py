@@ -13,18 +13,24 @@ from functools import partial
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.protocol.messages import MAX_UPDATES
-from fedgpt2.protocol.miner_status import MinerStatus
-from fedgpt2.protocol.round_record import StreamRecord
+from fedgpt2.protocol.round_record import MinerStatus, StreamRecord
 from fedgpt2.types import Hotkey, Trust
-from fedgpt2.validator.plan.algorithm import Candidate, Forecaster
-from fedgpt2.validator.plan.best_group import best_group, why_not, without_stragglers
 from fedgpt2.validator.plan.candidates import HOME_UPLINK, Group, candidates_of
-from fedgpt2.validator.plan.forecast import Estimate, Exchange, Machine, Run, streaming_estimate
+from fedgpt2.validator.plan.forecast import (
+    Candidate,
+    Estimate,
+    Exchange,
+    Forecaster,
+    Machine,
+    Run,
+    best_group,
+    streaming_estimate,
+    why_not,
+    without_stragglers,
+)
 from fedgpt2.validator.plan.membership import NEWCOMERS, TRIAL_ROUNDS, TRIAL_SECONDS, Member, Membership, Weights
 from fedgpt2.validator.plan.speed import GROWTH
 from fedgpt2.validator.plan.workload import Workload, max_outliers, upper_quartile
-
-__all__ = ["UNCONFIRMED", "Lineup", "lineup_for", "time_outside"]
 
 UNCONFIRMED = "the audits do not confirm its work; it should run an unchanged `fedgpt2 join`"
 _UNSAFE = "with so few others, hostile miners could be the majority, and more machines would slow the run"

@@ -1,23 +1,30 @@
 """Who has a slot in a round, and which status does each connected miner have in it? No I/O.
 
-`select` reads the states of `membership`, and lets miners take turns if there are too few slots (`rotation`). The plan
+`select` reads the states of `membership`, and lets miners take turns if there are too few slots. The plan
 of the round and the audits of the round before are known only later; `Roster` has a method for each.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import takewhile
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import NoMinersError
-from fedgpt2.protocol.miner_status import MinerStatus
-from fedgpt2.reporting.ledger.slots import Lease, give_slots
+from fedgpt2.network.link.base import ConnectedMiner
+from fedgpt2.protocol.round_record import MinerStatus, RoundRecord
+from fedgpt2.reporting.ledger.hash_chain import Lease, give_slots
 from fedgpt2.types import Hotkey, Trust
-from fedgpt2.validator.plan.membership import NEWCOMERS, Member, Membership
+from fedgpt2.validator.plan.membership import (
+    NEWCOMERS,
+    Member,
+    Membership,
+    Weights,
+    choose_seats,
+    choose_trials,
+    slots_for,
+)
 from fedgpt2.validator.plan.quorum import Quorum, is_safe
-from fedgpt2.validator.plan.rotation import choose_seats, choose_trials, slots_for
-from fedgpt2.validator.ranking.table import Table, distrusted, ranks
-
-__all__ = ["Known", "Roster", "select"]
+from fedgpt2.validator.ranking.table import Table, distrusted, doubts_in, ranks
 
 _RELIED_ON = (MinerStatus.ACTIVE, MinerStatus.ON_PROBATION, MinerStatus.DISTRUSTED)
 _PAUSED = (MinerStatus.SUSPENDED, MinerStatus.LEFT_OUT)
@@ -198,3 +205,54 @@ def _take_turns(
     seats = choose_seats(stays, paid, number, config.data.max_slots - trials)
     others = {hotkey: stay for hotkey, stay in stays.items() if hotkey not in seats}
     return seats, choose_trials(others, distrusted(known.table, others), number, trials, drawn=drawn)
+
+
+# --- Which newcomers must wait for their download? A host at home sends the weights to two at a time.
+# Its uplink is the limit, so all of them together would take as long. But the first could then work only with the last,
+# and no download would show the speed of a miner's own link.
+
+DOWNLOADS = 2  # at a time, so that one on a slow link does not leave the uplink idle
+
+
+def queued(miners: Sequence[ConnectedMiner], membership: Membership, min_miners: int) -> Collection[Hotkey]:
+    """Return those of the connected `miners` that get no order yet, because others download the complete weights.
+
+    Nobody waits in a run without a host, or with a mirror, or if fewer than `min_miners` would be left.
+    """
+    if membership.rules.mirror or not any(miner.is_host for miner in miners):
+        return ()
+    connected = {miner.hotkey for miner in miners}
+    members = {miner.hotkey: membership.member(miner.hotkey, connected) for miner in miners if not miner.loopback}
+    lacking = [
+        hotkey
+        for hotkey, member in members.items()
+        if member.status is MinerStatus.JOINING and membership.weights(member) is Weights.NONE
+    ]
+    # those that have begun go on; the others follow in the order of their arrival, and then those that had their trial
+    lacking.sort(key=lambda key: (not members[key].has_begun, members[key].exclusions))
+    room = max(DOWNLOADS, min_miners - (len(miners) - len(lacking)))
+    return lacking[room:]
+
+
+# --- Decide whether a miner that returns after failed audits still has the benefit of the doubt. Blocking.
+# Checks never age, and only further ones restore a miner's trust, for which it needs orders. So it stays until checks
+# since its return have failed. While its trust is 0, its orders have one sequence, and its answers no weight.
+
+
+def is_on_retrial(
+    hotkey: Hotkey, member: Member, table: Table, records_after: Callable[[int], Iterable[RoundRecord]]
+) -> bool:
+    """Whether a miner has returned after it was left out, and has not failed two checks in a row since.
+
+    An honest miner that streams fails a single check now and then, most of all with an order of one sequence.
+
+    `hotkey`, `member`: the miner, and its state.
+    `table`: the ranking, which may be some rounds behind.
+    `records_after`: yields the records of the rounds after a given one.
+    """
+    if not member.returned_in:
+        return False
+    if hotkey in doubts_in(table).passing or table.round < member.returned_in:
+        return True
+    ranked = takewhile(lambda record: record.round <= table.round, records_after(member.returned_in - 1))
+    return sum(check.hotkey == hotkey for record in ranked for check in record.evidence.checks or ()) < 2

@@ -4,7 +4,7 @@ A plan depends on measured times. A restarted validator repeats the rounds after
 other times. So it follows the stored plans, as long as the same miners take part, and trains on the same text again.
 """
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from statistics import median_low
@@ -13,30 +13,71 @@ import msgspec
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.conditions import may_stream
+from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.dataset import DataSet
+from fedgpt2.data.sampler import EpochSampler, SlotSampler
 from fedgpt2.network.link.base import ConnectedMiner
-from fedgpt2.protocol.miner_status import MinerStatus
-from fedgpt2.protocol.round_record import ForecastRecord, PlanRecord
+from fedgpt2.protocol.deal import Deal, Deck
+from fedgpt2.protocol.round_record import ForecastRecord, MinerStatus, PlanRecord
+from fedgpt2.protocol.streaming import BITS, FRAGMENTS, LEAVING_SECONDS, Fragment
 from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.aggregation.registry import rule_of
-from fedgpt2.validator.audit.logs.short_answers import has_short_answers
-from fedgpt2.validator.audit.traces.estimate import fair_tokens
-from fedgpt2.validator.audit.traces.spans import manner_for
-from fedgpt2.validator.plan.algorithm import WORTH
-from fedgpt2.validator.plan.candidates import Group, as_believed
-from fedgpt2.validator.plan.closing import closing_lineup
-from fedgpt2.validator.plan.forecast import Run, speculation_estimate
+from fedgpt2.validator.audit.logs import has_short_answers
+from fedgpt2.validator.audit.traces import fair_tokens, manner_for
+from fedgpt2.validator.plan.candidates import Group, as_believed, machines_of, run_of
+from fedgpt2.validator.plan.forecast import WORTH, Exchange, Run, gap, speculation_estimate
 from fedgpt2.validator.plan.gradient_orders import FIRST_WINDOWS, Plan, plan_round
-from fedgpt2.validator.plan.lineup import Lineup, lineup_for, time_outside
+from fedgpt2.validator.plan.lineup import UNCONFIRMED, Lineup, lineup_for, time_outside
 from fedgpt2.validator.plan.membership import Weights
-from fedgpt2.validator.plan.run_size import run_of
+from fedgpt2.validator.plan.quorum import TRIED, reasons_to_wait
 from fedgpt2.validator.plan.schedule import Overheads, round_tokens
 from fedgpt2.validator.plan.speed import Speed
 from fedgpt2.validator.plan.streaming_orders import StreamTerms, plan_streaming
-from fedgpt2.validator.plan.supply import Supply
-from fedgpt2.validator.plan.waiting import TRIED, reasons_to_wait
 from fedgpt2.validator.plan.workload import Workload
+
+# --- The training data that the miners of a round can get. Blocking; the methods raise CorpusError if it cannot be
+# read.
+# Miners that can read epochs share the sequences of the epoch. A minimal miner has only the pages of its slot, which
+# may repeat sequences of the others.
+
+
+@dataclass(frozen=True)
+class Supply:
+    """The data of the miners with these `slots`. Amounts are numbers of sequences."""
+
+    corpus: Corpus
+    slots: Mapping[Hotkey, int]
+    dealt_to: Collection[Hotkey] = ()  # the miners that get sequences of the epoch
+    failed: Sequence[Hotkey] = ()  # see `Workload.failed`
+
+    def available(self, number: int, wanted: Mapping[Hotkey, int], left: int | None = None) -> dict[Hotkey, int]:
+        """Return the number of its `wanted` sequences that each miner can get in round `number`.
+
+        `left`: the sequences until the end of the run's last epoch; None if epochs do not end the run.
+        """
+        # If there are fewer sequences than miners, one that fails must not get them again and again.
+        places = {hotkey: place for place, hotkey in enumerate(self.failed)}
+        queue = sorted(wanted, key=lambda hotkey: (places.get(hotkey, -1), self.slots[hotkey]))
+        by_slot = {self.slots[hotkey]: count for hotkey, count in wanted.items() if hotkey not in self.dealt_to}
+        by_epoch = {self.slots[hotkey]: wanted[hotkey] for hotkey in queue if hotkey in self.dealt_to}
+        found = SlotSampler(self.corpus).available(number, by_slot)
+        found |= EpochSampler(self.corpus).available(by_epoch, left)
+        return {hotkey: found[self.slots[hotkey]] for hotkey in wanted}
+
+    def deal(self, deck: Deck, windows: Mapping[Hotkey, int], ahead: Mapping[Hotkey, int]) -> Deal | None:
+        """Draw the next sequences of the epoch for a round's orders; None if no miner gets any.
+
+        `deck`: the sequences that are not yet given out.
+        `windows`: how many each miner gets now.
+        `ahead`: how many are reserved for its next order.
+        """
+        wanted = {self.slots[hotkey]: count for hotkey, count in windows.items() if count and hotkey in self.dealt_to}
+        named = {self.slots[hotkey]: count for hotkey, count in ahead.items()}
+        return self.corpus.deal(deck, wanted, named) if wanted else None
+
+
+# --- round plan ---
 
 _SETTLED = TRIED + 2  # rounds after which the miners that can stream have had their chance to
 _UPLINK = (
@@ -294,3 +335,46 @@ def step_windows(config: ValidatorConfig, seq_len: int, step: int, before: int) 
     if config.tokens:
         windows = min(windows, left)
     return windows
+
+
+# --- When do streaming miners hand in all of their steps? In a *closing* round, which exchanges all fragments.
+# A run has one before it stops, before it returns to gradients, and before a miner with unsent steps leaves or is left
+# out. The last round of a run's length is one anyway (`streaming_orders`).
+
+
+def closing_lineup(lineup: Lineup, workload: Workload, run: Run, group: Group, *, stops: bool) -> Lineup | None:
+    """Return the lineup of a closing round if one must come before the next round's `lineup`; else None.
+
+    Only miners that hold unsent steps take part, unless audits confirm none of their work. The round does not wait for
+    a miner that would need over a minute, and there is none if hostile miners could be the majority in it.
+    `workload`: knows who holds unsent steps.
+    `run`: the sizes of the run.
+    `group`: the miners with a slot.
+    `stops`: whether the validator is about to end.
+    """
+    stream = workload.stream
+    if not stream or stream.is_closing:
+        return None
+    local = [each.hotkey for each in group.miners if each.loopback]
+    current = group.having(Weights.CURRENT)
+    present = [each.hotkey for each in group.miners if each.streams and each.hotkey in current]
+    credible = [hotkey for hotkey in present if lineup.left_out.get(hotkey) != UNCONFIRMED]
+    measured = machines_of(workload, credible, local)
+    least_bytes = Fragment(0, 1, min(BITS)).data_bytes(run.parameters)
+    holders = {
+        hotkey: lineup.machines.get(hotkey, machine)
+        for hotkey, machine in measured.items()
+        if hotkey in workload.unsent
+        and run.seq_len / machine.speed + gap(run, machine, 0, least_bytes) < LEAVING_SECONDS
+    }
+    departs = any(hotkey in group.leaving or hotkey in lineup.left_out for hotkey in holders)
+    if not ((stops or departs or not lineup.estimate.exchange) and holders and group.roster.is_safe(holders)):
+        return None
+    period = stream.seconds
+    for hotkey, machine in holders.items():
+        # A miner that has not finished its last order may never do so. It gets the time that its unsent steps took.
+        patience = FRAGMENTS / 2 * stream.seconds if workload.speed(hotkey).is_guess else LEAVING_SECONDS
+        period = max(period, min(run.seq_len / machine.speed, patience))
+    estimate = replace(lineup.estimate, exchange=Exchange.of(stream), period=period)
+    left_out = {hotkey: why for hotkey, why in lineup.left_out.items() if hotkey not in holders}
+    return Lineup(estimate, holders, left_out=left_out)

@@ -18,28 +18,6 @@ from fedgpt2.training.algorithms.base import Instructions
 from fedgpt2.training.optim.streaming_laws import DECAYS, level_decay
 from fedgpt2.validator.plan.workload import upper_quartile
 
-__all__ = [
-    "Overheads",
-    "Position",
-    "affordable_sequences",
-    "decays",
-    "evaluation_due",
-    "evaluation_tokens",
-    "exchanges_left",
-    "fastest_batch",
-    "instructions",
-    "is_over",
-    "keeps_average",
-    "largest_round",
-    "learning_rate",
-    "max_order_windows",
-    "round_tokens",
-    "server_rate",
-    "stops_early",
-    "streaming_rate",
-    "token_factor",
-]
-
 _MIN_RATE = 1e-12  # a smaller learning rate counts as 0
 _MAX_WARMUP = 0.25  # share of a run to which streaming may lengthen the warm-up
 _RAMP = 100  # the batch grows by this part of the tokens trained

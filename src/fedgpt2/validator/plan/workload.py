@@ -9,11 +9,7 @@ from fedgpt2.protocol.deal import Deck
 from fedgpt2.protocol.messages import MAX_UPDATES
 from fedgpt2.protocol.round_record import MinerRecord, PhaseSeconds, PlanRecord, RoundRecord, StreamRecord
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.plan.link import Download, with_even_rates, with_even_shares
-from fedgpt2.validator.plan.speed import Lead, Speed, remembered
-
-__all__ = ["OVERTIME", "Workload", "got_weights", "late_after", "max_outliers", "quarter", "upper_quartile"]
-
+from fedgpt2.validator.plan.speed import Download, Lead, Speed, remembered, with_even_rates, with_even_shares
 
 OVERTIME = 1.25  # periods after which a streaming miner's answer keeps the others from computing
 _SHRINK = 4  # if no miner answered in time, their orders are divided by this

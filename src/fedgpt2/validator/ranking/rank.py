@@ -10,8 +10,6 @@ import msgspec
 from fedgpt2.protocol.round_record import MinerRanking, MinerRecord, Work
 from fedgpt2.types import Hotkey
 
-__all__ = ["Rank", "Verdict", "by_place", "lines_by_score", "pay_shares", "placed", "to_u16"]
-
 U16_MAX = 65535
 _UNRATED = (25.0, 25 / 3)  # rating and sigma under a rule without ratings; receipts and JSON must have numbers
 

@@ -18,15 +18,11 @@ import torch
 
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.messages import Order
-from fedgpt2.protocol.step_log import LoggedStep, StepLog
 from fedgpt2.protocol.tensors import blob_digest
-from fedgpt2.protocol.work_log import LogRequest
+from fedgpt2.protocol.work_log import LoggedStep, LogRequest, StepLog
 from fedgpt2.system.storage.files import disk_errors, replace_durably, write_durably
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.audit.exact.open_checks import HeldCheck, upload_for
-from fedgpt2.validator.audit.exact.recompute import DrawnStep
-
-__all__ = ["CheckFiles"]
+from fedgpt2.validator.audit.exact import DrawnStep, HeldCheck, upload_for
 
 _LOGGER = logging.getLogger(__name__)
 

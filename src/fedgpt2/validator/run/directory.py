@@ -2,7 +2,7 @@
 
 A run is resumed only with the same model, text, seed, optimizer and state codec; otherwise the directory is refused.
 A start that finished no round binds the next one to nothing: one of its settings may be why it failed.
-`ledger.run_info` defines `config.json`, `validator.run.round_lines` defines `rounds.jsonl`.
+`ledger.run_info` defines `config.json`, `validator.run.summary` defines `rounds.jsonl`.
 """
 
 import contextlib
@@ -29,31 +29,27 @@ from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.pretrained.bases.keeping import keep_in_run, keep_initial
 from fedgpt2.model.pretrained.bases.origin import describe, read_origin, write_origin
 from fedgpt2.model.pretrained.original import untrained_digest
-from fedgpt2.protocol.base_model import BaseRef
 from fedgpt2.protocol.messages import ROUNDED_CODEC, Receipt
+from fedgpt2.protocol.news import BaseRef
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.reporting.ledger.hash_chain import next_head
+from fedgpt2.reporting.ledger.hash_chain import FORMAT, Signed, next_head
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.ledger.receipts import Outbox
 from fedgpt2.reporting.ledger.run_info import Identity, RunInfo, package_versions, read_info, write_info
-from fedgpt2.reporting.ledger.statements import Signed
-from fedgpt2.reporting.ledger.tables import FORMAT
 from fedgpt2.settings import plain
 from fedgpt2.system.storage import checkpoints
 from fedgpt2.system.storage.bases import folder_digest
-from fedgpt2.system.storage.budget import WriteBudget
-from fedgpt2.system.storage.checkpoints import Checkpoint
+from fedgpt2.system.storage.checkpoints import Checkpoint, WriteBudget
 from fedgpt2.system.storage.files import BufferPool, disk_errors, exclusive, file_system, make_private, write_durably
 from fedgpt2.training import codec
-from fedgpt2.training.state.versions import read_blobs, remove_blobs, save_blobs
+from fedgpt2.training.state import read_blobs, remove_blobs, save_blobs
 from fedgpt2.types import Hotkey, WorkId
-from fedgpt2.validator.audit.exact.open_checks import OpenChecks
+from fedgpt2.validator.audit.exact import OpenChecks
 from fedgpt2.validator.run.check_files import CheckFiles
-from fedgpt2.validator.run.inputs import calling_folder
 from fedgpt2.validator.run.recipe import begun_run, full_path, new_recipe, read_recipe, store_tokenizer, with_place
 from fedgpt2.validator.run.recipe_file import write_recipe
-from fedgpt2.validator.run.round_lines import append_round, mend_lines
 from fedgpt2.validator.run.settings import (
+    calling_folder,
     earlier_schedule,
     former_values,
     has_checkpoint,
@@ -61,10 +57,9 @@ from fedgpt2.validator.run.settings import (
     settings_json,
     with_former_training,
 )
+from fedgpt2.validator.run.summary import append_round, mend_lines
 from fedgpt2.validator.step.checkpoint_state import read_state
 from fedgpt2.validator.step.training import Training
-
-__all__ = ["RunDirectory", "begun_manifest", "check_same_run", "open_run_directory", "scratch_folder"]
 
 _KEY = re.compile(rb"[0-9a-f]{64}")
 

@@ -31,16 +31,6 @@ from fedgpt2.validator.run.recipe import read_recipe
 from fedgpt2.validator.run.recipe_file import write_recipe
 from fedgpt2.validator.run.settings import has_checkpoint
 
-__all__ = [
-    "KeepBest",
-    "adopt_leaders_reading",
-    "adopt_reading",
-    "export_has_todays_split",
-    "replaced_manifest",
-    "rules_differ",
-    "with_split",
-]
-
 KeepBest = Callable[[Path], Path | None]
 """Exports the best weights of the run in a folder, and returns the export's folder; None if the run has none."""
 

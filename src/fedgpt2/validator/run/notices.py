@@ -1,26 +1,30 @@
 """Tell the user what the records of the rounds show: failures of miners, waiting miners, a changed learning rate."""
 
 from collections import Counter
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from statistics import fmean
+from typing import Any
 
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.config.conditions import REMOTE, downloads_outlast_rounds, may_share_memory
+from fedgpt2.config.conditions import REMOTE, downloads_outlast_rounds, may_share_memory, may_stream, streaming_obstacle
+from fedgpt2.config.flags import replace_values, values_of
 from fedgpt2.errors import Culprit
 from fedgpt2.protocol.round_record import Limit, PlanRecord, RoundRecord
-from fedgpt2.reporting.observe.audience import is_among_friends
-from fedgpt2.reporting.observe.exclusions import Exclusions
 from fedgpt2.reporting.observe.lines import speedup_line
 from fedgpt2.reporting.observe.observer import Observer
-from fedgpt2.reporting.observe.text import loss, many
+from fedgpt2.reporting.observe.reasons import Exclusions, is_among_friends
+from fedgpt2.reporting.observe.text import count, loss, many
+from fedgpt2.terminal import shell_word
 from fedgpt2.training import codec
 from fedgpt2.training.algorithms import algorithm_of, all_algorithms
-from fedgpt2.validator.plan.forecast import Exchange
-from fedgpt2.validator.plan.gradient_orders import DEADLINE_SHARE
-from fedgpt2.validator.plan.schedule import Position, learning_rate
-from fedgpt2.validator.run.fallbacks import UNSCREENED, fallback_notices
-from fedgpt2.validator.run.lora_advice import link_advice
+from fedgpt2.training.codec.dense import Dense
+from fedgpt2.validator.plan.forecast import Exchange, length_for_same_loss
+from fedgpt2.validator.plan.gradient_orders import DEADLINE_SHARE, Plan
+from fedgpt2.validator.plan.schedule import Position, decays, learning_rate, round_tokens
+from fedgpt2.validator.run.requirements import link_advice
 from fedgpt2.validator.step.checkpoint_state import Best
-
-__all__ = ["Watch", "best_notice", "rate_notice", "stalled_notice"]
+from fedgpt2.validator.step.update import SkipReason
 
 _MAX_COMPLAINTS = 8  # largest number of failures reported after a round; further ones are reported if they happen again
 _SLOW_SECONDS, _SLOW_SHARE = 5.0, 1 / 3  # transfers are slow if they take more than 5 s and a third of the round
@@ -51,7 +55,7 @@ class Watch:
     """
 
     def __init__(self, config: ValidatorConfig, observer: Observer, *, short_answers: bool = False) -> None:
-        """`short_answers`: see `audit.logs.short_answers`."""
+        """`short_answers`: see `audit.logs`."""
         self._short_answers = short_answers
         self._config = config
         self._fallbacks = fallback_notices(config)
@@ -258,4 +262,275 @@ def rate_notice(config: ValidatorConfig, earlier: ValidatorConfig, at: Position)
     return (
         f"{rises}, because its decay now ends later, and the loss may rise for a while; "
         f"--optimizer.horizon {at.round - 1} keeps it low"
+    )
+
+
+# --- Say what each setting does that a resumed run gets anew, or why it does nothing. No I/O.
+
+_WARMUP = ("optimizer.warmup", "optimizer.warmup_tokens")
+_DECAY = ("optimizer.min_lr_factor", "optimizer.horizon", "optimizer.decay")
+_RATE = ("optimizer.lr", *_WARMUP, *_DECAY)
+_BATCH = ("optimizer.batch", "optimizer.first_batch", "optimizer.critical_batch")
+_OF_ADAM = ("optimizer.beta2", "optimizer.eps")
+# With these, other data would have been refused.
+_READING = ("data.column", "data.format", "data.encoding", "data.roles", "data.revision")
+_OF_GROUPS = (  # keys and their beginnings
+    *("codec.", "aggregation.", "ranking.", "round.", "limits.", "run.score_windows", "run.check_budget"),
+    *("optimizer.warmup_exchanges", "optimizer.batch_stretch"),
+    *("data.max_slots", "data.lease", "data.trial_share", "data.share", "data.span", "data.max_pages"),
+)
+_TITLES = {"muon": "Muon", "muon_whitened": "Muon", "adamw": "AdamW", "sgd": "SGD"}
+
+
+def unused_notice(config: ValidatorConfig, former: Mapping[str, Any]) -> str | None:
+    """Return a line for a run that has no round left; None if no setting has changed.
+
+    `former`: the stored value of each changed setting, by `Flag.key`.
+    """
+    if not former:
+        return None
+    return f"{_flags(config, former)}: no effect, because no round is left; the run keeps its settings"
+
+
+def effect_notices(
+    config: ValidatorConfig, earlier: ValidatorConfig, former: Mapping[str, Any], at: Position, *, is_direct: bool
+) -> list[str]:
+    """Return a line for each effect that changed settings have on a run that goes on.
+
+    `config`: the resolved settings.
+    `earlier`: the same with the optimizer and the end that the run had.
+    `former`: the stored value of each changed setting, by `Flag.key`.
+    `at`: the next round.
+    `is_direct`: whether the run takes direct rounds while it is alone.
+    """
+    by_effect: dict[str, dict[str, Any]] = {}
+    for key, value in former.items():
+        if key in _RATE:
+            effect = _on_rate(config, earlier, {key: former[key] for key in _RATE if key in former}, at)
+        elif key in _BATCH:
+            effect = _on_batch(config, earlier, at)
+        else:
+            effect = _on_others(config, key, at, is_direct=is_direct)
+        by_effect.setdefault(effect, {})[key] = value
+    lines = [f"{_flags(config, keys)}: {effect}" for effect, keys in by_effect.items()]
+
+    # A later end raises the rate too, because the decay then has further to go.
+    is_same_rate = not former.keys() & _RATE
+    if is_same_rate and (line := rate_notice(config, replace(earlier, optimizer=config.optimizer), at)):
+        lines.append(line)
+    return lines
+
+
+def _on_rate(config: ValidatorConfig, earlier: ValidatorConfig, former: Mapping[str, Any], at: Position) -> str:
+    unchanged = replace_values(config, former)  # with today's end, which changes the rate too
+    now = learning_rate(config, at)
+    name = _TITLES.get(config.optimizer.name, config.optimizer.name)
+    if now != learning_rate(unchanged, at):
+        before = learning_rate(earlier, at)
+        return f"the learning rate of {name} goes from {before:.2e} to {now:.2e} in round {at.round}"
+    if not former.keys() & _DECAY:
+        return "no effect, because the warm-up is over" if former.keys() & _WARMUP else "no effect"
+    if decays(config) or decays(unchanged):
+        return f"the learning rate of {name} stays at {now:.2e} in round {at.round}, and decays differently later"
+    if config.optimizer.min_lr_factor == 1:
+        return "no effect, because the learning rate does not decay with --optimizer.min_lr_factor 1"
+    return "no effect, because the learning rate decays only in a run with --epochs, --tokens or --rounds"
+
+
+def _on_batch(config: ValidatorConfig, earlier: ValidatorConfig, at: Position) -> str:
+    if config.data.windows:
+        return "no effect on the batch size, because --data.windows sets it"
+    before = round_tokens(earlier, at.before)
+    now = round_tokens(config, at.before)
+    if now != before:
+        return f"the batch size goes from {before:,} to {now:,} tokens in round {at.round}"
+    # the batch is the smallest of a ramp and two limits
+    return f"no effect yet, because another setting keeps the batch size at {now:,} tokens"
+
+
+def _on_others(config: ValidatorConfig, key: str, at: Position, *, is_direct: bool) -> str:
+    if key in _READING:
+        return "no effect, because the data set reads as before"
+    if key in _OF_ADAM and config.optimizer.name == "sgd":
+        return "no effect, because the optimizer is SGD"
+    if is_direct and key.startswith(_OF_GROUPS):
+        return "no effect until another machine joins"
+    if key == "run.eval_windows":
+        return "the validation loss is measured on other sequences from now on, so do not compare it with earlier ones"
+    return f"in effect from round {at.round} on"
+
+
+def _flags(config: ValidatorConfig, former: Mapping[str, Any]) -> str:
+    values = values_of(config)
+    return ", ".join(f"--{key} {_typed(values[key])} (was {_typed(value)})" for key, value in former.items())
+
+
+def _typed(value: object) -> str:
+    """Return a value as a user would type it."""
+    if isinstance(value, bool):
+        return str(value).lower()
+    return f"{value:g}" if isinstance(value, float) else shell_word(str(value))
+
+
+# --- Tell the operator early if a typed length will give a worse model with this group, and which one makes up for it.
+
+_WORSE = 1.05  # a run that should be so many times as long gets a notice
+_DOUBLED_ROUNDS = 1.6  # times the further tokens that rounds of twice the length cost, by the forecast's law
+_AGAIN = 1.25  # and another when the group has come to need so many times the length that the last one has named
+
+
+def length_to_advise(config: ValidatorConfig, plan: Plan, trained: int, named: float) -> float | None:
+    """Return by what factor the run should be lengthened to end at the loss of one machine; None if that is no news.
+
+    `plan`: of the next round.
+    `trained`: the tokens so far; only the rest of the run learns less.
+    `named`: the factor that was last advised, or 1.
+    """
+    if not (config.tokens and plan.record.streaming):
+        return None
+    rest = max(0.0, 1 - trained / config.tokens)
+    # The forecast is for steady rounds. Those of joining and probation are about twice as long, which matters the more,
+    # the shorter the run is for its group.
+    further = (plan.token_factor - 1) * min(plan.token_factor, _DOUBLED_ROUNDS)
+    length = length_for_same_loss(1 + rest * further)
+    return length if length >= (_AGAIN * named if named > 1 else _WORSE) else None
+
+
+def length_notice(config: ValidatorConfig, length: float) -> str:
+    """Say that the run should be `length` times as long."""
+
+    def flag(factor: float) -> str:
+        return (
+            f"--epochs {factor * config.epochs:.3g}"
+            if config.epochs
+            else f"--tokens {count(round(factor * config.tokens))}"
+        )
+
+    return (
+        f"expect a worse model than one machine gets with {flag(1)}, because this group learns less from each token; "
+        f"to make up for that, press Ctrl-C and start again with about {flag(length)}"
+    )
+
+
+# --- Name the settings that turn off a feature of checked rounds which the run would otherwise use. No I/O.
+
+UNSCREENED = "--lora.rank freezes the output head, so gradients are not screened for backdoors"
+_RULES = ("default", "mean")  # these draw nothing from the digests, which are not known yet
+
+
+def fallback_notices(config: ValidatorConfig) -> list[str]:
+    """Return a line for each feature that the resolved settings turn off, with the flag that does so."""
+    lines = []
+    is_remote = REMOTE.holds(config)
+
+    # Streaming helps only miners on other machines.
+    if (is_remote or config.validator.port) and config.round.streaming == "planned" and not may_stream(config):
+        lines.append(_why_not_streaming(config))
+
+    # Miners speculate only if all of them share memory with a validator on a GPU.
+    on_local_gpus = config.device.startswith("cuda") and bool(config.axons.addresses) and not is_remote
+    if on_local_gpus and may_share_memory(config) and (obstacle := speculation_obstacle(config)):
+        lines.append(f"because of {obstacle}, miners do not begin their next gradient while the last one is checked")
+
+    if config.model.shape.lora:
+        lines.append(UNSCREENED)
+        if on_local_gpus:
+            lines.append("because of --lora.rank, miners use no shared memory, and wait while a gradient is checked")
+    return lines
+
+
+def _why_not_streaming(config: ValidatorConfig) -> str:
+    """Name the flag that keeps a run from streaming, and the changes that would let it."""
+    obstacle = streaming_obstacle(config)
+    changes = [f"leave out {obstacle}"] if obstacle else []
+    if config.rounds:
+        changes.append("give --tokens or --epochs in place of --rounds")
+    cause = f"{obstacle or '--rounds'} rules out Streaming DiLoCo, which is faster over slow links"
+    return f"{cause}; to allow it, {' and '.join(changes)}"
+
+
+def speculation_obstacle(config: ValidatorConfig) -> str | None:
+    """Return a flag whose value keeps the validator from computing candidate weights; None if there is none."""
+    obstacles = {
+        "--codec.update": config.codec.sends_updates,
+        "--codec.state": not isinstance(codec.find(config.codec.state), Dense),
+        "--codec.gradient": not isinstance(codec.find(config.codec.gradient), Dense),
+        "--round.overlap": not config.round.overlap,
+        "--aggregation.rule": config.aggregation.rule not in _RULES,
+    }
+    return next((flag for flag, holds in obstacles.items() if holds), None)
+
+
+# --- Tell from the records of a finished run whether it has learnt anything, and if not, which setting is likely wrong.
+
+_ROUNDING = 1e-5  # nats; a held-out loss that moves less has not moved
+_KNOWN = 0.1  # nats; with a lower loss, the model knows the held-out rows, and has nothing left to gain on them
+_TRIAL_STEPS, _TRIAL_RISE = 10, 1.1  # in so few steps, the loss may rise by this factor with the right settings
+_IDLE_RATE = 1e-6  # a few steps with this learning rate change next to nothing
+_TOO_HIGH = "The learning rate is likely too high: use a lower --optimizer.lr or leave it out, in another --run.dir"
+_TOO_LOW = "The learning rate is likely too low: use a higher --optimizer.lr or leave it out, in another --run.dir"
+_TOO_FEW = (
+    "Too few miners gave usable work: use more, or --aggregation.rule mean if you trust all, in another --run.dir"
+)
+
+
+def fallen_training_loss(records: Iterable[RoundRecord]) -> tuple[float, float] | None:
+    """Return the training loss at the start of a run and in the last quarter of its steps if it fell; else None.
+
+    A few held-out rows may not show what such a run has learnt, as when rows were added to data that it knew. Its first
+    batch may then hold only known rows, so the mean of the first half counts too, unless that has diverged.
+    """
+    losses = []
+    initial = 0.0  # the validation loss before the first step
+    for record in records:
+        initial = record.initial_val_loss or initial
+        if record.applied and record.learning_rate > _IDLE_RATE and record.train_loss is not None:
+            losses.append(record.train_loss)
+    if len(losses) < 2:
+        return None
+    first_half = fmean(losses[: len(losses) // 2])
+    start = max(losses[0], min(first_half, initial))
+    end = fmean(losses[-max(1, len(losses) // 4) :])
+    return (start, end) if end < start else None
+
+
+def why_nothing_learnt(records: Iterable[RoundRecord]) -> str | None:
+    """Return the finding and advice if a run took no step, or its held-out loss was never below the first; else None.
+
+    `records`: all rounds from the first. Those after the first lower loss are not read. A trial of a few steps may
+    end at or a little above its first loss, unless the loss gate objected to most of them.
+    """
+    first: float | None = None
+    lowest: float | None = None
+    skipped: Counter[str | None] = Counter()
+    steps = halved = 0
+    highest_rate = 0.0
+    for record in records:
+        steps += record.applied
+        highest_rate = max(highest_rate, record.learning_rate)
+        halved += record.reason == SkipReason.HALVED
+        if not record.applied:
+            skipped[record.reason] += 1
+        if first is None:
+            first = record.initial_val_loss
+        if first is None or record.val_loss is None or not steps:
+            continue
+        if record.val_loss < max(first - _ROUNDING, _KNOWN):
+            return None
+        lowest = record.val_loss if lowest is None else min(lowest, record.val_loss)
+
+    if skipped and not steps:
+        advice = _TOO_FEW if 2 * skipped[SkipReason.TOO_FEW] > skipped.total() else _TOO_HIGH
+        return f"the run learnt nothing: no step was taken in {many(skipped.total(), 'round')}. {advice}"
+    if first is None or lowest is None:
+        return None  # nothing was measured
+    has_risen = lowest > first + _ROUNDING
+    full_steps = steps - halved
+    is_trial = steps <= _TRIAL_STEPS and full_steps >= halved + skipped[SkipReason.LOSS_GATE]
+    could_move = has_risen or highest_rate > _IDLE_RATE  # the effects of a few real steps may cancel by chance
+    if could_move and is_trial and lowest < _TRIAL_RISE * first:
+        return None
+    advice = _TOO_HIGH if has_risen else _TOO_LOW
+    return (
+        f"the run learnt nothing: its validation loss began at {loss(first)}, and was {loss(lowest)} at best. {advice}"
     )

@@ -5,14 +5,17 @@ Here, `body` is the size in bytes of all model parameters in fp32, which is also
 
 import gc
 import shutil
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
 import torch
+from msgspec import structs
 
 from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.config.conditions import may_share_memory
+from fedgpt2.config.model import preset_of
 from fedgpt2.errors import DeviceError, SetupError
 from fedgpt2.model.families.spec import is_of_library, require_library
 from fedgpt2.model.hardware import physical_memory, total_memory
@@ -26,11 +29,10 @@ from fedgpt2.training import codec
 from fedgpt2.training.buffers import Buffers, on_host, saved_bytes
 from fedgpt2.training.codec import Codec
 from fedgpt2.training.gradient.strategy import CPU_TOKENS
-from fedgpt2.types import Schema
+from fedgpt2.types import Adapters, Schema
 from fedgpt2.units import volume
 from fedgpt2.validator.plan.schedule import decays, max_order_windows
 from fedgpt2.validator.run.directory import scratch_folder
-from fedgpt2.validator.run.lora_advice import memory_advice
 from fedgpt2.validator.step.device_memory import PINNED_BODIES, free_bytes
 from fedgpt2.validator.step.device_needs import (
     checked_buffers,
@@ -39,21 +41,8 @@ from fedgpt2.validator.step.device_needs import (
     direct_layout,
     fitting_bytes,
     is_lean,
+    miner_bytes,
 )
-
-__all__ = [
-    "Machine",
-    "Needs",
-    "check",
-    "check_device",
-    "check_direct",
-    "check_machine",
-    "check_model",
-    "host_memory",
-    "look_at",
-    "needs",
-    "statement",
-]
 
 _PROGRAM = 700_000_000  # bytes of the interpreter with torch, and of the logits of an evaluation
 # Bodies for temporary values on a CPU: those of the optimizer, the activations of the ranking's gradients, and the free
@@ -323,3 +312,50 @@ def statement(needed: Needs, machine: Machine) -> str:
         f"{volume(needed.checkpoints)} of disk for checkpoints and "
         f"{volume(needed.contributions)} for contributions of {many(needed.miners, 'miner')} ({where})"
     )
+
+
+# --- Tell the user what adapters would save, where fine-tuning does not fit or other machines cannot help.
+
+_USUAL = Adapters(rank=16)
+
+
+def memory_advice(config: ValidatorConfig, needs: Callable[[ValidatorConfig], int]) -> str:
+    """Return a clause for the end of a refusal, or nothing. `needs` estimates the bytes for resolved settings."""
+    adapters = config.model.shape.lora
+    if adapters and adapters.bits != 4:
+        quantised = _adapted(config, structs.replace(adapters, bits=4))
+        return f"; a new run with --lora.bits 4 needs {volume(needs(quantised))}"
+    if not _could_adapt(config):
+        return ""
+    adapted = _adapted(config, _USUAL)
+    quantised = _adapted(config, structs.replace(_USUAL, bits=4))
+    return (
+        f"; a new run with --lora.rank {_USUAL.rank} trains {_share(adapted):.1%} as many parameters and needs "
+        f"{volume(needs(adapted))}, or {volume(needs(quantised))} with --lora.bits 4"
+    )
+
+
+def link_advice(config: ValidatorConfig) -> str | None:
+    """Return a notice for a run that leaves miners out; None if adapters are no choice for it."""
+    if not _could_adapt(config):
+        return None
+    adapted = _adapted(config, _USUAL)
+    return (
+        f"a new run with --lora.rank {_USUAL.rank} exchanges {_share(adapted):.1%} of the bytes, so slower links can "
+        f"help, and needs {volume(miner_bytes(adapted, 1))} on a miner's GPU; `fedgpt2 plan` estimates its hours"
+    )
+
+
+def _could_adapt(config: ValidatorConfig) -> bool:
+    shape = config.model.shape
+    return bool(config.model.init) and not shape.lora and shape.n_embd > _USUAL.rank
+
+
+def _adapted(config: ValidatorConfig, adapters: Adapters) -> ValidatorConfig:
+    preset = preset_of(structs.replace(config.model.shape, lora=adapters))
+    return replace(config, model=replace(config.model, preset=preset))
+
+
+def _share(adapted: ValidatorConfig) -> float:
+    spec = adapted.model.shape.spec()
+    return spec.parameters / spec.frozen_parameters

@@ -11,8 +11,6 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.protocol.deal import Range, Ranges
 from fedgpt2.validator.plan.round_plan import step_windows
 
-__all__ = ["batch_size", "ranges_of", "shares"]
-
 
 def batch_size(config: ValidatorConfig, seq_len: int, step: int, before: int, sizes: Sequence[int]) -> int:
     """Return the sequences of `step`, counted from 1, after `before` tokens; `sizes`: the sequences of each site.

@@ -1,37 +1,39 @@
 """The start of a run with sites: it has no data, until it has gathered the sites."""
 
 import dataclasses
+import math
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, closing
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
-from msgspec.structs import replace
+from msgspec import structs
 
 from fedgpt2.config import DataSource, ValidatorConfig
 from fedgpt2.config.conditions import is_protected
-from fedgpt2.config.data import OFF
-from fedgpt2.config.privacy import TURN_OFF
+from fedgpt2.config.data import OFF, TURN_OFF
 from fedgpt2.data.dataset import NO_PAGES, DataSet, RemoteData
-from fedgpt2.data.own import count_held_out, exposure, open_own, read_own, report_on
+from fedgpt2.data.manifest import Manifest
+from fedgpt2.data.own import count_held_out, exposure, needed_length, open_own, read_own, report_on, size_of
+from fedgpt2.data.packed import Example
 from fedgpt2.data.reading import reading_of
+from fedgpt2.data.rows import fitted, read_rows, tokenised
 from fedgpt2.errors import UsageError
 from fedgpt2.event_loop import Stop, off_loop, until_stopped
 from fedgpt2.model.hardware import resolve
 from fedgpt2.model.state import FlatState
-from fedgpt2.reporting.ledger.site_groups import Group, read_groups, store_group
+from fedgpt2.reporting.ledger.site_groups import Group, Site, read_groups, store_group
 from fedgpt2.reporting.observe.observer import Both, Observer
 from fedgpt2.reporting.observe.text import announced
 from fedgpt2.settings import Auto, part_of
-from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.leader import Attendance, Leadership, LeaderStart
+from fedgpt2.training.privacy.recipe import recipe_for
+from fedgpt2.types import Hotkey
+from fedgpt2.validator.context import RunContext, check_sequence, recall_names
+from fedgpt2.validator.leader import Attendance, LeaderRecipients, Leadership, LeaderStart
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.connections import CheckSeat
 from fedgpt2.validator.mode import Mode
-from fedgpt2.validator.parts import recall_names
-from fedgpt2.validator.recipients import LeaderRecipients
-from fedgpt2.validator.run.directory import RunDirectory, begun_manifest
-from fedgpt2.validator.run.initial_weights import fetch_base
+from fedgpt2.validator.run.directory import RunDirectory, begun_manifest, check_same_run
 from fedgpt2.validator.run.length import steps_notice, with_length
 from fedgpt2.validator.run.recipe import read_recipe, run_template, run_tokenizer
 from fedgpt2.validator.run.recipe_file import OwnFiles, write_recipe
@@ -39,19 +41,20 @@ from fedgpt2.validator.run.requirements import check_machine, check_model
 from fedgpt2.validator.run.settings import new_run_advice
 from fedgpt2.validator.run.summary import read_rounds
 from fedgpt2.validator.sites.asking import Asker
-from fedgpt2.validator.sites.gathering import Gathering, Trained
-from fedgpt2.validator.sites.leading import Sites
-from fedgpt2.validator.sites.notices import WaitNotices, group_lines, new_group_line
-from fedgpt2.validator.sites.pooled import first_length, fit_to_group, manifest_for, stored_manifest
-from fedgpt2.validator.sites.rounds import SiteRounds
-from fedgpt2.validator.sites.seats import Seats, seats_for
-from fedgpt2.validator.sites.telling import SiteNewsroom, SiteRecipients
+from fedgpt2.validator.sites.gathering import (
+    Gathering,
+    Trained,
+    first_length,
+    fit_to_group,
+    manifest_for,
+    stored_manifest,
+)
+from fedgpt2.validator.sites.leading import Sites, Validation
+from fedgpt2.validator.sites.notices import Seats, WaitNotices, group_lines, new_group_line, seats_for
+from fedgpt2.validator.sites.rounds import SiteNewsroom, SiteRecipients, SiteRounds
 from fedgpt2.validator.sites.terms import check_protectable, first_weights, protection_line, terms_for, with_schedule
-from fedgpt2.validator.sites.validation import Validation
-from fedgpt2.validator.startup import LoadedRun
+from fedgpt2.validator.startup import LoadedRun, fetch_base
 from fedgpt2.validator.step.training import Training
-
-__all__ = ["SitesStart", "check_kind", "first_data"]
 
 
 def check_kind(config: ValidatorConfig) -> None:
@@ -151,7 +154,7 @@ class SitesStart(LeaderStart):
 
         usual = run.config.optimizer
         is_new = trained.group and group is not trained.group
-        config, self.group = await off_loop(self._fitted, run.config, data, replace(group, terms=terms))
+        config, self.group = await off_loop(self._fitted, run.config, data, structs.replace(group, terms=terms))
         run = run._replace(config=config, data=data)
         await off_loop(store_group, run.directory.ledger, self.group)
         await off_loop(run.directory.adopt, config, stored_manifest(data.manifest, self.group))
@@ -195,7 +198,7 @@ class SitesStart(LeaderStart):
             return with_schedule(with_length(config, data.manifest), group)
         config = fit_to_group(config, self.typed, data, group)
         is_by_epochs = config.epochs and config.tokens != self.typed.tokens
-        return config, replace(group, length=config.tokens) if is_by_epochs else group
+        return config, structs.replace(group, length=config.tokens) if is_by_epochs else group
 
     def _note_own_data(self, run: LoadedRun) -> list[str]:
         """Store how the host's own files are read, and return the report on them. Blocking."""
@@ -209,7 +212,7 @@ class SitesStart(LeaderStart):
                 lines = report_on(own)
                 holds_out = bool(count_held_out(own, 1))
         files = OwnFiles(bool(reading.template), holds_out, reading.system, reading.variables)
-        write_recipe(run.directory.path, replace(read_recipe(run.directory.path), own=files))
+        write_recipe(run.directory.path, structs.replace(read_recipe(run.directory.path), own=files))
         return lines
 
 
@@ -233,3 +236,67 @@ def first_data(config: ValidatorConfig) -> RemoteData:
     begun = begun_manifest(config)
     manifest = manifest_for(config, tokenizer, run_template(config), first_length(config, begun), begun)
     return RemoteData(manifest, tokenizer)
+
+
+# --- Fit the settings of a run with sites before any of them has spoken, for `plan` and `doctor`. Blocking.
+# The functions take resolved settings, and raise UsageError, CorpusError or RunDirectoryError.
+
+
+def first_corpus(config: ValidatorConfig) -> RemoteData:
+    """Return the corpus with which a start begins, after checking that `--run.dir` holds no other run."""
+    check_kind(config)
+    data = first_data(config)
+    check_sequence(config, data.manifest)
+    if begun := begun_manifest(config):
+        check_same_run(config, replace(data.manifest, template=begun.template), started=True)
+    return data
+
+
+def open_as_host(config: ValidatorConfig, corpus: RemoteData, *, is_length_typed: bool) -> tuple[Manifest, DataSet]:
+    """Open `--data.source` as a site. Unless the run has a sequence length, the returned manifest has that of its rows.
+
+    `corpus`: the result of `first_corpus`.
+    """
+    own = part_of(config.data, DataSource)
+    manifest = corpus.manifest
+    if not (is_length_typed or begun_manifest(config)):
+        needed = needed_length(own, manifest, corpus.tokenizer, config.model.shape.block_size)
+        manifest = replace(manifest, seq_len=needed)
+    return manifest, open_own(own, manifest, corpus.tokenizer)
+
+
+def own_examples(config: ValidatorConfig, corpus: RemoteData) -> list[Example]:
+    """Return the rows of `--data.source` on which a protected site trains. `corpus`: the result of `first_corpus`."""
+    own = part_of(config.data, DataSource)
+    read_own(own)  # shows the faults of the files, as the start of a site does
+    contents = [row.content for row in read_rows(own) if not row.is_held_out]
+    whole = tokenised(contents, corpus.manifest, corpus.tokenizer)
+    return [row for each in whole if (row := fitted(each, corpus.manifest.seq_len, config.model.shape.vocab_size))]
+
+
+def _with_protected_rows(config: ValidatorConfig, own: Sequence[Example], hosts_share: float) -> ValidatorConfig:
+    """Return the settings with the rounds of a protected run, and with the tokens that these have."""
+    rows = round(len(own) / hosts_share)
+    recipe = recipe_for(max(1, rows), config.data.sites, config.privacy.limit, math.ceil(config.epochs))
+    tokens = max(1, round(recipe.epochs * sum(map(len, own)) / hosts_share))
+    longest = max(map(len, own), default=2) - 1
+    return replace(config, rounds=recipe.steps, tokens=tokens, data=replace(config.data, seq_len=longest))
+
+
+def with_pooled_data(config: ValidatorConfig, typed: ValidatorConfig, hosts_share: float) -> ValidatorConfig:
+    """Return the settings of a run whose other sites have rows like the host's; without a length, it has one epoch.
+
+    `typed`: the same settings before they were resolved. `hosts_share`: of all data, from 0 to 1.
+    """
+    corpus = first_corpus(config)
+    if corpus.manifest.is_protected:
+        return _with_protected_rows(config, own_examples(config, corpus), hosts_share)
+    manifest, data = open_as_host(config, corpus, is_length_typed=bool(typed.data.seq_len))
+    with closing(data):
+        own = size_of(data, key=bytes(32))
+    sequences = round(own.sequences / hosts_share)
+    counts = {name: getattr(own, name) * sequences // own.sequences for name in ("sequences", "targets", "answers")}
+    size = structs.replace(own, **counts, held_out=0)
+    pooled = RemoteData(manifest, corpus.tokenizer, sequences)
+    config = fit_to_group(config, typed, pooled, Group(sites=(Site(hotkey=Hotkey("all"), size=size, joined=0),)))
+    return replace(config, tokens=config.tokens or pooled.training_tokens())

@@ -9,7 +9,7 @@ from msgspec import structs
 
 from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.config.conditions import is_protected
-from fedgpt2.config.privacy import DELTA, TURN_OFF
+from fedgpt2.config.data import DELTA, TURN_OFF
 from fedgpt2.data.dataset import DataSet
 from fedgpt2.errors import UsageError, printable
 from fedgpt2.model.families.known.options import FAMILIES
@@ -17,24 +17,12 @@ from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.sites import Terms
 from fedgpt2.reporting.ledger.site_groups import Group
-from fedgpt2.reporting.observe.names import Names
-from fedgpt2.reporting.observe.text import many
-from fedgpt2.training.privacy.clipping import Clipper, keeps_rows_apart
-from fedgpt2.training.privacy.first_factor import fit_first_factors, public_rows
+from fedgpt2.reporting.observe.text import Names, many
+from fedgpt2.training.privacy.clipping import Clipper, fit_first_factors, keeps_rows_apart, public_rows
 from fedgpt2.training.privacy.recipe import EPOCHS, MAX_EPOCHS, min_rows, recipe_for, shaped_schedule
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.plan.schedule import Position, learning_rate
 from fedgpt2.validator.run.settings import has_checkpoint, new_run_advice
-
-__all__ = [
-    "check_counts",
-    "check_protectable",
-    "first_weights",
-    "protection_line",
-    "terms_for",
-    "with_members",
-    "with_schedule",
-]
 
 _MAX_TERMS_BYTES = 200_000  # of the system message and the answers, which every order has
 

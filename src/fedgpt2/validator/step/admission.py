@@ -26,9 +26,8 @@ from fedgpt2.errors import MinerFault, PeerError, Reason
 from fedgpt2.model.state import FlatState
 from fedgpt2.network.link.base import IssuedOrder, OrderResult, ReceivedContribution
 from fedgpt2.protocol.round_record import Status
-from fedgpt2.protocol.step_log import read_steps
 from fedgpt2.protocol.streaming import Fragment
-from fedgpt2.protocol.work_log import read_log
+from fedgpt2.protocol.work_log import read_log, read_steps
 from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.training import codec
 from fedgpt2.training.codec.fragments import FragmentCodec
@@ -37,7 +36,7 @@ from fedgpt2.validator.admitted import AdmittedGradient
 from fedgpt2.validator.aggregation.sparse import Row, Sparse
 from fedgpt2.validator.step.device_memory import Lease, RoundMemory
 
-__all__ = ["AdmissionResult", "admit", "check_values"]
+# --- admission ---
 
 _MOST_SPARSE = 2**31 - 1  # parameters of a model whose positions fit into int32
 

@@ -9,11 +9,9 @@ from fedgpt2.errors import CheckpointError
 from fedgpt2.protocol.messages import BlobRef
 from fedgpt2.types import Digest
 
-__all__ = ["Best", "CheckpointState", "read_state"]
-
 
 class Best(Struct, frozen=True, kw_only=True):
-    """The weights with the lowest held-out loss so far (`validator.step.best`)."""
+    """The weights with the lowest held-out loss so far (`validator.step.evaluation`)."""
 
     round: int  # after which the run had them
     tokens: int  # trained by then

@@ -21,17 +21,6 @@ from fedgpt2.training import codec
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.aggregation.sparse import Row, Sparse
 
-__all__ = [
-    "PINNED_BODIES",
-    "Contributions",
-    "Lease",
-    "RoundMemory",
-    "free_bytes",
-    "leaving",
-    "logits_bytes",
-    "working_bytes",
-]
-
 Lease = Callable[[str, int], memoryview]  # the buffer's name and size in bytes -> the buffer
 
 PINNED_BODIES = 4  # host memory for receiving: two rounds of two miners in fp32, of four in bf16, of 15 in int4

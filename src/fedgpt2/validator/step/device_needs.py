@@ -23,19 +23,6 @@ from fedgpt2.validator.audit.meters import meter_of
 from fedgpt2.validator.plan.schedule import keeps_average
 from fedgpt2.validator.step.device_memory import logits_bytes, working_bytes
 
-__all__ = [
-    "DirectLayout",
-    "adapter_bytes",
-    "checked_buffers",
-    "device_bytes",
-    "direct_buffers",
-    "direct_layout",
-    "fitting_buffers",
-    "fitting_bytes",
-    "is_lean",
-    "miner_bytes",
-]
-
 _CONTEXT = 400_000_000  # bytes that the driver and its libraries take in each process
 _HEAD_COPIES = 2  # temporary values of a gradient, in multiples of the output head
 _GROUP_COPIES = 7  # the same of a step that is not AdamW's, in multiples of the largest group of equal tensors

@@ -26,23 +26,11 @@ from fedgpt2.validator.aggregation.base import Admitted, Dropped, Terms
 from fedgpt2.validator.aggregation.history import History
 from fedgpt2.validator.aggregation.registry import combine
 from fedgpt2.validator.aggregation.sparse import Matrix
-from fedgpt2.validator.audit.seed import RoundSeed
+from fedgpt2.validator.audit.base import RoundSeed
 from fedgpt2.validator.audit.sequences import assigned_batches, assigned_targets
 from fedgpt2.validator.plan.quorum import Quorum
 from fedgpt2.validator.step.admission import AdmissionResult
 from fedgpt2.validator.step.training import Training
-
-__all__ = [
-    "SHARES",
-    "Combined",
-    "SkipReason",
-    "Step",
-    "aggregate",
-    "choose_rule",
-    "common_fragment",
-    "prepare_step",
-    "try_step",
-]
 
 SHARES = (1.0, 0.5, 0.25, 0.125)  # fractions of the learning rate that the loss gate (`try_step`) tries in turn
 

@@ -12,8 +12,13 @@ from fedgpt2.network.link.client import Address, open_session
 from fedgpt2.protocol.following import Progress
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.system.launch.local_miners import free_ports
-from fedgpt2.validator.followers.takeover.peers import ValidatorClient
-from fedgpt2.validator.followers.takeover.roles import election_for, group_of, open_candidate, play_roles
+from fedgpt2.validator.followers.takeover.candidate import (
+    ValidatorClient,
+    election_for,
+    group_of,
+    open_candidate,
+    play_roles,
+)
 from tests.support.waiting import TIMEOUT
 
 

@@ -11,9 +11,8 @@ from etcd3gw.client import Etcd3Client
 from fedgpt2.config import Takeover
 from fedgpt2.errors import SetupError
 from fedgpt2.protocol.following import Mandate
-from fedgpt2.system.launch.local_etcd import start_etcd
-from fedgpt2.system.launch.local_miners import free_ports
-from fedgpt2.system.launch.process_group import ProcessGroup
+from fedgpt2.system.launch.child import ProcessGroup
+from fedgpt2.system.launch.local_miners import free_ports, start_etcd
 from fedgpt2.validator.followers.takeover.etcd import EtcdElection
 from tests.support.waiting import TIMEOUT
 

@@ -9,8 +9,6 @@ from fedgpt2.model.families.known.options import FAMILIES, options_of
 from fedgpt2.model.state import FlatState
 from fedgpt2.types import ModelShape
 
-__all__ = ["initialise", "rope_by_document"]
-
 
 def rope_by_document(
     module: Any,  # noqa: ANN401  (a class of transformers)

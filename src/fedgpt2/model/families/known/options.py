@@ -14,8 +14,6 @@ from msgspec import Meta, Struct
 from fedgpt2.errors import UsageError, printable
 from fedgpt2.types import MOST_LAYERS, MOST_WIDTH, ModelShape
 
-__all__ = ["FAMILIES", "LAYER_TYPES", "Family", "Options", "Rope", "library_config", "options_of"]
-
 _MOST_CHARACTERS = 4096  # of the options as JSON
 LAYER_TYPES = {"f": "full_attention", "s": "sliding_attention"}
 

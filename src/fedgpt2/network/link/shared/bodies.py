@@ -13,11 +13,9 @@ from fedgpt2.network.link.blobs import Blob, Incoming
 from fedgpt2.protocol.shared_memory import Body
 from fedgpt2.protocol.tensors import PREFIX, Layout
 from fedgpt2.protocol.work_log import without_log
-from fedgpt2.system.storage.shared import Segment
+from fedgpt2.system.storage.pinned import Segment
 from fedgpt2.training.codec import Codec, Scratch
 from fedgpt2.types import Schema
-
-__all__ = ["SharedBody", "SharedScratch", "fallback_line"]
 
 _HASH_THREADS = 8  # More would wait for the memory.
 _HEADER_ROOM = 1 << 20  # bytes behind the data; a longer header makes the body travel over HTTP

@@ -14,8 +14,6 @@ from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.shared_memory import HELLO_REQUEST, Copied, Gradient, Hello, Note, Reply, Weights
 from fedgpt2.types import Hotkey, WorkId
 
-__all__ = ["SharedClient", "SharedMemory"]
-
 
 class SharedMemory:
     """A validator's segments, and its connections to the miners that read them."""

@@ -142,7 +142,7 @@ export class Invitation {
     const who = data.sites.length
       ? "Give this line only to your sites. A new one also needs a restart of the run with a higher --data.sites."
       : "Whoever has this line can join, so send it in private.";
-    this.caution.textContent = `${who} Only a browser on the validator's machine shows it.`;
+    this.caution.textContent = `${who} Only a browser on the machine that leads the run shows it.`;
     const answer = connected && !data.standing.end ? await fetchJson("invitation") : {};
     const command = answer.command ?? "";
     this.element.hidden = !answer.possible;

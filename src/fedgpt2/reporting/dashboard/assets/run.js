@@ -50,7 +50,7 @@ export class Run {
     this.set({ data, settings, details, reasons, statuses, connected: true });
   }
 
-  addRound({ round: row, miners, pace, sites }) {
+  addRound({ round: row, miners, pace, sites, initial_loss: initial }) {
     if (!this.data) return undefined; // the history, which is on its way, has this round
     const round = named(this.data.columns.rounds, row);
     const last = this.data.rounds.at(-1)?.round ?? 0;
@@ -59,6 +59,7 @@ export class Run {
     this.data.rounds.push(round);
     this.data.pace = pace;
     this.data.sites = sites;
+    this.data.initial_loss = initial;
     this.data.updated = Date.now() / 1000;
     for (const miner of miners) this.miners.set(miner[0], named(this.data.columns.miners, miner));
     return this.drawAgain();

@@ -15,6 +15,7 @@ import torch
 from jaxtyping import Float32
 from torch import Tensor
 
+from fedgpt2.batch import Batch, BatchLike
 from fedgpt2.errors import PeerError
 from fedgpt2.miner.orders import answer_codec
 from fedgpt2.miner.work import ComputeResult, describe, step_entries
@@ -22,24 +23,51 @@ from fedgpt2.model.tokenizer.base import Tokenizer, Tokens
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.protocol.messages import Contribution, Order
-from fedgpt2.protocol.step_log import NO_DISTANCE, LoggedStep, StepLog, folded
-from fedgpt2.protocol.work_log import Sketches, log_request, with_log
-from fedgpt2.tools.simulate.attacks.noise import NoisePool
+from fedgpt2.protocol.work_log import NO_DISTANCE, LoggedStep, Sketches, StepLog, folded, log_request, with_log
 from fedgpt2.types import Digest, WorkId
 from fedgpt2.validator.aggregation.pipeline import Pipeline
 
-__all__ = [
-    "Attack",
-    "Gradients",
-    "Logged",
-    "LoggedAttack",
-    "RoundView",
-    "Shortcut",
-    "Submission",
-    "answer",
-    "encode",
-    "submissions",
-]
+# --- Noise that makes the gradients of hostile miners differ from each other.
+# With enough noise, the aggregation counts each of these gradients separately. It counts near-identical ones as one.
+# Letters: f hostile miners, d parameters.
+
+DISTINCT = 0.25  # norm of noise / norm of gradient: enough to be counted separately, too little to change the effect
+_COPY = 0.01  # norm of noise / norm of gradient: enough to differ, too little to be counted separately
+_OFFSETS = 1 << 16  # number of places in the pool at which a row of noise can start
+
+Rows = Sequence[Float32[Tensor, " d"]]
+
+
+class NoisePool:
+    """White noise that is drawn once and reused at random offsets, because drawing d values is slow."""
+
+    def __init__(self) -> None:
+        self._pool = torch.empty(0)
+
+    def draw(self, f: int, d: int, rng: torch.Generator) -> list[Float32[Tensor, " d"]]:
+        """Return f rows of noise, each with a norm of about 1; read-only.
+
+        All are parts of one long row, at random offsets. They overlap, but their values are practically uncorrelated.
+        """
+        if len(self._pool) != d + _OFFSETS:
+            self._pool = torch.randn(d + _OFFSETS, generator=rng).mul_(d**-0.5)
+        offsets = torch.randperm(_OFFSETS, generator=rng)[:f].tolist()
+        return [self._pool[offset : offset + d] for offset in offsets]
+
+
+def distinct(row: Float32[Tensor, " d"], noise: Rows) -> list[Float32[Tensor, " d"]]:
+    """Return f gradients: `row` with enough noise that the aggregation counts each of them separately."""
+    length = DISTINCT * float(row.norm())
+    return [torch.add(row, each, alpha=length) for each in noise]
+
+
+def near_copies(row: Float32[Tensor, " d"], noise: Rows) -> list[Float32[Tensor, " d"]]:
+    """Return `row` and f - 1 near-copies of it: their bytes differ, but the aggregation counts them as one."""
+    length = _COPY * float(row.norm())
+    return [torch.add(row, each, alpha=length if i else 0.0) for i, each in enumerate(noise)]
+
+
+# --- base ---
 
 Gradients = Callable[[Tensor, Tokens], Tensor]  # weights [d], windows -> their mean gradient, a new tensor [d]
 Shortcut = Callable[[Gradients, Tensor, Tokens], Tensor]  # true gradients, weights, windows -> what a cheat uses
@@ -154,3 +182,20 @@ def answer(order: Order, name: WorkId, result: ComputeResult, sent: Submission) 
     """Return the message (`Contribution`) that announces the submission's body, and this body as a `Blob`."""
     blob = Blob.of(sent.codec, sent.header, sent.data, threads=torch.get_num_threads())
     return msgspec.structs.replace(describe(order, name, result, blob.ref), parent=sent.parent), blob
+
+
+# --- Let attacks and behaviours, which handle arrays of token ids, work in runs with masks.
+
+
+def with_marks(windows: BatchLike, assigned: Sequence[Batch]) -> Batch:
+    """Give each row that is an `assigned` sequence, or the beginning of one, that one's loss mask and boundaries.
+
+    Other rows are plain text. A `Batch` is returned as it is.
+    """
+    if isinstance(windows, Batch) or not assigned[0].is_masked:
+        return Batch.of(windows)
+    plain = Batch(windows)
+    known = Batch.join(assigned).prefix(plain.seq_len)
+    rows = {tuple(tokens): row for row, tokens in enumerate(known.tokens.tolist())}
+    found = [rows.get(tuple(tokens)) for tokens in windows.tolist()]
+    return Batch.join([plain[[i]] if row is None else known[[row]] for i, row in enumerate(found)])

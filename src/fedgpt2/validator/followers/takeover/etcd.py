@@ -26,7 +26,6 @@ from fedgpt2.validator.followers.takeover.election import Election, ElectionErro
 if TYPE_CHECKING:
     from etcd3gw.client import Etcd3Client
 
-__all__ = ["EtcdElection"]
 
 T = TypeVar("T")
 

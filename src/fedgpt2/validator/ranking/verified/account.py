@@ -1,25 +1,242 @@
 """One miner's account: what its rounds have shown, and the pay and trust that follow from it (docs/pay.md).
 
-A miner's latest audit decides by what it is judged: the `log_checks` of its gradients, the `cheap_checks` of streaming
-rounds, or the `traces` of its text. What the validator's own machine computes counts in full, without an audit, and
-so does the work of an invited friend until its first one (`audit.friends` has the rule for friends).
+A miner's latest audit decides by what it is judged: the `log_checks` of its gradients, the cheap checks of streaming
+rounds, or the traces of its text. What the validator's own machine computes counts in full, without an audit, and
+so does the work of an invited friend until its first one (`audit.budget` has the rule for friends).
 """
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
+from itertools import takewhile
 from statistics import median
 
-from fedgpt2.protocol.pay import NOT_AUDITED
-from fedgpt2.protocol.round_record import Trace
+from fedgpt2.protocol.round_record import NOT_AUDITED, Period, Trace
 from fedgpt2.types import Trust
-from fedgpt2.validator.ranking.verified.cheap_checks import CheapChecks
-from fedgpt2.validator.ranking.verified.credit import Credit
-from fedgpt2.validator.ranking.verified.log_checks import CheckHistory, after_penalty
-from fedgpt2.validator.ranking.verified.traces import Estimate, TraceHistory
+from fedgpt2.validator.ranking.verified.log_checks import CheapChecks, CheckHistory, after_penalty
 
-__all__ = ["CLEAR_AGREEMENT", "PROBATION", "Account", "Entry", "Loss"]
+# --- What the audits of a miner without a work log mean: the share of its text whose trace is in its contributions.
+
+_Z = 1.96  # standard deviations on each side of a 95 % interval
+_MIN_SHARE = 0.06  # text from the same documents leaves a trace of up to this share
+_SURE, _LASTING = 4.5, 1.2  # sigmas of all audits together, and of each on average, from which there is a trace
+_TAILS = 2.0  # sigmas added, because a single audit has heavier tails than a normal distribution
+_NONE, _CLEAR = 1.0, 2.0  # sigmas of one audit below which it shows no trace, and from which it shows one
+_STRONG = 8.0  # mean sigmas of a trace that does not fade away; without a lossy codec, traces have about 19
+_UNDECIDED = 2  # audits of a newcomer that may show too little before it loses its weight
+
+
+@dataclass(frozen=True)
+class Estimate:
+    """The share of its assigned tokens that a miner used, with a 95 % interval; all 0 to 1."""
+
+    share: float = 0.0
+    low: float = 0.0
+    high: float = 1.0
+
+    @property
+    def sigma(self) -> float:
+        """The standard error of a normal estimate whose 95 % interval is as wide as `low` to `high`."""
+        return (self.high - self.low) / (2 * _Z)
+
+
+@dataclass(frozen=True)
+class TraceHistory:
+    """A miner's recent audits without a work log, which look for its assigned text in its contributions."""
+
+    traces: Sequence[tuple[int, Trace]]  # oldest first, each with the tokens of its order
+
+    def __len__(self) -> int:
+        """Return the number of audits."""
+        return len(self.traces)
+
+    @cached_property
+    def estimate(self) -> Estimate:
+        """The share of its assigned text that the miner has trained on, as a token-weighted mean of the audits."""
+        total = sum(tokens for tokens, _ in self.traces)
+        if not total:
+            return Estimate()
+        share = min(1.0, max(0.0, math.fsum(tokens * trace.share for tokens, trace in self.traces) / total))
+        # Wilson's score interval, for the effective number of trials of the weighted mean
+        n = total * total / math.fsum(tokens * tokens / max(trace.trials, 0.1) for tokens, trace in self.traces)
+        middle = share + _Z * _Z / (2 * n)
+        width = _Z * math.sqrt(share * (1 - share) / n + _Z * _Z / (4 * n * n))
+        low, high = ((middle + side * width) / (1 + _Z * _Z / n) for side in (-1, 1))
+        # Wilson's interval narrows towards 1, but the error of a weak trace does not
+        errors = [tokens * trace.error for tokens, trace in self.traces]
+        high = max(high, share + _Z * math.sqrt(math.fsum(error * error for error in errors)) / total)
+        return Estimate(share, min(share, max(0.0, low)), min(1.0, high))
+
+    @cached_property
+    def traced(self) -> bool:
+        """Whether the audits together show, well beyond chance, that the miner trained on at least 6 % of its text."""
+        count = len(self.traces)
+        total = math.fsum(trace.sigmas for _, trace in self.traces)
+        sure = total > max(_SURE * math.sqrt(count) + _TAILS, _LASTING * count)
+        return sure and self.estimate.share >= _MIN_SHARE
+
+    @property
+    def share(self) -> float:
+        """The share of its tokens that the miner is paid for, which is usually the estimate of its audits.
+
+        It is 0 unless `traced` holds, and 1 if the estimate's interval reaches the newest audit's `Trace.full`.
+        """
+        if not self.traced:
+            return 0.0
+        return 1.0 if self.estimate.high >= self.traces[-1][1].full else self.estimate.share
+
+    @property
+    def undecided(self) -> bool:
+        """Whether the audits do not yet show work (`traced` is False), but are too few, at most two, to rule it out."""
+        return not self.traced and len(self.traces) <= _UNDECIDED
+
+    @property
+    def missed(self) -> bool:
+        """Whether an audit found no sign of the assigned text (under one sigma), and no later one a clear sign (two).
+
+        Chance gives a faint sign to some answers without any work, so that must not restore the miner's weight.
+        """
+        return any(trace.sigmas < _NONE for trace in self._unclear)
+
+    @property
+    def lapse(self) -> int:
+        """The number of audits since the last one that clearly found work, if the miner has stopped working; else 0.
+
+        It has stopped if these audits are three or more, and average under one sigma. Without a clear audit, it is 0.
+        """
+        count = len(self._unclear)
+        blank = math.fsum(trace.sigmas for trace in self._unclear) < _NONE * count
+        return count if blank and _UNDECIDED < count < len(self.traces) else 0
+
+    @property
+    def has_stopped(self) -> bool:
+        """Whether there is a `lapse` that chance cannot explain, because the audits before it were strong.
+
+        Where traces are fainter, as with a lossy codec, those of an honest miner can fade to nothing late in a run.
+        """
+        if not self.lapse:
+            return False
+        earlier = [trace.sigmas for _, trace in self.traces[: -self.lapse]]
+        return math.fsum(earlier) >= _STRONG * len(earlier)
+
+    @property
+    def _unclear(self) -> list[Trace]:
+        """The audits since the last clear one, newest first."""
+        newest_first = (trace for _, trace in reversed(self.traces))
+        return list(takewhile(lambda trace: not is_clear(trace), newest_first))
+
+
+def is_clear(trace: Trace) -> bool:
+    """Whether this one audit finds the assigned text in the contribution, at least two sigmas above chance."""
+    return trace.sigmas >= _CLEAR
+
+
+# --- account ---
+
+# --- A miner's unpaid credit: when it is paid out, and how it makes rare checks enough.
+# A miner can always drop its key, so it can lose no more than its unpaid credit B. An order of x tokens is therefore
+# checked with a probability of at least x / (x + B), and a check that fails costs x divided by that probability.
+# Whatever a miner does, and whenever it leaves, it then expects no more credit than it has computed.
+# Credit is paid out in the middle of the period after its own. So B stays between a half and one and a half periods of
+# work, and a miner that works steadily needs about one check in a period.
+
+
+def covered_chance(tokens: float, unpaid: float, penalty: float = 1.0) -> float:
+    """Return the lowest probability of a check at which a miner can pay for failing it.
+
+    `tokens`: of the order.
+    `unpaid`: the miner's credit before the order; see `Credit.collateral`.
+    `penalty`: a failure costs so many times the order, divided by the probability.
+
+    >>> covered_chance(100, unpaid=0), covered_chance(100, unpaid=9900), covered_chance(100, unpaid=9900, penalty=2)
+    (1.0, 0.01, 0.02)
+    """
+    return min(1.0, penalty * tokens / (tokens + unpaid))
+
+
+def period_by_rounds(number: int, length: int) -> Period:
+    """Return where round `number` stands in a run whose periods have `length` rounds.
+
+    >>> period_by_rounds(2400, 1000) == Period(number=2, paid_from=0, paid_until=1)
+    True
+    """
+    period, rounds_before = divmod(number - 1, length)
+    paid_until = period if 2 * rounds_before >= length else period - 1
+    return Period(period, max(0, paid_until - 1), max(0, paid_until))
+
+
+@dataclass(frozen=True)
+class OpenCheck:
+    """An exact check that waits for the miner's upload."""
+
+    round: int  # in which it was drawn
+    stake: float  # the drawn order divided by its chance, and all credit since then
+    is_doubted: bool = False  # whether the cheap check of the drawn order has found a blank log
+
+
+@dataclass(frozen=True)
+class Credit:
+    """A miner's credit, in tokens. A negative sum is a debt, which stays until it is worked off."""
+
+    current: float = 0.0  # earned in the period `number`
+    due: float = 0.0  # earned before it, and not paid out yet
+    payout: float = 0.0  # in the payout that ends at `paid_until`
+    number: int = 0  # these two as in `Period`
+    paid_until: int = 0
+    check: OpenCheck | None = None
+
+    @property
+    def unpaid(self) -> float:
+        """The credit that is not paid out yet; below 0, a debt."""
+        return self.current + self.due
+
+    @property
+    def collateral(self) -> float:
+        """What a check of the miner's next order can take from it, besides that order."""
+        return max(0.0, self.unpaid, self.check.stake if self.check else 0.0)
+
+    def at(self, period: Period, is_held: bool | None = None) -> "Credit":
+        """Return the credit after the payouts up to `period`; several may lie between two rounds.
+
+        `is_held`: whether the last of them holds everything back for the next; by default, if a check is open.
+        """
+        is_open = self.check is not None
+        credit = self._paid(period.paid_from, is_held=is_open)
+        credit = credit._paid(period.paid_until, is_held=is_open if is_held is None else is_held)
+        if period.number <= credit.number:
+            return credit
+        return replace(credit, current=0.0, due=credit.unpaid, number=period.number)
+
+    def _paid(self, until: int, *, is_held: bool) -> "Credit":
+        """Pay out the periods before `until`. What is paid is no longer at stake."""
+        if until <= self.paid_until:
+            return self
+        due = self.unpaid if self.number < until else self.due
+        payout = 0.0 if is_held else max(0.0, min(due, self.unpaid))
+        current = 0.0 if self.number < until else self.current
+        check = self.check and replace(self.check, stake=self.check.stake - payout)
+        return replace(self, current=current, due=due - payout, payout=payout, paid_until=until, check=check)
+
+    def plus(self, tokens: float) -> "Credit":
+        """Return the credit with `tokens` more, or fewer. They share the fate of an open check."""
+        check = self.check and replace(self.check, stake=max(0.0, self.check.stake + tokens))
+        return replace(self, current=self.current + tokens, check=check)
+
+    def drawn(self, number: int, tokens: float, *, is_doubted: bool = False) -> "Credit":
+        """Return the credit with an order of `tokens` added, which round `number` has drawn for an exact check.
+
+        The check replaces an open one. As in reservoir sampling, the step that is opened in the end is then equally
+        likely to be any of those at stake, and a miner never has more than one upload to make.
+        """
+        return replace(self.plus(tokens), check=OpenCheck(number, self.collateral + tokens, is_doubted))
+
+    def settled(self, loss: float) -> "Credit":
+        """Return the credit after the open check has ended, and has cost `loss` tokens."""
+        return replace(self, current=self.current - loss, check=None)
+
+
+# --- account ---
 
 PROBATION = 5  # `Account.streak` that ends a miner's probation
 _ESTABLISHED = 10  # and that lifts its bound on tokens

@@ -7,16 +7,13 @@ import msgspec
 
 from fedgpt2.config import Ranking
 from fedgpt2.config.training import EXACT
-from fedgpt2.protocol.pay import SEND_A_LOG, Period
-from fedgpt2.protocol.round_record import MinerRanking, MinerRecord, RoundRecord
+from fedgpt2.protocol.round_record import SEND_A_LOG, MinerRanking, MinerRecord, Period, RoundRecord
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.ranking.rank import Rank, lines_by_score, placed
 from fedgpt2.validator.ranking.rule import Doubts, RankingRule
 from fedgpt2.validator.ranking.verified.account import Account, Loss
 from fedgpt2.validator.ranking.verified.earnings import accounts_at, add_earnings, discount_of
 from fedgpt2.validator.ranking.verified.evidence import add_evidence, usual_signal
-
-__all__ = ["VERIFIED", "Verified"]
 
 
 class Verified(RankingRule[Account]):

@@ -13,8 +13,6 @@ from fedgpt2.training.optim.flat import FlatOptimizer, divide
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.run.migration.settings import SPARSE_CODECS, ConvertedInfo
 
-__all__ = ["write_converted"]
-
 _FIRST_MOMENTS = {"exp_avg": "momentum", "exp_avg_sq": "square"}  # format 1 had one vector for each of Adam's moments
 _OF_RATINGS = "aggregate_"  # how the names of the vectors begin with which the rule `contribution` compared gradients
 

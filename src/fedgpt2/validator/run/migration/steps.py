@@ -27,10 +27,10 @@ from fedgpt2.data.manifest import read_manifest
 from fedgpt2.errors import CheckpointError, RunDirectoryError, SetupError
 from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.pretrained.extras import Extras
+from fedgpt2.reporting.ledger.hash_chain import FORMAT, TABLES
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.ledger.run_info import RunInfo, read_info, write_info
 from fedgpt2.reporting.ledger.site_groups import read_groups
-from fedgpt2.reporting.ledger.tables import FORMAT, TABLES
 from fedgpt2.system.storage.database import Database, copy_database, copy_untouched
 from fedgpt2.system.storage.files import disk_errors, exclusive, fsync_folder, keep_to_owner
 from fedgpt2.validator.run.recipe_file import READING, OwnFiles, Recipe, stored_recipe, write_recipe
@@ -188,7 +188,7 @@ def _convert_ledger(file: Path) -> None:
     """Convert the ledger. Raises DiskFullError, or RunDirectoryError if it is damaged; it is then unchanged."""
     from fedgpt2.reporting.ledger.ledger import Ledger
     from fedgpt2.validator.run.migration.accounts import opening_accounts
-    from fedgpt2.validator.run.migration.first_rounds import convert_rounds
+    from fedgpt2.validator.run.migration.settings import convert_rounds
 
     with closing(Database(file)) as database, database.transaction() as db:
         for statement in TABLES:
@@ -206,7 +206,7 @@ def _convert_ledger(file: Path) -> None:
 
 def _finish(directory: Path, info: "ConvertedInfo", say: Say) -> None:
     """Do what is left of step 3, and say in one line what goes on differently."""
-    from fedgpt2.validator.run.migration.links import migrate_links
+    from fedgpt2.validator.run.migration.settings import migrate_links
 
     with disk_errors(directory):
         keep_to_owner(directory)

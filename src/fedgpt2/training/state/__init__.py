@@ -1,1 +1,0 @@
-"""The model's weights, which change every round: those of the validator, and a miner's copy."""
