@@ -5,7 +5,12 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
+from fedgpt2.config import Model
 from fedgpt2.data.packed import Example, padded
+from fedgpt2.model.pretrained.writing import write_model
+from fedgpt2.model.state import FlatState
+from fedgpt2.model.tokenizer.base import END_OF_TEXT
+from fedgpt2.model.tokenizer.custom import CustomTokenizer, train_bpe
 from fedgpt2.training.privacy import isolation
 from fedgpt2.training.privacy.clipping import Clipper, row_gradients
 from fedgpt2.training.privacy.isolation import NotApart, RowsApart
@@ -134,3 +139,19 @@ def test_an_operation_across_the_rows_is_refused():
     for mix in (lambda: rows.mean(0), lambda: rows.cumsum(0), lambda: rows.sort(0)):
         with pytest.raises(NotApart), RowsApart(rows=4, length=1, full=4):
             mix()
+
+
+def test_a_row_that_shifts_the_others_among_the_passes_changes_no_rounding_of_their_sum(tmp_path):
+    torch.manual_seed(0)
+    tiny = Model("1x1x4x1x257")
+    weights = FlatState(tiny.shape.schema())
+    weights.flat.normal_(std=0.5)
+    write_model(tmp_path / "base", tiny, CustomTokenizer(train_bpe([], 257), END_OF_TEXT), weights)
+    model = adapted(tmp_path / "base", rank=1)
+    rows = [Example(np.array([1 + number % 199, 0], np.uint16), np.array([False, True])) for number in range(1100)]
+    clipper = Clipper("fp32")
+
+    def total(some):
+        return flat(clipper.sum(model, some, [1.0] * len(some), lambda: None).tensors.values())
+
+    assert (total(rows) - total(rows[1:]) - total(rows[:1])).norm() < 1e-9 * total(rows[:1]).norm()

@@ -50,7 +50,7 @@ from fedgpt2.types import ModelShape
 # A longer gradient is scaled to the norm 1, so rows that the model knows well still outweigh the noise
 # ("Automatic Clipping", 2022, https://arxiv.org/abs/2206.07136). At the start, a row of public text has about 1.
 SMALLEST_NORM = 0.01
-_MARGIN = 1 - 1e-4  # for the rounding of norms and sums in fp32
+_MARGIN = 1 - 1e-4  # for the rounding of a row's norm in fp32
 _MAX_NORM = 1e18  # a longer gradient counts as an overflow, because its scale would lose digits in fp32
 _PASS_TOKENS = {"cpu": 512}
 _GPU_TOKENS = 2048
@@ -276,9 +276,12 @@ def _add_clipped(gradients: Sequence[Tensor], weights: Sequence[float], totals: 
     finite = {row: float(scales[row]) for row in (norms < _MAX_NORM).nonzero().flatten().tolist()}
     parts = []
     for gradient in gradients:
-        part = gradient.new_zeros(gradient.shape[1:], dtype=torch.float32)
+        # In fp32, a row that shifts the others among the passes would change the rounding of all their sums.
+        rows = gradient.cpu() if gradient.is_mps else gradient  # which lacks fp64
+        part = rows.new_zeros(rows.shape[1:], dtype=torch.float64)
+        wide = torch.empty_like(part)
         for row, scale in finite.items():
-            part.add_(gradient[row], alpha=scale)
+            part.add_(wide.copy_(rows[row]), alpha=scale)
         parts.append(part.cpu())
     for total, part in zip(totals, parts, strict=True):  # only now, or an error could let a row count twice
         total.add_(part)
