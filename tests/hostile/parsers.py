@@ -33,8 +33,8 @@ from fedgpt2.model.tokenizer.custom import Limits as TokenizerLimits
 from fedgpt2.network.link.base import check_contribution
 from fedgpt2.network.link.blobs import Incoming
 from fedgpt2.network.link.client import Address, AxonClient, open_session
-from fedgpt2.network.link.tls import voucher_of
 from fedgpt2.protocol import following, messages
+from fedgpt2.protocol.identity.certificate import voucher_of
 from fedgpt2.protocol.identity.signing import Authenticator
 from fedgpt2.protocol.messages import BlobRef, Contribution, Order, decode
 from fedgpt2.protocol.news import BaseOffer, BaseStatus, News
@@ -58,7 +58,9 @@ KINDS = [
     getattr(messages, name)
     for name in ("Accepted", "Download", "DownloadStatus", "Envelope", "Info", "Receipt", "RefusalBody", "WorkStatus")
 ]
-FOLLOWING = [each for name in following.__all__ if isinstance(each := getattr(following, name), type)]
+FOLLOWING = [
+    each for each in vars(following).values() if isinstance(each, type) and each.__module__ == following.__name__
+]
 ISSUED = issue()
 LOGGED = issue(ext={"log": {"seed": "0" * 64, "windows": 1}}).order
 STEPPED = issue(ext={"log": {"seed": "0" * 64, "windows": 2, "states": True}}).order

@@ -90,10 +90,10 @@ async def test_rounds_that_were_taken_back_are_forgotten(running, opened, config
 async def test_a_validator_that_still_remembers_is_stopped_at_once(config, words, tmp_path, monkeypatch):
     began, release, stop = threading.Event(), threading.Event(), Stop()
 
-    def long(*parts):
+    def long(*parts, **how):
         began.set()
         release.wait(FOREVER)
-        return build_context(*parts)
+        return build_context(*parts, **how)
 
     monkeypatch.setattr("fedgpt2.validator.startup.build_context", long)
     monkeypatch.setattr(program, "prepare", lambda device, threads: torch.device(device))

@@ -4,12 +4,15 @@ import os
 import signal
 
 import pytest
+from safetensors.torch import load_file
 
 import fedgpt2
 from fedgpt2.reporting.observe.lines import Lines
 from fedgpt2.reporting.observe.view import Status
 from fedgpt2.validator import program
 from fedgpt2.validator.mode import Mode
+
+seen = []
 
 
 class Shrinking(Mode):
@@ -20,9 +23,10 @@ class Shrinking(Mode):
         return machine is not None
 
     async def next_round(self, turn):
-        def shrink(training):
+        def shrink(training, batch, lr):
             training.weights.flat.mul_(0.9)
-            return 1 / turn.number, 100
+            seen.append(batch.tokens.tobytes())
+            return 1 / turn.number
 
         return await self.local_round(turn, shrink)
 
@@ -48,6 +52,8 @@ def test_a_toy_mode_is_stopped_resumed_shown_and_exported(tmp_path, words, prese
     stopped = Interrupting(lambda _line: None)
     fedgpt2.train(observer=stopped, handle_signals=True, **settings)
     assert stopped.status is Status.STOPPED
+    exported = load_file(tmp_path / "run" / "export" / "model.safetensors")
+    assert exported["ln_f.weight"].max() < 0.95
 
     lines = []
     resumed = Lines(lines.append)
@@ -57,4 +63,4 @@ def test_a_toy_mode_is_stopped_resumed_shown_and_exported(tmp_path, words, prese
     records = list(run.records())
     assert [each.parent for each in records[1:]] == [each.model for each in records[:-1]]
     assert records[-1].val_loss is not None
-    assert (tmp_path / "run" / "export" / "model.safetensors").exists()
+    assert len(set(seen)) == len(records)

@@ -1,4 +1,4 @@
-"""Run a validator or a simulation from Python."""
+"""Run a validator or a simulation from Python, and check a follower's evidence against a leader."""
 
 import os
 import sys
@@ -12,10 +12,11 @@ from fedgpt2.api.run_export import keep_best_export, with_exported_init
 from fedgpt2.api.running import observing, run
 from fedgpt2.api.runs import StoredRun, holds_run, open_run
 from fedgpt2.api.settings import from_python, warn
-from fedgpt2.config import SimulationConfig, ValidatorConfig, path_of
+from fedgpt2.config import Aggregation, Optimizer, SimulationConfig, ValidatorConfig, path_of
 from fedgpt2.config.sites import with_sites
 from fedgpt2.errors import NothingLearntError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, off_loop
+from fedgpt2.model.hardware import device_errors, resolve
 from fedgpt2.reporting.dashboard.program import watched
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.text import loss
@@ -23,7 +24,8 @@ from fedgpt2.tools.simulate import program
 from fedgpt2.tools.simulate.attacks.base import Attack
 from fedgpt2.tools.simulate.honest_miners import Behaviour
 from fedgpt2.tools.simulate.result import Result
-from fedgpt2.validator.followers import roles
+from fedgpt2.validator.followers import evidence, roles
+from fedgpt2.validator.followers.evidence import CheckedEvidence
 from fedgpt2.validator.leader import Leadership
 from fedgpt2.validator.mode import OwnMachine
 from fedgpt2.validator.run.migration.steps import upgrade
@@ -139,3 +141,18 @@ def run_simulation(
         return result
 
     return run(simulate, handle_signals=handle_signals)
+
+
+# --- Check a follower's evidence against a leader.
+
+
+def check_evidence(
+    folder: str | os.PathLike[str], *, device: str = "cpu", optimizer: str = "", rule: str = ""
+) -> CheckedEvidence:
+    """Check a folder that a follower has written, offline, as `fedgpt2 evidence` does.
+
+    `optimizer`, `rule`: `package.module:object`, if the run has code of its own, which may then be imported.
+    """
+    own, chosen = ValidatorConfig(optimizer=Optimizer(name=optimizer), aggregation=Aggregation(rule)), resolve(device)
+    with device_errors(chosen):
+        return evidence.check_evidence(path_of("FOLDER", os.fspath(folder)), own, chosen)

@@ -6,7 +6,7 @@ from dataclasses import asdict, replace
 from functools import partial
 
 from fedgpt2 import event_loop
-from fedgpt2.api.evidence import check_evidence
+from fedgpt2.api.validator import check_evidence
 from fedgpt2.cli.commands import EvidenceSettings
 from fedgpt2.config import PeerLimits, PromoteSettings
 from fedgpt2.errors import PeerError, Reason, SetupError, UsageError

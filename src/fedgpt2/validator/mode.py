@@ -15,7 +15,10 @@ from typing import Protocol
 import torch
 from msgspec.structs import replace
 
+from fedgpt2.batch import Batch
 from fedgpt2.config import ValidatorConfig
+from fedgpt2.data.corpus import local
+from fedgpt2.data.sampler import EpochSampler
 from fedgpt2.errors import SetupError
 from fedgpt2.event_loop import Stop, off_loop
 from fedgpt2.network.link.base import ConnectedMiner
@@ -28,7 +31,8 @@ from fedgpt2.types import Digest, Hotkey, WorkId
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.judging import commit_round, evaluate_round, initial_loss, note_round
 from fedgpt2.validator.miners.discovery import Discovery
-from fedgpt2.validator.plan.schedule import Position, is_over, stops_early
+from fedgpt2.validator.plan.round_plan import step_windows
+from fedgpt2.validator.plan.schedule import Position, is_over, learning_rate, stops_early
 from fedgpt2.validator.ranking.table import no_evidence
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.run.directory import RunDirectory
@@ -154,20 +158,29 @@ class Mode(ABC):
     async def next_round(self, turn: Turn) -> PendingRound:
         """Take the steps of a round. Raises Stopped after a signal; CorpusError if it may be tried again."""
 
-    async def local_round(self, turn: Turn, work: Callable[[Training], tuple[float, int]]) -> PendingRound:
-        """Return a round without miners, for a mode of `fedgpt2 train`.
+    async def local_round(self, turn: Turn, step: Callable[[Training, Batch, float], float]) -> PendingRound:
+        """Return a round of one step without miners, for a mode of `fedgpt2 train`.
 
-        `work` runs in a thread. It changes `training.weights` in place, and returns its loss and its tokens.
+        `step` runs in a thread, and gets the run's next batch and its learning rate. It changes `training.weights` in
+        place, and returns the batch's loss. `training.evaluation.network(training.weights)` is the model.
         """
         ctx = self.ctx
         now = RoundState(turn.number, turn.attempt)
         initial = await now.work("evaluate", initial_loss, ctx, ctx.stop) if now.number == 1 else None
         await now.work("snapshot", ctx.training.versions.digest)
-        loss, tokens = await now.work("wait", work, ctx.training)
+
+        before = ctx.workload.tokens
+        windows = step_windows(ctx.config, ctx.corpus.manifest.seq_len, ctx.training.optimizer.steps + 1, before)
+        sampler = EpochSampler(local(ctx.corpus))
+        batch, deal = await now.work("wait", sampler.next_batch, ctx.workload.deck, windows)
+        lr = learning_rate(ctx.config, Position(now.number, before, batch.n_tokens))
+        loss = await now.work("wait", step, ctx.training, batch, lr)
+        await now.work("wait", ctx.training.count_step)
+
         parent = await now.work("snapshot", ctx.training.end_steps)
         model = await now.work("snapshot", ctx.training.versions.digest)
-        record = direct_record(ctx, now, parent, loss, tokens)
-        return PendingRound(ctx, now, replace(record, model=model, initial_val_loss=initial))
+        record = direct_record(ctx, now, parent, loss, batch.n_tokens)
+        return PendingRound(ctx, now, replace(record, model=model, lr=lr, deal=deal, initial_val_loss=initial))
 
     async def failed(self, turn: Turn, error: SetupError) -> None:  # noqa: B027
         """Prepare for another attempt at a round that has raised `error`."""

@@ -9,7 +9,7 @@ from bittensor_core import Keypair
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from fedgpt2.network.link.tls import new_certificate, voucher_of
+from fedgpt2.protocol.identity.certificate import new_certificate, voucher_of
 from fedgpt2.protocol.identity.signing import Signer
 
 SIGNER = Signer(Keypair.create_from_uri("//M"))

@@ -6,7 +6,8 @@ import time
 import pytest
 
 from fedgpt2.errors import Reason, Refused
-from fedgpt2.protocol.identity.signing import TICKET, Authenticator, StaleRequestError, TicketHolder
+from fedgpt2.protocol.identity.signing import Authenticator
+from fedgpt2.protocol.identity.tickets import TICKET, StaleRequestError, TicketHolder
 
 EMPTY = hashlib.sha256().hexdigest()
 HOUR = 3600

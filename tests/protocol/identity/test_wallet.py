@@ -143,7 +143,7 @@ def test_of_two_that_make_a_hotkey_at_once_one_makes_it(wallet, monkeypatch):
 
 def test_importing_identity_does_not_import_bittensor_or_torch():
     code = (
-        "import sys; from fedgpt2.protocol.identity import pins, signing, wallet\n"
+        "import sys; from fedgpt2.protocol.identity import signing, wallet\n"
         "sys.exit(bool({'bittensor', 'torch'} & set(sys.modules)))"
     )
     env = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}

@@ -42,7 +42,8 @@ def test_a_rule(case):
 def test_every_stage_and_rule_has_an_example():
     assert {case["stage"] for case in GOLDEN["stages"]} == {"NormClip", "ARC", "NNM", "Bucketing"}
     named = {case["rule"] for case in GOLDEN["rules"]}
-    assert named == set(rules.__all__) - {
+    defined = {name for name, each in vars(rules).items() if getattr(each, "__module__", "") == rules.__name__}
+    assert named == {name for name in defined if name[0].isupper()} - {
         "WeightingRule",
         "CoordinatewiseRule",
         "PlainFunction",

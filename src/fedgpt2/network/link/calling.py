@@ -17,7 +17,8 @@ from fedgpt2.network.link.ports import connect, host_and_port, is_nearby, is_pri
 from fedgpt2.network.link.relay import LIMITS, PATH_SECONDS, Dialler
 from fedgpt2.network.link.reverse import CONNECTIONS, HEAD_BYTES, INSTANCE, PATH, PROOF, SECONDS, UPGRADE, keep_alive
 from fedgpt2.protocol.identity.links import SCHEME, Via, proof_of, split_link, split_via, without_secret
-from fedgpt2.protocol.identity.signing import TICKET, Signer, StaleRequestError, TicketHolder, parse_hotkey
+from fedgpt2.protocol.identity.signing import Signer, parse_hotkey
+from fedgpt2.protocol.identity.tickets import TICKET, StaleRequestError, TicketHolder
 from fedgpt2.protocol.messages import RefusalBody, decode
 from fedgpt2.types import Hotkey
 

@@ -30,7 +30,8 @@ from fedgpt2.network.link.http_server import READ_BUFFER, content_range
 from fedgpt2.network.link.ports import host_and_port
 from fedgpt2.network.link.reverse import ReverseListener
 from fedgpt2.network.link.tls import ForeignCertificateError, NoTlsError, Vouched
-from fedgpt2.protocol.identity.signing import TICKET, Signer, TicketHolder, is_hotkey, open_envelope, parse_hotkey
+from fedgpt2.protocol.identity.signing import Signer, is_hotkey, open_envelope, parse_hotkey
+from fedgpt2.protocol.identity.tickets import TICKET, TicketHolder
 from fedgpt2.protocol.messages import (
     PAGE_CODEC,
     READS_EXT,

@@ -23,7 +23,7 @@ from fedgpt2.network.link.aiohttp_internals import ServerProtocol, Strangers, is
 from fedgpt2.network.link.blobs import Blob, Incoming, progress_timeout, pump
 from fedgpt2.network.link.ports import QUEUE, listen
 from fedgpt2.network.link.tls import TlsTransport, begins_tls
-from fedgpt2.protocol.identity.signing import TICKET, StaleRequestError
+from fedgpt2.protocol.identity.tickets import TICKET, StaleRequestError
 from fedgpt2.protocol.messages import Message, RefusalBody, encode
 
 _KEEP_ALIVE = 15.0  # seconds an idle connection stays open; also the time a caller has for its headers

@@ -28,7 +28,8 @@ from fedgpt2.errors import PeerError, ProtocolError, Reason, Refused
 from fedgpt2.network.link.aiohttp_internals import connection_to_close, max_strangers, network_of
 from fedgpt2.network.link.http_server import http_status
 from fedgpt2.network.link.ports import accept, listen
-from fedgpt2.protocol.identity.signing import TICKET, Authenticator, StaleRequestError
+from fedgpt2.protocol.identity.signing import Authenticator
+from fedgpt2.protocol.identity.tickets import TICKET, StaleRequestError
 from fedgpt2.protocol.messages import RefusalBody, encode
 from fedgpt2.types import Hotkey
 

@@ -17,7 +17,8 @@ from fedgpt2.network.link.ports import interfaces, wsl_advice
 from fedgpt2.network.link.relay import disclosure
 from fedgpt2.network.link.reverse import ReverseListener
 from fedgpt2.network.link.shared.client import SharedMemory
-from fedgpt2.protocol.identity.signing import KeyBook, Signer, StaleRequestError
+from fedgpt2.protocol.identity.signing import KeyBook, Signer
+from fedgpt2.protocol.identity.tickets import StaleRequestError
 from fedgpt2.protocol.messages import Info
 from fedgpt2.reporting.ledger.invitations import Invitations, read_invitations
 from fedgpt2.reporting.ledger.ledger import Ledger

@@ -237,6 +237,12 @@ class Training:
             yield step
 
     @one_at_a_time()
+    def count_step(self) -> None:
+        """Note that the caller has changed `weights` in place of the optimizer, so that their average follows."""
+        self.optimizer.steps += 1
+        self._add_to_average()
+
+    @one_at_a_time()
     def end_steps(self, *, for_download: bool = False) -> Digest:
         """Make the present weights the run's next version, and return the digest of the version before.
 

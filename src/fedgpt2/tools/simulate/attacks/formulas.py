@@ -13,7 +13,7 @@ import torch
 from jaxtyping import Float32
 from torch import Tensor
 
-from fedgpt2.validator.aggregation.gram import Float64, Mixtures
+from fedgpt2.validator.aggregation.gram import Mixtures
 
 _COARSE = 0.6  # fraction of a search's trials that are spread over the whole range; the others refine the best one
 _HALVINGS = 20  # steps of a bisection, for a precision of six digits
@@ -153,7 +153,7 @@ class Moments:
         """The h gradients alone, as `Mixtures`: without the vectors that follow them in `mixtures`."""
         return self.mixtures.mixed(np.eye(self.h, self.mixtures.m))
 
-    def point(self, mean: float, std: float = 0.0, along: Sequence[float] = ()) -> Float64:
+    def point(self, mean: float, std: float = 0.0, along: Sequence[float] | np.ndarray = ()) -> np.ndarray:
         """Return coefficients [m], for the vectors in `mixtures`, that give a combination of mean, std and directions.
 
         They give `mean` times the mean, plus `std` times the standard deviation, plus `along[i]` times direction i.
