@@ -17,13 +17,11 @@ import torch.nn.functional as F
 from jaxtyping import Bool, Float, Int
 from torch import Tensor, nn
 
-from fedgpt2.model.network import BatchReader, Network, RunBlock
+from fedgpt2.model.network import BatchReader, Network, RunBlock, Visible, without_padding
 from fedgpt2.model.state import FlatState
 from fedgpt2.types import ModelShape
 
 _QUERIES = 256  # queries per block; keys after the block's last query are masked, so they are skipped
-
-Visible = Bool[Tensor, "b 1 t t"]  # whether a query (row) may attend to a key (column); never to a later one
 
 
 def causal_attention(qkv: Float[Tensor, "b t 3 h e"], visible: Visible | None = None) -> Float[Tensor, "b t c"]:
@@ -122,6 +120,7 @@ class GPT2(Network):
     def __init__(self, shape: ModelShape, weights: FlatState | None = None) -> None:
         """Make a model that uses `weights`, by default zeros."""
         super().__init__(shape)
+        self.max_shared = shape.block_size
         with torch.device("meta"):
             self.wte = _embedding(shape.vocab_size, shape.n_embd)
             self.wpe = _embedding(shape.block_size, shape.n_embd)
@@ -146,6 +145,12 @@ class GPT2(Network):
         columns = torch.arange(tokens.shape[1], device=tokens.device)
         distances = columns[:, None] - columns
         visible = (distances >= 0) & (distances <= positions[:, None, :, None])
+        return self.tree_states(tokens, positions, visible, run)
+
+    def tree_states(
+        self, tokens: Int[Tensor, "b t"], positions: Int[Tensor, "b t"], visible: Visible, run: RunBlock
+    ) -> Float[Tensor, "b t c"]:
+        """See `Network`."""
         attend = partial(causal_attention, visible=visible)
         x: Tensor = self.wte(tokens) + self.wpe(positions)
         for block in self.h:
@@ -164,6 +169,7 @@ class _KeyValueCache(BatchReader):
         self._length = 0
         self._model = model
         self._padding = padding
+        self._shared = 0  # tokens before the padding
         self._past: dict[int, Float[Tensor, "2 b h s e"]] = {}  # by block
 
     def read(self, tokens: Int[Tensor, "b t"]) -> Float[Tensor, "b c"]:
@@ -174,9 +180,10 @@ class _KeyValueCache(BatchReader):
         positions = queries
         visible = None
         if self._padding is not None:
-            positions = (queries - self._padding[:, None]).clamp(min=0)
+            positions, is_real = without_padding(len(keys), self._padding, self._shared)
+            positions = positions[:, queries]
             distances = queries[:, None] - keys
-            visible = (distances >= 0) & (distances <= positions[:, None, :, None])  # padding sees only itself
+            visible = ((distances > 0) & is_real[:, None, None]) | (distances == 0)
         x = model.wte(tokens) + model.wpe(positions)
         for i, block in enumerate(model.h):
             x = block(x, partial(self._attend, i, visible))
@@ -187,6 +194,11 @@ class _KeyValueCache(BatchReader):
             self._past[i] = known[:, rows]
         if self._padding is not None:
             self._padding = self._padding[rows]
+
+    def fork(self, padding: Int[Tensor, " b"]) -> None:
+        self.keep(torch.zeros_like(padding))
+        self._padding = padding
+        self._shared = self._length
 
     def _attend(
         self, i: int, visible: Bool[Tensor, "b 1 r s"] | None, qkv: Float[Tensor, "b r 3 h e"]

@@ -5,14 +5,15 @@ Letters in shapes: b or n windows of l = t + 1 tokens; the model reads the first
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import accumulate, pairwise
 from typing import NamedTuple, TypeVar
 
 import numpy as np
 import torch
-from jaxtyping import Float, Int, Shaped
+from jaxtyping import Bool, Float, Int, Shaped
+from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn.utils.rnn import pad_sequence
 
@@ -26,6 +27,71 @@ from fedgpt2.model.state import FlatState
 # Which tokens are targets is worked out on the host. A boolean index on a GPU would make the host wait for its size.
 # Letters in shapes: b sequences of l = t + 1 tokens, m targets.
 
+_WORTH = 0.8  # a tree must cost less than this part of its sequences
+_ATTENTION_WIDTHS = 4  # attention over so many times a model's width of keys costs about as much as its matrices
+_MAX_GROWTH = 8  # a tree has at most so many times the sequences of a usual pass
+_MAX_TREE = 2048  # tokens; attention computes all their pairs
+_TREE_STEP = 32  # sizes are multiples of it, because a CPU prepares its kernels for each size
+
+
+class Tree(NamedTuple):
+    """Documents as one sequence of n tokens, in which a common beginning stands once. Each token sees its ancestors."""
+
+    tokens: Int[Tensor, "1 n"]
+    positions: Int[Tensor, "1 n"]  # each token's depth
+    ends: Int[Tensor, " n"]  # a token's descendants follow it, up to this place
+    places: Int[Tensor, " m"]  # of the predictions that count, in the order of the batch
+
+    @property
+    def visible(self) -> Bool[Tensor, "1 1 n n"]:
+        """Whether a query (row) may attend to a key (column)."""
+        queries = torch.arange(len(self.ends), device=self.ends.device)[:, None]
+        return ((queries >= queries.T) & (queries < self.ends))[None, None]
+
+
+class Paths:
+    """The documents of a batch with masks, each as far as its last target, in the order of their `Tree`."""
+
+    def __init__(self, batch: Batch) -> None:
+        self._read = batch.tokens[:, :-1].ravel().astype(np.int64)
+        self._targets = np.flatnonzero(batch.loss_mask)
+        firsts = self._targets - batch.positions.ravel()[self._targets]
+        lasts = dict(zip(firsts.tolist(), self._targets.tolist(), strict=True))
+        spans = [slice(first, last + 1) for first, last in lasts.items()]
+        self._spans = sorted(spans, key=lambda span: self._read[span].tobytes())
+        documents = [self._read[span] for span in self._spans]
+        self._common = [0, *(common_length(*pair) for pair in pairwise(documents))][: len(documents)]
+        self.size = sum(map(len, documents)) - sum(self._common)  # tokens of the tree
+
+    def tree(self, limit: int, device: torch.device) -> Tree:
+        """Return the tree on a device, with padding up to at most `limit` tokens."""
+        size = min(limit, -(-self.size // _TREE_STEP) * _TREE_STEP)
+        tokens = np.full(size, self._read[0])
+        positions = np.zeros(size, np.int64)
+        ends = np.arange(1, size + 1)
+        nodes = np.zeros(len(self._read), np.int64)  # the place in the tree of each token of the batch
+        path = nodes[:0]
+        filled = 0
+        for span, common in zip(self._spans, self._common, strict=True):
+            document = self._read[span]
+            new = np.arange(filled, filled + len(document) - common)
+            filled += len(new)
+            path = np.concatenate([path[:common], new])
+            tokens[new] = document[common:]
+            positions[path] = np.arange(len(path))
+            ends[path] = filled
+            nodes[span] = path
+        joined = torch.from_numpy(np.concatenate([tokens, positions, ends, nodes[self._targets]])).to(device)
+        parts = torch.split(joined, [size, size, size, len(self._targets)])
+        return Tree(parts[0][None], parts[1][None], parts[2], parts[3])
+
+
+def common_length(first: NDArray[np.int64], second: NDArray[np.int64]) -> int:
+    """Return the number of tokens with which two documents begin alike."""
+    length = min(len(first), len(second))
+    differences = np.flatnonzero(first[:length] != second[:length])
+    return int(differences[0]) if len(differences) else length
+
 
 @dataclass(frozen=True, eq=False)
 class DeviceBatch:
@@ -35,6 +101,8 @@ class DeviceBatch:
     positions: Int[Tensor, "b t"] | None = None  # of the tokens read, each within its document
     places: Int[Tensor, " m"] | None = None  # those of the b * t predictions that count, ascending
     counts: Sequence[int] = ()  # how many of the `places` each sequence has
+    on_host: Batch | None = None  # the same, if it has masks
+    tree: Tree | None = None  # what a model reads in place of the sequences; see `passes`
 
     @classmethod
     def of(cls, batch: Batch, device: torch.device) -> "DeviceBatch":
@@ -45,7 +113,7 @@ class DeviceBatch:
         joined = torch.from_numpy(np.concatenate(arrays, axis=None, dtype=np.int64)).to(device)
         tokens, positions, places = torch.split(joined, [each.size for each in arrays])
         counts = batch.loss_mask.sum(1).tolist()
-        return cls(tokens.view(len(batch), -1), positions.view(len(batch), -1), places, counts)
+        return cls(tokens.view(len(batch), -1), positions.view(len(batch), -1), places, counts, batch)
 
     def __len__(self) -> int:
         """Return the number of sequences."""
@@ -73,14 +141,42 @@ class DeviceBatch:
     def split(self, sizes: int | Sequence[int]) -> Iterator["DeviceBatch"]:
         """Yield consecutive sequences, as `torch.split` does."""
         bounds = [*range(0, len(self), sizes), len(self)] if isinstance(sizes, int) else [0, *accumulate(sizes)]
-        before = [0, *accumulate(self.counts)]
-        for first, end in pairwise(bounds):
-            tokens = self.tokens[first:end]
-            if self.positions is None or self.places is None:
-                yield DeviceBatch(tokens)
+        return (self._rows(first, end) for first, end in pairwise(bounds))
+
+    def passes(self, size: int, model: Network) -> list["DeviceBatch"]:
+        """Divide the batch into passes of `size` sequences, or into trees of at most as many tokens where that pays.
+
+        Conversations with a system message or tools have most of their tokens in common, which a tree has only once.
+        """
+        limit = min(size * self.seq_len, model.max_shared, _MAX_TREE)
+        if self.on_host is None or not limit or Paths(self.on_host).size > _WORTH * self.on_host.n_tokens:
+            return list(self.split(size))
+
+        def cost(tokens: int, length: int) -> float:
+            return tokens * (1 + length / (_ATTENTION_WIDTHS * model.shape.n_embd))
+
+        passes: list[DeviceBatch] = []
+        first = 0
+        while first < len(self):
+            count = min(_MAX_GROWTH * size, len(self) - first)
+            while (paths := Paths(self.on_host[first : first + count])).size > limit and count > 1:
+                count = (count + 1) // 2
+            usual = cost(count * self.seq_len, self.seq_len)
+            if 0 < paths.size <= limit and cost(paths.size, paths.size) < _WORTH * usual:
+                passes.append(replace(self._rows(first, first + count), tree=paths.tree(limit, self.tokens.device)))
             else:
-                places = self.places[before[first] : before[end]] - first * self.seq_len
-                yield DeviceBatch(tokens, self.positions[first:end], places, self.counts[first:end])
+                passes.append(self._rows(first, min(first + size, len(self))))
+            first += len(passes[-1])
+        return passes
+
+    def _rows(self, first: int, end: int) -> "DeviceBatch":
+        tokens = self.tokens[first:end]
+        if self.positions is None or self.places is None or self.on_host is None:
+            return DeviceBatch(tokens)
+        before = sum(self.counts[:first])
+        counts = self.counts[first:end]
+        places = self.places[before : before + sum(counts)] - first * self.seq_len
+        return DeviceBatch(tokens, self.positions[first:end], places, counts, self.on_host[first:end])
 
 
 # --- loss ---
@@ -94,6 +190,17 @@ _DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16, "fp32": torch.float32}
 def to_tokens(windows: Shaped[np.ndarray, "n l"], device: torch.device) -> Int[Tensor, "n l"]:
     """Convert windows of token ids (uint16 or int64) to int64 on `device`."""
     return torch.from_numpy(windows.astype(np.int64)).to(device)
+
+
+def target_states(
+    model: Network, batch: DeviceBatch, precision: str, check: Check | None = None, kernels: Kernels | None = None
+) -> Tensor:
+    """Return the hidden states from which the targets are predicted, as `DeviceBatch.at_targets` arranges them."""
+    with arithmetic(model.device, precision):
+        if tree := batch.tree:
+            states: Tensor = model(tree.tokens, check, kernels, tree.positions, tree.visible)
+            return states.index_select(1, tree.places)
+        return batch.at_targets(model(batch.tokens[:, :-1], check, kernels, batch.positions))
 
 
 def window_loss(
@@ -111,13 +218,11 @@ def window_loss(
     If `divisor` is the number of target tokens of all micro-batches, their losses and gradients add up to the mean over
     all windows. `check`: see `Network.forward`. `kernels`: compiled ones, if any. `boost`: see `head_loss`.
     """
-    with arithmetic(model.device, precision):
-        hidden = model(batch.tokens[:, :-1], check, kernels, batch.positions)
     dtype = dtype_of(precision)
     # The head is computed only for the targets. Under a mask their number varies, and each would be compiled anew.
     softmax = kernels.softmax if kernels and not batch.is_masked else None
     return model.loss(
-        batch.at_targets(hidden),
+        target_states(model, batch, precision, check, kernels),
         batch.at_targets(batch.tokens[:, 1:]),
         divisor=divisor,
         dtype=dtype,
@@ -166,7 +271,7 @@ def mean_loss(
     whole = DeviceBatch.of(Batch.of(windows), model.device)
     total = whole.n_targets
     loss = new_sum(model.device)
-    for batch in whole.split(micro_batch):
+    for batch in whole.passes(micro_batch, model):
         if batch.n_targets:
             with model.turn():
                 loss += window_loss(model, batch, divisor=total, precision=precision, check=check)
@@ -191,15 +296,13 @@ def part_losses(
     dtype = dtype_of(precision)
     owners = np.repeat(np.arange(len(sizes)), sizes)  # the part of each target that is left
     losses = new_sum(model.device).repeat(len(sizes))
-    for rows in DeviceBatch.of(batch, model.device).split(micro_batch):
+    for rows in DeviceBatch.of(batch, model.device).passes(micro_batch, model):
         parts, counts = np.unique(owners[: rows.n_targets], return_counts=True)
         owners = owners[rows.n_targets :]
         if not len(parts):
             continue
         with model.turn():
-            with arithmetic(model.device, precision):
-                hidden = model(rows.tokens[:, :-1], check, positions=rows.positions)
-            states = torch.split(rows.at_targets(hidden).flatten(0, 1), counts.tolist())
+            states = torch.split(target_states(model, rows, precision, check).flatten(0, 1), counts.tolist())
             targets = torch.split(rows.at_targets(rows.tokens[:, 1:]).flatten(), counts.tolist())
             for part, state, wanted in zip(parts.tolist(), states, targets, strict=True):
                 scores = model.scores(dtype)

@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 import torch.nn.functional as F
-from jaxtyping import Float, Int
+from jaxtyping import Bool, Float, Int
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
@@ -32,6 +32,7 @@ from fedgpt2.model.state import FlatState
 from fedgpt2.types import ModelShape, architecture_of
 
 RunBlock = Callable[..., Tensor]  # (block, x, **its other arguments): applies it to hidden states x, [b, t, c]
+Visible = Bool[Tensor, "b 1 t t"]  # whether a query (row) may attend to a key (column); never to a later one
 Reader = Callable[[Tensor], Tensor]  # the next tokens of a text, [t] -> the hidden state of the last one, [1, c]
 
 
@@ -84,6 +85,18 @@ class BatchReader(ABC):
     def keep(self, rows: Int[Tensor, " n"]) -> None:
         """Forget all texts but those in these rows."""
 
+    def fork(self, padding: Int[Tensor, " b"]) -> None:
+        """Make b copies of the only text, each of which ignores so many of its next tokens. See `max_shared`."""
+        raise NotImplementedError
+
+
+def without_padding(length: int, padding: Int[Tensor, " b"], shared: int) -> tuple[Tensor, Tensor]:
+    """Return the positions, [b, length], of texts whose `padding` follows `shared` tokens, and which are real."""
+    columns = torch.arange(length, device=padding.device)
+    later = columns - padding[:, None]
+    is_shared = columns < shared
+    return torch.where(is_shared, columns, later.clamp(min=shared)), is_shared | (later >= shared)
+
 
 class _Rereading(BatchReader):
     """Computes the whole texts again in each call."""
@@ -114,6 +127,7 @@ class Network(nn.Module, ABC):
     logit_tokens: Mapping[torch.dtype, int] = CHUNK  # whose logits are in memory at once
     can_compile = True
     can_pad = False  # whether `batch_reader` takes texts of different lengths
+    max_shared = 0  # the most tokens of `tree_states`, and of a text after `BatchReader.fork`; 0: it has neither
 
     def __init__(self, shape: ModelShape) -> None:
         super().__init__()
@@ -137,6 +151,12 @@ class Network(nn.Module, ABC):
         starts = (positions.flatten() == 0).nonzero().flatten().tolist()
         documents = tokens.reshape(1, -1).tensor_split(starts[1:], 1)
         return torch.cat([self.hidden_states(each, run) for each in documents], 1).view(*tokens.shape, -1)
+
+    def tree_states(
+        self, tokens: Int[Tensor, "b t"], positions: Int[Tensor, "b t"], visible: Visible, run: RunBlock
+    ) -> Float[Tensor, "b t c"]:
+        """Like `hidden_states`, but each token has its own position, and attends to those that are `visible` to it."""
+        raise NotImplementedError
 
     def turn(self) -> AbstractContextManager[object]:
         """Return the context of a pass. Networks that share the memory for their activations take turns in it."""
@@ -218,11 +238,12 @@ class Network(nn.Module, ABC):
         check: Check | None = None,
         kernels: Kernels | None = None,
         positions: Int[Tensor, "b t"] | None = None,
+        visible: Visible | None = None,
     ) -> Float[Tensor, "b t c"]:
         """Compute the hidden states that the output head reads.
 
         `check` is called after each block, in the forward and in the backward pass. Raises UsageError if t is more than
-        `block_size`. `positions`: see `packed_states`; None for plain text.
+        `block_size`. `positions`: see `packed_states`; None for plain text. `visible`: see `tree_states`.
         """
         if tokens.shape[1] > self.shape.block_size:
             raise UsageError(
@@ -237,7 +258,11 @@ class Network(nn.Module, ABC):
                 _attach(check, result if isinstance(result, Tensor) else result[0])  # older blocks return more
             return result
 
-        return self.hidden_states(tokens, run) if positions is None else self.packed_states(tokens, positions, run)
+        if positions is None:
+            return self.hidden_states(tokens, run)
+        if visible is None:
+            return self.packed_states(tokens, positions, run)
+        return self.tree_states(tokens, positions, visible, run)
 
     def logits(self, hidden: Float[Tensor, "*n c"]) -> Float[Tensor, "*n v"]:
         """Compute the logits of every token of the vocabulary."""

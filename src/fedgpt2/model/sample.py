@@ -23,6 +23,7 @@ from fedgpt2.model.tokenizer.base import Tokenizer
 # --- Continue several texts together, one token at a time, and divide many prompts into such batches.
 # Letters in shapes: b texts, t tokens, v vocabulary.
 
+_MIN_COMMON = 8  # tokens at the beginning of all texts; fewer do not repay a further pass
 _MAX_TEXTS = 64  # in a batch; beyond that, a step gets little cheaper per text
 _MAX_TOKENS = 8192  # of all texts of a batch at their full length, which bounds the keys and values in memory
 
@@ -43,6 +44,7 @@ class Decoding:
         self._contexts = torch.tensor([min(len(prompt), model.shape.block_size) for prompt in prompts])  # in tokens
         self._reader: BatchReader | None = None
         self._width = 0  # the tokens of each row that the reader has, with the padding
+        self._is_forked = False  # whether the reader has read the texts' common beginning once for all
 
     @torch.no_grad()
     def next_logits(self) -> Float[Tensor, "b v"]:
@@ -60,7 +62,7 @@ class Decoding:
         self._contexts += 1
         self._width += 1
         block_size = self._model.shape.block_size
-        if self._width > block_size:
+        if self._width > block_size or (self._is_forked and self._width > self._model.max_shared):
             self._contexts[self._contexts > block_size] = max(1, block_size // 2)
             self._reader = None
 
@@ -73,15 +75,28 @@ class Decoding:
             self._reader.keep(kept)
 
     def _read(self) -> Float[Tensor, "b v"]:
+        with arithmetic(self._model.device, self._precision):
+            unread = self.tokens[:, -1:]
+            if self._reader is None:
+                self._reader, unread = self._begin()
+            return self._model.logits(self._reader.read(unread)).float()
+
+    def _begin(self) -> tuple[BatchReader, Int[Tensor, "b t"]]:
+        """Return a new reader, and what it must read. It has read the common beginning, if the model allows that."""
         model = self._model
-        unread = self.tokens[:, -1:]
-        if self._reader is None:
-            self._width = int(self._contexts.max())
-            padding = self._width - self._contexts
-            self._reader = model.batch_reader(padding.to(model.device) if padding.any() else None)
-            unread = self.tokens[:, -self._width :]
-        with arithmetic(model.device, self._precision):
-            return model.logits(self._reader.read(unread)).float()
+        self._width = int(self._contexts.max())
+        padding = (self._width - self._contexts).to(model.device)
+        padded = self.tokens[:, -self._width :]
+        shortest = int(self._contexts.min())
+        beginnings = padded.gather(1, padding[:, None] + torch.arange(shortest - 1, device=model.device))
+        common = int((beginnings == beginnings[0]).all(0).cumprod(0).sum())
+        self._is_forked = len(padded) > 1 and common >= _MIN_COMMON and self._width < model.max_shared
+        if not self._is_forked:
+            return model.batch_reader(padding if padding.any() else None), padded
+        reader = model.batch_reader()
+        reader.read(beginnings[:1, :common])
+        reader.fork(padding)
+        return reader, padded[:, common:]  # what is left of a shorter text's beginning serves as its padding
 
 
 def batches_of(lengths: Sequence[int], new_tokens: int, *, can_pad: bool) -> Iterator[list[int]]:

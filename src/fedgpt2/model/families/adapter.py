@@ -16,12 +16,14 @@ from fedgpt2.model.families.building import (
     caching_reader,
     config_of,
     fill_constants,
+    narrowest_window,
     route,
     states_before_head,
     stored_tensors,
+    tree_before_head,
     without_weights,
 )
-from fedgpt2.model.network import BatchReader, Network, RunBlock
+from fedgpt2.model.network import BatchReader, Network, RunBlock, Visible
 from fedgpt2.model.state import FlatState
 from fedgpt2.types import ModelShape, architecture_of
 
@@ -40,6 +42,7 @@ class Adapter(Network):
         self.can_pad = self._traits.pads
 
         model = without_weights(family.config(shape), self._traits.attention)
+        self.max_shared = narrowest_window(model.config, shape.block_size) if self._traits.shares else 0
         fill_constants(model)
         tensors = stored_tensors(model)
         if {name: tuple(each.shape) for name, each in tensors.items()} != shape.schema():
@@ -80,6 +83,12 @@ class Adapter(Network):
         if not self._traits.packs:
             return super().packed_states(tokens, positions, run)
         return states_before_head(self._library(), tokens, run, position_ids=positions)
+
+    def tree_states(
+        self, tokens: Int[Tensor, "b t"], positions: Int[Tensor, "b t"], visible: Visible, run: RunBlock
+    ) -> Float[Tensor, "b t c"]:
+        """See `Network`."""
+        return tree_before_head(self._library(), tokens, positions, visible, run)
 
     def batch_reader(self, padding: Int[Tensor, " b"] | None = None) -> BatchReader:
         """See `Network`; it keeps keys and values if the model can."""

@@ -27,7 +27,7 @@ from transformers.models.auto.modeling_auto import (
 
 from fedgpt2.errors import UsageError
 from fedgpt2.model.families.description import BLOCK, TIED_HEAD, Entry
-from fedgpt2.model.network import BatchReader, Network, RunBlock
+from fedgpt2.model.network import BatchReader, Network, RunBlock, Visible, without_padding
 from fedgpt2.model_spec import TensorRole
 from fedgpt2.types import MOST_LAYERS, MOST_WIDTH
 
@@ -100,6 +100,25 @@ def states_before_head(
     raise ValueError("the model does not call its output head")
 
 
+def tree_before_head(
+    model: LibraryModel,
+    tokens: Int[Tensor, "b t"],
+    positions: Int[Tensor, "b t"],
+    visible: Visible,
+    run: RunBlock | None = None,
+) -> Float[Tensor, "b t c"]:
+    """Return `Network.tree_states` of a routed model. The library uses such a mask in place of all its own."""
+    mask = visible if model.config._attn_implementation == FUSED else torch.where(visible, 0.0, -torch.inf)
+    return states_before_head(model, tokens, run, position_ids=positions, attention_mask=mask)
+
+
+def narrowest_window(config: PreTrainedConfig, context: int) -> int:
+    """Return the length up to which no sliding window and no chunk of attention hides a token."""
+    stated = config.get_text_config().to_dict()
+    windows = [size for name, size in stated.items() if name.endswith(("window", "window_size", "chunk_size"))]
+    return min([context, *(size for size in windows if type(size) is int and size > 0)])
+
+
 def caching_reader(model: LibraryModel, padding: Int[Tensor, " b"] | None = None) -> BatchReader:
     """Return a reader for a routed model that keeps keys and values, as long as the library's `generate` would.
 
@@ -112,6 +131,7 @@ class _CachingReader(BatchReader):
     def __init__(self, model: LibraryModel, padding: Int[Tensor, " b"] | None) -> None:
         self._model = model
         self._padding = padding
+        self._shared = 0  # tokens before the padding
         self._past = self._new_cache()
         self._parts: list[Tensor] = []
 
@@ -120,8 +140,8 @@ class _CachingReader(BatchReader):
         texts = torch.cat(self._parts, 1)
         masks = {}
         if self._padding is not None:
-            positions = torch.arange(texts.shape[1], device=texts.device) - self._padding[:, None]
-            masks = {"attention_mask": (positions >= 0).long(), "position_ids": positions.clamp(min=0)}
+            positions, is_real = without_padding(texts.shape[1], self._padding, self._shared)
+            masks = {"attention_mask": is_real.long(), "position_ids": positions}
         inputs = self._model.prepare_inputs_for_generation(
             texts,
             next_sequence_length=tokens.shape[1],
@@ -142,6 +162,11 @@ class _CachingReader(BatchReader):
         self._parts = [part[rows] for part in self._parts]
         if self._padding is not None:
             self._padding = self._padding[rows]
+
+    def fork(self, padding: Int[Tensor, " b"]) -> None:
+        self.keep(torch.zeros_like(padding))
+        self._padding = padding
+        self._shared = sum(part.shape[1] for part in self._parts)
 
     def _new_cache(self) -> Any:  # noqa: ANN401  (a class of transformers)
         from transformers import DynamicCache

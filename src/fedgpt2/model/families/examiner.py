@@ -37,6 +37,7 @@ from fedgpt2.model.families.building import (
     published_names,
     route,
     states_before_head,
+    tree_before_head,
     without_weights,
 )
 from fedgpt2.model.families.description import Description, harmless
@@ -142,10 +143,6 @@ def main() -> None:
     sys.stdout.buffer.write(msgspec.json.encode(reply))
 
 
-if __name__ == "__main__":
-    main()
-
-
 # --- Find out how a model of transformers computes, by running it on a few tokens.
 # The model has its real sizes, but no real weights: all its tensors overlap in one short row of random numbers, and
 # each output of a linear layer copies one of its inputs. So a model of billions of parameters takes seconds and little
@@ -185,7 +182,8 @@ def probe(config: Mapping[str, Any], context: int) -> tuple[Traits, Use]:
         packs = not _depends_on_length(model.config) and _packs(model, tokens)
         caches = _caches(model, tokens, padding=0)
         pads = caches and not _depends_on_length(model.config) and _caches(model, tokens, tokens.shape[1] // 3)
-        traits = Traits(attention, scale, cap, packs=packs, caches=caches, pads=pads)
+        shares = packs and pads and _shares(model, tokens)
+        traits = Traits(attention, scale, cap, packs=packs, caches=caches, pads=pads, shares=shares)
     if brief != config:  # the memory depends on the real chunks
         model = _stand_in(config, attention)
         route(model)
@@ -317,6 +315,26 @@ def _packs(model: LibraryModel, tokens: Tensor) -> bool:
     return _is_close(after_another[:, first:], packed[:, first:], 1e-6) and _is_close(packed, alone)
 
 
+def _shares(model: LibraryModel, tokens: Tensor) -> bool:
+    """Whether two texts with a common beginning give their own states in one tree, and in a reader that forks."""
+    third = tokens.shape[1] // 3
+    common, other, own = tokens[:1, : 3 * third].split(third, 1)  # type: ignore[no-untyped-call]
+    tree = torch.cat([common, other, own], 1)
+    positions = torch.cat([torch.arange(2 * third), torch.arange(third, 2 * third)])[None]
+    visible = torch.ones(3 * third, 3 * third, dtype=torch.bool).tril()
+    visible[2 * third :, third : 2 * third] = False
+    try:
+        in_tree = tree_before_head(model, tree, positions, visible[None, None])[:, 2 * third :]
+        reader = caching_reader(model)
+        reader.read(common)
+        reader.fork(torch.tensor([0, third]))
+        forked = reader.read(tree[:, third:].repeat(2, 1))[1]
+    except _FAILURES:  # the model takes no such mask, or has a cache of its own kind
+        return False
+    alone = states_before_head(model, torch.cat([common, own], 1))[:, third:]
+    return _is_close(in_tree, alone) and _is_close(forked, alone[0, -1])
+
+
 def _caches(model: LibraryModel, tokens: Tensor, padding: int) -> bool:
     """Whether the second text gives the same states at once, and token by token with a cache that began with both.
 
@@ -377,3 +395,7 @@ def _is_fused(model: LibraryModel, path: str) -> bool:
     """Whether a layer ends a Mamba block, whose kernels for GPUs read its weight; peft puts no adapter there."""
     parent, _, leaf = path.rpartition(".")
     return leaf == "out_proj" and hasattr(model.get_submodule(parent), "D")
+
+
+if __name__ == "__main__":
+    main()

@@ -47,6 +47,7 @@ class Traits(Struct, frozen=True):
     packs: bool = True  # whether a position 0 keeps a document from seeing the one before
     caches: bool = True  # whether it can write with a `DynamicCache`
     pads: bool = False  # whether it then ignores padding before a text, which a recurrent state may not
+    shares: bool = False  # whether texts can share the computation of their common beginning
 
 
 class Findings(Struct, frozen=True):

@@ -6,7 +6,8 @@ Letters in shapes: b windows of t tokens, c width, v vocabulary.
 import math
 from contextlib import AbstractContextManager
 from dataclasses import replace
-from typing import Any
+from functools import cache
+from typing import Any, cast
 
 import torch
 from jaxtyping import Float, Int
@@ -18,7 +19,7 @@ from fedgpt2.model.head import CHUNK, TrainedRows
 from fedgpt2.model.lora.adapters import NEW_TOKENS, adapters_of, factor_names, target_modules
 from fedgpt2.model.lora.frozen import FrozenBase, FrozenEmbedding, FrozenLinear, base_dtype, load_base
 from fedgpt2.model.lora.memory import LOGIT_TOKENS, base_bytes, fit_pass
-from fedgpt2.model.network import BatchReader, Network, RunBlock, build_network
+from fedgpt2.model.network import BatchReader, Network, RunBlock, Visible, build_network
 from fedgpt2.model.state import FlatState
 from fedgpt2.types import ModelShape
 
@@ -42,6 +43,7 @@ class LoraNetwork(Network):
         self.logit_scale = plain.logit_scale
         self.logit_cap = plain.logit_cap
         self.can_pad = plain.can_pad
+        self.max_shared = plain.max_shared
 
         self.new_tokens: nn.Module | None = None
         if tokens := adapters_of(shape).tokens:
@@ -68,6 +70,7 @@ class LoraNetwork(Network):
             self.add_module(name, child)
         self._hidden_states = plain.hidden_states
         self._packed_states = plain.packed_states
+        self._tree_states = plain.tree_states
         self._batch_reader = plain.batch_reader
         self._use(load_base(shape, weights.device))
         self.bind(weights)
@@ -130,6 +133,12 @@ class LoraNetwork(Network):
         """See `Network`."""
         return self._packed_states(tokens, positions, run)
 
+    def tree_states(
+        self, tokens: Int[Tensor, "b t"], positions: Int[Tensor, "b t"], visible: Visible, run: RunBlock
+    ) -> Float[Tensor, "b t c"]:
+        """See `Network`."""
+        return self._tree_states(tokens, positions, visible, run)
+
     def batch_reader(self, padding: Int[Tensor, " b"] | None = None) -> BatchReader:
         """See `Network`."""
         return self._batch_reader(padding)
@@ -171,6 +180,27 @@ def _inject_adapters(plain: Network, shape: ModelShape) -> None:
     for module in plain.modules():
         if isinstance(module, LoraLayer):
             module.cast_input_dtype_enabled = False  # autocast would only convert the fp32 copy back
+            module.__class__ = _adding_in_place(cast("type", type(module)))
+
+
+@cache
+def _adding_in_place(layer: type) -> type:
+    """Derive a layer of peft that adds its adapter within the product, and so saves four passes over its output."""
+
+    class InPlace(layer):  # type: ignore[misc]
+        def forward(self, x: Float[Tensor, "*n i"]) -> Float[Tensor, "*n o"]:
+            first = self.lora_A["default"]
+            second = self.lora_B["default"]
+            if any(each._forward_hooks or each._forward_pre_hooks for each in (first, second)):
+                return cast("Tensor", super().forward(x))  # audits and protected sites watch the two factors
+            rows = x.flatten(0, -2)
+            if torch.is_autocast_enabled(x.device.type):
+                rows = rows.to(torch.get_autocast_dtype(x.device.type))
+            y: Tensor = self.base_layer(rows)
+            y.addmm_(first(rows) * self.scaling["default"], second.weight.T.to(y.dtype))
+            return y.view(*x.shape[:-1], -1)
+
+    return InPlace
 
 
 def initialise(shape: ModelShape, seed: int) -> FlatState:

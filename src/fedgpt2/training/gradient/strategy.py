@@ -260,7 +260,7 @@ class Exact:
             try:
                 if recomputing:
                     kernels = Kernels.recomputing()
-                elif self.compiler is not None and is_compiled:
+                elif self.compiler is not None and is_compiled and not longest.passes(size, model)[0].tree:
                     trial = Trial(model.shape, size, length, precision, longest.is_masked)
                     first = next(longest.split(size))
                     kernels = self.compiler.kernels(trial, partial(run, [first]), grads, self.say)
@@ -352,12 +352,13 @@ class Exact:
         scale = factor * total / (size * pieces[0].seq_len) if factor else 1.0
         add = partial(add_gradient, divisor=total, precision=precision, check=check, scale=scale)
         loss = new_sum(model.device)
-        for number, piece in enumerate(pieces):
-            for batch in piece.split(size):
+        for number, passes in enumerate([piece.passes(size, model) for piece in pieces]):
+            for batch in passes:
                 check()
                 if not batch.n_targets:
                     continue
-                chosen = kernels if len(batch) == size else None  # another shape would be compiled anew
+                is_usual = len(batch) == size and not batch.tree  # another shape would be compiled anew
+                chosen = kernels if is_usual or kernels == Kernels.recomputing() else None
                 with model.turn():
                     loss += add(model, batch, grads, kernels=chosen)
                 if factor and not math.isfinite(grads.flat.sum()):

@@ -63,7 +63,9 @@ class _KnownFamily(families.Family):
         attention = "eager" if options.attn_logit_softcapping else FUSED
         # LongRoPE chooses its frequencies by the longest text of a batch.
         is_longrope = options.rope_scaling is not None and options.rope_scaling.rope_type == "longrope"
-        return Traits(attention, logit_cap=options.final_logit_softcapping, pads=not is_longrope)
+        return Traits(
+            attention, logit_cap=options.final_logit_softcapping, pads=not is_longrope, shares=not is_longrope
+        )
 
     def network(self, shape: ModelShape, weights: "FlatState") -> "Network":
         from fedgpt2.model.families.known.computing import rope_by_document
