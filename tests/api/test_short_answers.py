@@ -66,7 +66,7 @@ def test_a_typed_batch_size_turns_the_limit_off(model, tmp_path, name):
 
 def test_a_run_says_and_keeps_its_batch(model, tmp_path):
     source = labels(tmp_path, 600)
-    _, said = trained(tmp_path, model__init=model, lora__rank=2, data__source=source, rounds=1)
+    run, _ = trained(tmp_path, model__init=model, lora__rank=2, data__source=source, rounds=1)
     limit = fitted(model, source, tmp_path)[1].optimizer.critical_batch
-    assert f"--optimizer.critical_batch {limit} " in said
+    assert f"--optimizer.critical_batch {limit} " in (run.path / "choices.txt").read_text()
     assert [record.tokens for record in trained(tmp_path, rounds=4)[0].records()][-1] == limit

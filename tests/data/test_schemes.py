@@ -111,7 +111,8 @@ def test_many_parquet_files_of_unequal_sizes_are_used_whole_with_any_cache(tmp_p
         rows = documents[max(0, 6 * i - 5) : 6 * i + 1]
         save(tmp_path / "a" / f"{i:02}.parquet", parquet(rows, row_group_size=1 if i < 65 else 3))
     corpus = opened(tmp_path / "a", tmp_path, cache_gb=1e-4)
-    assert every_text(corpus.source) == sorted(documents)
+    pages = [corpus.source.documents(pool, page) for pool in Pool for page in range(corpus.source.pools[pool])]
+    assert sorted(text for page in pages for text in page) == sorted(documents)
     copy = corpus_for(DataSource(str(tmp_path / "a"), cache=str(tmp_path / "other")), corpus.manifest)
     assert copy.source.pools == corpus.source.pools
     assert every_text(opened(tmp_path / "a", tmp_path, cache_gb=1).source) == sorted(documents)
@@ -209,7 +210,8 @@ def test_added_tokens_need_scheme_2_only_if_the_text_has_them(tmp_path):
     assert goat.id not in plain.tokens(Pool.ASSIGN, 0)  # and the cache has this page now
     miner = corpus_for(config, Manifest.from_bytes(manifest.to_bytes()))
     assert (manifest.scheme, goat.id in miner.tokens(Pool.ASSIGN, 0)) == (2, True)
-    assert miner.bigram(report := miner.report(bytes(32), 16)) < miner.unigram(report) < 5
+    unigram, bigram = miner.simple_losses(miner.report_batch(bytes(32), 16))
+    assert bigram < unigram < 5
 
 
 @pytest.mark.parametrize(

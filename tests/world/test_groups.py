@@ -28,7 +28,7 @@ def speed_since(host, first):
 
 
 def why_idle(machine):
-    return next((line for line in machine.lines if "has no orders" in line), None)
+    return next((line for line in machine.lines if "has no orders" in line or "has no work" in line), None)
 
 
 @pytest.mark.slow

@@ -19,8 +19,9 @@ from fedgpt2.api.card import is_export, show_scores
 from fedgpt2.api.evaluated_text import EvaluatedText, evaluated_text, has_both_sides
 from fedgpt2.api.models import LanguageModel, Prompter, open_any
 from fedgpt2.api.origin import origin_of
+from fedgpt2.api.records import store_records
 from fedgpt2.api.runs import StoredRun, find_run, holds_run
-from fedgpt2.api.settings import store_records, warn
+from fedgpt2.api.settings import warn
 from fedgpt2.batch import Batch
 from fedgpt2.config import Data, DataSource
 from fedgpt2.data.corpus import Corpus

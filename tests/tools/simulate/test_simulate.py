@@ -500,7 +500,7 @@ async def test_told_to_stop_while_it_reads_what_was_before(small, monkeypatch):
         began.set()
         release.wait(FOREVER)
 
-    monkeypatch.setattr(program, "build_context", long)
+    monkeypatch.setattr("fedgpt2.validator.startup.build_context", long)
     running = asyncio.create_task(run_simulation(small(), stop, Observer()))
     assert await asyncio.to_thread(began.wait, TIMEOUT)
     stop.set()

@@ -70,10 +70,6 @@ def main(library: str, folder: str, n: str, d: str) -> None:
     serve({"run": run})
 
 
-if __name__ == "__main__":
-    main(*sys.argv[1:])
-
-
 # --- Load the aggregation rules of byzfl without the packages that byzfl requires.
 # `pip install byzfl` installs torchvision, another torch and more (6 GB). The rules need only torch if their input is a
 # tensor, so `pip install --no-deps byzfl` is enough.
@@ -131,3 +127,7 @@ def _stand_in_for_scipy() -> None:
     vars(spatial)["distance"] = distance
     vars(scipy)["spatial"] = spatial
     sys.modules.update({module.__name__: module for module in (scipy, spatial, distance)})
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

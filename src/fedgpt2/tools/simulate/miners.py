@@ -50,8 +50,15 @@ from fedgpt2.tools.simulate.attacks.base import (
     with_marks,
 )
 from fedgpt2.tools.simulate.attacks.low_effort import taking
-from fedgpt2.tools.simulate.honest_miners import Behaviour, EmulatedLink, HonestMiners, Timetable, as_asked, computed
-from fedgpt2.tools.simulate.ray_engine import RayEngine
+from fedgpt2.tools.simulate.honest_miners import (
+    Behaviour,
+    EmulatedLink,
+    HonestMiners,
+    RayEngine,
+    Timetable,
+    as_asked,
+    computed,
+)
 from fedgpt2.tools.simulate.result import Participants, derive_seed
 from fedgpt2.training import codec
 from fedgpt2.training.algorithms import algorithm_of_order

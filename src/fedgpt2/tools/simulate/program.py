@@ -106,7 +106,7 @@ async def run_simulation(
         config = plain(replace(config, optimizer=optimizer))
         check_names(settings)
         for line in await off_loop(change_notices, typed):
-            observer.detail(line)
+            observer.explain(line)
         device = prepare(config.device, config.run.threads)
         if settings.model.shape.architecture or settings.model.shape.lora:  # many have billions of parameters
             await off_loop(check_model, settings, device)

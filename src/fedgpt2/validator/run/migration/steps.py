@@ -23,20 +23,16 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
-from fedgpt2.data.manifest import read_manifest
 from fedgpt2.errors import CheckpointError, RunDirectoryError, SetupError
-from fedgpt2.model.chat.template import ChatTemplate
-from fedgpt2.model.pretrained.extras import Extras
 from fedgpt2.reporting.ledger.hash_chain import FORMAT, TABLES
-from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.ledger.run_info import RunInfo, read_info, write_info
-from fedgpt2.reporting.ledger.site_groups import read_groups
 from fedgpt2.system.storage.database import Database, copy_database, copy_untouched
 from fedgpt2.system.storage.files import disk_errors, exclusive, fsync_folder, keep_to_owner
-from fedgpt2.validator.run.recipe_file import READING, OwnFiles, Recipe, stored_recipe, write_recipe
 
 if TYPE_CHECKING:
+    from fedgpt2.model.pretrained.extras import Extras
     from fedgpt2.validator.run.migration.settings import ConvertedInfo
+    from fedgpt2.validator.run.recipe_file import OwnFiles, Recipe
 
 
 Say = Callable[[str], None]
@@ -207,6 +203,7 @@ def _convert_ledger(file: Path) -> None:
 def _finish(directory: Path, info: "ConvertedInfo", say: Say) -> None:
     """Do what is left of step 3, and say in one line what goes on differently."""
     from fedgpt2.validator.run.migration.settings import migrate_links
+    from fedgpt2.validator.run.recipe_file import stored_recipe, write_recipe
 
     with disk_errors(directory):
         keep_to_owner(directory)
@@ -293,8 +290,13 @@ T = TypeVar("T")
 FORMER_FILES = ("chat_template.json", "model_extras.json", "own_reading.json")
 
 
-def deduced_recipe(run: Path) -> Recipe:
+def deduced_recipe(run: Path) -> "Recipe":
     """Return the recipe of the run in a folder, without the sides of its rows. Blocking. Raises RunDirectoryError."""
+    from fedgpt2.data.manifest import read_manifest
+    from fedgpt2.model.chat.template import ChatTemplate
+    from fedgpt2.model.pretrained.extras import Extras
+    from fedgpt2.validator.run.recipe_file import READING, Recipe
+
     info = run_info(run)
     if info is None:
         return Recipe()
@@ -312,8 +314,12 @@ def deduced_recipe(run: Path) -> Recipe:
     )
 
 
-def _own_files(run: Path, reading: Extras | None) -> OwnFiles | None:
+def _own_files(run: Path, reading: "Extras | None") -> "OwnFiles | None":
     """Return what the site that `train` runs has declared of its data, if there is one."""
+    from fedgpt2.reporting.ledger.ledger import Ledger
+    from fedgpt2.reporting.ledger.site_groups import read_groups
+    from fedgpt2.validator.run.recipe_file import OwnFiles
+
     if reading is None:
         return None
     with readable(run, lambda _line: None) as folder, closing(Ledger(folder / "ledger.sqlite", reading=True)) as ledger:
