@@ -68,7 +68,7 @@ def test_each_sequence_of_an_epoch_is_admitted_once_whoever_is_late_or_never_ret
     deck = Deck()
     ledger = SimpleNamespace(newest=lambda: iter(()))
     manifest = SimpleNamespace(shuffled=True, buffers=buffers)
-    data_set = SimpleNamespace(manifest=manifest, epochs=SimpleNamespace(size=lambda buffer: 90), prefetch_buffers=len)
+    data_set = SimpleNamespace(manifest=manifest, size=lambda buffer: 90, prefetch_buffers=len)
     while (left := len(every) - len(admitted)) > 0:
         slots = rng.sample(range(4 if len(admitted) < 40 else 3), 3)
         wanted = within({slot: rng.randint(1, 8) for slot in slots}, left)
