@@ -13,7 +13,7 @@ from msgspec import structs
 
 from fedgpt2.api.answers import Answer, Answers
 from fedgpt2.api.evaluated_text import check_held_out, split_as_trained, template_of
-from fedgpt2.api.models import LanguageModel, Prompter, open_any
+from fedgpt2.api.models import LanguageModel, Prompter, open_any, progress_bar
 from fedgpt2.api.origin import Origin, origin_of
 from fedgpt2.api.runs import find_run, holds_run
 from fedgpt2.api.settings import warn
@@ -34,7 +34,6 @@ from fedgpt2.model.pretrained.adapter_base import base_of, named_base
 from fedgpt2.model.pretrained.adapter_config import is_adapter
 from fedgpt2.model.pretrained.download import find_model
 from fedgpt2.model.sample import Sampling, Written, write_each
-from fedgpt2.reporting.observe.display import progress_bar
 from fedgpt2.settings import Auto
 from fedgpt2.system.storage.bases import folder_digest
 

@@ -17,7 +17,7 @@ from fedgpt2.api.answering import BASE, count_answers
 from fedgpt2.api.answers import COLUMNS, Answers, table_path
 from fedgpt2.api.card import is_export, show_scores
 from fedgpt2.api.evaluated_text import EvaluatedText, evaluated_text, has_both_sides
-from fedgpt2.api.models import LanguageModel, Prompter, open_any
+from fedgpt2.api.models import LanguageModel, Prompter, open_any, progress_bar
 from fedgpt2.api.origin import origin_of
 from fedgpt2.api.records import store_records
 from fedgpt2.api.runs import StoredRun, find_run, holds_run
@@ -35,7 +35,6 @@ from fedgpt2.model.loss import mean_loss, without_overflow
 from fedgpt2.model.precision import measure_precision
 from fedgpt2.model.pretrained.extras import Usage
 from fedgpt2.model.scores.score import Score, add_scores, check_harness, parse_tasks
-from fedgpt2.reporting.observe.display import progress_bar
 from fedgpt2.settings import auto, part_of
 from fedgpt2.types import Digest
 from fedgpt2.validator.run.recipe import stored_tokenizer

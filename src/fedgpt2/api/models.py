@@ -1,7 +1,10 @@
 """Open a model wherever it is: in a run, in a folder that transformers reads, or on the Hugging Face hub."""
 
 import os
-from collections.abc import Iterable, Iterator, Mapping
+import sys
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -9,6 +12,9 @@ from typing import Any
 import msgspec
 import torch
 from msgspec import structs
+from rich.console import Console
+from rich.markup import escape
+from rich.progress import Progress
 
 from fedgpt2.api.runs import StoredRun, find_run, open_run, open_weights
 from fedgpt2.api.settings import warn
@@ -39,6 +45,7 @@ from fedgpt2.model.sample import Sampling, write
 from fedgpt2.model.state import FlatState
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.protocol.tensors import model_digest
+from fedgpt2.terminal import escaped
 from fedgpt2.types import Digest, ModelShape
 from fedgpt2.units import volume
 from fedgpt2.validator.run.recipe import read_recipe, stored_tokenizer, stored_usage
@@ -254,3 +261,28 @@ class Dialogue:
             answer += shown
             yield shown
         self._messages = [*asked, Message("assistant", answer)]
+
+
+# --- Show how far a long measurement has come, on stderr.
+
+_LINE_SECONDS = 15.0
+
+
+@contextmanager
+def progress_bar(title: str) -> Iterator[Callable[[float], None]]:
+    """Yield a function that takes the share of the work done. A log or a notebook gets a line from time to time."""
+    if sys.stderr.isatty():
+        with Progress(console=Console(file=sys.stderr), transient=True) as bar:
+            task = bar.add_task(escape(escaped(title)), total=1.0)
+            yield lambda share: bar.update(task, completed=share)
+        return
+
+    last = time.monotonic()
+
+    def show(share: float) -> None:
+        nonlocal last
+        if share < 1 and time.monotonic() - last >= _LINE_SECONDS:
+            last = time.monotonic()
+            warn(f"{title}: {100 * share:.0f} %")
+
+    yield show

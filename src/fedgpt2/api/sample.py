@@ -7,7 +7,7 @@ from typing import Any, overload
 
 import torch
 
-from fedgpt2.api.models import Dialogue, LanguageModel, Prompter, open_any
+from fedgpt2.api.models import Dialogue, LanguageModel, Prompter, open_any, progress_bar
 from fedgpt2.api.settings import warn
 from fedgpt2.config import DataSource, path_of
 from fedgpt2.data.whole import as_chat, read_prompts
@@ -16,7 +16,6 @@ from fedgpt2.model.chat.stops import until
 from fedgpt2.model.chat.template import Chat
 from fedgpt2.model.hardware import device_errors, resolve
 from fedgpt2.model.sample import Sampling, write, write_each
-from fedgpt2.reporting.observe.display import progress_bar
 
 _MAX_BYTES = 64 << 20  # of a file of prompts
 

@@ -7,18 +7,15 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from types import TracebackType
 from typing import Any, Literal, Self, TextIO
 
 from rich.console import Console, RenderableType
 from rich.live import Live as RichLive
-from rich.markup import escape
-from rich.progress import Progress
 from rich.text import Text
 
-from fedgpt2.api.settings import warn
 from fedgpt2.terminal import escaped
 
 BAR_WIDTH = 16  # columns of a progress bar
@@ -240,28 +237,3 @@ def _label(loss: float | None) -> str:
         return " " * room
     fitting = (text for text in (f"{loss:.2f}", f"{loss:.1f}", f"{loss:.0f}") if len(text) <= room)
     return next(fitting, f"{loss:.0e}").rjust(room)
-
-
-# --- Show how far a long measurement has come, on stderr.
-
-_LINE_SECONDS = 15.0
-
-
-@contextmanager
-def progress_bar(title: str) -> Iterator[Callable[[float], None]]:
-    """Yield a function that takes the share of the work done. A log or a notebook gets a line from time to time."""
-    if sys.stderr.isatty():
-        with Progress(console=Console(file=sys.stderr), transient=True) as bar:
-            task = bar.add_task(escape(escaped(title)), total=1.0)
-            yield lambda share: bar.update(task, completed=share)
-        return
-
-    last = time.monotonic()
-
-    def show(share: float) -> None:
-        nonlocal last
-        if share < 1 and time.monotonic() - last >= _LINE_SECONDS:
-            last = time.monotonic()
-            warn(f"{title}: {100 * share:.0f} %")
-
-    yield show
