@@ -81,7 +81,8 @@ class Paths:
             positions[path] = np.arange(len(path))
             ends[path] = filled
             nodes[span] = path
-        joined = torch.from_numpy(np.concatenate([tokens, positions, ends, nodes[self._targets]])).to(device)
+        joined = torch.from_numpy(np.concatenate([tokens, positions, ends, nodes[self._targets]]))
+        joined = joined.pin_memory().to(device, non_blocking=True) if device.type == "cuda" else joined.to(device)
         parts = torch.split(joined, [size, size, size, len(self._targets)])
         return Tree(parts[0][None], parts[1][None], parts[2], parts[3])
 
