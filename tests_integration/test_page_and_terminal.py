@@ -69,6 +69,11 @@ class Host(Lines):
     def stop(self):
         self._soon(self._stop.set)
 
+    def close(self):
+        self.stop()
+        self.begin()
+        self.background.stop()
+
 
 def test_page_and_terminal_agree_on_every_status(browser, request, tmp_path):
     text = tmp_path / "own.txt"
@@ -90,7 +95,7 @@ def test_page_and_terminal_agree_on_every_status(browser, request, tmp_path):
 
     def started(rounds):
         host = Host(tmp_path, rounds)
-        request.addfinalizer(host.background.stop)
+        request.addfinalizer(host.close)
         page.goto(f"http://127.0.0.1:{host.port}/")
         return host
 

@@ -54,6 +54,7 @@ export class Miners {
     const calm = run.calm();
     this.title.textContent = calm ? "Who helps" : "Miners";
     this.table.classList.toggle("calm", calm);
+    this.heads[1].firstChild.textContent = calm ? "Machine" : "Miner";
     this.note.hidden = calm;
     const placed = (calm || run.over || !run.data.now) && audited([...run.miners.values()]); // no `now`: a run on disk
     const ranked = ranks([...run.miners.values()]);
