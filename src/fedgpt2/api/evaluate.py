@@ -30,9 +30,9 @@ from fedgpt2.data.sources import open_corpus
 from fedgpt2.errors import CorpusError, FedGPT2Error, UsageError
 from fedgpt2.model.chat.render import Rejection, Worker
 from fedgpt2.model.chat.template import Chat, SystemMessage, system_of
-from fedgpt2.model.hardware import device_errors, gradient_precision, resolve
+from fedgpt2.model.hardware import device_errors, resolve
 from fedgpt2.model.loss import mean_loss, without_overflow
-from fedgpt2.model.precision import measure_precision
+from fedgpt2.model.precision import UNCHECKED, loss_precision, measure_precision
 from fedgpt2.model.pretrained.extras import Usage
 from fedgpt2.model.scores.score import Score, add_scores, check_harness, parse_tasks
 from fedgpt2.settings import auto, part_of
@@ -217,13 +217,12 @@ def _measure(model: LanguageModel, text: EvaluatedText) -> Evaluation:
     """Compute the mean loss, with a progress bar on a terminal. Raises CorpusError."""
     per_batch = max(1, _BATCH_TOKENS // text.seq_len)
     steps = math.ceil(text.tokens / (per_batch * text.seq_len))
-    device = model.network.device
-    fastest = gradient_precision(device) if device.type == "cuda" else "fp32"  # as for the validation loss of `train`
+    fastest = loss_precision(model.network.shape, model.network.device)
     nats, tokens, size = 0.0, 0, 0
     with progress_bar("evaluating") as progress:
         for step, batch in enumerate(_batches(text.windows, per_batch), 1):
             predicted = batch.targets
-            finding = measure_precision(model.network, batch, fastest)
+            finding = measure_precision(model.network, batch, fastest, UNCHECKED)
             if finding.notice() and not tokens:
                 warn(finding.notice())
             nats += predicted.size * without_overflow(

@@ -25,6 +25,7 @@ from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.program import run_miner
 from fedgpt2.model import hardware
 from fedgpt2.model.hardware import NO_GPU, resolve, usable_memory, why_dead, why_no_gpu
+from fedgpt2.model.precision import UNCHECKED
 from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.network.link.client import parse
 from fedgpt2.protocol.identity.signing import Signer
@@ -155,7 +156,7 @@ class LocalMachine:
         """Open the miner's wallet and receipts, and connect to the other devices. Blocking."""
         miner = self._miner
         device = resolve(miner.device)
-        strategy = build(miner.gradient, device, say=self._notice)
+        strategy = build(miner.gradient, device, say=self._notice, least_cosine=UNCHECKED)
         hotkey = Signer(open_hotkey(miner.wallet, create=True, notice=lambda _line: None)).hotkey
         with closing(OrderJournal(Path(miner.run.dir, hotkey))) as journal, connected_locally(device, rank) as others:
             if others is not None:

@@ -10,103 +10,26 @@ Letters in shapes: b windows of t tokens, c width (n_embd), h heads, e width of 
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 import torch
 import torch.nn.functional as F
 from jaxtyping import Bool, Float, Int
 from torch import Tensor, nn
 
+from fedgpt2.model.attention import attend, has_fast_kernel
 from fedgpt2.model.network import BatchReader, Network, RunBlock, Visible, without_padding
 from fedgpt2.model.state import FlatState
 from fedgpt2.types import ModelShape
 
-_QUERIES = 256  # queries per block; keys after the block's last query are masked, so they are skipped
-
 
 def causal_attention(qkv: Float[Tensor, "b t 3 h e"], visible: Visible | None = None) -> Float[Tensor, "b t c"]:
     """Compute softmax(q k^T / sqrt(e)) v for each head, over the `visible` keys: by default all up to the query."""
-    if qkv.device.type == "cuda" or torch.compiler.is_compiling():
-        return _attend(qkv, visible)
-    attended: Tensor = _Attention.apply(qkv, visible)  # type: ignore[no-untyped-call]
-    return attended
-
-
-def _attend(qkv: Float[Tensor, "b t 3 h e"], visible: Visible | None = None) -> Float[Tensor, "b t c"]:
-    q, k, v = qkv.permute(2, 0, 3, 1, 4).unbind(0)
-    if visible is None:
-        attended = F.scaled_dot_product_attention(q, k, v, is_causal=True)
-    else:  # FlashAttention takes no mask, so torch chooses its memory-efficient kernel
-        attended = F.scaled_dot_product_attention(q, k, v, attn_mask=visible)
+    q, k, v = (each.transpose(1, 2) for each in qkv.unbind(2))
+    if not has_fast_kernel(qkv.device):
+        return attend(q, k, v, visible, 1 / math.sqrt(qkv.shape[-1])).flatten(2)
+    # FlashAttention takes no mask, so with one, torch chooses its memory-efficient kernel
+    attended = F.scaled_dot_product_attention(q, k, v, attn_mask=visible, is_causal=visible is None)
     return attended.transpose(1, 2).flatten(2)
-
-
-class _Attention(torch.autograd.Function):
-    """Attention on a CPU or mps. One batched matrix product handles a block of 256 queries of every window and head.
-
-    For fp32 and windows of a few hundred tokens it is several times as fast as torch's CPU kernel (`fedgpt2 bench
-    compute`). For windows longer than a block, the backward pass computes the attention probabilities again, so they
-    need not be stored (Dao et al., "FlashAttention", 2022, https://arxiv.org/abs/2205.14135, appendix B).
-    On mps, torch's own attention stores them: 4.8 GB for a micro-batch of `small`.
-    """
-
-    @staticmethod
-    def forward(ctx: Any, qkv: Float[Tensor, "b t 3 h e"], visible: Visible | None) -> Float[Tensor, "b t c"]:  # noqa: ANN401
-        b, t, _, h, e = qkv.shape
-        q, k, v = _heads(qkv)
-        out = torch.empty_like(q)
-        kept = []
-        for rows in _blocks(t):
-            p = _probabilities(q[:, rows], k[:, : rows.stop], visible)
-            out[:, rows] = p @ v[:, : rows.stop]
-            kept += [p] if t <= _QUERIES else []
-        ctx.save_for_backward(qkv, visible, *kept)
-        return out.view(b, h, t, e).transpose(1, 2).flatten(2)
-
-    @staticmethod
-    def backward(ctx: Any, d_out: Float[Tensor, "b t c"]) -> tuple[Float[Tensor, "b t 3 h e"], None]:  # noqa: ANN401
-        """Compute dv = p^T dy, dp = dy v^T, ds = p * (dp - rowsum(dp * p)), dq = ds k, dk = ds^T q; * is elementwise.
-
-        dx stands for the gradient with respect to x; q are the scaled queries, s = q k^T, p = softmax(s), and y = p v.
-        """
-        qkv, visible, *kept = ctx.saved_tensors
-        b, t, _, h, e = qkv.shape
-        q, k, v = _heads(qkv)
-        d_y = d_out.reshape(b, t, h, e).transpose(1, 2).reshape(b * h, t, e)
-        d_q, d_k, d_v = d_qkv = torch.zeros(3, b * h, t, e, dtype=qkv.dtype, device=qkv.device)
-        for rows in _blocks(t):
-            seen = slice(0, rows.stop)
-            p = kept[0] if kept else _probabilities(q[:, rows], k[:, seen], visible)
-            d_s = torch._softmax_backward_data(d_y[:, rows] @ v[:, seen].transpose(1, 2), p, -1, p.dtype)
-            d_q[:, rows] = d_s @ k[:, seen]
-            d_k[:, seen] += d_s.transpose(1, 2) @ q[:, rows]
-            d_v[:, seen] += p.transpose(1, 2) @ d_y[:, rows]
-        d_q.mul_(1.0 / math.sqrt(e))
-        return d_qkv.view(3, b, h, t, e).permute(1, 3, 0, 2, 4), None
-
-
-def _heads(qkv: Float[Tensor, "b t 3 h e"]) -> tuple[Float[Tensor, "bh t e"], ...]:
-    """Return scaled queries (q / sqrt(e)), keys and values of each head; read-only, since they may be views."""
-    b, t, _, h, e = qkv.shape
-    q, k, v = qkv.permute(2, 0, 3, 1, 4).reshape(3, b * h, t, e).unbind(0)
-    return q * (1.0 / math.sqrt(e)), k, v
-
-
-def _blocks(t: int) -> list[slice]:
-    return [slice(first, min(first + _QUERIES, t)) for first in range(0, t, _QUERIES)]
-
-
-def _probabilities(
-    queries: Float[Tensor, "bh r e"], keys: Float[Tensor, "bh s e"], visible: Visible | None
-) -> Float[Tensor, "bh r s"]:
-    """Compute the attention probabilities. The r scaled queries belong to the last r of the s positions in `keys`."""
-    scores = queries @ keys.transpose(1, 2)
-    _, r, s = scores.shape
-    if visible is None:
-        scores[..., -r:] += scores.new_full((r, r), -math.inf).triu_(1)
-    else:
-        scores.view(len(visible), -1, r, s).masked_fill_(~visible[..., s - r : s, :s], -math.inf)
-    return torch.softmax(scores, -1)
 
 
 Attend = Callable[[Tensor], Tensor]  # a function like `causal_attention`, [b, t, 3, h, e] -> [b, t, c]

@@ -6,6 +6,7 @@ vocabulary with its padding (`logits_width`), k trained rows of a frozen head.
 
 import math
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -60,6 +61,7 @@ def head_loss(
     cap: float | None = None,
     trained: TrainedRows | None = None,
     bias: Float[Tensor, " v"] | None = None,
+    d_loss: float | None = None,
 ) -> Float[Tensor, ""]:
     """Sum -log softmax(hidden @ weight.T)[target], and divide by `divisor`; matmuls in `dtype`, softmax in fp32.
 
@@ -68,6 +70,8 @@ def head_loss(
     `boost` multiplies the logits' gradient while it is in `dtype`, so that fp16 keeps small probabilities.
     `bias` is added to the logits. With `cap`, each logit z becomes cap * tanh(z / cap), as in Gemma 2.
     A frozen `weight` may have 16 bits, and `trained` rows.
+    `d_loss`: the gradient that the result will get, if known. That of `weight` is then added to its `grad` at once,
+    which saves the memory for a second one.
     """
     size = chunk or (CHUNK[dtype] if scores is None else len(scores))
     if scores is None:
@@ -76,8 +80,12 @@ def head_loss(
     # Trained rows enter as offsets of their logits, so the head is not copied and needs no gradient.
     offsets = rows @ trained.values.T if trained else None
     columns = trained.tokens if trained else None
+    into = None
+    if d_loss is not None and weight.grad is not None:
+        into = weight.grad, d_loss / (divisor * boost)
+        weight = weight.detach()
     loss: Tensor = _Head.apply(  # type: ignore[no-untyped-call]
-        rows, weight, bias, offsets, columns, targets.flatten(), divisor, scores, size, check, softmax, boost, cap
+        rows, weight, bias, offsets, columns, targets.flatten(), divisor, scores, size, check, softmax, boost, cap, into
     )
     return loss
 
@@ -107,11 +115,13 @@ class _Head(torch.autograd.Function):
         softmax: Softmax | None,
         boost: float,
         cap: float | None,
+        into: tuple[Float[Tensor, "v c"], float] | None,
     ) -> Float[Tensor, ""]:
         head = _padded(weight, scores.shape[1], scores.dtype) if weight.dtype == torch.float32 else weight
         loss = new_sum(hidden.device)
-        d_hidden = torch.empty_like(hidden) if any(ctx.needs_input_grad) else None
-        d_weight = weight.new_zeros(head.shape) if ctx.needs_input_grad[1] else None
+        d_hidden = torch.empty_like(hidden) if into or any(ctx.needs_input_grad) else None
+        d_weight = torch.zeros_like(weight) if ctx.needs_input_grad[1] else None
+        into = into if d_weight is None else (d_weight, 1.0)
         d_bias = torch.zeros_like(bias) if bias is not None and ctx.needs_input_grad[2] else None
         d_offsets = None if offsets is None else torch.empty_like(offsets)
         for first in range(0, len(hidden), chunk):
@@ -119,7 +129,9 @@ class _Head(torch.autograd.Function):
                 check()
             rows = slice(first, first + chunk)
             part = hidden[rows].to(scores.dtype)
-            z = _logits(part, head, bias, out=scores[: len(part)])
+            is_centred = d_hidden is None and cap is None and part.dtype != torch.float32
+            centre = _target_logits(part, weight, targets[rows]) if is_centred else None
+            z = _logits(part, head, bias, centre, out=scores[: len(part)])
             if offsets is not None and columns is not None:
                 z.index_add_(1, columns, offsets[rows].to(z.dtype))
             slope = None if cap is None else _apply_cap(z, cap)
@@ -139,9 +151,9 @@ class _Head(torch.autograd.Function):
                 d_offsets[rows] = z.index_select(1, columns)
             if d_bias is not None:
                 d_bias += z[:, : len(d_bias)].sum(0, dtype=torch.float32)
-            if d_weight is not None:
-                _add_products(d_weight, z, part)
-        ctx.divisor, ctx.vocab_size = divisor * boost, len(weight)
+            if into is not None:
+                _add_products(*into, z, part)
+        ctx.divisor = divisor * boost
         ctx.save_for_backward(d_hidden, d_weight, d_bias, d_offsets)
         return (loss / divisor).float()
 
@@ -150,22 +162,28 @@ class _Head(torch.autograd.Function):
         d_hidden, d_weight, *d_addends = ctx.saved_tensors
         scale = d_loss / ctx.divisor
         d_head = None if d_weight is None else d_weight.mul_(scale)
-        # Autograd adds a tied embedding's gradient to this one in place, but only if it is no view.
-        if d_head is not None and len(d_head) > ctx.vocab_size:
-            d_head = d_head[: ctx.vocab_size]
-        return d_hidden * scale, d_head, *[None if each is None else each * scale for each in d_addends], *[None] * 9
+        return d_hidden * scale, d_head, *[None if each is None else each * scale for each in d_addends], *[None] * 10
+
+
+def _target_logits(hidden: Float[Tensor, "m c"], weight: Tensor, targets: Int[Tensor, " m"]) -> Float[Tensor, "m 1"]:
+    """Return about the logit of each target. GPT-2's are near -100, where bf16 would add 0.01 to a measured loss."""
+    return (hidden * weight.index_select(0, targets).to(hidden.dtype)).sum(1, keepdim=True, dtype=hidden.dtype)
 
 
 def _logits(
-    hidden: Float[Tensor, "m c"], head: Tensor, bias: Tensor | None, out: Float[Tensor, "m w"]
+    hidden: Float[Tensor, "m c"], head: Tensor, bias: Tensor | None, centre: Tensor | None, out: Float[Tensor, "m w"]
 ) -> Float[Tensor, "m w"]:
-    """Write hidden @ head.T + bias to `out`. A head of another type or without padding is multiplied block by block."""
+    """Write hidden @ head.T + bias - centre to `out`. A head of another type or width is multiplied block by block.
+
+    `centre` changes no probability, and is subtracted before the product is rounded to 16 bits.
+    """
+    product = partial(torch.mm, hidden) if centre is None else partial(torch.addmm, -centre, hidden)
     if head.dtype == out.dtype and len(head) == out.shape[1]:
-        torch.mm(hidden, head.T, out=out)
+        product(head.T, out=out)
     else:
         for first in range(0, len(head), FROZEN_ROWS):
             block = head[first : first + FROZEN_ROWS].to(out.dtype)
-            out[:, first : first + len(block)] = hidden @ block.T
+            out[:, first : first + len(block)] = product(block.T)
         out[:, len(head) :].zero_()
     if bias is not None:
         out[:, : len(bias)].add_(bias)
@@ -201,11 +219,13 @@ def _padded(weight: Float[Tensor, "v c"], width: int, dtype: torch.dtype) -> Flo
     return head
 
 
-def _add_products(d_weight: Float[Tensor, "v c"], z: Float[Tensor, "n v"], hidden: Float[Tensor, "n c"]) -> None:
-    """Add the matrix product z^T @ hidden to `d_weight`."""
-    words = _WORDS.get(z.device.type, len(d_weight))
+def _add_products(
+    d_weight: Float[Tensor, "v c"], factor: float, z: Float[Tensor, "n w"], hidden: Float[Tensor, "n c"]
+) -> None:
+    """Add `factor` times the matrix product z^T @ hidden to `d_weight`, without the rows of the padding."""
+    words = _WORDS.get(z.device.type, z.shape[1])
     for d_words, z_words in zip(torch.split(d_weight, words), torch.split(z, words, 1), strict=True):
-        d_words.add_(z_words.T @ hidden)
+        d_words.add_((z_words.T @ hidden)[: len(d_words)], alpha=factor)
 
 
 def log_likelihood(

@@ -6,7 +6,6 @@ Letters in shapes: b or n windows of l = t + 1 tokens; the model reads the first
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from itertools import accumulate, pairwise
 from typing import NamedTuple, TypeVar
 
@@ -213,11 +212,13 @@ def window_loss(
     check: Check | None = None,
     kernels: Kernels | None = None,
     boost: float = 1.0,
+    d_loss: float | None = None,
 ) -> Float[Tensor, ""]:
     """Sum the next-token losses (nats) of the targets of `batch`, and divide by `divisor`.
 
     If `divisor` is the number of target tokens of all micro-batches, their losses and gradients add up to the mean over
-    all windows. `check`: see `Network.forward`. `kernels`: compiled ones, if any. `boost`: see `head_loss`.
+    all windows. `check`: see `Network.forward`. `kernels`: compiled ones, if any. `boost`, `d_loss`: see
+    `head_loss`.
     """
     dtype = dtype_of(precision)
     # The head is computed only for the targets. Under a mask their number varies, and each would be compiled anew.
@@ -231,6 +232,7 @@ def window_loss(
         check=check,
         softmax=softmax,
         boost=boost,
+        d_loss=d_loss,
     )
 
 
@@ -249,13 +251,11 @@ def add_gradient(
 
     In fp16, and only there, the gradient is multiplied by `scale`; it is not finite if that is too large.
     """
-    if precision == "fp16":
-        scaled = partial(window_loss, model, batch, divisor=divisor, precision=precision, boost=scale / divisor)
-        loss = scaled(check=check, kernels=kernels)
-        (loss * scale).backward()  # type: ignore[no-untyped-call]
-        return loss.detach()
-    loss = window_loss(model, batch, divisor=divisor, precision=precision, check=check, kernels=kernels)
-    loss.backward()  # type: ignore[no-untyped-call]
+    boost, scale = (scale / divisor, scale) if precision == "fp16" else (1.0, 1.0)
+    loss = window_loss(
+        model, batch, divisor=divisor, precision=precision, check=check, kernels=kernels, boost=boost, d_loss=scale
+    )
+    (loss * scale).backward()  # type: ignore[no-untyped-call]
     return loss.detach()
 
 
@@ -297,6 +297,9 @@ def part_losses(
     dtype = dtype_of(precision)
     owners = np.repeat(np.arange(len(sizes)), sizes)  # the part of each target that is left
     losses = new_sum(model.device).repeat(len(sizes))
+    head = model.head_for(dtype)
+    if model.device.type == "cpu" and not model.shape.lora:  # or each part would convert it
+        head = head.to(dtype)
     for rows in DeviceBatch.of(batch, model.device).passes(micro_batch, model):
         parts, counts = np.unique(owners[: rows.n_targets], return_counts=True)
         owners = owners[rows.n_targets :]
@@ -306,8 +309,8 @@ def part_losses(
             states = torch.split(target_states(model, rows, precision, check).flatten(0, 1), counts.tolist())
             targets = torch.split(rows.at_targets(rows.tokens[:, 1:]).flatten(), counts.tolist())
             for part, state, wanted in zip(parts.tolist(), states, targets, strict=True):
-                scores = model.scores(dtype)
-                losses[part] += model.loss(state[None], wanted[None], divisor=sum(sizes), scores=scores, check=check)
+                options = {"divisor": sum(sizes), "scores": model.scores(dtype), "check": check}
+                losses[part] += model.loss(state[None], wanted[None], head, **options)
     return losses.cpu().tolist()
 
 

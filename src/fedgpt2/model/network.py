@@ -31,6 +31,9 @@ from fedgpt2.model.head import (
 from fedgpt2.model.state import FlatState
 from fedgpt2.types import ModelShape, architecture_of
 
+_CPU_ACTIVATIONS = 1 << 27  # bytes of a pass, beyond which a CPU is hardly faster
+_CPU_TOKENS = 512  # but each pass converts the weights, and adds up their gradients
+
 RunBlock = Callable[..., Tensor]  # (block, x, **its other arguments): applies it to hidden states x, [b, t, c]
 Visible = Bool[Tensor, "b 1 t t"]  # whether a query (row) may attend to a key (column); never to a later one
 Reader = Callable[[Tensor], Tensor]  # the next tokens of a text, [t] -> the hidden state of the last one, [1, c]
@@ -162,11 +165,11 @@ class Network(nn.Module, ABC):
         """Return the context of a pass. Networks that share the memory for their activations take turns in it."""
         return nullcontext()
 
-    def prefer(self, dtype: torch.dtype) -> None:
-        """Prepare for many short passes in `dtype`. A network may then keep a copy of frozen weights in that type."""
-
     def fit(self, length: int, most: int) -> tuple[int, bool]:
         """Return how many of `most` windows a gradient should try at once, and whether with `Kernels.recomputing`."""
+        if self.device.type == "cpu":
+            tokens = max(_CPU_TOKENS, _CPU_ACTIVATIONS // self.shape.spec().activation_bytes)
+            return min(most, max(1, tokens // length)), False
         return most, False
 
     def batch_reader(self, padding: Int[Tensor, " b"] | None = None) -> BatchReader:
@@ -182,6 +185,10 @@ class Network(nn.Module, ABC):
     def head(self) -> Float[Tensor, "v c"]:
         """The matrix of the output head."""
         return self.get_parameter(self.shape.spec().head)
+
+    def head_for(self, dtype: torch.dtype) -> Float[Tensor, "v c"]:
+        """Return the `head` for products in `dtype`: a copy in that type if the network holds one."""
+        return self.head
 
     @property
     def head_bias(self) -> Float[Tensor, " v"] | None:
@@ -231,6 +238,9 @@ class Network(nn.Module, ABC):
         for name, parameter in self._bound.items():
             parameter.requires_grad = grads is not None
             parameter.grad = None if grads is None else grads.views[name]
+        for owner in self._owners.values():
+            if isinstance(owner, nn.Embedding):  # a dense gradient is a second table; a GPU would add rows in any order
+                owner.sparse = grads is not None and grads.device.type == "cpu"
 
     def forward(
         self,
@@ -267,11 +277,12 @@ class Network(nn.Module, ABC):
     def logits(self, hidden: Float[Tensor, "*n c"]) -> Float[Tensor, "*n v"]:
         """Compute the logits of every token of the vocabulary."""
         kind = hidden.device.type
-        is_ready = torch.is_autocast_enabled(kind) and torch.get_autocast_dtype(kind) == self.head.dtype
-        if is_ready or self.head.dtype == torch.float32:
-            logits = F.linear(hidden, self.head)
+        dtype = torch.get_autocast_dtype(kind) if torch.is_autocast_enabled(kind) else torch.float32
+        head = self.head_for(dtype)
+        if head.dtype in (dtype, torch.float32):
+            logits = F.linear(hidden, head)
         else:
-            logits = torch.cat([F.linear(hidden, rows.float()) for rows in torch.split(self.head, FROZEN_ROWS)], -1)
+            logits = torch.cat([F.linear(hidden, rows.float()) for rows in torch.split(head, FROZEN_ROWS)], -1)
         if trained := self.trained_rows:
             logits = logits.index_add(-1, trained.tokens, F.linear(hidden, trained.values))
         if (bias := self.head_bias) is not None:
@@ -284,16 +295,20 @@ class Network(nn.Module, ABC):
         self,
         hidden: Float[Tensor, "b t c"],
         targets: Int[Tensor, "b t"],
+        head: Float[Tensor, "v c"] | None = None,
         **options: Any,  # noqa: ANN401
     ) -> Float[Tensor, ""]:
-        """Return `head_loss` for the `logits` of these hidden states. `options`: its further arguments."""
+        """Return `head_loss` for the `logits` of these hidden states.
+
+        `head`: a copy of the network's in another type. `options`: the further arguments of `head_loss`.
+        """
         bias = self.head_bias
         if self.logit_scale != 1.0:  # the factors are far smaller than their product
             hidden = self.logit_scale * hidden
             bias = None if bias is None else self.logit_scale * bias
-        return head_loss(
-            hidden, self.head, targets, bias=bias, cap=self.logit_cap, trained=self.trained_rows, **options
-        )
+        if head is None:
+            head = self.head_for(options["scores"].dtype) if "scores" in options else self.head
+        return head_loss(hidden, head, targets, bias=bias, cap=self.logit_cap, trained=self.trained_rows, **options)
 
     def scores(self, dtype: torch.dtype) -> Float[Tensor, "n w"]:
         """Return memory for the logits that `window_loss` computes at once.

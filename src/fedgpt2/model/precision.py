@@ -15,12 +15,16 @@ from jaxtyping import Float, Int
 from torch import Tensor
 
 from fedgpt2.batch import Batch
+from fedgpt2.model.hardware import gradient_precision
 from fedgpt2.model.loss import DeviceBatch, to_tokens, window_loss
 from fedgpt2.model.network import Kernels, Network
+from fedgpt2.types import ModelShape
 
 # An exact check needs 0.99 between two rounded gradients, and GPT-2's error varies threefold between texts.
-_LEAST_COSINE = 0.999
+CHECKED = 0.999  # the least cosine of a gradient that another machine may recompute
+UNCHECKED = 0.99  # that of any other work; the choice of a batch changes a gradient far more
 _WITH_FP16 = "cuda"  # there it is as fast as bf16, and it has three more bits
+_WIDE = 512  # a narrower model gains little from 16 bits on a CPU, so its losses stay exact
 _TOKENS = 128
 _COMPARED = 1 << 20  # values of a gradient, roughly
 _SAMPLE = 4096  # weights by which a change of all of them is estimated
@@ -32,11 +36,11 @@ class Finding:
 
     wanted: str
     precision: str
-    cosine: float = 1.0  # of the gradient in `wanted`
+    cosine: float = 1.0  # of the gradient in `wanted`; 1 if it was not measured
 
     def notice(self, *, is_typed: bool = False) -> str:
         """Return a line if `wanted` is too coarse, else "". `is_typed`: whether it is used all the same."""
-        if self.cosine >= _LEAST_COSINE:
+        if self.precision == self.wanted or self.cosine == 1.0:
             return ""
         action = f"use --gradient.precision {self.precision} or auto" if is_typed else f"computing in {self.precision}"
         evidence = f"its gradient has a cosine of {self.cosine:.4f} with fp32"
@@ -54,11 +58,16 @@ class _Measurement:
         return length <= self.length and bool(change <= min(sample.norm(), self.sample.norm()) / 2)
 
 
-_MEASURED: WeakKeyDictionary[Network, dict[str, _Measurement]] = WeakKeyDictionary()
+_MEASURED: WeakKeyDictionary[Network, dict[tuple[str, float], _Measurement]] = WeakKeyDictionary()
 
 
-def measure_precision(model: Network, batch: Batch, precision: str) -> Finding:
-    """Find out whether `precision` suits a model, on the beginning of `batch`.
+def loss_precision(shape: ModelShape, device: torch.device) -> str:
+    """Return the fastest precision for measuring a loss, which `measure_precision` must still allow."""
+    return gradient_precision(device) if device.type == "cuda" or shape.n_embd >= _WIDE else "fp32"
+
+
+def measure_precision(model: Network, batch: Batch, precision: str, least: float = CHECKED) -> Finding:
+    """Find out whether `precision` gives a model's gradient the `least` cosine, on the beginning of `batch`.
 
     The result is kept until a longer text comes, or the weights have changed by half their norm, as in a long run or in
     another one. Measuring leaves the model without a buffer for gradients, as `Network.bind_grads(None)` does.
@@ -69,12 +78,12 @@ def measure_precision(model: Network, batch: Batch, precision: str) -> Finding:
     sample = flat[:: 1 + len(flat) // _SAMPLE].cpu().double()
     tokens = batch.tokens[:1, : _TOKENS + 1]
     measured = _MEASURED.setdefault(model, {})
-    if precision in measured and measured[precision].covers(sample, tokens.size):
-        return measured[precision].finding
-    finding = _compare(model, to_tokens(tokens, model.device), precision)
+    if (known := measured.get((precision, least))) and known.covers(sample, tokens.size):
+        return known.finding
+    finding = _compare(model, to_tokens(tokens, model.device), precision, least)
     if finding is None:
         return Finding(precision, precision)
-    measured[precision] = _Measurement(finding, sample, tokens.size)
+    measured[precision, least] = _Measurement(finding, sample, tokens.size)
     return finding
 
 
@@ -88,7 +97,7 @@ def forgetting(model: Network) -> Iterator[None]:
         _MEASURED[model] = before
 
 
-def _compare(model: Network, tokens: Int[Tensor, "1 l"], precision: str) -> Finding | None:
+def _compare(model: Network, tokens: Int[Tensor, "1 l"], precision: str, least: float) -> Finding | None:
     """Return None if even the gradient in fp32 has no direction."""
     exact = _gradient(model, tokens, "fp32")
     if not (exact.isfinite().all() and exact.any()):
@@ -98,9 +107,9 @@ def _compare(model: Network, tokens: Int[Tensor, "1 l"], precision: str) -> Find
         return float(torch.cosine_similarity(_gradient(model, tokens, tried), exact, 0).nan_to_num())
 
     cosine = cosine_in(precision)
-    if cosine >= _LEAST_COSINE:
+    if cosine >= least:
         return Finding(precision, precision, cosine)
-    if precision == "bf16" and model.device.type == _WITH_FP16 and cosine_in("fp16") >= _LEAST_COSINE:
+    if precision == "bf16" and model.device.type == _WITH_FP16 and cosine_in("fp16") >= least:
         return Finding(precision, "fp16", cosine)
     return Finding(precision, "fp32", cosine)
 

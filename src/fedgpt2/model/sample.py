@@ -17,7 +17,7 @@ from fedgpt2.model.chat.stops import until
 from fedgpt2.model.hardware import gradient_precision, out_of_memory
 from fedgpt2.model.loss import arithmetic
 from fedgpt2.model.network import BatchReader, Network
-from fedgpt2.model.precision import measure_precision
+from fedgpt2.model.precision import UNCHECKED, measure_precision
 from fedgpt2.model.tokenizer.base import Tokenizer
 
 # --- Continue several texts together, one token at a time, and divide many prompts into such batches.
@@ -293,7 +293,7 @@ def _precision(model: Network, prompt: Sequence[int]) -> str:
         precision = "fp16"
     context = prompt[-model.shape.block_size :]
     window = torch.tensor([[*context, context[0]]])  # so that even a single token has a target
-    return measure_precision(model, Batch(window.numpy()), precision).precision
+    return measure_precision(model, Batch(window.numpy()), precision, UNCHECKED).precision
 
 
 def _step(decoding: Decoding, sampling: Sampling, generators: Sequence[torch.Generator]) -> list[int]:

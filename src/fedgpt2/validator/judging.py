@@ -43,6 +43,7 @@ from fedgpt2.validator.run.summary import Knowledge, summary_after
 
 _FULL_TRUST = Trust(proven=True, history=1.0, is_host=True)
 _SAMPLE_SECONDS = 60.0  # between two texts that the model writes, if the device could train meanwhile
+_SAMPLE_SHARE = 0.01  # of the time, at most
 
 
 def trust_of(ctx: RunContext, miners: Collection[ConnectedMiner]) -> Mapping[Hotkey, Trust] | None:
@@ -130,10 +131,11 @@ async def evaluate_round(ctx: RunContext, now: RoundState, record: RoundRecord, 
         return record
     tokenizer = ctx.corpus.tokenizer
     record = structs.replace(record, val_loss=loss, val_bits_per_byte=tokenizer.bits_per_byte(loss, ctx.report.targets))
-    if ctx.directory.direct and time.monotonic() < evaluation.sampled_at + _SAMPLE_SECONDS:
+    if ctx.directory.direct and time.monotonic() < evaluation.next_sample:
         return record
+    began = time.monotonic()
     sample = await now.work("evaluate", evaluation.sample, tokenizer, ctx.report)
-    evaluation.sampled_at = time.monotonic()
+    evaluation.next_sample = began + max(_SAMPLE_SECONDS, (time.monotonic() - began) / _SAMPLE_SHARE)
     return structs.replace(record, sample=sample)
 
 

@@ -26,6 +26,7 @@ from transformers.models.auto.modeling_auto import (
 )
 
 from fedgpt2.errors import UsageError
+from fedgpt2.model.attention import attend, has_fast_kernel
 from fedgpt2.model.families.description import BLOCK, TIED_HEAD, Entry
 from fedgpt2.model.network import BatchReader, Network, RunBlock, Visible, without_padding
 from fedgpt2.model_spec import TensorRole
@@ -34,6 +35,7 @@ from fedgpt2.types import MOST_LAYERS, MOST_WIDTH
 LibraryModel: TypeAlias = Any  # a class of transformers
 FUSED = "fedgpt2_sdpa"  # the attention of `_register_attention`
 
+_UNUSUAL = ("position_bias", "softcap", "s_aux")  # options of an attention that `attend` lacks
 _RUN: ContextVar[RunBlock | None] = ContextVar("run", default=None)  # applies the blocks of the present pass
 
 
@@ -209,7 +211,7 @@ def _has_flash_attention(query: Tensor) -> bool:
 
 @cache
 def _register_attention() -> None:
-    """Register transformers' `sdpa` as `FUSED`, with keys and values repeated where that saves memory.
+    """Register transformers' `sdpa` as `FUSED`, with `attend` for whole texts on a CPU.
 
     On CUDA, only FlashAttention and the plain kernel take grouped heads, and the plain one keeps whole attention
     matrices. With keys and values for each head, the memory-efficient kernel can stand in for FlashAttention.
@@ -220,7 +222,12 @@ def _register_attention() -> None:
 
     ungrouped = SimpleNamespace(is_causal=True, num_key_value_groups=1)
 
-    def attend(module: Any, query: Tensor, key: Tensor, value: Tensor, *more: Any, **options: Any) -> Any:  # noqa: ANN401
+    def fused(module: Any, query: Tensor, key: Tensor, value: Tensor, *more: Any, **options: Any) -> Any:  # noqa: ANN401
+        mask = more[0] if more else options.get("attention_mask")
+        is_plain = len(more) < 2 and all(options.get(name) is None for name in _UNUSUAL)
+        is_whole = query.shape[2] == key.shape[2] and (mask is None or (mask.dtype, mask.shape[1]) == (torch.bool, 1))
+        if is_plain and is_whole and not has_fast_kernel(query.device):
+            return attend(query, key, value, mask, options.get("scaling") or query.shape[-1] ** -0.5), None
         if query.device.type == "cuda" and not _has_flash_attention(query):
             groups = getattr(module, "num_key_value_groups", 1)
             key = repeat_kv(key, groups)
@@ -228,7 +235,7 @@ def _register_attention() -> None:
             module = ungrouped
         return sdpa_attention_forward(module, query, key, value, *more, **options)
 
-    AttentionInterface.register(FUSED, attend)
+    AttentionInterface.register(FUSED, fused)
     AttentionMaskInterface.register(FUSED, sdpa_mask)
 
 

@@ -184,8 +184,8 @@ def probe(config: Mapping[str, Any], context: int) -> tuple[Traits, Use]:
         pads = caches and not _depends_on_length(model.config) and _caches(model, tokens, tokens.shape[1] // 3)
         shares = packs and pads and _shares(model, tokens)
         traits = Traits(attention, scale, cap, packs=packs, caches=caches, pads=pads, shares=shares)
-    if brief != config:  # the memory depends on the real chunks
-        model = _stand_in(config, attention)
+    if brief != config or attention == FUSED:  # the memory depends on the real chunks, and on the kernel of a GPU
+        model = _stand_in(config, "sdpa" if attention == FUSED else attention)
         route(model)
     is_large = len(blocks_of(model)[1]) * model.get_input_embeddings().weight.shape[1] > _LARGE
     return traits, _use(model, min(_MEASURED // 4 if is_large else _MEASURED, context))

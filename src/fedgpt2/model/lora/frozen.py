@@ -1,7 +1,7 @@
 """The frozen base on a device, which all networks of a process share, and the layers that compute with it.
 
 The layers compute in the type of autocast, or else in fp32, whatever type the base is held in. They convert one matrix
-at a time, and again in the backward pass, so no second copy of the base ever exists.
+at a time, and again in the backward pass. Only a small base on a CPU is held in two types.
 """
 
 import logging
@@ -25,8 +25,9 @@ from safetensors.torch import load_file, save
 from torch import Tensor, nn
 
 from fedgpt2.errors import SetupError
-from fedgpt2.model.hardware import native_precision
+from fedgpt2.model.hardware import native_precision, physical_memory
 from fedgpt2.model.lora.adapters import NF4_BLOCK, adapters_of
+from fedgpt2.model.lora.memory import base_bytes
 from fedgpt2.model.stored import StoredTensors
 from fedgpt2.system.storage.bases import base_folder, locate
 from fedgpt2.system.storage.files import disk_errors, write_durably
@@ -64,19 +65,36 @@ class Quantised:
         return values.view(self.shape)
 
 
+@dataclass(frozen=True)
+class Doubled:
+    """A matrix in fp16 with a copy in bf16: a CPU converts it about as fast as it multiplies it with 400 tokens."""
+
+    exact: Float[Tensor, "o i"]
+    rounded: Float[Tensor, "o i"]
+
+    def to(self, dtype: torch.dtype) -> Float[Tensor, "o i"]:
+        """Return the matrix in a floating type."""
+        return self.rounded if dtype == self.rounded.dtype else self.exact.to(dtype)
+
+
+Matrix = Tensor | Quantised | Doubled
+
+
 @dataclass(frozen=True, eq=False)
 class FrozenBase:
     """The tensors of a base on one device, by their published names."""
 
     device: torch.device
-    matrices: dict[str, Tensor | Quantised]  # of the blocks, each [out, in]
+    matrices: dict[str, Matrix]  # of the blocks, each [out, in]
     others: dict[str, Tensor]  # embedding, head and tables in `base_dtype`, the small ones in fp32
+    rounded_head: Tensor  # in bf16 if the base is `Doubled`, else the head itself
     turn: threading.Lock = field(default_factory=threading.Lock)  # see `Network.turn`
 
 
 _LOADED: WeakValueDictionary[object, FrozenBase] = WeakValueDictionary()
 _LOADING = threading.Lock()
 _LOGGER = logging.getLogger(__name__)
+_COPIED_PART = 8  # a base is `Doubled` only if it takes less than this part of the memory
 _SPARE_DISK = 10**10  # bytes
 _MIN_CACHED = 1 << 20  # values of a matrix; a smaller one is quantised in a twentieth of a second
 
@@ -180,27 +198,34 @@ def _read(
     read_into: Callable[[str, Tensor], Tensor],
     dtype_of: Callable[[str], torch.dtype],
 ) -> FrozenBase:
-    base = FrozenBase(device, {}, {})
+    matrices: dict[str, Matrix] = {}
+    others = {}
     is_quantised = adapters_of(shape).bits == 4
     for name, spec in shape.spec().frozen.items():
         if spec.role == "matrix":
             matrix = read_into(name, torch.empty(spec.shape, dtype=torch.float32 if is_quantised else dtype_of(name)))
             if spec.output_axis:
                 matrix = matrix.T.contiguous()
-            base.matrices[name] = (
+            matrices[name] = (
                 quantised(adapters_of(shape).base, name, matrix, device) if is_quantised else matrix.to(device)
             )
         else:
             is_large = spec.role in ("embedding", "head", "table")
             values = read_into(name, torch.empty(spec.shape, dtype=dtype_of(name) if is_large else torch.float32))
-            base.others[name] = values.to(device)
-    return base
+            others[name] = values.to(device)
+    head = others[shape.spec().head]
+    if device.type == "cpu" and base_bytes(shape, torch.bfloat16.itemsize) < physical_memory() // _COPIED_PART:
+        for name, held in matrices.items():
+            if isinstance(held, Tensor) and held.dtype == torch.float16:
+                matrices[name] = Doubled(held, held.bfloat16())
+        head = head.bfloat16() if head.dtype == torch.float16 else head
+    return FrozenBase(device, matrices, others, head)
 
 
 class FrozenLinear(nn.Linear):
     """A layer that applies `matrix`. Its `weight` stays on the meta device, where it tells peft the sizes."""
 
-    matrix: Tensor | Quantised
+    matrix: Matrix
 
     def forward(self, x: Float[Tensor, "*n i"]) -> Float[Tensor, "*n o"]:
         """Return x @ matrix.T + bias."""
@@ -214,7 +239,7 @@ class _FrozenProduct(torch.autograd.Function):
     """`F.linear` that keeps nothing for the backward pass; autograd would keep each converted matrix."""
 
     @staticmethod
-    def forward(ctx: Any, x: Tensor, matrix: Tensor | Quantised, bias: Tensor | None) -> Tensor:  # noqa: ANN401
+    def forward(ctx: Any, x: Tensor, matrix: Matrix, bias: Tensor | None) -> Tensor:  # noqa: ANN401
         ctx.matrix = matrix
         return F.linear(x, matrix.to(x.dtype), None if bias is None else bias.to(x.dtype))
 

@@ -5,11 +5,11 @@ Letters in shapes: b windows of t tokens, c width, v vocabulary.
 
 import math
 from contextlib import AbstractContextManager
-from dataclasses import replace
 from functools import cache
 from typing import Any, cast
 
 import torch
+import torch.nn.functional as F
 from jaxtyping import Float, Int
 from torch import Tensor, nn
 
@@ -17,7 +17,7 @@ from fedgpt2.errors import SetupError
 from fedgpt2.model.hardware import held_memory, physical_memory, usable_memory
 from fedgpt2.model.head import CHUNK, TrainedRows
 from fedgpt2.model.lora.adapters import NEW_TOKENS, adapters_of, factor_names, target_modules
-from fedgpt2.model.lora.frozen import FrozenBase, FrozenEmbedding, FrozenLinear, base_dtype, load_base
+from fedgpt2.model.lora.frozen import FrozenBase, FrozenEmbedding, FrozenLinear, Matrix, base_dtype, load_base
 from fedgpt2.model.lora.memory import LOGIT_TOKENS, base_bytes, fit_pass
 from fedgpt2.model.network import BatchReader, Network, RunBlock, Visible, build_network
 from fedgpt2.model.state import FlatState
@@ -26,7 +26,6 @@ from fedgpt2.types import ModelShape
 # A CPU rearranges a matrix for each product, which takes as long as multiplying it with about 50 tokens.
 _CPU_TOKENS = 1024  # of a pass; longer ones mostly cost memory
 _CPU_LOGITS = 1 << 26  # in memory at once, if that is more than on a GPU
-_COPIED_PART = 8  # a base is copied only if it takes less than this part of the memory
 _SPARE_BYTES = 32  # for each trained value, that a pass leaves to the other threads: eight vectors in fp32
 
 
@@ -91,16 +90,9 @@ class LoraNetwork(Network):
                 owner.register_parameter(name.rpartition(".")[2], nn.Parameter(base.others[name], requires_grad=False))
         self.move_constants(base.device)
 
-    def prefer(self, dtype: torch.dtype) -> None:
-        """See `Network`. A CPU converts fp16 to bf16 about as fast as it multiplies the matrix with 200 tokens."""
-        base = self._base
-        has_room = base_bytes(self.shape, dtype.itemsize) < physical_memory() // _COPIED_PART
-        if base.device.type != "cpu" or self.head.dtype in (dtype, torch.float32) or not has_room:
-            return
-        matrices = {name: each.to(dtype) if isinstance(each, Tensor) else each for name, each in base.matrices.items()}
-        head = self.shape.spec().head
-        self._original = base  # which other networks of this process would otherwise load again
-        self._use(replace(base, matrices=matrices, others=base.others | {head: base.others[head].to(dtype)}))
+    def head_for(self, dtype: torch.dtype) -> Float[Tensor, "v c"]:
+        """See `Network`."""
+        return self._base.rounded_head if dtype == torch.bfloat16 else self.head
 
     def turn(self) -> AbstractContextManager[object]:
         """See `Network`; so a validator and its own miner need room for only one pass."""
@@ -196,11 +188,45 @@ def _adding_in_place(layer: type) -> type:
             rows = x.flatten(0, -2)
             if torch.is_autocast_enabled(x.device.type):
                 rows = rows.to(torch.get_autocast_dtype(x.device.type))
-            y: Tensor = self.base_layer(rows)
-            y.addmm_(first(rows) * self.scaling["default"], second.weight.T.to(y.dtype))
+            base = self.base_layer
+            factors = first.weight, second.weight, self.scaling["default"]
+            y: Tensor = _Adapted.apply(rows, base.matrix, base.bias, *factors)  # type: ignore[no-untyped-call]
             return y.view(*x.shape[:-1], -1)
 
     return InPlace
+
+
+class _Adapted(torch.autograd.Function):
+    """Computes x (W + scale B A)^T + bias in the type of x, with the factors in the layouts that multiply fastest."""
+
+    @staticmethod
+    def forward(
+        ctx: Any,  # noqa: ANN401
+        x: Float[Tensor, "n i"],
+        matrix: Matrix,
+        bias: Tensor | None,
+        first: Float[Tensor, "r i"],
+        second: Float[Tensor, "o r"],
+        scale: float,
+    ) -> Float[Tensor, "n o"]:
+        first = (first * scale).to(x.dtype)
+        second = second.to(x.dtype)
+        inner = x @ first.T.contiguous()
+        ctx.save_for_backward(x, inner, first, second)
+        ctx.matrix = matrix
+        ctx.scale = scale
+        y = F.linear(x, matrix.to(x.dtype), None if bias is None else bias.to(x.dtype))
+        return y.addmm_(inner, second.T.contiguous())
+
+    @staticmethod
+    def backward(ctx: Any, d_y: Float[Tensor, "n o"]) -> tuple[Tensor | None, ...]:  # noqa: ANN401
+        x, inner, first, second = ctx.saved_tensors
+        needs_x, _, _, needs_first, needs_second, _ = ctx.needs_input_grad
+        d_inner = d_y @ second
+        d_x = (d_y @ ctx.matrix.to(d_y.dtype)).addmm_(d_inner, first) if needs_x else None
+        d_first = (d_inner.T @ x).float().mul_(ctx.scale) if needs_first else None
+        d_second = (inner.T @ d_y).T if needs_second else None
+        return d_x, None, None, d_first, d_second, None
 
 
 def initialise(shape: ModelShape, seed: int) -> FlatState:

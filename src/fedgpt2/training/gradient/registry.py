@@ -6,6 +6,7 @@ import torch
 
 from fedgpt2.config import Gradient
 from fedgpt2.errors import UsageError
+from fedgpt2.model.precision import CHECKED
 from fedgpt2.registry import Registry
 from fedgpt2.training.gradient.compiler import BackgroundCompiler
 from fedgpt2.training.gradient.distributed import Distributed
@@ -25,20 +26,23 @@ def build(
     say: Callable[[str], None] | None = None,
     *,
     waits: bool = False,
+    least_cosine: float = CHECKED,
 ) -> Strategy:
     """Return the strategy for these settings and this device. Raises UsageError.
 
     `processes`: those that torchrun has started; the strategy uses all of them. `say` prints a line for the operator.
     `waits`: a gradient waits for the trial of `torch.compile`, which otherwise runs in the background.
+    `least_cosine`: see `measure_precision`.
     """
     factory = STRATEGIES.get(config.strategy, "--gradient.strategy")
     if config.plugin and config.strategy != "plugin":
         raise UsageError(f"--gradient.plugin {config.plugin}: not used without --gradient.strategy plugin")
     strategy = factory(config, device)
-    if say is not None and isinstance(strategy, Exact):
-        strategy.say = say
-    if isinstance(strategy, Exact) and strategy.compiler is not None and not waits:
-        strategy.compiler = BackgroundCompiler(always=strategy.compiler.always)
+    if isinstance(strategy, Exact):
+        strategy.say = say or strategy.say
+        strategy.least_cosine = least_cosine
+        if strategy.compiler is not None and not waits:
+            strategy.compiler = BackgroundCompiler(always=strategy.compiler.always)
     return Distributed(strategy, processes) if processes else strategy
 
 

@@ -22,7 +22,7 @@ from fedgpt2.model.hardware import first_line, gradient_precision, out_of_memory
 from fedgpt2.model.head import Check, new_sum
 from fedgpt2.model.loss import DeviceBatch, add_gradient, arithmetic
 from fedgpt2.model.network import Kernels, Network
-from fedgpt2.model.precision import measure_precision
+from fedgpt2.model.precision import CHECKED, measure_precision
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.protocol.work_log import BUCKETS, SECTIONS
@@ -168,6 +168,7 @@ class Exact:
     compiler: Compiler | None = None  # None: nothing is compiled
     say: Callable[[str], None] = _LOGGER.info  # prints a line for the operator
     if_coarse: Literal["keep", "warn", "refine"] = "keep"  # for a model that needs more bits than `precision` has
+    least_cosine: float = CHECKED  # with the gradient in fp32, below which `precision` is too coarse
     _halved: dict[tuple[ModelShape, int], int] = field(default_factory=dict, init=False)  # by model and window length
     _recomputed: set[tuple[ModelShape, int]] = field(default_factory=set, init=False)
     _said: set[str] = field(default_factory=set, init=False)
@@ -228,7 +229,7 @@ class Exact:
         """Return the precision of a model's gradients. If `precision` is too coarse for it, that is said once."""
         if self.if_coarse == "keep":
             return self.precision
-        finding = measure_precision(model, batch, self.precision)
+        finding = measure_precision(model, batch, self.precision, self.least_cosine)
         is_typed = self.if_coarse == "warn"
         if line := finding.notice(is_typed=is_typed):
             self._say_once(line)

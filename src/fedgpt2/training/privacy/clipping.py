@@ -193,7 +193,6 @@ class Clipper:
 
     def mean_squares(self, model: Network, rows: Sequence[Example]) -> Float64[Tensor, " tensors"]:
         """Return the mean squared norm of a row's gradient for each of `second_factors`. Only for public rows."""
-        model.prefer(dtype_of(self.precision))
         squares = []
         for length, members in _by_length(rows, model.shape.block_size).items():
             size, recomputing = model.fit(length, max(1, _pass_tokens(model) // length))
@@ -221,7 +220,6 @@ class Clipper:
 
     def _fit(self, model: Network, length: int) -> tuple[int, bool]:
         """Return the rows of each pass with this `length`, and whether its activations are recomputed."""
-        model.prefer(dtype_of(self.precision))
         if length not in self._passes:
             most = min(_pass_tokens(model) // length, _MAX_VALUES // model.shape.spec().parameters)
             size, recomputing = model.fit(length, max(1, most))

@@ -25,7 +25,7 @@ from fedgpt2.model.hardware import native_precision
 from fedgpt2.model.head import Check
 from fedgpt2.model.loss import mean_loss, part_losses, part_sizes, without_overflow
 from fedgpt2.model.network import Network, build_network
-from fedgpt2.model.precision import measure_precision
+from fedgpt2.model.precision import CHECKED, measure_precision
 from fedgpt2.model.pretrained.tokenizer import added_ids
 from fedgpt2.model.sample import generate
 from fedgpt2.model.state import FlatState
@@ -43,6 +43,7 @@ from fedgpt2.validator.step.device_memory import free_bytes, working_bytes
 _LOGGER = logging.getLogger(__name__)
 
 _LOSS_TOKENS = 4096  # tokens per forward pass
+_CPU_VALUES = 1 << 20  # on a CPU, the most of these tokens times the width; more would only take memory
 _SAMPLE_TOKENS = 40
 _QUESTION_CHARACTERS = 200  # of the end of a question that a sample shows
 _GRADIENT_TOKENS = 1024  # tokens per forward and backward pass for which the estimates of memory allow
@@ -52,9 +53,13 @@ _STANDARD_ERRORS = 2.0
 class Evaluation:
     """Computes the loss of the broadcast weights (those that miners receive), and loss and gradient of any weights."""
 
-    sampled_at = -math.inf  # when the model last wrote a text, by the monotonic clock
+    next_sample = -math.inf  # when a direct round can afford the next text, by the monotonic clock
 
-    def __init__(self, versions: WeightVersions, shape: ModelShape, loss_precision: str = "fp32") -> None:
+    def __init__(
+        self, versions: WeightVersions, shape: ModelShape, loss_precision: str = "fp32", least_cosine: float = CHECKED
+    ) -> None:
+        """Losses are computed in `loss_precision` if `measure_precision` finds the `least_cosine` for it."""
+        self._suiting = partial(measure_precision, least=least_cosine)
         self.loss_precision = loss_precision
         self._measuring = threading.Lock()  # the loss gate of an abandoned round goes on in its thread
         self.precision: str | None = None  # of `gradient`, bf16 or fp32; None until its first call chooses the faster
@@ -85,9 +90,10 @@ class Evaluation:
         batch = Batch.of(windows)
         with self._measuring:
             model = self.network(weights)
-            measure = partial(mean_loss, model, batch, micro_batch=_micro_batch(batch), check=_check_of(stop))
+            size = _micro_batch(model, batch)
+            measure = partial(mean_loss, model, batch, micro_batch=size, check=_check_of(stop))
             precision = "fp32" if model is self._on_host else self.loss_precision
-            return without_overflow(measure, measure_precision(model, batch, precision).precision)
+            return without_overflow(measure, self._suiting(model, batch, precision).precision)
 
     @one_at_a_time()
     def parts_of(self, weights: FlatState, batch: Batch, stop: Stop | None = None) -> tuple[float, ...]:
@@ -95,13 +101,14 @@ class Evaluation:
         with self._measuring:
             model = self.network(weights)
             sizes = part_sizes(batch)
-            measure = partial(part_losses, model, batch, sizes, micro_batch=_micro_batch(batch), check=_check_of(stop))
-            return tuple(without_overflow(measure, measure_precision(model, batch, self.loss_precision).precision))
+            size = _micro_batch(model, batch)
+            measure = partial(part_losses, model, batch, sizes, micro_batch=size, check=_check_of(stop))
+            return tuple(without_overflow(measure, self._suiting(model, batch, self.loss_precision).precision))
 
     def precision_of_losses(self, batch: Batch) -> str:
         """Return `loss_precision`, or the finer one that the broadcast weights need."""
         with self._measuring:
-            return measure_precision(self.network(self._versions.on_device()), batch, self.loss_precision).precision
+            return self._suiting(self.network(self._versions.on_device()), batch, self.loss_precision).precision
 
     @one_at_a_time()
     def sample(self, tokenizer: Tokenizer, held_out: Batch | None = None) -> str:
@@ -172,8 +179,9 @@ def _check_of(stop: Stop | None) -> Check | None:
     return check if stop else None
 
 
-def _micro_batch(batch: Batch) -> int:
-    return max(1, _LOSS_TOKENS // (batch.seq_len + 1))
+def _micro_batch(model: Network, batch: Batch) -> int:
+    tokens = min(_LOSS_TOKENS, _CPU_VALUES // model.shape.n_embd) if model.device.type == "cpu" else _LOSS_TOKENS
+    return max(1, tokens // (batch.seq_len + 1))
 
 
 def _gradient_windows(model: Network, seq_len: int) -> int:

@@ -27,8 +27,9 @@ from fedgpt2.batch import BatchLike
 from fedgpt2.config import Gradient, ValidatorConfig
 from fedgpt2.config.conditions import may_stream, streams_after_updates
 from fedgpt2.errors import CheckpointError
-from fedgpt2.model.hardware import gradient_precision, supports_bf16, usable_memory
+from fedgpt2.model.hardware import supports_bf16, usable_memory
 from fedgpt2.model.network import random_weights
+from fedgpt2.model.precision import CHECKED, UNCHECKED, loss_precision
 from fedgpt2.model.state import FlatState
 from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.network.link.blobs import Blob
@@ -135,8 +136,8 @@ class Training:
         self._plan: PlanRecord | None = None  # of the round in progress
         whole = codec.get(config.codec.state, "state")
         self.versions = WeightVersions(weights, whole, self._update_codec(), compact=may_stream(config))
-        precision = gradient_precision(device) if device.type == "cuda" else "fp32"
-        self.evaluation = Evaluation(self.versions, shape, precision)
+        precision = loss_precision(shape, device)
+        self.evaluation = Evaluation(self.versions, shape, precision, UNCHECKED if direct else CHECKED)
         self.best = BestWeights(self.versions, self.average, self.evaluation) if "best" in needed else None
         self.aggregate = weights.empty_like() if "aggregate" in needed else self.evaluation.scratch
         meter = Meter if direct else meter_of(config.ranking.rule)

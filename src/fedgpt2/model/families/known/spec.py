@@ -68,9 +68,10 @@ class _KnownFamily(families.Family):
         )
 
     def network(self, shape: ModelShape, weights: "FlatState") -> "Network":
-        from fedgpt2.model.families.known.computing import rope_by_document
+        from fedgpt2.model.families.known.computing import fuse_norms, rope_by_document
 
         network = super().network(shape, weights)
+        fuse_norms(network, shape)
         rotary = network.get_submodule("model.rotary_emb")
         if getattr(rotary, "rope_type", None) == "longrope":
             rotary.register_forward_hook(rope_by_document, with_kwargs=True)
