@@ -42,7 +42,10 @@ def safety(host, epochs, hostile=(), cut_off=()):
     if max(used.values()) > 1:
         yield "a sequence was used twice in one epoch"
     by_epoch = Counter(buffer for buffer, _ in used)  # these data sets have one shuffle buffer
-    if epochs and (sorted(by_epoch) != list(range(epochs)) or len(set(by_epoch.values())) > 1):
+    extra = [0, *(each.plan.lengthening.tokens for each in records if each.plan and each.plan.lengthening)][-1]
+    size = by_epoch[0]
+    sequences = (epochs or 0) * size + extra // (sum(tokens.values()) // len(used))
+    if epochs and by_epoch != Counter(number // size for number in range(sequences)):
         yield f"the epochs have {dict(by_epoch)} sequences"
     for line in run.ranking():
         if line.hotkey not in hostile:

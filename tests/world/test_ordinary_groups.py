@@ -5,6 +5,7 @@ from unittest import mock
 
 import pytest
 
+import fedgpt2
 from fedgpt2.network.link.client import AxonClient
 from tests.support.platforms import needs_world
 from tests.world import invariants
@@ -50,19 +51,29 @@ def test_an_equal_friend_on_a_home_link_works_in_a_run_without_a_length(run, typ
 
 
 @pytest.mark.slow
-def test_a_length_that_is_too_short_for_the_group_is_named_with_the_first_answers(run, typed):
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_group_makes_up_for_what_it_learns_less_from_each_token(run, typed, restarts):
     flags = typed("tune", epochs=6)
 
     async def scene(world):
         host = world.machine("host", 1024, link=3).train(flags)
         friends = [world.machine(f"friend{number}", 1024, link=3).join(host) for number in range(3)]
-        assert await host.until(lambda: any("worse model" in line for line in host.lines), 100)
-        return host, [sum(works(friend, record) for record in host.records) for friend in friends]
+        assert await host.until(lambda: any("learns less from each token, so" in line for line in host.lines), 100)
+        answers = [sum(works(friend, record) for record in host.records) for friend in friends]
+        if restarts:
+            await host.kill()
+            host.train(flags)
+        await host.wait()
+        return host, answers
 
     host, answers = run(scene)
-    assert max(answers) <= 2
-    advice = next(line for line in host.lines if "worse model" in line)
-    assert float(advice.rpartition("--epochs ")[2]) > 6
+    assert max(answers) <= 3
+    stored = fedgpt2.open_run(host.folder)
+    trained = sum(record.progress for record in stored.records())
+    assert stored.finished
+    assert trained > 1.05 * stored.facts["settings"]["tokens"]
+    assert any(f"took {trained:,} tokens" in line for line in host.lines)
+    assert not [*invariants.safety(host, 6)]
 
 
 @pytest.mark.slow

@@ -213,6 +213,13 @@ class ForecastRecord(Record, frozen=True, kw_only=True):
     advice: str = ""  # what holds the run back, if its operator can change that
 
 
+class Lengthening(Record, frozen=True, kw_only=True):
+    """By how much `train` exceeds the length that was typed, because a group learns less from each token."""
+
+    tokens: Annotated[int, Meta(ge=0)] = 0  # that the whole run has more
+    factor: Annotated[float, Meta(ge=1)] = 1.0  # by which its rest is longer than that of one machine would be
+
+
 class PlanRecord(Record, frozen=True, kw_only=True):
     """Why the orders of a round have their sizes (`MinerRecord.tokens`), and what the planner expected of them."""
 
@@ -222,6 +229,7 @@ class PlanRecord(Record, frozen=True, kw_only=True):
     transfers: Retired = UNSET
     streaming: StreamRecord | UnsetType = UNSET
     forecast: ForecastRecord | UnsetType = UNSET  # if the planner may choose streaming
+    lengthening: Lengthening | UnsetType = UNSET  # it holds from this round on
 
     @property
     def next_tokens(self) -> dict[Hotkey, int]:

@@ -32,7 +32,7 @@ from fedgpt2.validator.miners.orders import OrderBook
 from fedgpt2.validator.plan.forecast import GainMeter
 from fedgpt2.validator.plan.membership import Membership
 from fedgpt2.validator.plan.round_plan import Outlook
-from fedgpt2.validator.plan.schedule import stops_early
+from fedgpt2.validator.plan.schedule import lengthened, stops_early
 from fedgpt2.validator.plan.workload import Workload
 from fedgpt2.validator.ranking.rank import by_place
 from fedgpt2.validator.ranking.table import check_ranking, doubts_in, pays_by_period, ranks
@@ -95,6 +95,11 @@ class RunContext:
     listener: RoundListener = field(default_factory=RoundListener)
     speculator: Speculator | None = None  # None: no miner shares memory with this validator
     first_pass: int = 0  # tokens of an epoch, with direct rounds or `--run.patience`; see `evaluation_due`
+
+    @property
+    def lengthened(self) -> ValidatorConfig:
+        """The settings, with the end that the last plan has given the run."""
+        return lengthened(self.config, self.workload.lengthening)
 
     @property
     def training(self) -> Training:
@@ -181,6 +186,7 @@ def run_start(ctx: RunContext, axons: Sequence[str], done: int) -> RunStart:
         rounds=ctx.config.rounds,
         tokens=ctx.config.tokens,
         stops_early=stops_early(ctx.config) and bool(len(ctx.report)),
+        extra_tokens=ctx.workload.lengthening.tokens,
         resumed_after=done,
         trained=ctx.workload.tokens,
         aggregation=ctx.config.aggregation.rule,

@@ -119,10 +119,10 @@ class DirectRound:
         before = ctx.workload.tokens
         while True:
             step = ctx.training.optimizer.steps + 1
-            windows = self._read(step, step_windows(ctx.config, seq_len, step, before), halt)
+            windows = self._read(step, step_windows(ctx.lengthened, seq_len, step, before), halt)
             at = Position(self.now.number, before, len(windows) * seq_len)
-            yield windows, learning_rate(ctx.config, at)
-            if ends_round(ctx.config, at, ctx.first_pass) or at.after >= last_token or time.monotonic() >= end:
+            yield windows, learning_rate(ctx.lengthened, at)
+            if ends_round(ctx.lengthened, at, ctx.first_pass) or at.after >= last_token or time.monotonic() >= end:
                 return
             before = at.after
 

@@ -98,7 +98,7 @@ def table_before(ctx: RunContext, aggregated: Aggregated) -> Table:
 def is_evaluated(ctx: RunContext, at: Position) -> bool:
     """Whether the validator measures the validation loss after the round `at`, the last one that was noted."""
     machines = 1 if ctx.training.is_direct else max(1, len(ctx.workload.current))
-    return len(ctx.report) > 0 and evaluation_due(ctx.config, at, ctx.first_pass, machines)
+    return len(ctx.report) > 0 and evaluation_due(ctx.lengthened, at, ctx.first_pass, machines)
 
 
 def initial_loss(ctx: RunContext, stop: Stop | None = None) -> float | None:

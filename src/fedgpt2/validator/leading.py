@@ -165,7 +165,7 @@ class Leading:
 
     def _is_last(self, position: Position) -> bool:
         """Whether this round finishes the run, so that no later one can settle its checks."""
-        return self._ctx.ending.cause is EndCause.EARLY_STOP or is_over(self._ctx.config, position)
+        return self._ctx.ending.cause is EndCause.EARLY_STOP or is_over(self._ctx.lengthened, position)
 
     async def _draw_checks(self, aggregated: Aggregated) -> Checks:
         ctx = self._ctx

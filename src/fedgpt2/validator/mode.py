@@ -170,10 +170,10 @@ class Mode(ABC):
         await now.work("snapshot", ctx.training.versions.digest)
 
         before = ctx.workload.tokens
-        windows = step_windows(ctx.config, ctx.corpus.manifest.seq_len, ctx.training.optimizer.steps + 1, before)
+        windows = step_windows(ctx.lengthened, ctx.corpus.manifest.seq_len, ctx.training.optimizer.steps + 1, before)
         sampler = EpochSampler(local(ctx.corpus))
         batch, deal = await now.work("wait", sampler.next_batch, ctx.workload.deck, windows)
-        lr = learning_rate(ctx.config, Position(now.number, before, batch.n_tokens))
+        lr = learning_rate(ctx.lengthened, Position(now.number, before, batch.n_tokens))
         loss = await now.work("wait", step, ctx.training, batch, lr)
         await now.work("wait", ctx.training.count_step)
 
@@ -247,7 +247,7 @@ def direct_record(ctx: RunContext, now: RoundState, parent: Digest, loss: float,
 def cause_at_start(ctx: RunContext, done: int) -> EndCause | None:
     """Return why a run trains no further than round `done` with its present settings; None if it does. Blocking."""
     config = ctx.config
-    if is_over(config, Position(done, ctx.workload.tokens)):
+    if is_over(ctx.lengthened, Position(done, ctx.workload.tokens)):
         return EndCause.LENGTH
     if not stops_early(config):
         return None

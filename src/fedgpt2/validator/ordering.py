@@ -4,7 +4,7 @@ import dataclasses
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType, structs
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.conditions import may_stream
@@ -14,7 +14,7 @@ from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder
 from fedgpt2.network.link.client import parse
 from fedgpt2.network.link.mirror import Mirror
 from fedgpt2.protocol.deal import Deal, Deck
-from fedgpt2.protocol.round_record import Gain, MinerStatus
+from fedgpt2.protocol.round_record import Gain, Lengthening, MinerStatus
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.audit.budget import is_unaudited, mean_check_share, trusts_friends
 from fedgpt2.validator.context import RunContext
@@ -34,11 +34,11 @@ from fedgpt2.validator.plan.round_plan import (
     run_for,
     stored_plan,
 )
-from fedgpt2.validator.plan.schedule import Position, decays, instructions, is_over
+from fedgpt2.validator.plan.schedule import Position, decays, instructions, is_over, lengthened, revised
 from fedgpt2.validator.plan.speed import Lead
 from fedgpt2.validator.ranking.table import doubts_in
 from fedgpt2.validator.round_state import Clock, RoundState
-from fedgpt2.validator.run.notices import length_notice, length_to_advise
+from fedgpt2.validator.run.notices import is_news, length_notice, needed_length
 from fedgpt2.validator.speculation import NextRound, Speculator
 from fedgpt2.validator.step.training import Snapshot
 
@@ -148,7 +148,21 @@ class Selection:
             may_close=not self.everyone,
             stops=ctx.ending.cause is not None,
         )
-        return plan_for(ctx.config, dataclasses.replace(ctx.workload, tokens=position.before), self._supply(), request)
+        lengthening = self._lengthening(position)
+        workload = dataclasses.replace(ctx.workload, tokens=position.before)
+        plan = plan_for(lengthened(ctx.config, lengthening), workload, self._supply(), request)
+        return structs.replace(plan, record=structs.replace(plan.record, lengthening=lengthening))
+
+    def _lengthening(self, position: Position) -> Lengthening | UnsetType:
+        """Return what makes up for the tokens that streaming wastes. Only `train` may exceed a typed length."""
+        ctx = self.ctx
+        outlook = ctx.outlook
+        lengthening = ctx.workload.lengthening
+        if ctx.directory.direct and ctx.config.tokens and outlook.token_factor:
+            left = ctx.lengthened.tokens - position.before
+            seq_len = ctx.corpus.manifest.seq_len
+            lengthening = revised(lengthening, outlook.token_factor, left, outlook.round_tokens, seq_len)
+        return UNSET if lengthening == ctx.workload.lengthening == Lengthening() else lengthening
 
     def _group(self) -> Group:
         ctx = self.ctx
@@ -231,7 +245,7 @@ class Selection:
 
     def draft_after(self, present: Position, dealt: Deal | None, snapshot: Snapshot) -> NextRound | None:
         """Plan the next round for the same miners, without storing anything; None if there is none. Blocking."""
-        if is_over(self.ctx.config, present):
+        if is_over(self.ctx.lengthened, present):
             return None
         position = Position(present.round + 1, present.after)
         stored = stored_plan(self.ctx.directory.ledger.plan(position.round), self.roster.slots)
@@ -262,7 +276,7 @@ def _select(
         later = queued([*connected.values()], ctx.membership, ctx.config.round.min_miners) if now.number > 1 else ()
         connected = {hotkey: miner for hotkey, miner in connected.items() if hotkey not in later}
         verified = {hotkey: each.share for hotkey, each in _trust_by_logs(ctx, connected.values()).items()}
-        gain = ctx.gain.gain(run_for(ctx.config, ctx.workload, ctx.corpus), verified, has_length=decays(ctx.config))
+        gain = ctx.gain.gain(run_for(ctx.lengthened, ctx.workload, ctx.corpus), verified, has_length=decays(ctx.config))
     awaited = [hotkey for hotkey, miner in connected.items() if miner.loopback or not adapts]
     known = Known(
         membership=ctx.membership,
@@ -298,15 +312,19 @@ def _may_wait(ctx: RunContext, miners: Collection[ConnectedMiner]) -> Collection
 
 
 def _note_plan(ctx: RunContext, connected: Mapping[Hotkey, ConnectedMiner], plan: Plan) -> None:
-    """Tell each miner why it must wait if the round of `plan` streams, and say if the run is too short for them."""
+    """Tell each miner why it must wait if the round of `plan` streams, and say what length they need."""
     miners = connected.values()
     outlook = ctx.outlook
     unable = reasons_to_wait(miners, audited=ctx.training.meter.audits(miners)) if plan.record.streaming else {}
-    for hotkey in outlook.note(plan, unable, ctx.workload.seconds):
+    for hotkey in outlook.note(plan, unable, ctx.workload.seconds, ctx.corpus.manifest.seq_len):
         ctx.collector.tell(connected[hotkey], unable[hotkey], with_notice=True)
-    if length := length_to_advise(ctx.config, plan, ctx.workload.tokens, outlook.named_length):
-        outlook.advised(length)
-        ctx.collector.notice(length_notice(ctx.config, length))
+    if ctx.directory.direct and ctx.config.tokens:
+        length = lengthened(ctx.config, plan.record.lengthening).tokens / ctx.config.tokens
+    else:
+        length = needed_length(ctx.config, outlook.token_factor or 1.0, ctx.workload.tokens)
+    if is_news(length, outlook.announced):
+        outlook.announced = length
+        ctx.collector.notice(length_notice(ctx.config, length, is_taken=ctx.directory.direct))
 
 
 def _tell_excluded(

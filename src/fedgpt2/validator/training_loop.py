@@ -181,7 +181,7 @@ class _Loop:
         if any(each.reason == Reason.STALE_ORDER for each in pending.record.miners):
             turn.attempt = attempt_after_refusal(turn.attempt)
             await store_attempt(ctx.directory, turn.attempt)
-        turn.is_over = is_over(ctx.config, pending.position)
+        turn.is_over = is_over(ctx.lengthened, pending.position)
         turn.number += 1
         turn.judged = asyncio.create_task(self._commit(pending, secured))
         return turn.judged

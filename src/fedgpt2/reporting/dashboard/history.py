@@ -179,6 +179,7 @@ class Pace(Struct, frozen=True):
     round_seconds: float | None
     stall_seconds: float | None
     throughput: float | None = None
+    length: int = 0
 
 
 class Standing(Struct, frozen=True):

@@ -190,7 +190,7 @@ def step_line(record: RoundRecord) -> str:
 def pace(view: RunView) -> list[str]:
     """Describe the epochs, the speed and what is left: `1.25 epochs`, `2.0k tokens/s`, `51:04 left`."""
     progress = view.progress
-    end = progress.start.tokens
+    end = progress.length
     epochs = progress.epochs
     speed = progress.speed
     left = view.seconds_left

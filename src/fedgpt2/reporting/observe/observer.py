@@ -68,6 +68,7 @@ class RunStart(Struct, frozen=True, kw_only=True):
     axons: tuple[str, ...] = ()
     rounds: int = 0  # the run ends after so many rounds or tokens; 0: no limit
     tokens: int = 0
+    extra_tokens: int = 0  # that it has more, for its group; see `Lengthening`
     stops_early: bool = False  # whether it also ends when the validation loss stops falling
     resumed_after: int = 0  # last round before this start; 0 for a new run
     trained: int = 0  # tokens of the rounds before this start

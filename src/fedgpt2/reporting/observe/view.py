@@ -70,6 +70,7 @@ class Progress:
     _began: float = field(default_factory=time.monotonic)
     _rounds: int = 0  # since the start
     _tokens: int = 0
+    _extra: int | None = None
     _recent: deque[tuple[int, float]] = field(default_factory=lambda: deque(maxlen=RECENT))  # tokens, seconds
 
     def add(self, record: RoundRecord) -> None:
@@ -82,6 +83,14 @@ class Progress:
             self._recent.clear()
         self._recent.append((record.progress, record.seconds.total))
         self.gain = record.gain or None
+        if plan and plan.lengthening:
+            self._extra = plan.lengthening.tokens
+
+    @property
+    def length(self) -> int:
+        """The tokens at which the run ends, with any that a group needs more; 0 if they do not end it."""
+        extra = self.start.extra_tokens if self._extra is None else self._extra
+        return self.start.tokens + extra if self.start.tokens else 0
 
     @property
     def speedup(self) -> float | None:
@@ -106,7 +115,7 @@ class Progress:
     @property
     def done(self) -> float | None:
         """Share of the run that is done, 0 to 1; None if it has no end."""
-        ends = ((self.start.resumed_after + self._rounds, self.start.rounds), (self.tokens, self.start.tokens))
+        ends = ((self.start.resumed_after + self._rounds, self.start.rounds), (self.tokens, self.length))
         timed = (time.monotonic() - self._began, self.start.seconds)
         return max((min(1.0, done / end) for done, end in (*ends, timed) if end), default=None)
 
@@ -137,7 +146,7 @@ class Progress:
             return None
         start, each = self.start, sum(seconds for _, seconds in self._recent) / len(self._recent)
         by_rounds = [(start.rounds - start.resumed_after - self._rounds) * each] if start.rounds else []
-        by_tokens = [(start.tokens - self.tokens) / speed] if start.tokens and speed else []
+        by_tokens = [(self.length - self.tokens) / speed] if start.tokens and speed else []
         return min((max(0.0, seconds) for seconds in (*by_rounds, *by_tokens)), default=None)
 
 
@@ -263,6 +272,10 @@ class RunView(Observer):
     @property
     def state(self) -> str:
         """The same in words, with what the run waits for."""
+        progress = self.progress
+        if self.end and self.end.cause is EndCause.LENGTH and progress.length > progress.start.tokens:
+            taken = f"this group took {progress.tokens:,} tokens in place of {progress.start.tokens:,}"
+            return f"{_ENDS[self.end.cause].format(self.end.rounds)}, for which {taken}"
         if self.end:
             return _ENDS[self.end.cause].format(self.end.rounds)
         return self.names.labelled(self.wait) if self.wait else self.status.value

@@ -152,7 +152,7 @@ class Following:
         """See `Role`."""
         await self._before_saving()
         await off_loop(take_slots, self._ctx.directory.ledger, record)
-        if _is_last(self._ctx.config, record, Stepped(decided, record).position):
+        if _is_last(self._ctx.lengthened, record, Stepped(decided, record).position):
             return with_openings(record, cancel_checks(self._ctx))
         return record
 

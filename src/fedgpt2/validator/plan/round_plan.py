@@ -304,9 +304,11 @@ class Outlook:
     waiting: Mapping[Hotkey, str] = field(default_factory=dict)  # the miners that wait while the run streams, and why
     outside: Mapping[Hotkey, float] = field(default_factory=dict)  # seconds; see `time_outside`
     parting: Mapping[Hotkey, str] = field(default_factory=dict)  # see `Plan.parting`, of the last round
-    named_length: float = 1.0  # the factor on the run's length that the operator was last advised to give
+    token_factor: float | None = None  # of the last plan; 1 unless streaming goes on after it
+    round_tokens: int = 0  # that it has ordered
+    announced: float = 1.0  # the factor on the run's length that the operator was last told
 
-    def note(self, plan: Plan, unable: Mapping[Hotkey, str], seconds: float) -> list[Hotkey]:
+    def note(self, plan: Plan, unable: Mapping[Hotkey, str], seconds: float, seq_len: int) -> list[Hotkey]:
         """Note a round's `plan`, and return the miners that begin to wait with it.
 
         `unable`: why miners cannot take part in it. `seconds`: the length of the last round.
@@ -317,11 +319,10 @@ class Outlook:
         kept = {hotkey: spent for hotkey, spent in self.outside.items() if hotkey not in left_out}
         self.outside = time_outside(kept, plan.outside, seconds)
         self.parting = plan.parting
+        self.round_tokens = sum(plan.windows.values()) * seq_len
+        streams_on = plan.record.streaming and not plan.record.stops_streaming
+        self.token_factor = max(1.0, plan.token_factor) if streams_on else 1.0
         return sorted(self.waiting.keys() - before.keys())
-
-    def advised(self, length: float) -> None:
-        """Note the factor on the run's length that the operator has been advised to give."""
-        self.named_length = length
 
 
 def step_windows(config: ValidatorConfig, seq_len: int, step: int, before: int) -> int:

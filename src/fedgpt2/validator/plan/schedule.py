@@ -9,9 +9,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from statistics import median_low
 
+from msgspec import UnsetType
+
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.defaults import peak_rate
-from fedgpt2.protocol.round_record import PlanRecord
+from fedgpt2.protocol.round_record import Lengthening, PlanRecord
 from fedgpt2.protocol.streaming import FRAGMENTS
 from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.training.algorithms.base import Instructions
@@ -31,6 +33,8 @@ _OPEN_RUN = 4096  # sequences that a run without an end is assumed to have at mo
 _MIN_EVALUATIONS = 12  # for which a short run should have time
 _OFTEN = 4  # for `--run.patience`: evaluations while the tokens double, and fewest first batches between two
 _NOISE_SCALE = 4.0  # in scheduled batches
+_LEAST_CHANGE = 0.03  # of a run's rest, for which its end is moved
+_LAST_ROUNDS = 3  # in which it is not
 
 
 @dataclass(frozen=True)
@@ -45,6 +49,26 @@ class Position:
     def after(self) -> int:
         """The tokens of all rounds so far, this one included."""
         return self.before + self.tokens
+
+
+def lengthened(config: ValidatorConfig, by: Lengthening | UnsetType) -> ValidatorConfig:
+    """Return the settings with the tokens at which the run really ends."""
+    return replace(config, tokens=config.tokens + by.tokens) if by and by.tokens and config.tokens else config
+
+
+def revised(lengthening: Lengthening, factor: float, left: int, round_tokens: int, seq_len: int) -> Lengthening:
+    """Return the lengthening of a run whose rest now needs `factor` times the tokens of one machine.
+
+    `left`: the tokens until its present end. `round_tokens`: those of a round; the last few are already announced.
+
+    >>> revised(Lengthening(), 1.5, left=10_000, round_tokens=100, seq_len=10)
+    Lengthening(tokens=5000, factor=1.5)
+    """
+    ratio = factor / lengthening.factor
+    if abs(ratio - 1) < _LEAST_CHANGE or min(ratio, 1.0) * left < _LAST_ROUNDS * round_tokens:
+        return lengthening
+    change = round(left * (ratio - 1) / seq_len) * seq_len
+    return Lengthening(tokens=max(0, lengthening.tokens + change), factor=factor)
 
 
 def is_over(config: ValidatorConfig, at: Position) -> bool:
@@ -192,11 +216,13 @@ def exchanges_left(config: ValidatorConfig, at: Position) -> float:
 
 def server_rate(config: ValidatorConfig, at: Position, plan: PlanRecord | None = None) -> float:
     """Return the learning rate of the validator's optimizer in the round with this `plan`."""
+    config = lengthened(config, plan.lengthening) if plan else config
     return algorithm_of(config, plan).server_rate(learning_rate(config, at))
 
 
 def instructions(config: ValidatorConfig, at: Position, plan: PlanRecord) -> Instructions:
     """Return the algorithm's part of a round's orders: its name, and any local steps with their learning rate."""
+    config = lengthened(config, plan.lengthening)
     algorithm = algorithm_of(config, plan)
     if stream := plan.streaming:
         return algorithm.instructions(config, plan, stream.lr or streaming_rate(config, at, stream.steps))

@@ -7,7 +7,7 @@ from statistics import median_high, median_low
 from fedgpt2.errors import Reason
 from fedgpt2.protocol.deal import Deck
 from fedgpt2.protocol.messages import MAX_UPDATES
-from fedgpt2.protocol.round_record import MinerRecord, PhaseSeconds, PlanRecord, RoundRecord, StreamRecord
+from fedgpt2.protocol.round_record import Lengthening, MinerRecord, PhaseSeconds, PlanRecord, RoundRecord, StreamRecord
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.plan.speed import Download, Lead, Speed, remembered, with_even_rates, with_even_shares
 
@@ -69,6 +69,7 @@ class Workload:
     chores: tuple[float, float] = (0.0, 0.0)
     hosts: tuple[Hotkey, ...] = ()  # These miners share their device with those chores.
     doubted: tuple[Hotkey, ...] = ()  # The last chores audit these miners for a cause, and not by chance.
+    lengthening: Lengthening = field(default_factory=Lengthening)  # of the last plan that had one
 
     def add_round(self, record: RoundRecord) -> None:
         """Add the tokens, times, failures and sampler state of a round.
@@ -77,6 +78,8 @@ class Workload:
         """
         self.add(record.miners, record.seconds, record.plan)
         self.tokens -= record.tokens - record.progress
+        if record.plan and record.plan.lengthening:
+            self.lengthening = record.plan.lengthening
         if record.gate and record.gate.share < 1:
             self.reduced_in = record.round
         self.failed = tuple(miner.hotkey for miner in record.miners if not miner.admitted)

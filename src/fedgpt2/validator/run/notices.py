@@ -20,7 +20,7 @@ from fedgpt2.training import codec
 from fedgpt2.training.algorithms import algorithm_of, all_algorithms
 from fedgpt2.training.codec.dense import Dense
 from fedgpt2.validator.plan.forecast import Exchange, length_for_same_loss
-from fedgpt2.validator.plan.gradient_orders import DEADLINE_SHARE, Plan
+from fedgpt2.validator.plan.gradient_orders import DEADLINE_SHARE
 from fedgpt2.validator.plan.schedule import Position, decays, learning_rate, round_tokens
 from fedgpt2.validator.run.requirements import link_advice
 from fedgpt2.validator.step.checkpoint_state import Best
@@ -372,32 +372,32 @@ def _typed(value: object) -> str:
     return f"{value:g}" if isinstance(value, float) else shell_word(str(value))
 
 
-# --- Tell the operator early if a typed length will give a worse model with this group, and which one makes up for it.
+# --- Tell the operator early how long a run must be for this group to get the model of one machine.
 
 _WORSE = 1.05  # a run that should be so many times as long gets a notice
 _DOUBLED_ROUNDS = 1.6  # times the further tokens that rounds of twice the length cost, by the forecast's law
 _AGAIN = 1.25  # and another when the group has come to need so many times the length that the last one has named
 
 
-def length_to_advise(config: ValidatorConfig, plan: Plan, trained: int, named: float) -> float | None:
-    """Return by what factor the run should be lengthened to end at the loss of one machine; None if that is no news.
+def needed_length(config: ValidatorConfig, token_factor: float, trained: int) -> float:
+    """Return the factor on a run's length with which it ends at the loss of one machine; 1 if it has no length.
 
-    `plan`: of the next round.
-    `trained`: the tokens so far; only the rest of the run learns less.
-    `named`: the factor that was last advised, or 1.
+    `token_factor`: see `Plan`. `trained`: the tokens so far; only the rest of the run learns less.
     """
-    if not (config.tokens and plan.record.streaming):
-        return None
-    rest = max(0.0, 1 - trained / config.tokens)
+    rest = max(0.0, 1 - trained / config.tokens) if config.tokens else 0.0
     # The forecast is for steady rounds. Those of joining and probation are about twice as long, which matters the more,
     # the shorter the run is for its group.
-    further = (plan.token_factor - 1) * min(plan.token_factor, _DOUBLED_ROUNDS)
-    length = length_for_same_loss(1 + rest * further)
-    return length if length >= (_AGAIN * named if named > 1 else _WORSE) else None
+    further = (token_factor - 1) * min(token_factor, _DOUBLED_ROUNDS)
+    return length_for_same_loss(1 + rest * further)
 
 
-def length_notice(config: ValidatorConfig, length: float) -> str:
-    """Say that the run should be `length` times as long."""
+def is_news(length: float, announced: float) -> bool:
+    """Whether to name a factor on the run's length, after `announced` has been named, or is 1."""
+    return length >= (_AGAIN * announced if announced > 1 else _WORSE)
+
+
+def length_notice(config: ValidatorConfig, length: float, *, is_taken: bool) -> str:
+    """Say that the run should be `length` times as long. `is_taken`: whether it has been made so."""
 
     def flag(factor: float) -> str:
         return (
@@ -406,6 +406,11 @@ def length_notice(config: ValidatorConfig, length: float) -> str:
             else f"--tokens {count(round(factor * config.tokens))}"
         )
 
+    if is_taken:
+        return (
+            f"this group learns less from each token, so for the model that one machine gets with {flag(1)}, "
+            f"it trains on about {count(round(length * config.tokens))} tokens"
+        )
     return (
         f"expect a worse model than one machine gets with {flag(1)}, because this group learns less from each token; "
         f"to make up for that, press Ctrl-C and start again with about {flag(length)}"

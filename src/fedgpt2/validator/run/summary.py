@@ -30,7 +30,7 @@ from fedgpt2.validator.ranking.rank import Rank
 from fedgpt2.validator.ranking.table import FLAG, RULES, Table, is_plugin, ranks, replay, with_account_types
 
 _EVERY = 100  # rounds between summaries
-_VERSION = 20  # raise it if the same rounds give another summary
+_VERSION = 21  # raise it if the same rounds give another summary
 
 
 @dataclasses.dataclass

@@ -45,7 +45,7 @@ class Tiles {
     const { tokens, epochs, speed, throughput } = data.pace;
     const { status, end } = data.standing;
     const left = over || status !== "training" ? 0 : data.pace.seconds_left;
-    const until = data.start.rounds ? `of ${data.start.rounds}` : data.start.tokens ? `until ${count(data.start.tokens)} tokens` : end ? status : data.start.seconds ? `for ${seconds(data.start.seconds)}` : data.start.stops_early ? "until it stops learning" : data.start.model ? "until it is stopped" : "";
+    const until = data.start.rounds ? `of ${data.start.rounds}` : data.start.tokens ? `until ${count(data.pace.length)} tokens` : end ? status : data.start.seconds ? `for ${seconds(data.start.seconds)}` : data.start.stops_early ? "until it stops learning" : data.start.model ? "until it is stopped" : "";
     const transfers = data.sites.length ? "the rest is transfers, waiting and the step" : "when streaming, also during transfers";
     const otherwise = last?.direct ? "the rest is evaluating and saving" : transfers;
     const tiles = [
