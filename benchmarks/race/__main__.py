@@ -5,8 +5,8 @@
     python -m benchmarks.race record FOLDER               put a heat into results/race.jsonl
 
 A contestant is `ours` or `rival` with its number of machines, and may have options: `ours:2,seed=2,ms=40`,
-`ours:2,checkout=../old` or `ours:2,FEDGPT2_OPTIMIZER__BATCH=1024`. `train` alone takes part in every heat, and
-`ours:1` adds an equal run. benchmarks/README.md has the rules.
+`ours:2,checkout=../old`, `ours:2,FEDGPT2_OPTIMIZER__BATCH=1024` or `rival:2,batch=8`. `train` alone takes part in every
+heat, and `ours:1` adds an equal run. benchmarks/README.md has the rules.
 """
 
 import argparse

@@ -8,6 +8,7 @@ from benchmarks.race import RaceError
 JOBS = ("nano", "lora")
 SEED = 1337  # the default of `train`
 GOAL_MINUTES = 15.0
+TUNABLE = ("lr", "batch", "power_rank", "sync_every", "delay")  # fields of a rival's recipe
 
 
 @dataclass(frozen=True)
@@ -19,7 +20,7 @@ class Contestant:
     seed: int = SEED
     round_trip: int = 0  # milliseconds between two machines
     checkout: str | None = None  # a folder whose `src` runs in place of this checkout's
-    settings: dict[str, str] = field(default_factory=dict)  # FEDGPT2_ variables of our host
+    settings: dict[str, str] = field(default_factory=dict)  # FEDGPT2_ variables of our host, or `TUNABLE` ones
 
     @classmethod
     def parse(cls, word: str) -> "Contestant":
@@ -33,12 +34,12 @@ class Contestant:
         round_trip = options.pop("ms", "0")
         if not (seed.isdecimal() and round_trip.isdecimal()):
             raise RaceError(f"{word}: seed and ms must be whole numbers")
-        if who == "rival" and options:
-            raise RaceError(f"{word}: a rival takes only seed and ms")
+        if who == "rival" and options.keys() - TUNABLE:
+            raise RaceError(f"{word}: a rival takes only seed, ms, {', '.join(TUNABLE)}")
         checkout = options.pop("checkout", None)
         if checkout is not None and not Path(checkout, "src", "fedgpt2").is_dir():
             raise RaceError(f"{word}: {checkout} is no checkout of this project")
-        if not all(key.startswith("FEDGPT2_") for key in options):
+        if who == "ours" and not all(key.startswith("FEDGPT2_") for key in options):
             raise RaceError(f"{word}: the options are seed, ms, checkout and FEDGPT2_ variables")
         return cls(who == "ours", int(machines), int(seed), int(round_trip), checkout, options)
 

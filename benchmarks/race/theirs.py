@@ -3,6 +3,7 @@
 import importlib.util
 import time
 from collections.abc import Sequence
+from dataclasses import asdict
 from pathlib import Path
 
 import msgspec
@@ -11,16 +12,11 @@ from benchmarks.race import RaceError
 from benchmarks.race.curves import POINTS, Point
 from benchmarks.race.heats import Contestant, Heat
 from benchmarks.race.machines import PATIENCE, POLL_SECONDS, Machine, Program
-from benchmarks.race.rivals.recipes import RECIPES, Task
+from benchmarks.race.rivals.arithmetic import MALLOC
+from benchmarks.race.rivals.recipes import RECIPES, Recipe, Task
 from benchmarks.race.table import Run, weights_file
 
-_VARIABLES = {
-    "GLOO_SOCKET_IFNAME": "eth0",
-    # As in our programs, glibc keeps freed memory. Otherwise every large tensor costs its page faults again.
-    "MALLOC_ARENA_MAX": "1",
-    "MALLOC_MMAP_MAX_": "0",
-    "MALLOC_TRIM_THRESHOLD_": str(1 << 40),
-}
+_VARIABLES = {"GLOO_SOCKET_IFNAME": "eth0", **MALLOC}
 
 
 def check_installed(heat: Heat) -> None:
@@ -32,7 +28,10 @@ def check_installed(heat: Heat) -> None:
 
 def run_rival(heat: Heat, contestant: Contestant, machines: Sequence[Machine], text: Path, folder: Path) -> Run:
     """Train on `text` until the time is up, and to the end of that step. Raises RaceError."""
-    recipe = RECIPES[heat.job]
+    try:
+        recipe = msgspec.convert(asdict(RECIPES[heat.job]) | contestant.settings, Recipe, strict=False)
+    except msgspec.ValidationError as error:
+        raise RaceError(f"{contestant}: {error}") from error
     seconds = heat.seconds_of(contestant)
     began = time.monotonic()
     programs = []

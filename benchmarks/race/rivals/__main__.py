@@ -16,6 +16,7 @@ from torch import nn
 from torch.optim import AdamW, Optimizer
 from torch.optim.lr_scheduler import LinearLR
 
+from benchmarks.race.rivals.arithmetic import fastest_dtype
 from benchmarks.race.rivals.data import batches
 from benchmarks.race.rivals.models import build_model, mean_loss, trained_weights
 from benchmarks.race.rivals.muon import Muon
@@ -62,11 +63,12 @@ def build_optimizers(weights: Mapping[str, nn.Parameter], recipe: Recipe) -> lis
     return optimizers
 
 
-def train(model: nn.Module, optimizers: Sequence[Optimizer], average: Average, task: Task) -> None:
-    """Take steps for ever."""
+def train(model: nn.Module, optimizers: Sequence[Optimizer], average: Average, task: Task, dtype: torch.dtype) -> None:
+    """Take steps for ever, with matrix products in `dtype`."""
     warmups = [LinearLR(optimizer, 1 / (1 + _WARMUP_STEPS), total_iters=_WARMUP_STEPS) for optimizer in optimizers]
     for step, batch in enumerate(batches(task), 1):
-        loss = mean_loss(model, batch)
+        with torch.autocast("cpu", dtype, enabled=dtype != torch.float32):
+            loss = mean_loss(model, batch)
         torch.autograd.backward(loss)
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         for optimizer, warmup in zip(optimizers, warmups, strict=True):
@@ -81,21 +83,21 @@ def train(model: nn.Module, optimizers: Sequence[Optimizer], average: Average, t
 def main(task: Task) -> None:
     """Train as the recipe's rival. Each imports only what it uses, because the clock runs."""
     torch.set_num_threads(1)
-    torch.set_flush_denormal(True)
+    dtype = fastest_dtype()
     torch.manual_seed(task.seed)
-    model = build_model(task.job)
+    model = build_model(task.job, dtype)
     weights = trained_weights(model)
     optimizers = build_optimizers(weights, task.recipe)
     average = Average(weights, task)
     if task.recipe.rival == "ddp":
         from benchmarks.race.rivals.ddp import distributed
 
-        train(distributed(model, task), optimizers, average, task)
+        train(distributed(model, task), optimizers, average, task, dtype)
     else:
         from benchmarks.race.rivals.diloco import streaming
 
         with streaming(list(weights.values()), optimizers[-1], task):
-            train(model, optimizers, average, task)
+            train(model, optimizers, average, task, dtype)
 
 
 if __name__ == "__main__":

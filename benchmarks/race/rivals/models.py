@@ -1,5 +1,6 @@
 """The models of the two jobs, from transformers and peft."""
 
+import torch
 from torch import Tensor, nn
 from transformers import GPT2Config, GPT2LMHeadModel
 
@@ -15,14 +16,14 @@ _FAST = {
 }
 
 
-def load_gpt2(name: str) -> nn.Module:
+def load_gpt2(name: str, dtype: torch.dtype = torch.float32) -> nn.Module:
     """Load a model from a folder or from the hub's cache."""
-    model: nn.Module = GPT2LMHeadModel.from_pretrained(name, local_files_only=True, **_FAST)
+    model: nn.Module = GPT2LMHeadModel.from_pretrained(name, local_files_only=True, dtype=dtype, **_FAST)
     return model
 
 
-def build_model(job: str) -> nn.Module:
-    """Return the model with which a job begins."""
+def build_model(job: str, dtype: torch.dtype = torch.float32) -> nn.Module:
+    """Return the model with which a job begins. Frozen weights are held in `dtype`, and trained ones in fp32."""
     model: nn.Module
     if job == "nano":
         model = GPT2LMHeadModel(GPT2Config(n_layer=4, n_head=4, n_embd=128, n_positions=LENGTH, **_FAST))
@@ -30,7 +31,7 @@ def build_model(job: str) -> nn.Module:
         from peft import LoraConfig, get_peft_model  # pretraining should not pay for this import
 
         config = LoraConfig(r=LORA_RANK, lora_alpha=2 * LORA_RANK, target_modules="all-linear", fan_in_fan_out=True)
-        model = get_peft_model(load_gpt2(BASE), config)
+        model = get_peft_model(load_gpt2(BASE, dtype), config)
     return model
 
 

@@ -15,6 +15,7 @@ class Recipe:
     rival: Literal["ddp", "torchft"]
     lr: float
     batch: int  # sequences in a step of one machine
+    power_rank: int = 0  # of DDP's PowerSGD; 0: gradients in fp16
     # torchft
     sync_every: int = 0  # steps between two exchanges
     delay: int = 0  # steps that go on while the weights travel
