@@ -116,7 +116,7 @@ def test_an_order_without_an_accepted_offer_is_refused(group, base, monkeypatch)
     assert len(host.rounds) == 3
 
 
-@pytest.mark.parametrize(("package", "advice"), [("fedgpt2 0.2.0", "update"), (SOFTWARE, "peft")])
+@pytest.mark.parametrize(("package", "advice"), [("fedgpt2 0.2.0", "update"), (SOFTWARE, "bitsandbytes")])
 def test_a_miner_without_adapters_is_told_what_to_do(base, package, advice):
     abilities = {"versions": (1,), "state_codecs": (), "gradient_codecs": (), "strategies": (), "message_bytes": 0}
     info = Info(hotkey="", package=package, challenge="", ext={"architectures": ["gpt2", "llama"]}, **abilities)

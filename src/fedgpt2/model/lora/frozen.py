@@ -1,8 +1,4 @@
-"""The frozen base on a device, which all networks of a process share, and the layers that compute with it.
-
-The layers compute in the type of autocast, or else in fp32, whatever type the base is held in. They convert one matrix
-at a time, and again in the backward pass. Only a small base on a CPU is held in two types.
-"""
+"""The frozen base on a device, which all networks of a process share."""
 
 import logging
 import secrets
@@ -13,16 +9,14 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any
 from weakref import WeakValueDictionary
 
 import torch
-import torch.nn.functional as F
-from jaxtyping import Float, Int
+from jaxtyping import Float
 from msgspec import structs
 from safetensors import SafetensorError
 from safetensors.torch import load_file, save
-from torch import Tensor, nn
+from torch import Tensor
 
 from fedgpt2.errors import SetupError
 from fedgpt2.model.hardware import native_precision, physical_memory
@@ -220,49 +214,3 @@ def _read(
                 matrices[name] = Doubled(held, held.bfloat16())
         head = head.bfloat16() if head.dtype == torch.float16 else head
     return FrozenBase(device, matrices, others, head)
-
-
-class FrozenLinear(nn.Linear):
-    """A layer that applies `matrix`. Its `weight` stays on the meta device, where it tells peft the sizes."""
-
-    matrix: Matrix
-
-    def forward(self, x: Float[Tensor, "*n i"]) -> Float[Tensor, "*n o"]:
-        """Return x @ matrix.T + bias."""
-        if torch.is_autocast_enabled(x.device.type):
-            x = x.to(torch.get_autocast_dtype(x.device.type))
-        y: Tensor = _FrozenProduct.apply(x, self.matrix, self.bias)  # type: ignore[no-untyped-call]
-        return y
-
-
-class _FrozenProduct(torch.autograd.Function):
-    """`F.linear` that keeps nothing for the backward pass; autograd would keep each converted matrix."""
-
-    @staticmethod
-    def forward(ctx: Any, x: Tensor, matrix: Matrix, bias: Tensor | None) -> Tensor:  # noqa: ANN401
-        ctx.matrix = matrix
-        return F.linear(x, matrix.to(x.dtype), None if bias is None else bias.to(x.dtype))
-
-    @staticmethod
-    def backward(ctx: Any, d_y: Tensor) -> tuple[Tensor, None, None]:  # noqa: ANN401
-        return d_y @ ctx.matrix.to(d_y.dtype), None, None
-
-
-class FrozenEmbedding(nn.Module):
-    """An embedding whose result is fp32, so that the residual stream is; a few of its rows may be trained."""
-
-    weight: Tensor
-
-    def __init__(self, scale: float, new_tokens: Any) -> None:  # noqa: ANN401  (a module's attributes have no types)
-        """`scale` multiplies the result, as in Gemma. `new_tokens`: a module with `ids` and `embedding`, or None."""
-        super().__init__()
-        self._scale = scale
-        # As a submodule, it would give its parameters a second name.
-        self._new_tokens: Callable[[], Any] = lambda: new_tokens
-
-    def forward(self, tokens: Int[Tensor, "*n"]) -> Float[Tensor, "*n c"]:
-        """Look the tokens up."""
-        x = F.embedding(tokens, self.weight).float()
-        if new := self._new_tokens():
-            x = x + (tokens[..., None] == new.ids).float() @ new.embedding
-        return x * self._scale

@@ -1,23 +1,20 @@
-"""A network whose only trained parameters are peft's adapters, and the embeddings of new tokens.
+"""A network whose only trained parameters are adapters, and the embeddings of new tokens.
 
 Letters in shapes: b windows of t tokens, c width, v vocabulary.
 """
 
 import math
 from contextlib import AbstractContextManager
-from functools import cache
-from typing import Any, cast
 
 import torch
-import torch.nn.functional as F
 from jaxtyping import Float, Int
 from torch import Tensor, nn
 
-from fedgpt2.errors import SetupError
 from fedgpt2.model.hardware import held_memory, physical_memory, usable_memory
 from fedgpt2.model.head import CHUNK, TrainedRows
-from fedgpt2.model.lora.adapters import NEW_TOKENS, adapters_of, factor_names, target_modules
-from fedgpt2.model.lora.frozen import FrozenBase, FrozenEmbedding, FrozenLinear, Matrix, base_dtype, load_base
+from fedgpt2.model.lora.adapters import NEW_TOKENS, adapters_of, factor_names
+from fedgpt2.model.lora.frozen import FrozenBase, base_dtype, load_base
+from fedgpt2.model.lora.layers import AdaptedLinear, FrozenEmbedding
 from fedgpt2.model.lora.memory import LOGIT_TOKENS, base_bytes, fit_pass
 from fedgpt2.model.network import BatchReader, Network, RunBlock, Visible, build_network
 from fedgpt2.model.state import FlatState
@@ -59,10 +56,8 @@ class LoraNetwork(Network):
             matrix = spec.tensors[name]
             inputs = matrix.shape[1 - matrix.output_axis]
             outputs = matrix.shape[matrix.output_axis]
-            plain.set_submodule(name.removesuffix(".weight"), FrozenLinear(inputs, outputs, bias=False, device="meta"))
-        # noted before peft wraps the layers, which changes their paths
+            plain.set_submodule(name.removesuffix(".weight"), AdaptedLinear(inputs, outputs, adapters_of(shape)))
         self._frozen_owners = {name: plain.get_submodule(name.rpartition(".")[0]) for name in spec.tensors}
-        _inject_adapters(plain, shape)
 
         # This network adopts the modules, so that their paths are those of the spec; `plain` still runs them.
         for name, child in plain.named_children():
@@ -84,7 +79,7 @@ class LoraNetwork(Network):
         self._base: FrozenBase = base
         self.logit_tokens = dict.fromkeys(CHUNK, logit_tokens(self.shape, base.device))
         for name, owner in self._frozen_owners.items():
-            if isinstance(owner, FrozenLinear) and name in base.matrices:
+            if isinstance(owner, AdaptedLinear) and name in base.matrices:
                 owner.matrix = base.matrices[name]
             else:
                 owner.register_parameter(name.rpartition(".")[2], nn.Parameter(base.others[name], requires_grad=False))
@@ -149,84 +144,6 @@ def logit_tokens(shape: ModelShape, device: torch.device) -> int:
     while tokens > LOGIT_TOKENS and tokens * shape.vocab_size > _CPU_LOGITS:
         tokens //= 2
     return tokens
-
-
-def peft_config(shape: ModelShape, **more: object) -> Any:  # noqa: ANN401  (a class of peft)
-    """Return the `LoraConfig` of the adapters, with `more` of its fields. No dropout, so anyone can recompute."""
-    from peft import LoraConfig
-
-    adapters = adapters_of(shape)
-    return LoraConfig(r=adapters.rank, lora_alpha=adapters.alpha, target_modules=target_modules(shape), **more)
-
-
-def _inject_adapters(plain: Network, shape: ModelShape) -> None:
-    """Wrap the linear layers in those of peft. Raises SetupError if their tensors are not those of the spec."""
-    from peft import inject_adapter_in_model
-    from peft.tuners.lora import LoraLayer
-
-    # Not peft's `low_cpu_mem_usage`, which patches `nn.Module` for all threads.
-    inject_adapter_in_model(peft_config(shape), plain)
-    built = {name: tuple(parameter.shape) for name, parameter in plain.named_parameters()}
-    if any(built.get(name) != shape.schema()[name] for name in shape.spec().names("matrix")):
-        raise SetupError("the installed peft builds other adapters than the tested one; see requirements-test.txt")
-    for module in plain.modules():
-        if isinstance(module, LoraLayer):
-            module.cast_input_dtype_enabled = False  # autocast would only convert the fp32 copy back
-            module.__class__ = _adding_in_place(cast("type", type(module)))
-
-
-@cache
-def _adding_in_place(layer: type) -> type:
-    """Derive a layer of peft that adds its adapter within the product, and so saves four passes over its output."""
-
-    class InPlace(layer):  # type: ignore[misc]
-        def forward(self, x: Float[Tensor, "*n i"]) -> Float[Tensor, "*n o"]:
-            first = self.lora_A["default"]
-            second = self.lora_B["default"]
-            if any(each._forward_hooks or each._forward_pre_hooks for each in (first, second)):
-                return cast("Tensor", super().forward(x))  # audits and protected sites watch the two factors
-            rows = x.flatten(0, -2)
-            if torch.is_autocast_enabled(x.device.type):
-                rows = rows.to(torch.get_autocast_dtype(x.device.type))
-            base = self.base_layer
-            factors = first.weight, second.weight, self.scaling["default"]
-            y: Tensor = _Adapted.apply(rows, base.matrix, base.bias, *factors)  # type: ignore[no-untyped-call]
-            return y.view(*x.shape[:-1], -1)
-
-    return InPlace
-
-
-class _Adapted(torch.autograd.Function):
-    """Computes x (W + scale B A)^T + bias in the type of x, with the factors in the layouts that multiply fastest."""
-
-    @staticmethod
-    def forward(
-        ctx: Any,  # noqa: ANN401
-        x: Float[Tensor, "n i"],
-        matrix: Matrix,
-        bias: Tensor | None,
-        first: Float[Tensor, "r i"],
-        second: Float[Tensor, "o r"],
-        scale: float,
-    ) -> Float[Tensor, "n o"]:
-        first = (first * scale).to(x.dtype)
-        second = second.to(x.dtype)
-        inner = x @ first.T.contiguous()
-        ctx.save_for_backward(x, inner, first, second)
-        ctx.matrix = matrix
-        ctx.scale = scale
-        y = F.linear(x, matrix.to(x.dtype), None if bias is None else bias.to(x.dtype))
-        return y.addmm_(inner, second.T.contiguous())
-
-    @staticmethod
-    def backward(ctx: Any, d_y: Float[Tensor, "n o"]) -> tuple[Tensor | None, ...]:  # noqa: ANN401
-        x, inner, first, second = ctx.saved_tensors
-        needs_x, _, _, needs_first, needs_second, _ = ctx.needs_input_grad
-        d_inner = d_y @ second
-        d_x = (d_y @ ctx.matrix.to(d_y.dtype)).addmm_(d_inner, first) if needs_x else None
-        d_first = (d_inner.T @ x).float().mul_(ctx.scale) if needs_first else None
-        d_second = (inner.T @ d_y).T if needs_second else None
-        return d_x, None, None, d_first, d_second, None
 
 
 def initialise(shape: ModelShape, seed: int) -> FlatState:

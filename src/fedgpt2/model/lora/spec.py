@@ -25,8 +25,6 @@ INSTALL = (
 
 def require_libraries(adapters: Adapters) -> None:
     """Raise SetupError unless the packages for these adapters are installed. They are not imported."""
-    if not UNQUANTISED.available():
-        raise SetupError(f"--lora.rank needs peft 0.22 and transformers 5.25, or later ones: {INSTALL}")
     if adapters.bits == 4 and not FOUR_BITS.available():
         raise SetupError(f"--lora.bits 4 needs bitsandbytes 0.51 or later: {INSTALL}")
 
@@ -38,7 +36,7 @@ class _LoraArchitecture:
         self._packages = packages
 
     def available(self) -> bool:
-        return families.ARCHITECTURE.available() and all(map(families.is_installed, self._packages))
+        return all(map(families.is_installed, self._packages))
 
     def spec(self, shape: ModelShape) -> ModelSpec:
         adapters = adapters_of(shape)
@@ -57,7 +55,6 @@ class _LoraArchitecture:
 
     def network(self, shape: ModelShape, weights: "FlatState") -> "Network":
         require_libraries(adapters_of(shape))
-        families.import_library()
         from fedgpt2.model.lora.network import LoraNetwork
 
         return LoraNetwork(shape, weights)
@@ -68,5 +65,5 @@ class _LoraArchitecture:
         return initialise(shape, seed)
 
 
-UNQUANTISED: Architecture = _LoraArchitecture("peft")
-FOUR_BITS: Architecture = _LoraArchitecture("peft", "bitsandbytes")
+UNQUANTISED: Architecture = _LoraArchitecture()
+FOUR_BITS: Architecture = _LoraArchitecture("bitsandbytes")

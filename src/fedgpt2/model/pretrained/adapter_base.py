@@ -20,9 +20,9 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor
 
 from fedgpt2.errors import SetupError, UsageError, printable
-from fedgpt2.model.families.spec import import_library
+from fedgpt2.model.families.spec import import_library, is_installed
 from fedgpt2.model.hardware import physical_memory
-from fedgpt2.model.lora.spec import INSTALL, UNQUANTISED
+from fedgpt2.model.lora.spec import INSTALL
 from fedgpt2.model.pretrained.adapter_config import (
     ADAPTER_CONFIG,
     ADAPTER_WEIGHTS,
@@ -205,7 +205,7 @@ def merge_by_peft(base: Path, shape: ModelShape, adapter: Path, out: Path) -> No
 
     Raises UsageError if the result would not compute what the adapter does, and SetupError without peft or memory.
     """
-    if not UNQUANTISED.available():
+    if not (is_installed("peft") and is_installed("transformers")):
         raise SetupError(f"{adapter} is not plain LoRA, and merging it needs peft and transformers: {INSTALL}")
     if 4 * shape.spec().parameters > physical_memory():
         raise SetupError(f"{adapter} is not plain LoRA, and this machine lacks the memory to merge it; {MERGE}")

@@ -126,8 +126,7 @@ def _lacks_adapters(shape: ModelShape, info: Info) -> str | None:
         return None
     if info.package != SOFTWARE:
         return _lacks(info, "LoRA adapters (--lora.rank)")
-    packages = "peft or bitsandbytes" if shape.lora.bits == 4 else "peft"
-    return f"it lacks {packages}, which the adapters of this run need: on that miner, {lora.INSTALL}"
+    return f"it lacks bitsandbytes, which the adapters of this run need: on that miner, {lora.INSTALL}"
 
 
 def _lacks_architecture(shape: ModelShape, info: Info) -> str | None:
