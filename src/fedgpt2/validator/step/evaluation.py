@@ -43,7 +43,7 @@ from fedgpt2.validator.step.device_memory import free_bytes, working_bytes
 _LOGGER = logging.getLogger(__name__)
 
 _LOSS_TOKENS = 4096  # tokens per forward pass
-_CPU_VALUES = 1 << 20  # on a CPU, the most of these tokens times the width; more would only take memory
+_CPU_VALUES = 1 << 19  # on a CPU, the most of these tokens times the width; more would only take memory
 _SAMPLE_TOKENS = 40
 _QUESTION_CHARACTERS = 200  # of the end of a question that a sample shows
 _GRADIENT_TOKENS = 1024  # tokens per forward and backward pass for which the estimates of memory allow
