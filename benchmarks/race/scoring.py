@@ -13,6 +13,7 @@ from benchmarks.race import RaceError
 from benchmarks.race.heats import Contestant
 from benchmarks.race.machines import usable_cores
 from benchmarks.race.ours import RUN
+from benchmarks.race.rivals.arithmetic import fastest_dtype
 from benchmarks.race.rivals.data import load_tokenizer, sequences_of
 from benchmarks.race.rivals.models import build_model, load_gpt2, mean_loss, trained_weights
 from benchmarks.race.rivals.recipes import BASE, LENGTH
@@ -26,6 +27,7 @@ _DIVERGED = 99.0  # in place of NaN, which JSON lacks
 def score_point(job: str, contestant: Contestant, folder: Path, index: int, test: Path) -> float:
     """Return the loss on the file `test` of a point of the run in `folder`, with all usable cores. Raises RaceError."""
     torch.set_num_threads(len(usable_cores()))
+    fastest_dtype()  # for its faster kernels; the losses stay in fp32
     disable_progress_bar()
     sequences = sequences_of(test.read_text(encoding="utf-8"), load_tokenizer())[: TEST_TOKENS // LENGTH]
     if len(sequences) * LENGTH < TEST_TOKENS:

@@ -66,9 +66,9 @@ def read_rows(table: Path) -> list[Row]:
 
 
 def store_row(table: Path, row: Row) -> None:
-    """Add a row, or replace that of the same heat. Rows of other commits are dropped: a table is of one commit."""
+    """Add a row, or replace that of the same heat. Rows of the same job and another commit are dropped."""
     others = (each for each in read_rows(table) if (each.heat.job, each.date) != (row.heat.job, row.date))
-    kept = [each for each in others if each.commit == row.commit]
+    kept = [each for each in others if each.commit == row.commit or each.heat.job != row.heat.job]
     temporary = table.with_suffix(".new")
     temporary.write_bytes(msgspec.json.Encoder().encode_lines([*kept, row]))
     temporary.replace(table)

@@ -121,9 +121,9 @@ def test_only_groups_are_stopped_sooner():
     assert row().heat.seconds_of(PAIR) == 900
 
 
-def test_the_table_keeps_the_heats_of_one_commit(tmp_path):
+def test_the_table_keeps_the_heats_of_one_commit_for_each_job(tmp_path):
     table = tmp_path / "race.jsonl"
-    first, second = row(run(PAIR, {450: 4.0})), replace(row(job="nano"), date="2027-01-02")
+    first, second = row(run(PAIR, {450: 4.0})), replace(row(job="nano"), commit="def", date="2027-01-02")
     for each in (replace(row(), commit="old", date="2026-01-01"), row(), first, second):
         store_row(table, each)
     assert read_rows(table) == [first, second]
