@@ -56,11 +56,11 @@ bench: $(TEST_STAMP)
 	$(BIN)/fedgpt2 bench round $(ARGS)
 	$(BIN)/fedgpt2 bench aggregation $(ARGS)
 
-# the README's commands beside a plain PyTorch loop
+# the README's commands on emulated GPUs, beside a plain PyTorch loop
 recipes: $(TEST_STAMP)
 	$(BIN)/python -m benchmarks.recipes $(ARGS)
 
-# measures docs/results.md; stop it at any time, and call it again to go on
+# projects the runs on several GPUs; stop it at any time, and call it again to go on
 results: $(TEST_STAMP)
 	$(BIN)/python -m benchmarks.summary $(ARGS)
 

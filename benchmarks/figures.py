@@ -1,8 +1,7 @@
 """Write the pages with measured figures from the records: `python -m benchmarks.figures`.
 
 The words are in `templates/`, as format strings. A field such as `{lora_small[gb]:.1f}` reads the record
-`results/lora-small-DATE.json`; `figures` adds what has to be computed. The results page, its picture and the README
-use only `summary.json`, `race.jsonl` and `sites.json`. A test checks that the pages are current.
+`results/lora-small-DATE.json`; `figures` adds what has to be computed. A test checks that the pages are current.
 """
 
 import json
@@ -17,14 +16,13 @@ from benchmarks.groups import figures as group_figures
 from benchmarks.race.table import read_rows
 from benchmarks.sites import figures as site_figures
 from benchmarks.sites import protected_figures
-from benchmarks.summary import RECORD, finals, picture, tables
+from benchmarks.summary import RECORD, finals, tables
 
 __all__ = ["figures", "filled", "main", "pages"]
 
 HERE = Path(__file__).resolve().parent
 MARKERS = ("<!-- figures: written by benchmarks/figures.py -->", "<!-- /figures -->")  # in README.md
 PAGE = ROOT / "docs" / "results.md"
-PICTURE = ROOT / "docs" / "race.svg"
 FURTHER = HERE / "figures.md"
 README = ROOT / "README.md"
 
@@ -38,10 +36,12 @@ def main() -> None:
 
 
 def pages(results: Path) -> dict[Path, str]:
-    """Return the text of each page with figures and of the picture, for the records in the folder `results`."""
-    summary = json.loads((results / RECORD.name).read_text())
-    race = read_rows(results / "race.jsonl")
-    values = {**tables.figures(summary), "race": finals.figures(race)}
+    """Return the text of each page with figures, for the records in the folder `results`."""
+    values = figures(results)
+    values["gpus"] = tables.gpus(json.loads((results / RECORD.name).read_text()))
+    values["alone"] = tables.alone(json.loads((results / "alone.json").read_text()))
+    values["same_length"]["table"] = tables.same_length(values["same_length"])
+    values["race"] = finals.figures(read_rows(results / "race.jsonl"))
     of_sites = json.loads((results / sites.RECORD.name).read_text())
     values["sites"] = site_figures.figures(of_sites)
     values["protected"] = protected_figures.figures(of_sites)
@@ -51,8 +51,7 @@ def pages(results: Path) -> dict[Path, str]:
     return {
         PAGE: filled("results.md", values),
         README: f"{before}{begin}\n{filled('headlines.md', values)}{end}{after}",
-        PICTURE: filled("race.svg", picture.figures(race)),
-        FURTHER: filled("figures.md", values | figures(results)),
+        FURTHER: filled("figures.md", values),
     }
 
 

@@ -1,4 +1,4 @@
-"""Run the recipes of the README beside a plain PyTorch loop: `make recipes`, or `make recipes ARGS='NAME ...'`.
+"""Project the README's recipes on GPUs, beside a plain loop: `make recipes`, or `make recipes ARGS='NAME ...'`.
 
 It prints the time to the same validation loss and the peak memory, each as a multiple of the loop's, and exits with 1
 if a target is missed. benchmarks/README.md explains each row.
@@ -9,17 +9,15 @@ import json
 import os
 import re
 import shlex
-import shutil
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
-from contextlib import closing, suppress
-from dataclasses import asdict, dataclass, replace
+from contextlib import suppress
+from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
-from statistics import median
 from typing import Any
 
 import psutil
@@ -28,21 +26,8 @@ from safetensors.torch import save_file
 
 from benchmarks import ROOT
 from benchmarks.data.speeches import speeches
-from fedgpt2.api.runs import open_run
-from fedgpt2.api.settings import from_python
-from fedgpt2.config import TrainConfig
-from fedgpt2.data.sampler import EpochSampler
-from fedgpt2.model.hardware import native_precision
-from fedgpt2.model.pretrained.download import find_model
-from fedgpt2.protocol.deal import Deck
 from fedgpt2.tools.bench.report import commit, hardware
-from fedgpt2.validator.plan.round_plan import step_windows
-from fedgpt2.validator.plan.schedule import Position, evaluation_due, learning_rate
-from fedgpt2.validator.run.settings import resolve_for_run
-from fedgpt2.validator.startup import open_text
 
-TOKENS = 16_384
-PAIRS = 3  # of a run and a loop
 GPT2 = "openai-community/gpt2"
 QWEN = {  # the sizes of Qwen2.5-0.5B
     "vocab_size": 151_936,
@@ -97,62 +82,6 @@ def timed(arguments: Sequence[object], folder: Path) -> tuple[dict[str, Any], st
     return {"seconds": time.monotonic() - began, "gb": peak / 1e9}, log.read_text()
 
 
-def loop_job(folder: Path, model: str) -> dict[str, object]:
-    """Recompute the batches, learning rates and validation data of the finished run in `folder`."""
-    run = open_run(folder / "runs" / "default")
-    data = {"source": folder / "my.txt", "cache": folder / "cache"}
-    config = resolve_for_run(from_python(TrainConfig(), None, {"run": {"dir": run.path}, "data": data}))
-    config = replace(config, tokens=TOKENS)
-    steps = []
-    at = Position(0)
-    deck = Deck()
-    with closing(open_text(config)) as corpus:
-        validation = corpus.validation(config.run.eval_windows).tokens
-        while at.after < TOKENS:
-            step = at.round + 1
-            count = step_windows(config, corpus.manifest.seq_len, step, at.after)
-            batch, deal = EpochSampler(corpus).next_batch(deck, count)
-            deck = deal.rest
-            at = Position(step, at.after, batch.n_tokens)
-            is_due = evaluation_due(config, at, corpus.training_tokens())
-            steps.append({"tokens": batch.tokens.tolist(), "lr": learning_rate(config, at), "evaluate": is_due})
-    settings = config.optimizer
-    adamw = {"betas": [settings.momentum, settings.beta2], "eps": settings.eps, "weight_decay": settings.weight_decay}
-    return {
-        "model": model,
-        "bf16": native_precision(torch.device("cpu")) == "bf16",
-        "adamw": adamw,
-        "clip": settings.clip,
-        "steps": steps,
-        "validation": validation.tolist(),
-    }
-
-
-def fine_tune(model: str, folder: Path) -> Row:
-    """Fine-tune on the CPU with the README's line and with the loop, in turns; the ratios are medians of the pairs."""
-    find_model(model)  # neither is to pay for the download
-    pairs = []
-    for _ in range(PAIRS):
-        with tempfile.TemporaryDirectory() as fresh:
-            shutil.copy(folder / "my.txt", fresh)
-            pairs.append(_pair(model, Path(fresh)))
-    slower = median(pair["train"]["seconds"] / pair["loop"]["seconds"] for pair in pairs)
-    larger = median(pair["train"]["gb"] / pair["loop"]["gb"] for pair in pairs)
-    apart = max(abs(pair["train"]["loss"] - pair["loop"]["loss"]) for pair in pairs)
-    holds = slower <= 1.0 and larger <= 1.15 and apart <= 0.02
-    return Row(slower, larger, holds, f"on the CPU; the losses differ by at most {apart:.3f}", {"pairs": pairs})
-
-
-def _pair(model: str, folder: Path) -> dict[str, Any]:
-    ours, _ = timed(["-m", "fedgpt2", *readme_line(model), "--tokens", TOKENS], folder)
-    ours["loss"] = [*open_run(folder / "runs" / "default").val_loss().values()][-1]
-
-    (folder / "job.json").write_text(json.dumps(loop_job(folder, model)))
-    loop, printed = timed(["-m", "benchmarks.fine_tuning.recipes_loop", "job.json", "loop"], folder)
-    loop["loss"] = json.loads(printed)[-1]
-    return {"train": ours, "loop": loop}
-
-
 def emulated(what: str, model: str, folder: Path) -> dict[str, Any]:
     """Run the README's line on the emulated GPU."""
     timed(["-m", "benchmarks.fine_tuning.recipes_gpu", what, "result.json", *readme_line(model)], folder)
@@ -202,8 +131,6 @@ FOUNDING = {
     "eight-gpus": partial(founding, 8, flags=["--sharing"]),
 }
 RECIPES: dict[str, Callable[[Path], Row]] = {
-    "distilgpt2": partial(fine_tune, "distilbert/distilgpt2"),
-    "smollm2": partial(fine_tune, "HuggingFaceTB/SmolLM2-135M"),
     "gpu-speed": partial(gpu_speed, long_text=True),
     "gpu-short": partial(gpu_speed, long_text=False),
     "gpu-memory": gpu_memory,

@@ -31,8 +31,8 @@ from torch import Tensor
 
 import fedgpt2
 from benchmarks import RESULTS
+from benchmarks.attacks.links import EMULATION
 from benchmarks.attacks.shortcuts import SHORTCUTS, Cheat
-from benchmarks.home_links.speedup_groups import EMULATION
 from fedgpt2.model.tokenizer.base import Tokens
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.tools.bench.report import commit, hardware

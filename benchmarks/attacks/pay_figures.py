@@ -5,7 +5,6 @@ from typing import Any
 
 from benchmarks.attacks import subnet
 from benchmarks.attacks.shortcuts import HONEST, SHORTCUTS
-from benchmarks.home_links.speedup_figures import origin
 from fedgpt2.validator.ranking.verified.log_checks import exact_share
 
 Row = dict[str, Any]
@@ -63,3 +62,12 @@ def on_subnet(played: Table) -> Row:
 
 def _table(lines: Iterable[Sequence[str]]) -> str:
     return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
+
+
+def origin(rows: Sequence[Row]) -> Row:
+    """Return the date, commits and machines of some runs."""
+    return {
+        "date": max(row["date"] for row in rows),
+        "commit": ", ".join(sorted({row["commit"] for row in rows})),
+        "machines": {row["hardware"] for row in rows},
+    }

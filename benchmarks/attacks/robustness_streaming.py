@@ -24,7 +24,7 @@ from typing import Any, cast
 
 import fedgpt2
 from benchmarks import RESULTS
-from benchmarks.home_links.speedup_groups import EMULATION
+from benchmarks.attacks.links import EMULATION
 from fedgpt2.api.models import model_of
 from fedgpt2.model.loss import mean_loss
 from fedgpt2.model.network import Network

@@ -9,7 +9,7 @@ takes architecture and tokeniser. It prints, as JSON, the validation loss of the
 import json
 import math
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import chain, repeat
 from pathlib import Path
 
@@ -18,8 +18,6 @@ from safetensors.torch import load_file
 from tokenizers import Tokenizer
 from torch.utils.data import DataLoader
 from transformers import AutoModelForCausalLM, PreTrainedModel
-
-from benchmarks.fine_tuning.recipes_loop import evaluate, mean_loss
 
 _PIECE = 1 << 20  # characters that are tokenised at a time
 
@@ -90,6 +88,19 @@ def main(folder: Path) -> None:
     loader = DataLoader(training, batch_size=job["batch"] // length, shuffle=True, drop_last=True)
     train(model, chain.from_iterable(repeat(loader)), job)
     print(json.dumps({"train": theirs, "loop": evaluate(model, validation)}))
+
+
+def mean_loss(model: PreTrainedModel, tokens: torch.Tensor, *, in_bf16: bool) -> torch.Tensor:
+    """Return the loss on `tokens` [n, l + 1], in nats per token."""
+    with torch.autocast("cpu", torch.bfloat16, enabled=in_bf16):
+        logits = model(tokens[:, :-1]).logits
+        return torch.nn.functional.cross_entropy(logits.flatten(0, 1), tokens[:, 1:].flatten())
+
+
+@torch.no_grad()
+def evaluate(loss_of: Callable[[torch.Tensor], torch.Tensor], tokens: torch.Tensor) -> float:
+    """Return the mean loss on `tokens`, eight sequences at a time."""
+    return sum(len(part) * loss_of(part).item() for part in tokens.split(8)) / len(tokens)
 
 
 if __name__ == "__main__":

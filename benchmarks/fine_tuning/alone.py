@@ -107,7 +107,7 @@ def measured(kind: str, job: Job, data: Path) -> dict[str, float]:
         "FEDGPT2_DATA__CACHE": str(folder / "cache"),
         "CUDA_VISIBLE_DEVICES": "",
         "PYTHONPATH": os.pathsep.join([str(ROOT / "src"), str(ROOT)]),
-        **({} if kind == "ours" else MALLOC),
+        **(MALLOC if kind == "loop" else {}),  # with these, the heap of TRL grows beyond 14 GB
     }
     command = [sys.executable, *map(str, command_of(kind, job, data))]
     log = folder / "output.log"

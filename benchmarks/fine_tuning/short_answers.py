@@ -19,7 +19,6 @@ import subprocess
 import sys
 import tarfile
 import tempfile
-from functools import partial
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -28,7 +27,6 @@ from peft import AutoPeftModelForCausalLM
 from transformers import AutoTokenizer
 
 from benchmarks import ROOT
-from benchmarks.fine_tuning.conversations import kept
 from fedgpt2.tools.bench.report import hardware
 
 BASELINE = "7f18a074"
@@ -96,7 +94,10 @@ def row_of(name: str, commit: str, data: Path, test: list[Row]) -> dict[str, Any
     results: list[Any] = []
     for seed in SEEDS:
         run = data.parent / f"{commit}-seed-{seed}"
-        results.append(kept(run.with_suffix(".json"), partial(measure, commit, data, run, seed, test)))
+        kept = run.with_suffix(".json")
+        if not kept.exists():
+            kept.write_text(json.dumps(measure(commit, data, run, seed, test)))
+        results.append(json.loads(kept.read_text()))
     return {"name": name, "commit": commit, "seeds": results, "mean": fmean(each["right"] for each in results)}
 
 

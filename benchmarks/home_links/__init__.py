@@ -1,1 +1,1 @@
-"""Groups that train over home connections."""
+"""Emulated home connections, and the plain loop beside which the studies measure."""

@@ -14,7 +14,6 @@ from torch.utils.data import DataLoader
 from transformers import AutoModelForCausalLM, GPT2Config, GPT2LMHeadModel, PreTrainedModel
 
 from benchmarks.data import shuffling_loop
-from benchmarks.fine_tuning.recipes_loop import mean_loss
 
 RANK = 16
 _FASTER = {"use_cache": False, "activation_function": "gelu_pytorch_tanh"}  # the same function, by a faster kernel
@@ -80,7 +79,7 @@ def with_adapters(base: PreTrainedModel, sequences: Tensor, *, tokens: int, batc
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: min((step + 1) / 3, 1 - step / steps))
     batches = _batches(sequences, batch)
     for _ in range(steps):
-        mean_loss(model, next(batches)).backward()
+        shuffling_loop.mean_loss(model, next(batches)).backward()
         torch.nn.utils.clip_grad_norm_(trained, 1.0)
         optimizer.step()
         optimizer.zero_grad()

@@ -2,7 +2,7 @@
 
     .venv/bin/python -m benchmarks.reliability.faults [FLAGS OF fedgpt2 chaos]
 
-It needs etcd, about 40 minutes and less than one core. docs/reliability.md says what is emulated. The exit code is that
+It needs etcd, about 40 minutes and less than one core. CONTRIBUTING.md says what is emulated. The exit code is that
 of `fedgpt2 chaos`.
 """
 

@@ -80,7 +80,7 @@ def figures(record: Mapping[str, Any]) -> dict[str, str]:
     pooled = seeds_of(results, "all", "unlike", "pooled")
     flower = seeds_of(results, "all", "unlike", "flower")
     return {
-        "table": "\n".join(table_row(name, seeds_of(results, "all", split, way)) for name, split, way in _CONTESTANTS),
+        "table": table({name: seeds_of(results, "all", split, way) for name, split, way in _CONTESTANTS}),
         "small_table": "\n".join(_small_row(results, *case) for case in _SMALL_CASES.items()),
         "commit": commits[0] if commits else MISSING,
         "beside_pooled": _compared(lead(results, "unlike", "pooled")),
@@ -97,20 +97,15 @@ def figures(record: Mapping[str, Any]) -> dict[str, str]:
     }
 
 
-def table_row(name: str, seeds: Sequence[Result]) -> str:
-    """Return a line of the table, with each seed's right answers and the mean costs."""
-    if not seeds:
-        return f"| {name} | {MISSING} | | | | |"
-    mean = {key: fmean(each[key] for each in seeds) for key in ("cpu_seconds", "seconds", "bytes", "commands")}
-    cells = [
-        name,
-        ", ".join(f"{100 * share([each]):.1f}" for each in seeds),
-        f"{mean['cpu_seconds']:,.0f}",
-        f"{mean['seconds']:,.0f}",
-        f"{mean['bytes'] / 1e6:,.0f}",
-        f"{mean['commands']:.0f}",
-    ]
-    return f"| {' | '.join(cells)} |"
+def table(contestants: Mapping[str, Sequence[Result]]) -> str:
+    """Return a line for each contestant that has run, with each seed's right answers and the mean costs."""
+    lines = []
+    for name, seeds in contestants.items():
+        if seeds:
+            right = ", ".join(f"{100 * share([each]):.1f}" for each in seeds)
+            seconds, sent = (fmean(each[key] for each in seeds) for key in ("cpu_seconds", "bytes"))
+            lines.append(f"| {name} | {right} | {seconds:,.0f} | {sent / 1e6:,.0f} |")
+    return "\n".join(lines)
 
 
 def _small_row(results: Results, name: str, split: str) -> str:

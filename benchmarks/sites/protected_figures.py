@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from statistics import fmean
 from typing import Any
 
-from benchmarks.sites.figures import MISSING, Results, percent, seeds_of, share, standard_error, table_row
+from benchmarks.sites.figures import MISSING, Results, percent, seeds_of, share, standard_error, table
 from benchmarks.sites.runs import DP_RECIPES
 
 _TARGETS = {"first": 0.8, "second": 0.86}  # of right answers at ε = 8, by set
@@ -35,7 +35,7 @@ def figures(record: Mapping[str, Any]) -> dict[str, str]:
     seeds = {name: seeds_of(results, *run, epsilon=epsilon) for name, *run, epsilon in _CONTESTANTS}
     ours, theirs, _, _, unprotected, _ = seeds.values()
     return {
-        "table": "\n".join(table_row(name, each) for name, each in seeds.items()),
+        "table": table(seeds),
         "commits": ", ".join(dict.fromkeys(row["commit"] for each in seeds.values() for row in each)) or MISSING,
         "ours": percent(ours),
         "flower": percent(theirs),

@@ -1,4 +1,4 @@
-"""`make results`: the measurements of docs/results.md, and the page's tables and picture."""
+"""`make results`: the projections for several GPUs; and the tables of the pages."""
 
 from benchmarks import RESULTS
 

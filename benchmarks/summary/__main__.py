@@ -1,6 +1,6 @@
-"""Measure the tables of docs/results.md, except the race, on this commit, and write the page: `make results`.
+"""Project the runs on several GPUs at this commit, and write the pages: `make results`.
 
-It needs Linux, two idle cores, 20 GB of memory and the hub. Finished measurements are kept
+It needs Linux, two idle cores and 20 GB of memory. Finished measurements are kept
 in runs/results/COMMIT, so you can stop it at any time, and the same command goes on.
 """
 
@@ -10,14 +10,13 @@ import os
 import subprocess
 import sys
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 
 from benchmarks import ROOT, figures
 from benchmarks.summary import RECORD
-from benchmarks.summary.measurements import TIMED, VIRTUAL
+from benchmarks.summary.measurements import TIMED
 from fedgpt2.tools.bench.report import hardware
 
 
@@ -29,13 +28,11 @@ def clean_commit(root: Path) -> str:
     return git(["git", "rev-parse", "--short=8", "HEAD"]).strip()
 
 
-def take_missing(names: Sequence[str], folder: Path, at_once: int) -> None:
+def take_missing(names: Sequence[str], folder: Path) -> None:
     """Take the measurements that `folder` lacks, each in a process of its own. Exits if one fails."""
-    pool = ThreadPoolExecutor(at_once)
-    try:
-        list(pool.map(partial(_take, folder), [name for name in names if not (folder / f"{name}.json").exists()]))
-    finally:
-        pool.shutdown(cancel_futures=True)
+    for name in names:
+        if not (folder / f"{name}.json").exists():
+            _take(folder, name)
 
 
 def _take(folder: Path, name: str) -> None:
@@ -59,16 +56,15 @@ def main() -> None:
     folder = ROOT / "runs" / "results" / commit
     folder.mkdir(parents=True, exist_ok=True)
     try:
-        take_missing([*TIMED], folder, at_once=1)
-        take_missing([*VIRTUAL], folder, at_once=len(os.sched_getaffinity(0)))
+        take_missing([*TIMED], folder)
     except KeyboardInterrupt:
         sys.exit("stopped; the same command goes on with the measurement that was interrupted")
 
-    measured = {name: json.loads((folder / f"{name}.json").read_text()) for name in TIMED | VIRTUAL}
+    measured = {name: json.loads((folder / f"{name}.json").read_text()) for name in TIMED}
     record = {"commit": commit, "date": f"{datetime.now(UTC):%Y-%m-%d}", "hardware": hardware(), **measured}
     RECORD.write_text(json.dumps(record) + "\n")
     figures.main()
-    print("wrote docs/results.md; check that the words still fit the figures")
+    print("wrote benchmarks/figures.md; check that the words still fit the figures")
 
 
 if __name__ == "__main__":

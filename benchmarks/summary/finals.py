@@ -7,25 +7,21 @@ from benchmarks.race.rivals.recipes import RECIPES
 from benchmarks.race.rules import arrival, is_tie, rival_of, speedup
 from benchmarks.race.table import Row, Run
 
-__all__ = ["JOB_NAMES", "figures", "gain_of", "groups", "label", "outcome"]
-
 JOB_NAMES = {"nano": "pretraining a GPT-2 (7M)", "lora": "LoRA on distilgpt2 (82M)"}
 _RIVALS = {"ddp": "DDP", "torchft": "torchft"}
 _NO_HEAT = "No heat is recorded."
-_PICTURE = "![The speed-ups as bars](race.svg)"
 
 
 def figures(rows: Sequence[Row]) -> dict[str, str]:
-    """Return the values that the templates use. Raises ValueError if the heats are of several commits."""
-    commits = {row.commit for row in rows}
-    if len(commits) > 1:
-        raise ValueError(f"the race has heats of several commits ({', '.join(sorted(commits))}); keep those of one")
+    """Return the values that the templates use. Raises ValueError if the heats of a job are of several commits."""
+    for heats in _by_job(rows):
+        if len(commits := {row.commit for row in heats}) > 1:
+            raise ValueError(f"a job has heats of several commits ({', '.join(sorted(commits))}); keep those of one")
     headings = ("job", "machines", "our speed-up", "that of the best rival")
     duels = (each for heats in _by_job(rows) for row in heats for each in _duels(row))
-    headline = _table(headings, duels)
     return {
-        "headline": f"At commit {rows[0].commit}:\n\n{headline}" if headline else _NO_HEAT,
-        "heats": _heats(rows) if rows else _NO_HEAT,
+        "headline": _table(headings, duels) or _NO_HEAT,
+        "heats": "\n\n".join(map(_section, _by_job(rows))) or _NO_HEAT,
     }
 
 
@@ -78,30 +74,18 @@ def _duels(row: Row) -> Iterator[list[str]]:
         yield [JOB_NAMES[row.heat.job], machines, ours, f"{theirs} ({_name(rival, row)})"]
 
 
-def _heats(rows: Sequence[Row]) -> str:
-    """Return the conditions of all heats, a table for each job, and the picture."""
-    shares = _listed(f"{row.heat.share:g}" for row in rows)
-    processors = _listed(row.hardware.split(",")[0] for row in rows)
-    conditions = [f"At commit {rows[0].commit}, each machine had {shares} of a core of this processor: {processors}."]
-    if any(row.heat.group_minutes is not None for row in rows):
-        conditions.append("Some groups were stopped soon after their arrival.")
-    repeats = (speedup(run, row) for row in rows for run in row.runs[1:] if run.contestant == ALONE)
-    if errors := _listed(f"{abs(gain - 1):.1%}" for gain in repeats if gain is not None):
-        conditions.append(f"The time of a second, equal run of `train` alone differed by {errors}.")
-    sections = map(_section, _by_job(rows))
-    return "\n\n".join(["\n".join(conditions), *sections, _PICTURE])
-
-
 def _by_job(rows: Sequence[Row]) -> list[list[Row]]:
     jobs = dict.fromkeys(row.heat.job for row in rows)
     return [[row for row in rows if row.heat.job == job] for job in jobs]
 
 
 def _section(rows: Sequence[Row]) -> str:
-    """Return the goals and the table of the heats of one job."""
-    losses = _listed(f"{row.alone.last_loss:.3f}" for row in rows)
-    tokens = _listed(f"{row.alone.curve[-1].tokens:,}" for row in rows)
-    text = f"For **{JOB_NAMES[rows[0].heat.job]}**, `train` alone reached a loss of {losses} with {tokens} tokens."
+    """Return the conditions and the table of the heats of one job."""
+    processors = _listed(row.hardware.split(",")[0] for row in rows)
+    text = f"This is **{JOB_NAMES[rows[0].heat.job]}**, at commit {rows[0].commit}, on {processors}."
+    repeats = (speedup(run, row) for row in rows for run in row.runs[1:] if run.contestant == ALONE)
+    if errors := _listed(f"{abs(gain - 1):.1%}" for gain in repeats if gain is not None):
+        text += f" The time of a second, equal run of `train` alone differed by {errors}."
     headings = ("trained by", "speed-up", "time to the goal", "sent until the stop")
     return f"{text}\n\n{_table(headings, (_cells(run, row) for row in rows for run in groups(row)))}".strip()
 

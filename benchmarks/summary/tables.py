@@ -1,76 +1,57 @@
-"""The tables and single figures of the results page, from the record that `make results` writes."""
+"""The tables of the pages for one machine and for several GPUs."""
 
 from collections.abc import Iterable, Mapping, Sequence
-from statistics import median
 from typing import Any
 
-from benchmarks.attacks.robustness_streaming import compared
-from benchmarks.attacks.shortcuts import HONEST
 from benchmarks.gpus.ddp import ddp_hours, train_hours
-
-__all__ = ["figures"]
 
 Row = Mapping[str, Any]
 
-_MODELS = {"distilgpt2": "distilgpt2 (82M)", "smollm2": "SmolLM2 (135M)"}
-_WORLD_RUNS = {"lora": "LoRA until Ctrl-C", "pretrain": "pretraining to a fixed length"}
-_PROOFS = {
-    "gradients": "rounds of one gradient",
-    "streaming": "streaming rounds",
-    "unlogged": "rounds of one gradient, without a work log",
-    "cheap": "streaming rounds, with the cheap check only",
+_JOBS = {
+    "questions": "LoRA on SmolLM2, short questions",
+    "lora-distilgpt2": "LoRA on distilgpt2, text",
+    "lora-smollm2": "LoRA on SmolLM2, text",
+    "full-distilgpt2": "all of distilgpt2, text",
+    "full-smollm2": "all of SmolLM2, text",
 }
+_RIVALS = {"loop": "the loop", "trl": "TRL"}
 
 
-def figures(record: Row) -> Row:
-    """Return the values that the templates use: a mapping for each question, and the commit, date and hardware."""
-    origin = {name: record[name] for name in ("commit", "date", "hardware")}
-    return origin | {
-        "alone": _alone(record),
-        "friends": _friends(record["groups"]["rows"]),
-        "groups_commit": record["groups"]["commit"],
-        "gpus": _gpus(record),
-        "cheats_commit": " and ".join(sorted({record[scene]["commit"] for scene in ("gradients", "streaming")})),
-        "cheats": _cheats([*record["gradients"]["cheats"], *record["streaming"]["cheats"]]),
-        "backdoor": _backdoor(record["attack"]),
+def alone(jobs: Mapping[str, Row]) -> Row:
+    """Return the table of `fine_tuning.alone`, its processors, and our speed-up in each job."""
+    lines = []
+    speedups = {}
+    for name, title in _JOBS.items():
+        runs = jobs[name]["runs"]
+        speedups[name] = min(runs[rival]["seconds"] for rival in runs.keys() & _RIVALS) / runs["ours"]["seconds"]
+        lines.append(
+            [title, "`fedgpt2 train`", *_costs(runs["ours"]), f"**{speedups[name]:.2f}**", jobs[name]["commit"]]
+        )
+        lines += [["", _RIVALS[rival], *_costs(runs[rival]), "", ""] for rival in _RIVALS if rival in runs]
+    return {
+        "table": _table(lines),
+        "speedups": speedups,
+        "processor": " and ".join(dict.fromkeys(job["hardware"].split(",")[0] for job in jobs.values())),
     }
 
 
-def _alone(record: Row) -> Row:
+def _costs(run: Row) -> list[str]:
+    return [f"{run['seconds']:,.0f} s", f"{run['gb']:.1f} GB", f"{run['loss']:.3f}"]
+
+
+def same_length(record: Row) -> str:
+    """Return the table of `groups.same_length`."""
+    titles = {"lora": "LoRA on text", "tune": "all weights on text", "chat": "conversations"}
     lines = []
-    for name, model in _MODELS.items():
-        pairs = record[name]["pairs"]
-        cells = {}
-        for key in ("seconds", "gb"):
-            ratios = [pair["train"][key] / pair["loop"][key] for pair in pairs]
-            cells[key] = f"**{median(ratios):.2f}** ({min(ratios):.2f} to {max(ratios):.2f})"
-        lines.append([model, "a loop in transformers", *_side(pairs, "loop"), "1", "1"])
-        lines.append(["", "`fedgpt2 train`", *_side(pairs, "train"), cells["seconds"], cells["gb"]])
-    origin = {key: " and ".join(sorted({record[name][key] for name in _MODELS})) for key in ("commit", "hardware")}
-    return {"table": _table(lines), **origin}
+    for kind, (host, *groups) in record["runs"].items():
+        for machines, group in zip((2, 4), groups, strict=True):
+            ratios = (f"{group[key] / host[key]:.2f}" for key in ("tokens", "seconds"))
+            lines.append([titles[kind], str(machines), *ratios, f"{group['loss'] - host['loss']:+.3f}"])
+    return _table(lines)
 
 
-def _side(pairs: Sequence[Row], side: str) -> list[str]:
-    seconds, gb, loss = (median(pair[side][key] for pair in pairs) for key in ("seconds", "gb", "loss"))
-    return [f"{loss:.3f}", f"{seconds:.0f} s", f"{gb:.1f} GB"]
-
-
-def _friends(world: Sequence[Row]) -> Row:
-    def cells(run: Row, alone: Row) -> list[str]:
-        speed = (run["tokens"] / run["seconds"]) / (alone["tokens"] / alone["seconds"])
-        return [f"{run['seconds']:.0f} s", f"{run['tokens']:,}", f"{speed:.2f}", f"{run['loss']:.3f}"]
-
-    lines = []
-    hosts = {run["line"]: run for run in world if not run["friends"]}
-    for run in world:
-        names = ["", f"the host and {run['friends']} friends"]
-        if not run["friends"]:
-            names = [_WORLD_RUNS[run["line"]], "the host alone"]
-        lines.append([*names, *cells(run, hosts[run["line"]])])
-    return {"table": _table(lines)}
-
-
-def _gpus(record: Row) -> Row:
+def gpus(record: Row) -> Row:
+    """Return the table of the record that `make results` writes, with its commit and machine."""
     first = record["two-miners"]
     bare = first["bare_hours"]
     lines = [["1", "a plain loop", f"{bare:.1f}", "1", "1", f"{first['memory']['fullest_gpu']['bare_gb']:.1f} GB"]]
@@ -85,7 +66,7 @@ def _gpus(record: Row) -> Row:
         lines.append(["", "a validator, and a miner on each GPU", *_projected(shared)])
         lines.append(["", f"a validator, and miners on the other {miners}", *_projected(unshared)])
         commits |= {shared["commit"], unshared["commit"]}
-    return {"table": _table(lines), "commit": " and ".join(sorted(commits))}
+    return {"table": _table(lines), "commit": " and ".join(sorted(commits)), "hardware": record["hardware"]}
 
 
 def _projected(run: Row) -> list[str]:
@@ -93,31 +74,6 @@ def _projected(run: Row) -> list[str]:
     speedup = f"**{found['speedup']:.2f}** ({run['wall']['speedup']:.2f})"
     memory = f"{run['memory']['fullest_gpu']['gb']:.1f} GB"
     return [f"{found['hours']:.1f}", speedup, f"{found['token_factor']:.2f}", memory]
-
-
-def _cheats(miners: Sequence[Row]) -> Row:
-    cheats = [each for each in miners if each["shortcut"] != HONEST]
-    lines = []
-    for proof, words in _PROOFS.items():
-        earned = [each["earned"] for each in cheats if each["proof"] == proof]
-        lines.append([words, f"**{_span(earned)}**"])
-    return {"table": _table(lines)}
-
-
-def _backdoor(attack: Row) -> Row:
-    default, mean = (compared(attack[rule], attack["absent"]) for rule in ("default", "mean"))
-    outcomes = (
-        ("hostile", "hostile updates that are used", ".0%"),
-        ("phrase", "gain of the phrase, in nats", "+.1f"),
-        ("kept", "progress that the run keeps", ".0%"),
-    )
-    lines = [[words, f"**{default[key]:{form}}**", f"{mean[key]:{form}}"] for key, words, form in outcomes]
-    return {"table": _table(lines)}
-
-
-def _span(values: Sequence[float]) -> str:
-    """Return "0.95 to 1.02", or one number if the ends are the same."""
-    return " to ".join(dict.fromkeys([f"{min(values):.2f}", f"{max(values):.2f}"]))
 
 
 def _table(lines: Iterable[Sequence[str]]) -> str:

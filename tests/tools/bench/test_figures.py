@@ -8,8 +8,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks import figures, recipes
-from benchmarks.figures import FURTHER, PAGE, PICTURE, README
-from benchmarks.home_links.speedup_figures import Baseline
+from benchmarks.figures import FURTHER, PAGE, README
 from benchmarks.race.table import store_row
 from tests.support.race import PAIR, RIVAL, row, run
 
@@ -46,7 +45,7 @@ def test_the_page_has_the_progress_under_each_attack():
     alone = falls.pop("absent")
     assert falls
     for attack, fall in falls.items():
-        assert f"| {attack} | {100 * fall / alone:.1f} % |" in FURTHER.read_text()
+        assert f"| {attack} | {100 * fall / alone:.1f} % |" in PAGE.read_text()
 
 
 @pytest.mark.parametrize("name", ["detection", "strategies", "subnet"])
@@ -55,14 +54,11 @@ def test_the_runs_on_pay_are_of_committed_code(name):
 
 
 @pytest.mark.slow
-def test_new_records_change_the_pages_and_the_picture(results):
-    path = results / "summary.json"
-    path.write_text(json.dumps(json.loads(path.read_text()) | {"commit": "abc1234"}))
+def test_new_records_change_the_pages(results):
     (results / "race.jsonl").unlink()
     store_row(results / "race.jsonl", row(run(PAIR, {115.8: 4.0}), run(RIVAL, {500: 4.0})))
     pages = figures.pages(results)
-    assert "abc1234" in pages[PAGE]
-    for page in (README, PAGE, PICTURE):
+    for page in (README, PAGE):
         assert "7.77" in pages[page]
 
 
@@ -77,18 +73,9 @@ def test_a_superseded_record_is_refused(results):
 
 
 def test_every_record_is_on_a_page():
-    page = FURTHER.read_text()
-    template = (figures.HERE / "templates" / FURTHER.name).read_text()
+    page = PAGE.read_text() + FURTHER.read_text()
+    template = "".join((figures.HERE / "templates" / each.name).read_text() for each in (PAGE, FURTHER))
     for path in figures.RESULTS.glob("*-2*.json"):
         name = path.stem[: -len("-2026-01-01")].replace("-", "_")
-        assert f"{{{name}[source]}}" in template, path.name
+        assert f"{{{name}[" in template, path.name
         assert json.loads(path.read_text())["commit"] in page
-
-
-def test_a_speed_up_is_corrected_for_a_small_difference_in_loss_only():
-    runs = [(1, 100, 3.02), (2, 100, 2.98), (1, 200, 2.98)]  # twice the tokens lower the loss by 0.04
-    loop = Baseline.of([{"seed": seed, "tokens": count, "seconds": count, "loss": loss} for seed, count, loss in runs])
-    speedups = [loop.speedup({"loss": loss, "seconds": 25}) for loss in (3.02, 3.0, 2.96, 2.0)]
-    assert speedups == pytest.approx([4 / 2**0.5, 4, 8, 8])
-    with pytest.raises(ValueError, match="more tokens"):
-        loop.speedup({"group": "eight", "loss": 3.05, "seconds": 25})

@@ -1,4 +1,4 @@
-"""The tables and the picture of the race show what was measured, and nothing else."""
+"""The tables of the race show what was measured, and nothing else."""
 
 import re
 from dataclasses import replace
@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from benchmarks.race.heats import ALONE
-from benchmarks.summary import finals, picture
+from benchmarks.summary import finals
 from tests.support.race import PAIR, RIVAL, row, run
 
 
@@ -16,13 +16,8 @@ def cells(text):
     return [[cell.strip() for cell in line.split("|")[1:-1]] for table in tables for line in table.splitlines()]
 
 
-def bars(*rows):
-    return [int(width) for width in re.findall(r'<rect .*?width="(\d+)"', picture.figures(rows)["shapes"])]
-
-
-def test_no_heat_gives_no_table_and_no_bar():
+def test_no_heat_gives_no_table():
     assert not any(map(cells, finals.figures([]).values()))
-    assert not bars()
 
 
 def test_the_tables_have_only_measured_runs_and_no_empty_cell():
@@ -35,7 +30,7 @@ def test_the_tables_have_only_measured_runs_and_no_empty_cell():
         ["1.50", "600 s", "2 MB"],
     ]
     assert "40 ms" in cells(shown["heats"])[-1][0]
-    assert all("abc" in text and "nano" not in text for text in shown.values())
+    assert "abc" in shown["heats"]
 
 
 @pytest.mark.parametrize(("seconds", "bold", "is_tie"), [(300, ["3.00"], False), (445, [], True)])
@@ -51,8 +46,6 @@ def test_a_run_that_did_not_arrive_in_time_has_no_figure(losses):
     shown = finals.figures([heat])
     assert cells(shown["headline"])[0][2] == "slower than one machine"
     assert not re.search(r"\d", "".join(cells(shown["heats"])[0][1:3]))
-    alone, rival = bars(heat)
-    assert rival == 2 * alone
 
 
 def test_the_heats_of_one_job_share_a_table_and_keep_their_own_goals():

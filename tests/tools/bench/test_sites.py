@@ -139,7 +139,7 @@ def test_less_than_two_points_from_flower_is_a_tie(flower, holds, is_tie):
 def test_a_run_without_its_rival_claims_nothing():
     found = results(pooled=[800], alone=[300])
     assert claims(found) == {}
-    assert "not run" in figures({"rows": found.values(), "hardware": ""})["table"]
+    assert "Flower" not in figures({"rows": found.values(), "hardware": ""})["table"]
 
 
 def test_runs_of_two_commits_are_refused():

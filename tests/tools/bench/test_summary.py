@@ -41,19 +41,19 @@ def test_a_changed_or_new_file_is_refused(checkout, folder, name):
     with (checkout / name).open("a") as file:
         file.write("# changed\n")
     with pytest.raises(SystemExit, match=name):
-        summary.take_missing(["first"], folder, at_once=1)
+        summary.take_missing(["first"], folder)
     assert not [*folder.iterdir()]
 
 
 def test_only_the_missing_measurements_are_taken(folder):
     (folder / "first.json").write_text("earlier")
-    summary.take_missing(["first", "second"], folder, at_once=2)
+    summary.take_missing(["first", "second"], folder)
     assert {path.stem: path.read_text() for path in folder.glob("*.json")} == {"first": "earlier", "second": "second"}
 
 
 def test_a_failure_names_its_log_and_keeps_what_was_measured(folder):
     with pytest.raises(SystemExit, match=r"broken\.log"):
-        summary.take_missing(["first", "broken"], folder, at_once=1)
+        summary.take_missing(["first", "broken"], folder)
     assert [path.stem for path in folder.glob("*.json")] == ["first"]
     assert "AssertionError" in (folder / "broken.log").read_text()
 
