@@ -24,47 +24,39 @@ plugins: [search]
 markdown_extensions: [admonition, attr_list, tables, pymdownx.superfences, pymdownx.highlight, {toc: {permalink: true}}]
 nav:
   - Start: index.md
-  - Tutorial: tutorial.md
-  - Guides:
-      - Train a model:
-          - Fine-tune on your text: fine-tune.md
-          - Train on conversations: conversations.md
-          - Fine-tune with LoRA: lora.md
-          - Judge and improve your model: judge.md
-          - Prepare a data set: data.md
-          - Use GPUs, and find a model that fits: gpus.md
-          - Load, export and score a model: models.md
-      - Train together:
-          - Train with friends: join.md
-          - Train on data that stays at home: sites.md
-          - Plan a run: planning.md
-          - Pay and audits: pay.md
-      - Operate a run:
-          - Run a validator: run-a-validator.md
-          - Run a miner: run-a-miner.md
-          - Deploy: deploy.md
-          - Run a subnet: subnet.md
-          - Follow a leader, and take over: followers.md
-      - Program and experiment:
-          - Use it from Python: python.md
-          - Simulate: simulation.md
-          - Add a rule, optimizer or attack: extend.md
-          - Write a miner: write-a-miner.md
-      - Troubleshooting: troubleshooting.md
+  - One machine:
+      - Fine-tune: fine-tune.md
+      - Your data: data.md
+      - Conversations: conversations.md
+      - LoRA: lora.md
+      - GPUs: gpus.md
+      - Judge a model: judge.md
+      - Load and export: models.md
+  - Together:
+      - Friends: join.md
+      - Sites: sites.md
+      - Run a validator: run-a-validator.md
+      - Run a miner: run-a-miner.md
+      - Deploy: deploy.md
+      - Subnets: subnet.md
+      - Followers: followers.md
+  - Python and your own code:
+      - Python: python.md
+      - Simulate: simulation.md
+      - Your own code: extend.md
+      - Write a miner: write-a-miner.md
+  - Troubleshooting:
+      - Common problems: troubleshooting.md
+      - Failure reasons: reasons.md
   - Explanations:
       - How a run works: architecture.md
-      - Streaming DiLoCo: streaming.md
-      - Aggregation: aggregation.md
-      - Reliability: reliability.md
-      - Threats: threats.md
+      - Pay: pay.md
+      - Who sees what: threats.md
       - What leaves a site: privacy.md
+      - Results: results.md
   - Reference:
       - Glossary: glossary.md
-      - Results: results.md
       - Settings: settings.md
       - Python: python-reference.md
-      - Failure reasons: reasons.md
-      - Metrics: metrics.md
       - Protocol: protocol.md
-      - Protocol between validators: protocol-followers.md
       - Data scheme: data-scheme.md

@@ -1,4 +1,4 @@
-"""The miner of numpy_miner.py with a work log (docs/protocol.md), which lets a validator give it large orders.
+"""The miner of numpy_miner.py with a work log (spec/checks.md), which lets a validator give it large orders.
 
 It has the same flags.
 """

@@ -9,18 +9,13 @@ import re
 import textwrap
 from collections.abc import Iterator
 from itertools import pairwise
-from operator import attrgetter
 from pathlib import Path
 
 import fedgpt2
 from fedgpt2.cli.commands import COMMANDS
-from fedgpt2.config.conditions import ALWAYS, PUBLISHED, Formula
-from fedgpt2.config.defaults import TABLE
 from fedgpt2.config.flags import Flag, flags_of
-from fedgpt2.config.programs import SimulationConfig
 from fedgpt2.errors import Culprit, Reason
 from fedgpt2.reporting.observe.reasons import EXPLANATIONS
-from fedgpt2.settings import plain
 
 __all__ = ["DOCUMENTS", "main"]
 
@@ -40,8 +35,8 @@ in **bold**, and `--help-all` shows all settings of a command. No number may be 
 
 A flag overrides the environment, and the environment overrides the TOML file named by `--config` (or
 `FEDGPT2_CONFIG`). If you set none of them, a resumed run keeps its earlier value, and a new run uses the default. The
-default `auto` usually stands for an [automatic value](#automatic-values). An unknown name is an error. These three are
-equivalent: `--round.deadline 30`, `FEDGPT2_ROUND__DEADLINE=30` and
+default `auto` depends on the model and on other settings; a run lists its values and their reasons in `choices.txt`.
+These three are equivalent: `--round.deadline 30`, `FEDGPT2_ROUND__DEADLINE=30` and
 
     [round]
     deadline = 30
@@ -49,21 +44,6 @@ equivalent: `--round.deadline 30`, `FEDGPT2_ROUND__DEADLINE=30` and
 Separate several values by spaces on the command line and in the environment. In TOML, write a list:
 `axons = [8091, 8092]`, or `addresses` under `[axons]`. An on/off flag needs no value. Programs may share one file,
 because each ignores the settings of the others.
-"""
-
-_AUTOMATIC = f"""\
-## Automatic values
-
-Some defaults depend on the model and on other settings. For example, LoRA gets a higher learning rate than full
-fine-tuning. When one of your flags changes such a default, a new run prints the value and the reason at its start.
-
-To look up a value, find the setting below and take the first row whose condition holds. The conditions use these terms:
-
-- A run **fine-tunes** if `--model.init` is set. Otherwise it **trains from scratch**.
-- **Width** is the model's hidden size. A model is **large** if its width is at least 768, that of GPT-2 small.
-- Miners are **remote** if `--axons` names another machine or the run is on a subnet. Invited miners do not count here.
-- **Schedules count tokens** unless you set `--data.windows` without `--tokens` or `--epochs`. Then they count rounds.
-- **A published recipe applies** if {PUBLISHED.text}.
 """
 
 _PYTHON = """\
@@ -128,25 +108,7 @@ def settings() -> str:
             also += f" Other defaults: {', '.join(f'`{flag.name} {flag.shown_default}`' for flag in other)}."
         lines += [textwrap.fill(also, 120), ""] if also else []
         listed |= {(flag.key, flag.help): flag for flag in new}
-    lines.append(_AUTOMATIC)
-    for key in sorted({key for row in TABLE for key in row.values}):
-        lines += _automatic_values(key)
     return "\n".join(lines)
-
-
-def _automatic_values(key: str) -> list[str]:
-    """Return the section of one setting: the rows of the table of defaults that can decide it, in their order."""
-    rows = [row for row in TABLE if key in row.values]
-    lines = [f"### `--{key}`", "", "| when | value | why |", "|---|---|---|"]
-    for row in rows:
-        value = row.values[key]
-        shown = value.text if isinstance(value, Formula) else f"`{value}`"
-        when = "always" if rows[0].condition is ALWAYS else row.condition.text
-        lines.append(f"| {when} | {shown} | {row.cause} |")
-    if rows[-1].condition is not ALWAYS:  # only simulations change these settings
-        usual = plain(attrgetter(key)(SimulationConfig()))
-        lines.append(f"| any other simulation | `{usual}` | |")
-    return [*lines, ""]
 
 
 def _shared(flag: Flag, flags: tuple[Flag, ...], listed: dict[tuple[str, str], Flag]) -> str:
@@ -192,7 +154,12 @@ def _members(node: ast.ClassDef) -> Iterator[str]:
 def _row(flag: Flag) -> str:
     note = f". {flag.note.removesuffix('.')}" if flag.note else ""
     note = re.sub(r"\b[\w-]+\.md\b", r"[\g<0>](\g<0>)", note)
-    return f"| {_name(flag)} | {flag.shown_default} | {flag.help}{_range(flag)}{note} |".replace("\n", " ")
+    return f"| {_name(flag)} | {_default(flag)} | {flag.help}{_range(flag)}{note} |".replace("\n", " ")
+
+
+def _default(flag: Flag) -> str:
+    """Return nothing for an empty default, since some settings take the word "none" too."""
+    return "" if flag.default in ("", ()) else flag.shown_default
 
 
 def _name(flag: Flag) -> str:

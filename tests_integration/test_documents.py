@@ -1,4 +1,4 @@
-"""Every command of the tutorial and the guides runs, on machines with a home directory of their own."""
+"""Every command of the guides runs, on machines with a home directory of their own."""
 
 import os
 import re
@@ -21,7 +21,7 @@ from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sample import SampleSource
 
 PAGES = ("../README", "run-a-validator", "run-a-miner", "simulation", "extend", "followers", "pay", "conversations")
-COMPLETE = ("tutorial", "write-a-miner")  # pages whose commands have all their settings
+COMPLETE = ("index", "write-a-miner")  # pages whose commands have all their settings
 SMALL = {  # settings that the commands of the guides leave out
     "FEDGPT2_DEVICE": "cpu",
     "FEDGPT2_DATA__SOURCE": "sample",
@@ -29,6 +29,7 @@ SMALL = {  # settings that the commands of the guides leave out
     "FEDGPT2_ROUNDS": "3",
 }
 WORDS = {
+    "make test": "",
     "--tokens 2.5B": "--rounds 3",
     "--nproc-per-node 8": "--nproc-per-node 2",
     "192.168.0.7": "127.0.0.1",
@@ -37,7 +38,7 @@ WORDS = {
 }
 LOOPBACK = {f"FEDGPT2_{group}__HOST": "127.0.0.1" for group in ("VALIDATOR", "FOLLOWERS")}  # not for other machines
 READY = ("listening on", ": connected", "looking for", "joins with")  # printed by programs that have started
-ENOUGH = 100_000  # characters of text, as the tutorial says
+ENOUGH = 100_000  # characters of text, as the first page says
 
 
 class Machines:

@@ -11,7 +11,7 @@ from fedgpt2.config.flags import flags_of
 from tests.support.documents import ROOT
 from tests.support.sum_conversations import write_conversations
 
-GUIDES = ("README.md", *(f"docs/{name}.md" for name in ("tutorial", "fine-tune", "lora", "join", "conversations")))
+GUIDES = ("README.md", *(f"docs/{name}.md" for name in ("index", "fine-tune", "lora", "join", "conversations")))
 
 
 def test_each_command_is_in_a_section_and_shows_only_flags_that_it_has():

@@ -24,7 +24,7 @@ def pages(uneven_pages):
 
 
 def by_the_book(seed: bytes, pool_pages: int, windows: Callable[[int], int], n: int) -> list[tuple[int, int]]:
-    """The draw as docs/data-scheme.md states it."""
+    """The draw as spec/data.md states it."""
     found: list[tuple[int, int]] = []
     i = 0
     while len(found) < n:

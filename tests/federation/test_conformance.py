@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
+PAGES = ("docs/protocol.md", "docs/data-scheme.md", "spec/data.md", "spec/weights.md", "spec/checks.md")
 
 
 def anchors(path):
@@ -33,7 +34,7 @@ def test_the_miner_of_the_package_passes(federation):
     checks.remove(offers)
     assert 0 < sum("(optional)" in line for line in checks) < len(checks) / 4
     sections = {line.rpartition(" (")[2].removesuffix(")") for line in checks}
-    assert sections <= anchors("docs/protocol.md") | anchors("docs/data-scheme.md")
+    assert sections <= {anchor for page in PAGES for anchor in anchors(page)}
 
 
 @pytest.mark.slow

@@ -15,7 +15,9 @@ from tests.support.documents import ROOT, blocks
 from tests.support.records import miner_record, round_record
 
 PAGES = sorted((ROOT / "docs").glob("*.md"))
-OUTSIDE_THE_SITE = sorted([*ROOT.glob("*.md"), *(ROOT / "studies").glob("*.md"), *(ROOT / "benchmarks").glob("*.md")])
+OUTSIDE_THE_SITE = sorted(
+    page for name in (".", "spec", "studies", "benchmarks") for page in (ROOT / name).glob("*.md")
+)
 
 
 @pytest.mark.parametrize("page", [ROOT / "README.md", *PAGES], ids=lambda page: page.stem)
@@ -28,7 +30,7 @@ def test_every_command_has_flags_that_exist(page: Path) -> None:
 
 
 def test_the_commands_of_a_page_are_found() -> None:
-    found = [words[0] for block in blocks(ROOT / "docs" / "tutorial.md") for words in block.commands()]
+    found = [words[0] for block in blocks(ROOT / "docs" / "run-a-miner.md") for words in block.commands()]
     assert {"miner", "validator"} <= set(found)
 
 
@@ -49,7 +51,7 @@ def test_every_metric_is_described() -> None:
     history.add(round_record(1, [miner_record("a", rating=25.0, pay=1.0)], val_loss=9.0))
     text = (exposition(history) + generate_latest(MinerMetrics().registry)).decode()
     known = {line.split()[2] for line in text.splitlines() if line.startswith("# TYPE ")}
-    described = re.findall(r"^\| `(fedgpt2_\w+)`", (ROOT / "docs" / "metrics.md").read_text(), re.MULTILINE)
+    described = re.findall(r"^\| `(fedgpt2_\w+)`", (ROOT / "docs" / "deploy.md").read_text(), re.MULTILINE)
     assert sorted(described) == sorted(name for name in known if not name.endswith("_created"))
 
 
@@ -64,8 +66,8 @@ def test_every_link_has_a_target(page: Path) -> None:
             assert anchor in {re.sub(r"[^\w -]", "", each).lower().replace(" ", "-") for each in headings}, name
 
 
-def test_the_pages_that_the_code_names_exist() -> None:
-    sources = [path for folder in ("src", "benchmarks", "studies") for path in (ROOT / folder).rglob("*.py")]
-    named = {name for path in sources for name in re.findall(r"\b(?:docs|studies)/[\w-]+\.md", path.read_text())}
+def test_the_pages_that_the_code_and_the_manual_name_exist() -> None:
+    sources = [*PAGES, *(path for folder in ("src", "benchmarks", "studies") for path in (ROOT / folder).rglob("*.py"))]
+    named = {name for path in sources for name in re.findall(r"\b(?:docs|spec|studies)/[\w-]+\.md", path.read_text())}
     assert len(named) > 10
     assert [name for name in named if not (ROOT / name).is_file()] == []

@@ -19,7 +19,7 @@ def order(**entry):
 def test_golden_bytes():
     named = order(windows=((0, 3), (1,)), blobs=[])
     assert GOLDEN in encode(named).decode()
-    assert GOLDEN in (Path(__file__).parents[2] / "docs" / "protocol.md").read_text()
+    assert GOLDEN in (Path(__file__).parents[2] / "spec" / "streaming.md").read_text()
     ahead = named.ahead
     assert (ahead.round, ahead.parent, ahead.n_windows, ahead.ahead) == (ORDER.round + 1, ORDER.parent, 3, None)
     assert (ahead.assignment.pages, ahead.assignment.slot) == ((5, 2), ORDER.assignment.slot)

@@ -1,4 +1,4 @@
-"""The messages between leader and followers: their bytes, and that docs/protocol-followers.md states every field."""
+"""The messages between leader and followers: their bytes, and that spec/followers.md states every field."""
 
 import re
 from pathlib import Path
@@ -15,7 +15,7 @@ from fedgpt2.protocol.messages import BlobRef, Envelope, Info, decode, encode
 
 from .test_golden_protocol import OTHER, SIGNER, hex_of
 
-TEXT = (Path(__file__).parents[2] / "docs" / "protocol-followers.md").read_text(encoding="utf-8")
+TEXT = (Path(__file__).parents[2] / "spec" / "followers.md").read_text(encoding="utf-8")
 RUN = {"run_id": hex_of("run"), "sender": SIGNER}
 JSON, FP32 = (BlobRef(digest=hex_of(name), length=421, codec=name) for name in ("json", "fp32"))
 SIGNED = Envelope(kind="order", payload="{}", signer=SIGNER, signature="0" * 128)

@@ -46,7 +46,7 @@ async def test_the_miner_of_the_package_passes(checks, precision):
     made = await checks(precision)
     assert [check for check in made if not check.passed] == []
     assert sum(check.rule.startswith("The exact check") for check in made) == 2
-    assert {check.section for check in made} <= anchors("docs/protocol.md")
+    assert {check.section for check in made} <= anchors("docs/protocol.md") | anchors("spec/checks.md")
 
 
 async def test_a_miner_without_states_passes_with_a_remark(checks, monkeypatch, capsys):

@@ -36,6 +36,7 @@ from fedgpt2.miner.site.consent import site_wallet
 from fedgpt2.network.link import client
 from fedgpt2.protocol.messages import MANIFEST_CODEC, PAGE_CODEC
 from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.reporting.observe.view import RunView
 from fedgpt2.settings import part_of
 from fedgpt2.system import machine as identity
 from fedgpt2.system.launch.local_miners import free_ports
@@ -279,6 +280,7 @@ class Machine(Observer):
         self.times = []  # at which the `records` were committed
         self.best_losses = []  # pairs of a time and the validation loss of the weights that it would export
         self.lines = []
+        self.view = RunView()  # what its screen would show
         self.costs = Costs()
         self.is_cold = True  # whether its program has yet to compute a gradient
         self.link = asyncio.get_running_loop().create_future()  # that it has printed for friends
@@ -299,7 +301,15 @@ class Machine(Observer):
     def announce(self, line):
         self.notice(line)
 
+    def started(self, start):
+        self.view = RunView()
+        self.view.started(start)
+
+    def finished(self, end):
+        self.view.finished(end)
+
     def round_done(self, record):
+        self.view.round_done(record)
         self.records.append(record)
         self.times.append(self.world.now)
         orders = [f"{each.hotkey[1:4]}:{each.tokens}{'' if each.admitted else '!'}" for each in record.miners]

@@ -72,7 +72,7 @@ def test_a_group_makes_up_for_what_it_learns_less_from_each_token(run, typed, re
     trained = sum(record.progress for record in stored.records())
     assert stored.finished
     assert trained > 1.05 * stored.facts["settings"]["tokens"]
-    assert any(f"took {trained:,} tokens" in line for line in host.lines)
+    assert f"took {trained:,} tokens" in host.view.state
     assert not [*invariants.safety(host, 6)]
 
 

@@ -180,7 +180,7 @@ class EvaluateSettings:
     tasks: str = setting(
         "",
         "tasks of lm-evaluation-harness to score instead, such as lambada_openai,hellaswag",
-        note="`NAME=FILE` reads a task's examples from a local file. See models.md.",
+        note="`NAME=FILE` reads a task's examples from a local file. See judge.md.",
         common=True,
     )
     limit: int = setting(0, "number of --answers, or of examples in each of the --tasks; 0: all", common=True, least=0)

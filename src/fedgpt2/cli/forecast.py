@@ -76,8 +76,8 @@ def _lines(found: Forecast, adapted: Forecast | None) -> Iterator[str]:
     algorithm = "synchronous data parallelism" if found.way == GRADIENTS else "Streaming DiLoCo"
     yield f"algorithm: {algorithm} ({found.way})"
     yield (
-        f"with --tokens {count(found.group_tokens)}, the group should reach the loss that one machine has after "
-        f"{count(found.tokens)} tokens"
+        f"the group needs about {count(found.group_tokens)} tokens for the loss that one machine has after "
+        f"{count(found.tokens)}"
     )
     if found.hours_of_checks:
         yield f"exact checks take {found.hours_of_checks / found.hours:.1%} of that time"
@@ -101,4 +101,4 @@ def _lines(found: Forecast, adapted: Forecast | None) -> Iterator[str]:
         yield "without LoRA, one machine alone needs much less memory than a group (docs/gpus.md#training-alone)"
     if adapted:
         yield _with_lora(adapted)
-    yield "This is an estimate from scaling laws that were fitted to much smaller models (docs/planning.md)."
+    yield "This is an estimate from scaling laws that were fitted to much smaller models (docs/join.md)."

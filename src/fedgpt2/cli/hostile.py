@@ -16,7 +16,7 @@ class HostileConfig(MinerConfig):
     """Settings of a hostile miner."""
 
     attack: tuple[str, ...] = setting(
-        CYCLE, "attacks to send in turn: names from docs/simulation.md, or package.module:function", common=True
+        CYCLE, "attacks to send in turn: names from studies/attacks.md, or package.module:function", common=True
     )
 
 

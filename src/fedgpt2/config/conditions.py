@@ -19,6 +19,7 @@ from fedgpt2.settings import Auto
 
 RunConfig = ValidatorConfig | SimulationConfig
 Value = int | float | str
+Formula = Callable[[RunConfig], Value]  # a value that follows from other settings
 
 C = TypeVar("C", bound=RunConfig)
 
@@ -27,25 +28,12 @@ _OPEN_AT_ZERO = ("optimizer.lr", "optimizer.batch")  # a typed 0 leaves these to
 
 @dataclass(frozen=True)
 class Condition:
-    """A test of the settings, with its words for docs/settings.md. `a & b` holds if both do."""
+    """A test of the settings. `a & b` holds if both do."""
 
-    text: str
     holds: Callable[[RunConfig], bool]
 
     def __and__(self, other: "Condition") -> "Condition":
-        return Condition(f"{self.text} and {other.text}", lambda config: self.holds(config) and other.holds(config))
-
-    def called(self, text: str) -> "Condition":
-        """Return the same test with shorter words."""
-        return Condition(text, self.holds)
-
-
-@dataclass(frozen=True)
-class Formula:
-    """A value that follows from other settings, with its words for docs/settings.md."""
-
-    text: str
-    value: Callable[[RunConfig], Value]
+        return Condition(lambda config: self.holds(config) and other.holds(config))
 
 
 @dataclass(frozen=True)
@@ -77,7 +65,7 @@ def fill(config: C, rows: Iterable[Default]) -> tuple[C, dict[str, Default]]:
 
 
 def _value(entry: Value | Formula, config: RunConfig) -> Value:
-    return entry.value(config) if isinstance(entry, Formula) else entry
+    return entry(config) if callable(entry) else entry
 
 
 # --- The conditions on which defaults depend. `config.defaults` has the table that uses them.
@@ -87,14 +75,12 @@ _SHARED_PARAMETERS = 10_000_000  # a smaller model crosses a socket within some 
 
 def equals(key: str, *values: str) -> Condition:
     """Return the condition that the setting `key` has one of `values`."""
-    names = " or ".join(f"`{value}`" for value in values)
-    return Condition(f"`--{key}` is {names}", lambda config: attrgetter(key)(config) in values)
+    return Condition(lambda config: attrgetter(key)(config) in values)
 
 
 def not_given(*keys: str) -> Condition:
     """Return the condition that none of these settings has a value yet."""
-    text = " and ".join(f"`--{key}` is not set" for key in keys)
-    return Condition(text, lambda config: all(is_open(config, key) for key in keys))
+    return Condition(lambda config: all(is_open(config, key) for key in keys))
 
 
 def is_protected(config: RunConfig) -> bool:
@@ -187,36 +173,33 @@ def _is_mostly_embedding(config: RunConfig) -> bool:
     return spec.count("embedding") > 0.75 * spec.parameters
 
 
-ALWAYS = Condition("otherwise", lambda _: True)
+ALWAYS = Condition(lambda _: True)
 
-ON_CPU = Condition("the device is a CPU", lambda config: config.device == "cpu")
-ON_SUBNET = Condition("the run is on a subnet", _on_subnet)
-REMOTE = Condition("miners are remote", _is_remote)
-STRANGERS = Condition("the run is on a subnet, or has remote miners and invites nobody", _pays_strangers)
-REMOTE_SITES = Condition("the run has sites, and they are remote or invited", _has_remote_sites)
-PROTECTED = Condition("the run has sites, and `--privacy.epsilon` is not `off`", is_protected)
-ONLY_INVITED = Condition("all miners join by invitation", _only_invites)
-UNFOLLOWED = Condition("`--followers.port` is not set", _has_no_followers)
-SIMULATED = Condition("the run is a simulation", lambda config: isinstance(config, SimulationConfig))
-EMULATED = Condition("`--emulate.speed` is set", _is_emulated)
+ON_CPU = Condition(lambda config: config.device == "cpu")
+ON_SUBNET = Condition(_on_subnet)
+REMOTE = Condition(_is_remote)
+STRANGERS = Condition(_pays_strangers)
+REMOTE_SITES = Condition(_has_remote_sites)
+PROTECTED = Condition(is_protected)
+ONLY_INVITED = Condition(_only_invites)
+UNFOLLOWED = Condition(_has_no_followers)
+SIMULATED = Condition(lambda config: isinstance(config, SimulationConfig))
+EMULATED = Condition(_is_emulated)
 
-LARGE = Condition("the model is large", lambda config: config.model.shape.n_embd >= PRESETS["small"].n_embd)
-MOSTLY_EMBEDDING = Condition("the embedding has over three quarters of the parameters", _is_mostly_embedding)
-FROM_SCRATCH = Condition("the run trains from scratch", lambda config: not config.model.init)
-TUNING = Condition("the run fine-tunes", lambda config: bool(config.model.init))
-LORA = (TUNING & Condition("", lambda config: bool(config.model.shape.lora))).called("the run fine-tunes with LoRA")
-UNTUNED = (TUNING & Condition("", lambda config: config.model.shape.architecture == "transformers")).called(
-    "the model is no GPT-2, Llama, Mistral, Qwen 2 to 3, Gemma 1 to 3, Phi-3 or SmolLM"
-)
-_SCALE_SHAPE = Condition("the preset is `scale`", lambda config: config.model.shape == PRESETS["scale"])
-SCALE = (FROM_SCRATCH & _SCALE_SHAPE).called(_SCALE_SHAPE.text)
+LARGE = Condition(lambda config: config.model.shape.n_embd >= PRESETS["small"].n_embd)
+MOSTLY_EMBEDDING = Condition(_is_mostly_embedding)
+FROM_SCRATCH = Condition(lambda config: not config.model.init)
+TUNING = Condition(lambda config: bool(config.model.init))
+LORA = TUNING & Condition(lambda config: bool(config.model.shape.lora))
+UNTUNED = TUNING & Condition(lambda config: config.model.shape.architecture == "transformers")
+_SCALE_SHAPE = Condition(lambda config: config.model.shape == PRESETS["scale"])
+SCALE = FROM_SCRATCH & _SCALE_SHAPE
 
-FIXED_ORDERS = Condition("`--data.windows` is set", _has_fixed_orders)
-PLANNED_ORDERS = Condition("`--data.windows` is not set", lambda config: not _has_fixed_orders(config))
-COULD_STREAM = Condition("no setting rules out streaming", lambda config: streaming_obstacle(config) is None)
-REMOTE_STREAMING = Condition("remote miners may use Streaming DiLoCo", _expects_streaming)
-TOKENS_GIVEN = Condition("`--tokens` or `--epochs` is set", lambda config: bool(config.tokens or config.epochs))
-BY_TOKENS = Condition("schedules count tokens", _counts_tokens)
+FIXED_ORDERS = Condition(_has_fixed_orders)
+PLANNED_ORDERS = Condition(lambda config: not _has_fixed_orders(config))
+COULD_STREAM = Condition(lambda config: streaming_obstacle(config) is None)
+REMOTE_STREAMING = Condition(_expects_streaming)
+TOKENS_GIVEN = Condition(lambda config: bool(config.tokens or config.epochs))
+BY_TOKENS = Condition(_counts_tokens)
 
-PUBLISHED = LARGE & FROM_SCRATCH & equals("optimizer.name", "muon", "adamw")
-RECIPE = PUBLISHED.called("a published recipe applies")  # one for GPT-2 small
+RECIPE = LARGE & FROM_SCRATCH & equals("optimizer.name", "muon", "adamw")  # a published one for GPT-2 small applies

@@ -84,7 +84,6 @@ class Data(DataSource):
     windows: int = setting(
         auto(8),
         "sequences per miner and round; auto or 0: chosen from each miner's speed",
-        note="See planning.md.",
         least=0,
     )
     span: int = setting(

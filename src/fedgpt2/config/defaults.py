@@ -1,12 +1,12 @@
 """The defaults that depend on other settings: one table, with the cause of each value.
 
 A setting whose default is `auto(value)` gets its value from the first row that fits, unless the user
-has given one. docs/settings.md shows it by setting. A run stores the values that it got, and keeps them when it is
-resumed.
+has given one. A run stores the values that it got, lists them in choices.txt, and keeps them when it is resumed.
 """
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from operator import attrgetter
 from typing import TypeVar
 
@@ -81,6 +81,7 @@ def _by_width(rate: float, config: RunConfig) -> float:
 
 
 def _lora_rate(config: RunConfig) -> float:
+    """See Schulman et al., "LoRA Without Regret", 2025, https://thinkingmachines.ai/blog/lora/; it suits any rank."""
     width = config.model.shape.n_embd
     return 1.2e-3 * min(max(width, 192), _SMALL.n_embd) / width
 
@@ -99,7 +100,7 @@ def _warmup(steps: int) -> dict[str, Value | Formula]:
 
     return {
         "optimizer.warmup": 2 * steps,
-        "optimizer.warmup_tokens": Formula(f"{steps} * `--optimizer.batch` / 2", tokens),
+        "optimizer.warmup_tokens": tokens,
     }
 
 
@@ -117,45 +118,23 @@ def _simulated(key: str, cause: str) -> Default:
     """Return the row for a default of `SimulationConfig`. A group that a program has built keeps that of its class."""
     value = attrgetter(key)
     usual = plain(value(SimulationConfig()))
-    unchanged = Condition("", lambda config: bool(value(config) == usual))
-    return Default({key: usual}, (SIMULATED & unchanged).called(SIMULATED.text), cause)
+    unchanged = Condition(lambda config: bool(value(config) == usual))
+    return Default({key: usual}, SIMULATED & unchanged, cause)
 
 
-_BATCH = Formula(
-    "1,048,576; for models below GPT-2 small, scaled by layers * width², but at least 4,096", _useful_batch
-)
-_TUNING_BATCH = Formula("as in the next row, but at most 32,768", lambda config: min(_useful_batch(config), 1 << 15))
-_TUNING_RATE = Formula("1.2e-4 * 768 / width", lambda config: _by_width(1.2e-4, config))  # studies/optimizers.md
-# Schulman et al., "LoRA Without Regret", 2025, https://thinkingmachines.ai/blog/lora/; with alpha 32, for any rank
-_LORA_RATE = Formula("1.2e-3 for widths of 192 to 768; beyond them, inversely proportional to the width", _lora_rate)
-_LORA_MUON_RATE = Formula(  # studies/optimizers.md
-    "five times that of the next row; beyond 6 layers, times the fourth root of 6 / layers", _lora_muon_rate
-)
-_TUNING_WINDOW = Formula(
-    "128, or the context length if that is shorter", lambda config: min(128, config.model.shape.block_size)
-)
-_ALL_SLOTS = Formula("`--data.max_slots`", lambda config: config.data.max_slots)
-_WHOLE_BATCH = Formula("`--optimizer.batch`", lambda config: config.optimizer.batch)
 _FEWER_BYTES = "4-bit values take an eighth of the bytes of fp32"
 
-_NO_PROFILE = equals("codec.profile", "").called("`--codec.profile` is not set")
+_NO_PROFILE = equals("codec.profile", "")
 _EXACT_WEIGHTS = equals("codec.state", "fp32")
-_NO_CODEC = (_NO_PROFILE & not_given("codec.gradient", "codec.update") & _EXACT_WEIGHTS).called("no codec is set")
-_FREE_WARMUP = not_given("optimizer.warmup", "optimizer.warmup_tokens").called("no warm-up is set")
-_OWN_OPTIMIZER = Condition(
-    "`--optimizer.name` is not set, or is `muon_whitened`",
-    lambda config: is_open(config, "optimizer.name") or config.optimizer.name == "muon_whitened",
-)
-_OWN_RATE = (not_given("optimizer.lr") & COULD_STREAM & UNFOLLOWED).called(
-    "`--optimizer.lr` and `--followers.port` are not set, and no setting rules out Streaming DiLoCo"
-)
-_NO_FIRST_BATCH = Condition("`--optimizer.first_batch` is 0", lambda config: not config.optimizer.first_batch)
+_NO_CODEC = _NO_PROFILE & not_given("codec.gradient", "codec.update") & _EXACT_WEIGHTS
+_FREE_WARMUP = not_given("optimizer.warmup", "optimizer.warmup_tokens")
+_OWN_OPTIMIZER = Condition(lambda config: is_open(config, "optimizer.name") or config.optimizer.name == "muon_whitened")
+_OWN_RATE = not_given("optimizer.lr") & COULD_STREAM & UNFOLLOWED
+_NO_FIRST_BATCH = Condition(lambda config: not config.optimizer.first_batch)
 _VERIFIED = equals("ranking.rule", "verified")
 _ADAMW = equals("optimizer.name", "adamw")
-_USUAL_EPS = Condition("`--optimizer.eps` is unchanged", lambda config: config.optimizer.eps == Optimizer().eps)
-_NOTHING_FOR_ADAMW = (not_given("optimizer.lr", "optimizer.beta2") & _USUAL_EPS).called(
-    "`--optimizer.lr`, `--optimizer.beta2` and `--optimizer.eps` are not set"
-)
+_USUAL_EPS = Condition(lambda config: config.optimizer.eps == Optimizer().eps)
+_NOTHING_FOR_ADAMW = not_given("optimizer.lr", "optimizer.beta2") & _USUAL_EPS
 _WHITENED = equals("optimizer.name", "muon_whitened")
 
 _LINKS = (  # these rows need no model, so they are known before it is loaded
@@ -190,7 +169,11 @@ _SCALE_MODEL = (  # studies/optimizers.md has the values that were tried
         SCALE,
         "measured best for a run of 3.7M tokens",
     ),
-    Default({"optimizer.first_batch": _WHOLE_BATCH}, SCALE, "a constant batch size keeps experiments comparable"),
+    Default(
+        {"optimizer.first_batch": attrgetter("optimizer.batch")},
+        SCALE,
+        "a constant batch size keeps experiments comparable",
+    ),
     Default(
         {"optimizer.warmup": 0, "optimizer.warmup_tokens": 80_000},
         SCALE & _FREE_WARMUP,
@@ -206,8 +189,8 @@ _SIMULATION = (
     Default({"rounds": 0}, SIMULATED & TOKENS_GIVEN, "the token budget ends the run"),
     Default(
         {
-            "data.windows": Formula("the global batch in sequences, divided by `--miners`", _share_of_batch),
-            "data.max_slots": Formula("`--miners`", _miners),
+            "data.windows": _share_of_batch,
+            "data.max_slots": _miners,
         },
         SIMULATED & SCALE,
         "the miners split one global batch and one data set, so their number does not affect training",
@@ -242,7 +225,7 @@ TABLE: Sequence[Default] = (
     Default({"data.loss": "assistant"}, ALWAYS, "a model should learn to answer, not to ask"),
     Default({"data.windows": 0, "data.max_pages": 0}, ALWAYS, "0 lets each miner's batch size follow its speed"),
     Default(
-        {"data.seq_len": _TUNING_WINDOW},
+        {"data.seq_len": lambda config: min(128, config.model.shape.block_size)},
         TUNING & ON_CPU & PLANNED_ORDERS,
         "long sequences are slow on a CPU; conversations still get the length that they need",
     ),
@@ -277,9 +260,15 @@ TABLE: Sequence[Default] = (
         "LoRA learns less from large batches",
     ),
     Default({"optimizer.critical_batch": 0}, ALWAYS, "the batch size is small, or you have set it"),
-    Default({"optimizer.batch": _TUNING_BATCH}, TUNING, "nanoGPT's batch size for fine-tuning"),
     Default(
-        {"optimizer.batch": _BATCH}, ALWAYS, "twice GPT-2 small's published batch size; larger batches gain little"
+        {"optimizer.batch": lambda config: min(_useful_batch(config), 1 << 15)},
+        TUNING,
+        "nanoGPT's batch size for fine-tuning",
+    ),
+    Default(
+        {"optimizer.batch": _useful_batch},
+        ALWAYS,
+        "twice GPT-2 small's published batch size; larger batches gain little",
     ),
     # the optimizer
     Default({"optimizer.name": "muon"}, LORA & _NOTHING_FOR_ADAMW, "adapters learn from fewer tokens with it"),
@@ -291,13 +280,13 @@ TABLE: Sequence[Default] = (
         {"optimizer.name": "muon_whitened"}, ALWAYS, "whitening speeds up the training of a small model's embedding"
     ),
     Default(
-        {"optimizer.lr": _LORA_MUON_RATE},
+        {"optimizer.lr": _lora_muon_rate},
         LORA & equals("optimizer.name", *MUONS),
         "Muon tolerates larger steps of the adapters than AdamW",
     ),
-    Default({"optimizer.lr": _LORA_RATE}, LORA, "LoRA needs ten times the learning rate of full fine-tuning"),
+    Default({"optimizer.lr": _lora_rate}, LORA, "LoRA needs ten times the learning rate of full fine-tuning"),
     Default({"optimizer.lr": 2e-5}, UNTUNED, "TRL's learning rate; GPT-2's makes some models diverge"),
-    Default({"optimizer.lr": _TUNING_RATE}, TUNING, "the best learning rate measured for fine-tuning"),
+    Default({"optimizer.lr": partial(_by_width, 1.2e-4)}, TUNING, "the best learning rate measured for fine-tuning"),
     Default(
         {"optimizer.lr": 0.0},
         RECIPE,
@@ -342,7 +331,7 @@ TABLE: Sequence[Default] = (
     Default({"run.check_budget": CHECK_BUDGET}, ALWAYS, "checking must not take what the friends add"),
     Default({"ranking.rule": "verified"}, ALWAYS, "pay follows the audited tokens"),
     Default({"ranking.audits": 4}, equals("ranking.rule", "off"), "nobody is paid, so not every miner needs an audit"),
-    Default({"ranking.audits": _ALL_SLOTS}, ALWAYS, "every miner is audited"),
+    Default({"ranking.audits": attrgetter("data.max_slots")}, ALWAYS, "every miner is audited"),
     Default({"ranking.tokens": 0}, ALWAYS, "0 lets the size of audits follow the miners' batch sizes"),
     Default({"ranking.period": 1000}, ALWAYS, "the more unpaid credit a miner has, the rarer its checks can be"),
     Default({"ranking.memory": 20}, ALWAYS, "enough rounds to tell whether a miner harms the model"),

@@ -20,7 +20,7 @@ class Round(Settings):
         600.0,
         "seconds that miners have to deliver their gradients, transfers included",
         common=True,
-        note="A round may end earlier: see planning.md.",
+        note="A round may end earlier.",
         least=0.1,
     )
     quorum: float = setting(
@@ -39,7 +39,7 @@ class Round(Settings):
     streaming: str = setting(
         auto("planned"),
         "use Streaming DiLoCo: planned (when it is estimated to be faster), on or off",
-        note="See streaming.md.",
+        note="See architecture.md.",
     )
 
 
@@ -155,7 +155,7 @@ class Optimizer(Settings):
         auto(0.0),
         "peak learning rate; auto: chosen from the model's width, the batch size and --model.init",
         common=True,
-        note="See [automatic values](#automatic-values).",
+        note="See fine-tune.md.",
         least=0,
     )
     min_lr_factor: float = setting(auto(0.1), "learning rate after the decay, as a fraction of `lr`", least=0)
@@ -215,7 +215,7 @@ class Optimizer(Settings):
     decay: str = setting(
         auto("cosine"),
         "shape of the learning rate's decay: level or cosine",
-        note="`level` holds the rate for half of the run, and then lowers it in a line. See planning.md.",
+        note="`level` holds the rate for half of the run, and then lowers it in a line. See fine-tune.md.",
     )
 
 
@@ -225,7 +225,7 @@ class Aggregation(Settings):
 
     rule: str = setting(
         "default",
-        "aggregation rule: default, mean, another of docs/aggregation.md, or package.module:object",
+        "aggregation rule: default, mean, another of studies/aggregation.md, or package.module:object",
         common=True,
         note="`default` is the mean of the clipped gradients, weighted by verified tokens. Under `mean`, one hostile "
         "miner controls the result.",

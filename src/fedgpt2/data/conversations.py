@@ -20,7 +20,7 @@ from fedgpt2.model.chat.transcript import Omission, Transcript, transcribe
 
 # --- Find conversations that share an exchange, so that no validation answer is trained on in another record. No I/O.
 # Data sets often have a dialogue once for each of its turns, or a question with several system messages.
-# docs/data-scheme.md defines the rule.
+# spec/data.md defines the rule.
 
 _MIN_CHARACTERS = 80  # a shorter exchange within a longer conversation is a phrase, such as a greeting
 _MAX_RELATIVES = 64  # an exchange in more conversations, or in a quarter of all, will also be in fresh data

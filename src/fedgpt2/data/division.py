@@ -1,4 +1,4 @@
-"""Divide the documents of a spool into pools and pages, as docs/data-scheme.md defines it."""
+"""Divide the documents of a spool into pools and pages, as spec/data.md defines it."""
 
 import os
 import re
@@ -25,7 +25,7 @@ from fedgpt2.data.sides import HELD_OUT_SHARE, Keys, Seen, Sides, SplitRule, dra
 from fedgpt2.data.spool import ENTRY, SPANS, START, Entries, Spool
 from fedgpt2.errors import TooSmallError
 
-# --- Choose what is held out of a data set with conversations, as docs/data-scheme.md defines it.
+# --- Choose what is held out of a data set with conversations, as spec/data.md defines it.
 
 HELD_OUT_BYTES = (16 << 10, 4 << 20)  # the least, which is also the size of a short book, and the most
 HELD_OUT_PART = 10  # one in so many bytes or conversations

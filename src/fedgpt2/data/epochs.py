@@ -1,4 +1,4 @@
-"""The training sequences of data scheme 4, and their order in each epoch. docs/data-scheme.md defines both.
+"""The training sequences of data scheme 4, and their order in each epoch. spec/data.md defines both.
 
 The pages for training are divided into shuffle buffers. A data set of up to some tens of megabytes is one buffer, and
 an epoch is then a permutation of all its sequences, as with PyTorch's `DataLoader(shuffle=True)`. Of a larger one, each

@@ -395,7 +395,7 @@ def _batch(rows: list[list[Example]], room: int, padding: int) -> Batch:
 
 # --- Choose the sequence length for a set of conversations, and pack them into sequences. No tokens, only their
 # numbers.
-# A row is a sequence of `seq_len` + 1 tokens. docs/data-scheme.md defines the order and the packing.
+# A row is a sequence of `seq_len` + 1 tokens. spec/data.md defines the order and the packing.
 
 Lengths = NDArray[np.int64]  # tokens of each conversation, [n]
 

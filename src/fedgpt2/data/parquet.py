@@ -173,7 +173,7 @@ class Place:
 class ParquetSource:
     """Row groups of parquet files as pages.
 
-    With more than 64 files, only four footers are read at first. docs/data-scheme.md defines how many row groups the
+    With more than 64 files, only four footers are read at first. spec/data.md defines how many row groups the
     other files are assumed to have, and which pages are held out. If a file has fewer, the missing pages are empty.
     """
 

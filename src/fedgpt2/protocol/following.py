@@ -1,4 +1,4 @@
-"""The messages between the validators of one run; docs/protocol-followers.md has the routes.
+"""The messages between the validators of one run; spec/followers.md has the routes.
 
 A statement is a short message that the leader signs. It names by their digests the larger data that belongs to it, so
 that a statement and these blobs prove to anyone what the leader did.

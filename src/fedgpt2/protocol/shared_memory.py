@@ -1,4 +1,4 @@
-"""The messages by which a validator and a miner on one machine share memory. docs/protocol.md defines them.
+"""The messages by which a validator and a miner on one machine share memory. spec/connections.md defines them.
 
 They travel only over a Unix socket between processes of one user. A message with a `body` comes with the descriptor of
 the segment that holds it. None of them replaces a signed message.

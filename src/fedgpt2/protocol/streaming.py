@@ -1,4 +1,4 @@
-"""What an order for streaming local steps says, and the names of the codecs of fragments. docs/protocol.md has both."""
+"""What an order for streaming local steps says, and the names of the codecs of fragments. See spec/streaming.md."""
 
 import re
 from dataclasses import dataclass

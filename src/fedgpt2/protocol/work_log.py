@@ -1,4 +1,4 @@
-"""The work log: what an order asks of it, and its bytes. docs/protocol.md defines both.
+"""The work log: what an order asks of it, and its bytes. spec/checks.md defines both.
 
 An order divides its windows into parts. The log has a sketch (`gradient.strategy`) of each part's gradient, so that a
 validator can check the work by recomputing a few parts. It travels in the header of the answer's body, whose digest the
@@ -137,7 +137,7 @@ def _section(buckets: int) -> np.dtype[np.void]:
     return np.dtype([("scale", "<f4"), ("values", "i1", buckets)])
 
 
-# --- The part of a streaming miner's work log that names the weights of each local step. docs/protocol.md defines it.
+# --- The part of a streaming miner's work log that names the weights of each local step. spec/checks.md defines it.
 # A step's *state* is the distance of its weights from some broadcast weights, in 4 bits a value. The log has the digest
 # of each state, so the miner is bound to it before it learns which step is checked, and uploads only that one.
 # Steps and the parts of the work log cut an order into *pieces*. The work log has the sketch of a piece that is a whole

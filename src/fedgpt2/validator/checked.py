@@ -123,7 +123,7 @@ async def _await_unsent(ctx: RunContext) -> None:
 
 # --- Prepare a validator's GPU for a miner beside it, and suggest one if there is room.
 
-_MAX_SHARING = 4  # miners; beside more, a shared GPU delays the validator by more than it adds (docs/results.md)
+_MAX_SHARING = 4  # miners; beside more, a shared GPU delays the validator by more than it adds (`make results`)
 
 
 async def reserve_for_rounds(ctx: RunContext) -> None:

@@ -20,7 +20,7 @@ names = pytest.mark.parametrize("name", ["int8", "int4"])
 
 
 def reference(name: str, body: bytes) -> np.ndarray:
-    """Decode by the text of docs/protocol.md, in numpy."""
+    """Decode by the text of spec/weights.md, in numpy."""
     tensors = load(body)
     scales = (tensors["scales"].view("<u2").astype("<u4") << 16).view("<f4")
     codes = tensors["codes"].reshape(len(scales), -1)

@@ -150,7 +150,7 @@ def test_bytes_that_are_no_state_are_refused(state, reason):
 
 
 def test_the_golden_state(golden):
-    """The expected weights are computed from the words of docs/protocol.md."""
+    """The expected weights are computed from the words of spec/checks.md."""
     places = torch.arange(103.0)
     base = FlatState(SCHEMA, places / 8)
     distance = (places * 7 % 23 - 11) / torch.where(places < 100, 64, 256)

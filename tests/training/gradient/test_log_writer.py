@@ -1,4 +1,4 @@
-"""Sketches follow docs/protocol.md, and a log does not depend on how a miner divides its computing."""
+"""Sketches follow spec/checks.md, and a log does not depend on how a miner divides its computing."""
 
 import threading
 

@@ -315,7 +315,7 @@ def why_not_connected(error: PeerError | OSError, host: str) -> str:
         if error.status in _GATEWAY_FAILS:
             return f"the proxy there does not reach the run (status {error.status}); the host must start or resume it"
         return (
-            f"{error.detail}: another program has that address, or a proxy does not pass the upgrade (docs/join.md); "
+            f"{error.detail}: another program has that address, or a proxy does not pass the upgrade (docs/deploy.md); "
             f"if the host cannot mend that, {_ANY_NETWORK}"
         )
     if isinstance(error, PeerError) and not isinstance(error, NetworkError):

@@ -125,7 +125,7 @@ EXPLANATIONS: Mapping[Reason, Explanation] = {
     ),
     Reason.TIMED_OUT: Explanation(
         "a transfer made no progress, or the weights did not arrive by the deadline",
-        "check the connection; if it is slow, raise --round.deadline, or see docs/planning.md",
+        "check the connection; if it is slow, raise --round.deadline, or see docs/join.md",
     ),
     Reason.CUT_OFF: Explanation("the connection broke", _NETWORK),
 }

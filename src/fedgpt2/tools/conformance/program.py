@@ -196,11 +196,11 @@ async def _response(address: Address, case: Case) -> tuple[str, bool]:
 
 _PARTS = (
     _Part("Tokens of the text", "docs/data-scheme.md", check_tokens),
-    _Part("Shuffled epochs", "docs/data-scheme.md", check_epochs),
+    _Part("Shuffled epochs", "spec/data.md#epochs", check_epochs),
     _Part("Gradient", "docs/protocol.md#gradient", check_tensors),
-    _Part("Codecs", "docs/protocol.md#codecs", check_codecs),
-    _Part("Work log", "docs/protocol.md#work-log", check_log),
-    _Part("The exact check", "docs/protocol.md#the-exact-check", check_states),
+    _Part("Codecs", "spec/weights.md#codecs", check_codecs),
+    _Part("Work log", "spec/checks.md#work-log", check_log),
+    _Part("The exact check", "spec/checks.md#the-exact-check", check_states),
     _Part("Weights after a broken connection", "docs/protocol.md#blobs", check_upload),
     _Part("Answer to an order", "docs/protocol.md#routes", check_answer),
     _Part("Time limit of an order", "docs/protocol.md#rules-of-an-order", check_time_limit),

@@ -45,9 +45,9 @@ from fedgpt2.training.gradient.strategy import Sketcher
 from fedgpt2.validator.audit.exact import DrawnStep, recompute
 from fedgpt2.validator.ranking.verified.log_checks import FULL
 
-_LOG_SECTION = "docs/protocol.md#the-log-of-the-steps"
-_STATE_SECTION = "docs/protocol.md#the-state-of-a-step"
-_UPLOAD_SECTION = "docs/protocol.md#keeping-and-uploading-states"
+_LOG_SECTION = "spec/checks.md#the-log-of-the-steps"
+_STATE_SECTION = "spec/checks.md#the-state-of-a-step"
+_UPLOAD_SECTION = "spec/checks.md#keeping-and-uploading-states"
 _MODEL = "1x2x16x16"
 _WINDOWS = 10  # the last step has a part of the work log, and half of another
 _STEPS = 3
@@ -228,7 +228,7 @@ def _compare_step(report: Report, answered: _Answered, state: memoryview | None)
     )
     rule = f"The exact check of step {drawn.step} of round {answered.round}"
     expected = f"cosine ≥ {math.sqrt(FULL):.2f}"
-    report.add(rule, "docs/protocol.md#the-exact-check", expected, f"{cosine:.4f}", passed=cosine >= math.sqrt(FULL))
+    report.add(rule, "spec/checks.md#the-exact-check", expected, f"{cosine:.4f}", passed=cosine >= math.sqrt(FULL))
 
 
 def _at(work: Work, state: memoryview | None, reach: float) -> Work:
@@ -286,7 +286,7 @@ async def check_epochs(miner: MinerUnderTest, report: Report) -> None:
             "Sequences at the turn of an epoch": (Range(last, size - 8, size), Range(last + 1, 0, 24)),
         }
         for rule, sequences in orders.items():
-            await _count_tokens(miner, report, rule, "docs/data-scheme.md#epochs", sequences)
+            await _count_tokens(miner, report, rule, "spec/data.md#epochs", sequences)
     finally:
         miner.begin_run()
 
@@ -319,7 +319,7 @@ async def check_tensors(miner: MinerUnderTest, report: Report) -> None:
     work = miner.order(_GRADIENT_MODEL, uneven_weights(_GRADIENT_MODEL), windows=6)
     theirs, ours = await miner.gradient(work), await off_loop(exact_gradient, work)
     for name, view in ours.views.items():
-        _add_comparison(report, f"Gradient of {name}", "gradient", view, theirs.views[name])
+        _add_comparison(report, f"Gradient of {name}", "docs/protocol.md#gradient", view, theirs.views[name])
 
 
 async def check_codecs(miner: MinerUnderTest, report: Report) -> None:
@@ -337,7 +337,7 @@ async def check_codecs(miner: MinerUnderTest, report: Report) -> None:
         error, _ = compare(ours, theirs)
         rule = f"Weights in {state}, gradient in {gradient}"
         expected = f"relative error ≤ {limit:.2g}"
-        report.add(rule, "docs/protocol.md#codecs", expected, f"{error:.2g}", passed=error <= limit)
+        report.add(rule, "spec/weights.md#codecs", expected, f"{error:.2g}", passed=error <= limit)
 
 
 async def check_log(miner: MinerUnderTest, report: Report) -> None:
@@ -354,14 +354,16 @@ async def check_log(miner: MinerUnderTest, report: Report) -> None:
     for number, part in enumerate(request.parts(order.n_windows)):
         gradient = await off_loop(exact_gradient, replace(work, windows=work.windows[part]))
         ours = await off_loop(sketcher, gradient.flat)
-        _add_comparison(report, f"Sketch of part {number}", "work-log", ours, torch.from_numpy(log[number]))
+        _add_comparison(
+            report, f"Sketch of part {number}", "spec/checks.md#work-log", ours, torch.from_numpy(log[number])
+        )
 
 
 def _add_comparison(report: Report, rule: str, section: str, ours: Tensor, theirs: Tensor) -> None:
     error, cosine = compare(ours, theirs)
     passed = error <= ERROR
     got = f"{error:.2g} with cosine {cosine:.4f}{'' if passed else _gradient_cause(ours, theirs)}"
-    report.add(rule, f"docs/protocol.md#{section}", f"relative error ≤ {ERROR}", got, passed=passed)
+    report.add(rule, section, f"relative error ≤ {ERROR}", got, passed=passed)
 
 
 def uneven_weights(preset: str) -> FlatState:

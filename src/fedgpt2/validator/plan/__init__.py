@@ -1,7 +1,7 @@
 """The planner: who works in the next round, by which algorithm, and on how much text. No sockets and no clocks.
 
 The *host* is the operator's own miner on the validator's machine. Only miners on other machines are left out.
-The rules are those of docs/planning.md:
+Its rules are these; studies/planner.md has the reasons:
 
 1. Rounds are sized for the group that is forecast to reach a loss soonest, at the speeds and links of the present.
 2. That group sends gradients, unless streaming is faster or a newcomer's download needs more than a round.

@@ -29,7 +29,7 @@ from fedgpt2.validator.step.update import SkipReason
 _MAX_COMPLAINTS = 8  # largest number of failures reported after a round; further ones are reported if they happen again
 _SLOW_SECONDS, _SLOW_SHARE = 5.0, 1 / 3  # transfers are slow if they take more than 5 s and a third of the round
 _LEAST_SEND_SECONDS = 1.0
-_FEWER_BYTES = "--codec.update int4 --codec.gradient int4 sends at most 27 % of the bytes (docs/streaming.md)"
+_FEWER_BYTES = "--codec.update int4 --codec.gradient int4 sends at most 27 % of the bytes (docs/architecture.md)"
 _LINK_FAILED = ("unreachable", "timed_out", "cut_off")  # no notice here: the collector reports unreachable miners
 _IDLE = 0.8  # miners that are planned to compute for less of a round get a notice
 _NEAR_DEADLINE = DEADLINE_SHARE / 2  # a round that takes a smaller share of the deadline was not cut short by it

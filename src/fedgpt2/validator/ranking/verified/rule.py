@@ -1,4 +1,4 @@
-"""Turn the miners' accounts into trust and into the lines of the table; docs/pay.md explains each key."""
+"""Turn the miners' accounts into trust and into the lines of the table; spec/records.md explains each key."""
 
 from collections.abc import Mapping
 from dataclasses import replace
