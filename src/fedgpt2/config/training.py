@@ -225,7 +225,7 @@ class Aggregation(Settings):
 
     rule: str = setting(
         "default",
-        "aggregation rule: default, mean, another of studies/aggregation.md, or package.module:object",
+        "aggregation rule: default, mean, one in studies/aggregation.md, or package.module:object",
         common=True,
         note="`default` is the mean of the clipped gradients, weighted by verified tokens. Under `mean`, one hostile "
         "miner controls the result.",
