@@ -39,5 +39,5 @@ class Task:
 
 RECIPES = {
     "nano": Recipe("torchft", 5e-3, batch=4, sync_every=48, delay=16, outer_lr=1.0, outer_momentum=0.6),
-    "lora": Recipe("ddp", 6e-3, batch=8),  # on a Zen 5, ahead of 16, and of PowerSGD with 4 and 8
+    "lora": Recipe("ddp", 6e-3, batch=4),  # ahead of 8 and of PowerSGD on a Zen 3; with bf16, 8 is better
 }
