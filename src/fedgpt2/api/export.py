@@ -240,7 +240,8 @@ def export(
     """Write a run's model, tokenizer and model card to the folder `out`, as `fedgpt2 export` does.
 
     `run` may also be the folder of a model or an adapter, such as a friend or a site has got.
-    `round`: that of the checkpoint; None: the newest. `overwrite`: write into a folder that is not empty.
+    `round`: that of the checkpoint; None: the best weights if the run keeps them, or else the newest.
+    `overwrite`: write into a folder that is not empty.
     `dtype`: fp32, or bf16 for half the size; the run's scores are not those of rounded weights, and are then left out.
     `adapter`: write the adapters of a LoRA run as peft reads them, instead of merging them into their base.
     `bases`: folders in which to look for that base or the initial model, if it has moved.

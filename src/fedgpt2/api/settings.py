@@ -98,7 +98,7 @@ def from_python(defaults: S, config: "S | str | os.PathLike[str] | None", keywor
     """Return the settings of a call such as `train(config, rounds=5, model={"preset": "nano"})`.
 
     `config`: a TOML file; or complete settings, which only the keywords change. Raises UsageError.
-    `data.source`, `data.division` and `data.own` may be records in memory, which are stored in the run directory.
+    `data.source`, `data.held_out` and `data.own` may be records in memory, which are stored in the run directory.
     """
 
     from fedgpt2.api.records import is_in_memory, store_records  # Windows cannot import it, and gets a refusal first

@@ -1,7 +1,7 @@
 """The training sequences of data scheme 4, and their order in each epoch. spec/data.md defines both.
 
-The pages for training are divided into shuffle buffers. A data set of up to some tens of megabytes is one buffer, and
-an epoch is then a permutation of all its sequences, as with PyTorch's `DataLoader(shuffle=True)`. Of a larger one, each
+The pages for training are divided into shuffle buffers. A data set of up to about 100 MB is one buffer, and an epoch
+is then a permutation of all its sequences, as with PyTorch's `DataLoader(shuffle=True)`. Of a larger one, each
 buffer has pages at equal distances from its first to its last file, so only a buffer at a time must be downloaded.
 """
 

@@ -290,7 +290,7 @@ class Exact:
     def _may_compile(self, model: Network, pieces: Sequence[DeviceBatch], size: int) -> bool:
         """Whether there is a whole micro-batch to compile. If not, a user who asked for compiling is told once."""
         if not model.can_compile:
-            cause = "a model with adapters is not compiled"
+            cause = "only GPT-2 and the known types of models are compiled, and only without adapters"
         elif sum(map(len, pieces)) < size:
             cause = f"batches of fewer than {size} sequences are not compiled; --gradient.micro_batch lowers that"
         else:
