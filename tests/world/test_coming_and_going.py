@@ -36,8 +36,10 @@ def test_a_friend_that_is_briefly_offline_late_in_a_run_works_until_its_end(run,
         world.network.inflation = 10
         host = world.machine("host", 64).train(flags | {"tokens": 24_000})
         friend = world.machine("friend", 64).join(host)
-        for tokens in (16_000, 21_500):
-            assert await host.until(lambda least=tokens: sum(record.tokens for record in host.records) >= least, 400)
+        assert await host.until(lambda: host.records, 100)
+        progress = host.view.progress
+        for left in (8000, 2500):
+            assert await host.until(lambda most=left: progress.length - progress.tokens <= most, 400)
             friend.site.is_cut_off = True
             friend.site.reset()
             await host.wait(5)

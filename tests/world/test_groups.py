@@ -85,7 +85,7 @@ def test_a_much_faster_friend_gets_most_of_the_work_and_both_are_told_the_gain(r
     async def scene(world):
         host = world.machine("host", 128).train(flags | {"tokens": 100_000})
         fast = world.machine("fast", 512, link=2).join(host)
-        assert await host.until(lambda: any("--tokens" in line and "worse" in line for line in host.lines), 300)
+        assert await host.until(lambda: any("--tokens" in line and "learns less" in line for line in host.lines), 300)
         assert await host.until(lambda: sum(bool(record.gain) for record in host.records) >= 14, 300)
         await host.wait(6)
         return host, fast
@@ -97,7 +97,7 @@ def test_a_much_faster_friend_gets_most_of_the_work_and_both_are_told_the_gain(r
     assert last.gain.throughput > 2.5
     untested = [record for record in host.records if kind_of(record) == "streaming" and not record.gate]
     assert {record.lr for record in untested} == {1.0}  # the miners have applied the schedule's rate
-    assert sum("worse" in line for line in host.lines) == 1
+    assert sum("learns less" in line for line in host.lines) == 1
     assert any("speeds up the run" in line for line in fast.lines)
 
 
