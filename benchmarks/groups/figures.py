@@ -5,7 +5,6 @@ A row is one run. Its `group` is a seed or a name, and its `role` says which run
     group     the host with its friends
     alone     the same command without friends
     stopped   that command, with Ctrl-C at the moment at which the group was done
-    longer    the group again, with the length that its host was advised to give
 """
 
 import json
@@ -19,9 +18,8 @@ from statistics import fmean, median
 from typing import Any
 
 AS_GOOD = 0.03  # nats by which a model may be worse
-WORSE = 0.05  # from so many on, the host must have been warned
+WORSE = 0.05  # the same at the end of a run with a length
 LATER = 1.1  # a run without a length may take so many times as long
-FALSE_WARNINGS = 0.2  # of the groups that are no worse
 SOONER = 1.4  # in the median, with a good friend
 
 Row = dict[str, Any]
@@ -53,7 +51,6 @@ class Verdict:
     worse_at_once: float  # than the host's model at the moment at which the group was done
     later: float  # its whole time, relative to the host's
     sooner: float  # how many times as soon it came within `AS_GOOD` of the host's best validation loss; 0: never
-    is_warned: bool
 
     @classmethod
     def of(cls, seeds: Sequence[Runs]) -> "Verdict":
@@ -68,7 +65,6 @@ class Verdict:
             worse_at_once=fmean(runs["group"]["loss"] - runs.get("stopped", runs["alone"])["loss"] for runs in seeds),
             later=fmean(runs["group"]["seconds"] for runs in seeds) / fmean(runs["alone"]["seconds"] for runs in seeds),
             sooner=fmean(map(soonness, seeds)),
-            is_warned=any(runs["group"]["advised"] for runs in seeds),
         )
 
     def misses(self) -> Iterator[str]:
@@ -77,15 +73,15 @@ class Verdict:
             yield f"{self.name}: {self.worse_at_once if self.has_length else self.worse:.3f} worse"
         if not self.has_length and self.later > LATER:
             yield f"{self.name}: {self.later:.2f} times as long"
-        if self.has_length and self.worse > WORSE and not self.is_warned:
-            yield f"{self.name}: {self.worse:.3f} worse than the host's final model, without a warning"
+        if self.has_length and self.worse > WORSE:
+            yield f"{self.name}: {self.worse:.3f} worse than the host's final model"
 
 
 def soonness(runs: Runs) -> float:
     """Return how many times as soon as its host a group comes within `AS_GOOD` of the host's best loss; 0: never."""
     alone = _curve(runs["alone"])
     target = alone[-1][1] + AS_GOOD
-    return seconds_until(alone, target) / seconds_until(_curve(runs.get("longer", runs["group"])), target)
+    return seconds_until(alone, target) / seconds_until(_curve(runs["group"]), target)
 
 
 def _curve(row: Row) -> list[tuple[float, float]]:
@@ -139,12 +135,8 @@ def figures(rows: Sequence[Row]) -> Row:
     groups = [row for row in rows if row["role"] == "group" and not row["seed"]]
     judged = verdicts(rows)
     good = [each.sooner for each in judged if each.has_good_friend]
-    no_worse = [each for each in judged if each.has_length and each.worse <= 0]
-    false_warnings = sum(each.is_warned for each in no_worse)
     misses = [f"{row['group']}: {problem}" for row in rows for problem in row["problems"]]
     misses += [line for each in judged for line in each.misses()]
-    if false_warnings > FALSE_WARNINGS * len(no_worse):
-        misses.append(f"{false_warnings} of the {len(no_worse)} groups that are no worse were warned")
     if good and median(good) < SOONER:
         misses.append(f"with a good friend, the median is {median(good):.2f}")
     return {
@@ -156,9 +148,6 @@ def figures(rows: Sequence[Row]) -> Row:
         "steady": len(judged),
         "missing": sum(any(each.misses()) for each in judged),
         "worse": sum(each.has_length and each.worse > WORSE for each in judged),
-        "warned": sum(each.has_length and each.worse > WORSE and each.is_warned for each in judged),
-        "no_worse": len(no_worse),
-        "false_warnings": false_warnings,
         "good": len(good),
         "median": round(median(good), 2) if good else None,
         "spreads": spreads(rows),

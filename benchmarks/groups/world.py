@@ -28,7 +28,7 @@ import torch
 from tests.world.groups import Group, Library, draw_group, run_group
 
 from benchmarks import RESULTS
-from benchmarks.groups.figures import AS_GOOD, Row, Verdict, figures, read, soonness
+from benchmarks.groups.figures import AS_GOOD, Row, Verdict, figures, read
 from fedgpt2.errors import FedGPT2Error
 from fedgpt2.tools.bench.report import commit, hardware
 
@@ -70,11 +70,6 @@ class Bench:
             and together["loss"] > alone["loss"] + AS_GOOD
         ):
             runs["stopped"] = row("stopped", replace(group.alone, stop=together["seconds"]))
-        if not soonness(runs) and together["advised"] and together["has_good_friend"] and not seed:
-            line = group.line
-            factor = together["advised"]
-            longer = replace(line, epochs=round(factor * line.epochs, 2), tokens=round(factor * line.tokens))
-            runs["longer"] = row("longer", replace(group, line=longer))
         return runs
 
     def row(self, name: str, group: Group, role: str, played: Group, seed: int) -> Row:

@@ -1,7 +1,6 @@
 """Groups of a host and its friends, named or drawn from a seed, and what they achieve."""
 
 import random
-import re
 from collections import Counter
 from contextlib import redirect_stderr
 from dataclasses import dataclass, field, replace
@@ -93,7 +92,6 @@ class Outcome:
     tokens: int
     loss: float  # of the export, on the test text
     curve: list[tuple[float, float]]  # times, and the lowest validation loss so far
-    advised: float  # the factor on its length that the host was last told; 0: none
     rounds: dict[str, int]
     lost: float  # the share of the tokens whose steps never reached the model
     changes: int  # most of any friend; see `invariants.changes`
@@ -153,7 +151,6 @@ def run_group(group, library, folder, log=None, more=None):
         tokens=tokens,
         loss=round(loss, 4),
         curve=_curve(host),
-        advised=_advised(host),
         rounds=dict(Counter("void" if record.is_void else kind_of(record) for record in stored)),
         lost=round(invariants.tokens_without_effect(stored) / tokens, 4),
         changes=changes,
@@ -168,17 +165,6 @@ def _curve(host):
     for time, loss in sorted(host.best_losses or measured):
         curve.append((round(time, 1), round(min(loss, curve[-1][1]), 4)))
     return curve
-
-
-def _advised(host):
-    def number(text):
-        return float(text.rstrip("kMG")) * {"k": 1e3, "M": 1e6, "G": 1e9}.get(text[-1], 1)
-
-    for line in reversed(host.lines):
-        if "worse model" in line:
-            typed, needed = re.findall(r"--(?:epochs|tokens) ([\d.]+[kMG]?)", line)
-            return round(number(needed) / number(typed), 3)
-    return 0.0
 
 
 async def _scene(group, flags, world):

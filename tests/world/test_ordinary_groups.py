@@ -77,6 +77,22 @@ def test_a_group_makes_up_for_what_it_learns_less_from_each_token(run, typed, re
 
 
 @pytest.mark.slow
+def test_a_validator_keeps_its_typed_length_and_advises_a_longer_one(run, flags):
+    streaming = {"validator.invite": True, "round.streaming": "on", "round.min_miners": 3, "tokens": 20_000}
+
+    async def scene(world):
+        validator = world.machine("validator", 1e4).validate(flags | streaming)
+        for number in range(3):
+            world.machine(f"friend{number}", 128).join(validator)
+        await validator.wait()
+        return validator
+
+    validator = run(scene)
+    assert any("worse model" in line and "--tokens" in line for line in validator.lines)
+    assert validator.view.progress.length == 20_000
+
+
+@pytest.mark.slow
 def test_the_host_has_a_slot_however_many_friends_come_first(run, flags):
     async def scene(world):
         host = world.machine("host", 128, link=10).train(flags | {"data.max_slots": 4})
