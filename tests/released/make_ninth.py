@@ -14,6 +14,7 @@ import tempfile
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import fedgpt2
 from fedgpt2.batch import Batch
@@ -44,6 +45,8 @@ FLAGS = {
 HONEST, DEBTOR = ("subnet-fast", "subnet-slow"), "subnet-debtor"  # the names of the subnet's miners
 TEMPO = 10  # blocks
 MORE = 4  # rounds after those of the archive
+LOSSLESS = {"FEDGPT2_CODEC__STATE": "fp32", "FEDGPT2_CODEC__UPDATE": "none", "FEDGPT2_CODEC__GRADIENT": "fp32"}
+"""With four bits, a change in the last place of a gradient can round to another level, and the runs then part."""
 
 
 def start_sites(world):
@@ -156,6 +159,14 @@ RUNS = {
 }
 
 
+def write_lossless(stored, folder):
+    """Go on with a copy of the `stored` sites in `folder`, without lossy codecs, and store its rounds."""
+    os.chdir(shutil.copytree(stored, folder))
+    with mock.patch.dict(os.environ, LOSSLESS):
+        play(partial(go_on, start_sites), ".", log=print)
+    shutil.copy("sites/rounds.jsonl", stored / "sites.lossless.jsonl")
+
+
 def main():
     with tempfile.TemporaryDirectory() as folder:
         stored, resumed = Path(folder, "stored"), Path(folder, "resumed")
@@ -172,6 +183,8 @@ def main():
         for seed, (name, (_, start)) in enumerate(RUNS.items(), len(RUNS)):
             play(partial(go_on, start), ".", seed, print)
             shutil.copy(f"{name}/rounds.jsonl", stored / f"{name}.resumed.jsonl")
+
+        write_lossless(stored, Path(folder, "lossless"))
 
         os.chdir(stored)
         for name in RUNS:

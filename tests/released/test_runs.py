@@ -298,13 +298,14 @@ def test_train_alone_takes_the_steps_that_its_release_took(federation, name):
 @pytest.mark.usefixtures("short_samples")
 @runs(NINTH_ROUNDS)
 def test_a_run_of_the_test_world_goes_on_with_its_sites_friends_or_subnet(federation, name, monkeypatch):
-    then = read(f"{name}.resumed.jsonl")
+    then = read("sites.lossless.jsonl" if name == "sites" else f"{name}.resumed.jsonl")
     done = NINTH_ROUNDS[name]
     _, start = make_ninth.RUNS[name]
     if name == "sites":  # they did not protect their rows, and must now say so
         with pytest.raises(UsageError, match=r"--privacy\.epsilon off"):
             fedgpt2.run_validator(run={"dir": name}, device="cpu", observer=fedgpt2.Observer())
-        monkeypatch.setenv("FEDGPT2_PRIVACY__EPSILON", "off")
+        for variable, value in (make_ninth.LOSSLESS | {"FEDGPT2_PRIVACY__EPSILON": "off"}).items():
+            monkeypatch.setenv(variable, value)
     play(partial(make_ninth.go_on, start), ".", log=print)
 
     rows = federation.rows(name)
