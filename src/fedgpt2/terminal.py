@@ -3,6 +3,7 @@
 import os
 import re
 import shlex
+import shutil
 import unicodedata
 from collections.abc import Mapping
 
@@ -89,3 +90,8 @@ def one_line(text: str) -> str:
 
 def _survives_copying(character: str) -> bool:
     return character.isprintable() or character in _JOINERS or unicodedata.category(character) == "Zs"
+
+
+def help_width() -> int:
+    """Return the number of columns at which help is wrapped: those of the terminal, but at most 120."""
+    return min(120, shutil.get_terminal_size((100, 24)).columns)

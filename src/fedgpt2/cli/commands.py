@@ -296,6 +296,9 @@ class Command:
     tolerated: "DataclassInstance | None" = None  # settings of the command that it is about; it accepts their flags too
 
 
+HELP_ALL = "--help-all"
+HELP_FLAGS = frozenset({"-h", "--help", HELP_ALL})
+
 _TRAINING = "data.source model.init model.preset lora.rank lora.bits epochs tokens"
 SECTIONS: Mapping[str, tuple[str, ...]] = {
     "Train and use a model": ("train", "sample", "evaluate", "export", "demo"),

@@ -4,17 +4,17 @@ import contextlib
 import importlib
 import os
 import sys
+import textwrap
 from collections.abc import Callable, Iterator, Sequence
 from typing import NoReturn
 
-from fedgpt2.cli.commands import COMMANDS, SECTIONS
-from fedgpt2.cli.parsing import HELP_ALL, HELP_FLAGS, command_lines
+from fedgpt2.cli.commands import COMMANDS, HELP_ALL, HELP_FLAGS, SECTIONS
 from fedgpt2.config.flags import suggestion
 from fedgpt2.errors import FedGPT2Error, UsageError
 from fedgpt2.protocol.identity.links import SCHEME, without_secret
 from fedgpt2.system.launch.process import exit_process, importing, limit_spinning, prepare_streams
 from fedgpt2.system.launch.system import check_system
-from fedgpt2.terminal import escaped, one_line
+from fedgpt2.terminal import escaped, help_width, one_line
 from fedgpt2.version import __version__
 
 _EXPLAINED = 2  # sections
@@ -98,7 +98,7 @@ def _overview(group: str, words: Sequence[str]) -> int:
     word = words[0] if words else ""
     if not word or word in HELP_FLAGS:
         print(f"usage: {prog} COMMAND [--NAME VALUE ...]\n")
-        explained = [command_lines(name.removeprefix(group).strip(), COMMANDS[name].about) for name in names]
+        explained = [_command_lines(name.removeprefix(group).strip(), COMMANDS[name].about) for name in names]
         is_brief = not group and word != HELP_ALL
         print("\n".join(_sections() if is_brief else explained))
         print("\nfedgpt2 COMMAND --help shows a command's settings.")
@@ -118,9 +118,14 @@ def _sections() -> Iterator[str]:
     for place, (title, words) in enumerate(SECTIONS.items()):
         yield f"{title}:"
         if place < _EXPLAINED:
-            yield from (command_lines(word, COMMANDS[word].about) for word in words)
+            yield from (_command_lines(word, COMMANDS[word].about) for word in words)
         else:
             yield f"  {', '.join(words)}"
+
+
+def _command_lines(name: str, about: str) -> str:
+    """Format a command and what it does, for a list of commands."""
+    return textwrap.fill(about, max(help_width(), 60), initial_indent=f"  {name:12} ", subsequent_indent=" " * 15)
 
 
 def _report(prog: str, text: str, code: int) -> int:

@@ -5,19 +5,18 @@ This module does not import torch, numpy or bittensor, so that `--help` and erro
 
 import argparse
 import os
-import shutil
 import sys
 import textwrap
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
 
 from fedgpt2.api.settings import configure
-from fedgpt2.cli.commands import COMMANDS
+from fedgpt2.cli.commands import COMMANDS, HELP_ALL, HELP_FLAGS
 from fedgpt2.config.flags import ENV_PREFIX, Flag, flags_of, suggestion, variable
 from fedgpt2.config.sources import FILE_VARIABLE
 from fedgpt2.errors import UsageError
 from fedgpt2.protocol.identity.links import without_secret
-from fedgpt2.terminal import escaped
+from fedgpt2.terminal import escaped, help_width
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
@@ -142,9 +141,6 @@ def _variables(flags: Sequence[Flag]) -> Iterator[str]:
 
 # --- Make the text of `--help` (common settings) and `--help-all` (all settings, by group).
 
-HELP_ALL = "--help-all"
-HELP_FLAGS = frozenset({"-h", "--help", HELP_ALL})
-
 _INDENT = 32  # column at which the descriptions start
 
 
@@ -163,19 +159,14 @@ def help_text(
     """
     chosen = [flag for key in shown.split() for flag in flags if flag.key == key]
     common = chosen or [flag for flag in flags if flag.common] or list(flags)
-    lines = [f"usage: {prog} [--config FILE] [--NAME VALUE ...]", "", *textwrap.wrap(about, _width()), ""]
+    lines = [f"usage: {prog} [--config FILE] [--NAME VALUE ...]", "", *textwrap.wrap(about, help_width()), ""]
     if example:
         lines += [f"example: {example}", ""]
     lines += _by_group(flags) if everything else [_entry(*_of(flag)) for flag in common]
     if not everything and len(common) < len(flags):
         lines += ["", f"{prog} {HELP_ALL} shows {len(flags) - len(common)} more settings."]
-    lines += ["", *textwrap.wrap(_SOURCES, _width())]
+    lines += ["", *textwrap.wrap(_SOURCES, help_width())]
     return "\n".join(lines)
-
-
-def command_lines(name: str, about: str) -> str:
-    """Format a command and what it does, for a list of commands."""
-    return textwrap.fill(about, max(_width(), 60), initial_indent=f"  {name:12} ", subsequent_indent=" " * 15)
 
 
 _SOURCES = (
@@ -205,10 +196,5 @@ def _entry(name: str, text: str) -> str:
     """Format a setting and its description, which starts on a new line if the name is long."""
     start = f"  {name}"
     first = start.ljust(_INDENT) if len(start) < _INDENT else f"{start}\n{' ' * _INDENT}"
-    wrapped = textwrap.wrap(text, max(_width() - _INDENT, 40))
+    wrapped = textwrap.wrap(text, max(help_width() - _INDENT, 40))
     return first + f"\n{' ' * _INDENT}".join(wrapped)
-
-
-def _width() -> int:
-    """Return the width of the terminal, at most 120."""
-    return min(120, shutil.get_terminal_size((100, 24)).columns)
