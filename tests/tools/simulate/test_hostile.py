@@ -113,6 +113,12 @@ def test_the_demos_cycle_is_one_of_each_kind():
     assert set(CYCLE) <= set(ALONE)
 
 
+def test_a_round_that_is_asked_again_gets_the_same_attack():
+    hostile = Hostile(CYCLE, EXACT)
+    said = [judge(number, *ask(hostile, number)) for number in (1, 1, 2)]
+    assert said == [Reason.WRONG_SHAPE, Reason.WRONG_SHAPE, Reason.NON_FINITE]
+
+
 def test_it_says_it_did_well_and_all_of_it():
     contribution, _ = ask(Hostile(["nan"], EXACT), 1)
     assert (contribution.claimed_loss, contribution.tokens) == (1.0, 32)

@@ -9,7 +9,7 @@ aggregation rule, and that its last gradient had the same weight in the aggregat
 import threading
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import cycle, islice
+from itertools import islice
 
 import torch
 from jaxtyping import Float32
@@ -41,7 +41,7 @@ class Hostile:
     """
 
     def __init__(self, attacks: Sequence[str], strategy: Strategy) -> None:
-        """`attacks`: names of attacks that a miner can use alone, or import paths; used in turn, one per order.
+        """`attacks`: names of attacks that a miner can use alone, or import paths; used in turn, one per round.
 
         `strategy`: computes the gradients that attacks need. Raises UsageError for an attack that is unknown or needs
         several miners.
@@ -52,7 +52,7 @@ class Hostile:
         self.takes_masks = obeys_masks(strategy)
         self._strategy = for_batches(strategy)
         self._attacks = {name: build_attack(name) for name in attacks}
-        self._turns = cycle(attacks)
+        self._turns = tuple(attacks)
         self._noise = NoisePool()
         self._before: Tensor | None = None
         self._task: _Task | None = None
@@ -71,7 +71,7 @@ class Hostile:
         """Encode what the attack sends; if it sends nothing, wait until the order is cancelled. See `AnswerEncoder`."""
         if self._task is None:
             raise Refused(Reason.COMPUTE_FAILED, "there is no order")
-        name, task = next(self._turns), self._task
+        name, task = self._turns[(order.round - 1) % len(self._turns)], self._task
         view = task.view(order, work_id, self._before, self._noise)
         if name == "slow_drip":
             whole = encode(order, task.gradient(view.weights, task.windows))
