@@ -90,6 +90,20 @@ def test_one_rows_label_cannot_turn_the_others_into_bad_answers(tmp_path):
         sides(tmp_path / "b.csv")
 
 
+@pytest.mark.parametrize("text", ["ticket", "text"])
+def test_a_site_does_not_spend_its_budget_on_questions_without_their_answers(tmp_path, text):
+    file = tmp_path / "a.csv"
+    lines = [f"{number},Tell me please: {asked},{said}" for number, (asked, said) in enumerate(PAIRS)]
+    file.write_text("\n".join([f"id,{text},team", *lines]))
+    with pytest.raises(CorpusError, match=f"--data.column {text},team"):
+        read_rows(DataSource(source=str(file)))
+    for column, kind in ((f"{text},team", Chat), (text, str)):
+        assert {type(row.content) for row in read_rows(DataSource(source=str(file), column=column))} == {kind}
+
+    file.write_text("\n".join([f"id,{text}", *(line.rpartition(",")[0] for line in lines)]))
+    assert len(read_rows(DataSource(source=str(file)))) == len(PAIRS)
+
+
 def examples(questions, template, tokenizer):
     chats = [Chat([Message("user", each), Message("assistant", "yes")]) for each in questions]
     return tokenised(chats, manifest_for(ValidatorConfig(), tokenizer, template, 64), tokenizer)

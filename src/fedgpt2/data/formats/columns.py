@@ -82,10 +82,16 @@ def _check_layout(file: OpenFile, layout: layouts.Layout, columns: Columns) -> N
 
 
 def check_one_reading(file: OpenFile, columns: Columns) -> None:
-    """Raise UnreadableTextError if a table that has no usual layout has a text, and perhaps the answer to it."""
+    """Raise UnreadableTextError if a table that has no usual layout has a text, and perhaps the answer to it.
+
+    For a protected site, that may be any further column but an id: a run on the wrong reading would spend its budget.
+    """
     filled = [name for name, values in columns.items() if not all(map(is_missing, values))]
     answer = first_named(filled, _RESULTS)
     system = first_named(filled, layouts.SYSTEM)
+    if file.rules.rows_apart and not answer:
+        known = (system, *_candidates(columns))
+        answer = next((name for name in reversed(filled) if name not in known and "id" not in _words(name)), "")
     texts = [name for name in _candidates(columns) if name not in (answer, system)] if answer else []
     if len(texts) == 1:
         pair = ",".join(filter(None, (system, texts[0], answer)))
