@@ -312,7 +312,7 @@ async def serve(
         task.add_done_callback(partial(_fail, miner))
         background.append(task)
 
-    spawn(report_progress(miner.phase, screen.waiting))
+    spawn(report_progress(miner.phase, screen.waiting, screen.waited))
     try:
         address = await _open(config, server, miner.hotkey, say)
         if context.answers:

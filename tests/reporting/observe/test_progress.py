@@ -11,7 +11,7 @@ from fedgpt2.reporting.observe.text import Phase, announced, report_progress
 WEIGHTS = "round 1: sending the weights to 2 miners"
 
 
-async def said(monkeypatch: pytest.MonkeyPatch, *phases: Phase | None) -> list[str]:
+async def said(monkeypatch: pytest.MonkeyPatch, *phases: Phase | None, retracting: bool = False) -> list[str]:
     """The lines for these phases, seen one after the other, a second apart."""
     lines: list[str] = []
     looks: Iterator[Phase | None] = iter(phases)
@@ -30,7 +30,7 @@ async def said(monkeypatch: pytest.MonkeyPatch, *phases: Phase | None) -> list[s
     pause = asyncio.sleep
     monkeypatch.setattr(text, "_PAUSE", 1.0)
     monkeypatch.setattr(text.asyncio, "sleep", second)
-    task = asyncio.create_task(report_progress(look, lines.append))
+    task = asyncio.create_task(report_progress(look, lines.append, lines.remove if retracting else None))
     await over.wait()
     task.cancel()
     return lines
@@ -46,6 +46,11 @@ async def test_a_long_start_is_said_until_it_ends(monkeypatch: pytest.MonkeyPatc
     await asyncio.sleep(0.05)
     assert 2 <= count == len(lines)
     assert lines[0] == "reading the text, 0:00"
+
+
+async def test_a_line_is_retracted_when_its_wait_is_over(monkeypatch: pytest.MonkeyPatch) -> None:
+    computing = Phase("round 1: computing")
+    assert await said(monkeypatch, computing, computing, None, retracting=True) == []
 
 
 async def test_weights_on_their_way_have_bytes_rate_and_time_left(monkeypatch: pytest.MonkeyPatch) -> None:

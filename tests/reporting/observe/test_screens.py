@@ -178,6 +178,16 @@ def test_a_friends_terminal_gets_notices_but_no_routine_and_no_escapes():
     assert "\x1b" not in screen.file.getvalue()
 
 
+@pytest.mark.usefixtures("clock")
+def test_a_friends_terminal_drops_only_the_activity_that_is_over():
+    display = MinerDisplay(terminal())
+    display.waiting("round 1: computing")
+    display.waited("round 1: receiving the weights")
+    assert "computing" in shown(display)
+    display.waited("round 1: computing")
+    assert "computing" not in shown(display)
+
+
 def test_a_friend_that_has_left_is_away_and_shares_no_rank():
     live = begun(Live(terminal()))
     first = msgspec.structs.replace(BOB, rank=1)

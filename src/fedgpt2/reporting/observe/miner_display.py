@@ -43,6 +43,11 @@ class MinerDisplay(Display, MinerScreen):
         """Show the message until the round goes on."""
         self._activity = escaped(message)
 
+    def waited(self, message: str) -> None:
+        """Take the message away, unless another one has replaced it."""
+        if self._activity == escaped(message):
+            self._activity = ""
+
     def routine(self, line: str) -> None:
         """Note that the round goes on."""
         del line

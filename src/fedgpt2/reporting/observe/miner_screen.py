@@ -30,6 +30,9 @@ class MinerScreen(Observer):
         """Show what the miner has been doing for some seconds."""
         self._say(message)
 
+    def waited(self, message: str) -> None:
+        """Note that a `message` of `waiting` holds no longer."""
+
     def routine(self, line: str) -> None:
         """Show a step of a round that went as usual."""
         self._say(line)

@@ -148,10 +148,13 @@ async def announced(what: str, say: Callable[[str], None]) -> AsyncIterator[Call
         task.cancel()
 
 
-async def report_progress(look: Callable[[], Phase | None], say: Callable[[str], None]) -> None:
+async def report_progress(
+    look: Callable[[], Phase | None], say: Callable[[str], None], retract: Callable[[str], None] | None = None
+) -> None:
     """Call `look` every 3 seconds; if the program still waits for the same thing as last time, `say` what it is.
 
-    Runs until cancelled. A line equal to the previous one is not repeated.
+    Runs until cancelled. A line equal to the previous one is not repeated. `retract` gets the last line of a wait
+    that is over.
     """
     before, said = None, ""
     while True:
@@ -161,6 +164,9 @@ async def report_progress(look: Callable[[], Phase | None], say: Callable[[str],
             if line != said:
                 say(line)
             said = line
+        elif said and retract:
+            retract(said)
+            said = ""
         before = now
         await asyncio.sleep(_PAUSE)
 
