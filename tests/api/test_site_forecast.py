@@ -1,13 +1,18 @@
 """`fedgpt2 plan` for a run with sites."""
 
 import json
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 import fedgpt2
 from fedgpt2.cli.main import main
+from fedgpt2.config import DataSource
+from fedgpt2.data.rows import read_rows
 from fedgpt2.errors import UsageError
+from fedgpt2.miner.site.account import Account, account_file
+from fedgpt2.training.privacy.accounting import cost_of
 from tests.model.families.models import save_model
 
 RUN = {"data": {"sites": 3}, "tokens": 100_000_000, "step_tokens": 0}
@@ -80,3 +85,24 @@ def test_a_protected_run_has_few_rounds_and_several_epochs(tmp_path: Path, capsy
     assert "need at least 728" in capsys.readouterr().out
     assert main(["doctor", "train", *flags, "--device", "cpu", "--run.dir", str(tmp_path / "run")]) == 1
     assert "--lora.rank 64" in capsys.readouterr().out
+
+
+def test_verify_says_how_a_sites_file_is_read_and_what_budget_it_lacks(tmp_path, monkeypatch, capsys) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    file = tmp_path / "rows.csv"
+    file.write_text("question,answer\n" + "".join(f"{number:03}?,yes\n" for number in range(100)))
+    flags = ["--model.init", str(save_model(tmp_path / "base")), "--data.source", str(file), "--data.sites", "3"]
+
+    def verified(*further: str) -> str:
+        assert main(["data", "verify", *flags, *further]) == 0
+        return capsys.readouterr().out
+
+    fresh = verified()
+    assert all(word in fresh for word in ("CSV", "question", "answer"))
+    assert "spent" not in fresh
+    assert not account_file().exists()
+
+    with closing(Account(account_file(), cost_of(8.0))) as account:
+        account.charge({row.key: 1.0 for row in read_rows(DataSource(source=str(file)))}, cost_of(8.0))
+    assert "--privacy.epsilon 12.3" in verified()
+    assert "next to nothing" not in verified("--privacy.epsilon", "12.3")

@@ -32,7 +32,7 @@ from fedgpt2.config.defaults import resolve
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.epochs import buffer_pages
 from fedgpt2.data.files import Files
-from fedgpt2.data.own import report_on
+from fedgpt2.data.own import read_own, report_on
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.parquet import ParquetSource
 from fedgpt2.data.prepared import PreparedSource
@@ -45,6 +45,7 @@ from fedgpt2.model.tokenizer.base import Tokenizer, Tokens
 from fedgpt2.protocol.deal import Deck, Range, Ranges
 from fedgpt2.reporting.ledger.run_info import count_sites
 from fedgpt2.reporting.observe.text import many
+from fedgpt2.settings import part_of
 from fedgpt2.terminal import escaped
 from fedgpt2.units import volume
 from fedgpt2.validator.plan.gradient_orders import FIRST_WINDOWS
@@ -82,16 +83,12 @@ def verify(settings: VerifySettings) -> int:
 
 def _verify_own(settings: DataSettings) -> int:
     """Describe the data set as a site reads it, which trains on all of a small one."""
-    from fedgpt2.training.privacy.recipe import min_rows  # these import torch
-    from fedgpt2.validator.sites.program import first_corpus, open_as_host, own_examples
+    from fedgpt2.validator.sites.program import first_corpus, open_as_host  # imports torch
 
     with tempfile.TemporaryDirectory() as empty:  # as for a new run
         config = replace(_resolved(settings), run=Run(dir=empty, seed=settings.seed))
         if config.privacy.is_on:
-            rows = len(own_examples(config, first_corpus(config)))
-            needed = min_rows(config.data.sites, config.privacy.limit)
-            print(f"{many(rows, 'different row')} can train; all sites together need at least {needed:,}")
-            _print_answers(settings.data, new_template(config.model))
+            _print_protected(config)
             return 0
         _, data = open_as_host(config, first_corpus(config), is_length_typed=bool(settings.data.seq_len))
     with closing(data):
@@ -100,6 +97,29 @@ def _verify_own(settings: DataSettings) -> int:
     if not settings.data.seq_len:
         print("the run's sequences may get another length, because it must suit all sites")
     return 0
+
+
+def _print_protected(config: ValidatorConfig) -> None:
+    """Print how a protected site reads its files, and whether its rows and their budget are enough for a run."""
+    from fedgpt2.miner.site.account import Account, account_file  # these import torch
+    from fedgpt2.training.privacy.accounting import cost_of
+    from fedgpt2.training.privacy.recipe import min_rows
+    from fedgpt2.validator.sites.program import first_corpus, own_examples
+
+    rows = own_examples(config, first_corpus(config))
+    for line in notices(read_own(part_of(config.data, DataSource))):
+        subject, text = line.split(": ", 1)
+        if subject not in ("documents", "note"):  # they describe the split of a run without protection
+            _print_line(subject, text)
+    needed = min_rows(config.data.sites, config.privacy.limit)
+    _print_line("rows", f"{many(len(rows), 'different row')} can train; all sites together need at least {needed:,}")
+    _print_answers(config.data, new_template(config.model))
+    if not account_file().exists():
+        return
+    cost = cost_of(config.privacy.limit)
+    with closing(Account(account_file(), limit=cost)) as account:
+        if line := account.shortage(account.affordable(rows, cost), cost):
+            _print_line("budget", line)
 
 
 def prefetch(settings: PrefetchSettings) -> int:

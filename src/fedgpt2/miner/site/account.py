@@ -19,6 +19,7 @@ from typing import Any
 
 import blake3
 
+from fedgpt2.config.data import EPSILON_RANGE
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.system.storage.database import Database
@@ -28,6 +29,8 @@ from fedgpt2.training.privacy.accounting import epsilon_of
 
 _ANSWERS = "answers"  # in a miner's folder; it has a folder for each protected run
 _LEAST_WEIGHT = 0.01  # less is what rounding leaves of a spent budget
+_FULL_WEIGHT = 0.9  # a row with less is worth a line; an earlier start that counted it has taken only a hundredth
+_LITTLE = 0.1  # of a run's cost
 _ROUNDING = 1e-9  # of a sum of costs; `cost_of` leaves a thousand times as much to spare
 _TABLES = (
     "CREATE TABLE IF NOT EXISTS spent (row BLOB PRIMARY KEY, cost REAL NOT NULL) WITHOUT ROWID",
@@ -83,6 +86,25 @@ class Account:
         left = {row: max(0.0, self.limit - spent) for row, spent in self.spent(rows).items()}
         weights = {row: min(1.0, math.sqrt(budget / cost)) for row, budget in left.items()}
         return {row: weight if weight >= _LEAST_WEIGHT else 0.0 for row, weight in weights.items()}
+
+    def shortage(self, weights: Mapping[bytes, float], cost: float) -> str:
+        """Return a line for the rows' owner if the `weights` that they can afford for `cost` are low; else none.
+
+        The rows must not have paid yet.
+        """
+        short = [row for row, weight in weights.items() if weight < _FULL_WEIGHT]
+        if not short:
+            return ""
+        spent = max(self.spent(short).values())
+        left = max(0.0, self.limit - spent)
+        line = f"{len(short):,} of your rows have spent up to ε = {epsilon_of(spent):.1f} in other runs"
+        if left > _LITTLE * cost:
+            return f"{line}; within your --privacy.epsilon, they give as much as in a run at ε = {epsilon_of(left):.1f}"
+        needed = epsilon_of(spent + min(spent or math.inf, cost))
+        line += ", and can give next to nothing within your --privacy.epsilon"
+        if needed < EPSILON_RANGE[1]:
+            line += f"; to use them, begin a new run with --privacy.epsilon {math.ceil(10 * needed) / 10:g}"
+        return line
 
     def charge(self, weights: Mapping[bytes, float], cost: float) -> dict[bytes, float]:
         """Charge rows for `cost` at their `weights`, and return these; 0 for a row that cannot afford its own."""

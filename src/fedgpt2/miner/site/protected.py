@@ -16,7 +16,7 @@ import msgspec
 import torch
 from msgspec.structs import replace
 
-from fedgpt2.config.data import DELTA, EPSILON_RANGE
+from fedgpt2.config.data import DELTA
 from fedgpt2.data.formats.base import Document
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.packed import Example
@@ -32,12 +32,9 @@ from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.sites import Count, Schedule, Terms
 from fedgpt2.reporting.observe.text import count, loss, many
 from fedgpt2.terminal import escaped
-from fedgpt2.training.privacy.accounting import COUNT_SHARE, cost_of, count_noise, epsilon_of
+from fedgpt2.training.privacy.accounting import COUNT_SHARE, cost_of, count_noise
 from fedgpt2.training.privacy.clipping import Clipper, second_factors
 from fedgpt2.training.privacy.recipe import gaussian, is_next_to_none, noised, spent_share, standard_deviation
-
-_FULL_WEIGHT = 0.9  # a row with less is worth a line; an earlier start that counted it has taken only a hundredth
-_LITTLE = 0.1  # of a run's cost
 
 
 @dataclass(frozen=True)
@@ -107,7 +104,8 @@ class ProtectedRun:
     def _new_count(self) -> bytes:
         account, cost = self.record.account, cost_of(self._epsilon)
         weights = account.affordable(self.examples.training, cost)
-        self._tell_of_budget(weights)
+        if line := account.shortage(weights, cost):
+            self.say(line)
         weights = account.charge(weights, COUNT_SHARE * cost)
         # Each row is in one of two counts, so both together cost as much as one.
         chats = math.fsum(weight for key, weight in weights.items() if key in self.examples.conversations)
@@ -187,26 +185,6 @@ class ProtectedRun:
         if ended := sum(not weight and self._weights.get(key) != 0 for key, weight in weights.items()):
             self.say(f"{ended:,} of your rows have no budget left, and take no part from epoch {epochs} on")
         self._paid, self._weights = (schedule, epochs), weights
-
-    def _tell_of_budget(self, weights: Mapping[bytes, float]) -> None:
-        """Say so if the `weights` that rows can afford are low. They must not have paid yet."""
-        short = [key for key, weight in weights.items() if weight < _FULL_WEIGHT]
-        if not short:
-            return
-        account = self.record.account
-        spent = max(account.spent(short).values())
-        left = max(0.0, account.limit - spent)
-        line = f"{len(short):,} of your rows have spent up to ε = {epsilon_of(spent):.1f} in other runs"
-        if left > _LITTLE * cost_of(self._epsilon):
-            self.say(
-                f"{line}; within your --privacy.epsilon, they give as much as in a run at ε = {epsilon_of(left):.1f}"
-            )
-            return
-        needed = epsilon_of(spent + min(spent or math.inf, cost_of(self._epsilon)))
-        line += ", and can give next to nothing within your --privacy.epsilon"
-        if needed < EPSILON_RANGE[1]:
-            line += f"; to use them, begin a new run with --privacy.epsilon {math.ceil(10 * needed) / 10:g}"
-        self.say(line)
 
     def _tell_of_failures(self, failed: int, step: int) -> None:
         if failed and not self._has_told_of_failures:

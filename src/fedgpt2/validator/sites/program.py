@@ -2,7 +2,7 @@
 
 import dataclasses
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import AsyncExitStack, closing
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
@@ -265,16 +265,20 @@ def open_as_host(config: ValidatorConfig, corpus: RemoteData, *, is_length_typed
     return manifest, open_own(own, manifest, corpus.tokenizer)
 
 
-def own_examples(config: ValidatorConfig, corpus: RemoteData) -> list[Example]:
-    """Return the rows of `--data.source` on which a protected site trains. `corpus`: the result of `first_corpus`."""
+def own_examples(config: ValidatorConfig, corpus: RemoteData) -> dict[bytes, Example]:
+    """Return the rows of `--data.source` on which a protected site trains, by their keys.
+
+    `corpus`: the result of `first_corpus`.
+    """
     own = part_of(config.data, DataSource)
     read_own(own)  # shows the faults of the files, as the start of a site does
-    contents = [row.content for row in read_rows(own) if not row.is_held_out]
-    whole = tokenised(contents, corpus.manifest, corpus.tokenizer)
-    return [row for each in whole if (row := fitted(each, corpus.manifest.seq_len, config.model.shape.vocab_size))]
+    rows = [row for row in read_rows(own) if not row.is_held_out]
+    whole = tokenised([row.content for row in rows], corpus.manifest, corpus.tokenizer)
+    usable = (fitted(each, corpus.manifest.seq_len, config.model.shape.vocab_size) for each in whole)
+    return {row.key: example for row, example in zip(rows, usable, strict=True) if example}
 
 
-def _with_protected_rows(config: ValidatorConfig, own: Sequence[Example], hosts_share: float) -> ValidatorConfig:
+def _with_protected_rows(config: ValidatorConfig, own: Collection[Example], hosts_share: float) -> ValidatorConfig:
     """Return the settings with the rounds of a protected run, and with the tokens that these have."""
     rows = round(len(own) / hosts_share)
     recipe = recipe_for(max(1, rows), config.data.sites, config.privacy.limit, math.ceil(config.epochs))
@@ -290,7 +294,7 @@ def with_pooled_data(config: ValidatorConfig, typed: ValidatorConfig, hosts_shar
     """
     corpus = first_corpus(config)
     if corpus.manifest.is_protected:
-        return _with_protected_rows(config, own_examples(config, corpus), hosts_share)
+        return _with_protected_rows(config, own_examples(config, corpus).values(), hosts_share)
     manifest, data = open_as_host(config, corpus, is_length_typed=bool(typed.data.seq_len))
     with closing(data):
         own = size_of(data, key=bytes(32))

@@ -121,10 +121,10 @@ def first_weights(
 def check_counts(rows: Mapping[Hotkey, int], epsilon: float, names: Names, *, has_begun: bool) -> None:
     """Raise UsageError if the sites have declared too few `rows` to learn anything; they would spend them in vain."""
     if empty := [names.label(hotkey) for hotkey, count in rows.items() if not count]:
+        fewer = ", or with fewer --data.sites" if len(empty) < len(rows) else ""
         raise UsageError(
             f"{' and '.join(empty)} can give next to no rows at ε = {epsilon:g}, and would only add noise; each site's "
-            "screen says why. Go on with fewer --data.sites, with more rows or a higher --privacy.epsilon there; "
-            f"or, {TURN_OFF}"
+            f"screen says why. Start again with more rows or a higher --privacy.epsilon there{fewer}; or, {TURN_OFF}"
         )
     needed = min_rows(len(rows), epsilon)
     if not has_begun and sum(rows.values()) < needed:
