@@ -107,8 +107,8 @@ class GPT2Tokenizer(Tokenizer):
 
     def decode(self, tokens: Iterable[int]) -> bytes:
         """See `Tokenizer`."""
-        known = load().decode_single_token_bytes
-        return b"".join(known(token) if token < VOCAB_SIZE else self._contents.get(token, b"") for token in tokens)
+        known = _token_bytes()
+        return b"".join(known[token] if token < VOCAB_SIZE else self._contents.get(token, b"") for token in tokens)
 
 
 class _Finder:
@@ -162,7 +162,7 @@ def _merge(text: str) -> Iterator[int]:
 def _characters() -> NDArray[np.int64]:
     """Return for each id the characters that begin in its token, and 1 if it continues one before them; [2, ids]."""
     following = bytes(range(0x80, 0xC0))  # the bytes of UTF-8 that begin no character
-    tokens = load().decode_tokens_bytes(range(EOT))
+    tokens = [_token_bytes()[token] for token in range(EOT)]
     table = np.zeros((2, MOST_WITH_ADDED), dtype=np.int64)
     table[0, :EOT] = [len(token.translate(None, following)) for token in tokens]
     table[1, :EOT] = [token[0] in following for token in tokens]
@@ -170,10 +170,16 @@ def _characters() -> NDArray[np.int64]:
 
 
 @cache
+def _token_bytes() -> dict[int, bytes]:
+    """Return the bytes of each id. Unlike building the encoder, this never holds the GIL for long."""
+    to_bytes = {ord(symbol): byte for byte, symbol in byte_symbols().items()}
+    return {rank: token.translate(to_bytes).encode("latin-1") for token, rank in vocabulary().items()}
+
+
+@cache
 def load() -> tiktoken.Encoding:
     """Return tiktoken's encoder; the first call takes about 0.2 s. Raises CorpusError if `vocab.bpe` is damaged."""
-    to_bytes = {ord(symbol): byte for byte, symbol in byte_symbols().items()}
-    ranks = {token.translate(to_bytes).encode("latin-1"): rank for token, rank in vocabulary().items() if rank != EOT}
+    ranks = {token: rank for rank, token in _token_bytes().items() if rank != EOT}
     return tiktoken.Encoding(
         "gpt2",
         pat_str=_PATTERN,
