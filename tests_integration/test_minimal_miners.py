@@ -41,7 +41,8 @@ def test_they_get_fp32_and_slots_in_a_run_with_updates_and_epochs(peers, javascr
     whole, int4 = (pytest.approx((share, share), abs=0.01) for share in (1, 4.25 / 32))
     assert sizes == [whole, whole, int4]
     assert all(row["deal"]["orders"].keys() == {str(records[-1]["slot"])} for row in rows)
-    assert min(each["pay"] for each in records) > 0.1
+    *without_logs, ours = (each["pay"] for each in records)
+    assert without_logs == pytest.approx([0.02 * ours] * 2, rel=0.5)  # docs/pay.md, "Weaker proofs"
 
 
 def test_a_run_on_conversations_keeps_its_masks_and_leaves_out_a_miner_without_them(peers):
