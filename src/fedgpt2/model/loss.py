@@ -21,6 +21,7 @@ from fedgpt2.errors import UsageError
 from fedgpt2.model.head import Check, new_sum
 from fedgpt2.model.network import Kernels, Network
 from fedgpt2.model.state import FlatState
+from fedgpt2.system.storage.pinned import host_buffer
 
 # --- A `Batch` on the model's device.
 # Which tokens are targets is worked out on the host. A boolean index on a GPU would make the host wait for its size.
@@ -80,8 +81,9 @@ class Paths:
             positions[path] = np.arange(len(path))
             ends[path] = filled
             nodes[span] = path
-        joined = torch.from_numpy(np.concatenate([tokens, positions, ends, nodes[self._targets]]))
-        joined = joined.pin_memory().to(device, non_blocking=True) if device.type == "cuda" else joined.to(device)
+        joined = host_buffer(torch.int64.itemsize * (3 * size + len(self._targets)), device).view(torch.int64)
+        np.concatenate([tokens, positions, ends, nodes[self._targets]], out=joined.numpy())
+        joined = joined.to(device, non_blocking=device.type == "cuda")
         parts = torch.split(joined, [size, size, size, len(self._targets)])
         return Tree(parts[0][None], parts[1][None], parts[2], parts[3])
 
