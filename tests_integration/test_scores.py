@@ -242,7 +242,7 @@ def test_a_group_counts_the_examples_of_its_tasks(home):
     assert scores[2].value == pytest.approx(scores[0].value)
 
 
-def test_chat_asks_as_the_harness_does_and_the_card_says_so(home, tmp_path, capsys):
+def test_chat_asks_as_the_harness_does_and_the_card_says_so(home, tmp_path):
     import datasets
     from tests.model.chat.templates import CHATML
 
@@ -253,9 +253,8 @@ def test_chat_asks_as_the_harness_does_and_the_card_says_so(home, tmp_path, caps
     (tmp_path / "short.jsonl").write_text(lines(rows), encoding="utf-8")
     task = f"lambada_openai={tmp_path / 'short.jsonl'}"
 
-    plain = fedgpt2.evaluate(folder, tasks=task)
-    assert "--chat" in capsys.readouterr().err
-    ours = fedgpt2.evaluate(folder, tasks=task, chat=True)
+    plain = fedgpt2.evaluate(folder, tasks=task, chat=False)
+    ours = fedgpt2.evaluate(folder, tasks=task)
     local = {"task": "lambada_openai", "custom_dataset": lambda **_: {"test": datasets.Dataset.from_list(rows)}}
     theirs = lm_eval.simple_evaluate(
         "hf",
