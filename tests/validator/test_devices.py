@@ -135,7 +135,7 @@ def test_pinned_memory_for_receiving_grows_with_the_machine_and_not_with_the_min
 @isolated
 def test_the_estimate_covers_what_gpt2_small_takes_on_the_device(codecs):
     FlatState.norm = lambda _self: 1.0  # the tensors have no values
-    evaluation.measure_precision = lambda _model, _batch, precision: Finding(precision, precision)
+    evaluation.measure_precision = lambda _model, _batch, precision, **_bounds: Finding(precision, precision)
     config = ValidatorConfig(codec=Codec(**codecs))
     estimate = requirements.device_bytes(config) - checked_buffers(config)["audit gradients"].size  # see the next test
     second_device.install(numbers=False, memory=requirements.device_bytes(config))  # audits would use any more

@@ -16,9 +16,10 @@ from .test_streaming import STREAMING
 @pytest.fixture(autouse=True)
 def slow_uplink(monkeypatch):
     """Let the planner choose one bit, and duplex rounds whenever it may."""
+    usual = forecast.estimates
 
     def estimates(run, machines, *, duplex):
-        yield next(forecast.estimates(run, machines))  # that of gradients
+        yield next(usual(run, machines))  # that of gradients
         yield forecast.streaming_estimate(run, machines, forecast.Exchange(6, 1, 1, duplex))
 
     monkeypatch.setattr(forecast, "estimates", estimates)

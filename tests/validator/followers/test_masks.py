@@ -12,7 +12,7 @@ async def test_a_mean_by_targets_is_no_cheat(tmp_path, conversations):  # noqa: 
         leader(settings(tmp_path / "a", **SMALL | conversations | {"aggregation.rule": "mean"})) as first,
         follower(settings(tmp_path / "b", **conversations), first.address) as second,
     ):
-        record = await first.rounds(2, second)
+        records = [await first.rounds(1, second) for _ in range(2)]
         assert (await second.end()).reports == []
-    assert len({round(miner.weight / miner.tokens, 9) for miner in record.miners}) > 1
+    assert any(len({round(miner.weight / miner.tokens, 9) for miner in each.miners}) > 1 for each in records)
     assert models_of(tmp_path / "b") == models_of(tmp_path / "a")
