@@ -27,7 +27,7 @@ PINNED_BODIES = 4  # host memory for receiving: two rounds of two miners in fp32
 _PINNED_SHARE = 0.2  # of the host's memory, if that is more. Files cost eight miners of `small` seconds in a round.
 
 _WITH_HEADERS = 1.01
-_TEMPORARY = 3  # bodies for the optimizer's temporary values or, at other times, the activations of a gradient
+_TEMPORARY = 2.8  # bodies for the optimizer's temporary values or, at other times, the activations of a gradient
 _LOGITS = 9_950  # bytes per token of the vocabulary
 _LIMITS: dict[torch.device, int] = {}  # most bytes of this process's tensors, see `leaving`
 
@@ -63,7 +63,7 @@ def working_bytes(shape: ModelShape, seq_len: int = 0) -> int:
     """Return the bytes that a round needs on a GPU for a short time, besides what is kept from round to round."""
     # adapters are too small to stand for the activations
     activations = lora.pass_bytes(shape, seq_len or shape.window, recomputing=True) if shape.lora else 0
-    return _TEMPORARY * codec.decoded_bytes(shape.schema()) + logits_bytes(shape) + activations
+    return round(_TEMPORARY * codec.decoded_bytes(shape.schema())) + logits_bytes(shape) + activations
 
 
 class Contributions:
