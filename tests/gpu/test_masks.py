@@ -4,7 +4,6 @@ import pytest
 
 from fedgpt2.batch import Batch
 from fedgpt2.model.gpt2 import GPT2, initialise
-from fedgpt2.model.loss import DeviceBatch
 from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.types import ModelShape
 from tests.gpu import second_device
@@ -33,12 +32,6 @@ def test_masks_give_the_gradient_of_the_cpu_without_further_waits(device, precis
         gradient_of(Exact(2, precision), model, Batch(batch.tokens))
     with second_device.label("masked"):
         _, found = gradient_of(Exact(2, precision), model, batch)
-    syncs = second_device.counts["plain"]["syncs"]
-    passes = DeviceBatch.of(batch, model.device).passes(2, model)
-    if precision == "fp16":  # each pass is checked for an overflow, and trees divide the batch otherwise
-        syncs += len(passes) - len(batch) // 2
-    if device == "mps":  # it has no pinned memory; the trees are copied before the first pass, while it is idle
-        syncs += sum(each.tree is not None for each in passes)
-    assert second_device.counts["masked"]["syncs"] == syncs
+    assert second_device.counts["masked"]["syncs"] == second_device.counts["plain"]["syncs"]
     _, wanted = gradient_of(Exact(2, "fp32"), GPT2(SHAPE, initialise(SHAPE, 0)), batch)
     assert error(found.flat.cpu(), wanted.flat) < most

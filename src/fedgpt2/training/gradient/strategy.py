@@ -354,15 +354,16 @@ class Exact:
         add = partial(add_gradient, divisor=total, precision=precision, check=check, scale=scale)
         loss = new_sum(model.device)
         for number, passes in enumerate([piece.passes(size, model) for piece in pieces]):
+            unchecked = 0  # windows; a tree may have fewer than a micro-batch
             for batch in passes:
                 check()
-                if not batch.n_targets:
-                    continue
-                is_usual = len(batch) == size and not batch.tree  # another shape would be compiled anew
-                chosen = kernels if is_usual or kernels == Kernels.recomputing() else None
-                with model.turn():
-                    loss += add(model, batch, grads, kernels=chosen)
-                if factor and not math.isfinite(grads.flat.sum()):
+                if batch.n_targets:
+                    is_usual = len(batch) == size and not batch.tree  # another shape would be compiled anew
+                    chosen = kernels if is_usual or kernels == Kernels.recomputing() else None
+                    with model.turn():
+                        loss += add(model, batch, grads, kernels=chosen)
+                micro_batches, unchecked = divmod(unchecked + len(batch), size)
+                if factor and (micro_batches or batch is passes[-1]) and not math.isfinite(grads.flat.sum()):
                     raise ScaleOverflowError("the gradient is not finite in fp16")
             note(number, grads.flat, scale)
         if factor:
