@@ -5,7 +5,8 @@ Letters in shapes: b or n windows of l = t + 1 tokens; the model reads the first
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from functools import cached_property, partial
 from itertools import accumulate, pairwise
 from typing import NamedTuple, TypeVar
 
@@ -21,7 +22,6 @@ from fedgpt2.errors import UsageError
 from fedgpt2.model.head import Check, new_sum
 from fedgpt2.model.network import Kernels, Network
 from fedgpt2.model.state import FlatState
-from fedgpt2.system.storage.pinned import host_buffer
 
 # --- A `Batch` on the model's device.
 # Which tokens are targets is worked out on the host. A boolean index on a GPU would make the host wait for its size.
@@ -63,8 +63,8 @@ class Paths:
         self._common = [0, *(common_length(*pair) for pair in pairwise(documents))][: len(documents)]
         self.size = sum(map(len, documents)) - sum(self._common)  # tokens of the tree
 
-    def tree(self, limit: int, device: torch.device) -> Tree:
-        """Return the tree on a device, with padding up to at most `limit` tokens."""
+    def tree(self, limit: int) -> list[NDArray[np.int64]]:
+        """Return the fields of the `Tree`, with padding up to at most `limit` tokens."""
         size = min(limit, -(-self.size // _TREE_STEP) * _TREE_STEP)
         tokens = np.full(size, self._read[0])
         positions = np.zeros(size, np.int64)
@@ -81,11 +81,7 @@ class Paths:
             positions[path] = np.arange(len(path))
             ends[path] = filled
             nodes[span] = path
-        joined = host_buffer(torch.int64.itemsize * (3 * size + len(self._targets)), device).view(torch.int64)
-        np.concatenate([tokens, positions, ends, nodes[self._targets]], out=joined.numpy())
-        joined = joined.to(device, non_blocking=device.type == "cuda")
-        parts = torch.split(joined, [size, size, size, len(self._targets)])
-        return Tree(parts[0][None], parts[1][None], parts[2], parts[3])
+        return [tokens[None], positions[None], ends, nodes[self._targets]]
 
 
 def common_length(first: NDArray[np.int64], second: NDArray[np.int64]) -> int:
@@ -95,46 +91,64 @@ def common_length(first: NDArray[np.int64], second: NDArray[np.int64]) -> int:
     return int(differences[0]) if len(differences) else length
 
 
-@dataclass(frozen=True, eq=False)
 class DeviceBatch:
-    """The tensors of a batch. Plain text has only `tokens`."""
+    """The tensors of a batch. Plain text has only `tokens`; `of` also takes a batch with masks."""
 
-    tokens: Int[Tensor, "b l"]
-    positions: Int[Tensor, "b t"] | None = None  # of the tokens read, each within its document
-    places: Int[Tensor, " m"] | None = None  # those of the b * t predictions that count, ascending
-    counts: Sequence[int] = ()  # how many of the `places` each sequence has
     on_host: Batch | None = None  # the same, if it has masks
-    tree: Tree | None = None  # what a model reads in place of the sequences; see `passes`
 
-    @classmethod
-    def of(cls, batch: Batch, device: torch.device) -> "DeviceBatch":
-        """Copy a batch to `device`, in one transfer."""
+    def __init__(self, tokens: Int[Tensor, "b l"]) -> None:
+        self._tokens = tokens
+
+    @staticmethod
+    def of(batch: Batch, device: torch.device) -> "DeviceBatch":
+        """Copy a batch to `device`, in one transfer.
+
+        With masks, that waits until a tensor is first needed, and takes along the trees of all `passes` made so far.
+        """
         if not batch.is_masked:
-            return cls(torch.from_numpy(batch.tokens.astype(np.int64)).to(device))
-        arrays = [batch.tokens, batch.positions, np.flatnonzero(batch.loss_mask)]
-        joined = torch.from_numpy(np.concatenate(arrays, axis=None, dtype=np.int64)).to(device)
-        tokens, positions, places = torch.split(joined, [each.size for each in arrays])
-        counts = batch.loss_mask.sum(1).tolist()
-        return cls(tokens.view(len(batch), -1), positions.view(len(batch), -1), places, counts, batch)
+            return DeviceBatch(to_tokens(batch.tokens, device))
+        transfer = _Transfer(device)
+        whole = transfer.add([batch.tokens, batch.positions, np.flatnonzero(batch.loss_mask)])
+        return _MaskedBatch(batch, transfer, whole)
 
     def __len__(self) -> int:
         """Return the number of sequences."""
         return len(self.tokens)
 
     @property
+    def tokens(self) -> Int[Tensor, "b l"]:
+        """See `Batch`."""
+        return self._tokens
+
+    @property
+    def positions(self) -> Int[Tensor, "b t"] | None:
+        """Those of the tokens read, each within its document."""
+        return None
+
+    @property
+    def places(self) -> Int[Tensor, " m"] | None:
+        """Those of the b * t predictions that count, ascending."""
+        return None
+
+    @property
+    def tree(self) -> Tree | None:
+        """What a model reads in place of the sequences; see `passes`."""
+        return None
+
+    @property
     def seq_len(self) -> int:
         """See `Batch`."""
-        return self.tokens.shape[1] - 1
+        return self.tokens.shape[1] - 1 if self.on_host is None else self.on_host.seq_len
 
     @property
     def is_masked(self) -> bool:
         """See `Batch`."""
-        return self.places is not None
+        return self.on_host is not None
 
-    @property
+    @cached_property
     def n_targets(self) -> int:
         """See `Batch`."""
-        return sum(self.counts) if self.is_masked else len(self) * self.seq_len
+        return len(self) * self.seq_len if self.on_host is None else self.on_host.n_targets
 
     def at_targets(self, values: Shaped[Tensor, "b t *rest"]) -> Tensor:
         """Return the values of the predictions that count, [1, m, ...]; for plain text, `values` as they are."""
@@ -150,8 +164,74 @@ class DeviceBatch:
 
         Conversations with a system message or tools have most of their tokens in common, which a tree has only once.
         """
+        return list(self.split(size))
+
+    def _rows(self, first: int, end: int) -> "DeviceBatch":
+        return DeviceBatch(self.tokens[first:end])
+
+
+_Parcel = Callable[[], list[Tensor]]  # returns some arrays of a `_Transfer`, on its device
+
+
+class _Transfer:
+    """Collects arrays of whole numbers, and copies all of them to a device when the first is needed.
+
+    The host waits for each copy until the device has done all earlier work.
+    """
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self._waiting: list[np.ndarray] = []
+        self._arrived: list[Tensor] = []
+
+    def add(self, arrays: Sequence[np.ndarray]) -> _Parcel:
+        first = len(self._arrived) + len(self._waiting)
+        self._waiting += arrays
+        return partial(self._get, first, first + len(arrays))
+
+    def _get(self, first: int, end: int) -> list[Tensor]:
+        if end > len(self._arrived):
+            joined = torch.from_numpy(np.concatenate(self._waiting, axis=None, dtype=np.int64)).to(self._device)
+            parts = torch.split(joined, [each.size for each in self._waiting])
+            self._arrived += [part.view(array.shape) for part, array in zip(parts, self._waiting, strict=True)]
+            self._waiting = []
+        return self._arrived[first:end]
+
+
+@dataclass(eq=False)
+class _MaskedBatch(DeviceBatch):
+    """Successive sequences of a batch with masks."""
+
+    on_host: Batch = field()
+    transfer: _Transfer
+    whole: _Parcel  # the tokens, positions and places of all sequences
+    first_row: int = 0  # among these
+    first_target: int = 0
+    own_tree: _Parcel | None = None
+
+    def __len__(self) -> int:
+        return len(self.on_host)
+
+    @property
+    def tokens(self) -> Tensor:
+        return self.whole()[0].narrow(0, self.first_row, len(self))
+
+    @property
+    def positions(self) -> Tensor:
+        return self.whole()[1].narrow(0, self.first_row, len(self))
+
+    @cached_property
+    def places(self) -> Tensor:
+        places = self.whole()[2].narrow(0, self.first_target, self.n_targets)
+        return places - self.first_row * self.seq_len if self.first_row else places
+
+    @property
+    def tree(self) -> Tree | None:
+        return Tree(*self.own_tree()) if self.own_tree else None
+
+    def passes(self, size: int, model: Network) -> list[DeviceBatch]:
         limit = min(size * self.seq_len, model.max_shared, _MAX_TREE)
-        if self.on_host is None or not limit or Paths(self.on_host).size > _WORTH * self.on_host.n_tokens:
+        if not limit or Paths(self.on_host).size > _WORTH * self.on_host.n_tokens:
             return list(self.split(size))
 
         def cost(tokens: int, length: int) -> float:
@@ -165,20 +245,20 @@ class DeviceBatch:
                 count = (count + 1) // 2
             usual = cost(count * self.seq_len, self.seq_len)
             if 0 < paths.size <= limit and cost(paths.size, paths.size) < _WORTH * usual:
-                passes.append(replace(self._rows(first, first + count), tree=paths.tree(limit, self.tokens.device)))
+                passes.append(replace(self._rows(first, first + count), own_tree=self.transfer.add(paths.tree(limit))))
             else:
                 passes.append(self._rows(first, min(first + size, len(self))))
             first += len(passes[-1])
         return passes
 
-    def _rows(self, first: int, end: int) -> "DeviceBatch":
-        tokens = self.tokens[first:end]
-        if self.positions is None or self.places is None or self.on_host is None:
-            return DeviceBatch(tokens)
-        before = sum(self.counts[:first])
-        counts = self.counts[first:end]
-        places = self.places[before : before + sum(counts)] - first * self.seq_len
-        return DeviceBatch(tokens, self.positions[first:end], places, counts, self.on_host[first:end])
+    @cached_property
+    def _targets_before(self) -> list[int]:
+        """The number of targets in the first 0, 1, 2 ... sequences."""
+        return [0, *accumulate(self.on_host.loss_mask.sum(1).tolist())]
+
+    def _rows(self, first: int, end: int) -> "_MaskedBatch":
+        first_target = self.first_target + self._targets_before[first]
+        return _MaskedBatch(self.on_host[first:end], self.transfer, self.whole, self.first_row + first, first_target)
 
 
 # --- loss ---
