@@ -33,6 +33,9 @@ ARCHIVES = {
 NINTH = "25f04f5-runs"
 NINTH_ROUNDS = {"sites": 40, "friendly": 16, "masked": 100, "subnet": 83}  # `make_ninth` has their flags
 
+TENTH = "56715e7-runs"
+TENTH_ROUNDS = {"protected": 10, "open": 10, "uneven": 10, "helped": 9}  # `make_tenth` has their flags
+
 PROJECT = "8fc1136-project"
 
 HONEST = ("R0", "R1", "R2", "R3")
@@ -127,7 +130,7 @@ def unpack(name, folder):
     stems = ARCHIVES | {"project": PROJECT} | dict.fromkeys(FIFTH_FLAGS, FIFTH) | dict.fromkeys(SIXTH_FLAGS, SIXTH)
     stems |= dict.fromkeys(SEVENTH_FLAGS, SEVENTH) | dict.fromkeys(EIGHTH_FLAGS, EIGHTH)
     stems |= dict.fromkeys(GEMMA_FLAGS, GEMMA) | {"wrapped": WRAPPED} | dict.fromkeys(NINTH_ROUNDS, NINTH)
-    stems |= {"host": "7f18a07-convicted", "run": "38efb05-conversations"}
+    stems |= {"host": "7f18a07-convicted", "run": "38efb05-conversations"} | dict.fromkeys(TENTH_ROUNDS, TENTH)
     with tarfile.open(fileobj=io.BytesIO(_decompressed(stems[name]))) as archive:
         archive.extractall(folder, **TAR_FILTER)  # noqa: S202  (our own archive)
     return folder / name

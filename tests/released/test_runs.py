@@ -4,6 +4,8 @@ Each expected value is one that the release itself wrote. test_accounts.py has t
 """
 
 import json
+import shutil
+import sqlite3
 import urllib.request
 from contextlib import closing
 from functools import partial
@@ -17,12 +19,13 @@ from safetensors.torch import load_file
 import fedgpt2
 from fedgpt2.cli.main import main
 from fedgpt2.errors import UsageError
+from fedgpt2.miner.site.account import account_file
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.validator.run.migration.steps import upgrade
 from tests.federation.federation import Federation, free_port, write_corpus
 from tests.federation.program import start_server, wait_until
 from tests.model.families.conftest import examined_here  # noqa: F401
-from tests.released import make_ninth
+from tests.released import make_ninth, make_tenth
 from tests.released.archives import (
     ARCHIVES,
     EIGHTH_ROUNDS,
@@ -32,20 +35,23 @@ from tests.released.archives import (
     NINTH_ROUNDS,
     SEVENTH_ROUNDS,
     SIXTH_ROUNDS,
+    TENTH_ROUNDS,
     unpack,
     write_hotkey,
 )
 from tests.support.platforms import needs_world
 from tests.support.waiting import TIMEOUT
 from tests.world.machines import play
+from tests.world.test_sites import said
 
-RECORDED = [*ARCHIVES, *FIFTH_ROUNDS, *SIXTH_ROUNDS, *SEVENTH_ROUNDS, *EIGHTH_ROUNDS, *NINTH_ROUNDS]
+OF_THE_WORLD = [*NINTH_ROUNDS, *TENTH_ROUNDS]
+RECORDED = [*ARCHIVES, *FIFTH_ROUNDS, *SIXTH_ROUNDS, *SEVENTH_ROUNDS, *EIGHTH_ROUNDS, *OF_THE_WORLD]
 """The runs beside which the archive has their release's ranking and export."""
 
 ALL = [*RECORDED, *GEMMA_FLAGS, "wrapped", "host", "run", "project/whole", "project/adapted"]
 BY_TRAIN = {"trained", "llama", "direct", "lora", "chats", "joined", "invited", "complete", "overfitted", "interrupted"}
 ON_SAMPLE = {"default", "wan", "third", "planned", "leader", "follower"}
-GONE_KEYS = {"tau", "power", "clean_rounds"}  # of the ranking's settings; the entries keep them
+GONE_KEYS = {"tau", "power", "clean_rounds"}  # of the ranking's settings before 0.8; the entries keep them
 
 pytestmark = pytest.mark.usefixtures("examined_here")
 
@@ -91,6 +97,8 @@ def like(now, then):
 def files_of(folder):
     """Path -> time of the last change and content of everything in a folder."""
     paths = [Path(folder), *Path(folder).rglob("*")]
+    if folder in TENTH_ROUNDS:  # its ledger is read in place, and SQLite notes each reader in this index
+        paths.remove(Path(folder, "ledger.sqlite-shm"))
     return {path: (path.stat().st_mtime_ns, path.is_file() and path.read_bytes()) for path in paths}
 
 
@@ -144,6 +152,9 @@ def test_its_records_ranking_and_export_are_those_of_its_release(name, capsys):
     if name != "first":  # its entries have another form
         stored = entries_of(name)
         for entry in stored:
+            if name in TENTH_ROUNDS:  # since then, a sample lies beside the ledger
+                entry["sample"] = read(f"{name}/rounds.jsonl")[entry["round"] - 1]["sample"]
+                continue
             for key in GONE_KEYS:
                 del entry["evidence"]["rule"][key]
         records = msgspec.json.decode(msgspec.json.encode(list(fedgpt2.open_run(name).records())))
@@ -222,14 +233,14 @@ def tensors_of(name):
     return {(file.relative_to(name), key): each for file in files for key, each in load_file(file).items()}
 
 
-@runs(ALL)
+@runs([each for each in ALL if each not in TENTH_ROUNDS])  # those have today's format
 def test_the_migration_keeps_the_weights_the_optimizer_and_the_chain(name):
     before = {key: each.clone() for key, each in tensors_of(name).items()}
     entries, head = entries_of(name), fedgpt2.open_run(name).head
     model = fedgpt2.open_run(name).facts["model"]
-    said = []
-    upgrade(Path(name), said.append)
-    assert len([line for line in said if "migrated" in line]) == 1
+    lines = []
+    upgrade(Path(name), lines.append)
+    assert len([line for line in lines if "migrated" in line]) == 1
 
     after = tensors_of(name)
     for (file, key), tensor in before.items():
@@ -265,7 +276,7 @@ def go_on(federation, name, rounds):
     fedgpt2.run_validator(rounds=rounds, axons=[str(each.port) for each in miners], round={"min_miners": 2}, **machine)
 
 
-@runs([each for each in RECORDED if each not in NINTH_ROUNDS], quick=["first", "direct"])
+@runs([each for each in RECORDED if each not in OF_THE_WORLD], quick=["first", "direct"])
 def test_it_trains_on(federation, name, capsys):
     before = entries_of(name)
     done = len(before)
@@ -319,3 +330,73 @@ def test_a_run_of_the_test_world_goes_on_with_its_sites_friends_or_subnet(federa
                 wanted["tokens"],
                 pytest.approx(wanted["train_loss"], abs=1e-4),
             )
+
+
+@pytest.fixture
+def tenth(name, monkeypatch, short_samples):
+    """The name of a run of 56715e7, with the variables under which it was made."""
+    for variable, value in make_tenth.environment().items():
+        monkeypatch.setenv(variable, value)
+    return name
+
+
+@needs_world
+@runs(["open", "uneven", "helped"])
+def test_a_run_of_0_8_goes_on_with_its_sequences_sites_or_friend(federation, tenth):
+    then, done = read(f"{tenth}.resumed.jsonl"), TENTH_ROUNDS[tenth]
+    play(partial(make_ninth.go_on, make_tenth.STARTS[tenth]), ".", log=print)
+
+    rows = federation.rows(tenth)
+    assert rows[done]["parent"] == then[done]["parent"]
+    assert rows[-1]["model"] != rows[done]["parent"]
+    took_part = [{miner["hotkey"] for row in each[done:] for miner in row["miners"]} for each in (rows, then)]
+    assert took_part[0] == took_part[1]
+    if tenth != "helped":  # whose steps depend on measured speeds
+        now, wanted = (each[done : done + make_ninth.MORE] for each in (rows, then))
+        assert [row["tokens"] for row in now] == [row["tokens"] for row in wanted]
+        assert [row["train_loss"] for row in now] == pytest.approx([row["train_loss"] for row in wanted], abs=1e-4)
+
+
+def spent_in(file):
+    """What each row has spent according to an account, by its hash."""
+    with closing(sqlite3.connect(file)) as account:
+        return dict(account.execute("SELECT row, cost FROM spent"))
+
+
+@needs_world
+@runs(["protected"])
+def test_a_protected_run_ends_with_the_noise_and_the_spent_budgets_of_its_release(federation, tenth):
+    before = spent_in(account_file())
+    play(make_tenth.finish_protected, ".", log=print)
+
+    assert len(federation.rows(tenth)) == len(read("protected.resumed.jsonl"))
+    spent = spent_in(account_file())
+    assert spent == pytest.approx(spent_in("protected.finished.sqlite"))
+    assert spent.keys() == before.keys()
+    assert sum(spent.values()) > sum(before.values()) > 0
+    (weights,) = Path("protected/checkpoints").glob("*/model.safetensors")
+    files = weights, "protected.finished.safetensors"
+    found, wanted = (torch.cat([each.flatten() for _, each in sorted(load_file(file).items())]) for file in files)
+    assert (found - wanted).norm() < 1e-3 * wanted.norm()  # a site's answer has 16 bits
+
+
+@needs_world
+@runs(["protected"])
+def test_a_new_run_finds_the_budgets_that_the_same_rows_have_spent_under_0_8(tenth):
+    shutil.copy("protected.finished.sqlite", account_file())
+    privacy = {"privacy.epsilon": make_tenth.EPSILON}
+    hosts_file, sites_file = make_tenth.SITE_FILES[tenth].values()
+
+    async def scene(world):
+        host = world.machine("again").train(make_tenth.FLAGS[tenth] | privacy | {"data.source": hosts_file})
+        site = world.machine("again-ward").join(
+            host, privacy | {"data.own": sites_file, "base.allow": [make_tenth.BASE]}
+        )
+        with pytest.raises(UsageError):
+            await host.wait()
+        world.failures.clear()
+        return host, site
+
+    host, site = play(scene, ".", log=print)
+    assert said(site, "have spent up to", "next to nothing")
+    assert not host.records
