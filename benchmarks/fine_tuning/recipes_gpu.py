@@ -27,7 +27,7 @@ from fedgpt2.cli.main import main as fedgpt2
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.system.launch.process import exit_process
-from fedgpt2.training.gradient.compiler import Compiler
+from fedgpt2.training.gradient.fast_way import FastWay
 from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.training.optim.server import ServerOptimizer
 from fedgpt2.validator import direct
@@ -170,7 +170,7 @@ def main() -> int:
     what, result, *words = sys.argv[1:]
     busy_device.install(time.thread_time)
     second_device.state.capabilities = second_device.state.capabilities[:1]
-    Compiler.build = lambda *_settings: None  # its trial is a process without the emulator
+    FastWay.build = lambda *_settings: None  # its trial is a process without the emulator
     watch = watch_speed if what == "speed" else watch_memory
     watch(partial(write_and_exit, Path(result)))
     return fedgpt2(words)

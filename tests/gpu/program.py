@@ -5,6 +5,7 @@ real      use this machine's GPU, not the emulator
 memory    bytes that the program may use on it
 card      a folder; the programs with the same one share that memory
 shapes    the emulated GPU computes only shapes, so that a large model takes little time
+fast      the emulated GPU passes the trial of the fast step, though not that of compiled layers
 broken    the round in which a miner's GPU fails for good; 0: before the first order
 wrong     the emulated GPU computes wrong numbers
 drawing   a validator draws a step of every streaming answer for an exact check
@@ -26,11 +27,13 @@ from fedgpt2.cli.main import main as fedgpt2
 from fedgpt2.miner.job import Job
 from fedgpt2.model import gpt2
 from fedgpt2.system.launch.process import prepare_streams
-from fedgpt2.training.gradient import compiler
 from fedgpt2.validator.audit import exact as open_checks
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.step import evaluation
 from tests.gpu import second_device
+from tests.support.trials import decide_trials
+
+_NO_TRITON = "RuntimeError: Cannot find a working triton installation. (emulated)"
 
 
 def main(argv):
@@ -47,7 +50,8 @@ def main(argv):
         second_device.state.card = gpu.get("card") and Path(gpu["card"])
         _label_rounds()
         evaluation._SAMPLE_TOKENS = 2
-        compiler._Running = _TrialWithoutTriton
+        # the process of a trial would not have the emulated GPU
+        decide_trials(graphs="" if gpu.get("fast") else _NO_TRITON, compiled=_NO_TRITON)
     elif "memory" in gpu:
         _limit_real_memory(gpu["kind"], gpu["memory"])
     if "broken" in gpu:
@@ -62,16 +66,6 @@ def main(argv):
     finally:
         found = {"counts": second_device.counts, "sizes": second_device.sizes}
         Path(gpu["report"]).write_text(json.dumps(found | {"contexts": sorted(second_device.state.contexts)}))
-
-
-class _TrialWithoutTriton:
-    """Stands in for the process of the compiler's trial, which would not have the emulated GPU."""
-
-    def __init__(self, request):
-        self.trial = request.trial
-
-    def verdict(self):
-        return compiler.Verdict(False, "RuntimeError: Cannot find a working triton installation. (emulated)")
 
 
 def _label_rounds():

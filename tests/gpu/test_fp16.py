@@ -9,11 +9,14 @@ import torch
 from fedgpt2.batch import Batch
 from fedgpt2.config import Gradient
 from fedgpt2.errors import UsageError
+from fedgpt2.model import compiling
 from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.model.head import softmax_gradient
-from fedgpt2.model.network import Kernels
-from fedgpt2.training.gradient.compiler import Compiler, LossScale, difference
+from fedgpt2.model.network import Kernels, run_block
+from fedgpt2.training.gradient.fast_way import FastWay
+from fedgpt2.training.gradient.loss_scale import LossScale
 from fedgpt2.training.gradient.strategy import Exact, Sketcher
+from fedgpt2.training.gradient.trial import difference
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.audit.logs import cosine
 from tests.gpu import second_device
@@ -59,22 +62,24 @@ def test_the_log_passes_the_check_of_a_validator_in_fp32():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("compiled", [False, True])
+@pytest.mark.parametrize("stage", ["", "graphs", "compiled"])
 @isolated
-def test_small_gradients_survive(compiled):
+def test_small_gradients_survive(stage):
     """Without the scale, fp16 would have zeros for the blocks, and for tokens whose probability is 1e-9."""
     second_device.install()
     weights = initialise(SHAPE, 0)
     weights.views["ln_f.weight"].fill_(1e-4)
     weights.views["ln_f.bias"][0] = 1.0
     weights.views["wte.weight"][400:, 0] = -14.0
-    Kernels.compiled = lambda: Kernels(lambda block, x: block(x), softmax_gradient)
+    compiling.compiled_kernels = lambda: Kernels(run_block, softmax_gradient)
     said = []
-    found, wanted = check(Exact(2, "fp16", Compiler(always=True) if compiled else None, said.append), weights)
+    found, wanted = check(
+        Exact(2, "fp16", FastWay.trusting(SHAPE, "fp16", stage) if stage else None, said.append), weights
+    )
     assert difference(found, wanted) < 0.1
     rare = [each.views["wte.weight"][400:, 0] for each in (found, wanted)]
     torch.testing.assert_close(*rare, rtol=0.05, atol=0)
-    assert [line.partition(":")[0] for line in said[1:]] == ["torch.compile is used"] * compiled
+    assert not said
 
 
 @pytest.mark.slow

@@ -11,19 +11,15 @@ import torch
 import torch.nn.functional as F
 from transformers.utils.logging import disable_progress_bar
 
-from fedgpt2.batch import Batch
 from fedgpt2.config import Model
 from fedgpt2.errors import Refused
 from fedgpt2.miner.work import Trainer
 from fedgpt2.model.gpt2 import GPT2, causal_attention, initialise
 from fedgpt2.model.hardware import native_precision, prepare
-from fedgpt2.model.head import softmax_gradient
-from fedgpt2.model.network import Kernels, build_network, random_weights
+from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.model.pretrained.folder import sized
-from fedgpt2.training.gradient.compiler import Compiler, Request, Trial
 from fedgpt2.training.gradient.plugin import Plugin
-from fedgpt2.training.gradient.strategy import Exact, Sketcher
-from fedgpt2.training.gradient.trial_process import judge
+from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.types import ModelShape
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated
@@ -129,21 +125,6 @@ def test_a_miner_out_of_memory_gives_back_what_it_does_not_use():
 
 @pytest.mark.slow
 @isolated
-def test_growing_orders_leave_a_trial_for_the_full_micro_batch():
-    second_device.install(numbers=False)
-    compiled = []
-    kernels = Kernels(lambda block, x: (compiled.append(len(x)), block(x))[1], softmax_gradient)
-    Compiler.compare = lambda *_arguments: (kernels, "it passes")
-    exact = Exact(8, "bf16", Compiler(always=False))
-    model = GPT2(SHAPE, initialise(SHAPE, 0).to("cuda:1"))
-    for size in (1, 2, 4, 8):  # the parts of a work log
-        parts = Batch(WINDOWS).split(list(range(size, 8, size)))
-        exact.sketched(model, parts, Sketcher("0" * 64, 1), out=model.weights.empty_like(), stop=threading.Event())
-    assert set(compiled) == {1, 2, 4, 8}
-
-
-@pytest.mark.slow
-@isolated
 def test_only_flash_attention_gets_grouped_heads():
     disable_progress_bar()
     with tempfile.TemporaryDirectory() as folder:
@@ -185,19 +166,3 @@ def test_attention_on_mps_does_not_keep_its_probabilities():
         attended.square().sum().backward()
         gradients.append(leaf.grad.cpu())
     torch.testing.assert_close(*gradients)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("precision", ["bf16", "fp16"])
-@isolated
-def test_the_process_of_the_compilers_trial_takes_half_of_the_free_memory(precision):
-    second_device.install(memory=100_000_000)
-    Kernels.compiled = lambda: Kernels(lambda block, x: block(x), softmax_gradient)
-    shape = ModelShape(n_layer=48, n_head=2, n_embd=16, block_size=16, vocab_size=500)
-    request = Request(Trial(shape, 2, 16, precision), "cuda:1", 1, always=True)
-    assert judge(request).used
-    gc.collect()
-    torch.cuda.empty_cache()
-    second_device.state.memory = int(1.5 * second_device.state.peak)
-    with pytest.raises(torch.OutOfMemoryError):
-        judge(request)

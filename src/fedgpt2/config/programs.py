@@ -283,7 +283,7 @@ class SimulationConfig(Settings):
     model: Model = Model(preset="nano")
     data: Data = Data(source="sample", windows=auto(2), max_slots=auto(16))
     round: Round = Round()
-    gradient: Gradient = Gradient(micro_batch=auto(8))
+    gradient: Gradient = Gradient()
     codec: Codec = Codec()
     optimizer: Optimizer = Optimizer(warmup=auto(5))
     aggregation: Aggregation = Aggregation()

@@ -99,11 +99,14 @@ class Gradient(Settings):
         note="Example: `examples/plugin_gradient.py`.",
     )
     micro_batch: int = setting(
-        8, "micro-batch size: maximum number of sequences per forward and backward pass", least=1
+        auto(8),
+        "micro-batch size: maximum number of sequences per forward and backward pass",
+        least=1,
+        note="Unless you set it, the fast step of a GPU takes more where memory allows.",
     )
     precision: str = setting("auto", "bf16, fp16 (on a GPU), fp32, or auto: the fastest that is exact enough")
     compile: str = setting(
-        "auto", "torch.compile: on, off, or auto: on CUDA, if a trial is faster and gives equal results"
+        "auto", "CUDA graphs and torch.compile, if a trial gives equal results: on, off, or auto: on CUDA"
     )
     log: str = setting(
         "auto",

@@ -22,7 +22,7 @@ _BLOCKS = WeakTensorKeyDictionary()  # by mask, which all layers of a pass share
 
 def has_fast_kernel(device: torch.device) -> bool:
     """Whether `scaled_dot_product_attention` is the better choice on a device."""
-    return device.type == "cuda" or torch.compiler.is_compiling()
+    return device.type == "cuda"
 
 
 def attend(

@@ -18,15 +18,21 @@ from torch import Tensor, nn
 
 from fedgpt2.model.attention import attend, has_fast_kernel
 from fedgpt2.model.network import BatchReader, Network, RunBlock, Visible, without_padding
+from fedgpt2.model.offsets import Offsets, attend_by_offsets
 from fedgpt2.model.state import FlatState
 from fedgpt2.types import ModelShape
 
 
-def causal_attention(qkv: Float[Tensor, "b t 3 h e"], visible: Visible | None = None) -> Float[Tensor, "b t c"]:
+def causal_attention(
+    qkv: Float[Tensor, "b t 3 h e"], visible: Visible | Offsets | None = None
+) -> Float[Tensor, "b t c"]:
     """Compute softmax(q k^T / sqrt(e)) v for each head, over the `visible` keys: by default all up to the query."""
     q, k, v = (each.transpose(1, 2) for each in qkv.unbind(2))
+    scale = 1 / math.sqrt(qkv.shape[-1])
+    if isinstance(visible, Offsets):
+        return attend_by_offsets(q, k, v, visible, scale).flatten(2)
     if not has_fast_kernel(qkv.device):
-        return attend(q, k, v, visible, 1 / math.sqrt(qkv.shape[-1])).flatten(2)
+        return attend(q, k, v, visible, scale).flatten(2)
     # FlashAttention takes no mask, so with one, torch chooses its memory-efficient kernel
     attended = F.scaled_dot_product_attention(q, k, v, attn_mask=visible, is_causal=visible is None)
     return attended.transpose(1, 2).flatten(2)
@@ -39,6 +45,7 @@ class GPT2(Network):
     """A GPT-2 whose parameters are views of one buffer, a `FlatState`."""
 
     can_pad = True
+    takes_offsets = True
 
     def __init__(self, shape: ModelShape, weights: FlatState | None = None) -> None:
         """Make a model that uses `weights`, by default zeros."""
@@ -71,7 +78,7 @@ class GPT2(Network):
         return self.tree_states(tokens, positions, visible, run)
 
     def tree_states(
-        self, tokens: Int[Tensor, "b t"], positions: Int[Tensor, "b t"], visible: Visible, run: RunBlock
+        self, tokens: Int[Tensor, "b t"], positions: Int[Tensor, "b t"], visible: Visible | Offsets, run: RunBlock
     ) -> Float[Tensor, "b t c"]:
         """See `Network`."""
         attend = partial(causal_attention, visible=visible)

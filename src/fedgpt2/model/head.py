@@ -140,7 +140,7 @@ class _Head(torch.autograd.Function):
                 likelihood = log_likelihood(z, targets[rows], gradient=d_hidden is not None, boost=boost)
             else:
                 # as a tensor, because another number would be compiled anew
-                factor = weight.new_full((), boost) if z.dtype == torch.float16 else None
+                factor = z.new_full((), boost, dtype=torch.float32) if z.dtype == torch.float16 else None
                 likelihood, z = softmax(z, targets[rows], factor)
             loss -= likelihood
             if slope is not None:
@@ -259,4 +259,4 @@ def softmax_gradient(
     log_p = torch.log_softmax(z.float(), -1)
     wanted = torch.arange(z.shape[1], device=z.device) == targets[:, None]
     gradient = log_p.exp() - wanted.float()
-    return torch.where(wanted, log_p, 0.0).sum(), (gradient if boost is None else gradient * boost).to(z.dtype)
+    return log_p.gather(1, targets[:, None]).sum(), (gradient if boost is None else gradient * boost).to(z.dtype)

@@ -21,6 +21,7 @@ from fedgpt2.batch import Batch, BatchLike
 from fedgpt2.errors import UsageError
 from fedgpt2.model.head import Check, new_sum
 from fedgpt2.model.network import Kernels, Network
+from fedgpt2.model.packing import common_length
 from fedgpt2.model.state import FlatState
 
 # --- A `Batch` on the model's device.
@@ -82,13 +83,6 @@ class Paths:
             ends[path] = filled
             nodes[span] = path
         return [tokens[None], positions[None], ends, nodes[self._targets]]
-
-
-def common_length(first: NDArray[np.int64], second: NDArray[np.int64]) -> int:
-    """Return the number of tokens with which two documents begin alike."""
-    length = min(len(first), len(second))
-    differences = np.flatnonzero(first[:length] != second[:length])
-    return int(differences[0]) if len(differences) else length
 
 
 class DeviceBatch:
@@ -299,12 +293,9 @@ def window_loss(
     """Sum the next-token losses (nats) of the targets of `batch`, and divide by `divisor`.
 
     If `divisor` is the number of target tokens of all micro-batches, their losses and gradients add up to the mean over
-    all windows. `check`: see `Network.forward`. `kernels`: compiled ones, if any. `boost`, `d_loss`: see
-    `head_loss`.
+    all windows. `check`: see `Network.forward`. `kernels`: those of the blocks. `boost`, `d_loss`: see `head_loss`.
     """
     dtype = dtype_of(precision)
-    # The head is computed only for the targets. Under a mask their number varies, and each would be compiled anew.
-    softmax = kernels.softmax if kernels and not batch.is_masked else None
     return model.loss(
         target_states(model, batch, precision, check, kernels),
         batch.at_targets(batch.tokens[:, 1:]),
@@ -312,7 +303,6 @@ def window_loss(
         dtype=dtype,
         scores=model.scores(dtype),
         check=check,
-        softmax=softmax,
         boost=boost,
         d_loss=d_loss,
     )

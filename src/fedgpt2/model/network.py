@@ -5,8 +5,8 @@ Letters in shapes: b windows of t tokens, n tokens, c width, v vocabulary, w the
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -26,8 +26,8 @@ from fedgpt2.model.head import (
     TrainedRows,
     head_loss,
     logits_width,
-    softmax_gradient,
 )
+from fedgpt2.model.offsets import Offsets
 from fedgpt2.model.state import FlatState
 from fedgpt2.types import ModelShape, architecture_of
 
@@ -41,11 +41,7 @@ Reader = Callable[[Tensor], Tensor]  # the next tokens of a text, [t] -> the hid
 
 @dataclass(frozen=True)
 class Kernels:
-    """The two parts of a gradient that `torch.compile` can make faster.
-
-    All transformer blocks share one compiled function. So compiling takes as long for 48 blocks as for one, and a
-    computation can still be cancelled between two blocks.
-    """
+    """How the transformer blocks and the softmax of a gradient are computed; `compiling` has faster ones."""
 
     block: RunBlock
     softmax: Softmax | None  # None: the plain one
@@ -58,15 +54,9 @@ class Kernels:
         """
         return cls(_run_block_twice, None)
 
-    @classmethod
-    def compiled(cls) -> "Kernels":
-        """Return kernels that are compiled at their first call with each shape; that call raises if compiling fails."""
-        # The trials limit the shapes. Each may need several graphs, and torch raises at the ninth by default.
-        compile_ = partial(torch.compile, fullgraph=True, dynamic=False, recompile_limit=64)
-        return cls(compile_(_run_block), compile_(softmax_gradient))
 
-
-def _run_block(block: nn.Module, x: Tensor, **context: object) -> Tensor:
+def run_block(block: nn.Module, x: Tensor, **context: object) -> Tensor:
+    """Apply a block; the plain `RunBlock`."""
     result: Tensor = block(x, **context)
     return result
 
@@ -128,7 +118,7 @@ class Network(nn.Module, ABC):
     logit_scale = 1.0  # multiplies the logits, before the cap
     logit_cap: float | None = None  # see `head.head_loss`
     logit_tokens: Mapping[torch.dtype, int] = CHUNK  # whose logits are in memory at once
-    can_compile = True
+    takes_offsets = False  # whether `tree_states` takes `Offsets`, and never makes the host wait for the device
     can_pad = False  # whether `batch_reader` takes texts of different lengths
     max_shared = 0  # the most tokens of `tree_states`, and of a text after `BatchReader.fork`; 0: it has neither
 
@@ -156,7 +146,7 @@ class Network(nn.Module, ABC):
         return torch.cat([self.hidden_states(each, run) for each in documents], 1).view(*tokens.shape, -1)
 
     def tree_states(
-        self, tokens: Int[Tensor, "b t"], positions: Int[Tensor, "b t"], visible: Visible, run: RunBlock
+        self, tokens: Int[Tensor, "b t"], positions: Int[Tensor, "b t"], visible: Visible | Offsets, run: RunBlock
     ) -> Float[Tensor, "b t c"]:
         """Like `hidden_states`, but each token has its own position, and attends to those that are `visible` to it."""
         raise NotImplementedError
@@ -242,6 +232,21 @@ class Network(nn.Module, ABC):
             if isinstance(owner, nn.Embedding):  # a dense gradient is a second table; a GPU would add rows in any order
                 owner.sparse = grads is not None and grads.device.type == "cpu"
 
+    @contextmanager
+    def reading(self, tensors: Mapping[str, Tensor]) -> Iterator[None]:
+        """Within this context, the modules read `tensors` in place of the parameters of these names."""
+
+        def put(values: Mapping[str, Any]) -> None:
+            for name in tensors:
+                owner, _, leaf = name.rpartition(".")
+                self._owners[owner]._parameters[leaf] = values[name]
+
+        put(tensors)
+        try:
+            yield
+        finally:
+            put(self._bound)
+
     def forward(
         self,
         tokens: Int[Tensor, "b t"],
@@ -260,7 +265,7 @@ class Network(nn.Module, ABC):
                 f"sequences of {tokens.shape[1]} tokens, but this model reads at most {self.shape.block_size}; lower "
                 "--data.seq_len"
             )
-        apply = _run_block if kernels is None else kernels.block
+        apply = run_block if kernels is None else kernels.block
 
         def run(block: nn.Module, x: Tensor, **context: object) -> Tensor:
             result = apply(block, x, **context)

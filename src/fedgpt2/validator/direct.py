@@ -102,7 +102,9 @@ class DirectRound:
 
     @one_at_a_time()
     def _take_steps(self, halt: threading.Event) -> None:
-        for step in self._ctx.training.take_steps(self._batches(halt), self._own.strategy, halt):
+        ctx = self._ctx
+        tokens_left = float(ctx.lengthened.tokens or math.inf) - ctx.workload.tokens
+        for step in ctx.training.take_steps(self._batches(halt), self._own.strategy, halt, tokens_left):
             if not math.isfinite(step.loss):
                 raise diverged(f"the loss is {step.loss}")
             self._taken.append(step)

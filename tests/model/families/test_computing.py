@@ -2,7 +2,6 @@
 
 import threading
 
-import jaxtyping
 import numpy as np
 import pytest
 import torch
@@ -12,9 +11,8 @@ from fedgpt2.config import Model
 from fedgpt2.config.model import preset_of
 from fedgpt2.errors import Refused
 from fedgpt2.model.factors import token_factors
-from fedgpt2.model.families.known.options import FAMILIES, options_of
-from fedgpt2.model.head import softmax_gradient
-from fedgpt2.model.network import Kernels, build_network, random_weights
+from fedgpt2.model.families.known.options import FAMILIES
+from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.model.pretrained.writing import write_model
 from fedgpt2.model.sample import generate
 from fedgpt2.training.gradient.strategy import Exact
@@ -59,23 +57,6 @@ def test_loss_and_gradient_are_those_of_transformers(pair):
 def test_the_gradient_in_bf16_is_near_that_in_fp32(pair):
     (_, exact), (_, rounded) = (gradient_of(pair[0].network, precision) for precision in ("fp32", "bf16"))
     assert 0 < (rounded.flat - exact.flat).norm() < 0.05 * exact.flat.norm()
-
-
-@pytest.mark.slow(ci=False)
-def test_each_block_is_traced_whole_and_blocks_of_one_kind_only_once(pair, monkeypatch):
-    monkeypatch.setattr(jaxtyping.config, "jaxtyping_disable", True)  # the tests' type checks would be traced too
-    graphs = []
-
-    def backend(graph, _inputs):
-        graphs.append(graph)
-        return graph
-
-    torch.compiler.reset()
-    block = torch.compile(lambda block, x, **context: block(x, **context), fullgraph=True, backend=backend)
-    network, tokens = pair[0].network, torch.from_numpy(WINDOWS[:, :-1])
-    torch.testing.assert_close(network(tokens, kernels=Kernels(block, softmax_gradient)), network(tokens))
-    options = options_of(network.shape)  # blocks differ in their attention, and in whether they rotate by position
-    assert len(graphs) <= len(set(options.layer_types)) * len(set(options.no_rope_layers))
 
 
 def test_a_gradient_can_be_cancelled(pair):

@@ -1,6 +1,5 @@
 """The loss and gradient of packed conversations are those that transformers gives for them one by one."""
 
-import jaxtyping
 import pytest
 import torch
 from torch.nn.functional import cross_entropy
@@ -13,7 +12,7 @@ from fedgpt2.model.network import Kernels, Network
 from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.types import ModelShape
 from tests.model.families.models import CONTEXT, MODELS, in_transformers
-from tests.support.packed_conversations import conversations, error, gradient_of, packed, unequal
+from tests.support.packed_conversations import conversations, error, gradient_of, unequal
 
 SHAPE = ModelShape(n_layer=2, n_head=2, n_embd=16, block_size=300, vocab_size=257)  # two blocks of queries
 
@@ -61,25 +60,6 @@ def test_a_batch_equals_its_conversations_one_by_one(pair):
         assert error(found.flat, wanted.flat) < 1e-5
         assert mean_loss(ours, batch, micro_batch=micro_batch, precision="fp32") == pytest.approx(result.loss)
     assert error(with_kernels(ours, batch, Kernels.recomputing()), wanted.flat) < 1e-5
-
-
-@pytest.mark.slow(ci=False)
-@pytest.mark.filterwarnings("ignore:The .grad attribute")  # torch's compiler causes it, and hides it from users
-def test_other_boundaries_are_not_compiled_anew(pair, monkeypatch):
-    monkeypatch.setattr(jaxtyping.config, "jaxtyping_disable", True)  # the tests' type checks cannot be traced
-    ours, _, first = pair
-    graphs = []
-
-    def backend(graph, _inputs):
-        graphs.append(graph)
-        return graph
-
-    torch.compiler.reset()
-    block = torch.compile(lambda block, x, **more: block(x, **more), fullgraph=True, dynamic=False, backend=backend)
-    for batch in (first, packed([[(2, 3), (4, 4)]] * len(first), first.seq_len)):
-        graphs.clear()
-        assert error(with_kernels(ours, batch, Kernels(block, None)), with_kernels(ours, batch, None)) < 1e-5
-        assert bool(graphs) == (batch is first)
 
 
 def test_an_architecture_without_attention_masks_computes_the_same():

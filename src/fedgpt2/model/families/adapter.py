@@ -24,6 +24,7 @@ from fedgpt2.model.families.building import (
     without_weights,
 )
 from fedgpt2.model.network import BatchReader, Network, RunBlock, Visible
+from fedgpt2.model.offsets import Offsets
 from fedgpt2.model.state import FlatState
 from fedgpt2.types import ModelShape, architecture_of
 
@@ -38,7 +39,7 @@ class Adapter(Network):
         self._traits = family.traits(shape)
         self.logit_scale = self._traits.logit_scale
         self.logit_cap = self._traits.logit_cap
-        self.can_compile = family.can_compile
+        self.takes_offsets = family.takes_offsets(shape)
         self.can_pad = self._traits.pads
 
         model = without_weights(family.config(shape), self._traits.attention)
@@ -85,7 +86,7 @@ class Adapter(Network):
         return states_before_head(self._library(), tokens, run, position_ids=positions)
 
     def tree_states(
-        self, tokens: Int[Tensor, "b t"], positions: Int[Tensor, "b t"], visible: Visible, run: RunBlock
+        self, tokens: Int[Tensor, "b t"], positions: Int[Tensor, "b t"], visible: Visible | Offsets, run: RunBlock
     ) -> Float[Tensor, "b t c"]:
         """See `Network`."""
         return tree_before_head(self._library(), tokens, positions, visible, run)

@@ -29,6 +29,7 @@ from fedgpt2.errors import UsageError
 from fedgpt2.model.attention import attend, has_fast_kernel
 from fedgpt2.model.families.description import BLOCK, TIED_HEAD, Entry
 from fedgpt2.model.network import BatchReader, Network, RunBlock, Visible, without_padding
+from fedgpt2.model.offsets import Offsets, attend_by_offsets
 from fedgpt2.model_spec import TensorRole
 from fedgpt2.types import MOST_LAYERS, MOST_WIDTH
 
@@ -106,10 +107,13 @@ def tree_before_head(
     model: LibraryModel,
     tokens: Int[Tensor, "b t"],
     positions: Int[Tensor, "b t"],
-    visible: Visible,
+    visible: Visible | Offsets,
     run: RunBlock | None = None,
 ) -> Float[Tensor, "b t c"]:
     """Return `Network.tree_states` of a routed model. The library uses such a mask in place of all its own."""
+    if isinstance(visible, Offsets):
+        unused = tokens.new_empty(1, 1, 1, 1, dtype=torch.bool)
+        return states_before_head(model, tokens, run, position_ids=positions, attention_mask=unused, offsets=visible)
     mask = visible if model.config._attn_implementation == FUSED else torch.where(visible, 0.0, -torch.inf)
     return states_before_head(model, tokens, run, position_ids=positions, attention_mask=mask)
 
@@ -223,11 +227,14 @@ def _register_attention() -> None:
     ungrouped = SimpleNamespace(is_causal=True, num_key_value_groups=1)
 
     def fused(module: Any, query: Tensor, key: Tensor, value: Tensor, *more: Any, **options: Any) -> Any:  # noqa: ANN401
+        scale = options.get("scaling") or query.shape[-1] ** -0.5
+        if (offsets := options.get("offsets")) is not None:
+            return attend_by_offsets(query, key, value, offsets, scale, options.get("sliding_window")), None
         mask = more[0] if more else options.get("attention_mask")
         is_plain = len(more) < 2 and all(options.get(name) is None for name in _UNUSUAL)
         is_whole = query.shape[2] == key.shape[2] and (mask is None or (mask.dtype, mask.shape[1]) == (torch.bool, 1))
         if is_plain and is_whole and not has_fast_kernel(query.device):
-            return attend(query, key, value, mask, options.get("scaling") or query.shape[-1] ** -0.5), None
+            return attend(query, key, value, mask, scale), None
         if query.device.type == "cuda" and not _has_flash_attention(query):
             groups = getattr(module, "num_key_value_groups", 1)
             key = repeat_kv(key, groups)

@@ -146,8 +146,6 @@ def require_library(architecture: str) -> None:
 class Family:
     """An `Architecture` whose models transformers computes. `known` derives one for the types that need no trial."""
 
-    can_compile = False  # the trial of the compiler cuts a model to a few layers, which no description allows
-
     def available(self) -> bool:
         """See `Architecture`."""
         return _has_library()
@@ -192,6 +190,10 @@ class Family:
     def is_wrapped(self, shape: ModelShape) -> bool:
         """Whether transformers keeps a checkpoint's layers for images or sound if it opens it for text."""
         return description_of(shape).wrapped
+
+    def takes_offsets(self, shape: ModelShape) -> bool:
+        """See `Network`. The trial of that way cuts a model to a few layers, which no description allows."""
+        return False
 
     def traits(self, shape: ModelShape) -> Traits:
         """Return how this machine computes the model. Raises SetupError if it cannot, or not alike. Blocking."""

@@ -47,7 +47,8 @@ class AdaptedLinear(nn.Linear):
             y = y + second(first(x)) * self._scale
             return y
         factors = first.weight, second.weight, self._scale
-        y = _Adapted.apply(rounded.flatten(0, -2), self.matrix, self.bias, *factors)  # type: ignore[no-untyped-call]
+        product = _Adapted if first.weight.dtype == torch.float32 else _AdaptedIn16Bits
+        y = product.apply(rounded.flatten(0, -2), self.matrix, self.bias, *factors)  # type: ignore[no-untyped-call]
         return y.view(*x.shape[:-1], -1)
 
 
@@ -82,6 +83,44 @@ class _Adapted(torch.autograd.Function):
         d_first = (d_inner.T @ x).float().mul_(ctx.scale) if needs_first else None
         d_second = (inner.T @ d_y).T if needs_second else None
         return d_x, None, None, d_first, d_second, None
+
+
+class _AdaptedIn16Bits(torch.autograd.Function):
+    """Like `_Adapted`, for factors that have the type of x already. It launches no kernel but the eight products."""
+
+    @staticmethod
+    def forward(
+        ctx: Any,  # noqa: ANN401
+        x: Float[Tensor, "n i"],
+        matrix: Matrix,
+        bias: Tensor | None,
+        first: Float[Tensor, "r i"],
+        second: Float[Tensor, "o r"],
+        scale: float,
+    ) -> Float[Tensor, "n o"]:
+        inner = x @ first.T
+        ctx.save_for_backward(x, inner, first, second)
+        ctx.matrix = matrix
+        ctx.scale = scale
+        y = F.linear(x, matrix.to(x.dtype), None if bias is None else bias.to(x.dtype))
+        return _add_product(y, inner, second.T, scale)
+
+    @staticmethod
+    def backward(ctx: Any, d_y: Float[Tensor, "n o"]) -> tuple[Tensor | None, ...]:  # noqa: ANN401
+        x, inner, first, second = ctx.saved_tensors
+        d_inner = d_y @ second
+        d_x = None
+        if ctx.needs_input_grad[0]:
+            d_x = _add_product(d_y @ ctx.matrix.to(d_y.dtype), d_inner, first, ctx.scale)
+        # with beta = 0, the first argument only gives the shape
+        d_first = torch.addmm(first, d_inner.T, x, beta=0, alpha=ctx.scale)
+        d_second = torch.addmm(second, d_y.T, inner, beta=0, alpha=ctx.scale)
+        return d_x, None, None, d_first, d_second, None
+
+
+def _add_product(total: Tensor, left: Tensor, right: Tensor, scale: float) -> Tensor:
+    """Return total + scale left right. The compiler would copy `total` for addmm, but fuses a sum with its reader."""
+    return total + scale * (left @ right) if torch.compiler.is_compiling() else total.addmm_(left, right, alpha=scale)
 
 
 class _FrozenProduct(torch.autograd.Function):

@@ -17,6 +17,7 @@ from fedgpt2.model.lora.frozen import FrozenBase, base_dtype, load_base
 from fedgpt2.model.lora.layers import AdaptedLinear, FrozenEmbedding
 from fedgpt2.model.lora.memory import LOGIT_TOKENS, base_bytes, fit_pass
 from fedgpt2.model.network import BatchReader, Network, RunBlock, Visible, build_network
+from fedgpt2.model.offsets import Offsets
 from fedgpt2.model.state import FlatState
 from fedgpt2.types import ModelShape
 
@@ -29,8 +30,6 @@ _SPARE_BYTES = 32  # for each trained value, that a pass leaves to the other thr
 class LoraNetwork(Network):
     """The modules of any other architecture, with frozen layers and adapters in place of its linear layers."""
 
-    can_compile = False  # the trial of the compiler has a process of its own, which would need a second base
-
     def __init__(self, shape: ModelShape, weights: FlatState) -> None:
         """Load the base on the device of `weights`, unless it is there. Raises as `load_base` does. Blocking."""
         super().__init__(shape)
@@ -39,6 +38,7 @@ class LoraNetwork(Network):
         self.logit_scale = plain.logit_scale
         self.logit_cap = plain.logit_cap
         self.can_pad = plain.can_pad
+        self.takes_offsets = plain.takes_offsets
         self.max_shared = plain.max_shared
 
         self.new_tokens: nn.Module | None = None
@@ -121,7 +121,7 @@ class LoraNetwork(Network):
         return self._packed_states(tokens, positions, run)
 
     def tree_states(
-        self, tokens: Int[Tensor, "b t"], positions: Int[Tensor, "b t"], visible: Visible, run: RunBlock
+        self, tokens: Int[Tensor, "b t"], positions: Int[Tensor, "b t"], visible: Visible | Offsets, run: RunBlock
     ) -> Float[Tensor, "b t c"]:
         """See `Network`."""
         return self._tree_states(tokens, positions, visible, run)

@@ -39,10 +39,10 @@ from fedgpt2.system.storage.database import open_database
 from fedgpt2.system.storage.files import disk_errors, exclusive, existing, file_system, write_durably, write_parts
 from fedgpt2.tools.doctor.report import Report, Severity
 from fedgpt2.training.codec import decoded_bytes
-from fedgpt2.training.gradient.compiler import difference
 from fedgpt2.training.gradient.processes import Processes
 from fedgpt2.training.gradient.registry import build
 from fedgpt2.training.gradient.strategy import CPU_TOKENS, Exact
+from fedgpt2.training.gradient.trial import difference
 from fedgpt2.types import ModelShape
 from fedgpt2.units import volume
 from fedgpt2.validator.run.requirements import memory_advice

@@ -5,6 +5,7 @@ by the speed of the processes, and sends them the weights. Each process computes
 sum of these gradients, weighted by the number of targets, arrives at rank 0.
 """
 
+import math
 import threading
 import time
 from collections import deque
@@ -27,7 +28,16 @@ from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.public_detail import PublicDetail, public_detail
 from fedgpt2.training.gradient.log_writer import sketched
 from fedgpt2.training.gradient.processes import Processes, transfer
-from fedgpt2.training.gradient.strategy import Result, Sketcher, Strategy, check_stop, for_batches, obeys_masks
+from fedgpt2.training.gradient.strategy import (
+    Exact,
+    Queue,
+    Result,
+    Sketcher,
+    Strategy,
+    check_stop,
+    for_batches,
+    obeys_masks,
+)
 from fedgpt2.types import ModelShape
 
 _CHECK_SECONDS = 0.05  # between two checks of `stop`
@@ -90,11 +100,22 @@ class Distributed:
     def __call__(self, model: Network, windows: BatchLike, *, out: FlatState, stop: threading.Event) -> Result:
         """See `Strategy`. Also raises SetupError if another process has ended or does not respond."""
         windows = Batch.of(windows)
-        alone = min(1, self._alone) if model.shape.lora else self._alone
-        if 0 < len(windows) <= alone:
+        if self._is_for_one(model, windows):
             return self._strategy(model, windows, out=out, stop=stop)
         sizes = self._sizes(model, len(windows))
         return _together(self._divide(model, windows, sizes, [None] * len(sizes), out, stop))
+
+    def queue(self, model: Network, out: FlatState, stop: threading.Event, tokens_left: float = math.inf) -> Queue:
+        """See `Exact.queue`. The host waits for each gradient that is divided, since it measures the devices."""
+        own = self._strategy.queue(model, out, stop, tokens_left) if isinstance(self._strategy, Exact) else None
+
+        def compute(batch: Batch) -> float | Tensor:
+            return own(batch) if own and self._is_for_one(model, batch) else self(model, batch, out=out, stop=stop).loss
+
+        return compute
+
+    def _is_for_one(self, model: Network, windows: Batch) -> bool:
+        return 0 < len(windows) <= (min(1, self._alone) if model.shape.lora else self._alone)
 
     def sketched(
         self, model: Network, pieces: Sequence[Batch], sketcher: Sketcher, *, out: FlatState, stop: threading.Event

@@ -8,7 +8,6 @@ from fedgpt2.config import Gradient
 from fedgpt2.errors import UsageError
 from fedgpt2.model.precision import CHECKED
 from fedgpt2.registry import Registry
-from fedgpt2.training.gradient.compiler import BackgroundCompiler
 from fedgpt2.training.gradient.distributed import Distributed
 from fedgpt2.training.gradient.plugin import Plugin
 from fedgpt2.training.gradient.processes import Processes
@@ -31,7 +30,7 @@ def build(
     """Return the strategy for these settings and this device. Raises UsageError.
 
     `processes`: those that torchrun has started; the strategy uses all of them. `say` prints a line for the operator.
-    `waits`: a gradient waits for the trial of `torch.compile`, which otherwise runs in the background.
+    `waits`: a gradient waits for the trial of the fast way, which otherwise runs in the background.
     `least_cosine`: see `measure_precision`.
     """
     factory = STRATEGIES.get(config.strategy, "--gradient.strategy")
@@ -41,8 +40,8 @@ def build(
     if isinstance(strategy, Exact):
         strategy.say = say or strategy.say
         strategy.least_cosine = least_cosine
-        if strategy.compiler is not None and not waits:
-            strategy.compiler = BackgroundCompiler(always=strategy.compiler.always)
+        if strategy.fast_way is not None:
+            strategy.fast_way.waits = waits
     return Distributed(strategy, processes) if processes else strategy
 
 

@@ -7,18 +7,18 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
-from typing import ClassVar, Literal, Protocol, runtime_checkable
+from typing import ClassVar, Literal, NamedTuple, Protocol, runtime_checkable
 
 import numpy as np
 import torch
 from blake3 import blake3
-from jaxtyping import Float32
+from jaxtyping import Float, Float32
 from torch import Tensor
 
 from fedgpt2.batch import Batch, BatchLike
 from fedgpt2.config import Gradient
 from fedgpt2.errors import Reason, Refused, UsageError
-from fedgpt2.model.hardware import first_line, gradient_precision, out_of_memory, release_after
+from fedgpt2.model.hardware import gradient_precision, out_of_memory, release_after
 from fedgpt2.model.head import Check, new_sum
 from fedgpt2.model.loss import DeviceBatch, add_gradient, arithmetic
 from fedgpt2.model.network import Kernels, Network
@@ -26,7 +26,8 @@ from fedgpt2.model.precision import CHECKED, measure_precision
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.protocol.work_log import BUCKETS, SECTIONS
-from fedgpt2.training.gradient.compiler import Compiler, LossScale, ScaleOverflowError, Trial
+from fedgpt2.training.gradient.fast_way import FAILURES, AddPass, FastWay
+from fedgpt2.training.gradient.loss_scale import LossScale, ScaleOverflowError
 from fedgpt2.types import ModelShape
 
 # --- Sketch a gradient: 1,024 sums in which every weight has a random sign.
@@ -118,6 +119,10 @@ class Strategy(Protocol):
         ...
 
 
+Queue = Callable[[Batch], "float | Tensor"]
+"""Computes the gradients of successive steps, and returns each loss: as a tensor if the device may still be at work."""
+
+
 def obeys_masks(strategy: Strategy) -> bool:
     """Whether a strategy has declared that it obeys loss masks and document boundaries."""
     return getattr(strategy, "takes_masks", False)
@@ -149,6 +154,13 @@ def check_stop(stop: threading.Event) -> None:
         raise Refused(Reason.CANCELLED, "the gradient was cancelled")
 
 
+class _Pass(NamedTuple):
+    """A forward and backward pass that is ready to run."""
+
+    add: AddPass | None  # None if it has no target
+    windows: int
+
+
 CPU_TOKENS = 2048  # tokens of the largest micro-batch on a CPU; larger ones take more memory and are no faster
 
 
@@ -159,13 +171,14 @@ class Exact:
     If a micro-batch does not fit into memory, it is halved for this and all later gradients of the same model.
     If a single window does not fit, its activations are recomputed in the backward pass.
     A gradient that overflows in fp16 is computed again, see `LossScale`.
+    Once its `fast_way` has passed a trial, that supplies the passes.
     """
 
     takes_masks: ClassVar[bool] = True
 
     micro_batch: int  # windows
     precision: str  # bf16, fp16 or fp32
-    compiler: Compiler | None = None  # None: nothing is compiled
+    fast_way: FastWay | None = None  # None: only the plain way
     say: Callable[[str], None] = _LOGGER.info  # prints a line for the operator
     if_coarse: Literal["keep", "warn", "refine"] = "keep"  # for a model that needs more bits than `precision` has
     least_cosine: float = CHECKED  # with the gradient in fp32, below which `precision` is too coarse
@@ -184,13 +197,30 @@ class Exact:
         return cls(
             config.micro_batch,
             precision,
-            Compiler.build(config.compile, device),
+            FastWay.build(config, device),
             if_coarse="refine" if config.precision == "auto" else "warn",
         )
 
     def __call__(self, model: Network, batch: BatchLike, *, out: FlatState, stop: threading.Event) -> Result:
-        """See `Strategy`; checks `stop` between micro-batches and between transformer blocks."""
-        return self._compute(model, [Batch.of(batch)], lambda _piece, _total, _scale: None, out, stop)
+        """See `Strategy`; checks `stop` between passes, and in the plain way also between transformer blocks."""
+        batch = Batch.of(batch)
+        return Result(float(self.queue(model, out, stop)(batch)), batch.n_tokens)
+
+    def queue(self, model: Network, out: FlatState, stop: threading.Event, tokens_left: float = math.inf) -> Queue:
+        """Return a function that does as a call of this strategy, for the steps of one round.
+
+        In the fast way, it does not wait for the device. `tokens_left`: until the end of the run.
+        """
+        kept = None  # the precision, since a new look at the weights would be a wait
+
+        def compute(batch: Batch) -> float | Tensor:
+            nonlocal kept
+            precision = kept or self.precision_for(model, _not_empty(batch))
+            loss, is_fast = self._compute(model, [batch], precision, _no_note, out, stop, tokens_left)
+            kept = precision if is_fast else None
+            return loss if is_fast and loss.is_cuda else float(loss)
+
+        return compute
 
     def sketched(
         self, model: Network, pieces: Sequence[Batch], sketcher: Sketcher, *, out: FlatState, stop: threading.Event
@@ -201,29 +231,34 @@ class Exact:
         def note(piece: int, total: Tensor, scale: float) -> None:
             after[piece] = sketcher(total) / scale
 
-        result = self._compute(model, pieces, note, out, stop)
+        batch = _not_empty(Batch.join(pieces))
+        loss, _ = self._compute(model, pieces, self.precision_for(model, batch), note, out, stop)
         totals = torch.stack([torch.zeros_like(after[0]), *after.values()])
-        return result, (totals[1:] - totals[:-1]) * sum(piece.weight for piece in pieces)
+        sketches = (totals[1:] - totals[:-1]) * sum(piece.weight for piece in pieces)
+        return Result(float(loss), batch.n_tokens), sketches
 
     def _compute(
-        self, model: Network, pieces: Sequence[Batch], note: _Note, out: FlatState, stop: threading.Event
-    ) -> Result:
-        batch = Batch.join(pieces)
-        if batch.n_tokens < 1:
-            raise Refused(Reason.COMPUTE_FAILED, "no sequences to compute on")
+        self,
+        model: Network,
+        pieces: Sequence[Batch],
+        precision: str,
+        note: _Note,
+        out: FlatState,
+        stop: threading.Event,
+        tokens_left: float = math.inf,
+    ) -> tuple[Float[Tensor, ""], bool]:
+        """Write the mean gradient to `out`; return the mean loss on the device, and whether it went the fast way."""
         grads = out if out.device == model.device else model.weights.empty_like()
         if grads.schema != model.weights.schema:
             raise ValueError("the state is of another model")
-        precision = self.precision_for(model, batch)
         model.bind_grads(grads)
         try:
-            on_device = list(DeviceBatch.of(batch, model.device).split([len(piece) for piece in pieces]))
-            loss = self._retrying(model, on_device, precision, note, grads, partial(check_stop, stop))
+            result = self._retrying(model, pieces, precision, note, grads, partial(check_stop, stop), tokens_left)
         finally:
             model.bind_grads(None)
         if grads is not out:
             out.copy_(grads)
-        return Result(loss, batch.n_tokens)
+        return result
 
     def precision_for(self, model: Network, batch: Batch) -> str:
         """Return the precision of a model's gradients. If `precision` is too coarse for it, that is said once."""
@@ -242,43 +277,45 @@ class Exact:
     def _retrying(
         self,
         model: Network,
-        pieces: Sequence[DeviceBatch],
+        pieces: Sequence[Batch],
         usual_precision: str,
         note: _Note,
         grads: FlatState,
         check: Check,
-    ) -> float:
-        """Run `_accumulate`; if it fails, again with a lower loss scale, less memory or plain kernels."""
+        tokens_left: float,
+    ) -> tuple[Float[Tensor, ""], bool]:
+        """Do as `_compute`; if that fails, again with a lower loss scale, less memory or a plainer way."""
         longest = max(pieces, key=len)
         length = longest.seq_len
+        targets = max(1, sum(piece.n_targets for piece in pieces))
         while True:
-            size, recomputing = self._fit(model, length)
-            kernels = None
-            is_compiled = self._may_compile(model, pieces, size)
-            size = min(size, len(longest))
+            most, recomputing = self._fit(model, length)
+            size = min(most, len(longest))
             precision, factor = self._arithmetic(model.shape, usual_precision)
-            run = partial(self._accumulate, model, grads, size, precision, factor, check, note)
+            # in fp16, a target's gradient has the same size however few targets there are
+            scale = factor * targets / (size * length) if factor else None
+            way = None if recomputing else self.fast_way
+            if way and not way.is_open(model, longest, precision, self._say_once, tokens_left):
+                way = None
             try:
-                if recomputing:
-                    kernels = Kernels.recomputing()
-                elif self.compiler is not None and is_compiled and not longest.passes(size, model)[0].tree:
-                    trial = Trial(model.shape, size, length, precision, longest.is_masked)
-                    first = next(longest.split(size))
-                    kernels = self.compiler.kernels(trial, partial(run, [first]), grads, self.say)
-                loss = run(pieces, kernels)
+                if way:
+                    passes = [
+                        [_Pass(add, size) for add in way.passes(model, each, grads, precision, most)] for each in pieces
+                    ]
+                else:
+                    passes = _plain_passes(model, pieces, grads, precision, size, recomputing=recomputing)
+                loss = _accumulate(model, passes, grads, targets, size, scale, check, note)
             except ScaleOverflowError:
                 self._lower_scale(model.shape)
-            except (MemoryError, RuntimeError) as error:
-                if out_of_memory(error) and self._use_less_memory(error, model, length, size):
-                    continue
-                if self.compiler is None or kernels is None or recomputing:
+            except FAILURES as error:
+                if way:
+                    way.failed(error, model, precision, self._say_once)
+                elif not (out_of_memory(error) and self._use_less_memory(error, model, length, size)):
                     raise
-                self.compiler = None
-                self.say(f"torch.compile is no longer used: {first_line(error)}")
             else:
                 if usual_precision == "fp16":
                     self._scales[model.shape].succeeded()
-                return loss
+                return loss, way is not None
 
     def _fit(self, model: Network, length: int) -> tuple[int, bool]:
         """Return the windows of a micro-batch, and whether activations are recomputed."""
@@ -286,18 +323,6 @@ class Exact:
         if recomputing:
             self._say_once(f"to fit the memory of {model.device}, activations are recomputed in a second forward pass")
         return size, recomputing or (model.shape, length) in self._recomputed
-
-    def _may_compile(self, model: Network, pieces: Sequence[DeviceBatch], size: int) -> bool:
-        """Whether there is a whole micro-batch to compile. If not, a user who asked for compiling is told once."""
-        if not model.can_compile:
-            cause = "only GPT-2 and the known types of models are compiled, and only without adapters"
-        elif sum(map(len, pieces)) < size:
-            cause = f"batches of fewer than {size} sequences are not compiled; --gradient.micro_batch lowers that"
-        else:
-            return True
-        if self.compiler is not None and self.compiler.always:
-            self._say_once(cause)
-        return False
 
     def _say_once(self, line: str) -> None:
         if line not in self._said:
@@ -330,47 +355,64 @@ class Exact:
         if self._scales[shape].factor is None:
             self.say("the gradient is not finite in fp16: computing in fp32 for a while")
 
-    def _accumulate(
-        self,
-        model: Network,
-        grads: FlatState,
-        size: int,
-        precision: str,
-        factor: float | None,
-        check: Check,
-        note: _Note,
-        pieces: Sequence[DeviceBatch],
-        kernels: Kernels | None,
-    ) -> float:
-        """Write the mean gradient to `grads`, `size` windows at a time; returns the mean loss.
-
-        The host waits for the device only at the end, so the device never waits for the next micro-batch. In fp16 it
-        waits after each, so that little is computed in vain, and raises ScaleOverflowError.
-        """
-        grads.flat.zero_()
-        total = max(1, sum(piece.n_targets for piece in pieces))
-        # in fp16, a target's gradient has the same size however few targets there are
-        scale = factor * total / (size * pieces[0].seq_len) if factor else 1.0
-        add = partial(add_gradient, divisor=total, precision=precision, check=check, scale=scale)
-        loss = new_sum(model.device)
-        for number, passes in enumerate([piece.passes(size, model) for piece in pieces]):
-            unchecked = 0  # windows; a tree may have fewer than a micro-batch
-            for batch in passes:
-                check()
-                if batch.n_targets:
-                    is_usual = len(batch) == size and not batch.tree  # another shape would be compiled anew
-                    chosen = kernels if is_usual or kernels == Kernels.recomputing() else None
-                    with model.turn():
-                        loss += add(model, batch, grads, kernels=chosen)
-                micro_batches, unchecked = divmod(unchecked + len(batch), size)
-                if factor and (micro_batches or batch is passes[-1]) and not math.isfinite(grads.flat.sum()):
-                    raise ScaleOverflowError("the gradient is not finite in fp16")
-            note(number, grads.flat, scale)
-        if factor:
-            grads.flat.div_(scale)
-        return float(loss)
-
     def _windows_at_once(self, device: torch.device, length: int) -> int:
         if device.type != "cpu":
             return self.micro_batch
         return min(self.micro_batch, max(1, CPU_TOKENS // length))
+
+
+def _not_empty(batch: Batch) -> Batch:
+    if batch.n_tokens < 1:
+        raise Refused(Reason.COMPUTE_FAILED, "no sequences to compute on")
+    return batch
+
+
+def _no_note(_piece: int, _total: Tensor, _scale: float) -> None:
+    """The `_Note` of a gradient without a work log."""
+
+
+def _plain_passes(
+    model: Network, pieces: Sequence[Batch], grads: FlatState, precision: str, size: int, *, recomputing: bool
+) -> list[list[_Pass]]:
+    """Return the passes of each piece, of `size` windows or of a tree."""
+    kernels = Kernels.recomputing() if recomputing else None
+
+    def prepared(batch: DeviceBatch) -> _Pass:
+        add = partial(add_gradient, model, batch, grads, precision=precision, kernels=kernels)
+        return _Pass(add if batch.n_targets else None, len(batch))
+
+    on_device = DeviceBatch.of(Batch.join(pieces), model.device).split([len(piece) for piece in pieces])
+    return [[*map(prepared, piece.passes(size, model))] for piece in on_device]
+
+
+def _accumulate(
+    model: Network,
+    pieces: Sequence[Sequence[_Pass]],
+    grads: FlatState,
+    targets: int,
+    size: int,
+    scale: float | None,
+    check: Check,
+    note: _Note,
+) -> Float[Tensor, ""]:
+    """Write the mean gradient over so many `targets` to `grads`, and return the mean loss on the device.
+
+    The host does not wait for the device, except in fp16, which has a `scale` for the loss. There it waits after every
+    `size` windows, so that little is computed in vain, and raises ScaleOverflowError.
+    """
+    grads.flat.zero_()
+    loss = new_sum(model.device)
+    for number, passes in enumerate(pieces):
+        unchecked = 0  # windows; a tree may have fewer than a micro-batch
+        for each in passes:
+            check()
+            if each.add:
+                with model.turn():
+                    loss += each.add(divisor=targets, check=check, scale=scale or 1.0)
+            micro_batches, unchecked = divmod(unchecked + each.windows, size)
+            if scale and (micro_batches or each is passes[-1]) and not math.isfinite(grads.flat.sum()):
+                raise ScaleOverflowError("the gradient is not finite in fp16")
+        note(number, grads.flat, scale or 1.0)
+    if scale:
+        grads.flat.div_(scale)
+    return loss

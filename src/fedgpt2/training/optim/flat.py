@@ -5,7 +5,8 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import NamedTuple
+from itertools import takewhile
+from typing import NamedTuple, cast
 
 import torch
 from torch import Tensor
@@ -13,9 +14,11 @@ from torch import Tensor
 from fedgpt2.config import Optimizer
 from fedgpt2.errors import CheckpointError, Culprit, Reason, Refused
 from fedgpt2.model.hardware import native_precision
+from fedgpt2.model.series import Series, in_series
 from fedgpt2.model.state import FlatState
 from fedgpt2.model_spec import ModelSpec, TensorRole, TensorSpec
-from fedgpt2.training.optim.optimizers import OPTIMIZERS, WIDE, AdamW, Muon, Role, Stack, State
+from fedgpt2.training.optim.optimizers import OPTIMIZERS, WIDE, AdamW, Muon, Part, Role, Stack, State, Step
+from fedgpt2.training.optim.queue import StepQueue
 
 _ROLES: Mapping[TensorRole, Role] = {
     "embedding": "embedding",
@@ -88,6 +91,7 @@ class FlatOptimizer:
     `update` takes a step in place, as an optimizer of torch does. For a step that may be rejected, `prepare` computes
     its direction, `preview` tries it with any learning rate, and `step` takes it. That needs memory for the direction
     and for a second state, which `reserve` or the first `prepare` allocates.
+    `enqueue` does as `clip` and `update` without waiting for a GPU, and `fetch` later tells how these steps went.
     """
 
     def __init__(
@@ -105,6 +109,7 @@ class FlatOptimizer:
         self._home = home or weights.device
         self._state = self._initial_state(self._home)
         self.precision: str | None = None  # of Muon's Newton-Schulz iteration, bf16 or fp32; the first step chooses it
+        self._queue: StepQueue | None = None  # its graph has the addresses of the state, and the rule's settings
 
     def _initial_state(self, home: torch.device) -> dict[str, State]:
         return {group.name: _on(home, self._rule.init(group.read(self.weights), group.role)) for group in self._groups}
@@ -113,6 +118,10 @@ class FlatOptimizer:
     def _next(self) -> dict[str, State]:
         """The state after a prepared step. It is kept, because a new one in every round would fragment the memory."""
         return self._initial_state(self._home)
+
+    @cached_property
+    def _series(self) -> dict[str, list[Series]]:
+        return {group.name: in_series(group.views(self.weights), self.weights) for group in self._groups}
 
     @cached_property
     def _direction(self) -> FlatState:
@@ -131,6 +140,7 @@ class FlatOptimizer:
         """Go on with other settings of the same rule; the state stays."""
         if config != self.config:
             self.config, self._rule = config, OPTIMIZERS.get(config.name, "--optimizer.name")(config)
+            self._queue = None
 
     def clip(self, gradient: FlatState) -> float:
         """Limit the norm of `gradient` to `config.clip`, in place; returns the norm before clipping.
@@ -151,16 +161,52 @@ class FlatOptimizer:
             self._update_group(group, gradient, lr)
         self.steps += 1
 
+    @property
+    def can_enqueue(self) -> bool:
+        """Whether `enqueue` works: on CUDA, with the state there, and with a rule that needs nothing of the host."""
+        return self._home.type == "cuda" and all(map(self._works_in_place, self._groups))
+
+    def enqueue(self, gradient: FlatState, lr: float, loss: Tensor) -> None:
+        """Launch a step that clips `gradient` and applies it. Call `fetch` before any other method.
+
+        A gradient that is not finite changes nothing, and neither do the steps after it.
+        """
+        self._choose_precision()
+        if self._queue is None:
+            self._queue = StepQueue(self.weights.device, self.config.clip)
+        self._queue.add(gradient, self.rule_steps, lr, loss, self._update_all)
+        self.steps += 1
+
+    def fetch(self) -> list[tuple[float, float]]:
+        """Wait for the enqueued steps; return the loss and the gradient's norm of each that has changed the weights."""
+        results = self._queue.fetch() if self._queue else []
+        taken = list(takewhile(lambda result: math.isfinite(result[1]), results))
+        self.steps -= len(results) - len(taken)
+        return taken
+
+    def _update_all(self, gradient: FlatState, step: Step) -> None:
+        for group in self._groups:
+            self._update_in_place(group, gradient, self._state[group.name], step)
+
+    def _update_in_place(self, group: Group, gradient: FlatState, state: State, step: Step) -> None:
+        parts = []
+        for series in self._series[group.name]:
+            own_state = {key: stack[series.members] for key, stack in state.items()}
+            parts.append(Part(series.view(gradient), own_state, series.view(self.weights)))
+        cast("AdamW | Muon", self._rule).update_in_place(parts, group.role, step)
+
+    def _works_in_place(self, group: Group) -> bool:
+        return isinstance(self._rule, AdamW | Muon) and self._rule.works_in_place(group.shape, group.role)
+
     def _update_group(self, group: Group, gradient: FlatState, lr: float) -> None:
         stored = self._state[group.name]
         state = _on(self.weights.device, stored)
-        views = group.views(self.weights)
-        if isinstance(self._rule, AdamW):
-            self._rule.update_in_place(group.views(gradient), state, views, group.role, self.rule_steps, lr)
+        if self._works_in_place(group):
+            self._update_in_place(group, gradient, state, Step(self.rule_steps, lr))
         else:
             weights = group.read(self.weights)
             direction, state = self._rule.update(group.read(gradient), state, weights, group.role, self.rule_steps)
-            for view, values in zip(views, direction, strict=True):
+            for view, values in zip(group.views(self.weights), direction, strict=True):
                 view.add_(values, alpha=-lr)
         is_due = self.steps % _FLUSH_STEPS == 0
         for key, tensor in stored.items():
@@ -198,6 +244,7 @@ class FlatOptimizer:
         """Take the step that `prepare` computed."""
         self.preview(lr, self.weights)
         self._state, self._next = self._next, self._state
+        self._queue = None
         self.steps += 1
 
     def tensors(self) -> dict[str, Tensor]:

@@ -7,7 +7,7 @@ end. Users can name their own as `package.module:object`.
 import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial, reduce
-from typing import Literal, Protocol, runtime_checkable
+from typing import Literal, NamedTuple, Protocol, runtime_checkable
 
 import torch
 from jaxtyping import Float, Float32
@@ -47,6 +47,22 @@ class UpdateRule(Protocol):
         ...
 
 
+class Part(NamedTuple):
+    """Some tensors of a group, as views that an update in place reads and changes."""
+
+    gradient: Stack
+    state: State
+    weights: Stack
+
+
+class Step(NamedTuple):
+    """The numbers of an update in place. As tensors on the device, they let a CUDA graph replay it."""
+
+    before: int | Tensor  # steps that were taken
+    lr: float | Tensor
+    is_skipped: Tensor | None = None  # fp32; if it is 1, nothing changes, even if the gradient is not finite
+
+
 class AdamW:
     """Adam with decoupled weight decay; biases and gains (layer-norm weights) do not decay.
 
@@ -67,19 +83,27 @@ class AdamW:
         """Return the direction and the new state; see `UpdateRule`."""
         direction, momentum, square = torch.zeros_like(weights), state["momentum"].clone(), state["square"].clone()
         # a step from zero weights, with a learning rate of -1, is the direction
-        self._fused([direction], [gradient], [momentum], [square], steps=steps, lr=-1.0, weight_decay=0.0)
+        self._fused([direction], [gradient], [momentum], [square], Step(steps, -1.0), weight_decay=0.0)
         return decayed(direction, weights, role, self._settings), {"momentum": momentum, "square": square}
 
-    def update_in_place(
-        self, gradients: Sequence[Tensor], state: State, weights: Sequence[Tensor], role: Role, steps: int, lr: float
-    ) -> None:
-        """Change `weights` and `state` in one pass over the memory. The k tensors of the group need not be stacked."""
-        dense = [each.contiguous() for each in weights]  # a copy only of matrices that lie side by side
-        decay = 0.0 if role == "vector" else self._settings.weight_decay
-        self._fused(dense, gradients, [*state["momentum"]], [*state["square"]], steps=steps, lr=lr, weight_decay=decay)
-        for view, updated in zip(weights, dense, strict=True):
-            if updated is not view:
-                view.copy_(updated)
+    def works_in_place(self, shape: Sequence[int], role: Role) -> bool:
+        """Whether `update_in_place` takes a group whose tensors have this shape."""
+        return True
+
+    def update_in_place(self, parts: Sequence[Part], role: Role, step: Step) -> None:
+        """Change the weights and the state of a group in one pass over the memory."""
+        dense = [_dense(part.weights) for part in parts]
+        self._fused(
+            [each for stack in dense for each in stack],
+            [each for part in parts for each in _dense(part.gradient)],
+            [each for part in parts for each in part.state["momentum"]],
+            [each for part in parts for each in part.state["square"]],
+            step,
+            weight_decay=0.0 if role == "vector" else self._settings.weight_decay,
+        )
+        for part, updated in zip(parts, dense, strict=True):
+            if updated is not part.weights:
+                part.weights.copy_(updated)
 
     def _fused(
         self,
@@ -87,9 +111,8 @@ class AdamW:
         gradients: Sequence[Tensor],
         momenta: list[Tensor],
         squares: list[Tensor],
+        step: Step,
         *,
-        steps: int,
-        lr: float,
         weight_decay: float,
     ) -> None:
         """Run torch's fused kernel, which changes the weights and both moments."""
@@ -99,16 +122,22 @@ class AdamW:
             momenta,
             squares,
             [],
-            [*weights[0].new_full((len(weights),), steps)],  # the kernel adds 1
+            [*weights[0].new_empty(len(weights)).fill_(step.before)],  # the kernel adds 1
             fused=True,
+            found_inf=step.is_skipped,
             amsgrad=False,
             beta1=self._settings.momentum,
             beta2=self._settings.beta2,
-            lr=lr,
+            lr=step.lr,
             weight_decay=weight_decay,
             eps=self._settings.eps,
             maximize=False,
         )
+
+
+def _dense(stack: Stack) -> Stack:
+    """Return `stack`, or a copy if its tensors have gaps, as matrices do that lie side by side."""
+    return stack if stack[0].is_contiguous() else stack.contiguous()
 
 
 def decayed(direction: Stack, weights: Stack, role: Role, settings: Optimizer) -> Stack:
@@ -173,9 +202,41 @@ class Muon:
         if role != "matrix":
             return self._adamw.update(gradient, state, weights, role, steps)
         momentum = state["momentum"].lerp(gradient, 1.0 - self._settings.momentum)
-        flat = orthogonalise(gradient.lerp(momentum, self._settings.momentum), self.precision)
-        sized = flat.mul_(_RMS * math.sqrt(max(flat.shape[1:])))  # entries of RMS 0.2
+        sized = self._sized(gradient.lerp(momentum, self._settings.momentum))
         return decayed(sized, weights, role, self._settings), {"momentum": momentum}
+
+    def works_in_place(self, shape: Sequence[int], role: Role) -> bool:
+        """See `AdamW`."""
+        return True
+
+    def update_in_place(self, parts: Sequence[Part], role: Role, step: Step) -> None:
+        """Change the weights and the state of a group without copying either. A skipped step clears the gradient."""
+        if role != "matrix":
+            self._adamw.update_in_place(parts, role, step)
+            return
+        share: float | Tensor = 1.0 - self._settings.momentum
+        lr = step.lr
+        if step.is_skipped is not None:
+            share, lr = share * (1 - step.is_skipped), lr * (1 - step.is_skipped)
+            is_skipped = step.is_skipped.bool()
+            for part in parts:
+                part.gradient.masked_fill_(is_skipped, 0.0)
+
+        sizes = [len(part.weights) for part in parts]
+        ahead = parts[0].weights.new_empty(sum(sizes), *parts[0].weights.shape[1:])
+        for part, out in zip(parts, torch.split(ahead, sizes), strict=True):
+            momentum = part.state["momentum"].lerp_(part.gradient, share)
+            torch.lerp(part.gradient, momentum, self._settings.momentum, out=out)
+        for part, sized in zip(parts, torch.split(self._sized(ahead), sizes), strict=True):
+            direction = decayed(sized, part.weights, role, self._settings)
+            if isinstance(lr, Tensor):
+                part.weights.addcmul_(direction, lr, value=-1.0)
+            else:
+                part.weights.add_(direction, alpha=-lr)
+
+    def _sized(self, momenta: Stack) -> Stack:
+        """Return the orthogonalised `momenta`, with entries whose root mean square is 0.2."""
+        return orthogonalise(momenta, self.precision).mul_(_RMS * math.sqrt(max(momenta.shape[1:])))
 
 
 _TALL = 16  # an embedding with so many times more rows than columns is that of the tokens
@@ -194,7 +255,7 @@ class WhitenedMuon(Muon):
 
     def init(self, weights: Stack, role: Role) -> dict[str, Stack]:
         """Return the state of Muon; for the token embedding, the second moment has one value per row."""
-        if not _of_tokens(weights, role):
+        if not _of_tokens(weights.shape[1:], role):
             return super().init(weights, role)
         return {"momentum": _zeros(weights), "square": _zeros(weights[..., :1])}
 
@@ -202,7 +263,7 @@ class WhitenedMuon(Muon):
         self, gradient: Stack, state: State, weights: Stack, role: Role, steps: int
     ) -> tuple[Stack, dict[str, Stack]]:
         """Return the direction and the new state; see `UpdateRule`."""
-        if not _of_tokens(weights, role):
+        if not _of_tokens(weights.shape[1:], role):
             return super().update(gradient, state, weights, role, steps)
         beta1, beta2, white = self._settings.momentum, self._settings.beta2, _whitened(gradient)
         momentum = state["momentum"].lerp(white, 1.0 - beta1)
@@ -211,9 +272,13 @@ class WhitenedMuon(Muon):
         direction = torch.div(momentum, size, out=white)
         return decayed(direction, weights, role, self._settings), {"momentum": momentum, "square": square}
 
+    def works_in_place(self, shape: Sequence[int], role: Role) -> bool:
+        """See `AdamW`; the host computes the whitening."""
+        return not _of_tokens(shape, role)
 
-def _of_tokens(weights: Stack, role: Role) -> bool:
-    return role == "embedding" and weights.shape[1] >= _TALL * weights.shape[2]
+
+def _of_tokens(shape: Sequence[int], role: Role) -> bool:
+    return role == "embedding" and shape[0] >= _TALL * shape[1]
 
 
 def _whitened(gradient: Float32[Tensor, "k m n"]) -> Float32[Tensor, "k m n"]:

@@ -65,6 +65,11 @@ class ServerOptimizer(FlatOptimizer):
         self.velocity = None
         super().update(gradient, lr)
 
+    def enqueue(self, gradient: FlatState, lr: float, loss: torch.Tensor) -> None:
+        """See `FlatOptimizer`."""
+        self.velocity = None
+        super().enqueue(gradient, lr, loss)
+
 
 def add_weights(average: FlatState, weights: FlatState, steps: int, *, sparingly: bool = False, span: int = 1) -> None:
     """Add the weights after step `steps`, counted from 1, to their running average.

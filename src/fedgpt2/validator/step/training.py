@@ -227,15 +227,23 @@ class Training:
     # --- direct rounds ---
 
     def take_steps(
-        self, batches: Iterable[tuple[BatchLike, float]], strategy: Strategy, stop: threading.Event
+        self,
+        batches: Iterable[tuple[BatchLike, float]],
+        strategy: Strategy,
+        stop: threading.Event,
+        tokens_left: float = math.inf,
     ) -> Iterator[TakenStep]:
-        """Train `weights` in place, and yield after each step. The digest stays the old one until `end_steps`."""
-        model = self.evaluation.network(self.weights)
-        for step in take_steps(
-            model, batches, strategy=strategy, optimizer=self.optimizer, gradient=self.aggregate, stop=stop
-        ):
-            self._add_to_average()
-            yield step
+        """Train `weights` in place, as `steps.take_steps` does. The digest stays the old one until `end_steps`."""
+        return take_steps(
+            self.evaluation.network(self.weights),
+            batches,
+            strategy=strategy,
+            optimizer=self.optimizer,
+            gradient=self.aggregate,
+            stop=stop,
+            after_step=self._add_to_average,
+            tokens_left=tokens_left,
+        )
 
     @one_at_a_time()
     def count_step(self) -> None:

@@ -6,6 +6,7 @@ reaches transformers, whose configurations can also name code to import or to fe
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from itertools import cycle, islice
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -136,6 +137,15 @@ def options_of(shape: ModelShape) -> Options:
     if fault := _contradiction(shape, options):
         raise UsageError(f"the model's options: {fault}")
     return options
+
+
+def with_each_kind_of_layer(shape: ModelShape) -> ModelShape:
+    """Return a model like `shape` with at least two layers, and otherwise one of each kind. Raises UsageError."""
+    options = options_of(shape)
+    kinds = sorted(set(islice(zip(cycle(options.layer_types), cycle(options.no_rope_layers)), shape.n_layer)))
+    types, rotations = ("".join(each) if len(set(each)) > 1 else each[0] for each in zip(*kinds, strict=True))
+    fewer = msgspec.structs.replace(options, layer_types=types, no_rope_layers=rotations)
+    return msgspec.structs.replace(shape, n_layer=max(2, len(kinds)), options=msgspec.json.encode(fewer).decode())
 
 
 def _contradiction(shape: ModelShape, options: Options) -> str | None:

@@ -22,8 +22,6 @@ if TYPE_CHECKING:
 class _KnownFamily(families.Family):
     """One object serves all ten types. Their options are bounded and tested, so they need no examination."""
 
-    can_compile = True
-
     def stated(self, file: Path, config: Mapping[str, Any], generation: Mapping[str, Any]) -> ModelShape:
         return family_shape(file, config, generation)
 
@@ -55,6 +53,12 @@ class _KnownFamily(families.Family):
 
     def is_wrapped(self, shape: ModelShape) -> bool:
         return True
+
+    def takes_offsets(self, shape: ModelShape) -> bool:
+        # FlashAttention cannot cap scores, and these rotations ask the device for the largest position
+        options = options_of(shape)
+        follows_length = options.rope_scaling is not None and options.rope_scaling.rope_type in ("dynamic", "longrope")
+        return not (options.attn_logit_softcapping or follows_length)
 
     def traits(self, shape: ModelShape) -> Traits:
         from fedgpt2.model.families.building import FUSED

@@ -1,0 +1,200 @@
+"""Lay the documents of a batch end to end, in passes of a few fixed shapes. No torch.
+
+A document ends with its last target, so the padding of its sequence is dropped. Where it pays, a beginning that
+several documents have in common stands in a pass only once. See `offsets.Offsets` for what attention gets.
+
+Letters in shapes: n tokens of a pass, d its documents, s their keys, m targets.
+"""
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from itertools import accumulate, pairwise
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedgpt2.batch import Batch
+
+Ids = NDArray[np.int64]
+
+_MULTIPLES = (1, 2, 3, 4, 6, 8, 16, 32)  # of the smallest pass: the sizes of all
+_LEAST_TOKENS = 256  # a smaller pass takes as long, since each kernel has a least time
+_SPARE_TOKENS = 768  # of padding, which cost about as much as another pass
+_WORTH = 0.7  # common beginnings are shared if at most this part of the tokens is left; their keys must be copied
+_MARGIN = 1.5  # room for documents and keys beyond the usual number; attention starts idle threads for empty ones
+_SPARE_DOCUMENTS = 8
+
+
+class Document(NamedTuple):
+    """What a model reads of one document, and what it must predict."""
+
+    tokens: Ids
+    places: Ids  # of the tokens whose predictions count
+    targets: Ids
+
+
+def documents_of(batch: Batch) -> list[Document]:
+    """Return the documents of a batch that have a target, each as far as its last one."""
+    read = batch.tokens[:, :-1].ravel().astype(np.int64)
+    targets = batch.targets.astype(np.int64)
+    places = np.flatnonzero(batch.loss_mask)
+    positions = batch.positions.ravel()[places]
+    starts = places - positions
+    bounds = [*np.flatnonzero(np.diff(starts, prepend=-1)).tolist(), len(places)]
+    return [
+        Document(read[starts[first] : places[end - 1] + 1], positions[first:end], targets[first:end])
+        for first, end in pairwise(bounds)
+    ]
+
+
+def common_length(first: Ids, second: Ids) -> int:
+    """Return the number of tokens with which two documents begin alike."""
+    length = min(len(first), len(second))
+    differences = np.flatnonzero(first[:length] != second[:length])
+    return int(differences[0]) if len(differences) else length
+
+
+def _sorted(documents: Sequence[Document]) -> tuple[list[Document], list[int]]:
+    """Return the documents in an order in which equal beginnings meet, and what each shares with the one before."""
+    ordered = sorted(documents, key=lambda each: each.tokens.tobytes())
+    common = [common_length(first.tokens, second.tokens) for first, second in pairwise(ordered)]
+    return ordered, [0, *common][: len(ordered)]
+
+
+@dataclass
+class Census:
+    """Sums over the batches that were seen, from which a `Layout` follows."""
+
+    documents: int = 0
+    tokens: int = 0
+    unshared: int = 0  # tokens that are left if common beginnings stand once in each batch
+
+    def add(self, batch: Batch) -> None:
+        """Count a batch."""
+        documents, common = _sorted(documents_of(batch))
+        tokens = sum(len(each.tokens) for each in documents)
+        self.documents += len(documents)
+        self.tokens += tokens
+        self.unshared += tokens - sum(common)
+
+
+class PassShape(NamedTuple):
+    """The sizes of a pass's tensors."""
+
+    tokens: int
+    documents: int  # those of the padding included
+    keys: int  # more than `tokens` if beginnings are shared
+    longest: int  # the most keys of a document
+
+    @property
+    def parts(self) -> list[int]:
+        """The lengths of the parts of `Pack.inputs`."""
+        return [self.tokens, self.tokens, self.documents + 1, self.documents + 1, self.keys]
+
+
+class Pack(NamedTuple):
+    """The content of one pass."""
+
+    shape: PassShape
+    inputs: Ids  # joined: tokens, positions, and the first three fields of `Offsets`
+    places: Ids  # [m]: the tokens whose predictions count
+    targets: Ids  # [m]
+
+
+@dataclass(frozen=True)
+class Layout:
+    """The shapes of a run's passes, at most eight, from the smallest to the largest."""
+
+    shapes: tuple[PassShape, ...]
+
+    @classmethod
+    def fitting(cls, census: Census, seq_len: int, most: int, *, is_masked: bool) -> "Layout":
+        """Return the shapes for data like that of `census`, with at most `most` tokens, or those of one sequence."""
+        shares = is_masked and census.unshared < _WORTH * census.tokens
+        unit = seq_len * math.ceil(_LEAST_TOKENS / seq_len)
+        if shares:
+            unit = max(_LEAST_TOKENS, math.ceil(seq_len / _MULTIPLES[-1]))
+        most = max(most, seq_len)
+        sizes = sorted({min(most, unit * multiple) for multiple in _MULTIPLES})
+        computed = max(1, census.unshared if shares else census.tokens)
+
+        def shape(tokens: int) -> PassShape:
+            documents = math.ceil(tokens / seq_len)
+            if is_masked:
+                documents += math.ceil(_MARGIN * tokens * census.documents / computed) + _SPARE_DOCUMENTS
+            keys = tokens + math.ceil(_MARGIN * tokens * census.tokens / computed) if shares else tokens
+            return PassShape(tokens, documents, keys, seq_len)
+
+        return cls(tuple(map(shape, sizes)))
+
+    @property
+    def longest(self) -> int:
+        """The most tokens of a document."""
+        return self.shapes[0].longest
+
+    def packs(self, batch: Batch) -> Iterator[Pack]:
+        """Yield passes that have each target of `batch` once. Its sequences must not be longer than `longest`."""
+        documents = documents_of(batch)
+        common = [0] * len(documents)
+        if self.shapes[0].keys > self.shapes[0].tokens:
+            documents, common = _sorted(documents)
+        while documents:
+            common[0] = 0
+            shape, count = self._next_pass([len(each.tokens) for each in documents], common)
+            yield _pack(shape, documents[:count], common[:count])
+            del documents[:count], common[:count]
+
+    def _next_pass(self, lengths: Sequence[int], common: Sequence[int]) -> tuple[PassShape, int]:
+        """Return the shape for the first documents, and their number. It takes all, unless much would be padding."""
+        keys = np.cumsum(lengths)
+        tokens = keys - np.cumsum(common)
+        numbers = np.arange(1, len(lengths) + 1)
+        best = None
+        for shape in self.shapes:
+            padding = shape.tokens - tokens
+            fits = (padding >= 0) & (keys + padding <= shape.keys)
+            fits &= numbers + np.ceil(padding / shape.longest) <= shape.documents
+            if not fits.any():
+                continue
+            count = int(numbers[fits][-1])
+            if count == len(lengths) and best and padding[-1] > max(_SPARE_TOKENS, shape.tokens // 8):
+                break
+            best = shape, count
+            if count == len(lengths):
+                break
+        if best is None:
+            raise ValueError(f"a document of {lengths[0]} tokens fits into no pass")
+        return best
+
+
+def _pack(shape: PassShape, documents: Sequence[Document], common: Sequence[int]) -> Pack:
+    inputs = np.zeros(sum(shape.parts), np.int64)
+    tokens, positions, query_ends, key_ends, key_tokens = np.split(inputs, list(accumulate(shape.parts[:-1])))
+
+    # Attention leaves a token without a document undefined, and even a gradient of 0 would spread a NaN from there.
+    rest = shape.tokens - sum(len(each.tokens) for each in documents) + sum(common)
+    nothing = np.zeros(0, np.int64)
+    padding = [
+        Document(np.zeros(min(shape.longest, rest - first), np.int64), nothing, nothing)
+        for first in range(0, rest, shape.longest)
+    ]
+
+    places = []
+    path = nothing  # the tokens of the pass that stand for those of a document
+    filled = keys = 0
+    for number, (document, shared) in enumerate(
+        zip([*documents, *padding], [*common, *[0] * len(padding)], strict=True)
+    ):
+        length = len(document.tokens)
+        own = slice(filled, filled + length - shared)
+        tokens[own] = document.tokens[shared:]
+        positions[own] = np.arange(shared, length)
+        path = np.concatenate([path[:shared], np.arange(own.start, own.stop)])
+        places.append(path[document.places])
+        key_tokens[keys : keys + length] = path
+        filled = query_ends[number + 1 :] = own.stop
+        keys = key_ends[number + 1 :] = keys + length
+    key_tokens[keys:] = shape.tokens
+    return Pack(shape, inputs, np.concatenate(places), np.concatenate([each.targets for each in documents]))
