@@ -1,4 +1,4 @@
-# make install | demo | test | test-slow | test-long | test-gpu | check | bench | recipes | results | docs | site
+# make install | demo | test | test-slow | test-long | test-gpu | check | bench | bench-gpu | recipes | results | docs | site
 #     PYTHON names the interpreter to start from (3.11 to 3.13); ARGS go to the program; JOBS: tests at a time
 
 PYTHON ?= python3
@@ -15,7 +15,7 @@ LONG_STAMP := $(VENV)/.installed-long
 # the tests start hundreds of processes, and each would compile the package anew
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: install demo test test-slow test-long test-gpu check unit bench recipes results docs site clean
+.PHONY: install demo test test-slow test-long test-gpu check unit bench bench-gpu recipes results docs site clean
 
 install: $(RUN_STAMP)
 
@@ -55,6 +55,10 @@ bench: $(TEST_STAMP)
 	$(BIN)/fedgpt2 bench compute $(ARGS)
 	$(BIN)/fedgpt2 bench round $(ARGS)
 	$(BIN)/fedgpt2 bench aggregation $(ARGS)
+
+# `train` on the GPU of this machine, beside the rivals that are installed; ARGS names the rows
+bench-gpu: $(TEST_STAMP)
+	$(BIN)/python -m benchmarks.gpu $(ARGS)
 
 # the README's commands on emulated GPUs, beside a plain PyTorch loop
 recipes: $(TEST_STAMP)

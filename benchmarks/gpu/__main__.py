@@ -1,0 +1,159 @@
+"""Compare `fedgpt2 train` on one GPU with transformers and peft, compiled or not, with Liger and with Unsloth.
+
+    python -m benchmarks.gpu [ROW ...] [--quick] [--only PROGRAM ...] [--out FOLDER]
+
+The rows are lora-135m, lora-1b, full-135m, lora-8b and pretrain; the default is the first two. Nothing is downloaded:
+the models have published shapes and random weights, and the data is made from the installed Python sources.
+
+1. Our command runs with the defaults and a fixed length. Its last rounds give its steady rate and its step size.
+2. In a trial, the rivals load and compile side by side. Then each has the machine to itself, and times a few steps of
+   that size, with padded and with flat batches.
+3. The fastest rival does the whole job in its better way, with our step sizes and as many tokens as we have trained.
+   In pretraining, the rival is a compiled loop with AdamW, which does so with each of the learning rates.
+
+BENCH_GPU_UNSLOTH_PYTHON and BENCH_GPU_UNSLOTH_PYTHONPATH give that rival another interpreter or other libraries, and
+likewise for the others. The exit code is 1 if a target is missed.
+"""
+
+import argparse
+import signal
+import sys
+import time
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+import msgspec
+
+from benchmarks import ROOT
+from benchmarks.gpu import ours, theirs
+from benchmarks.gpu.bench import Bench
+from benchmarks.gpu.inputs import FEW, USUAL, Inputs
+from benchmarks.gpu.programs import Card
+from benchmarks.gpu.results import OURS, Results
+from benchmarks.gpu.rivals.order import FLAT, LIBRARIES, PADDED
+from benchmarks.gpu.rows import ROWS, Row, tiny
+from benchmarks.gpu.table import page
+from benchmarks.gpu.theirs import Entry, Trial
+from benchmarks.gpu.verdicts import best_speed, verdicts
+
+_FOLDER = ROOT / "runs" / "bench-gpu"
+_RIVALS = "rivals"  # all of them
+
+
+def positive(word: str) -> float:
+    """Read a number above 0, such as 2.5, 8k or 100M."""
+    factor = {"k": 1e3, "M": 1e6, "B": 1e9}.get(word[-1:], 1)
+    number = float(word[:-1] if factor > 1 else word) * factor
+    if not 0 < number < float("inf"):
+        raise ValueError(word)
+    return number
+
+
+def count(word: str) -> int:
+    """Read a whole number above 0."""
+    return max(1, round(positive(word)))
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    add = parser.add_argument
+    add("rows", nargs="*", metavar="ROW", default=list(ROWS)[:2])
+    add("--only", nargs="+", choices=[OURS, _RIVALS, *LIBRARIES], default=[OURS, _RIVALS], help="the programs to run")
+    add("--quick", action="store_true", help="leave out step 3, and let the trial fill more of the card")
+    add("--all-whole", action="store_true", help="let every rival do the whole job")
+    add("--tokens", type=count, help="the length of a run, such as 20M; each row has a default")
+    add("--our-tokens", type=count, help="another length for our run, to reach the loss of pretraining sooner")
+    add("--seconds", type=positive, help="stop our run after this time; rows of fine-tuning have a default")
+    add("--rates", type=positive, nargs="+", help="the rival's learning rates in pretraining")
+    add("--steps", type=count, nargs="+", default=[], help="the tokens in a trial's steps; by default, as in ours")
+    add("--layouts", nargs="+", choices=[PADDED, FLAT], default=[PADDED, FLAT], help="the batches that a trial tries")
+    add("--timed-seconds", type=positive, default=1.5, help="the length of each measurement in a trial")
+    add("--ready-seconds", type=positive, default=240.0, help="the time that a rival has to get ready for a trial")
+    add("--work", type=Path, default=_FOLDER / "work", help="the folder that keeps the inputs; lora-8b needs 16 GB")
+    add("--out", type=Path, help="the folder for results and logs; results that it has already are added to")
+    add("--json", action="store_true", help="print JSON in place of the table")
+    add("--tiny", action="store_true", help="try the benchmark with tiny models, also on a CPU")
+    return parser
+
+
+def _chosen_row(name: str, given: argparse.Namespace) -> Row:
+    row = tiny(ROWS[name]) if given.tiny else ROWS[name]
+    rates = tuple(given.rates) if given.rates and not row.shape else row.rates
+    return replace(row, tokens=given.tokens or row.tokens, seconds=given.seconds or row.seconds, rates=rates)
+
+
+def _entries(row: Row, only: Sequence[str]) -> list[Entry]:
+    rivals = [name for name in (LIBRARIES if row.shape else ["compiled"]) if name in only or _RIVALS in only]
+    return [Entry(row, rival, rate) for rival in rivals for rate in row.rates]
+
+
+def _finalists(bench: Bench, entries: Sequence[Entry], *, all_whole: bool) -> list[Entry]:
+    """Return those of a row's entries that do the whole job."""
+    if not entries or not entries[0].row.shape:
+        return list(entries)
+    speeds = {entry: best_speed(bench.result(entry.row, entry.name), None) for entry in entries}
+    rates = {entry: speed.tokens_per_second for entry, speed in speeds.items() if speed}
+    fastest_first = sorted(rates, key=rates.__getitem__, reverse=True)
+    return fastest_first if all_whole else fastest_first[:1]
+
+
+def _measure(bench: Bench, rows: Sequence[Row], given: argparse.Namespace) -> None:
+    bench.say(f"making the inputs in {bench.work}; logs and results go to {bench.out}")
+    bench.inputs.make(rows)
+    for row in rows if OURS in given.only else []:
+        bench.say(f"{row.name}: {OURS} trains")
+        bench.keep(row, OURS, ours.train(bench, replace(row, tokens=given.our_tokens or row.tokens)))
+
+    entries = {row: _entries(row, given.only) for row in rows}
+    # the rates of pretraining are equally fast, and need a trial only in place of their whole jobs
+    tried = [entry for row in rows for entry in entries[row][: None if row.shape else int(given.quick)]]
+    trial = Trial(
+        steps=given.steps,
+        layouts=given.layouts,
+        timed_seconds=given.timed_seconds,
+        ready_seconds=given.ready_seconds,
+        share_of_card=0.7 if given.quick else 0.4,
+    )
+    theirs.try_out(bench, tried, trial)
+
+    for row in [] if given.quick else rows:
+        for entry in _finalists(bench, entries[row], all_whole=given.all_whole):
+            bench.say(f"{row.name}: {entry.name} trains")
+            bench.keep(row, entry.name, theirs.train(bench, entry))
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Measure, and print the table; after a Ctrl-C, that of the programs that have ended."""
+    parser = _parser()
+    given = parser.parse_args(arguments)
+    if unknown := [name for name in given.rows if name not in ROWS]:
+        parser.error(f"there is no row {unknown[0]}; choose from {', '.join(ROWS)}")
+    card = Card()
+    if not card.gb and not given.tiny:
+        parser.error("torch finds no GPU; --tiny tries the benchmark on the CPU")
+
+    out = (given.out or _FOLDER / time.strftime("%Y-%m-%d-%H%M%S")).resolve()
+    out.mkdir(parents=True, exist_ok=True)
+    work = given.work.resolve()
+    inputs = Inputs(work / "tiny-inputs", FEW) if given.tiny else Inputs(work / "inputs", USUAL)
+    results = Results.read(out, f"{card.name}, tiny models" if given.tiny else card.name)
+    bench = Bench(card=card, inputs=inputs, work=work, out=out, results=results)
+    is_complete = True
+    try:
+        _measure(bench, [_chosen_row(name, given) for name in dict.fromkeys(given.rows)], given)
+    except KeyboardInterrupt:
+        is_complete = False
+
+    found = {name: verdicts(ROWS[name], programs) for name, programs in results.rows.items()}
+    if given.json:
+        named = {name: [each._asdict() for each in some] for name, some in found.items()}
+        print(msgspec.json.encode({"card": results.card, "rows": results.rows, "verdicts": named}).decode())
+    else:
+        print(page(results), end="")
+    return 0 if is_complete and all(each.holds for some in found.values() for each in some) else 1
+
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that a time limit also ends the programs
+    sys.exit(main())

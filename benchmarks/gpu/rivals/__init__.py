@@ -1,0 +1,1 @@
+"""The rivals: training loops as a careful user writes them. They import nothing of the product."""

@@ -1,0 +1,183 @@
+"""Run the rivals: trials of their speed side by side, and whole jobs one at a time."""
+
+import os
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+
+import msgspec
+
+from benchmarks import ROOT
+from benchmarks.gpu.bench import Bench
+from benchmarks.gpu.programs import PeakMemory, Program, empty_folder, search_path
+from benchmarks.gpu.results import Result, Speed
+from benchmarks.gpu.rivals.order import FLAT, PADDED, Order, facts_in
+from benchmarks.gpu.rows import Row
+
+_TURN_SECONDS = 30.0  # that a trial may take for each layout and size, beside the timed ones
+_LONGEST = 6 * 3600.0  # seconds of a whole job
+_FRUGAL_FIRST = ("unsloth", "liger", "compiled", "plain")  # whoever has had its turn makes room on the card
+
+
+@dataclass(frozen=True)
+class Entry:
+    """A rival in a row, with one learning rate."""
+
+    row: Row
+    rival: str
+    rate: float
+
+    @property
+    def name(self) -> str:
+        """Its name in the table."""
+        return self.rival if self.row.shape else f"{self.rival}-{self.rate:g}"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Trial:
+    """How the rivals' speeds are measured."""
+
+    steps: Sequence[int]  # tokens; if empty, those of our last steps
+    layouts: Sequence[str]  # of conversations
+    timed_seconds: float
+    ready_seconds: float  # after which a rival that is still loading or compiling is killed
+    share_of_card: float  # that the waiting rivals may hold together
+
+
+def try_out(bench: Bench, entries: Sequence[Entry], trial: Trial) -> None:
+    """Let as many rivals as fit get ready at the same time. Then each has the idle machine for its timed steps."""
+    in_turn = sorted(entries, key=lambda entry: (-entry.row.gb, _FRUGAL_FIRST.index(entry.rival)))
+    for group in groups_of(in_turn, trial.share_of_card * bench.card.gb, os.cpu_count() or 1):
+        bench.say(f"{len(group)} of the rivals load and compile")
+        with ExitStack() as running:
+            orders = {entry: _trial_order(bench, entry, trial) for entry in group}
+            programs = {entry: running.enter_context(_start(bench, entry, orders[entry])) for entry in group}
+            for entry, program in list(programs.items()):
+                if not _gets_ready(program, trial.ready_seconds):
+                    bench.keep(entry.row, entry.name, _result(program))
+                    programs.pop(entry).kill()
+
+            for entry, program in programs.items():
+                measurements = len(orders[entry].steps) * len(orders[entry].layouts)
+                program.go_on()
+                program.wait(program.seconds + measurements * (trial.timed_seconds + _TURN_SECONDS))
+                bench.keep(entry.row, entry.name, _result(program))
+                program.kill()
+
+
+def groups_of(entries: Sequence[Entry], gb: float, cores: int) -> Iterator[list[Entry]]:
+    """Divide the entries into groups that hold at most `gb` on the card, and have a core for each."""
+    group: list[Entry] = []
+    for entry in entries:
+        if group and (len(group) == cores or 0 < gb < sum(each.row.gb for each in [*group, entry])):
+            yield group
+            group = []
+        group.append(entry)
+    if group:
+        yield group
+
+
+def train(bench: Bench, entry: Entry) -> Result:
+    """Let a rival do the whole job, in the layout that was fastest in its trial."""
+    row = entry.row
+    ours = bench.result(row)
+    tried = bench.result(row, entry.name).speeds
+    layout = max(tried, key=lambda speed: speed.tokens_per_second).layout if tried else PADDED
+    # In fine-tuning, a rival ends where our run was stopped. In pretraining, it sets the goal for ours.
+    follows_ours = bool(row.shape and ours.tokens)
+    order = replace(
+        _order(bench, entry),
+        layouts=[layout],
+        steps=steps_like(ours.rounds, ours.tokens if follows_ours else row.tokens, row.step),
+        planned_tokens=ours.planned_tokens if follows_ours else row.tokens,
+    )
+    memory = PeakMemory(bench.card)
+    with _start(bench, entry, order) as program:
+        program.wait(_LONGEST, memory.look)
+        result = _result(program)
+        result.whole_seconds = None if result.error or result.absent else program.seconds
+    result.peak_gb = memory.gb
+    result.speeds = [*tried, *result.speeds]
+    return result
+
+
+def steps_like(rounds: Sequence[tuple[int, int]], tokens: int, usual: int) -> list[int]:
+    """Return steps with so many `tokens` in all, which grow as those of our `rounds`, and then stay like the last.
+
+    `usual`: the size of all steps if there are no rounds.
+    """
+    ours = (round(total / steps) for steps, total in rounds for _ in range(steps))
+    sizes = []
+    size = usual
+    while tokens > 0:
+        size = next(ours, size)
+        sizes.append(min(size, tokens))
+        tokens -= size
+    return sizes
+
+
+def _order(bench: Bench, entry: Entry) -> Order:
+    row = entry.row
+    return Order(
+        rival=entry.rival,
+        is_trial=False,
+        model=str(bench.inputs.model(row.shape)) if row.shape else "",
+        gpt2=list(row.gpt2),
+        data=str(bench.inputs.data(row)),
+        sequence=row.sequence,
+        rank=row.rank,
+        rate=entry.rate,
+        layouts=[PADDED],
+        steps=[],
+        small_pass=row.small_pass,
+    )
+
+
+def _trial_order(bench: Bench, entry: Entry, trial: Trial) -> Order:
+    row = entry.row
+    layouts = list(trial.layouts) if row.data == "conversations" else [PADDED]
+    if entry.rival == "unsloth":  # its default comes first, since time may be left for only one
+        layouts.sort(key=lambda layout: layout != FLAT)
+    return replace(
+        _order(bench, entry),
+        is_trial=True,
+        layouts=layouts,
+        steps=list(trial.steps) or [speed.step for speed in bench.result(row).speeds] or [row.step],
+        timed_seconds=trial.timed_seconds,
+        hurry_after=0.6 * trial.ready_seconds,
+    )
+
+
+def _start(bench: Bench, entry: Entry, order: Order) -> Program:
+    name = f"{entry.row.name}.{entry.name}{'.trial' if order.is_trial else ''}"
+    folder = empty_folder(bench.work / name)
+    order.write(folder)
+    prefix = f"BENCH_GPU_{entry.rival.upper()}"
+    given_path = os.environ.get(f"{prefix}_PYTHONPATH", os.environ.get("PYTHONPATH", ""))
+    variables = {"PYTHONPATH": search_path(given_path, ROOT)}
+    if order.is_trial:
+        variables["TORCHINDUCTOR_COMPILE_THREADS"] = "4"  # each would otherwise start a process for every core
+    python = os.environ.get(f"{prefix}_PYTHON", sys.executable)
+    return Program([python, "-m", "benchmarks.gpu.rivals"], folder, bench.out / f"{name}.log", variables)
+
+
+def _gets_ready(program: Program, seconds: float) -> bool:
+    def is_ready() -> bool:
+        return "ready" in facts_in(program.folder)
+
+    return not program.wait(seconds, is_ready) and is_ready()
+
+
+def _result(program: Program) -> Result:
+    facts = facts_in(program.folder)
+    return Result(
+        absent=facts.get("absent", []),
+        error=program.error(),
+        remarks=[f"no time was left to try {layout} batches" for layout in facts.get("untried", [])],
+        speeds=msgspec.convert(facts.get("speeds", []), list[Speed]),
+        first_step_seconds=facts["first_step_at"] - program.began if "first_step_at" in facts else None,
+        loss_before=facts.get("loss_before"),
+        loss_after=facts.get("loss_after"),
+        tokens=facts.get("tokens", 0),
+    )
