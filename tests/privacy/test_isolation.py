@@ -141,6 +141,12 @@ def test_an_operation_across_the_rows_is_refused():
             mix()
 
 
+def test_fused_attention_is_refused():
+    heads = torch.ones(4, 2, 3, 8)
+    with pytest.raises(NotApart, match="scaled_dot_product"), RowsApart(rows=4, length=3, full=4):
+        torch.nn.functional.scaled_dot_product_attention(heads, heads, heads, is_causal=True)
+
+
 def test_a_row_that_shifts_the_others_among_the_passes_changes_no_rounding_of_their_sum(tmp_path):
     torch.manual_seed(0)
     tiny = Model("1x1x4x1x257")

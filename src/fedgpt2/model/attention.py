@@ -1,4 +1,4 @@
-"""Causal attention for devices whose own kernel is slow: a CPU, and the GPU of a Mac.
+"""Causal attention for devices whose own kernel is slow, a CPU and the GPU of a Mac, and for protected rows.
 
 Letters in shapes: b windows of t tokens, h heads of queries, g heads of keys and values, which groups of h / g queries
 share, e width of a head, n = b g, r queries of a block in all heads of a group, s keys.
@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import torch
 from jaxtyping import Bool, Float, Int
 from torch import Tensor
+from torch.utils._python_dispatch import TorchDispatchMode, _get_current_dispatch_mode_stack
 from torch.utils.weak import WeakTensorKeyDictionary
 
 from fedgpt2.model.network import Visible
@@ -20,9 +21,16 @@ _HIDDEN = torch.finfo(torch.float32).min  # a score; with -inf, a query of paddi
 _BLOCKS = WeakTensorKeyDictionary()  # by mask, which all layers of a pass share
 
 
+class Unfused(TorchDispatchMode):  # type: ignore[no-untyped-call]
+    """The base of modes that must see each product of attention. Within them, `attend` computes it on every device.
+
+    Unlike a context variable, a mode reaches the thread in which autograd recomputes a block.
+    """
+
+
 def has_fast_kernel(device: torch.device) -> bool:
-    """Whether `scaled_dot_product_attention` is the better choice on a device."""
-    return device.type == "cuda"
+    """Whether `scaled_dot_product_attention` is the better choice on a device, and is allowed."""
+    return device.type == "cuda" and not any(isinstance(mode, Unfused) for mode in _get_current_dispatch_mode_stack())
 
 
 def attend(

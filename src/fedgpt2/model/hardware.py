@@ -70,12 +70,17 @@ def prepare(device: str, threads: int = 0) -> torch.device:
 
 
 def select(device: torch.device) -> None:
-    """Make `device` the current GPU of this thread; no effect unless it is a CUDA device.
+    """Make `device` the current GPU of this thread, and keep attention out of cuDNN; no effect except for CUDA.
 
     Every thread starts with GPU 0, and CUDA calls that name no device would take memory there for a context.
+
+    From the H100 on, torch prefers cuDNN's attention. Under a mask, that can give NaN gradients
+    (https://github.com/pytorch/pytorch/issues/196678). On a B200 it can spoil generated text
+    (https://github.com/pytorch/pytorch/issues/193893). It also builds a plan for each new shape.
     """
     if device.type == "cuda":
         torch.cuda.set_device(device)
+        torch.backends.cuda.enable_cudnn_sdp(False)
 
 
 def resolve(device: str) -> torch.device:

@@ -8,6 +8,9 @@ model proves nothing, because it can hide the effect from any trial. So each ope
     products   if wide, share their kernel once values of our own show that it rounds alike in every place and size
     others     run on one row at a time, or raise `NotApart` if it is not known where their rows are
 
+Fused attention is refused too. CUDA's kernels add in a varying order, and one of them assumes the layout in which it
+wrote its output: once the rows are joined, its backward pass would read the next row.
+
 Letters in shapes: m lines, which are the tokens of all rows, k terms of a sum, n outputs.
 """
 
@@ -22,9 +25,11 @@ import torch.nn.functional as F
 from jaxtyping import Float
 from torch import Tensor
 from torch._ops import OpOverload
-from torch.utils._python_dispatch import TorchDispatchMode
+
+from fedgpt2.model.attention import Unfused
 
 _ALIGNMENT = 64  # bytes; some kernels treat the values before an aligned address otherwise
+_GPU_ALIGNMENT = 256  # cuBLAS chooses its kernel by the addresses, and tells them apart up to this
 _WIDE = 64  # terms and outputs; narrower products get special kernels, and have too few values for a trial
 _SAMPLES = 61  # different columns of a made-up matrix
 _TILE = 16  # outputs; if some are left over, they may get a kernel of their own, which needs as many trials
@@ -48,7 +53,7 @@ class NotApart(RuntimeError):
     """An operation could let one row change the result of another."""
 
 
-class RowsApart(TorchDispatchMode):
+class RowsApart(Unfused):
     """A context in which each row is computed as in any other pass of up to `full` rows. Raises NotApart.
 
     `rows`: along the first dimension of the tensors; at least 2, because torch lays a single row out otherwise.
@@ -134,15 +139,19 @@ def _has_rows_first(func: OpOverload, name: str, args: Sequence[Any]) -> bool:
     """Whether an operation treats each entry of the first dimension by itself."""
     if name in ("sum", "mean"):
         return len(args) > 1 and bool(args[1]) and all(dimension % args[0].ndim for dimension in args[1])
-    return name in _ROW_BY_ROW or name.startswith("_scaled_dot_product") or torch.Tag.pointwise in func.tags
+    return name in _ROW_BY_ROW or torch.Tag.pointwise in func.tags
 
 
 def _aligned(parts: Sequence[Tensor]) -> Sequence[Tensor]:
     """Return the `parts` of a tensor without gaps and at aligned addresses."""
     is_dense = torch.ops.aten.is_non_overlapping_and_dense(parts[0])
-    if is_dense and not any(part.data_ptr() % _ALIGNMENT for part in parts):
-        return parts
-    return [part.clone() for part in parts]
+    return parts if is_dense and all(map(_is_aligned, parts)) else [part.clone() for part in parts]
+
+
+def _is_aligned(part: Tensor) -> bool:
+    if part.device.type == "cpu":
+        return not part.data_ptr() % _ALIGNMENT
+    return not part.storage_offset() * part.itemsize % _GPU_ALIGNMENT  # each allocation on a GPU is aligned
 
 
 def _joined(parts: Sequence[Any]) -> Any:  # noqa: ANN401

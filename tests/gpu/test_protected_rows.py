@@ -1,0 +1,101 @@
+"""The clipped gradients of a protected site on a GPU."""
+
+import tempfile
+from pathlib import Path
+
+import pytest
+import torch
+import torch.nn.functional as F
+import transformers
+
+from fedgpt2.data.packed import padded
+from fedgpt2.model.network import build_network
+from fedgpt2.training.privacy.clipping import Clipper, row_gradients
+from tests.gpu import second_device
+from tests.gpu.isolated import isolated
+from tests.model.families.models import save_model
+from tests.privacy.site import adapted, flat, random_rows, save_bases
+
+pytestmark = pytest.mark.slow
+
+FUSED = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu
+BACKWARD = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu_backward
+
+
+def models(folder, family, device="cuda:1", **sizes):
+    """Start the emulator, and return the same network with adapters on the CPU and on the device."""
+    transformers.logging.disable_progress_bar()
+    base = save_bases(Path(folder))["gpt2"] if family == "gpt2" else save_model(Path(folder), family, **sizes)
+    here = adapted(base, 0.3)
+    second_device.install(kind=device.partition(":")[0])
+    return here, build_network(here.shape, here.weights.to(device))
+
+
+def summed(clipper, model, rows):
+    result = clipper.sum(model, rows, [1.0] * len(rows), lambda: None)
+    assert not result.failed
+    return flat(result.tensors.values())
+
+
+def use_memory_efficient_kernel():
+    """Let attention under a mask address its output as CUDA's memory-efficient kernel does.
+
+    The forward pass lays it out as [rows, tokens, heads, width]. The backward pass assumes that distance between two
+    tokens, whatever the tensor's stride is (`o_strideM` in torch's mem_eff_attention/kernel_backward.h).
+    """
+    attention, dispatch = F.scaled_dot_product_attention, second_device._dispatch
+
+    def attend(q, k, v, attn_mask=None, scale=None, **options):
+        if attn_mask is None or not isinstance(q, second_device.OnDevice):
+            return attention(q, k, v, attn_mask=attn_mask, scale=scale, **options)
+        bias = torch.where(attn_mask, 0.0, -torch.inf).to(v.dtype)
+        return FUSED(q.to(v.dtype), k.to(v.dtype), v, attn_mask=bias, scale=scale)[0]
+
+    def run(func, args, kwargs):
+        if func.overloadpacket is BACKWARD:
+            out = args[4].inner
+            memory = F.pad(torch.empty(0, dtype=out.dtype).set_(out.untyped_storage()), (0, out.numel()))
+            strides = (*out.stride()[:2], out.shape[1] * out.shape[3], 1)
+            read = memory.as_strided(out.shape, strides, out.storage_offset())
+            args = (*args[:4], second_device.OnDevice(read, args[4].number), *args[5:])
+        result = dispatch(func, args, kwargs)
+        if func.overloadpacket is FUSED:
+            out = result[0].inner.transpose(1, 2).contiguous().transpose(1, 2)
+            return second_device.OnDevice(out, result[0].number), result[1]
+        return result
+
+    F.scaled_dot_product_attention, second_device._dispatch = attend, run
+
+
+@pytest.mark.parametrize("family", ["mistral", "gemma3"])
+@isolated
+def test_a_row_that_fills_a_sliding_window_reads_no_other_row(family):
+    with tempfile.TemporaryDirectory() as folder:
+        here, model = models(folder, family)
+    use_memory_efficient_kernel()
+    rows = random_rows(13, lengths=(18, 22))
+    clipper = Clipper("fp32")
+    with_row, without = (summed(clipper, model, some) for some in (rows, rows[1:]))
+    assert clipper._fit(model, 20)[0] > len(rows)  # they have shared a pass
+    assert 0.99 < (with_row - without).norm() <= 1
+    assert torch.cosine_similarity(with_row, summed(Clipper("fp32"), here, rows), 0) > 0.999
+
+
+@pytest.mark.parametrize("family", ["gpt2", "llama", "mistral"])
+@isolated
+def test_a_row_has_the_same_bits_in_every_place_although_fused_attention_adds_in_any_order(family):
+    with tempfile.TemporaryDirectory() as folder:
+        _, model = models(folder, family, hidden_size=64, intermediate_size=80)
+    second_device.state.atomics = True
+    use_memory_efficient_kernel()
+    rows = random_rows(4, lengths=(17, 22))
+
+    def gradients(some, **options):
+        tensors = row_gradients(model, padded(some, 20), "bf16", full=len(rows), **options)
+        return torch.cat([each.flatten(1) for each in tensors], 1).cpu()
+
+    wanted = gradients(rows)
+    assert wanted.any(1).all()
+    assert torch.equal(gradients(rows[::-1]), wanted.flip(0))
+    assert torch.equal(gradients(rows[1:3]), wanted[1:3])
+    assert torch.equal(gradients(rows, recomputing=True), wanted)
