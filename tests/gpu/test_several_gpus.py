@@ -1,5 +1,6 @@
 """A miner of several processes, each with a GPU. Threads stand in for the processes, and queues for NCCL."""
 
+import logging.handlers
 import multiprocessing
 import queue
 import tempfile
@@ -105,9 +106,24 @@ def test_one_wrong_number_in_the_sum_of_nccl_ends_the_run():
 
 @isolated
 def test_a_hang_of_nccl_is_named_with_its_remedy():
-    processes._TRIAL_SECONDS = 0.1
+    processes._USUAL_SECONDS, processes._TRIAL_SECONDS = 0.05, 0.1
+    logging.disable()
     with pytest.raises(SetupError, match="NCCL_P2P_DISABLE=1"):
         connect(lambda _numbers: time.sleep(FOREVER))
+
+
+@isolated
+def test_a_slow_start_of_nccl_gets_a_warning_and_goes_on():
+    processes._USUAL_SECONDS = 0.01
+    warnings = queue.SimpleQueue()
+    logging.getLogger().addHandler(logging.handlers.QueueHandler(warnings))
+
+    def add_after_the_warning(numbers):
+        if "NCCL_P2P_DISABLE=1" in warnings.get().getMessage():
+            numbers.mul_(2)
+
+    assert connect(add_after_the_warning)["backend"] == "nccl"
+    assert warnings.empty()
 
 
 @pytest.mark.slow

@@ -7,6 +7,7 @@ only when all processes are ready. All other messages use a TCP connection from 
 If a process fails or loses its connection, it ends. torchrun then ends all others too, and starts all of them again.
 """
 
+import logging
 import os
 import secrets
 import socket
@@ -15,7 +16,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
@@ -30,9 +31,12 @@ import torch.distributed as dist
 from fedgpt2.errors import SetupError
 from fedgpt2.model.hardware import check_alive, first_line, resolve, select
 
+_LOGGER = logging.getLogger(__name__)
 _END = b""  # message of rank 0 when it ends
 _LIMIT = timedelta(minutes=10)  # for the start of all processes, and for each transfer of weights or gradients
-_TRIAL_SECONDS = 30.0  # NCCL needs a few to start
+# NCCL usually starts in a few seconds, but took 55 on a working DGX B200 (https://github.com/NVIDIA/nccl/issues/1646).
+_USUAL_SECONDS = 30.0
+_TRIAL_SECONDS = 300.0
 _TRIAL_NUMBERS = 1 << 20
 _RETRY_SECONDS = 0.1
 _SECRET_SECONDS = 10.0  # for a process that has connected to rank 0 to send the secret
@@ -180,8 +184,15 @@ def _try_nccl(join: Callable[[], None], device: torch.device, size: int) -> None
             done.set_result(is_right)
 
     threading.Thread(target=attempt, name="NCCL", daemon=True).start()
+    if wait([done], _USUAL_SECONDS).not_done:
+        _LOGGER.warning(
+            "the GPUs have exchanged nothing after %g s. A large machine can take minutes, so the wait goes on up to "
+            "%g s; with IOMMU or ACS, they need NCCL_P2P_DISABLE=1",
+            _USUAL_SECONDS,
+            _TRIAL_SECONDS,
+        )
     try:
-        is_right = done.result(_TRIAL_SECONDS)
+        is_right = done.result(_TRIAL_SECONDS - _USUAL_SECONDS)
     except TimeoutError:
         raise SetupError(
             f"the GPUs exchanged nothing within {_TRIAL_SECONDS:g} s, as happens with IOMMU or ACS: set "
