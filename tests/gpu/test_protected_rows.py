@@ -10,6 +10,7 @@ import transformers
 
 from fedgpt2.data.packed import padded
 from fedgpt2.model.network import build_network
+from fedgpt2.training.privacy import clipping
 from fedgpt2.training.privacy.clipping import Clipper, row_gradients
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated
@@ -99,3 +100,39 @@ def test_a_row_has_the_same_bits_in_every_place_although_fused_attention_adds_in
     assert torch.equal(gradients(rows[::-1]), wanted.flip(0))
     assert torch.equal(gradients(rows[1:3]), wanted[1:3])
     assert torch.equal(gradients(rows, recomputing=True), wanted)
+
+
+@isolated
+def test_a_pass_waits_only_for_its_inputs_and_the_sum_is_fetched_once():
+    with tempfile.TemporaryDirectory() as folder:
+        _, model = models(folder, "gpt2")
+    clipping._GPU_TOKENS = 4 * 16
+    rows = random_rows(12, lengths=(10, 17))
+    clipper = Clipper("bf16")
+    summed(clipper, model, rows)  # tries the kernels
+    for passes in (1, 3):
+        with second_device.label(f"{passes} passes"):
+            summed(clipper, model, rows[: 4 * passes])
+        counts = second_device.counts[f"{passes} passes"]
+        assert (counts["syncs"], counts["d2h"]) == (2 * passes + 1, 1)  # the tokens and the rows' weights
+
+
+@pytest.mark.parametrize("device", ["cuda:1", "mps"])
+@isolated
+def test_rows_are_clipped_and_weighed_as_on_a_cpu_and_one_that_overflows_counts_as_zero(device):
+    with tempfile.TemporaryDirectory() as folder:
+        both = models(folder, "gpt2", device)
+    rows = random_rows(5, lengths=(10, 17))
+
+    def spoilt(*args, **options):
+        gradients = row_gradients(*args, **options)
+        if len(gradients[0]) >= len(rows):
+            gradients[0][1].fill_(torch.nan)
+            gradients[-1][3].fill_(1e30)
+        return gradients
+
+    clipping.row_gradients = spoilt
+    wanted, found = (Clipper("fp32").sum(model, rows, [1.0, 1.0, 0.25, 1.0, 0.5], lambda: None) for model in both)
+    assert found.failed == wanted.failed == 2
+    wanted, found = (flat(each.tensors.values()) for each in (wanted, found))
+    assert (found - wanted).norm() < 0.03 * wanted.norm()  # a GPU holds the base in 16 bits

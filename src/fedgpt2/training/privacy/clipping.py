@@ -122,11 +122,14 @@ def row_gradients(
 
 
 def squared_norms(gradients: Sequence[Float[Tensor, "b o r"]]) -> Float64[Tensor, "b tensors"]:
-    """Return the squared norm of each row's part of each tensor, on the CPU; not finite after an overflow."""
+    """Return the squared norm of each row's part of each tensor, on `_sums_device`; it may overflow."""
     return torch.stack([_squared_norms(each) for each in gradients], 1)
 
 
 def _squared_norms(gradient: Float[Tensor, "b o r"]) -> Float64[Tensor, " b"]:
+    if gradient.is_cuda:  # the order of a GPU's additions depends on the number of rows, and fp32 would show that
+        norms: Tensor = torch.linalg.vector_norm(gradient, dim=(1, 2), dtype=torch.float64)
+        return norms.square()
     # fp32 adds only r squares at a time, which it does almost exactly; one row's copy in fp32 stays in the cache
     lines = torch.stack([torch.linalg.vector_norm(row, dim=-1, dtype=torch.float32) for row in gradient])
     return lines.cpu().double().square().sum(1)
@@ -136,8 +139,9 @@ def _summed_loss(
     model: Network, batch: Batch, precision: str, kernels: Kernels | None, full: int, check: Check | None
 ) -> Tensor:
     rows = DeviceBatch.of(batch, model.device)
+    read = rows.tokens[:, :-1]
     with arithmetic(model.device, precision), _apart(len(batch), batch.seq_len, full):
-        hidden = rows.at_targets(model(rows.tokens[:, :-1], check, kernels))
+        hidden = rows.at_targets(model(read, check, kernels))
     scores = model.scores(dtype_of(precision))
     chunk = min(len(scores), _pass_tokens(model) // _HEAD_SHARE)
     gap = -rows.n_targets % chunk
@@ -170,26 +174,32 @@ class Clipper:
     def sum(self, model: Network, rows: Sequence[Example], weights: Sequence[float], check: Check) -> ClippedSum:
         """Add up the rows' gradients, each with a norm of at most its entry of `weights`. Raises what `check` does."""
         names = second_factors(model.shape)
-        totals = [torch.zeros(model.weights.schema[name], dtype=torch.float64) for name in names]
+        shapes = [model.weights.schema[name] for name in names]
+        sizes = [math.prod(shape) for shape in shapes]
+        total = torch.zeros(sum(sizes) + 1, dtype=torch.float64, device=_sums_device(model.device))
 
-        def add(numbers: Sequence[int], length: int) -> int:
-            """Add the rows of one pass, and return how many count."""
-            counts: list[int] = []
+        def add(numbers: Sequence[int], length: int) -> None:
+            """Add the rows of one pass; after an error, each by itself."""
+            is_added = False
             with _at_home(model.device):
                 full, recomputing = self._fit(model, length)
                 batch = padded([rows[number] for number in numbers], length, _padded_rows(len(numbers), full))
                 gradients = row_gradients(model, batch, self.precision, recomputing=recomputing, full=full, check=check)
-                counts.append(_add_clipped(gradients, [weights[number] for number in numbers], totals))
-            if not counts and len(numbers) > 1:
-                return sum(add([number], length) for number in numbers)
-            return sum(counts)
+                # in one operation, or an error could let a row count twice
+                total.add_(_clipped_sum(gradients, [weights[number] for number in numbers]))
+                is_added = True
+            if not is_added and len(numbers) > 1:
+                for number in numbers:
+                    add([number], length)
 
-        added = 0
         for length, members in _by_length(rows, model.shape.block_size).items():
             with _at_home(model.device):
                 size, _ = self._fit(model, length)
-                added += sum(add(members[first : first + size], length) for first in range(0, len(members), size))
-        return ClippedSum(dict(zip(names, totals, strict=True)), len(rows) - added)
+                for first in range(0, len(members), size):
+                    add(members[first : first + size], length)
+        *parts, added = torch.split(total.cpu(), [*sizes, 1])
+        tensors = {name: part.view(shape) for name, part, shape in zip(names, parts, shapes, strict=True)}
+        return ClippedSum(tensors, len(rows) - int(added))
 
     def mean_squares(self, model: Network, rows: Sequence[Example]) -> Float64[Tensor, " tensors"]:
         """Return the mean squared norm of a row's gradient for each of `second_factors`. Only for public rows."""
@@ -199,7 +209,7 @@ class Clipper:
             for first in range(0, len(members), size):
                 batch = padded([rows[number] for number in members[first : first + size]], length)
                 squares.append(squared_norms(row_gradients(model, batch, self.precision, recomputing=recomputing)))
-        return torch.cat(squares).mean(0)
+        return torch.cat(squares).mean(0).cpu()
 
     def mean_loss(self, model: Network, rows: Sequence[Example], check: Check) -> float:
         """Return the loss of the `rows` in nats per token; NaN if that fails, as for lack of memory."""
@@ -267,23 +277,39 @@ def _padded_length(tokens: int, context: int) -> int:
     return min(context, max(16, -(-tokens // step) * step))
 
 
-def _add_clipped(gradients: Sequence[Tensor], weights: Sequence[float], totals: Sequence[Tensor]) -> int:
-    """Add the first rows of a pass, one for each of the `weights`, to `totals`; return how many are finite."""
+def _clipped_sum(gradients: Sequence[Tensor], weights: Sequence[float]) -> Float64[Tensor, " values"]:
+    """Add up the first rows of a pass, one for each of the `weights`, on the device of `_sums_device`.
+
+    Returns the sums of all tensors end to end, followed by the number of rows that are finite. In fp32, a row that
+    shifts the others among the passes would change the rounding of all their sums.
+    """
+    device = _sums_device(gradients[0].device)
+    limits = _MARGIN * torch.tensor(weights, dtype=torch.float64, device=device)
     norms = squared_norms(gradients).sum(1).sqrt()[: len(weights)]
-    scales = _MARGIN * torch.tensor(weights, dtype=torch.float64) / norms.clamp(min=SMALLEST_NORM)
-    finite = {row: float(scales[row]) for row in (norms < _MAX_NORM).nonzero().flatten().tolist()}
-    parts = []
-    for gradient in gradients:
-        # In fp32, a row that shifts the others among the passes would change the rounding of all their sums.
-        rows = gradient.cpu() if gradient.is_mps else gradient  # which lacks fp64
-        part = rows.new_zeros(rows.shape[1:], dtype=torch.float64)
-        wide = torch.empty_like(part)
+    is_finite = norms < _MAX_NORM
+    scales = torch.where(is_finite, limits / norms.clamp(min=SMALLEST_NORM), 0.0)
+    sizes = [math.prod(gradient.shape[1:]) for gradient in gradients]
+    result = limits.new_zeros(sum(sizes) + 1)
+    *parts, count = torch.split(result, [*sizes, 1])
+    count.copy_(is_finite.sum())
+    if device.type == "cuda":  # all rows at once, and without asking which are finite
+        overflowed = ~is_finite[:, None]
+        for gradient, part in zip(gradients, parts, strict=True):
+            torch.mv(gradient[: len(weights)].flatten(1).masked_fill(overflowed, 0).double().T, scales, out=part)
+        return result
+
+    finite = {row: float(scales[row]) for row in is_finite.nonzero().flatten().tolist()}
+    for gradient, part in zip(gradients, parts, strict=True):
+        rows = gradient.cpu()
+        wide = part.new_empty(rows.shape[1:])
         for row, scale in finite.items():
-            part.add_(wide.copy_(rows[row]), alpha=scale)
-        parts.append(part.cpu())
-    for total, part in zip(totals, parts, strict=True):  # only now, or an error could let a row count twice
-        total.add_(part)
-    return len(finite)
+            part.add_(wide.copy_(rows[row]).flatten(), alpha=scale)
+    return result
+
+
+def _sums_device(device: torch.device) -> torch.device:
+    """Return where the gradients of a `device` are added up. That takes fp64, which the GPU of a Mac lacks."""
+    return device if device.type == "cuda" else torch.device("cpu")
 
 
 # --- Fit the adapters' frozen first factors to public text, before a protected run. Blocking.
