@@ -139,6 +139,11 @@ class DeviceBatch:
         """See `Batch`."""
         return self.on_host is not None
 
+    @property
+    def is_packed(self) -> bool:
+        """Whether any sequence has several documents."""
+        return self.on_host is not None and not self.on_host.positions[:, 1:].all()
+
     @cached_property
     def n_targets(self) -> int:
         """See `Batch`."""
@@ -276,7 +281,9 @@ def target_states(
         if tree := batch.tree:
             states: Tensor = model(tree.tokens, check, kernels, tree.positions, tree.visible)
             return states.index_select(1, tree.places)
-        return batch.at_targets(model(batch.tokens[:, :-1], check, kernels, batch.positions))
+        # Without a second document in any sequence, a GPU needs no mask, and can use FlashAttention.
+        positions = batch.positions if batch.is_packed or model.device.type == "cpu" else None
+        return batch.at_targets(model(batch.tokens[:, :-1], check, kernels, positions))
 
 
 def window_loss(

@@ -28,6 +28,7 @@ from transformers.models.auto.modeling_auto import (
 from fedgpt2.errors import UsageError
 from fedgpt2.model.attention import attend, has_fast_kernel
 from fedgpt2.model.families.description import BLOCK, TIED_HEAD, Entry
+from fedgpt2.model.families.documents import stating
 from fedgpt2.model.network import BatchReader, Network, RunBlock, Visible, without_padding
 from fedgpt2.model.offsets import Offsets, attend_by_offsets
 from fedgpt2.model_spec import TensorRole
@@ -95,7 +96,8 @@ def states_before_head(
     """Return what the head of a routed model reads. `run` applies each block; `inputs` go to the model's `forward`."""
     before = _RUN.set(run)
     try:
-        model(tokens, **{"use_cache": False, **inputs})
+        with stating(is_packed="position_ids" in inputs):
+            model(tokens, **{"use_cache": False, **inputs})
     except _AtHead as reached:
         return reached.states
     finally:
