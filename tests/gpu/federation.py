@@ -11,11 +11,12 @@ from tests.federation.federation import Federation
 from tests.federation.program import MAIN, SRC, Forked, Spawned
 from tests.support.waiting import TIMEOUT
 
-__all__ = ["EMULATED", "KINDS", "REAL", "OnGpus", "kinds"]
+__all__ = ["EMULATED", "KINDS", "ON_CUDA", "REAL", "OnGpus", "kinds"]
 
 REAL = os.environ.get("REAL_GPU", "")
 KINDS = [REAL] if REAL else ["cuda", "mps"]
 EMULATED = pytest.mark.skipif(bool(REAL), reason="needs the emulator")
+ON_CUDA = pytest.mark.skipif(REAL == "mps", reason="needs CUDA")
 
 
 def kinds(*short):

@@ -3,13 +3,15 @@
 import json
 
 import pytest
+from transformers import AutoModelForCausalLM
 
 from fedgpt2.api.runs import open_run
 from fedgpt2.config import PRESETS
 from fedgpt2.protocol.tensors import model_digest
 from fedgpt2.system.launch.local_miners import free_ports
 from fedgpt2.training.codec import decoded_bytes
-from tests.gpu.federation import REAL, kinds
+from tests.federation.program import wait_until
+from tests.gpu.federation import ON_CUDA, REAL, kinds
 from tests.model.adapters.bases import save_base
 
 MODEL = decoded_bytes(PRESETS["tiny"].schema())  # bytes in fp32
@@ -199,3 +201,53 @@ def test_other_families_are_tuned_and_used_with_and_without_adapters(gpus, famil
     questions.write_text("question,answer\nWhy?,So.\nAnd how is that done?,Thus.\n")
     asking = ("evaluate", "--answers", "--model", run, "--data.source", questions, "--json", "--device", gpus.first)
     assert json.loads(gpus.command(*asking))["baseline"]["questions"] == 2
+
+
+@pytest.mark.slow
+@ON_CUDA
+@pytest.mark.parametrize("kind", ["cuda"])
+@pytest.mark.parametrize(
+    "flags",
+    [
+        "--lora.rank 4",
+        pytest.param("--lora.rank 0", marks=pytest.mark.slow(ci=False)),
+        pytest.param("--lora.rank 4 --lora.bits 4", marks=pytest.mark.slow(ci=False)),
+    ],
+)
+def test_train_takes_the_fast_step_and_goes_on_from_its_checkpoint(gpus, flags, monkeypatch):
+    run = gpus.folder / "run"
+    argv = ["train", "--data.source", gpus.source, "--model.init", save_base(gpus.folder / "base"), *flags.split()]
+    argv += ["--device", gpus.first, "--run.dir", run, "--validator.port", 0, "--optimizer.batch", 64]
+    argv += ["--run.patience", 0, "--checkpoint.every", 5, "--gradient.precision", "bf16"]
+    training = gpus.start("train", argv, fast=True)
+    assert training.wait_for("torch.compile is", 600).endswith("is used" if REAL else "(emulated)")
+    later = len(gpus.rows()) + 12
+    wait_until(lambda: len(gpus.rows()) >= later, "further rounds", [training])
+    training.kill()
+    assert training.lines("the fast step is used")
+    assert not training.lines("no longer used")
+
+    rounds = len(gpus.rows()) + 3
+    gpus.command(*argv, "--rounds", rounds, fast=True)
+    assert [row["round"] for row in gpus.rows()] == [*range(1, rounds + 1)]
+    assert gpus.rows()[-1]["val_loss"] < gpus.rows()[0]["initial_val_loss"] - 0.05
+    monkeypatch.chdir(gpus.folder)  # adapters name their base by its path from there
+    assert AutoModelForCausalLM.from_pretrained(run / "export").config.model_type == "llama"
+
+
+@pytest.mark.slow
+@ON_CUDA
+@pytest.mark.parametrize("kind", ["cuda"])
+def test_miners_with_and_without_the_fast_step_pass_their_checks_and_get_equal_pay(gpus):
+    miners = [
+        gpus.miner(f"M{number}", "--gradient.compile", setting, "--gradient.log", "on", fast=True)
+        for number, setting in enumerate(("auto", "off"))
+    ]
+    validator = gpus.validator(miners, rounds=10**6)
+    assert miners[0].wait_for("torch.compile is", 600).endswith("is used" if REAL else "(emulated)")
+    later = len(gpus.rows()) + 6
+    wait_until(lambda: len(gpus.rows()) >= later, "further rounds", [validator])
+    validator.interrupt()
+    assert not miners[0].lines("no longer used")
+    assert {miner["status"] for row in gpus.rows() for miner in row["miners"]} == {"admitted"}
+    assert [miner["pay"] for miner in gpus.rows()[-1]["miners"]] == [0.5, 0.5]

@@ -20,6 +20,7 @@ from fedgpt2.batch import Batch
 Ids = NDArray[np.int64]
 
 _MULTIPLES = (1, 2, 3, 4, 6, 8, 16, 32)  # of the smallest pass: the sizes of all
+_USUAL_STEP = 8192  # tokens; LoRA's batch stays there for long, so that it is worth a shape of its own
 _LEAST_TOKENS = 256  # a smaller pass takes as long, since each kernel has a least time
 _SPARE_TOKENS = 768  # of padding, which cost about as much as another pass
 _WORTH = 0.7  # common beginnings are shared if at most this part of the tokens is left; their keys must be copied
@@ -117,7 +118,10 @@ class Layout:
         if shares:
             unit = max(_LEAST_TOKENS, math.ceil(seq_len / _MULTIPLES[-1]))
         most = max(most, seq_len)
-        sizes = sorted({min(most, unit * multiple) for multiple in _MULTIPLES})
+        sizes = [unit * multiple for multiple in _MULTIPLES]
+        if not shares and (usual := _USUAL_STEP // seq_len * seq_len) > unit:
+            sizes[min(range(1, len(sizes)), key=lambda place: abs(sizes[place] - usual))] = usual
+        sizes = sorted({min(most, size) for size in sizes})
         computed = max(1, census.unshared if shares else census.tokens)
 
         def shape(tokens: int) -> PassShape:

@@ -1,13 +1,15 @@
 """The mode of `train`: direct rounds while the operator's machine works alone, and checked ones while others help.
 
 Nobody else computes in a direct round, so nothing is sent, gated or audited.
-The steps need the device. The commit hashes a copy of the weights on the host, so a GPU goes on with the next round.
+The steps need the device. The commit hashes a copy of the weights, and writes a checkpoint from a copy too, so a GPU
+goes on with the next round.
 
 The batch size of a step (`step_windows`), and whether the round must end with it (`ends_round`), follow from the steps
 before it. So the weights do not depend on how the steps are divided into rounds, which varies with the machine's speed.
 """
 
 import asyncio
+import dataclasses
 import math
 import threading
 import time
@@ -31,6 +33,7 @@ from fedgpt2.protocol.deal import Deal, joined
 from fedgpt2.protocol.round_record import MinerStatus, PlanRecord, RoundRecord
 from fedgpt2.reporting.ledger.stored_end import StoredEnd
 from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.system.storage.checkpoints import Checkpoint
 from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.training.algorithms.steps import TakenStep
 from fedgpt2.types import Digest
@@ -43,6 +46,7 @@ from fedgpt2.validator.plan.gradient_orders import Plan
 from fedgpt2.validator.plan.round_plan import encode_plan, step_windows, stored_plan
 from fedgpt2.validator.plan.schedule import Position, evaluation_due, learning_rate
 from fedgpt2.validator.round_state import RoundState
+from fedgpt2.validator.step.checkpoint_copy import set_aside
 from fedgpt2.validator.step.evaluation import diverged
 from fedgpt2.validator.step.training import Training
 
@@ -58,6 +62,7 @@ class DirectRound:
         self._own = own
         self._taken: list[TakenStep] = []
         self._deals: list[Deal] = []  # of each step that was begun
+        self._judged: Judged | None = None  # a commit that may be writing a checkpoint; the steps go on meanwhile
 
     async def train(self, judged: Judged | None, is_alone: Callable[[], bool] = lambda: True) -> PendingRound:
         """Take the steps. `judged`: the commit of the round before.
@@ -73,6 +78,7 @@ class DirectRound:
         if judged is None or judged.done():  # otherwise it is hashing these weights
             await now.work("snapshot", training.versions.digest)
 
+        self._judged = judged if training.weights.device.type == "cuda" else None
         await self._compute()
         if judged is not None:
             await judged
@@ -124,7 +130,8 @@ class DirectRound:
             windows = self._read(step, step_windows(ctx.lengthened, seq_len, step, before), halt)
             at = Position(self.now.number, before, len(windows) * seq_len)
             yield windows, learning_rate(ctx.lengthened, at)
-            if ends_round(ctx.lengthened, at, ctx.first_pass) or at.after >= last_token or time.monotonic() >= end:
+            is_long = time.monotonic() >= end and (self._judged is None or self._judged.done())
+            if ends_round(ctx.lengthened, at, ctx.first_pass) or at.after >= last_token or is_long:
                 return
             before = at.after
 
@@ -158,6 +165,17 @@ class DirectCommit(PendingRound):
     def __init__(self, ctx: RunContext, now: RoundState, record: RoundRecord, own: OwnDevice) -> None:
         super().__init__(ctx, now, record)
         self._own = own
+        self._copy: Checkpoint | None = None  # that the commit has to write
+
+    async def save(self) -> str | None:
+        """On CUDA, only copy the state if there is room for that, so that the next round need not wait for the disk."""
+        ctx = self.ctx
+        now = self.now
+        device = ctx.training.weights.device
+        if device.type == "cuda":
+            state = await off_loop(ctx.training.capture, ctx.directory.run_id, now.number, now.attempt, hashed=False)
+            self._copy = await now.work("checkpoint", set_aside, state, device)
+        return None if self._copy else await super().save()
 
     async def commit(self, record: RoundRecord, checkpoint: str | None) -> RoundRecord:
         """Hash the weights, commit the round, and store the receipts of the operator's miner."""
@@ -169,6 +187,10 @@ class DirectCommit(PendingRound):
         plan = Plan({signer.hotkey: record.tokens // ctx.corpus.manifest.seq_len}, PlanRecord(limit="time"))
         await off_loop(ctx.directory.ledger.store_plan, record.round, encode_plan(plan))
         record = replace(record, model=await off_loop(ctx.training.versions.digest))
+        if copy := self._copy:
+            self._copy = None
+            copy = dataclasses.replace(copy, state={**copy.state, "model": record.model})
+            checkpoint = await off_loop(ctx.directory.save, record.round, self.now.attempt, ctx.training, copy)
         delivered = outbox.delivered()
         record, receipts = await off_loop(commit_round, ctx, record, None, checkpoint, delivered)
         outbox.forget(delivered)

@@ -89,11 +89,16 @@ class PendingRound:
         record = await self.conclude(await evaluate(now, await self.audit(), self.position))
         checkpoint = None
         if self.must_save or ctx.directory.checkpoint_due(now.number, ctx.config.checkpoint.every, ctx.training):
-            checkpoint = await now.work("checkpoint", ctx.directory.save, now.number, now.attempt, ctx.training)
+            checkpoint = await self.save()
         record = replace(record, seconds=now.clock.seconds())
         if not self.overlaps:  # otherwise the next round has needed that before
             note_round(ctx, record)
         return record, checkpoint
+
+    async def save(self) -> str | None:
+        """Write the round's checkpoint, and return its name; None if `commit` is going to write it."""
+        ctx = self.ctx
+        return await self.now.work("checkpoint", ctx.directory.save, self.now.number, self.now.attempt, ctx.training)
 
     async def audit(self) -> RoundRecord:
         """Return the record with what checks of the round's work have found."""

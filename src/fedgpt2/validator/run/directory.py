@@ -258,13 +258,16 @@ class RunDirectory:
         """Whether round `number` gets a checkpoint: every `every` rounds or, if that is 0, when the time allows it."""
         return number % every == 0 if every else self._budget.due(time.monotonic(), _checkpoint_bytes(training))
 
-    def save(self, number: int, attempt: int, training: Training) -> str:
-        """Write a checkpoint after round `number`; returns its name, which the caller commits to the ledger."""
+    def save(self, number: int, attempt: int, training: Training, copy: Checkpoint | None = None) -> str:
+        """Write a checkpoint after round `number`; returns its name, which the caller commits to the ledger.
+
+        `copy`: of `training` after that round, if it has taken direct steps since.
+        """
         began, blobs = time.monotonic(), training.versions.kept
         save_blobs(self.path / "updates", blobs)
         self.check_files.save(self.checks.held)
         self._blobs = {blob.ref.digest for blob in blobs}
-        name = checkpoints.save(self.checkpoints, number, training.capture(self.run_id, number, attempt))
+        name = checkpoints.save(self.checkpoints, number, copy or training.capture(self.run_id, number, attempt))
         self._budget.add(time.monotonic() - began, _checkpoint_bytes(training))
         return name
 

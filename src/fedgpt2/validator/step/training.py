@@ -272,14 +272,17 @@ class Training:
     # --- checkpoints ---
 
     @one_at_a_time()
-    def capture(self, run_id: str, number: int, attempt: int) -> Checkpoint:
-        """Return the checkpoint after round `number`. Write it before the next step, which changes its tensors."""
+    def capture(self, run_id: str, number: int, attempt: int, *, hashed: bool = True) -> Checkpoint:
+        """Return the checkpoint after round `number`. Write it before the next step, which changes its tensors.
+
+        Unless it is `hashed`, the caller must put the digest of the weights into its state, as "model".
+        """
         best = self.best if self.best and self.best.state else None
         state = CheckpointState(
             run_id=run_id,
             round=number,
             attempt=attempt,
-            model=self.versions.digest(),
+            model=self.versions.digest() if hashed else Digest("0" * 64),
             updates=tuple(blob.ref for blob in self.versions.kept),
             optimizer_steps=self.optimizer.steps,
             outer_steps=self.optimizer.outer_steps,

@@ -1,0 +1,36 @@
+"""Copy a checkpoint's tensors, so that a GPU can go on training while they are written. Blocking."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+import psutil
+import torch
+from torch import Tensor
+
+from fedgpt2.model.hardware import physical_memory
+from fedgpt2.system.storage.checkpoints import Checkpoint
+from fedgpt2.validator.step.device_memory import free_bytes
+
+_PART = 4  # a copy takes at most this part of the free memory, since the next steps need theirs
+
+
+def set_aside(checkpoint: Checkpoint, device: torch.device) -> Checkpoint | None:
+    """Return a checkpoint that no step changes: on the GPU `device`, or else on the host; None if neither has room."""
+    # only an evaluation changes the best weights, and it waits for the commit
+    further = {name: each for name, each in checkpoint.further.items() if name != "best"}
+    changing = [checkpoint.model, checkpoint.optimizer, *further.values()]
+    size = sum(tensor.nbytes for tensors in changing for tensor in tensors.values())
+    if _PART * size > free_bytes(device):
+        device = torch.device("cpu")
+        if _PART * size > min(psutil.virtual_memory().available, physical_memory()):
+            return None
+
+    def copied(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        return {name: tensor.to(device, copy=True) for name, tensor in tensors.items()}
+
+    return replace(
+        checkpoint,
+        model=copied(checkpoint.model),
+        optimizer=copied(checkpoint.optimizer),
+        further={**checkpoint.further, **{name: copied(each) for name, each in further.items()}},
+    )
