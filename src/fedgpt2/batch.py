@@ -6,16 +6,20 @@ Conversations are packed side by side, and the rest of the sequence is padding:
     tokens   Q  Q  A  A  end  Q  A  end  pad  pad
     learnt   .  .  x  x  x    .  x  x    .    .
     starts   x  .  .  .  .    x  .  .    x    .
+
+A conversation that is much longer than the others is a *long sequence*, which counts as one of the usual length. A
+batch is as wide as its longest sequence, and its other ones end with more padding.
 """
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import pairwise
 from typing import Any, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
-__all__ = ["MARKED", "Batch", "BatchLike", "mean_over_targets", "takes_batch"]
+__all__ = ["MARKED", "Batch", "BatchLike", "mean_over_targets", "sequence_bounds", "takes_batch"]
 
 MARKED = np.dtype("<u4")  # of a token with its two marks, as it is stored and sent
 _LEARNT = np.uint32(1 << 31)
@@ -31,6 +35,7 @@ class Batch:
     tokens: NDArray[Any]  # ids of any integer type, [n, l]
     learnt: NDArray[np.bool_] | None = None  # [n, l]: whether the token counts in the loss; never a document's first
     starts: NDArray[np.bool_] | None = None  # [n, l]: whether it has position 0, and attention stops before it
+    usual: int = 0  # the usual t, if the batch has long sequences; else 0
 
     @classmethod
     def of(cls, batch: "BatchLike") -> "Batch":
@@ -42,21 +47,36 @@ class Batch:
         return len(self.tokens)
 
     def __getitem__(self, rows: slice | Sequence[int] | NDArray[np.integer[Any]]) -> "Batch":
-        """Return some of the sequences."""
+        """Return some of the sequences, without the padding that the long ones among the others have caused."""
         index = rows if isinstance(rows, slice) else np.asarray(rows, dtype=np.int64)
         if self.learnt is None or self.starts is None:
             return Batch(self.tokens[index])
-        return Batch(self.tokens[index], self.learnt[index], self.starts[index])
+        some = Batch(self.tokens[index], self.learnt[index], self.starts[index])
+        return some.with_usual(self.usual) if self.usual else some
 
     @property
     def seq_len(self) -> int:
-        """The number t of tokens that a model reads of each sequence."""
+        """The number t of tokens that a model reads of the longest sequence."""
         return int(self.tokens.shape[1]) - 1
 
     @property
+    def usual_len(self) -> int:
+        """The number of tokens for which each sequence counts: `seq_len`, unless there are long sequences."""
+        return self.usual or self.seq_len
+
+    @property
+    def lengths(self) -> NDArray[np.int64]:
+        """The tokens that a model must read of each sequence, [n]: `usual_len`, or a long one's to its last target."""
+        lengths = np.full(len(self), self.usual_len, np.int64)
+        if self.usual:
+            rows, columns = np.nonzero(self.loss_mask[:, self.usual :])
+            np.maximum.at(lengths, rows, self.usual + columns + 1)
+        return lengths
+
+    @property
     def n_tokens(self) -> int:
-        """The number of tokens computed, by which work is paid and schedules advance."""
-        return len(self) * self.seq_len
+        """The tokens by which work is paid and schedules advance: `usual_len` for each sequence."""
+        return len(self) * self.usual_len
 
     @property
     def n_targets(self) -> int:
@@ -71,7 +91,7 @@ class Batch:
     @property
     def weight(self) -> float:
         """The targets, counted in sequences of plain text. Mean gradients are added up in this proportion."""
-        return self.n_targets / self.seq_len
+        return self.n_targets / self.usual_len
 
     @property
     def is_masked(self) -> bool:
@@ -105,7 +125,14 @@ class Batch:
         kept = np.s_[:, : seq_len + 1]
         if self.learnt is None or self.starts is None:
             return Batch(self.tokens[kept])
-        return Batch(self.tokens[kept], self.learnt[kept], self.starts[kept])
+        return Batch(self.tokens[kept], self.learnt[kept], self.starts[kept], self.usual if seq_len > self.usual else 0)
+
+    def with_usual(self, usual: int) -> "Batch":
+        """Return the batch in which the sequences with a target beyond `usual` tokens are long ones. It needs masks."""
+        if usual >= self.seq_len:
+            return self
+        uneven = replace(self, usual=usual)
+        return uneven.prefix(int(uneven.lengths.max(initial=usual)))
 
     def prefix_with(self, targets: int) -> "Batch":
         """Return the shortest `prefix` that has so many targets; the whole batch if that has fewer."""
@@ -127,16 +154,49 @@ class Batch:
         return words
 
     @classmethod
-    def from_marked(cls, words: NDArray[np.unsignedinteger[Any]]) -> "Batch":
+    def from_marked(cls, words: NDArray[np.unsignedinteger[Any]], usual: int = 0) -> "Batch":
         """Undo `marked`."""
-        return cls(words & (_START - 1), (words & _LEARNT) != 0, (words & _START) != 0)
+        return cls(words & (_START - 1), (words & _LEARNT) != 0, (words & _START) != 0, usual)
+
+    @classmethod
+    def from_rows(cls, rows: NDArray[np.unsignedinteger[Any]]) -> "Batch":
+        """Return the sequences in `marked` rows of the usual length, [m, l]; see `sequence_bounds`."""
+        bounds = sequence_bounds(rows)
+        if len(bounds) > len(rows):
+            return cls.from_marked(rows)
+        sequences = [rows[first:end].reshape(1, -1) for first, end in pairwise(bounds)]
+        return cls.from_marked(_stacked(sequences)).with_usual(rows.shape[1] - 1)
 
     @classmethod
     def join(cls, batches: "Sequence[Batch]") -> "Batch":
         """Return the sequences of one or more batches, in order."""
         if all(batch.learnt is None for batch in batches):
             return cls(np.concatenate([batch.tokens for batch in batches]))
-        return cls.from_marked(np.concatenate([batch.marked() for batch in batches]))
+        usual = min((batch.usual for batch in batches if batch.usual), default=0)
+        words = [batch.marked() for batch in batches]
+        return cls.from_marked(_stacked(words) if usual else np.concatenate(words), usual)
+
+
+def sequence_bounds(rows: NDArray[np.unsignedinteger[Any]]) -> list[int]:
+    """Return the first of the `Batch.marked` rows, [m, l], of each sequence, and then m.
+
+    A long sequence is stored in several rows, of which only the first begins with the start of a document.
+    """
+    begins = (rows[:, 0] & _START) != 0
+    begins[:1] = True
+    return [*np.flatnonzero(begins).tolist(), len(rows)]
+
+
+def _stacked(parts: Sequence[NDArray[np.unsignedinteger[Any]]]) -> NDArray[np.uint32]:
+    """Stack marked sequences of any lengths. The rest of a shorter one is a document of token 0 that is not learnt."""
+    words = np.zeros((sum(map(len, parts)), max(part.shape[1] for part in parts)), np.uint32)
+    first = 0
+    for part in parts:
+        count, length = part.shape
+        words[first : first + count, :length] = part
+        words[first : first + count, length : length + 1] = _START
+        first += count
+    return words
 
 
 BatchLike = Batch | NDArray[np.integer[Any]]  # see `Batch.of`

@@ -1,6 +1,7 @@
 """The sequence length of a run on conversations, and `evaluate` on them."""
 
 import json
+import random
 from dataclasses import replace
 
 import pytest
@@ -79,3 +80,42 @@ def test_evaluate_gives_the_loss_of_the_answers_in_conversations_taken_one_by_on
     assert fedgpt2.evaluate(model.init, data, only_held_out=True).tokens == sum(
         len(row.expected) + 2 for row in held_out
     )
+
+
+def labelled(rows, words, seed):
+    """Return pairs in which the last letter of the question decides the answer."""
+    draw = random.Random(seed)  # noqa: S311
+    kinds = draw.choices(range(4), k=rows)
+    return [("".join(draw.choices("klmnopqrst", k=words)) + "abcd"[kind], "WXYZ"[kind]) for kind in kinds]
+
+
+@pytest.mark.slow
+def test_one_long_row_leaves_the_others_their_steps_and_their_right_answers(model, tmp_path):
+    held_out = data_of(tmp_path / "test", labelled(40, 5, seed=0)).source
+
+    def trained(name, pairs):
+        data = replace(data_of(tmp_path / name, pairs), held_out=held_out)
+        run = tmp_path / name / "run"
+        given = {
+            "model": {"init": model.init},
+            "data": {"source": data.source, "held_out": held_out, "cache": data.cache},
+        }
+        fedgpt2.train(**given, epochs=3, device="cpu", run={"dir": str(run)}, validator={"invite": False})
+        steps = int(list(fedgpt2.open_run(run).records())[-1].miners[0].detail.split()[-1])
+        rows = fedgpt2.evaluate(run, held_out, answers=True, baseline=None, tokens=4).rows
+        return steps, sum(row.right for row in rows)
+
+    pairs = labelled(400, 5, seed=1)
+    steps, right = trained("short", pairs)
+    steps_beside, right_beside = trained("long", [*pairs, *labelled(1, 2000, seed=2)])
+    assert steps_beside >= 0.9 * steps
+    assert right_beside >= 36 <= right
+
+
+@pytest.mark.slow
+def test_evaluate_gives_the_same_loss_with_long_sequences_as_with_one_length_for_all(model, tmp_path):
+    data = data_of(tmp_path, [*labelled(40, 5, seed=0), *labelled(2, 600, seed=1)])
+    found = fedgpt2.evaluate(model.init, data)
+    reference = fedgpt2.evaluate(model.init, data, seq_len=700)
+    assert found.seq_len < 100
+    assert (found.tokens, found.loss) == (reference.tokens, pytest.approx(reference.loss, rel=1e-5))

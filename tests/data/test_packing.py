@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from fedgpt2.data.packed import best_fit, packed_length, shuffled_rows
+from fedgpt2.data.packed import best_fit, packed_length, sequence_lengths, shuffled_rows
 
 
 def padding(lengths, seq_len):
@@ -57,3 +57,22 @@ def test_the_length_keeps_all_whole_with_little_padding(low, high):
 )
 def test_the_length_follows_the_data(lengths, least, most):
     assert least <= packed_length(np.array(lengths), 0, usual=1024, longest=8192) <= most
+
+
+@pytest.mark.parametrize("times", [16, 64, 1000])
+@pytest.mark.parametrize("rows", [8, 400, 100_000])
+def test_a_very_long_conversation_does_not_change_the_length_of_the_others(rows, times):
+    lengths = np.random.default_rng(0).integers(20, 60, rows)
+    usual = packed_length(lengths, 0, usual=128, longest=8192)
+    found = sequence_lengths(np.append(lengths, 40 * times), 0, usual=128, longest=8192)
+    assert found == (usual, min(40 * times - 1, 8192))
+
+
+@pytest.mark.parametrize(
+    "lengths",
+    [[], [700], [20] * 49 + [40], [20] * 300 + [900] * 100, [20] * 30_000 + [2000], [*range(10, 900)]],
+    ids=["none", "one", "somewhat longer", "many long ones", "long beside long sequences", "evenly spread"],
+)
+def test_without_unusually_long_conversations_one_length_holds_all(lengths):
+    given = np.array(lengths, np.int64), 0, 1024, 8192
+    assert sequence_lengths(*given) == (packed_length(*given), 0)

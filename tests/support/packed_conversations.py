@@ -30,6 +30,12 @@ def unequal(seq_len):
     return packed(rows, seq_len)
 
 
+def with_long_ones(usual):
+    """Six sequences, of which the second and the fifth are two and four times as long as the `usual` ones."""
+    rows = [[(2, 2), (3, 1)], [(usual, usual + 1)], [(1, usual)], [(2, 1)], [(4 * usual - 1, 2)], [(1, 2), (2, 2)]]
+    return packed(rows, 4 * usual).with_usual(usual)
+
+
 def conversations(batch):
     """Yield the tokens and the loss mask of each conversation that has a target."""
     starts = np.flatnonzero(batch.starts)[1:]

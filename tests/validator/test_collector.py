@@ -284,6 +284,16 @@ async def test_stored_answers_do_not_shorten_the_time_of_a_miner_that_computes(c
         assert results[3].received is not None
 
 
+async def test_an_order_with_long_sequences_gets_the_time_that_they_take(collect, monkeypatch):
+    """Else they would be late for each miner that got them."""
+    monkeypatch.setattr(time_limit, "_TICK", 0.02)
+    monkeypatch.setattr(time_limit, "_LEAST_SECONDS", 0.1)
+    monkeypatch.setattr(time_limit, "late_after", lambda usual: usual + 0.05)
+    async with Miners(link(0), link(1), link(2), link(3, seconds=0.9)) as miners:
+        results, _ = await collect(miners, deadline=60.0, stretches={MINERS[3]: 20.0})
+        assert results[3].received is not None
+
+
 async def test_a_round_waits_for_unsteady_miners_that_its_step_needs(collect, monkeypatch):
     """Else slow miners that lost their connection twice would never take part again, and there would be no step."""
     monkeypatch.setattr(time_limit, "_TICK", 0.02)

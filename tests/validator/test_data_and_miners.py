@@ -1,5 +1,6 @@
 """Which miners a data set admits."""
 
+import json
 from contextlib import closing
 
 import pytest
@@ -32,6 +33,25 @@ def config(tmp_path):
 def manifest_of(config):
     with closing(open_text(resolve_for_run(config))) as corpus:
         return corpus.manifest
+
+
+def test_a_miner_without_long_sequences_is_left_out_only_of_a_run_that_has_them(config):
+    config = replace_values(config, {"model.preset": "1x1x8x512"})
+
+    def why(info, **values):
+        changed = replace_values(config, values)
+        return why_left_out(resolve_for_run(changed), info, manifest_of(changed))
+
+    without = MINERS["new"]
+    assert why(without) is None
+    with open(config.data.source, "a") as file:
+        print(
+            json.dumps({"messages": [{"role": role, "content": "so " * 200} for role in ("user", "assistant")]}),
+            file=file,
+        )
+    assert why(replace(without, ext=without.ext | {"long_sequences": True})) is None
+    advised = int(why(without).rpartition("--data.seq_len ")[2])
+    assert why(without, **{"data.seq_len": advised}) is None
 
 
 def test_a_miner_is_told_what_the_data_set_needs(config, tmp_path):

@@ -127,6 +127,11 @@ def _unless_killed(owner, method):
         method(owner)
 
 
+def _computed(batch):
+    """Return the tokens that take time, of which a long sequence has more than it counts for."""
+    return int(batch.lengths.sum())
+
+
 def _timed_gradient(strategy, compute, model, pieces, note, out, stop):
     machine = _machine.get()
     tokens = sum(piece.n_tokens for piece in pieces)
@@ -139,7 +144,7 @@ def _timed_gradient(strategy, compute, model, pieces, note, out, stop):
     if machine.is_cold and machine.costs.first_gradient:
         spend(partial(asyncio.sleep, machine.costs.first_gradient))
     machine.is_cold = False
-    spend(partial(machine.device.use, tokens + machine.costs.pass_tokens * len(pieces), stop))
+    spend(partial(machine.device.use, sum(map(_computed, pieces)) + machine.costs.pass_tokens * len(pieces), stop))
     result = compute(strategy, model, pieces, note, out, stop)
     if machine.sends_nan:
         out.flat[-1] = torch.nan
@@ -149,13 +154,13 @@ def _timed_gradient(strategy, compute, model, pieces, note, out, stop):
 def _timed_loss(evaluation, compute, weights, windows, *more):
     forward = FORWARD_WITH_BASE if evaluation._model.shape.lora else FORWARD
     stop = next((each for each in more if isinstance(each, Stop)), None)
-    spend(partial(_machine.get().device.use, forward * Batch.of(windows).n_tokens, stop))
+    spend(partial(_machine.get().device.use, forward * _computed(Batch.of(windows)), stop))
     return compute(evaluation, weights, windows, *more)
 
 
 def _timed_site_loss(compute, model, batch, *more, **named):
     forward = FORWARD_WITH_BASE if model.shape.lora else FORWARD
-    spend(partial(_machine.get().device.use, forward * batch.n_tokens))
+    spend(partial(_machine.get().device.use, forward * _computed(batch)))
     return compute(model, batch, *more, **named)
 
 

@@ -43,7 +43,9 @@ _READING = ("left out", "unread", "changed", "too long")  # the subjects of an a
 class EvaluatedText:
     """Windows, and the losses of simple models on the same text, in nats per token."""
 
-    windows: Iterable[Batch]  # each [1, at most seq_len + 1]; they can be read once
+    windows: Iterable[
+        Batch
+    ]  # each of one sequence, which exceeds `seq_len` only if it is a long one; they can be read once
     seq_len: int
     tokens: int  # an estimate of those that the windows predict
     unigram_loss: float
@@ -76,16 +78,17 @@ def evaluated_text(
         if only_held_out and (held_out := origin.held_out_rows(source)):
             return _of_rows(model, *held_out, windows, seq_len)
         chosen = source
+        longest = 0
         if only_held_out and (split := origin.held_out_split(source, model.tokenizer)):
-            chosen, usual = split
-            seq_len = seq_len or usual
+            chosen, run = split
+            seq_len, longest = (seq_len, 0) if seq_len else (run.seq_len, run.longest)
         elif only_held_out:
             chosen = split_as_trained(origin, source)
         check_held_out(model, origin, source, chosen)
         is_own = not source.held_out and origin.was_trained_on(plain(chosen))
         if is_own and only_held_out and _has_changed(model, origin, chosen):
             return _of_changed_files(model, origin, chosen, windows, seq_len)
-        config = Data(**vars(plain(chosen)), seq_len=seq_len or 0, max_slots=1, max_pages=1)
+        config = Data(**vars(plain(chosen)), seq_len=seq_len or 0, longest=longest, max_slots=1, max_pages=1)
         return _held_out(
             model, origin, config, windows, origin.manifest if is_own else None, origin.unfit_to_report(source)
         )
@@ -131,15 +134,15 @@ def _of_rows(
     """Return held-out rows of the files `name`, each as a sequence of its own; at most `windows` of them."""
     system = model.system_message(None)
     contents = [system.added_to(each) if isinstance(each, Chat) else each for each in contents[:windows]]
-    length = seq_len or min(run.seq_len, _longest(model))
+    length = seq_len or min(run.widest, _longest(model))
     examples = tokenised(contents, run, model.tokenizer)
     rows = [row for each in examples if (row := fitted(each, length, model.network.shape.vocab_size))]
     if not rows:
         raise CorpusError(f"no held-out row of {name} has an answer within {length:,} tokens; raise --data.seq_len")
     warn(f"measuring {len(rows):,} held-out rows of {name}")
-    batch = padded(rows, max(map(len, rows)) - 1)
+    batch = padded(rows, max(map(len, rows)) - 1).with_usual(seq_len or run.seq_len)
     simple = crossed_losses(batch[::2], batch[1::2], model.tokenizer.size)
-    return EvaluatedText(batch.split(len(batch)), batch.seq_len, batch.n_tokens, *simple)
+    return EvaluatedText(batch.split(len(batch)), batch.usual_len, batch.n_tokens, *simple)
 
 
 def split_as_trained(origin: Origin, source: DataSource) -> DataSource:
@@ -202,7 +205,7 @@ def _whole(
         if notice := model.system_notice(system):
             warn(notice)
         longest = 0 if seq_len else _longest(model)
-        source = pack(source, tokenizer, seq_len=length, longest=longest, begin=tokenizer.begin)
+        source = pack(source, tokenizer, seq_len=length, longest=longest, is_open=not seq_len, begin=tokenizer.begin)
         rows = PackedRows(TokenCache(source, tokenizer=tokenizer), source.seq_len)
         count = min(len(rows), windows or len(rows))
         part = "all answers" if count == len(rows) else f"the answers in {count:,} evenly spaced sequences"
@@ -230,7 +233,11 @@ def _longest(model: LanguageModel) -> int:
 
 
 def _own_flags(message: str) -> str:
-    return message.replace("--data.seq_len", "--seq_len").partition("; --data.loss")[0]
+    return (
+        message.replace("--data.seq_len", "--seq_len")
+        .replace("--data.longest", "--seq_len")
+        .partition("; --data.loss")[0]
+    )
 
 
 def _tell_reading(source: PreparedSource) -> None:
@@ -268,7 +275,7 @@ def _held_out(
         has_own_files = config.held_out not in ("", NO_FILES, OFF)
         split = f" (--data.held_out {config.held_out})" if has_own_files else ""
         warn(f"measuring {len(text):,} validation sequences of {config.source}{split}")
-        return EvaluatedText(text.split(len(text)), text.seq_len, text.n_tokens, *corpus.simple_losses(text))
+        return EvaluatedText(text.split(len(text)), text.usual_len, text.n_tokens, *corpus.simple_losses(text))
 
 
 def _report_windows(corpus: Corpus, most: int) -> Batch:

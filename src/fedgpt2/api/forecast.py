@@ -386,7 +386,8 @@ def with_data(typed: ValidatorConfig, given: ForecastSettings) -> ValidatorConfi
     optimizer = replace(typed.optimizer, first_batch=config.optimizer.first_batch)
     if config.optimizer.critical_batch != usual.optimizer.critical_batch:
         optimizer = replace(optimizer, critical_batch=config.optimizer.critical_batch)
-    data = replace(typed.data, seq_len=corpus.manifest.seq_len) if corpus.manifest.packed else typed.data
+    manifest = corpus.manifest
+    data = replace(typed.data, seq_len=manifest.seq_len, longest=manifest.longest) if manifest.packed else typed.data
     return replace(typed, tokens=config.tokens, optimizer=optimizer, data=data)
 
 

@@ -108,8 +108,8 @@ class Origin:
         """Return the held-out rows; None if they follow from `held_out_split`. Blocking."""
         return None
 
-    def held_out_split(self, typed: DataSource, tokenizer: Tokenizer) -> tuple[DataSource, int | None] | None:
-        """Return the settings and the sequence length with which its rows were split; None: as `train` does."""
+    def held_out_split(self, typed: DataSource, tokenizer: Tokenizer) -> tuple[DataSource, Manifest] | None:
+        """Return the settings and the manifest with which its rows were split; None: as `train` does."""
         return None
 
     def by_heart(self, source: DataSource) -> str:
@@ -227,7 +227,7 @@ class SitesOrigin(Origin):
             raise _holds_nothing_out(config)
         return HeldOutRows(self.sites, rows, config.source)
 
-    def held_out_split(self, typed: DataSource, tokenizer: Tokenizer) -> tuple[DataSource, int | None]:
+    def held_out_split(self, typed: DataSource, tokenizer: Tokenizer) -> tuple[DataSource, Manifest]:
         """See `Origin`. Blocking. Raises CorpusError, and UsageError if the site holds nothing out."""
         config = self._own_files(typed)
         try:
@@ -239,7 +239,7 @@ class SitesOrigin(Origin):
             raise CorpusError(f"the host's data in {self.name}: {error}; name a file with --data.source") from error
         if not holds_out:
             raise _holds_nothing_out(config)
-        return config, self.sites.seq_len
+        return config, self.sites
 
     def _own_files(self, typed: DataSource) -> DataSource:
         config = self.split_as_trained(typed)

@@ -205,7 +205,8 @@ def _sharing(
     share = share_gpu(config, first.gradient, device, sum(miner.device == first.device for miner in miners))
     shares.enter_context(leaving(device, share.size))
     if share.validator != device:  # the miners still have a GPU, so the short sequences of a CPU are not needed
-        validator = replace(validator, device="cpu", data=replace(validator.data, seq_len=config.data.seq_len))
+        data = replace(validator.data, seq_len=config.data.seq_len, longest=config.data.longest)
+        validator = replace(validator, device="cpu", data=data)
     fitted = [replace(miner, gradient=share.gradient) if miner.device == first.device else miner for miner in miners]
     return validator, fitted
 

@@ -270,7 +270,7 @@ def _read_pages(corpus: Corpus, count: int) -> None:
             stream = corpus.tokens(pool, page)
             tokens += len(stream)
             documents += _documents(corpus, stream)
-            windows += len(corpus.page_rows(pool, page))
+            windows += len(corpus.page_batch(pool, page))
     _print_line("read", f"{len(todo)} shards: {documents:,} documents, {tokens:,} tokens, {windows:,} sequences")
 
 
@@ -336,11 +336,11 @@ def show(settings: ShowSettings, *numbers: str) -> int:
         print_notices(corpus)
         batch = corpus.sequences(ranges)
         console = Console(highlight=False)
-        console.print(f"round {number}, slot {slot}: {len(batch)} sequences of {batch.seq_len} tokens")
+        console.print(f"round {number}, slot {slot}: {len(batch)} sequences of {batch.usual_len} tokens")
         console.print(_pages(corpus, ranges))
         for line in _lines(batch[: settings.text], corpus.tokenizer):
             console.print(line, soft_wrap=True)
-        console.print(f"the loss is on {batch.n_targets:,} of these {batch.n_tokens:,} tokens")
+        console.print(f"the loss is on {batch.n_targets:,} of these {int(batch.lengths.sum()):,} tokens")
     return 0
 
 

@@ -116,6 +116,12 @@ class Data(DataSource):
         most=0.5,
     )
     _: KW_ONLY
+    longest: int = setting(
+        0,
+        "tokens at which unusually long conversations are cut; 0: automatic, or --data.seq_len",
+        note="It has no effect on plain text, or with sites. See data.md.",
+        least=0,
+    )
     loss: str = setting(
         auto("assistant"),
         "tokens of a conversation that count in the loss: assistant (its answers) or all",
@@ -130,6 +136,11 @@ class Data(DataSource):
     )
     without: tuple[str, ...] = setting((), "go on without these sites, each named by the beginning of its hotkey")
     accept: tuple[str, ...] = setting((), "go on with the changed data of sites, named by codes that the run prints")
+
+    @property
+    def widest(self) -> int:
+        """The most tokens that a model reads of one sequence, which decide on the memory; 0: the model's usual ones."""
+        return max(self.seq_len, self.longest) if self.seq_len else 0
 
     def __post_init__(self) -> None:
         """Raise UsageError for an unknown loss."""

@@ -25,6 +25,7 @@ from typing import NamedTuple
 import blake3
 import numpy as np
 
+from fedgpt2.batch import sequence_bounds
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.page_source import DOCUMENTS, Pool
 from fedgpt2.data.tokens import page_windows, window_count
@@ -253,6 +254,8 @@ def _draw(manifest: Manifest, pool: Pool, seed: bytes, read_page: PageTokens, n:
         count = window_count(tokens, manifest.seq_len, tail=manifest.keeps_tail)
         if manifest.packed:
             count = len(tokens) // (manifest.seq_len + 1)
+        if manifest.longest:
+            count = len(sequence_bounds(tokens.reshape(count, -1))) - 1
         if count:
             picks[Pick(page, int.from_bytes(block[8:16], "big") % count)] = None
     if n and not picks:

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fedgpt2.batch import Batch
+from fedgpt2.batch import Batch, sequence_bounds
 from fedgpt2.data.assignment import (
     Assignment,
     Permutation,
@@ -282,18 +282,27 @@ class Corpus(DataSet):
         self.prefetcher.close()
 
     def page_rows(self, pool: Pool, page: int) -> Tokens:
-        """Return the windows of one page as `batch_of` takes them, [n, seq_len + 1]. Raises CorpusError."""
+        """Return the windows of one page as `batch_of` takes them, [m, seq_len + 1]. Raises CorpusError."""
         tokens = self.tokens(pool, page)
         if self.manifest.packed:
             return tokens.reshape(-1, self.manifest.seq_len + 1)
         return page_windows(tokens, self.manifest.seq_len, tail=self.manifest.keeps_tail)
 
+    def page_batch(self, pool: Pool, page: int) -> Batch:
+        """Return the sequences of one page. Raises CorpusError."""
+        return batch_of(self.manifest, self.page_rows(pool, page))
+
     def sample(self) -> Batch:
-        """See `DataSet`. Conversations are packed in a random order, so their first pages will do."""
+        """See `DataSet`. Conversations are packed in a random order, so their first pages will do.
+
+        Long sequences are left out, because a single one would distort every mean.
+        """
         if not self.manifest.packed:
             return super().sample()
         pages = range(min(_SAMPLED_PAGES, self.manifest.pools[Pool.ASSIGN]))
-        return Batch.join([Batch.from_marked(self.page_rows(Pool.ASSIGN, page)) for page in pages])
+        batches = [self.page_batch(Pool.ASSIGN, page) for page in pages]
+        usual = Batch.join([batch[np.flatnonzero(batch.lengths == batch.usual_len)] for batch in batches])
+        return usual if len(usual) else Batch.join(batches)
 
     def counted_pages(self) -> Iterator[Batch]:
         """Yield training pages in a fixed random order, until 4,000,000 tokens or all pages were read."""
@@ -302,7 +311,7 @@ class Corpus(DataSet):
         read = 0
         for page in map(order, range(pages)):
             tokens = self.tokens(Pool.ASSIGN, page)
-            yield Batch.from_marked(self.page_rows(Pool.ASSIGN, page)) if self.manifest.packed else Batch(tokens[None])
+            yield self.page_batch(Pool.ASSIGN, page) if self.manifest.packed else Batch(tokens[None])
             read += len(tokens)
             if read >= _SAMPLED_TOKENS:
                 return
@@ -387,8 +396,12 @@ class Corpus(DataSet):
         return batch_of(manifest, rows)
 
     def _picked(self, pool: Pool, picks: Iterable[Pick]) -> Batch:
-        rows = [self.page_rows(pool, pick.page)[pick.window] for pick in picks]
-        return batch_of(self.manifest, np.array(rows, self.manifest.dtype).reshape(-1, self.manifest.seq_len + 1))
+        picked = [np.empty((0, self.manifest.seq_len + 1), self.manifest.dtype)]
+        for pick in picks:
+            rows = self.page_rows(pool, pick.page)
+            bounds = sequence_bounds(rows) if self.manifest.longest else range(len(rows) + 1)
+            picked.append(rows[bounds[pick.window] : bounds[pick.window + 1]])
+        return batch_of(self.manifest, np.concatenate(picked))
 
 
 def local(data: DataSet) -> Corpus:

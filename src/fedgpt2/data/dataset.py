@@ -17,7 +17,7 @@ from threading import Event
 
 import numpy as np
 
-from fedgpt2.batch import Batch
+from fedgpt2.batch import Batch, sequence_bounds
 from fedgpt2.data.assignment import Assignment, Pick, gather_windows
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.page_source import PageSource, Pool, SourceFile
@@ -34,9 +34,9 @@ Received = Mapping[int | Range, memoryview]  # the bytes that the validator has 
 
 
 def batch_of(manifest: Manifest, rows: Tokens) -> Batch:
-    """Return the batch of sequences as the pages have them, [n, seq_len + 1]."""
+    """Return the batch of sequences as the pages have them, [m, seq_len + 1]; a long one has several of these rows."""
     if manifest.packed:
-        return Batch.from_marked(rows)
+        return Batch.from_rows(rows) if manifest.longest else Batch.from_marked(rows)
     return Batch(with_begin(rows, manifest.begin))
 
 
@@ -62,7 +62,7 @@ class DataSet(ABC):
         """Return the number of sequences in a shuffle buffer."""
 
     def rows(self, ranges: Iterable[Range], stop: Event | None = None) -> Tokens:
-        """Return sequences as the pages have them, [n, seq_len + 1]."""
+        """Return sequences as the pages have them; see `batch_of`."""
         raise Refused(Reason.DATA_UNAVAILABLE, "these sequences are not on this machine")
 
     def slot_page(self, page: int, stop: Event | None = None) -> Tokens:
@@ -179,12 +179,25 @@ class ReceivedData(DataSet):
     def rows(self, ranges: Iterable[Range], stop: Event | None = None) -> Tokens:
         """See `DataSet`."""
         length = self.manifest.seq_len + 1
+        ranges = tuple(ranges)
         parts = []
         for each in ranges:
             parts.append(self._tokens(each, f"the sequences {list(each)}"))
-            if len(parts[-1]) != (each.stop - each.start) * length:
+            if len(parts[-1]) % length or self._count(parts[-1].reshape(-1, length)) != each.stop - each.start:
                 raise Refused(Reason.WRONG_ASSIGNMENT, f"ext.pages needs {length} tokens for each sequence")
-        return np.concatenate(parts).reshape(-1, length)
+        rows = np.concatenate(parts).reshape(-1, length)
+        if self._count(rows) != count_sequences(ranges):
+            raise Refused(Reason.WRONG_ASSIGNMENT, "a blob of ext.pages begins within a sequence")
+        return rows
+
+    def _count(self, rows: Tokens) -> int:
+        """Return the number of sequences in some rows. Raises Refused if one is longer than the manifest allows."""
+        if not (self.manifest.longest and len(rows)):
+            return len(rows)
+        sizes = np.diff(sequence_bounds(rows))
+        if (sizes.max() - 1) * rows.shape[1] > self.manifest.longest:
+            raise Refused(Reason.WRONG_ASSIGNMENT, "ext.pages has a longer sequence than the manifest allows")
+        return len(sizes)
 
     def slot_page(self, page: int, stop: Event | None = None) -> Tokens:
         """See `DataSet`."""

@@ -3,17 +3,22 @@
 The pages for training are divided into shuffle buffers. A data set of up to about 100 MB is one buffer, and an epoch
 is then a permutation of all its sequences, as with PyTorch's `DataLoader(shuffle=True)`. Of a larger one, each
 buffer has pages at equal distances from its first to its last file, so only a buffer at a time must be downloaded.
+
+Places within a buffer are counted in tokens. A long sequence (`fedgpt2.batch`) counts there as one of the usual length.
 """
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from functools import lru_cache
+from itertools import groupby
+from operator import itemgetter
 from threading import Event
 
 import blake3
 import numpy as np
 from numpy.typing import NDArray
 
+from fedgpt2.batch import sequence_bounds
 from fedgpt2.data.assignment import Permutation
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.page_source import Pool, has_row_groups
@@ -80,14 +85,15 @@ class Epochs:
         return self._count(self._offsets(buffer_pages(self._manifest, buffer), stop))
 
     def read(self, ranges: Iterable[Range], stop: Event | None = None) -> Tokens:
-        """Return the sequences as the pages have them, [n, seq_len + 1]. Raises Refused if one does not exist."""
+        """Return the sequences as the pages have them, [m, seq_len + 1]. Raises Refused if one does not exist."""
         none = np.empty((0, self._manifest.seq_len + 1), self._manifest.dtype)
-        return np.concatenate([none, *(self._read(each, stop) for each in ranges)])
+        read = self._read_uneven if self._manifest.longest else self._read
+        return np.concatenate([none, *(read(each, stop) for each in ranges)])
 
-    def locate(self, wanted: Range) -> list[tuple[int, int]]:
+    def locate(self, wanted: Range, stop: Event | None = None) -> list[tuple[int, int]]:
         """Return the page in which each sequence begins, and the number of its first token there."""
         pages = buffer_pages(self._manifest, wanted.buffer)
-        offsets = self._offsets(pages, None)
+        offsets = self._offsets(pages, stop)
         starts = self._starts(wanted, offsets)
         places = np.searchsorted(offsets, starts, side="right") - 1
         return [(pages[place], int(start - offsets[place])) for place, start in zip(places, starts, strict=True)]
@@ -118,6 +124,28 @@ class Epochs:
                 if is_jump and column >= 0:  # the text does not go on here, even if the page begins within a document
                     rows[row, column] = self._cache.tokenizer.end_of_text
         return rows
+
+    def _read_uneven(self, wanted: Range, stop: Event | None) -> Tokens:
+        """Do as `_read` for conversations of which some are long sequences."""
+        places = self.locate(wanted, stop)
+        sequences = {}
+        for page, readers in groupby(sorted(places), itemgetter(0)):
+            rows = self._rows(page, stop)
+            bounds = sequence_bounds(rows)
+            for place in readers:
+                number = place[1] // rows.shape[1]
+                sequences[place] = rows[bounds[number] : bounds[number + 1]].copy()  # or it would keep the page
+        return np.concatenate([sequences[place] for place in places])
+
+    def _rows(self, page: int, stop: Event | None) -> Tokens:
+        _check(stop)
+        return self._cache.get(Pool.ASSIGN, page, stop).reshape(-1, self._manifest.seq_len + 1)
+
+    def _length(self, page: int, stop: Event | None) -> int:
+        if not self._manifest.longest:
+            return self._cache.length(Pool.ASSIGN, page, stop)
+        rows = self._rows(page, stop)
+        return (len(sequence_bounds(rows)) - 1) * int(rows.shape[1])
 
     def _count(self, offsets: NDArray[np.int64]) -> int:
         tokens = int(offsets[-1])
@@ -154,7 +182,7 @@ class Epochs:
         lengths = []
         for page in pages:
             _check(stop)
-            lengths.append(self._cache.length(Pool.ASSIGN, page, stop))
+            lengths.append(self._length(page, stop))
         if store is not None:
             store.put(_LENGTHS, name, np.array(lengths, "<i8").tobytes())
         return lengths

@@ -51,11 +51,14 @@ _EPOCH_FIELDS: Mapping[str, Any] = {
     "begin": None,
     "loss": "all",
     "trained_on_held_out": False,
+    "longest": 0,
 }
+_OPTIONAL_FIELDS = ("trained_on_held_out", "longest")  # in the bytes only if they are set
 BOUNDS = {
     "version": (VERSION, VERSION),
     "scheme": (min(SCHEMES), PROTECTED_SITES),
     "seq_len": (1, 1 << 20),
+    "longest": (0, 1 << 20),
     "seed": (0, (1 << 53) - 1),  # every JSON reader represents these integers exactly
     "max_slots": (1, 1 << 20),
     "max_pages": (1, 4096),  # the most that an order can list
@@ -92,6 +95,7 @@ class Manifest:
     begin: int | None = None  # the token that begins each document and sequence of plain text (BOS)
     loss: str = "all"  # which tokens of conversations are learnt: "assistant" or "all"
     trained_on_held_out: bool = False  # whether another split may have trained on these pools; in the bytes if true
+    longest: int = 0  # the most tokens predicted in a long sequence (`batch`); 0, and not in the bytes, without any
 
     def __post_init__(self) -> None:
         for name, (low, high) in BOUNDS.items():
@@ -124,6 +128,11 @@ class Manifest:
     def packed(self) -> bool:
         """Whether the pages are packed conversations, with a loss mask and document boundaries."""
         return self.source == CONVERSATIONS
+
+    @property
+    def widest(self) -> int:
+        """The most tokens that a model reads of one sequence."""
+        return self.longest or self.seq_len
 
     @property
     def split(self) -> str:
@@ -190,8 +199,8 @@ class Manifest:
     def text_digest(self) -> Digest:
         """The digest with 1 for max_slots, max_pages and span, which may change during a run."""
         text = replace(self, max_slots=1, max_pages=1, span=1)
-        if self.has_sites:  # whether a site has conversations may change too
-            text = replace(text, template=None)
+        if self.has_sites:  # whether a site has conversations or long ones may change too
+            text = replace(text, template=None, longest=0)
         return (text.by_slots() or text).digest()
 
     @cached_property
@@ -199,8 +208,7 @@ class Manifest:
         fields = {name: value for name, value in asdict(self).items() if name != "added_tokens" or self.scheme > 1}
         if not self.shuffled:
             fields = {name: value for name, value in fields.items() if name not in _EPOCH_FIELDS}
-        elif not self.trained_on_held_out:
-            del fields["trained_on_held_out"]
+        fields = {name: value for name, value in fields.items() if value or name not in _OPTIONAL_FIELDS}
         if template := fields.pop("template"):
             fields["template"] = msgspec.to_builtins(template)
         text = json.dumps(fields, sort_keys=True, separators=(",", ":"), ensure_ascii=False)
@@ -256,6 +264,8 @@ def lowest_scheme(
 def _has_fields_of_scheme(manifest: Manifest) -> bool:
     scheme = manifest.reader_scheme
     if not manifest.shuffled and any(getattr(manifest, name) != value for name, value in _EPOCH_FIELDS.items()):
+        return False
+    if manifest.longest and not (manifest.longest > manifest.seq_len and (manifest.packed or manifest.has_sites)):
         return False
     if not scheme:
         return True

@@ -23,7 +23,7 @@ from fedgpt2.data.division import HELD_OUT_PART
 from fedgpt2.data.epochs import sequence_order
 from fedgpt2.data.files import Files
 from fedgpt2.data.manifest import Manifest
-from fedgpt2.data.packed import packed_for
+from fedgpt2.data.packed import SequenceLengths, packed_for
 from fedgpt2.data.page_source import CONVERSATIONS, PageSource, Pool
 from fedgpt2.data.prepared import RENDERED, PreparedSource
 from fedgpt2.data.reading import CUT_AT_TURN, CUT_IN_TURN, NO_ROOM, NO_SPLIT, SPLIT_BY_QUESTION
@@ -53,7 +53,7 @@ class SmallData(DataSet):
         else:
             windows = list(Stream(TokenCache(source, tokenizer=tokenizer, begin=run.begin)).windows(run.seq_len))
             self.all = _padded(windows, len(windows[0]) - 1 if longest else run.seq_len, tokenizer.end_of_text)
-        super().__init__(replace(run, seq_len=self.all.seq_len), source)
+        super().__init__(replace(run, seq_len=self.all.usual_len, longest=source.longest), source)
         self.tokenizer = tokenizer
 
     def size(self, buffer: int, stop: Event | None = None) -> int:
@@ -105,13 +105,13 @@ def read_own(
     return _whole(config, template) if split is SplitRule.TEXT and _has_few_rows(source) else source
 
 
-def needed_length(config: DataSource, run: Manifest, tokenizer: Tokenizer, context: int) -> int:
-    """Return the sequence length that `train` would choose for a site's data alone.
+def needed_lengths(config: DataSource, run: Manifest, tokenizer: Tokenizer, context: int) -> SequenceLengths:
+    """Return the sequence lengths that `train` would choose for a site's data alone.
 
     `run`: its `seq_len` is the usual length. `context`: the most tokens that the model reads.
     """
     with closing(_opened(config, run, tokenizer, longest=context)) as data:
-        return data.manifest.seq_len
+        return SequenceLengths(data.manifest.seq_len, data.manifest.longest)
 
 
 def open_own(config: DataSource, run: Manifest, tokenizer: Tokenizer) -> DataSet:
@@ -165,9 +165,11 @@ def report_on(data: DataSet) -> list[str]:
         left_out = data.source.header.account.left_out.get(NO_ROOM, 0)
         cut = packing.cut.get(CUT_AT_TURN, 0) + packing.cut.get(CUT_IN_TURN, 0) + left_out
     shown = f"{cut:,}" if cut else "none"
+    manifest = data.manifest
+    long = f", and your long ones up to {manifest.longest:,}" if manifest.longest else ""
     lines = [
         *notices(data.source),
-        f"the run's sequences have {data.manifest.seq_len:,} tokens, which cuts {shown} of your rows",
+        f"the run's sequences have {manifest.seq_len:,} tokens{long}, which cuts {shown} of your rows",
     ]
     if not count_held_out(data, 1):
         lines.append("this site holds too few rows out, so it only trains, and has no validation loss of its own")
@@ -180,7 +182,8 @@ def _opened(config: DataSource, run: Manifest, tokenizer: Tokenizer, *, longest:
     source = read_own(config, template, split=split_rule(run))
     if isinstance(source, PreparedSource) and not source.pools[Pool.REPORT]:
         return SmallData(source, run, tokenizer, longest)
-    settings = Data(**asdict(config), seq_len=auto(run.seq_len) if longest else run.seq_len, loss=run.loss)
+    seq_len, fixed = (auto(run.seq_len), 0) if longest else (run.seq_len, run.longest)
+    settings = Data(**asdict(config), seq_len=seq_len, longest=fixed, loss=run.loss)
     try:
         return divide(source, settings, run.seq_len, run.seed, tokenizer=tokenizer, longest=longest)
     except TooSmallError:  # for sequences of this length

@@ -2,7 +2,7 @@
 
 1. Tokenise the rendered conversations. Their lengths decide the sequence length (`data.packed`).
 2. Shorten those that are too long, and leave out those with nothing to learn (`data.packed`).
-3. Shuffle each pool, and pack it into rows of `Batch.marked`.
+3. Shuffle each pool, and pack it into rows of `Batch.marked`. A long sequence fills several (`Batch.from_rows`).
 
 The tokens wait in temporary files. Memory holds a page, and a few numbers for each conversation.
 """
@@ -16,8 +16,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from itertools import chain, islice, pairwise
-from typing import IO
+from itertools import accumulate, chain, islice, pairwise
+from typing import IO, NamedTuple
 
 import blake3
 import msgspec
@@ -144,6 +144,7 @@ def pack(
     *,
     seq_len: int,
     longest: int = 0,
+    is_open: bool = False,
     seed: int = 0,
     loss: str = "assistant",
     begin: int | None = None,
@@ -151,24 +152,27 @@ def pack(
 ) -> PreparedSource:
     """Return the `CONVERSATIONS` of a `RENDERED` source. Blocking.
 
-    With `longest`, the conversations decide the length up to that, and `seq_len` is only the usual one.
-    `loss` and `begin`: see `Manifest`. Raises CorpusError, also if a pool would have nothing to learn.
+    `seq_len`, `longest`, `loss` and `begin`: see `Manifest`. With `is_open`, the conversations decide both lengths, up
+    to `longest`, and `seq_len` is the one that suits the device. Raises CorpusError, also if a pool would have nothing
+    to learn.
     """
     store = source.store
     facts = [_VERSION, identity(source, tokenizer), loss, begin]
     with store.lock(_PACKED, _key(facts)), ExitStack() as files:
         packer = _Packer(source, tokenizer, loss, begin, progress or (lambda _: None), files)
-        if longest:
-            choice = _key([*facts, "length", seq_len, longest])
-            seq_len = int(store.get(_PACKED, choice) or packer.fitted_length(seq_len, longest))
-            store.put(_PACKED, choice, str(seq_len).encode())
-        name = _key([*facts, seq_len, seed])
+        if is_open:
+            choice = _key([*facts, "lengths", seq_len, longest])
+            chosen = store.get(_PACKED, choice) or json.dumps(packer.fitted_lengths(seq_len, longest)).encode()
+            store.put(_PACKED, choice, chosen)
+            seq_len, longest = json.loads(chosen)
+        longest = longest if longest > seq_len else 0
+        name = _key([*facts, seq_len, seed, *[longest] * bool(longest)])
         path = store.folder / _PACKED / name
         with store.reading(_PACKED, name) as file:
             packed = None if file is None else PreparedSource.open(file, path, store)
         if packed is None:
             with store.writing(_PACKED, name) as draft:
-                packer.write(draft.file, seq_len, seed)
+                packer.write(draft.file, seq_len, longest, seed)
                 draft.keep()
                 packed = PreparedSource.open(draft.file, path, store)
     if packed is None:
@@ -180,22 +184,31 @@ def pack(
 
 
 def packed_for(run: Manifest, source: PreparedSource, tokenizer: Tokenizer, longest: int = 0) -> PreparedSource:
-    """Do as `pack`, with the values of the manifest `run`."""
-    return pack(source, tokenizer, seq_len=run.seq_len, longest=longest, seed=run.seed, loss=run.loss, begin=run.begin)
+    """Do as `pack`, with the values of the manifest `run`. With `longest`, the data decides the lengths up to that."""
+    return pack(
+        source,
+        tokenizer,
+        seq_len=run.seq_len,
+        longest=longest or run.longest,
+        is_open=bool(longest),
+        seed=run.seed,
+        loss=run.loss,
+        begin=run.begin,
+    )
 
 
 def packed_batch(texts: Sequence[str], tokenizer: Tokenizer, manifest: Manifest) -> Batch:
     """Return some documents in sequences of the `manifest`, as `pack` would put them. Raises TokenizerError."""
-    room = manifest.seq_len + 1
+    room, most = manifest.seq_len + 1, manifest.widest + 1
     examples: list[Example] = []
     for example in examples_of([texts], tokenizer, manifest.loss, manifest.begin):
         if example.turns is None:
             examples += in_pieces(example, room, manifest.begin)
         else:
-            examples.append(shortened(example, room) if len(example) > room else example)
+            examples.append(shortened(example, most) if len(example) > most else example)
     examples = [each for each in examples if each.learnt.any()]
     rows = shuffled_rows(np.array(list(map(len, examples)), np.int64), room, manifest.seed)
-    return _batch([[examples[number] for number in row] for row in rows], room, tokenizer.end_of_text)
+    return Batch.from_rows(_words([[examples[number] for number in row] for row in rows], room, tokenizer.end_of_text))
 
 
 def _key(facts: object) -> str:
@@ -244,17 +257,17 @@ class _Packer:
     _lost_targets: int = 0
     _longest: int = 0  # tokens of the longest conversation that does not fit
 
-    def fitted_length(self, usual: int, longest: int) -> int:
-        """Return the sequence length that suits the examples; see `packed_length`."""
+    def fitted_lengths(self, usual: int, longest: int) -> "SequenceLengths":
+        """Return the lengths that suit the examples; see `sequence_lengths`."""
         lengths = np.concatenate([each.lengths for each in self._tokenised.values()])
         plain = np.concatenate([each.plain for each in self._tokenised.values()]).astype(bool)
-        return packed_length(lengths[~plain], int(lengths[plain].sum()), usual, longest)
+        return sequence_lengths(lengths[~plain], int(lengths[plain].sum()), usual, longest)
 
-    def write(self, file: IO[bytes], seq_len: int, seed: int) -> None:
+    def write(self, file: IO[bytes], seq_len: int, longest: int, seed: int) -> None:
         """Write the prepared file. Its account has only the differences from that of `source`."""
         room = seq_len + 1
-        pools = self._fitted(room)
-        self._check(pools, seq_len)
+        pools = self._fitted(room, (longest or seq_len) + 1)
+        self._check(pools, seq_len, longest)
 
         pages: dict[Pool, list[tuple[int, int]]] = {pool: [] for pool in Pool}
         sequences: Counter[Pool] = Counter()
@@ -264,24 +277,29 @@ class _Packer:
         for pool, examples in pools.items():
             rows = shuffled_rows(np.asarray(examples.lengths), room, seed)
             while page := list(islice(rows, max(1, _PAGE_TOKENS // seq_len))):
-                batch = _batch([[examples[number] for number in row] for row in page], room, self.tokenizer.end_of_text)
+                words = _words([[examples[number] for number in row] for row in page], room, self.tokenizer.end_of_text)
                 start = file.tell()
-                file.write(batch.marked().astype(MARKED).tobytes())
+                file.write(words.astype(MARKED).tobytes())
                 pages[pool].append((start, file.tell()))
-                sequences[pool] += len(batch)
-                targets[pool] += batch.n_targets
+                sequences[pool] += len(page)
+                targets[pool] += Batch.from_marked(words.reshape(1, -1)).n_targets
                 done += sum(map(len, page))
                 self.progress(_TOKENISING + (1 - _TOKENISING) * done / total)
 
+        trained = np.asarray(pools[Pool.ASSIGN].lengths)
+        further_rows = int(((trained - 1) // room).sum())
         packing = Packing(
             seq_len=seq_len,
             loss=self.loss,
             sequences=sequences[Pool.ASSIGN],
             targets=targets[Pool.ASSIGN],
-            padding=sequences[Pool.ASSIGN] * room - sum(pools[Pool.ASSIGN].lengths),
+            padding=(sequences[Pool.ASSIGN] + further_rows) * room - int(trained.sum()),
             cut=self._cut,
             lost_targets=self._lost_targets,
             longest=self._longest,
+            long_len=longest,
+            long_sequences=int((trained > room).sum()),
+            further_rows=further_rows,
         )
         account = Account(
             trained=-self._removed[Pool.ASSIGN],
@@ -321,31 +339,31 @@ class _Packer:
                     self._leave_out(pool, NO_ANSWER)
         return pools
 
-    def _fitted(self, room: int) -> dict[Pool, _ExampleFile]:
-        """Return the examples of each pool, none with more than `room` tokens."""
+    def _fitted(self, room: int, most: int) -> dict[Pool, _ExampleFile]:
+        """Return the examples of each pool: plain text of at most `room` tokens, and conversations of `most`."""
         pools = {pool: self._new_file() for pool in Pool}
         held_out = set()
-        for number, example in enumerate(self._within(Pool.REPORT, room)):
+        for number, example in enumerate(self._within(Pool.REPORT, room, most)):
             pools[Pool.SCORE if number % 2 else Pool.REPORT].append(example)
             if self._holds_out:
                 held_out.add(example.tokens.tobytes())
-        for example in self._within(Pool.ASSIGN, room):
+        for example in self._within(Pool.ASSIGN, room, most):
             if example.turns is not None and example.tokens.tobytes() in held_out:  # they differed after the cut
                 self._leave_out(Pool.ASSIGN, COPIES)
             else:
                 pools[Pool.ASSIGN].append(example)
         return pools
 
-    def _within(self, pool: Pool, room: int) -> Iterator[Example]:
+    def _within(self, pool: Pool, room: int, most: int) -> Iterator[Example]:
         examples = self._tokenised[pool]
         for number in range(len(examples)):
             example = examples[number]
-            if len(example) <= room:
+            if len(example) <= (room if example.turns is None else most):
                 yield example
             elif example.turns is None:
                 yield from in_pieces(example, room, self.begin)
             else:
-                kept = shortened(example, room)
+                kept = shortened(example, most)
                 self._longest = max(self._longest, len(example))
                 self._lost_targets += int(example.learnt[len(kept) :].sum())
                 if kept.learnt.any():
@@ -354,7 +372,7 @@ class _Packer:
                 else:
                     self._leave_out(pool, NO_ROOM)
 
-    def _check(self, pools: dict[Pool, _ExampleFile], seq_len: int) -> None:
+    def _check(self, pools: dict[Pool, _ExampleFile], seq_len: int, longest: int) -> None:
         """Raise CorpusError if a pool that the source asks for is empty."""
         if pools[Pool.ASSIGN] and (pools[Pool.SCORE] or not self.source.pools[Pool.REPORT]):
             return
@@ -362,7 +380,8 @@ class _Packer:
         causes = " and ".join(f"{count:,} {reason}" for reason, count in self._left_out.items())
         advice = "use more conversations"
         if self._longest:
-            advice = f"they need up to --data.seq_len {self._longest - 1}, not {seq_len}, and a model with that context"
+            flag, limit = ("--data.longest", longest) if longest else ("--data.seq_len", seq_len)
+            advice = f"they need up to {flag} {self._longest - 1}, not {limit}, and a model with that context"
         elif self._left_out[NO_ANSWER] and self.loss != "all":
             advice = "--data.loss all learns the other turns too"
         raise TooSmallError(f"{lacking} left beside {causes}; {advice}")
@@ -376,21 +395,25 @@ class _Packer:
         return _ExampleFile(self.files.enter_context(self.source.store.writing(_PACKED, "examples")).file)
 
 
-def _batch(rows: list[list[Example]], room: int, padding: int) -> Batch:
-    """Put the examples of each row side by side. The token `padding` fills the rest, as a document of its own."""
-    tokens = np.full((len(rows), room), padding, dtype=MARKED)
+def _words(sequences: list[list[Example]], room: int, padding: int) -> NDArray[np.uint32]:
+    """Put the examples of each sequence side by side, in as many marked rows of `room` tokens as they need.
+
+    The token `padding` fills the rest, as a document of its own.
+    """
+    sizes = [-(-sum(map(len, examples)) // room) * room for examples in sequences]
+    tokens = np.full(sum(sizes), padding, dtype=MARKED)
     learnt = np.zeros(tokens.shape, dtype=bool)
     starts = np.zeros(tokens.shape, dtype=bool)
-    for row, examples in enumerate(rows):
-        start = 0
+    for examples, (first, end) in zip(sequences, pairwise(accumulate(sizes, initial=0)), strict=True):
+        start = first
         for example in examples:
             stop = start + len(example)
-            tokens[row, start:stop] = example.tokens
-            learnt[row, start:stop] = example.learnt
-            starts[row, start] = True
+            tokens[start:stop] = example.tokens
+            learnt[start:stop] = example.learnt
+            starts[start] = True
             start = stop
-        starts[row, start : start + 1] = True
-    return Batch(tokens, learnt, starts)
+        starts[start:end][:1] = True
+    return Batch(tokens.reshape(-1, room), learnt.reshape(-1, room), starts.reshape(-1, room)).marked()
 
 
 # --- Choose the sequence length for a set of conversations, and pack them into sequences. No tokens, only their
@@ -404,6 +427,15 @@ _ENOUGH_ROWS = 64  # that must be left if rows grow to save padding
 _AMPLE_ROWS = 512  # a data set that fills so many rows of the usual length gets that length
 _CHEAP = 1024  # tokens; up to here, attention is a small part of the cost of a token
 _LITTLE_PADDING = 0.05
+_COMMON = 0.9  # the share of the conversations whose lengths are not rare
+_MUCH_LONGER = 2  # times
+
+
+class SequenceLengths(NamedTuple):
+    """The fields of these names in a `Manifest`."""
+
+    seq_len: int
+    longest: int = 0
 
 
 def best_fit(lengths: Sequence[int], room: int) -> list[list[int]]:
@@ -429,7 +461,7 @@ def best_fit(lengths: Sequence[int], room: int) -> list[list[int]]:
 
 
 def shuffled_rows(lengths: Lengths, room: int, seed: int) -> Iterator[list[int]]:
-    """Shuffle all conversations, and yield the numbers of those in each row. None may be longer than `room`."""
+    """Shuffle all conversations, and yield the numbers of those in each row. One longer than `room` stays alone."""
     order = _shuffled(len(lengths), seed)
     for first in range(0, len(order), _GROUP):
         group = order[first : first + _GROUP]
@@ -437,8 +469,27 @@ def shuffled_rows(lengths: Lengths, room: int, seed: int) -> Iterator[list[int]]
             yield group[row].tolist()
 
 
+def sequence_lengths(lengths: Lengths, plain_tokens: int, usual: int, longest: int) -> SequenceLengths:
+    """Return the lengths for these conversations; the arguments are those of `packed_length`.
+
+    A step has at least one sequence. So if a few long conversations set the length of all, an epoch of a small data set
+    would have too few steps. Those with over twice the tokens that nine in ten have at most are therefore left out of
+    the choice, and become long sequences, if the longest would more than double the length.
+
+    >>> sequence_lengths(np.array([31] * 400 + [2001]), 0, usual=128, longest=4096)
+    SequenceLengths(seq_len=32, longest=2000)
+    """
+    if len(lengths):
+        common = lengths[lengths <= _MUCH_LONGER * np.quantile(lengths, _COMMON, method="lower")]
+        seq_len = packed_length(common, plain_tokens, usual, longest)
+        needed = min(int(lengths.max()) - 1, longest)
+        if needed > _MUCH_LONGER * seq_len:
+            return SequenceLengths(seq_len, needed)
+    return SequenceLengths(packed_length(lengths, plain_tokens, usual, longest))
+
+
 def packed_length(lengths: Lengths, plain_tokens: int, usual: int, longest: int) -> int:
-    """Return the `seq_len` for conversations of these lengths, beside `plain_tokens` of documents that may be divided.
+    """Return a `seq_len` that holds each of these conversations, beside `plain_tokens` of text that may be divided.
 
     `usual`: the length that the device computes efficiently. `longest`: what the model's context and the memory allow.
     """

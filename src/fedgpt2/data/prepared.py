@@ -159,6 +159,12 @@ class PreparedSource:
         packing = self.header.account.packing
         return packing.seq_len if packing else 0
 
+    @property
+    def longest(self) -> int:
+        """See `Manifest.longest`."""
+        packing = self.header.account.packing
+        return packing.long_len if packing else 0
+
     def sides(self) -> Sides:
         """Read which rows are trained on, and which are held out. Raises CorpusError."""
         if self.unpacked:

@@ -77,21 +77,30 @@ class Packing(Struct, frozen=True, kw_only=True):
     cut: Mapping[str, int]  # conversations of all pools, by the kind of cut
     lost_targets: int  # tokens that longer sequences would learn, too
     longest: int  # tokens of the longest conversation that does not fit; 0 if all do
+    long_len: int = 0  # see `Manifest.longest`
+    long_sequences: int = 0  # for training
+    further_rows: int = 0  # that these fill beyond their first
 
     def lines(self, left_out: int) -> dict[str, str]:
         """Return a line for each subject. `left_out`: the conversations that are too long to be cut."""
-        computed = self.sequences * self.seq_len
+        computed = (self.sequences + self.further_rows) * self.seq_len
         lines = {
             "packed": f"{self.sequences:,} sequences of {self.seq_len:,} tokens; "
             f"{100 * self.targets / computed:.0f} % of the tokens count in the loss (--data.loss {self.loss}), "
             f"{100 * self.padding / computed:.0f} % are padding"
         }
+        if self.long_sequences:
+            lines["long"] = (
+                f"{self.long_sequences:,} of the sequences, each with one conversation of up to {self.long_len + 1:,} "
+                f"tokens; they count as {self.seq_len:,} tokens each, like the others"
+            )
         if self.longest:
+            flag = "--data.longest" if self.long_len else "--data.seq_len"
             fates = {**self.cut, "left out": left_out}
             counts = "; ".join(f"{count:,} {fate}" for fate, count in fates.items() if count)
             lines["too long"] = (
                 f"{sum(fates.values()):,} of the conversations, which lose {self.lost_targets:,} target tokens "
-                f"({counts}); --data.seq_len {self.longest - 1} keeps all whole, if context and memory allow it"
+                f"({counts}); {flag} {self.longest - 1} keeps all whole, if context and memory allow it"
             )
         return lines
 

@@ -26,7 +26,9 @@ from fedgpt2.types import Digest
 K = TypeVar("K")
 
 
-_MAX_TOKENS = 1 << 28  # of an order; a few bytes can name any number of sequences
+_MAX_TOKENS = (
+    1 << 28
+)  # of an order, with the padding beside long sequences; a few bytes can name any number of sequences
 
 
 class OrderData(NamedTuple):
@@ -51,7 +53,7 @@ def read_order(order: Order, data: DataSet, stop: Event) -> Batch:
         share = SlotAssignment(Digest(stated.manifest), stated.slot, stated.pages, stated.windows)
         verify(manifest, share, order.round, page)
         batch = data.batch(share, stop)
-    elif not stated.sequences or order.n_windows * manifest.seq_len > _MAX_TOKENS:
+    elif not stated.sequences or order.n_windows * manifest.widest > _MAX_TOKENS:
         raise Refused(Reason.WRONG_ASSIGNMENT, f"data scheme 4 needs sequences, with at most {_MAX_TOKENS} tokens")
     else:
         batch = data.sequences(stated.sequences, stop)

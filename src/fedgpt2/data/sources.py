@@ -220,8 +220,9 @@ def divide(
     """Choose the sequence length, pack conversations, and build the manifest. Raises CorpusError or UsageError.
 
     `seq_len`: the model's usual length. Unless `--data.seq_len` is typed, a small text gets shorter sequences
-    (`fitted_length`), and conversations what they need, up to `longest` (0: `seq_len`). `windows`: those of the largest
-    order, at the usual length; 0: `config.windows`. `begun`: the manifest of the run, if it is resumed.
+    (`fitted_length`), and conversations what they need, up to `--data.longest`, or else `longest` (0: `seq_len`).
+    `windows`: those of the largest order, at the usual length; 0: `config.windows`.
+    `begun`: the manifest of the run, if it is resumed.
     `shuffled`: False for a manifest of slots, as minimal miners get it, where the data allows one. `progress` is called
     while packing.
     """
@@ -238,12 +239,13 @@ def divide(
         loss = begun.loss if begun and isinstance(config.loss, Auto) else plain(config.loss)
         if begun and begun.packed and loss != begun.loss:
             raise UsageError(f"--data.loss {loss}: the run began with {begun.loss}; choose another --run.dir")
-        longest = 0 if length else longest or seq_len
+        kept = begun.longest if begun and length == begun.seq_len else 0
         source = pack(
             source,
             tokenizer,
             seq_len=length or usual,
-            longest=longest,
+            longest=config.longest or (kept if length else longest or seq_len),
+            is_open=not length,
             seed=seed,
             loss=loss,
             begin=begin,
@@ -416,6 +418,7 @@ def build_manifest(
             "begin": begun.begin if begun else begin,
             "loss": loss,
             "trained_on_held_out": bool(begun and begun.trained_on_held_out),
+            "longest": source.longest if isinstance(source, PreparedSource) else 0,
         }
     manifest = Manifest(
         source=source.name,

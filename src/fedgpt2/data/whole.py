@@ -4,7 +4,8 @@ import io
 import tempfile
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
-from itertools import accumulate
+from itertools import accumulate, groupby
+from operator import itemgetter
 
 import numpy as np
 from msgspec import structs
@@ -110,26 +111,27 @@ class PackedRows:
     seq_len: int
 
     def __len__(self) -> int:
-        """Return the number of rows."""
+        """Return the number of sequences."""
         last = self.cache.source.pools[Pool.ASSIGN] - 1
         return last * len(self._page(0)) + len(self._page(last))
 
     def windows(self, most: int | None = None) -> Iterator[Batch]:
-        """Yield each row as a batch; if they are more than `most`, only so many, evenly spaced."""
+        """Yield each sequence as a batch; if they are more than `most`, only so many, evenly spaced."""
         rows = len(self)
         count = min(rows, most or rows)
         page_rows = len(self._page(0))
-        for number in range(count):
-            page, row = divmod(number * rows // count, page_rows)
-            yield Batch.from_marked(self._page(page)[row : row + 1])
+        places = (divmod(number * rows // count, page_rows) for number in range(count))
+        for page, wanted in groupby(places, itemgetter(0)):
+            batch = self._page(page)
+            yield from (batch[row : row + 1] for _, row in wanted)
 
     def simple_losses(self) -> tuple[float, float]:
         """Do as `Stream.simple_losses`, on the tokens that are learnt."""
         batch = Batch.join(list(self.windows(_COUNTED_PAGES * len(self._page(0)))))
         return crossed_losses(batch[::2], batch[1::2], self.cache.tokenizer.size)
 
-    def _page(self, page: int) -> Tokens:
-        return self.cache.get(Pool.ASSIGN, page).reshape(-1, self.seq_len + 1)
+    def _page(self, page: int) -> Batch:
+        return Batch.from_rows(self.cache.get(Pool.ASSIGN, page).reshape(-1, self.seq_len + 1))
 
 
 # --- Read the conversations of a data set as messages, to ask a model their questions. All functions block.

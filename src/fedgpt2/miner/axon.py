@@ -162,6 +162,7 @@ class Axon:
             "pages": miner.takes_pages,
             "downloads": miner.downloader.allowed,
             "schemes": SCHEMES,
+            "long_sequences": True,
             "terms": True,
             "testimony": True,
             "tickets": True,

@@ -88,8 +88,8 @@ class RecentData:
         """
         text = self._opened(order, manifest, tokenizer, offered=received is not None)
         model = order.model
-        if text.manifest.seq_len > model.block_size:
-            detail = f"sequences of {text.manifest.seq_len} tokens for a model with a context of {model.block_size}"
+        if text.manifest.widest > model.block_size:
+            detail = f"sequences of {text.manifest.widest} tokens for a model with a context of {model.block_size}"
             raise Refused(Reason.WRONG_ASSIGNMENT, detail)
         try:
             data = ReceivedData(text.manifest, received or {}) if isinstance(text, ReceivedData) else text

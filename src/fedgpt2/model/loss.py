@@ -7,7 +7,7 @@ import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
-from itertools import accumulate, pairwise
+from itertools import accumulate, groupby, pairwise
 from typing import NamedTuple, TypeVar
 
 import numpy as np
@@ -102,8 +102,9 @@ class DeviceBatch:
         if not batch.is_masked:
             return DeviceBatch(to_tokens(batch.tokens, device))
         transfer = _Transfer(device)
-        whole = transfer.add([batch.tokens, batch.positions, np.flatnonzero(batch.loss_mask)])
-        return _MaskedBatch(batch, transfer, whole)
+        if batch.usual:  # the passes do not need the padded whole, so it travels apart, if at all
+            return replace(_MaskedBatch.on(batch, _Transfer(device)), transfer=transfer)
+        return _MaskedBatch.on(batch, transfer)
 
     def __len__(self) -> int:
         """Return the number of sequences."""
@@ -132,7 +133,7 @@ class DeviceBatch:
     @property
     def seq_len(self) -> int:
         """See `Batch`."""
-        return self.tokens.shape[1] - 1 if self.on_host is None else self.on_host.seq_len
+        return self.tokens.shape[1] - 1
 
     @property
     def is_masked(self) -> bool:
@@ -204,12 +205,22 @@ class _MaskedBatch(DeviceBatch):
     on_host: Batch = field()
     transfer: _Transfer
     whole: _Parcel  # the tokens, positions and places of all sequences
+    width: int  # their `seq_len`; `on_host` has less if it lacks the longest of them
     first_row: int = 0  # among these
     first_target: int = 0
     own_tree: _Parcel | None = None
 
+    @classmethod
+    def on(cls, batch: Batch, transfer: _Transfer) -> "_MaskedBatch":
+        whole = transfer.add([batch.tokens, batch.positions, np.flatnonzero(batch.loss_mask)])
+        return cls(batch, transfer, whole, batch.seq_len)
+
     def __len__(self) -> int:
         return len(self.on_host)
+
+    @property
+    def seq_len(self) -> int:
+        return self.width
 
     @property
     def tokens(self) -> Tensor:
@@ -229,6 +240,8 @@ class _MaskedBatch(DeviceBatch):
         return Tree(*self.own_tree()) if self.own_tree else None
 
     def passes(self, size: int, model: Network) -> list[DeviceBatch]:
+        if self.on_host.usual_len < self.seq_len:
+            return self._uneven_passes(size, model)
         limit = min(size * self.seq_len, model.max_shared, _MAX_TREE)
         if not limit or Paths(self.on_host).size > _WORTH * self.on_host.n_tokens:
             return list(self.split(size))
@@ -250,6 +263,18 @@ class _MaskedBatch(DeviceBatch):
             first += len(passes[-1])
         return passes
 
+    def _uneven_passes(self, size: int, model: Network) -> list[DeviceBatch]:
+        """Give each long sequence a pass of its own, and leave out the padding that it causes in the others."""
+        passes: list[DeviceBatch] = []
+        first = 0
+        for length, equal in groupby(self.on_host.lengths.tolist()):
+            end = first + len(list(equal))
+            even = _MaskedBatch.on(replace(self.on_host[first:end], usual=0), self.transfer)
+            # memory that holds the longest sequence also holds as many tokens of the usual ones
+            passes += even.passes(1 if length > self.on_host.usual_len else max(size, self.seq_len // length), model)
+            first = end
+        return passes
+
     @cached_property
     def _targets_before(self) -> list[int]:
         """The number of targets in the first 0, 1, 2 ... sequences."""
@@ -257,7 +282,8 @@ class _MaskedBatch(DeviceBatch):
 
     def _rows(self, first: int, end: int) -> "_MaskedBatch":
         first_target = self.first_target + self._targets_before[first]
-        return _MaskedBatch(self.on_host[first:end], self.transfer, self.whole, self.first_row + first, first_target)
+        rows = self.on_host[first:end]
+        return _MaskedBatch(rows, self.transfer, self.whole, self.width, self.first_row + first, first_target)
 
 
 # --- loss ---

@@ -76,7 +76,7 @@ def measure_precision(model: Network, batch: Batch, precision: str, least: float
         return Finding(precision, "fp32")
     flat = model.weights.flat
     sample = flat[:: 1 + len(flat) // _SAMPLE].cpu().double()
-    tokens = batch.tokens[:1, : _TOKENS + 1]
+    tokens = batch[:1].tokens[:, : _TOKENS + 1]
     measured = _MEASURED.setdefault(model, {})
     if (known := measured.get((precision, least))) and known.covers(sample, tokens.size):
         return known.finding

@@ -360,6 +360,11 @@ class Info(Message, frozen=True, kw_only=True):
         return _entry(self.ext, "masks") is True
 
     @property
+    def takes_long_sequences(self) -> bool:
+        """Whether the miner reads a manifest with `longest`: `long_sequences` of `ext`."""
+        return _entry(self.ext, "long_sequences") is True
+
+    @property
     def is_site(self) -> bool:
         """Whether the miner trains only on data of its own: `site` of `ext`."""
         return _entry(self.ext, "site") is True

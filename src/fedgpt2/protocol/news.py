@@ -110,7 +110,7 @@ class BaseOffer(Message, frozen=True, kw_only=True):
     """A request to get ready for orders with this `model`."""
 
     model: ModelShape
-    seq_len: Natural  # of the run's sequences, which decides on the memory
+    seq_len: Natural  # of the run's longest sequence, which decides on the memory
     base: BaseRef
     shared: bool = False  # whether the validator sends the files if the hub does not
     successors: Annotated[tuple[Word, ...], Meta(max_length=MOST_VALIDATORS)] = ()  # may use what it has sent, too

@@ -11,7 +11,7 @@ If the `Terms` have an ε, the run is *protected*, and a site gives only three a
 from typing import Annotated, Literal
 
 import msgspec
-from msgspec import UNSET, Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from fedgpt2.errors import MinerFault, ProtocolError, Reason
 from fedgpt2.protocol.messages import Hex64, Line, Message, Natural, Order, Word
@@ -71,6 +71,7 @@ class SiteRequest(Struct, frozen=True, omit_defaults=True):
     fingerprint: str = ""  # for losses and gradients: the site refuses unless its data still has this one
     sequences: Annotated[int, Meta(ge=0, le=MOST_HELD_OUT)] = 0  # for losses: how many held-out ones to measure
     seq_len: Natural = 0  # of an unprotected site that has joined late with longer rows; 0: that of the manifest
+    longest: Natural = 0  # of the site's long sequences (`fedgpt2.batch`); 0: longer rows than a sequence are cut
     terms: Terms | None = None  # a site refuses an order without them
     schedule: Schedule | None = None  # for the gradients of a protected run
 
@@ -91,6 +92,7 @@ class Lengths(Message, frozen=True, kw_only=True):
 
     needed: _Count  # by its rows
     longest: _Count  # that its device holds
+    usual: _Count | UnsetType = UNSET  # by most of its rows, if the others should be long sequences
 
 
 class Size(Message, frozen=True, kw_only=True):

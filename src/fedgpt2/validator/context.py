@@ -134,9 +134,10 @@ def check_names(config: ValidatorConfig) -> None:
 
 def check_sequence(config: ValidatorConfig, manifest: Manifest) -> None:
     """Raise UsageError if the windows are longer than the model's context."""
-    if manifest.seq_len > config.model.shape.block_size:
+    if manifest.widest > config.model.shape.block_size:
+        flag = "--data.longest" if manifest.longest else "--data.seq_len"
         raise UsageError(
-            f"--data.seq_len {manifest.seq_len}: the context length of {config.model.title} is "
+            f"{flag} {manifest.widest}: the context length of {config.model.title} is "
             f"{config.model.shape.block_size} tokens"
         )
 

@@ -33,7 +33,7 @@ from fedgpt2.validator.audit.sequences import draw_scoring
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.exact_checks import choose_checks, end_uploads, finish_checks, pull_states, with_openings
 from fedgpt2.validator.judging import initial_loss, table_before, trust_of
-from fedgpt2.validator.miners.time_limit import NoGradientError, wait_limit
+from fedgpt2.validator.miners.time_limit import NoGradientError, order_stretches, wait_limit
 from fedgpt2.validator.mode import Judged
 from fedgpt2.validator.ordering import PreparedRound
 from fedgpt2.validator.plan.quorum import Quorum
@@ -213,6 +213,9 @@ class Leading:
         blobs = {Digest(blob.ref.digest): blob for blob in (*prepared.snapshot.every_blob, *ctx.orders.documents)}
         lasting = ctx.training.versions.lasting
         limit = wait_limit(ctx.config, prepared.roster, prepared.plan.record, ctx.workload, lasting=lasting)
+        if ctx.corpus.manifest.longest:
+            stretches = await self.now.work("snapshot", order_stretches, ctx.corpus, prepared.orders)
+            limit = dataclasses.replace(limit, stretches=stretches)
         with ctx.mirror.serving(prepared.snapshot.refs, lasting=lasting) if ctx.mirror else nullcontext():
             received = await ctx.collector.collect(prepared.orders, blobs, limit)
         self.now.clock.mark_collected([each.traffic for each in received])

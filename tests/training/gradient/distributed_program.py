@@ -24,7 +24,7 @@ from fedgpt2.training.gradient.log_writer import LogWriter
 from fedgpt2.training.gradient.processes import connected
 from fedgpt2.training.gradient.strategy import Exact, Result, check_stop
 from fedgpt2.training.optim.flat import FlatOptimizer
-from tests.support.packed_conversations import unequal
+from tests.support.packed_conversations import unequal, with_long_ones
 
 SHAPE = PRESETS["tiny"]
 FAILS, HANGS, ENDS = 0, 1, 2
@@ -118,5 +118,9 @@ with connected("cpu") as processes:
     masked.tokens[:, 0] = ENDS + 1
     found["masked"] = difference(lambda strategy: gradient(gpt2, masked, strategy))
     found["log"] = max(found["log"], np.abs(log(gpt2, masked, EXACT) - log(gpt2, masked, DISTRIBUTED)).max())
+    uneven = with_long_ones(8)
+    uneven.tokens[:, 0] = ENDS + 1
+    found["long sequences"] = difference(lambda strategy: gradient(gpt2, uneven, strategy))
+    found["log"] = max(found["log"], np.abs(log(gpt2, uneven, EXACT) - log(gpt2, uneven, DISTRIBUTED)).max())
     found["ends"] = failure(gpt2, ENDS)
     json.dump(found, sys.stdout)

@@ -26,7 +26,7 @@ def found():
     return json.loads(done.stdout)
 
 
-@pytest.mark.parametrize("case", ["1", "2", "3", "7", "local steps", "masked"])
+@pytest.mark.parametrize("case", ["1", "2", "3", "7", "local steps", "masked", "long sequences"])
 def test_two_processes_compute_the_gradient_of_one(found, case):
     """The numbers are those of windows: 1, 3 and 7 cannot be divided equally, and for 1 one process has none."""
     difference = found[case]

@@ -15,10 +15,11 @@ from fedgpt2.training.gradient.plugin import Plugin
 from fedgpt2.training.gradient.registry import takes_masks
 from fedgpt2.training.gradient.strategy import Exact, Sketcher, for_batches, obeys_masks
 from fedgpt2.types import ModelShape
-from tests.support.packed_conversations import error, gradient_of, unequal
+from tests.support.packed_conversations import conversations, error, gradient_of, unequal, with_long_ones
 
 SHAPE = ModelShape(n_layer=1, n_head=2, n_embd=16, block_size=16, vocab_size=257)
 MODEL = GPT2(SHAPE, initialise(SHAPE, 0))
+LONG = ModelShape(n_layer=1, n_head=2, n_embd=16, block_size=128, vocab_size=257)
 BATCH = unequal(16)
 EXACT = Exact(8, "fp32")
 SEED = "ab" * 32
@@ -43,6 +44,35 @@ def test_a_gradient_and_its_log_count_targets(strategy, windows):
         gradient_of(in_steps.logging(strategy), MODEL, step)
     np.testing.assert_allclose(in_steps.sketches(), writer.sketches(), atol=1e-5)
     parts = [gradient_of(EXACT, MODEL, BATCH[part])[1].flat for part in request.parts(len(BATCH))]
+    np.testing.assert_allclose(writer.sketches(), [Sketcher(SEED, 1)(each).numpy() for each in parts], atol=1e-5)
+
+
+def test_long_sequences_are_computed_whole_and_the_others_without_the_padding_beside_them():
+    batch = with_long_ones(32)
+    model = GPT2(LONG, initialise(LONG, 0))
+    shapes = []
+    with model.register_forward_pre_hook(lambda _model, inputs: shapes.append(tuple(inputs[0].shape))):
+        result, out = gradient_of(EXACT, model, batch)
+    assert sum(rows * length for rows, length in shapes) <= 4 * 32 + 64 + 128
+    assert result.tokens == 6 * 32
+
+    expected = 0
+    for tokens, learnt in conversations(batch):
+        alone = Batch(tokens[None], learnt[None], np.arange(len(tokens))[None] == 0)
+        expected += gradient_of(EXACT, model, alone)[1].flat * alone.n_targets / batch.n_targets
+    assert error(out.flat, expected) < 1e-5
+
+
+@pytest.mark.parametrize("windows", [1, 4])
+@pytest.mark.parametrize("strategy", [EXACT, partial(EXACT)], ids=["sketching", "piece by piece"])
+def test_the_log_of_long_sequences_is_what_an_audit_computes_part_by_part(strategy, windows):
+    batch = with_long_ones(8)
+    model = GPT2(LONG, initialise(LONG, 0))
+    request = LogRequest(SEED, windows)
+    writer = LogWriter(request, 1)
+    for step in (batch[:1], batch[1:3], batch[3:]):
+        gradient_of(writer.logging(strategy), model, step)
+    parts = [gradient_of(EXACT, model, batch[part])[1].flat for part in request.parts(len(batch))]
     np.testing.assert_allclose(writer.sketches(), [Sketcher(SEED, 1)(each).numpy() for each in parts], atol=1e-5)
 
 

@@ -133,9 +133,13 @@ class SiteCore(TrainingCore):
         request = site_request(order)
         corpus = self.site.corpus
         if request and request.ask == "lengths":
-            needed = corpus.needed_length(order.model.block_size)
+            rows = corpus.needed_lengths(order.model.block_size)
+            needed = max(rows)
             longest = longest_on(order.model, str(self.trainer.device))
             words = f"the sequence length that your rows need, {needed:,}, and that your device holds, {longest:,}"
+            if rows.longest:
+                words += f"; most rows fit into {rows.seq_len:,}"
+                return Lengths(needed=needed, longest=longest, usual=rows.seq_len), words
             return Lengths(needed=needed, longest=longest), words
         if request and request.ask == "size":
             size = corpus.size()

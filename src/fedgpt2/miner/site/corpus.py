@@ -18,7 +18,8 @@ from fedgpt2.batch import Batch
 from fedgpt2.config import DataSource, MinerConfig
 from fedgpt2.data.dataset import DataSet, Received
 from fedgpt2.data.manifest import Manifest
-from fedgpt2.data.own import needed_length, open_own, read_epoch, report_on, size_of
+from fedgpt2.data.own import needed_lengths, open_own, read_epoch, report_on, size_of
+from fedgpt2.data.packed import SequenceLengths
 from fedgpt2.data.rows import Row, read_rows
 from fedgpt2.errors import CorpusError, Reason, Refused, UsageError
 from fedgpt2.miner.corpus import within_vocabulary
@@ -185,11 +186,11 @@ class SiteFiles:
         with self._using():
             return within_vocabulary(_asked_for(self._checked(), order, request, stop), order)
 
-    def needed_length(self, context: int) -> int:
-        """Return the sequence length that the rows need, up to the model's `context`. Call `check` first."""
+    def needed_lengths(self, context: int) -> SequenceLengths:
+        """Return the sequence lengths that the rows need, up to the model's `context`. Call `check` first."""
         with self._using():
             reading = self._checked()
-            return needed_length(self._config, reading.manifest, reading.tokenizer, context)
+            return needed_lengths(self._config, reading.manifest, reading.tokenizer, context)
 
     def size(self) -> Size:
         """Count the data at the run's sequence length. Call `check` first."""
@@ -244,9 +245,11 @@ def _parse(manifest: bytes, order: Order) -> Manifest:
         run = Manifest.from_bytes(manifest)
     except CorpusError as error:
         raise Refused(Reason.BAD_MESSAGE, str(error)) from error
-    if (request := site_request(order)) and request.seq_len and not run.is_protected:
-        run = dataclasses.replace(run, seq_len=min(request.seq_len, order.model.block_size))
-    if not run.has_sites or run.seq_len > order.model.block_size:
+    if (request := site_request(order)) and run.has_sites and not run.is_protected:
+        seq_len = min(request.seq_len, order.model.block_size) or run.seq_len
+        longest = min(request.longest, order.model.block_size)
+        run = dataclasses.replace(run, seq_len=seq_len, longest=longest if longest > seq_len else 0)
+    if not run.has_sites or run.widest > order.model.block_size:
         raise Refused(Reason.BAD_MESSAGE, "the manifest is not one for sites and this model")
     return run
 

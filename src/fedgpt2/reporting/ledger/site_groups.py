@@ -25,6 +25,7 @@ class Site(Struct, frozen=True, kw_only=True):
     size: Size
     joined: int  # the round after which it began to train on this data
     seq_len: int = 0  # see `SiteRequest`
+    longest: int = 0  # likewise
 
 
 class Cooling(Struct, frozen=True, kw_only=True):

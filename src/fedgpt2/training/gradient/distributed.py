@@ -67,6 +67,7 @@ class _Task(Struct, frozen=True):
     length: int  # tokens of a window
     share: float  # weight of this process's gradient in the sum
     log: _Log | None = None
+    usual: int = 0  # see `Batch`
 
 
 class _PartResult(Struct, frozen=True):
@@ -175,7 +176,7 @@ class Distributed:
             for connection, part, log in zip(self._processes.connections, parts, logs, strict=True):
                 words = part.marked().astype(MARKED).tobytes()
                 share = part.n_targets / total
-                task = _Task(model.shape, len(weights), words, part.is_masked, part.seq_len + 1, share, log)
+                task = _Task(model.shape, len(weights), words, part.is_masked, part.seq_len + 1, share, log, part.usual)
                 connection.send_bytes(msgpack.encode(task))
             if model.shape != self._loaded:  # a large base may take longer to load than a broadcast may wait
                 for connection in self._processes.connections:
@@ -253,7 +254,7 @@ class _Worker:
         model, gradient = self._buffers(task)
         with transfer():
             dist.broadcast(model.weights.flat, 0)
-        marked = Batch.from_marked(np.frombuffer(task.windows, MARKED).reshape(-1, task.length))
+        marked = Batch.from_marked(np.frombuffer(task.windows, MARKED).reshape(-1, task.length), task.usual)
         windows = marked if task.masked else Batch(marked.tokens)
         result = _compute(self._strategy, model, windows, task.log, gradient, _Message(self._connection))
         self._connection.send_bytes(msgpack.encode(result))

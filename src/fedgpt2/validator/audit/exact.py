@@ -126,7 +126,7 @@ def loss_rise(
     """
     start = drawn.log.steps[drawn.step - 1].end if drawn.step else 0
     rows = np.roll(np.arange(len(text)), -start)
-    rows = rows[varied_rows(text)[rows]][: max(1, _LOSS_TOKENS // text.seq_len)]
+    rows = rows[varied_rows(text)[rows]][: max(1, _LOSS_TOKENS // text.usual_len)]
     if not len(rows):
         return 0.0
     rise = loss(text[rows]) - base_loss(text[rows])

@@ -156,7 +156,8 @@ class LogAudit:
         can_be_checked = np.where(np.take(steps, part_of_row), varied_rows(text), text.loss_mask.any(1))
         if not can_be_checked.any():
             return
-        usable = part_of_row[can_be_checked]
+        # A long sequence is drawn as often as its work would fill usual ones, or it would pay to skip it.
+        usable = np.repeat(part_of_row, can_be_checked * -(-text.lengths // text.usual_len))
         first = usable[self._rng.integers(len(usable))]
         pair = self._pair(int(first), usable, steps)
         sample = Sample(

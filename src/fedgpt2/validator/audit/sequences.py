@@ -8,6 +8,8 @@ import logging
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
+import numpy as np
+
 from fedgpt2.batch import Batch
 from fedgpt2.data.dataset import DataSet
 from fedgpt2.errors import CorpusError, Refused
@@ -32,8 +34,15 @@ def assigned_targets(corpus: DataSet, orders: Iterable[IssuedOrder]) -> list[int
 
 
 def assigned_texts(corpus: DataSet, orders: Iterable[Order]) -> dict[Hotkey, Tokens]:
-    """Return the token ids, [n, seq_len + 1], that each miner's order assigned; unreadable ones are left out."""
-    return {hotkey: batch.tokens for hotkey, batch in assigned_batches(corpus, orders).items()}
+    """Return the token ids that each miner's order assigned; unreadable ones are left out."""
+    return {hotkey: _read_tokens(batch) for hotkey, batch in assigned_batches(corpus, orders).items()}
+
+
+def _read_tokens(batch: Batch) -> Tokens:
+    """Return the tokens, [n, l]; with long sequences, all in one row, without the padding that these cause."""
+    if not batch.usual:
+        return batch.tokens
+    return batch.tokens[np.arange(batch.seq_len + 1) <= batch.lengths[:, None]][None]
 
 
 def assigned_batches(corpus: DataSet, orders: Iterable[Order]) -> dict[Hotkey, Batch]:

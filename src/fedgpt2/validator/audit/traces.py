@@ -258,8 +258,10 @@ class TraceAudit:
         if text is None or not text.n_targets:
             return
         manner = adapted(manner_of(order), self._audited.signal)
-        targets = max(1, text.n_targets // len(text))
-        size = plan_audit(order.model, manner, order.n_windows, targets, doubt=submission.doubt, tokens=tokens)
+        # A long sequence counts as several usual ones, or the spans would not fit into the held-out sequences.
+        targets = max(1, text.prefix(text.usual_len).n_targets // len(text))
+        count = max(len(text), text.n_targets // targets) if text.usual else order.n_windows
+        size = plan_audit(order.model, manner, count, targets, doubt=submission.doubt, tokens=tokens)
         usable = np.flatnonzero(text.loss_mask.sum(1) >= size.span)
         size = replace(size, windows=min(size.windows, len(usable)))
         windows = text[usable[_spread(len(usable), size.windows, self._rng)]]
@@ -357,7 +359,9 @@ def _factors(
     for group in groups:
         texts = [(held_out, chosen)] * (not null) + [(each.windows, each.chosen) for each in group]
         windows, tokens = zip(*texts, strict=True)
-        found = dict(audited.factors(Batch.join(windows), np.concatenate(tokens), names))
+        joined = Batch.join(windows)
+        masks = [np.pad(each, ((0, 0), (0, joined.seq_len - each.shape[1]))) for each in tokens]
+        found = dict(audited.factors(joined, np.concatenate(masks), names))
         for name, (read, error) in null.items():
             found[name] = (torch.cat([read, found[name][0]]), torch.cat([error, found[name][1]]))
         null = null or {name: (read[:held].clone(), error[:held].clone()) for name, (read, error) in found.items()}

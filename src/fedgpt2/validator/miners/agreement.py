@@ -66,6 +66,9 @@ def _lacks_for_epochs(info: Info, manifest: Manifest) -> str | None:
             return (
                 "it does not support loss masks, which this run has: a gradient plugin needs @fedgpt2.batch.takes_batch"
             )
+        if manifest.longest and not info.takes_long_sequences:
+            advice = f"begin a run with --data.seq_len {manifest.longest}"
+            return _lacks(info, "sequences of their own for long conversations", advice)
         return None
     if manifest.packed:
         return _lacks(info, f"whole conversations with loss masks (data scheme {EPOCHS})")

@@ -57,7 +57,7 @@ def offer_of(config: ValidatorConfig, directory: RunDirectory, term: Term) -> Ba
         return None
     return BaseOffer(
         model=config.model.shape,
-        seq_len=directory.manifest.seq_len,
+        seq_len=directory.manifest.widest,
         base=directory.base,
         shared=config.base.share,
         successors=term.validators,

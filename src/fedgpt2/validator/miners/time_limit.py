@@ -9,21 +9,25 @@ time for the checks and evaluations on its device, since the step would wait for
 A few quick strangers must not cut off all others, so a round in which many are missing waits until its deadline. But
 once the operator's own miner has answered, the round is known to be long enough, and waits as if few were missing.
 
+Orders are sized as if all sequences had the usual length. While one with long sequences is missing, the limit grows in
+proportion to its work. Otherwise these sequences would be late for whichever miner got them next.
+
 An order may wait for its turn at a miner for as long as the round would wait for its answer. Then its time begins anew.
 """
 
 import asyncio
 import math
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from statistics import median_low
 
 from fedgpt2.config import ValidatorConfig
+from fedgpt2.data.dataset import DataSet
 from fedgpt2.errors import Culprit, EmptyShareError, MinerFault, NoMinersError, Reason, SetupError
-from fedgpt2.network.link.base import ConnectedMiner, OrderResult, Traffic
+from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, OrderResult, Traffic
 from fedgpt2.protocol.round_record import MinerStatus, PlanRecord, RoundRecord
 from fedgpt2.reporting.observe.text import many
 from fedgpt2.types import Hotkey
@@ -59,6 +63,7 @@ class WaitLimit:
     on_trial: Collection[Hotkey] = ()  # the `failing` newcomers of a host, whose gradients may not cost it time
     lasting: bool = False  # whether the weights stay valid after the round, so that a download can outlast it
     chores: float = 0.0  # seconds for which checks and evaluations may keep the host from its order
+    stretches: Mapping[Hotkey, float] = field(default_factory=dict)  # see `order_stretches`
 
 
 def wait_limit(
@@ -88,6 +93,12 @@ def wait_limit(
         lasting=lasting,
         chores=workload.chore_seconds,
     )
+
+
+def order_stretches(corpus: DataSet, orders: Sequence[IssuedOrder]) -> dict[Hotkey, float]:
+    """Return the factor by which long sequences raise the work of each order. Blocking. Raises CorpusError."""
+    batches = ((each.miner.hotkey, corpus.batch(each.order.assignment)) for each in orders)
+    return {hotkey: int(batch.lengths.sum()) / batch.n_tokens for hotkey, batch in batches if batch.usual}
 
 
 @dataclass
@@ -142,7 +153,8 @@ class QuorumWait:
         if self.reached:
             return 0.0
         pending = [each for each in self._orders if not each.task.done()]
-        seconds = min(self._limit.deadline, self._seconds(pending))
+        stretch = max((self._limit.stretches.get(each.miner.hotkey, 1.0) for each in pending), default=1.0)
+        seconds = min(self._limit.deadline, stretch * self._seconds(pending))
         for order in pending:
             if order.traffic.queued and self._waited >= seconds:
                 order.task.cancel()

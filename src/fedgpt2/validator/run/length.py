@@ -37,10 +37,10 @@ def longest_sequence(config: ValidatorConfig) -> int:
 
 
 def with_length(config: ValidatorConfig, manifest: Manifest) -> ValidatorConfig:
-    """Return resolved settings with the length of the run's sequences, from which batches and memory are computed."""
-    if not config.data.seq_len and manifest.seq_len == config.model.shape.window:
-        return config
-    return replace(config, data=replace(config.data, seq_len=manifest.seq_len))
+    """Return resolved settings with the lengths of the run's sequences, from which batches and memory are computed."""
+    is_default = not (config.data.seq_len or manifest.longest) and manifest.seq_len == config.model.shape.window
+    seq_len = config.data.seq_len if is_default else manifest.seq_len
+    return replace(config, data=replace(config.data, seq_len=seq_len, longest=manifest.longest))
 
 
 class Answers(NamedTuple):

@@ -179,7 +179,7 @@ def _base_on_host(config: ValidatorConfig, device: torch.device) -> int:
         return 0
     if device.type != "cpu":  # while it is loaded: the largest tensor in the file, converted, and in fp32 for its mean
         return 8 * max(tensor.size for tensor in shape.spec().frozen.values())
-    seq_len = config.data.seq_len or shape.window
+    seq_len = config.data.widest or shape.window
     windows, recomputing = fit_on_cpu(shape, seq_len, max_order_windows(config))
     activations = pass_bytes(shape, windows * seq_len, recomputing=recomputing)
     logits = 4 * logit_tokens(shape, device) * shape.vocab_size

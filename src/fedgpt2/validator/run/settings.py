@@ -136,7 +136,10 @@ _KEPT = (
 _NOT_KEPT = ("data.cache", "data.cache_gb", "data.without", "data.accept")
 _END = ("rounds", "tokens", "epochs")
 # Other lines speak of these, or they cannot change.
-_UNREPORTED = (*_END, *DATA_PATHS, "run.full_length", "model.", "lora.", "data.seq_len", "data.loss", "data.sites")
+_UNREPORTED = (
+    *(*_END, *DATA_PATHS, "run.full_length", "model.", "lora."),
+    *("data.seq_len", "data.longest", "data.loss", "data.sites"),
+)
 # if the user gives one of a pair, the kept value of the other might take its effect away
 _PAIRS = (_END, ("optimizer.warmup", "optimizer.warmup_tokens"))
 _OF_ADAMW = ("optimizer.lr", "optimizer.beta2", "optimizer.eps")

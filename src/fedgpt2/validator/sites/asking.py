@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.dataset import DataSet
+from fedgpt2.data.packed import SequenceLengths
 from fedgpt2.errors import MinerFault, PeerError, Reason
 from fedgpt2.event_loop import cancel_all, off_loop
 from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, OrderResult, ReceivedContribution
@@ -117,6 +118,7 @@ def document_of(result: OrderResult, kind: type[T]) -> T:
 # --- asking ---
 
 
+RUN_LENGTHS = SequenceLengths(0, 0)  # of a site that has none of its own
 POLL_SECONDS = 0.25  # between two looks at who is connected
 _AWAY_SECONDS = 5.0  # after which an absence is news; a restarted validator's sites return within that time
 _FIRST_PAUSE = 1.0  # seconds before a site that has failed is asked again; it doubles each time
@@ -147,7 +149,7 @@ class Asker:
         """Blocking."""
         self.attempt = run.directory.ledger.attempt()  # it rises whenever a site must work again on the same round
         self.terms = terms  # that every order states
-        self.lengths: dict[Hotkey, int] = {}  # of the sites whose sequences are longer than the run's
+        self.lengths: dict[Hotkey, SequenceLengths] = {}  # each site's own, as in `SiteRequest`
         self.collector = collector
         self.orders = SiteOrders(run.config, run.data, signer, run.directory.run_id)
         self.waited = 0.0  # seconds for which a site was away, until somebody takes them
@@ -166,8 +168,8 @@ class Asker:
         return len({*self._missing, *self._failed})
 
     def seq_len(self, hotkey: Hotkey) -> int:
-        """Return the length of a site's sequences."""
-        return self.lengths.get(hotkey) or self.orders.seq_len
+        """Return the length of a site's longest sequence."""
+        return max(self.lengths.get(hotkey, RUN_LENGTHS)) or self.orders.seq_len
 
     def book(self, clock: Clock) -> None:
         """Take the wait for absent sites out of a round's time, where it would spoil the estimate of the time left."""
@@ -175,7 +177,8 @@ class Asker:
         self.waited = 0.0
 
     def _complete(self, hotkey: Hotkey, task: Task) -> Task:
-        return task._replace(request=replace(task.request, terms=self.terms, seq_len=self.lengths.get(hotkey, 0)))
+        seq_len, longest = self.lengths.get(hotkey, RUN_LENGTHS)
+        return task._replace(request=replace(task.request, terms=self.terms, seq_len=seq_len, longest=longest))
 
     def phase(self) -> Phase | None:
         """Describe whom the run waits for: the sites that hold it up, or else those that are at work."""

@@ -17,6 +17,7 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.conditions import is_open, is_protected
 from fedgpt2.data.dataset import NO_PAGES, DataSet, RemoteData
 from fedgpt2.data.manifest import PROTECTED_SITES, SITES, Manifest
+from fedgpt2.data.packed import SequenceLengths
 from fedgpt2.data.page_source import mark
 from fedgpt2.data.reading import SPLIT_BY_QUESTION
 from fedgpt2.data.validation import WHOLE_SET
@@ -34,7 +35,7 @@ from fedgpt2.settings import Auto, plain
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.plan.schedule import affordable_sequences
 from fedgpt2.validator.run.length import Answers, longest_sequence, with_batches, with_epochs, with_length
-from fedgpt2.validator.sites.asking import POLL_SECONDS, Asker, SiteOrders, Task, document_of
+from fedgpt2.validator.sites.asking import POLL_SECONDS, RUN_LENGTHS, Asker, SiteOrders, Task, document_of
 from fedgpt2.validator.sites.notices import Seats, vacancy_line
 from fedgpt2.validator.sites.terms import check_counts, with_members
 from fedgpt2.validator.startup import LoadedRun
@@ -52,12 +53,22 @@ class Trained(NamedTuple):
 
 def shared_length(lengths: Collection[Lengths], context: int) -> int:
     """Return the longest sequence length that a site needs, as far as all devices and the model's `context` hold it."""
-    needed = max(each.needed for each in lengths)
+    needed = max(each.usual or each.needed for each in lengths)
     return min(needed, context, *(each.longest for each in lengths))
 
 
+def long_length(lengths: Lengths, seq_len: int, context: int) -> int:
+    """Return the `SiteRequest.longest` of a site whose other sequences have `seq_len` tokens."""
+    longest = min(lengths.needed, lengths.longest, context)
+    return longest if lengths.usual and longest > seq_len else 0
+
+
 def regrouped(
-    trained: Trained, sizes: Mapping[Hotkey, Size], seq_len: int, epochs: float, lengths: Mapping[Hotkey, int]
+    trained: Trained,
+    sizes: Mapping[Hotkey, Size],
+    seq_len: int,
+    epochs: float,
+    lengths: Mapping[Hotkey, SequenceLengths],
 ) -> Group:
     """Return the group of the sites with these `sizes`; that which has `trained`, if they are the same.
 
@@ -68,7 +79,7 @@ def regrouped(
     known = {(site.hotkey, site.size): site for site in earlier.sites} if earlier else {}
     sites = [
         known.get((hotkey, size))
-        or Site(hotkey=hotkey, size=size, joined=trained.rounds, seq_len=lengths.get(hotkey, 0))
+        or Site(hotkey=hotkey, size=size, joined=trained.rounds, **lengths.get(hotkey, RUN_LENGTHS)._asdict())
         for hotkey, size in sizes.items()
     ]
     sites.sort(key=lambda site: (site.size.sequences, site.size.targets, site.hotkey))
@@ -105,7 +116,7 @@ class Gathering:
         """Return the group that trains from now on with its data, and close the seats. It may be cancelled."""
         earlier = self.trained.group.sites if self.trained.group else ()
         sizes = {site.hotkey: site.size for site in earlier if site.hotkey in self.seats.members}
-        self.asker.lengths = {site.hotkey: site.seq_len for site in earlier}
+        self.asker.lengths = {site.hotkey: SequenceLengths(site.seq_len, site.longest) for site in earlier}
         if len(sizes) < self.seats.count or self._unused_codes(sizes):
             declared = await self._declared()
             sizes = declared | {hotkey: size for hotkey, size in sizes.items() if not self._accepts(declared[hotkey])}
@@ -171,9 +182,14 @@ class Gathering:
             await self._lengthen(sites, self.trained.group)
         elif self._is_length_open and not self.trained.group:
             self._use(config.data.seq_len or config.model.shape.window)
+            self.asker.lengths = {}
             tasks = {hotkey: Task(slot, SiteRequest("lengths")) for slot, hotkey in enumerate(sites)}
             lengths = await self.asker.ask(number, tasks, partial(document_of, kind=Lengths))
-            self._use(shared_length(lengths.values(), config.model.shape.block_size))
+            context = config.model.shape.block_size
+            seq_len = shared_length(lengths.values(), context)
+            self._use(seq_len)
+            for hotkey, own in lengths.items():
+                self.asker.lengths[hotkey] = SequenceLengths(0, long_length(own, seq_len, context))
         tasks = {hotkey: Task(slot, SiteRequest("size")) for slot, hotkey in enumerate(sites)}
         return await self.asker.ask(number, tasks, self._size)
 
@@ -183,14 +199,15 @@ class Gathering:
         return isinstance(seq_len, Auto) or not seq_len
 
     async def _lengthen(self, sites: Sequence[Hotkey], earlier: Group) -> None:
-        """Give each newcomer whose rows the run's sequences would cut a length of its own."""
+        """Give each newcomer whose rows the run's sequences would cut lengths of its own."""
         members = {site.hotkey for site in earlier.sites}
         self.asker.lengths = {hotkey: length for hotkey, length in self.asker.lengths.items() if hotkey in members}
         tasks = {each: Task(slot, SiteRequest("lengths")) for slot, each in enumerate(sites) if each not in members}
         answers = await self.asker.ask(self.trained.rounds + 1, tasks, partial(document_of, kind=Lengths))
+        shared, context = self.asker.orders.seq_len, self.run.config.model.shape.block_size
         for hotkey, lengths in answers.items():
-            own = shared_length([lengths], self.run.config.model.shape.block_size)
-            self.asker.lengths[hotkey] = own if own > self.asker.orders.seq_len else 0
+            own = max(shared, shared_length([lengths], context))
+            self.asker.lengths[hotkey] = SequenceLengths(own if own > shared else 0, long_length(lengths, own, context))
 
     async def _ask_protected(self, sites: Sequence[Hotkey]) -> dict[Hotkey, Size]:
         """Ask for the noised counts. Raises UsageError, which the sites are told too, if they have too few rows."""
@@ -265,9 +282,13 @@ def first_length(config: ValidatorConfig, begun: Manifest | None) -> int:
 
 
 def stored_manifest(sent: Manifest, group: Group | None) -> Manifest:
-    """Return the manifest for the run's directory. Its template tells exports that the model has learnt to chat."""
-    has_conversations = group and any(site.size.conversations for site in group.sites)
-    return sent if has_conversations else replace(sent, template=None)
+    """Return the manifest for the run's directory.
+
+    Its template tells exports that the model has learnt to chat, and its `longest` lets evaluations keep rows whole.
+    """
+    if not (group and any(site.size.conversations for site in group.sites)):
+        return replace(sent, template=None)
+    return replace(sent, longest=max(site.longest for site in group.sites))
 
 
 def fit_to_group(config: ValidatorConfig, typed: ValidatorConfig, corpus: DataSet, group: Group) -> ValidatorConfig:

@@ -14,7 +14,7 @@ from fedgpt2.config.conditions import is_protected
 from fedgpt2.config.data import OFF, TURN_OFF
 from fedgpt2.data.dataset import NO_PAGES, DataSet, RemoteData
 from fedgpt2.data.manifest import Manifest
-from fedgpt2.data.own import count_held_out, exposure, needed_length, open_own, read_own, report_on, size_of
+from fedgpt2.data.own import count_held_out, exposure, needed_lengths, open_own, read_own, report_on, size_of
 from fedgpt2.data.packed import Example
 from fedgpt2.data.reading import reading_of
 from fedgpt2.data.rows import fitted, read_rows, tokenised
@@ -161,7 +161,7 @@ class SitesStart(LeaderStart):
 
         if self.group.schedule:
             observer.announce(protection_line(config, self.group))
-        for line in await off_loop(self._note_own_data, run) if machine else ():
+        for line in await off_loop(self._note_own_data, run, own) if machine else ():
             observer.announce(line)  # the console keeps only a few notices
         for line in group_lines(config, self.group, data.manifest.seq_len):
             observer.notice(line)
@@ -200,10 +200,11 @@ class SitesStart(LeaderStart):
         is_by_epochs = config.epochs and config.tokens != self.typed.tokens
         return config, structs.replace(group, length=config.tokens) if is_by_epochs else group
 
-    def _note_own_data(self, run: LoadedRun) -> list[str]:
-        """Store how the host's own files are read, and return the report on them. Blocking."""
+    def _note_own_data(self, run: LoadedRun, hotkeys: Collection[Hotkey]) -> list[str]:
+        """Store how the host's own files are read, and return the report on them. Blocking. `hotkeys`: of its site."""
         data = part_of(run.config.data, DataSource)
-        manifest = run.data.manifest
+        longest = max((site.longest for site in self.group.sites if site.hotkey in hotkeys), default=0)
+        manifest = replace(run.data.manifest, longest=longest)
         reading = reading_of(read_own(data, manifest.template))
         lines: list[str] = []
         holds_out = data.held_out != OFF
@@ -260,8 +261,8 @@ def open_as_host(config: ValidatorConfig, corpus: RemoteData, *, is_length_typed
     own = part_of(config.data, DataSource)
     manifest = corpus.manifest
     if not (is_length_typed or begun_manifest(config)):
-        needed = needed_length(own, manifest, corpus.tokenizer, config.model.shape.block_size)
-        manifest = replace(manifest, seq_len=needed)
+        seq_len, longest = needed_lengths(own, manifest, corpus.tokenizer, config.model.shape.block_size)
+        manifest = replace(manifest, seq_len=seq_len, longest=longest)
     return manifest, open_own(own, manifest, corpus.tokenizer)
 
 

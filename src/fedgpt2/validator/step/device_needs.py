@@ -95,7 +95,7 @@ def direct_layout(config: ValidatorConfig, free: float = math.inf) -> DirectLayo
     spec = shape.spec()
     body = codec.decoded_bytes(shape.schema())
     head = _HEAD_COPIES * 4 * shape.vocab_size * shape.n_embd
-    seq_len = config.data.seq_len or shape.window
+    seq_len = config.data.widest or shape.window
     activations = seq_len * spec.activation_bytes
     group = max(4 * len(each.members) * math.prod(each.shape) for each in divide(spec))
     step = 0 if config.optimizer.name == "adamw" else _GROUP_COPIES * group
@@ -119,7 +119,7 @@ def direct_layout(config: ValidatorConfig, free: float = math.inf) -> DirectLayo
 
 def device_bytes(config: ValidatorConfig, *, lean: bool = False) -> int:
     """Return the bytes that a run needs on a GPU, without contributions, which can stay on the host."""
-    return on_device(checked_buffers(config, lean=lean)) + working_bytes(config.model.shape, config.data.seq_len)
+    return on_device(checked_buffers(config, lean=lean)) + working_bytes(config.model.shape, config.data.widest)
 
 
 def is_lean(config: ValidatorConfig, free: int) -> bool:
@@ -139,7 +139,7 @@ def miner_bytes(config: ValidatorConfig, windows: int, way: Algorithm | None = N
     """
     shape = config.model.shape
     way = way or algorithm_of(config)
-    tokens = windows * (config.data.seq_len or shape.window)
+    tokens = max(windows * (config.data.seq_len or shape.window), config.data.widest)
     if shape.lora:
         return _CONTEXT + base_bytes(shape) + adapter_bytes(config, way) + pass_bytes(shape, tokens, recomputing=True)
     buffers = miner_buffers(shape.schema(), way)

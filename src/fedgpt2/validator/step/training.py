@@ -147,7 +147,7 @@ class Training:
         if self.meter.needs_weights:
             self.before = FlatState(weights.schema, torch.zeros(weights.flat.shape, device=places["audited weights"]))
         self.history: History = {}
-        self.contributions = Contributions(shape, device, config.data.seq_len)
+        self.contributions = Contributions(shape, device, config.data.widest)
 
     @one_at_a_time()
     def snapshot(self, miners: Iterable[ConnectedMiner] = ()) -> Snapshot:
@@ -374,7 +374,7 @@ def reserve_memory(training: Training, miners: int) -> None:
     device = training.weights.device
     for index in range(miners):
         training.contributions.row(index)
-    size = min(working_bytes(config.model.shape, config.data.seq_len), max(0, free_bytes(device) - _DRIVER))
+    size = min(working_bytes(config.model.shape, config.data.widest), max(0, free_bytes(device) - _DRIVER))
     with suppress(torch.OutOfMemoryError):  # what is free need not be in one piece, and a round needs no such piece
         torch.empty(size, dtype=torch.uint8, device=device)
 
