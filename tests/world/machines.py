@@ -40,7 +40,7 @@ from fedgpt2.reporting.observe.view import RunView
 from fedgpt2.settings import part_of
 from fedgpt2.system import machine as identity
 from fedgpt2.system.launch.local_miners import free_ports
-from fedgpt2.training.gradient.strategy import Exact, Result
+from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.training.optim.flat import FlatOptimizer
 from fedgpt2.validator.run import directory
 from fedgpt2.validator.step.evaluation import BestWeights, Evaluation
@@ -132,20 +132,19 @@ def _computed(batch):
     return int(batch.lengths.sum())
 
 
-def _timed_gradient(strategy, compute, model, pieces, note, out, stop):
+def _timed_gradient(strategy, compute, model, pieces, precision, note, out, stop, *more):
     machine = _machine.get()
-    tokens = sum(piece.n_tokens for piece in pieces)
     if machine.sends_junk:
         spend(partial(asyncio.sleep, 0.001))
         for piece in range(len(pieces)):
             note(piece, out.flat.normal_(generator=machine.noise), 1.0)
         out.flat.div_(out.flat.norm())
-        return Result(1.0, tokens)
+        return torch.ones(()), False
     if machine.is_cold and machine.costs.first_gradient:
         spend(partial(asyncio.sleep, machine.costs.first_gradient))
     machine.is_cold = False
     spend(partial(machine.device.use, sum(map(_computed, pieces)) + machine.costs.pass_tokens * len(pieces), stop))
-    result = compute(strategy, model, pieces, note, out, stop)
+    result = compute(strategy, model, pieces, precision, note, out, stop, *more)
     if machine.sends_nan:
         out.flat[-1] = torch.nan
     return result
