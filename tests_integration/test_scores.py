@@ -10,12 +10,17 @@ import sys
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
+from tests.gpu import second_device
+from tests.gpu.isolated import isolated
+from tests.gpu.test_large_batches import noting_passes, on
 from tests.model.families.chat_model import save_chat_model
 
 import fedgpt2
 from fedgpt2.api.models import open_any
 from fedgpt2.cli.main import main
 from fedgpt2.errors import CorpusError, UsageError
+from fedgpt2.model.tokenizer.base import END_OF_TEXT
+from fedgpt2.model.tokenizer.custom import CustomTokenizer, train_bpe
 
 lm_eval = pytest.importorskip("lm_eval")
 pytestmark = pytest.mark.filterwarnings("ignore:::(?!fedgpt2)")
@@ -269,3 +274,25 @@ def test_chat_asks_as_the_harness_does_and_the_card_says_so(home, tmp_path):
     assert ours[0].value != pytest.approx(plain[0].value, rel=1e-3)
     card = (folder / "README.md").read_text(encoding="utf-8")
     assert card.count("| lambada_openai |") == 2 * card.count("with the chat template |") == 4
+
+
+@isolated
+def test_a_card_answers_the_greedy_requests_of_a_task_together_and_as_a_cpu_does():
+    from lm_eval.api.instance import Instance
+
+    from fedgpt2.model.scores.harness import HarnessModel
+
+    second_device.install()
+    rows = noting_passes()
+    tokenizer = CustomTokenizer(train_bpe([], 257), END_OF_TEXT)
+    greedy = {"until": ["e"], "max_gen_toks": 5}
+    options = [greedy] * 6 + [greedy | {"max_gen_toks": 2}, *[greedy | {"do_sample": True, "temperature": 1.0}] * 2]
+    asked = enumerate(zip(passages(), options, strict=False))
+    requests = [Instance("generate_until", {}, (row["text"][:30], each), number) for number, (row, each) in asked]
+
+    wanted = HarnessModel(on("cpu"), tokenizer, lambda _: None).generate_until(requests)
+    assert max(rows) == 1
+    shares = []
+    assert HarnessModel(on("cuda"), tokenizer, shares.append).generate_until(requests) == wanted
+    assert max(rows) == 6
+    assert (shares, shares[-1]) == (sorted(shares), 1)

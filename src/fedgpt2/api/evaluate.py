@@ -32,6 +32,8 @@ from fedgpt2.model.chat.render import Rejection, Worker
 from fedgpt2.model.chat.template import Chat, SystemMessage, system_of
 from fedgpt2.model.hardware import device_errors, resolve
 from fedgpt2.model.loss import mean_loss, without_overflow
+from fedgpt2.model.network import Network
+from fedgpt2.model.pass_size import forward_tokens, in_large_passes
 from fedgpt2.model.precision import UNCHECKED, loss_precision, measure_precision
 from fedgpt2.model.pretrained.extras import Usage
 from fedgpt2.model.scores.score import Score, add_scores, check_harness, parse_tasks
@@ -40,7 +42,7 @@ from fedgpt2.types import Digest
 from fedgpt2.validator.run.recipe import stored_tokenizer
 from fedgpt2.validator.run.settings import stored_model
 
-_BATCH_TOKENS = 4096  # in one forward pass, unless one window is longer
+_BATCH_TOKENS = 4096  # in one forward pass, unless one window is longer; more on CUDA
 
 
 @dataclass(frozen=True)
@@ -215,7 +217,7 @@ def _losses(
 
 def _measure(model: LanguageModel, text: EvaluatedText) -> Evaluation:
     """Compute the mean loss, with a progress bar on a terminal. Raises CorpusError."""
-    per_batch = max(1, _BATCH_TOKENS // text.seq_len)
+    per_batch = max(1, forward_tokens(model.network, text.seq_len, _BATCH_TOKENS) // text.seq_len)
     steps = math.ceil(text.tokens / (per_batch * text.seq_len))
     fastest = loss_precision(model.network.shape, model.network.device)
     nats, tokens, size = 0.0, 0, 0
@@ -225,9 +227,8 @@ def _measure(model: LanguageModel, text: EvaluatedText) -> Evaluation:
             finding = measure_precision(model.network, batch, fastest, UNCHECKED)
             if finding.notice() and not tokens:
                 warn(finding.notice())
-            nats += predicted.size * without_overflow(
-                partial(mean_loss, model.network, batch, micro_batch=per_batch), finding.precision
-            )
+            measure = partial(_mean_loss, model.network, batch, finding.precision, text.seq_len)
+            nats += predicted.size * in_large_passes(measure, model.network, text.seq_len, _BATCH_TOKENS)
             tokens += predicted.size
             size += model.tokenizer.text_bytes(predicted)
             progress(step / max(step, steps))
@@ -235,6 +236,11 @@ def _measure(model: LanguageModel, text: EvaluatedText) -> Evaluation:
         raise CorpusError("the model's tokeniser finds nothing to predict in the data set; use another one")
     loss, bits = nats / tokens, nats / math.log(2) / size
     return Evaluation(loss, math.exp(loss), bits, text.unigram_loss, text.bigram_loss, tokens, size, text.seq_len)
+
+
+def _mean_loss(network: Network, batch: Batch, precision: str, seq_len: int, tokens: int) -> float:
+    """Compute the loss in passes of so many `tokens`, where each sequence counts for `seq_len`."""
+    return without_overflow(partial(mean_loss, network, batch, micro_batch=max(1, tokens // seq_len)), precision)
 
 
 def _batches(windows: Iterable[Batch], most: int) -> Iterator[Batch]:

@@ -22,6 +22,7 @@ from fedgpt2.errors import UsageError
 from fedgpt2.model.head import Check, new_sum
 from fedgpt2.model.network import Kernels, Network
 from fedgpt2.model.packing import common_length
+from fedgpt2.model.pass_size import in_large_passes
 from fedgpt2.model.state import FlatState
 
 # --- A `Batch` on the model's device.
@@ -32,6 +33,7 @@ _WORTH = 0.8  # a tree must cost less than this part of its sequences
 _ATTENTION_WIDTHS = 4  # attention over so many times a model's width of keys costs about as much as its matrices
 _MAX_GROWTH = 8  # a tree has at most so many times the sequences of a usual pass
 _MAX_TREE = 2048  # tokens; attention computes all their pairs
+_LAUNCH_VALUES = 6e9  # tokens times the squared width, below which a pass on CUDA takes the time of its launches
 _TREE_STEP = 32  # sizes are multiples of it, because a CPU prepares its kernels for each size
 
 
@@ -249,6 +251,9 @@ class _MaskedBatch(DeviceBatch):
         def cost(tokens: int, length: int) -> float:
             return tokens * (1 + length / (_ATTENTION_WIDTHS * model.shape.n_embd))
 
+        # A large pass would give way to many trees, and a card may spend longer on their launches than they save.
+        is_large = model.device.type == "cuda" and size * self.seq_len > _MAX_TREE
+        least = _LAUNCH_VALUES / model.shape.n_embd**2 if is_large else 0.0
         passes: list[DeviceBatch] = []
         first = 0
         while first < len(self):
@@ -256,7 +261,8 @@ class _MaskedBatch(DeviceBatch):
             while (paths := Paths(self.on_host[first : first + count])).size > limit and count > 1:
                 count = (count + 1) // 2
             usual = cost(count * self.seq_len, self.seq_len)
-            if 0 < paths.size <= limit and cost(paths.size, paths.size) < _WORTH * usual:
+            usual = max(usual, least * count / size)
+            if 0 < paths.size <= limit and max(least, cost(paths.size, paths.size)) < _WORTH * usual:
                 passes.append(replace(self._rows(first, first + count), own_tree=self.transfer.add(paths.tree(limit))))
             else:
                 passes.append(self._rows(first, min(first + size, len(self))))
@@ -442,7 +448,7 @@ def dtype_of(precision: str) -> torch.dtype:
 
 # --- The log-likelihood of continuations, from which benchmarks such as LAMBADA and HellaSwag are computed.
 
-_BATCH_TOKENS = 1024  # in one forward pass, unless one window is longer; their logits take at most 200 MB
+_BATCH_TOKENS = 1024  # whose logits are in memory at once, unless one window is longer; also the least of a pass
 
 
 class Likelihood(NamedTuple):
@@ -469,8 +475,16 @@ def likelihoods(
     tokens. `progress` gets the share of the work that is done, from 0 to 1.
     """
     windows = [window for i, pair in enumerate(pairs) for window in _windows(i, *pair, model.shape.block_size)]
-    found, done, total = [Likelihood(0.0, True)] * len(pairs), 0, sum(len(window.tokens) for window in windows)
-    for batch in _batches(windows):
+    longest = max((len(window.tokens) for window in windows), default=0)
+    return in_large_passes(partial(_add_up, model, windows, len(pairs), progress), model, longest, _BATCH_TOKENS)
+
+
+def _add_up(
+    model: Network, windows: Sequence[_Window], pairs: int, progress: Callable[[float], None], tokens: int
+) -> list[Likelihood]:
+    """Score the windows of so many `pairs`, in passes of so many `tokens`."""
+    found, done, total = [Likelihood(0.0, True)] * pairs, 0, sum(len(window.tokens) for window in windows)
+    for batch in _batches(windows, tokens):
         for window, part in zip(batch, _score(model, batch), strict=True):
             before = found[window.pair]
             found[window.pair] = Likelihood(
@@ -488,11 +502,11 @@ def _windows(pair: int, context: Sequence[int], continuation: Sequence[int], mos
         yield _Window(pair, tokens[max(0, end - most - 1) : end], end - first)
 
 
-def _batches(windows: Sequence[_Window]) -> Iterator[list[_Window]]:
+def _batches(windows: Sequence[_Window], tokens: int) -> Iterator[list[_Window]]:
     """Yield windows of similar lengths, so that little is padded; the longest first, as they need the most memory."""
     ordered, first = sorted(windows, key=lambda window: -len(window.tokens)), 0
     while first < len(ordered):
-        count = max(1, _BATCH_TOKENS // len(ordered[first].tokens))
+        count = max(1, tokens // len(ordered[first].tokens))
         yield ordered[first : first + count]
         first += count
 
@@ -504,8 +518,18 @@ def _score(model: Network, batch: Sequence[_Window]) -> Iterator[Likelihood]:
     ends, counts = torch.tensor([[len(window.tokens) - 1, window.scored] for window in batch]).T[:, :, None]
     positions = torch.arange(tokens.shape[1] - 1)
     scored = ((ends - counts <= positions) & (positions < ends)).to(model.device)
-    logits, targets = model.logits(model(tokens[:, :-1])[scored]), tokens[:, 1:][scored]  # the head only where needed
-    chosen = (logits.gather(1, targets[:, None])[:, 0] - logits.logsumexp(1)).cpu().double()
-    best, sizes = (logits.argmax(1) == targets).cpu(), [window.scored for window in batch]
-    for log_probabilities, greedy in zip(torch.split(chosen, sizes), torch.split(best, sizes), strict=True):
+    states, targets = model(tokens[:, :-1])[scored], tokens[:, 1:][scored]  # the head only where needed
+    chunk = max(_BATCH_TOKENS, tokens.shape[1])
+    parts = map(partial(_score_targets, model), torch.split(states, chunk), torch.split(targets, chunk))
+    chosen, best = (torch.cat(each).cpu() for each in zip(*parts, strict=True))
+    sizes = [window.scored for window in batch]
+    for log_probabilities, greedy in zip(torch.split(chosen.double(), sizes), torch.split(best, sizes), strict=True):
         yield Likelihood(float(log_probabilities.sum()), bool(greedy.all()))
+
+
+def _score_targets(
+    model: Network, states: Float[Tensor, "m c"], targets: Int[Tensor, " m"]
+) -> tuple[Float[Tensor, " m"], Bool[Tensor, " m"]]:
+    """Return the log-probability of each target, and whether it is the most likely token."""
+    logits = model.logits(states)
+    return logits.gather(1, targets[:, None])[:, 0] - logits.logsumexp(1), logits.argmax(1) == targets

@@ -17,6 +17,7 @@ from fedgpt2.model.chat.stops import until
 from fedgpt2.model.hardware import gradient_precision, out_of_memory
 from fedgpt2.model.loss import arithmetic
 from fedgpt2.model.network import BatchReader, Network
+from fedgpt2.model.pass_size import decoding_tokens
 from fedgpt2.model.precision import UNCHECKED, measure_precision
 from fedgpt2.model.tokenizer.base import Tokenizer
 
@@ -24,8 +25,9 @@ from fedgpt2.model.tokenizer.base import Tokenizer
 # Letters in shapes: b texts, t tokens, v vocabulary.
 
 _MIN_COMMON = 8  # tokens at the beginning of all texts; fewer do not repay a further pass
-_MAX_TEXTS = 64  # in a batch; beyond that, a step gets little cheaper per text
-_MAX_TOKENS = 8192  # of all texts of a batch at their full length, which bounds the keys and values in memory
+_TOKENS = 8192  # of all texts of a batch at their full length, which bounds the keys and values; more on CUDA
+_TOKENS_PER_TEXT = 128  # the least for which a text counts; a CPU's step gets little cheaper per text beyond 64 of them
+_MAX_TEXTS = 1024  # each has its logits in memory
 
 
 class Decoding:
@@ -99,10 +101,10 @@ class Decoding:
         return reader, padded[:, common:]  # what is left of a shorter text's beginning serves as its padding
 
 
-def batches_of(lengths: Sequence[int], new_tokens: int, *, can_pad: bool) -> Iterator[list[int]]:
+def batches_of(lengths: Sequence[int], new_tokens: int, *, can_pad: bool, tokens: int = _TOKENS) -> Iterator[list[int]]:
     """Yield the numbers of prompts with these `lengths` in batches, each with similar lengths or else equal ones.
 
-    The longest come first, so that a lack of memory shows at once.
+    A batch grows to at most `tokens` tokens. The longest come first, so that a lack of memory shows at once.
 
     >>> list(batches_of([5, 9, 5], new_tokens=10, can_pad=False))
     [[1], [0, 2]]
@@ -111,7 +113,9 @@ def batches_of(lengths: Sequence[int], new_tokens: int, *, can_pad: bool) -> Ite
     for number in sorted(range(len(lengths)), key=lambda number: -lengths[number]):
         if batch:
             longest = lengths[batch[0]]
-            is_full = len(batch) == _MAX_TEXTS or (len(batch) + 1) * (longest + new_tokens) > _MAX_TOKENS
+            is_full = (
+                len(batch) == _MAX_TEXTS or (len(batch) + 1) * max(_TOKENS_PER_TEXT, longest + new_tokens) > tokens
+            )
             if is_full or (lengths[number] != longest and not can_pad):
                 yield batch
                 batch = []
@@ -187,7 +191,8 @@ def write_each(
         seen[prompt] += 1
 
     lengths = [len(prompt) for prompt in prompts]
-    batches = batches_of(lengths, sampling.tokens, can_pad=model.can_pad)
+    tokens = decoding_tokens(model, min(max(lengths, default=0) + sampling.tokens, model.shape.block_size), _TOKENS)
+    batches = batches_of(lengths, sampling.tokens, can_pad=model.can_pad, tokens=tokens)
     waiting = [[texts[number] for number in batch] for batch in batches]
     while waiting:
         batch = waiting.pop(0)

@@ -21,6 +21,7 @@ from fedgpt2.miner.work import AnswerEncoder, ComputeResult, describe
 from fedgpt2.model.hardware import gradient_precision
 from fedgpt2.model.lengths import longest_on
 from fedgpt2.model.loss import part_losses, part_sizes, without_overflow
+from fedgpt2.model.pass_size import in_large_passes
 from fedgpt2.model.precision import measure_precision
 from fedgpt2.model.state import FlatState
 from fedgpt2.network.link.blobs import Blob
@@ -32,7 +33,7 @@ from fedgpt2.training.gradient.strategy import check_stop
 from fedgpt2.types import WorkId
 from fedgpt2.units import volume
 
-_LOSS_TOKENS = 4096  # of a forward pass
+_LOSS_TOKENS = 4096  # of a forward pass; more on CUDA
 
 
 @dataclass(frozen=True)
@@ -153,10 +154,14 @@ class SiteCore(TrainingCore):
         device = self.trainer.device
         model = self.trainer.model_with(order.model, weights)
         sizes = part_sizes(batch)
-        micro_batch = max(1, _LOSS_TOKENS // (batch.seq_len + 1))
-        measure = partial(part_losses, model, batch, sizes, micro_batch=micro_batch, check=partial(check_stop, stop))
-        precision = gradient_precision(device) if device.type == "cuda" else "fp32"
-        terms = without_overflow(measure, measure_precision(model, batch, precision).precision)
+        measure = partial(part_losses, model, batch, sizes, check=partial(check_stop, stop))
+        fastest = gradient_precision(device) if device.type == "cuda" else "fp32"
+        precision = measure_precision(model, batch, fastest).precision
+
+        def in_passes_of(tokens: int) -> list[float]:
+            return without_overflow(partial(measure, micro_batch=max(1, tokens // (batch.seq_len + 1))), precision)
+
+        terms = in_large_passes(in_passes_of, model, batch.seq_len, _LOSS_TOKENS)
         if not all(map(math.isfinite, terms)):
             raise Refused(Reason.NON_FINITE, "the validation loss is not finite")
         return Losses(sums=tuple(max(0.0, term) * batch.n_targets for term in terms), targets=tuple(sizes))

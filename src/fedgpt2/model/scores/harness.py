@@ -11,11 +11,13 @@ import os
 import re
 import sys
 import zlib
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import lm_eval
 import lm_eval.tasks
@@ -35,7 +37,7 @@ from fedgpt2.model.chat.template import Chat, Message
 from fedgpt2.model.hardware import device_errors
 from fedgpt2.model.loss import Likelihood, likelihoods
 from fedgpt2.model.network import Network
-from fedgpt2.model.sample import Sampling, write
+from fedgpt2.model.sample import Sampling, write, write_each
 from fedgpt2.model.scores.score import Score, Task
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.registry import plugin_errors
@@ -56,6 +58,15 @@ class ChatPrompts:
     encode: Callable[[str], list[int]]  # the tokens of such a text
     stops: Sequence[str]  # texts that end an answer
     gap: str  # what the template writes between its generation prompt and an answer
+
+
+class _Question(NamedTuple):
+    """A request for generation."""
+
+    start: list[int]  # the tokens to continue
+    sampling: Sampling
+    stops: tuple[str, ...]
+    gap: str  # what the prompt has already, although the model will write it
 
 
 class HarnessModel(TemplateLM):  # type: ignore[misc]  # the harness has no types
@@ -131,12 +142,18 @@ class HarnessModel(TemplateLM):  # type: ignore[misc]  # the harness has no type
 
     def generate_until(self, requests: Sequence[Instance]) -> list[str]:
         """Continue each prompt as its task asks. Raises UsageError for an option that cannot be followed."""
-        answers = []
-        for prompt, options in (request.args for request in requests):
+        questions = [self._question(each.args[0], normalize_gen_kwargs(each.args[1])) for each in requests]
+        answers: dict[int, str] = {}
+
+        def progress(count: int, share: float) -> None:
+            self._progress((len(answers) + share * count) / len(questions))
+
+        for numbers in self._groups(questions):
             with device_errors(self._model.device):
-                answers.append(self._answer(prompt, normalize_gen_kwargs(options)))
-            self._progress(len(answers) / len(requests))
-        return answers
+                texts = self._write([questions[number] for number in numbers], partial(progress, len(numbers)))
+            answers |= {each: text.removeprefix(questions[each].gap) for each, text in zip(numbers, texts, strict=True)}
+            self._progress(len(answers) / len(questions))
+        return [answers[number] for number in range(len(questions))]
 
     def _loglikelihood_tokens(
         self, requests: Sequence[tuple[object, list[int], list[int]]], **_options: object
@@ -145,7 +162,7 @@ class HarnessModel(TemplateLM):  # type: ignore[misc]  # the harness has no type
         with device_errors(self._model.device):
             return likelihoods(self._model, pairs, self._progress)
 
-    def _answer(self, prompt: str, options: Mapping[str, Any]) -> str:
+    def _question(self, prompt: str, options: Mapping[str, Any]) -> _Question:
         _check(options)
         most = options["max_gen_toks"]
         room = self._model.shape.block_size - most  # for the prompt, if the whole answer is to fit the context
@@ -157,14 +174,31 @@ class HarnessModel(TemplateLM):  # type: ignore[misc]  # the harness has no type
             top_k=max(0, options.get("top_k", _TOP_K) or 0),
             top_p=options.get("top_p") or 1.0,
             repetition_penalty=options.get("repetition_penalty") or self._repetition_penalty,
-            ends=self._end_tokens,
+            ends=tuple(self._end_tokens),
             generator=self._generator,
         )
-        written = write(self._model, self._tokenizer, start, sampling)
-        if self.chat is None:
-            return "".join(until(written, options["until"]))
-        answer = "".join(until(written, [*options["until"], *self.chat.stops]))
-        return answer.removeprefix(self.chat.gap) if prompt.endswith(self.chat.gap) else answer
+        stops = (*options["until"], *(self.chat.stops if self.chat else ()))
+        gap = self.chat.gap if self.chat and prompt.endswith(self.chat.gap) else ""
+        return _Question(start, sampling, stops, gap)
+
+    def _groups(self, questions: Sequence[_Question]) -> list[list[int]]:
+        """Return the numbers of the questions that are answered together: on CUDA, greedy ones with equal settings.
+
+        Random answers take their draws from one generator in turn.
+        """
+        groups: dict[object, list[int]] = defaultdict(list)
+        for number, question in enumerate(questions):
+            can_join = self._model.device.type == "cuda" and question.sampling.temperature == 0
+            groups[(question.sampling, question.stops) if can_join else number].append(number)
+        return list(groups.values())
+
+    def _write(self, questions: Sequence[_Question], progress: Callable[[float], None]) -> list[str]:
+        """Return the answers of one of the `_groups`."""
+        start, sampling, stops, _ = questions[0]
+        if len(questions) == 1:
+            return ["".join(until(write(self._model, self._tokenizer, start, sampling), stops))]
+        starts = [question.start for question in questions]
+        return [each.text for each in write_each(self._model, self._tokenizer, starts, sampling, stops, progress)]
 
 
 def _check(options: Mapping[str, Any]) -> None:

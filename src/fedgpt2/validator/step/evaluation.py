@@ -6,7 +6,7 @@ Letters: d parameters.
 import logging
 import math
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import takewhile
 
@@ -23,8 +23,9 @@ from fedgpt2.event_loop import Stop, Stopped
 from fedgpt2.model.factors import Factors, token_factors
 from fedgpt2.model.hardware import native_precision
 from fedgpt2.model.head import Check
-from fedgpt2.model.loss import mean_loss, part_losses, part_sizes, without_overflow
+from fedgpt2.model.loss import L, mean_loss, part_losses, part_sizes, without_overflow
 from fedgpt2.model.network import Network, build_network
+from fedgpt2.model.pass_size import in_large_passes
 from fedgpt2.model.precision import CHECKED, measure_precision
 from fedgpt2.model.pretrained.tokenizer import added_ids
 from fedgpt2.model.sample import generate
@@ -42,7 +43,7 @@ from fedgpt2.validator.step.device_memory import free_bytes, working_bytes
 
 _LOGGER = logging.getLogger(__name__)
 
-_LOSS_TOKENS = 4096  # tokens per forward pass
+_LOSS_TOKENS = 4096  # tokens per forward pass; more on CUDA, if the run leaves memory for them
 _CPU_VALUES = 1 << 19  # on a CPU, the most of these tokens times the width; more would only take memory
 _SAMPLE_TOKENS = 40
 _QUESTION_CHARACTERS = 200  # of the end of a question that a sample shows
@@ -90,10 +91,9 @@ class Evaluation:
         batch = Batch.of(windows)
         with self._measuring:
             model = self.network(weights)
-            size = _micro_batch(model, batch)
-            measure = partial(mean_loss, model, batch, micro_batch=size, check=_check_of(stop))
+            measure = partial(mean_loss, model, batch, check=_check_of(stop))
             precision = "fp32" if model is self._on_host else self.loss_precision
-            return without_overflow(measure, self._suiting(model, batch, precision).precision)
+            return _measured(measure, model, batch, self._suiting(model, batch, precision).precision)
 
     @one_at_a_time()
     def parts_of(self, weights: FlatState, batch: Batch, stop: Stop | None = None) -> tuple[float, ...]:
@@ -101,9 +101,8 @@ class Evaluation:
         with self._measuring:
             model = self.network(weights)
             sizes = part_sizes(batch)
-            size = _micro_batch(model, batch)
-            measure = partial(part_losses, model, batch, sizes, micro_batch=size, check=_check_of(stop))
-            return tuple(without_overflow(measure, self._suiting(model, batch, self.loss_precision).precision))
+            measure = partial(part_losses, model, batch, sizes, check=_check_of(stop))
+            return tuple(_measured(measure, model, batch, self._suiting(model, batch, self.loss_precision).precision))
 
     def precision_of_losses(self, batch: Batch) -> str:
         """Return `loss_precision`, or the finer one that the broadcast weights need."""
@@ -179,9 +178,16 @@ def _check_of(stop: Stop | None) -> Check | None:
     return check if stop else None
 
 
-def _micro_batch(model: Network, batch: Batch) -> int:
-    tokens = min(_LOSS_TOKENS, _CPU_VALUES // model.shape.n_embd) if model.device.type == "cpu" else _LOSS_TOKENS
-    return max(1, tokens // (batch.seq_len + 1))
+def _measured(measure: Callable[..., L], model: Network, batch: Batch, precision: str) -> L:
+    """Call `measure` with the `micro_batch` that suits the device, and with a `precision` that does not overflow."""
+
+    def in_passes_of(tokens: int) -> L:
+        return without_overflow(partial(measure, micro_batch=max(1, tokens // (batch.seq_len + 1))), precision)
+
+    if model.device.type == "cpu":
+        return in_passes_of(min(_LOSS_TOKENS, _CPU_VALUES // model.shape.n_embd))
+    spare = free_bytes(model.device) - working_bytes(model.shape, batch.seq_len)
+    return in_large_passes(in_passes_of, model, batch.seq_len, _LOSS_TOKENS, spare)
 
 
 def _gradient_windows(model: Network, seq_len: int) -> int:
