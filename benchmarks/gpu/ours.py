@@ -21,6 +21,7 @@ Record: TypeAlias = dict[str, Any]  # a line of rounds.jsonl
 
 _STOP_SECONDS = 60.0  # from a Ctrl-C to the kill
 _LONGEST = 6 * 3600.0  # seconds, for a row without a limit
+_LOSS_AFTER_STOP = re.compile(r"weights after round [\d,]+ have a validation loss of (\d+\.\d+)")  # it is in no record
 _STEADY_SHARE = 0.15  # of the time of all rounds: the last ones, which give the steady rate
 _STEADY_SECONDS = 8.0  # are enough
 
@@ -71,13 +72,15 @@ def train(bench: Bench, row: Row) -> Result:
         result = Result(command=shlex.join(arguments), peak_gb=memory.gb, error=program.error())
         result.whole_seconds = None if result.error else program.seconds
         records.look()
-        padding = _padding(folder / "cache") if row.data == "conversations" else 0.0
+        real_share = _real_share(folder / "cache") if row.data == "conversations" else 1.0
 
     if records.rounds:
-        result.padding = padding or 0.0
-        result.planned_tokens = round(row.tokens * (1 - result.padding))
+        result.real_share = real_share or 1.0
+        result.planned_tokens = round(row.tokens * result.real_share)
         _add_records(result, records.rounds, records.seconds)
-        if padding is None:
+        if late := _LOSS_AFTER_STOP.search(program.output()):
+            result.loss_after = float(late[1])
+        if real_share is None:
             result.remarks.append("the share of padding is unknown, and counts as tokens")
     if is_stopped:
         result.remarks.append(f"stopped by Ctrl-C after {row.seconds or _LONGEST:g} s")
@@ -118,7 +121,7 @@ def _arguments(bench: Bench, row: Row) -> list[str]:
 
 
 def _add_records(result: Result, rounds: Sequence[Record], seconds: Sequence[float]) -> None:
-    real_share = 1 - result.padding
+    real_share = result.real_share
     result.first_step_seconds = seconds[0]
     result.rounds = [(_steps(record), round(real_share * record["tokens"])) for record in rounds]
     result.tokens = sum(tokens for _, tokens in result.rounds)
@@ -140,11 +143,15 @@ def _steps(record: Record) -> int:
     return int(found[2]) - int(found[1]) + 1 if found else 1
 
 
-def _padding(cache: Path) -> float | None:
-    """Return the share of the packed sequences that belongs to no conversation."""
+def _real_share(cache: Path) -> float | None:
+    """Return the tokens of conversations for each token that the records count.
+
+    The records include padding, and count a very long conversation as one sequence of the usual length.
+    """
     for path in cache.glob("text/packed/*"):
         with path.open("rb") as file:
             source = PreparedSource.open(file, path, Store(cache, 0))
         if source and (packing := source.header.account.packing):
-            return packing.padding / (packing.sequences * (packing.seq_len + 1))
+            real = (packing.sequences + packing.further_rows) * (packing.seq_len + 1) - packing.padding
+            return real / (packing.sequences * packing.seq_len)
     return None

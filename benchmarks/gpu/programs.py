@@ -96,13 +96,17 @@ class Program:
             os.killpg(self._process.pid, signal.SIGKILL)
         self._process.wait()
 
+    def output(self) -> str:
+        """Return all that it has printed."""
+        return self._log.read_text(errors="replace")
+
     def error(self) -> str:
         """Return the last lines of a program that has failed or still runs; else nothing."""
         code = self._process.poll()
         if code == 0:
             return ""
         cause = f"killed at its time limit, after {self.seconds:.0f} s" if code is None else f"exit code {code}"
-        lines = self._log.read_text(errors="replace").splitlines()[-_ERROR_LINES:]
+        lines = self.output().splitlines()[-_ERROR_LINES:]
         return "\n".join([cause, *(line[:300] for line in lines)])
 
 

@@ -33,7 +33,7 @@ class Result(msgspec.Struct, kw_only=True, omit_defaults=True):
     tokens: int = 0
     # only ours has the following
     command: str = ""
-    padding: float = 0.0  # its share of the tokens that the records count
+    real_share: float = 1.0  # tokens without padding, for each token that the records count
     planned_tokens: int = 0
     rounds: list[tuple[int, int]] = []  # the steps and tokens of each
     curve: list[tuple[float, float]] = []  # the seconds since the start, and the held-out loss

@@ -63,14 +63,14 @@ def _lora(shape: Shape, *, tokens: int, seconds: float, rate: float, target: flo
 
 # In fine-tuning, the rivals have the learning rates that `train` would choose for AdamW.
 _ROWS = (
-    _lora(SMOLLM2_135M, tokens=14_000_000, seconds=90, rate=1.2e-3, target=2.0, gb=1.2, small_pass=1024),
-    _lora(LLAMA_1B, tokens=5_000_000, seconds=90, rate=4.5e-4, target=2.0, gb=3.5, small_pass=1024),
+    _lora(SMOLLM2_135M, tokens=12_000_000, seconds=80, rate=1.2e-3, target=2.0, gb=1.2, small_pass=1024),
+    _lora(LLAMA_1B, tokens=4_000_000, seconds=80, rate=4.5e-4, target=2.0, gb=3.5, small_pass=1024),
     Row(
         name="full-135m",
         data="text",
         shape=SMOLLM2_135M,
         tokens=16_000_000,
-        seconds=90,
+        seconds=80,
         step=32_768,
         rates=(1.6e-4,),
         target=2.0,

@@ -30,7 +30,8 @@ def summary(result: Result) -> str:
     if result.absent:
         parts.append("absent")
     if result.error:
-        parts.append(f"failed: {result.error.splitlines()[-1]}")
+        lines = result.error.splitlines()
+        parts.append(f"failed ({lines[0]}): {lines[-1]}")
     return "; ".join(parts)
 
 

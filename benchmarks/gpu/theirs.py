@@ -12,7 +12,7 @@ from benchmarks import ROOT
 from benchmarks.gpu.bench import Bench
 from benchmarks.gpu.programs import PeakMemory, Program, empty_folder, search_path
 from benchmarks.gpu.results import Result, Speed
-from benchmarks.gpu.rivals.order import FLAT, PADDED, Order, facts_in
+from benchmarks.gpu.rivals.order import PADDED, Order, facts_in
 from benchmarks.gpu.rows import Row
 
 _TURN_SECONDS = 30.0  # that a trial may take for each layout and size, beside the timed ones
@@ -137,8 +137,6 @@ def _order(bench: Bench, entry: Entry) -> Order:
 def _trial_order(bench: Bench, entry: Entry, trial: Trial) -> Order:
     row = entry.row
     layouts = list(trial.layouts) if row.data == "conversations" else [PADDED]
-    if entry.rival == "unsloth":  # its default comes first, since time may be left for only one
-        layouts.sort(key=lambda layout: layout != FLAT)
     return replace(
         _order(bench, entry),
         is_trial=True,

@@ -123,9 +123,8 @@ def test_the_page_names_absent_and_failed_rivals() -> None:
 
 def test_a_program_that_outlasts_its_limit_is_reported_and_ended(tmp_path: Path) -> None:
     command = [sys.executable, "-c", "print('compiling'); input()"]
-    log = tmp_path / "log"
-    with Program(command, empty_folder(tmp_path / "work"), log, {}) as program:
-        assert not program.wait(600, lambda: "compiling" in log.read_text())
+    with Program(command, empty_folder(tmp_path / "work"), tmp_path / "log", {}) as program:
+        assert not program.wait(600, lambda: "compiling" in program.output())
         assert "time limit" in program.error()
         assert program.error().endswith("compiling")
     assert program.has_ended
@@ -181,7 +180,7 @@ def test_a_row_of_conversations_from_end_to_end(tmp_path: Path) -> None:
 
     ours, plain, unsloth = (found["rows"]["lora-135m"][name] for name in only[1:])
     assert unsloth["error"].endswith("RuntimeError: no kernel image")
-    assert 0 < ours["padding"] < 0.3
+    assert 0.7 < ours["real_share"] < 1
     assert plain["tokens"] == pytest.approx(ours["tokens"], rel=0.05)
     assert plain["loss_before"] == pytest.approx(ours["loss_before"], abs=2e-3)
     assert {speed["layout"] for speed in plain["speeds"]} == {PADDED, FLAT}
