@@ -73,7 +73,7 @@ def test_a_growing_batch_has_eight_shapes_and_a_round_one_wait(job):
     batches = [batch_of(1 + number // 2, number, masked=masked, length=256) for number in range(12)]
     shapes, add = set(), FastPasses.add
     FastPasses.add = lambda self, model, pack, **how: shapes.add(pack.shape) or add(self, model, pack, **how)
-    list(training.steps([*batches, *batches]))
+    list(training.steps(batches * 3))
     with second_device.label("round"):
         taken = list(training.steps(batches))
     counts = second_device.counts["round"]

@@ -15,9 +15,7 @@ ROWS = st.lists(st.lists(st.tuples(st.integers(1, 14), st.integers(0, 6)), max_s
 
 
 def layout_for(batch, most):
-    census = Census()
-    census.add(batch)
-    return Layout.fitting(census, batch.seq_len, most, is_masked=batch.is_masked)
+    return Layout.fitting(Census().add(batch), batch.seq_len, most, is_masked=batch.is_masked)
 
 
 def predictions(pack):

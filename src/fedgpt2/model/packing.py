@@ -72,13 +72,14 @@ class Census:
     tokens: int = 0
     unshared: int = 0  # tokens that are left if common beginnings stand once in each batch
 
-    def add(self, batch: Batch) -> None:
-        """Count a batch."""
+    def add(self, batch: Batch) -> "Census":
+        """Count a batch, and return this census."""
         documents, common = _sorted(documents_of(batch))
         tokens = sum(len(each.tokens) for each in documents)
         self.documents += len(documents)
         self.tokens += tokens
         self.unshared += tokens - sum(common)
+        return self
 
 
 class PassShape(NamedTuple):

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from fedgpt2.batch import Batch
 from fedgpt2.config import Optimizer
 from fedgpt2.errors import DeviceError, Refused
-from fedgpt2.model.families.known.options import FAMILIES, options_of, with_each_kind_of_layer
+from fedgpt2.model.families.known.options import FAMILIES, with_each_kind_of_layer
 from fedgpt2.model.hardware import first_line, prepare
 from fedgpt2.model.head import log_likelihood, logits_width
 from fedgpt2.model.lora.frozen import random_base
@@ -40,11 +40,12 @@ _LENGTH = 1024  # the most tokens of a sequence
 _SEQUENCES = 2
 _RATES = (0.5, 1.0, 2.0, 0.25, 3.0)  # the last three steps are replayed
 _MEMORY_SHARE = 0.5  # of what is free on a GPU; the run may still need more
-_TOLERANCE = {"bf16": 0.1, "fp16": 0.1, "fp32": 1e-3}  # of a tensor's change or a norm; a tenth of it for a loss
-_MUON_TOLERANCE = 3.0  # times as much, since Muon enlarges the weak directions, and the rounding errors in them
+# Of each tensor's change; a fifth of it for a norm, and a fiftieth for a loss. An old batch or rate changes far more.
+_TOLERANCE = {"bf16": 0.2, "fp16": 0.2, "fp32": 2e-3}
+_MUON_TOLERANCE = 2.0  # times as much, since Muon enlarges the weak directions, and the rounding errors in them
 # With this epsilon, Adam's step is in proportion to the gradient. Otherwise rounding would decide some of its signs.
 _OPTIMIZERS = {
-    "adamw": Optimizer("adamw", lr=1e-4, eps=3e-4, weight_decay=0.0),
+    "adamw": Optimizer("adamw", lr=0.02, eps=0.1, weight_decay=0.0),
     "muon": Optimizer("muon", lr=1e-3, eps=1e-3, weight_decay=0.0),
 }
 
@@ -89,11 +90,8 @@ def few_layers(shape: ModelShape) -> ModelShape:
     if shape.lora:
         tokens = tuple(range(min(len(shape.lora.tokens), vocabulary)))
         shape = replace(shape, lora=replace(shape.lora, tokens=tokens))
-    if shape.architecture not in FAMILIES:
-        return replace(shape, n_layer=2, vocab_size=vocabulary)
-    shape = with_each_kind_of_layer(shape)
-    options = replace(options_of(shape), pad_token_id=None, eos_token_id=())
-    return replace(shape, vocab_size=vocabulary, options=msgspec.json.encode(options).decode())
+    shape = with_each_kind_of_layer(shape) if shape.architecture in FAMILIES else replace(shape, n_layer=2)
+    return replace(shape, vocab_size=vocabulary)
 
 
 def _initial_weights(shape: ModelShape) -> FlatState:
@@ -153,9 +151,9 @@ def _steps_fault(
     if said:  # it has fallen back
         return said[0].partition(": ")[2]
     tolerance = _TOLERANCE[precision]
-    if not np.allclose(found.losses, wanted.losses, rtol=tolerance / 10, atol=0):
+    if not np.allclose(found.losses, wanted.losses, rtol=tolerance / 50, atol=0):
         return "it gives another loss"
-    if not np.allclose(found.norms, wanted.norms, rtol=tolerance, atol=0):
+    if not np.allclose(found.norms, wanted.norms, rtol=tolerance / 5, atol=0):
         return "it gives another gradient"
     tolerance *= _MUON_TOLERANCE if case[0] == "muon" else 1.0
     return "" if difference(found.change, wanted.change) <= tolerance else "it gives other weights"

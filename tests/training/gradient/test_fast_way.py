@@ -16,7 +16,7 @@ from fedgpt2.training.gradient.fast_way import MOST_TRIALS, FastWay
 from fedgpt2.training.gradient.registry import build
 from fedgpt2.training.gradient.strategy import Exact, Sketcher
 from fedgpt2.types import ModelShape
-from tests.support.packed_conversations import unequal
+from tests.support.packed_conversations import packed, unequal
 from tests.support.trials import decide_trials
 
 CPU = torch.device("cpu")
@@ -148,6 +148,14 @@ def test_the_parts_of_a_work_log_have_the_sketches_of_the_plain_way(miner):
     assert miner.stages
     assert fast[0].loss == pytest.approx(wanted[0].loss)
     torch.testing.assert_close(fast[1], wanted[1])
+
+
+@pytest.mark.parametrize("rows", [[0, 1, 2], [1]])
+def test_a_long_sequence_gets_a_pass_of_its_own(miner, rows):
+    miner.verdicts["graphs"] = ""
+    batch = packed([[(2, 2)], [(9, 7)], [(1, 2), (1, 1)]], 16).with_usual(4)[rows]
+    torch.testing.assert_close(gradient(miner.exact, batch), gradient(Exact(2, "fp32"), batch))
+    assert len(miner.stages) == min(2, len(rows)) * SHAPE.n_layer
 
 
 def test_auto_tries_only_on_cuda():

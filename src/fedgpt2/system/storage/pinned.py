@@ -39,6 +39,8 @@ def host_buffer(size: int, device: torch.device | None = None) -> Tensor:
 @cache
 def _pin_exact_sizes() -> None:
     """Keep torch from caching large pinned buffers, for which it rounds them up to a power of two."""
+    if torch.__version__ < "2.13":  # earlier releases reject the setting
+        return
     own = os.environ.get("PYTORCH_CUDA_ALLOC_CONF") or os.environ.get("PYTORCH_ALLOC_CONF")
     torch._C._accelerator_setAllocatorSettings(",".join(filter(None, ("pinned_max_cached_size_mb:256", own))))
 

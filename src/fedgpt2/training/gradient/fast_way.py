@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from weakref import WeakKeyDictionary
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -123,7 +124,7 @@ class FastWay:
         standing.tokens += batch.n_tokens
         self._follow_trial(standing, say, tokens_left * (time.monotonic() - standing.began) / standing.tokens)
         if standing.trial and not standing.passed:
-            self._census(model, batch).add(batch)
+            self._census(model, _by_length(batch)[0])
         return bool(standing.passed)
 
     def _follow_trial(self, standing: _Standing, say: Callable[[str], None], seconds_left: float) -> None:
@@ -142,21 +143,25 @@ class FastWay:
             else:
                 return
 
-    def passes(self, model: Network, batch: Batch, grads: FlatState, precision: str, windows: int) -> list[AddPass]:
-        """Return the passes over a batch for which the way `is_open`. `windows`: those of a plain micro-batch."""
+    def passes(self, model: Network, batch: Batch, grads: FlatState, precision: str, most: int) -> list[AddPass]:
+        """Return the passes over a batch for which the way `is_open`. `most`: the tokens of a plain micro-batch."""
         standing = self._standings[model.shape, precision]
         key = precision, standing.passed[-1], standing.most
-        kind = batch.seq_len, batch.is_masked
+        usual, *long = _by_length(batch)
+        kind = usual.seq_len, usual.is_masked
         prepared = self._prepared.get(model)
-        if prepared is None or prepared.key != key or (kind != prepared.kind and kind[0] <= prepared.kind[0]):
+        if prepared is None or (prepared.key, prepared.kind) != (key, kind):
+            del prepared
             self._prepared.pop(model, None)  # its graphs hold memory
-            prepared = self._prepared[model] = self._prepare(model, batch, key, windows)
+            prepared = self._prepared[model] = self._prepare(model, usual, key, most)
 
-        layout, replayed = prepared.layout, prepared.replayed
-        if kind != prepared.kind:  # unusually long sequences are too rare for graphs of their own
-            layout, replayed = self._layout(model, batch, prepared.most), 0
         add = partial(prepared.passes.add, model, grads=grads)
-        return [partial(add, pack, replayed=pack.shape.tokens <= replayed) for pack in layout.packs(batch)]
+        packs = prepared.layout.packs(usual)
+        passes: list[AddPass] = [partial(add, pack, replayed=pack.shape.tokens <= prepared.replayed) for pack in packs]
+        for sequence in long:  # too rare for graphs
+            layout = Layout.fitting(Census().add(sequence), sequence.seq_len, sequence.seq_len, is_masked=True)
+            passes += [partial(add, pack, replayed=False) for pack in layout.packs(sequence)]
+        return passes
 
     def failed(self, error: Exception, model: Network, precision: str, say: Callable[[str], None]) -> None:
         """Go on with smaller passes after a lack of memory, and otherwise in the way before the present one."""
@@ -172,9 +177,8 @@ class FastWay:
             standing.trial = None
             say(f"{_NAMES[standing.passed.pop()]} is no longer used: {first_line(error)}")
 
-    def _prepare(self, model: Network, batch: Batch, key: tuple[str, Stage, int], windows: int) -> _Prepared:
+    def _prepare(self, model: Network, batch: Batch, key: tuple[str, Stage, int], most: int) -> _Prepared:
         precision, stage, limit = key
-        most = windows * batch.seq_len
         replayed = 0
         logit_tokens = CHUNK[torch.float32]
         if model.device.type == "cuda":
@@ -186,16 +190,13 @@ class FastWay:
             logit_tokens = min(max(fitting // 256 * 256, _LOGIT_TOKENS[0]), _LOGIT_TOKENS[1])
         most = min(most, limit)
         passes = FastPasses(precision, kernels_of(stage), logit_tokens)
-        layout = self._layout(model, batch, most)
+        layout = Layout.fitting(self._census(model, batch), batch.seq_len, most, is_masked=batch.is_masked)
         return _Prepared(key, passes, layout, (batch.seq_len, batch.is_masked), most, replayed)
 
-    def _layout(self, model: Network, batch: Batch, most: int) -> Layout:
-        census = self._census(model, batch)
-        census.add(batch)
-        return Layout.fitting(census, batch.seq_len, most, is_masked=batch.is_masked)
-
     def _census(self, model: Network, batch: Batch) -> Census:
-        return self._counted.setdefault(model, {}).setdefault((batch.seq_len, batch.is_masked), Census())
+        """Count a batch without long sequences, and return the sums over all that were like it."""
+        census = self._counted.setdefault(model, {}).setdefault((batch.seq_len, batch.is_masked), Census())
+        return census.add(batch)
 
 
 def kernels_of(stage: Stage) -> Kernels:
@@ -205,6 +206,14 @@ def kernels_of(stage: Stage) -> Kernels:
     from fedgpt2.model.compiling import compiled_kernels
 
     return compiled_kernels()
+
+
+def _by_length(batch: Batch) -> list[Batch]:
+    """Return a batch of the usual sequences, which may be empty, and then one for each long sequence."""
+    if not batch.usual:
+        return [batch]
+    is_long = batch.lengths > batch.usual_len
+    return [batch[np.flatnonzero(~is_long)], *(batch[[row]] for row in np.flatnonzero(is_long).tolist())]
 
 
 def _why_unsuited(model: Network, precision: str) -> str:
@@ -219,7 +228,7 @@ def _why_unsuited(model: Network, precision: str) -> str:
 def _start(model: Network, batch: Batch, precision: str, say: Callable[[str], None]) -> Trial | None:
     say("trying CUDA graphs and torch.compile in the background (--gradient.compile off skips that)")
     try:
-        return Trial(Request(model.shape, precision, batch.seq_len, str(model.device), torch.get_num_threads()))
+        return Trial(Request(model.shape, precision, batch.usual_len, str(model.device), torch.get_num_threads()))
     except OSError as error:
         say(f"the fast step is not used: {type(error).__name__}: {first_line(error)}")
         return None

@@ -286,7 +286,7 @@ class Exact:
     ) -> tuple[Float[Tensor, ""], bool]:
         """Do as `_compute`; if that fails, again with a lower loss scale, less memory or a plainer way."""
         longest = max(pieces, key=len)
-        length = longest.seq_len
+        length = max(piece.seq_len for piece in pieces)
         targets = max(1, sum(piece.n_targets for piece in pieces))
         while True:
             most, recomputing = self._fit(model, length)
@@ -297,14 +297,13 @@ class Exact:
             way = None if recomputing else self.fast_way
             if way and not way.is_open(model, longest, precision, self._say_once, tokens_left):
                 way = None
+            if way:
+                passes = partial(_fast_passes, way, model, pieces, grads, precision, size, tokens=most * length)
+            else:
+                passes = partial(_plain_passes, model, pieces, grads, precision, size, recomputing=recomputing)
             try:
-                if way:
-                    passes = [
-                        [_Pass(add, size) for add in way.passes(model, each, grads, precision, most)] for each in pieces
-                    ]
-                else:
-                    passes = _plain_passes(model, pieces, grads, precision, size, recomputing=recomputing)
-                loss = _accumulate(model, passes, grads, targets, size, scale, check, note)
+                # no name may keep the passes, since a failure must free their graphs
+                loss = _accumulate(model, passes(), grads, targets, size, scale, check, note)
             except ScaleOverflowError:
                 self._lower_scale(model.shape)
             except FAILURES as error:
@@ -369,6 +368,13 @@ def _not_empty(batch: Batch) -> Batch:
 
 def _no_note(_piece: int, _total: Tensor, _scale: float) -> None:
     """The `_Note` of a gradient without a work log."""
+
+
+def _fast_passes(
+    way: FastWay, model: Network, pieces: Sequence[Batch], grads: FlatState, precision: str, size: int, *, tokens: int
+) -> list[list[_Pass]]:
+    """Return the passes of each piece. Each counts as `size` windows, and a plain one would have so many `tokens`."""
+    return [[_Pass(add, size) for add in way.passes(model, piece, grads, precision, tokens)] for piece in pieces]
 
 
 def _plain_passes(

@@ -140,12 +140,16 @@ def options_of(shape: ModelShape) -> Options:
 
 
 def with_each_kind_of_layer(shape: ModelShape) -> ModelShape:
-    """Return a model like `shape` with at least two layers, and otherwise one of each kind. Raises UsageError."""
+    """Return a model like `shape` with one layer of each kind, but at least two. Raises UsageError.
+
+    It has no special tokens, so that its vocabulary can be cut too.
+    """
     options = options_of(shape)
     kinds = sorted(set(islice(zip(cycle(options.layer_types), cycle(options.no_rope_layers)), shape.n_layer)))
-    types, rotations = ("".join(each) if len(set(each)) > 1 else each[0] for each in zip(*kinds, strict=True))
-    fewer = msgspec.structs.replace(options, layer_types=types, no_rope_layers=rotations)
-    return msgspec.structs.replace(shape, n_layer=max(2, len(kinds)), options=msgspec.json.encode(fewer).decode())
+    types, rotations = map("".join, zip(*kinds, strict=True))
+    changes = {"layer_types": types, "no_rope_layers": rotations, "pad_token_id": None, "eos_token_id": ()}
+    stated = {name: changes.get(name, value) for name, value in msgspec.json.decode(shape.options or "{}").items()}
+    return msgspec.structs.replace(shape, n_layer=max(2, len(kinds)), options=msgspec.json.encode(stated).decode())
 
 
 def _contradiction(shape: ModelShape, options: Options) -> str | None:
