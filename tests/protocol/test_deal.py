@@ -119,6 +119,8 @@ def test_a_miner_takes_masks_only_if_it_says_so(ext, takes):
     offers = {"versions": (1,), "state_codecs": (), "gradient_codecs": (), "strategies": ()}
     info = Info(hotkey="m", package="p", message_bytes=1 << 20, challenge=HEX, ext=ext, **offers)
     assert info.takes_masks is takes
+    assert not info.takes_long_sequences
+    assert msgspec.structs.replace(info, ext={"long_sequences": True}).takes_long_sequences
 
 
 def test_a_late_miner_keeps_its_order_and_what_it_has_begun_after_it():
