@@ -99,11 +99,14 @@ def test_states_take_one_more_copy_of_the_weights_and_cross_to_the_host_once():
 
 @pytest.mark.slow
 @kinds("cuda")
-def test_a_streaming_miner_on_a_gpu_passes_exact_checks(gpus):
-    gpus.validator([gpus.miner("M0")], *STREAMING, rounds=4, drawing=True).ended(0)
+@pytest.mark.parametrize("fast", [False, True])
+def test_a_streaming_miner_on_a_gpu_passes_exact_checks(gpus, fast):
+    miner = gpus.miner("M0", "--gradient.compile", "auto", fast=fast)
+    gpus.validator([miner], *STREAMING, rounds=4, drawing=True).ended(0)
     openings = [each for row in gpus.rows() for each in row["evidence"].get("openings", ())]
     assert {each["outcome"] for each in openings} == {"uploaded"}
     assert all("state" in each and each["cosine"] > 0.995 for each in openings), openings
+    assert not miner.lines("no longer used")
 
 
 @pytest.mark.slow(ci=False)

@@ -46,7 +46,7 @@ from fedgpt2.validator.plan.gradient_orders import Plan
 from fedgpt2.validator.plan.round_plan import encode_plan, step_windows, stored_plan
 from fedgpt2.validator.plan.schedule import Position, evaluation_due, learning_rate
 from fedgpt2.validator.round_state import RoundState
-from fedgpt2.validator.step.checkpoint_copy import set_aside
+from fedgpt2.validator.step.checkpoint_copy import beside_the_steps, set_aside
 from fedgpt2.validator.step.evaluation import diverged
 from fedgpt2.validator.step.training import Training
 
@@ -177,6 +177,12 @@ class DirectCommit(PendingRound):
             self._copy = await now.work("checkpoint", set_aside, state, device)
         return None if self._copy else await super().save()
 
+    def _write(self, copy: Checkpoint, model: Digest) -> str:
+        ctx = self.ctx
+        copy = dataclasses.replace(copy, state={**copy.state, "model": model})
+        with beside_the_steps(ctx.training.weights.device):
+            return ctx.directory.save(self.now.number, self.now.attempt, ctx.training, copy)
+
     async def commit(self, record: RoundRecord, checkpoint: str | None) -> RoundRecord:
         """Hash the weights, commit the round, and store the receipts of the operator's miner."""
         ctx = self.ctx
@@ -187,10 +193,9 @@ class DirectCommit(PendingRound):
         plan = Plan({signer.hotkey: record.tokens // ctx.corpus.manifest.seq_len}, PlanRecord(limit="time"))
         await off_loop(ctx.directory.ledger.store_plan, record.round, encode_plan(plan))
         record = replace(record, model=await off_loop(ctx.training.versions.digest))
-        if copy := self._copy:
+        if self._copy:
+            checkpoint = await off_loop(self._write, self._copy, record.model)
             self._copy = None
-            copy = dataclasses.replace(copy, state={**copy.state, "model": record.model})
-            checkpoint = await off_loop(ctx.directory.save, record.round, self.now.attempt, ctx.training, copy)
         delivered = outbox.delivered()
         record, receipts = await off_loop(commit_round, ctx, record, None, checkpoint, delivered)
         outbox.forget(delivered)

@@ -1,7 +1,9 @@
 """Copy a checkpoint's tensors, so that a GPU can go on training while they are written. Blocking."""
 
 from collections.abc import Mapping
+from contextlib import AbstractContextManager
 from dataclasses import replace
+from functools import cache
 
 import psutil
 import torch
@@ -20,17 +22,31 @@ def set_aside(checkpoint: Checkpoint, device: torch.device) -> Checkpoint | None
     further = {name: each for name, each in checkpoint.further.items() if name != "best"}
     changing = [checkpoint.model, checkpoint.optimizer, *further.values()]
     size = sum(tensor.nbytes for tensors in changing for tensor in tensors.values())
+    place = device
     if _PART * size > free_bytes(device):
-        device = torch.device("cpu")
+        place = torch.device("cpu")
         if _PART * size > min(psutil.virtual_memory().available, physical_memory()):
             return None
 
     def copied(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        return {name: tensor.to(device, copy=True) for name, tensor in tensors.items()}
+        return {name: tensor.to(place, copy=True) for name, tensor in tensors.items()}
 
-    return replace(
+    copy = replace(
         checkpoint,
         model=copied(checkpoint.model),
         optimizer=copied(checkpoint.optimizer),
         further={**checkpoint.further, **{name: copied(each) for name, each in further.items()}},
     )
+    torch.cuda.current_stream(device).synchronize()  # another stream is going to read it
+    return copy
+
+
+def beside_the_steps(device: torch.device) -> AbstractContextManager[object]:
+    """Return the context in which a thread reads such a copy, so that no tensor waits for the launched steps."""
+    return torch.cuda.stream(_stream(device))
+
+
+@cache
+def _stream(device: torch.device) -> torch.cuda.Stream:
+    """Keep one stream, because torch has only a few, and the next one might be that of a graph's capture."""
+    return torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
