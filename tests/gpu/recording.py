@@ -2,11 +2,13 @@
 
 import contextlib
 import threading
+import weakref
 
 import torch
 from torch.utils._pytree import tree_leaves
 
 _capture = None
+_graphs = weakref.WeakKeyDictionary()  # with their streams and pools
 
 
 class _Capture:
@@ -50,6 +52,13 @@ def _replay(operations):
                     old.copy_(new)
 
 
+def _claim(graph, stream, pool):
+    """On a card, the end of either graph would free the workspace of cuBLAS that the other still uses."""
+    if any(stream is other_stream and pool is not other_pool for other_stream, other_pool in _graphs.values()):
+        raise AssertionError("graphs of two pools are captured on one stream")
+    _graphs[graph] = stream, pool
+
+
 def install(count, synchronise):
     """`count` adds to the emulator's counts, and `synchronise` waits for its device."""
 
@@ -59,8 +68,9 @@ def install(count, synchronise):
             _replay(self.operations)
 
     @contextlib.contextmanager
-    def capture(graph, _pool, _stream, capture_error_mode):
+    def capture(graph, pool, stream, _error_mode):
         global _capture
+        _claim(graph, stream, pool)
         synchronise()
         count(captures=1)
         _capture = _Capture()

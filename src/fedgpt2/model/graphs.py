@@ -5,28 +5,42 @@ place, and whoever keeps a graph must keep the tensors that it reads. A capture 
 first to run its kernels in its thread, because libraries set themselves up then.
 """
 
+import gc
+import weakref
+from collections import defaultdict
 from collections.abc import Iterator
-from contextlib import contextmanager
-from functools import cache
-from typing import Any, Protocol, runtime_checkable
+from contextlib import ExitStack, contextmanager
 
 import torch
 
+_IDLE_STREAMS: defaultdict[torch.device, list[torch.cuda.Stream]] = defaultdict(list)
 
-@runtime_checkable
-class Graph(Protocol):
+
+class Graph:
     """Recorded kernels."""
 
+    def __init__(self, pool: "GraphPool") -> None:
+        self.recording = torch.cuda.CUDAGraph()
+        self._pool = pool  # so that no other pool gets its stream
+
     def replay(self) -> None:
-        """Launch them again; the host does not wait for them."""
+        """Launch the kernels again; the host does not wait for them."""
+        self.recording.replay()
 
 
 class GraphPool:
-    """The memory for the temporary tensors of graphs that never run at the same time. It lasts as long as they do."""
+    """The memory for the temporary tensors of graphs that never run at the same time. It lasts as long as they do.
+
+    Each pool captures on a stream of its own. cuBLAS has one workspace for a stream, in the pool that first needs it,
+    and torch 2.13 frees that with any graph of the stream (https://github.com/pytorch/pytorch/issues/193402).
+    """
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
         self._handle = torch.cuda.graph_pool_handle()
+        idle = _IDLE_STREAMS[device]  # torch has only 32, and gives them out in turn
+        self._stream = idle.pop() if idle else torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
+        weakref.finalize(self, idle.append, self._stream)
 
     @contextmanager
     def capture(self) -> Iterator[Graph]:
@@ -34,16 +48,13 @@ class GraphPool:
 
         Raises RuntimeError if the context waits for the device, or if memory is short.
         """
-        graph = torch.cuda.CUDAGraph()
-        with (
-            torch.cuda.device(self._device),
-            torch.cuda.stream(torch.cuda.current_stream()),  # torch stays on the capture's stream after a failure
-            torch.cuda.graph(graph, self._handle, _stream(self._device), capture_error_mode="thread_local"),
-        ):
+        graph = Graph(self)
+        with ExitStack() as stack:
+            if gc.isenabled():  # freeing another graph would spoil the capture
+                gc.disable()
+                stack.callback(gc.enable)
+            stack.enter_context(torch.cuda.device(self._device))
+            # after a failure, torch would stay on the capture's stream
+            stack.enter_context(torch.cuda.stream(torch.cuda.current_stream()))
+            stack.enter_context(torch.cuda.graph(graph.recording, self._handle, self._stream, "thread_local"))
             yield graph
-
-
-@cache
-def _stream(device: torch.device) -> Any:  # noqa: ANN401  (only a build for CUDA has the class)
-    """Return the stream for all captures on a device; cuBLAS keeps a workspace for each one that it has seen."""
-    return torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
