@@ -1,5 +1,6 @@
 """The fast step on an emulated GPU: what it gives, what the host waits for, and which faults its trial finds."""
 
+import logging
 import threading
 
 import numpy as np
@@ -17,6 +18,7 @@ from fedgpt2.training.gradient.fast_passes import FastPasses
 from fedgpt2.training.gradient.fast_way import FastWay
 from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.training.gradient.trial import Request
+from fedgpt2.training.optim import queue
 from fedgpt2.training.optim.flat import FlatOptimizer
 from fedgpt2.training.trial_process import judge
 from fedgpt2.types import Adapters, ModelShape
@@ -128,6 +130,21 @@ def test_a_stop_reports_the_steps_that_were_launched():
     plain = list(Training(fast=False).steps(batch_of(2, seed) for seed in range(4)))
     assert [step.loss for step in taken] == pytest.approx([step.loss for step in plain], rel=1e-3)
     assert [step.norm for step in taken] == pytest.approx([step.norm for step in plain], rel=2e-2)
+
+
+@pytest.mark.slow
+@isolated
+def test_an_optimizer_whose_graph_does_not_fit_takes_the_same_steps():
+    second_device.install()
+    batches = [batch_of(2, seed) for seed in range(4)]
+    wanted = list(Training().steps(batches))
+
+    def full(_device):
+        raise torch.OutOfMemoryError("CUDA out of memory")
+
+    queue.GraphPool = full
+    logging.disable()
+    assert list(Training().steps(batches)) == wanted
 
 
 @pytest.mark.slow

@@ -7,13 +7,14 @@ first to run its kernels in its thread, because libraries set themselves up then
 
 import gc
 import weakref
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
 import torch
 
 _IDLE_STREAMS: defaultdict[torch.device, list[torch.cuda.Stream]] = defaultdict(list)
+_POOL_BYTES: Counter[torch.device] = Counter()
 
 
 class Graph:
@@ -57,4 +58,13 @@ class GraphPool:
             # after a failure, torch would stay on the capture's stream
             stack.enter_context(torch.cuda.stream(torch.cuda.current_stream()))
             stack.enter_context(torch.cuda.graph(graph.recording, self._handle, self._stream, "thread_local"))
+            before = torch.cuda.memory_reserved(self._device)
             yield graph
+        taken = {self._device: max(0, torch.cuda.memory_reserved(self._device) - before)}
+        _POOL_BYTES.update(taken)
+        weakref.finalize(self, _POOL_BYTES.subtract, taken)
+
+
+def pool_bytes(device: torch.device) -> int:
+    """Return the bytes that graphs keep on a device. To torch they are free, although nothing else can use them."""
+    return _POOL_BYTES[device]

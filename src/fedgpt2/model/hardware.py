@@ -28,6 +28,7 @@ import torch.distributed as dist
 
 from fedgpt2.errors import DeviceError, UsageError
 from fedgpt2.event_loop import renew_threads
+from fedgpt2.model.graphs import pool_bytes
 from fedgpt2.system.storage.mps import one_at_a_time, serialise
 
 INTERPRETER_BYTES = 700_000_000  # of Python with torch
@@ -231,8 +232,10 @@ def usable_memory(device: torch.device) -> int:
 
 
 def held_memory(device: torch.device) -> int:
-    """Return the bytes of this process's tensors on a GPU."""
-    return int(torch.mps.current_allocated_memory() if device.type == "mps" else torch.cuda.memory_allocated(device))
+    """Return the bytes of this process's tensors on a GPU, and of its CUDA graphs."""
+    if device.type == "mps":
+        return int(torch.mps.current_allocated_memory())
+    return int(torch.cuda.memory_allocated(device)) + pool_bytes(device)
 
 
 def total_memory(device: torch.device) -> int:

@@ -42,6 +42,7 @@ _RATES = (0.5, 1.0, 2.0, 0.25, 3.0)  # the last three steps are replayed
 _MEMORY_SHARE = 0.5  # of what is free on a GPU; the run may still need more
 # Of each tensor's change; a fifth of it for a norm, and a fiftieth for a loss. An old batch or rate changes far more.
 _TOLERANCE = {"bf16": 0.2, "fp16": 0.2, "fp32": 2e-3}
+_RESOLUTION = 1e-5  # of the weights; in a smaller change, their own rounding is a large part
 _MUON_TOLERANCE = 2.0  # times as much, since Muon enlarges the weak directions, and the rounding errors in them
 # With this epsilon, Adam's step is in proportion to the gradient. Otherwise rounding would decide some of its signs.
 _OPTIMIZERS = {
@@ -155,8 +156,9 @@ def _steps_fault(
         return "it gives another loss"
     if not np.allclose(found.norms, wanted.norms, rtol=tolerance / 5, atol=0):
         return "it gives another gradient"
+    floor = FlatState(model.weights.schema, _RESOLUTION * model.weights.flat)
     tolerance *= _MUON_TOLERANCE if case[0] == "muon" else 1.0
-    return "" if difference(found.change, wanted.change) <= tolerance else "it gives other weights"
+    return "" if difference(found.change, wanted.change, floor) <= tolerance else "it gives other weights"
 
 
 def _softmax_fault(request: Request, stage: Stage, device: torch.device) -> str:

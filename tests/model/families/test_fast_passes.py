@@ -14,9 +14,12 @@ from fedgpt2.api.models import open_any
 from fedgpt2.batch import Batch
 from fedgpt2.model.compiling import compiled_kernels
 from fedgpt2.model.lora.adapters import factor_names
+from fedgpt2.model.lora.frozen import Quantised
+from fedgpt2.model.lora.layers import AdaptedLinear
 from fedgpt2.model.network import build_network
 from fedgpt2.training.gradient.fast_way import FastWay
 from fedgpt2.training.gradient.strategy import Exact
+from fedgpt2.types import Adapters
 from tests.model.adapters.bases import adapted, save_base, trained_weights
 from tests.model.adapters.conftest import _own_index  # noqa: F401  (a fixture)
 from tests.model.families.models import CONTEXT, MODELS
@@ -99,6 +102,27 @@ def test_each_kind_of_layer_is_traced_whole_and_once_for_all_shapes(name, lora, 
     torch.compiler.reset()
     check(*networks(tmp_path, name, lora=lora), "compiled")
     assert len(graphs) == 1 + (2 if name == "gemma3" else 1)  # the softmax, and the kinds of layers
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:The .grad attribute", "ignore:.*should not be instantiated")
+@pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is deprecated")
+@pytest.mark.parametrize("bits", [4, 16])
+def test_a_compiled_adapter_keeps_no_converted_matrix_for_the_backward_pass(bits, monkeypatch):
+    monkeypatch.setattr(jaxtyping.config, "jaxtyping_disable", True)
+    matrix = torch.randn(96, 64, generator=torch.Generator().manual_seed(0))
+    layer = AdaptedLinear(64, 96, Adapters(base="0" * 64, rank=4)).to_empty(device="cpu").bfloat16()
+    layer.matrix = Quantised.of(matrix, matrix.device) if bits == 4 else matrix.half()
+    for factor in (layer.lora_A, layer.lora_B):
+        torch.nn.init.ones_(factor["default"].weight)
+    x = torch.ones(5, 64, dtype=torch.bfloat16, requires_grad=True)
+    compiled = torch.compile(layer, fullgraph=True, backend="aot_eager_decomp_partition")
+    saved = []
+    with torch.autograd.graph.saved_tensors_hooks(lambda each: saved.append(each) or each, lambda each: each):
+        y = compiled(x)
+    assert saved
+    assert not [each for each in saved if each.numel() == matrix.numel() and each.dtype == torch.bfloat16]
+    torch.testing.assert_close(*(torch.autograd.grad(each.sum(), x) for each in (y, layer(x))))
 
 
 @pytest.mark.slow

@@ -161,10 +161,10 @@ def random_base(shape: ModelShape, device: torch.device) -> Iterator[None]:
     # One block is repeated, because drawing billions of values would take minutes.
     block = 0.02 * torch.randn(1 << 20, generator=torch.Generator().manual_seed(0))
 
-    def fill(_name: str, out: Tensor) -> Tensor:
+    def fill(name: str, out: Tensor) -> Tensor:
         for part in torch.split(out.view(-1), len(block)):
             part.copy_(block[: len(part)])
-        return out
+        return out.add_(1.0) if out.ndim == 1 and name.endswith(".weight") else out  # a norm's gains
 
     key = _key(shape, device)
     nameless = structs.replace(shape, lora=structs.replace(adapters_of(shape), base=""))  # so that nothing is cached

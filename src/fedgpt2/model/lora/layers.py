@@ -7,14 +7,14 @@ Letters in shapes: n tokens, i inputs, o outputs, r rank, c width.
 """
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.nn.functional as F
 from jaxtyping import Float, Int
 from torch import Tensor, nn
 
-from fedgpt2.model.lora.frozen import Matrix
+from fedgpt2.model.lora.frozen import Matrix, Quantised
 from fedgpt2.types import Adapters
 
 
@@ -102,7 +102,7 @@ class _AdaptedIn16Bits(torch.autograd.Function):
         ctx.save_for_backward(x, inner, first, second)
         ctx.matrix = matrix
         ctx.scale = scale
-        y = F.linear(x, matrix.to(x.dtype), None if bias is None else bias.to(x.dtype))
+        y = F.linear(x, _in_type_of(x, matrix), None if bias is None else bias.to(x.dtype))
         return _add_product(y, inner, second.T, scale)
 
     @staticmethod
@@ -111,7 +111,7 @@ class _AdaptedIn16Bits(torch.autograd.Function):
         d_inner = d_y @ second
         d_x = None
         if ctx.needs_input_grad[0]:
-            d_x = _add_product(d_y @ ctx.matrix.to(d_y.dtype), d_inner, first, ctx.scale)
+            d_x = _add_product(d_y @ _in_type_of(d_y, ctx.matrix), d_inner, first, ctx.scale)
         # with beta = 0, the first argument only gives the shape
         d_first = torch.addmm(first, d_inner.T, x, beta=0, alpha=ctx.scale)
         d_second = torch.addmm(second, d_y.T, inner, beta=0, alpha=ctx.scale)
@@ -121,6 +121,31 @@ class _AdaptedIn16Bits(torch.autograd.Function):
 def _add_product(total: Tensor, left: Tensor, right: Tensor, scale: float) -> Tensor:
     """Return total + scale left right. The compiler would copy `total` for addmm, but fuses a sum with its reader."""
     return total + scale * (left @ right) if torch.compiler.is_compiling() else total.addmm_(left, right, alpha=scale)
+
+
+def _in_type_of(x: Tensor, matrix: Matrix) -> Tensor:
+    """Return the matrix for a product with `x`.
+
+    To the compiler, the conversion depends on `x`. It would otherwise convert once for both passes, and keep all
+    converted matrices of the base in between.
+    """
+    if torch.compiler.is_compiling():
+        if isinstance(matrix, Quantised):
+            return cast("Tensor", _converted(x, matrix.packed, matrix.scales, *matrix.shape))
+        if isinstance(matrix, Tensor) and matrix.dtype != x.dtype:
+            return cast("Tensor", _converted(x, matrix, None, *matrix.shape))
+    return matrix.to(x.dtype)
+
+
+@torch.library.custom_op("fedgpt2::converted", mutates_args=())
+def _converted(x: Tensor, values: Tensor, scales: Tensor | None, outputs: int, inputs: int) -> Tensor:
+    matrix = values if scales is None else Quantised(values, scales, torch.Size((outputs, inputs)))
+    return matrix.to(x.dtype)
+
+
+@_converted.register_fake
+def _converted_shape(x: Tensor, _values: Tensor, _scales: Tensor | None, outputs: int, inputs: int) -> Tensor:
+    return x.new_empty(outputs, inputs)
 
 
 class _FrozenProduct(torch.autograd.Function):

@@ -73,11 +73,15 @@ class Trial:
         return None if code is None else Verdict(stage, f"its trial ended with code {code} ({lines[-1][:200]})")
 
 
-def difference(found: FlatState, wanted: FlatState) -> float:
+def difference(found: FlatState, wanted: FlatState, floor: FlatState | None = None) -> float:
     """Return the largest ‖found - wanted‖ / ‖wanted‖ of any tensor; NaN if a value is NaN.
 
     Over all tensors together, the large gradient of the embedding would hide an error in a transformer block.
+    The norm of a tensor in `floor` is added to that in `wanted`.
     """
     norm, tiny = torch.linalg.vector_norm, torch.finfo(torch.float32).tiny
-    ratios = [norm(found.views[name] - view) / norm(view).clamp(min=tiny) for name, view in wanted.views.items()]
+    ratios = []
+    for name, view in wanted.views.items():
+        size = norm(view) + (norm(floor.views[name]) if floor else 0.0)
+        ratios.append(norm(found.views[name] - view) / size.clamp(min=tiny))
     return float(torch.stack(ratios).max())

@@ -1,5 +1,6 @@
 """Launch an optimizer's steps on a GPU without waiting for it. Norm and loss stay there until they are fetched."""
 
+import logging
 import weakref
 from collections.abc import Callable
 
@@ -7,9 +8,11 @@ import torch
 from torch import Tensor
 
 from fedgpt2.model.graphs import Graph, GraphPool
+from fedgpt2.model.hardware import first_line
 from fedgpt2.model.state import FlatState
 from fedgpt2.training.optim.optimizers import Step
 
+_LOGGER = logging.getLogger(__name__)
 # The kernels of a larger model take far longer than launching them, and a graph would keep Muon's temporary tensors.
 _MOST_REPLAYED = 1 << 28  # weights
 
@@ -25,6 +28,7 @@ class StepQueue:
         self._before, self._lr, self._is_skipped, self._norm = (torch.zeros((), device=device) for _ in range(4))
         self._graph: Graph | None = None
         self._gradient: Callable[[], FlatState | None] = lambda: None  # that of the last step
+        self._may_capture = True
         self._results: list[Tensor] = []
 
     def add(self, gradient: FlatState, before: int, lr: float, loss: Tensor, update: Update) -> None:
@@ -38,11 +42,19 @@ class StepQueue:
             self._graph = None
             self._gradient = weakref.ref(gradient)
             self._step(gradient, update)
-            if is_repeated and len(gradient.flat) <= _MOST_REPLAYED:
-                with GraphPool(gradient.device).capture() as graph:
-                    self._step(gradient, update)
-                self._graph = graph
+            if is_repeated and self._may_capture and len(gradient.flat) <= _MOST_REPLAYED:
+                self._capture(gradient, update)
         self._results.append(torch.stack([loss.float(), self._norm]))
+
+    def _capture(self, gradient: FlatState, update: Update) -> None:
+        try:
+            with GraphPool(gradient.device).capture() as graph:
+                self._step(gradient, update)
+        except RuntimeError as error:  # as for lack of memory; without a graph, the same kernels take a little longer
+            _LOGGER.warning("the optimizer is not replayed as a CUDA graph: %s", first_line(error))
+            self._may_capture = False
+        else:
+            self._graph = graph
 
     def _step(self, gradient: FlatState, update: Update) -> None:
         norm = torch.linalg.vector_norm(gradient.flat, out=self._norm)
