@@ -105,6 +105,14 @@ class AdamW:
             if updated is not part.weights:
                 part.weights.copy_(updated)
 
+    def update_by_direction(self, parts: Sequence[Part], role: Role, step: Step) -> None:
+        """Like `update_in_place`, for numbers on the host. It rounds as a prepared step does, in a few more passes."""
+        for gradient, state, weights in parts:
+            direction = _zeros(weights)
+            moments = [*state["momentum"]], [*state["square"]]
+            self._fused([*direction], [*gradient], *moments, Step(step.before, -1.0), weight_decay=0.0)
+            weights.add_(decayed(direction, weights, role, self._settings), alpha=-float(step.lr))
+
     def _fused(
         self,
         weights: list[Tensor],
@@ -212,7 +220,8 @@ class Muon:
     def update_in_place(self, parts: Sequence[Part], role: Role, step: Step) -> None:
         """Change the weights and the state of a group without copying either. A skipped step clears the gradient."""
         if role != "matrix":
-            self._adamw.update_in_place(parts, role, step)
+            update = self._adamw.update_in_place if isinstance(step.lr, Tensor) else self._adamw.update_by_direction
+            update(parts, role, step)
             return
         share: float | Tensor = 1.0 - self._settings.momentum
         lr = step.lr
