@@ -40,8 +40,7 @@ def read_documents(file: Path, tokeniser: Any, sequence: int, most: int | None =
 
     whole = encode([row["messages"] for row in rows])
     prompts = encode([row["messages"][:-1] for row in rows], add_generation_prompt=True)
-    # the line break after an answer's end token is no part of it
-    return [Document(np.array(tokens[:-1]), len(prompt)) for tokens, prompt in zip(whole, prompts, strict=True)]
+    return [Document(np.array(tokens), len(prompt)) for tokens, prompt in zip(whole, prompts, strict=True)]
 
 
 def sequences_of(tokens: NDArray[np.integer[Any]], length: int) -> list[Document]:

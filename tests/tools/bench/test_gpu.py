@@ -182,7 +182,7 @@ def test_a_row_of_conversations_from_end_to_end(tmp_path: Path) -> None:
     assert unsloth["error"].endswith("RuntimeError: no kernel image")
     assert 0.7 < ours["real_share"] < 1
     assert plain["tokens"] == pytest.approx(ours["tokens"], rel=0.05)
-    assert plain["loss_before"] == pytest.approx(ours["loss_before"], abs=2e-3)
+    assert plain["loss_before"] == pytest.approx(ours["loss_before"], abs=1e-3)
     assert {speed["layout"] for speed in plain["speeds"]} == {PADDED, FLAT}
     for each in (ours, plain):
         assert each["loss_after"] < each["loss_before"]
