@@ -200,6 +200,8 @@ def measure_speed(
         # the first call is slower: it allocates, and may compile or halve the micro-batch; a CPU does only the first
         compiles = device.type != "cpu" or gradient.compile == "on"
         strategy(model, Batch(windows if compiles else windows[:size]), out=out, stop=threading.Event())
+        if device.type == "cuda":  # the second call captures the graphs
+            strategy(model, Batch(windows), out=out, stop=threading.Event())
         start = time.perf_counter()
         result = strategy(model, Batch(windows), out=out, stop=threading.Event())
     return result.tokens / (time.perf_counter() - start), each
