@@ -61,7 +61,8 @@ def test_a_validator_without_memory_says_one_line(gpus):
 def test_a_miner_without_a_compiler_says_so_and_computes(gpus):
     miner = gpus.miner("M1", "--gradient.micro_batch", 2, "--gradient.compile", "auto" if gpus.kind == "cuda" else "on")
     gpus.train([miner], rounds=2)
-    assert len(miner.lines("the fast step is not used: RuntimeError: Cannot find a working triton")) == 1
+    (line,) = miner.lines("the fast step is not used")
+    assert ("Cannot find a working triton" if gpus.kind == "cuda" else "needs CUDA") in line
 
 
 @pytest.mark.slow(ci=False)
