@@ -71,7 +71,7 @@ def read_rows(config: DataSource) -> list[Row]:
             for batch in format_of(file).read(file):
                 documents = ["".join(batch.parts)] if isinstance(batch, LongDocument) else batch
                 for content in (each for document in documents for each in _contents(document)):
-                    key = _hash(msgspec.structs.replace(content, place="") if isinstance(content, Chat) else content)
+                    key = _hash(content)
                     is_held_out = _is_held_out(content) if is_split_here else split is not Split.TRAIN
                     if is_held_out or key not in rows:
                         rows[key] = Row(key, content, is_held_out)
@@ -118,7 +118,10 @@ def _is_held_out(content: Document) -> bool:
 
 
 def _hash(content: Document) -> bytes:
-    return blake3.blake3(json.dumps(msgspec.to_builtins(content), sort_keys=True).encode()).digest(16)
+    value: object = content
+    if isinstance(content, Chat):
+        value = {"messages": content.messages, "tools": content.tools, "variables": content.variables, "place": ""}
+    return blake3.blake3(json.dumps(msgspec.to_builtins(value), sort_keys=True).encode()).digest(16)
 
 
 def tokenised(contents: Sequence[Document], run: Manifest, tokenizer: Tokenizer) -> list[Example | None]:

@@ -17,6 +17,8 @@ from itertools import chain
 from pathlib import PurePosixPath
 from typing import IO, Any, TypeVar
 
+from msgspec.structs import replace
+
 from fedgpt2.config import DataSource
 from fedgpt2.data.page_source import SourceFile
 from fedgpt2.data.reading import Rules
@@ -47,6 +49,12 @@ class Numbered(list[_Record]):
     def __init__(self, records: Iterable[_Record], lines: Sequence[int]) -> None:
         super().__init__(records)
         self.lines = lines
+
+
+class RecordText(str):
+    """The text of a record at a protected site. Like a `Chat`, it knows the whole record."""
+
+    records: Sequence[Mapping[str, object]] = ()
 
 
 Document = str | Chat  # "" for a record without text
@@ -86,6 +94,16 @@ class OpenFile:
                 and (name in unread or len(unread) < _MOST_COLUMNS)
             ):
                 unread[name] += 1
+
+    def with_records(self, document: Document, *records: Mapping[str, object]) -> Document:
+        """Return a document that knows the `records` from which it was read, if the rules need that."""
+        if not self.rules.rows_apart:
+            return document
+        if isinstance(document, Chat):
+            return replace(document, records=records)
+        text = RecordText(document)
+        text.records = records
+        return text
 
     @cached_property
     def encoding(self) -> str:

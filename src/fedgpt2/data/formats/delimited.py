@@ -230,7 +230,10 @@ def read(delimiters: str, file: OpenFile) -> Iterator[Sequence[Document]]:
     column = names.index(choose_column(file, columns))
     for batch in _counted(file, batches, names, [names[column]]):
         file.changes[_GUESSED] += len(batch) * (file.suffix not in _SUFFIXES and not file.config.format)
-        yield [row[column] for row in batch]
+        if file.rules.rows_apart:
+            yield [file.with_records(row[column], dict(zip(names, row, strict=False))) for row in batch]
+        else:
+            yield [row[column] for row in batch]
 
 
 def _full_rows(

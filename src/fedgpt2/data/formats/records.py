@@ -50,7 +50,7 @@ def conversations_of(
         yield from _grouped(file, layout, _placed(batches))
         return
     for batch in _placed(batches):
-        yield [_conversation(file, layout, place, row) for place, row in batch]
+        yield [file.with_records(_conversation(file, layout, place, row), row) for place, row in batch]
 
 
 def _placed(batches: Iterable[Sequence[_Record]]) -> Iterator[Iterable[tuple[_Place, _Record]]]:
@@ -107,6 +107,9 @@ class _Reader:
         """Return the document of a record; "" if it has none. Raises UnreadableTextError."""
         if not isinstance(record, dict):
             return _bare(self._file, place, record)
+        return self._file.with_records(self._read(place, record), record)
+
+    def _read(self, place: _Place, record: Record) -> Document:
         how = self._first
         if isinstance(how, str) and (text := record.get(how)) and isinstance(text, str):  # the usual case, kept fast
             if len(record) > 1:
@@ -223,13 +226,14 @@ def _grouped(
 
     current: list[Message] = []
     counted: set[str] = set()  # its changes
+    records: list[Record] = []
     start = (0, 0)
     group: object = None
 
     def finished() -> Document:
         file.changes.update(sorted(counted))
         counted.clear()
-        return Chat(joined(current), place=_named(start))
+        return file.with_records(Chat(joined(current), place=_named(start)), *records)
 
     for batch in chain([first], rest):
         ended: list[Document] = []
@@ -240,8 +244,10 @@ def _grouped(
                 if current and (its_group != group if layout.group else not few and _begins(file, current, message)):
                     ended.append(finished())
                     current = []
+                    records = []
                 start = start if current else place
                 current.append(message)
+                records.append(record)
                 counted.update(changes)
                 group = its_group
         yield ended

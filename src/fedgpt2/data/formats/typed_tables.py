@@ -1,7 +1,7 @@
 """Tables with a schema, as pyarrow reads them from parquet and Arrow files."""
 
 import tempfile
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
@@ -58,7 +58,11 @@ def table_documents(
         check_one_reading(file, first)
     column = choose_column(file, {named[0]: []} if named else shown, binary=True)
     for batch in _counted(file, kinds, [column], batches):
-        yield [text or "" for text in batch.column(0).cast(pyarrow.large_string()).to_pylist()]
+        texts = [text or "" for text in batch.column(0).cast(pyarrow.large_string()).to_pylist()]
+        if file.rules.rows_apart:
+            yield [*map(file.with_records, texts, _with_doubles(batch).to_pylist())]
+        else:
+            yield texts
 
 
 def first_line(error: Exception) -> str:
@@ -86,11 +90,15 @@ def _is_nested(kind: str) -> bool:
 
 
 def _counted(
-    file: OpenFile, names: Iterable[str], read: Sequence[str], batches: Callable[[Sequence[str]], Iterable[Any]]
+    file: OpenFile, kinds: Mapping[str, str], read: Sequence[str], batches: Callable[[Sequence[str]], Iterable[Any]]
 ) -> Iterator[Any]:
-    """Yield the batches of the columns `read`, and count the rows of the others as left out."""
-    others = [name for name in names if name not in read]
-    for batch in small_parts(file, batches(read)):
+    """Yield the batches of the columns `read`, and count the rows of the others as left out.
+
+    For a protected site, the others follow, but for those with pictures and other files.
+    """
+    others = [name for name in kinds if name not in read]
+    further = [name for name in others if file.rules.rows_apart and "binary" not in kinds[name]]
+    for batch in small_parts(file, batches([*read, *further])):
         file.unread.update(dict.fromkeys(others, batch.num_rows))
         yield batch
 

@@ -61,6 +61,7 @@ class Chat(msgspec.Struct, frozen=True):
     tools: Sequence[dict[str, Any]] = ()  # the JSON schemas of the functions that the assistant may call
     variables: dict[str, Any] = {}  # `chat_template_kwargs`, such as {"enable_thinking": False}
     place: str = ""  # in its file, such as "line 7"
+    records: Sequence[Mapping[str, Any]] = ()  # from which it was read, with all columns; only at a protected site
 
 
 class ChatTemplate(msgspec.Struct, frozen=True):
