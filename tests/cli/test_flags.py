@@ -275,7 +275,19 @@ def test_help_needs_no_valid_command_line(monkeypatch: pytest.MonkeyPatch) -> No
 
 def test_a_miner_has_no_settings_of_a_validator() -> None:
     keys = {flag.key for flag in flags_of(MinerConfig())}
-    reading = ("source", "revision", "format", "encoding", "roles", "column", "held_out", "cache", "cache_gb", "own")
+    reading = (
+        "source",
+        "revision",
+        "format",
+        "encoding",
+        "sheet",
+        "roles",
+        "column",
+        "held_out",
+        "cache",
+        "cache_gb",
+        "own",
+    )
     assert {key for key in keys if key.startswith("data.")} == {f"data.{name}" for name in reading}
     assert {key for key in keys if key.startswith("run.")} == {"run.dir", "run.threads"}
     assert "limits.gradient_norm" not in keys

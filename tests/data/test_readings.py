@@ -118,27 +118,3 @@ def test_a_long_row_among_short_ones_stays_whole(tmp_path):
     rows = [{"question": ticket(n), "answer": "word " * (2 if n else 900)} for n in range(100)]
     corpus = open_corpus(Data(**vars(source(saved(tmp_path / "a.jsonl", rows)))), 1024, 1)
     assert not corpus.source.header.account.packing.cut
-
-
-def test_unlike_sheets_and_a_damaged_workbook_are_refused(tmp_path):
-    file = saved(tmp_path / "a.xlsx", [{"question": ticket(n), "answer": "Here."} for n in range(3)])
-    book = openpyxl.load_workbook(file)
-    book["empty"].append(["Some notes"])
-    book.save(file)
-    with pytest.raises(UnreadableTextError, match="sheets"):
-        dialogues(file)
-    book["empty"].sheet_state = "hidden"
-    book.save(file)
-    assert len(dialogues(file)) == 3
-    file.write_bytes(file.read_bytes()[:500])
-    with pytest.raises(UnreadableTextError, match="damaged"):
-        dialogues(file)
-
-
-def test_a_merged_cell_is_the_answer_of_each_of_its_rows(tmp_path):
-    file = saved(tmp_path / "a.xlsx", [{"question": ticket(n), "answer": "Here."} for n in range(3)])
-    book = openpyxl.load_workbook(file)
-    book.active.merge_cells("A1:B1")
-    book.active.merge_cells("B4:B6")
-    book.save(file)
-    assert dialogues(file) == [[("user", ticket(n)), ("assistant", "Here.")] for n in range(3)]

@@ -305,7 +305,8 @@ def answers_advice(run: Path) -> str | None:
     if not origin.trained_on_all:
         return f"count the right answers to the held-out questions with: {shell_command('fedgpt2 evaluate', flags)}"
     reading = {
-        f"--data.{name}": getattr(origin.data, name) or None for name in ("source", "format", "encoding", "roles")
+        f"--data.{name}": getattr(origin.data, name) or None
+        for name in ("source", "format", "encoding", "sheet", "roles")
     }
     command = shell_command("fedgpt2 evaluate", flags | reading)
     return f"count the right answers to these questions, or better to others, with: {command}"

@@ -153,6 +153,7 @@ class SampleSettings:
         "", "format of the --prompts, such as text, csv or jsonl; empty: detect it", flag="data.format"
     )
     encoding: str = setting("", "encoding of the --prompts, if they are not UTF-8", flag="data.encoding")
+    sheet: str = setting("", "sheets of a workbook with the --prompts; empty: its visible tables", flag="data.sheet")
 
 
 @dataclass(frozen=True)

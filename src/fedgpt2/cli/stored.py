@@ -136,7 +136,9 @@ def run_sample(settings: SampleSettings) -> int:
     if settings.out and not settings.prompts:
         warn("no effect without --prompts: --out")
     out = table_path(settings.out, _SAMPLED) if settings.out and settings.prompts else None
-    reading = DataSource(column=settings.column, format=settings.format, encoding=settings.encoding)
+    reading = DataSource(
+        column=settings.column, format=settings.format, encoding=settings.encoding, sheet=settings.sheet
+    )
     prompts = prompts_in(settings.prompts, reading) if settings.prompts else []
 
     device = resolve(settings.device)

@@ -33,11 +33,12 @@ class DataSource(Settings):
         "", "file format: text, jsonl, json, csv, tsv, xlsx, parquet, arrow or tokens; empty: detect it"
     )
     encoding: str = setting("", "encoding of files that are not UTF-8 and have no byte order mark, such as cp1252")
+    sheet: str = setting("", "sheets of a workbook to read, such as Data or May,June; empty: its visible tables")
     roles: str = setting("", "what unknown roles in conversations mean, such as support=assistant,client=user")
     held_out: str = setting(
         "",
         "validation files; empty: detect them by name; none: split the data; off: train on all",
-        note="A file, folder or glob, inside `--data.source` or elsewhere. See data.md.",
+        note="A sheet, or a file, folder or glob, inside `--data.source` or elsewhere. See data.md.",
     )
 
     def __post_init__(self) -> None:

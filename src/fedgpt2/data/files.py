@@ -98,7 +98,8 @@ class Files:
         if self.too_large and (groups := self._usual_row_groups(only_training=True)):
             self._tell_of_row_groups(groups)
             return groups if self.listing.remote and groups.looks_even() else groups.whole()
-        groups = None if self._held_out or self.config.held_out == OFF else self._usual_row_groups()
+        has_own_split = self._are_parquet and (self._held_out or self.config.held_out == OFF)
+        groups = None if has_own_split else self._usual_row_groups()
         suited = groups if groups and groups.suits_its_files() else None
         if suited and self.store.get(_CHECKED, self._key) is not None:
             return suited
@@ -148,12 +149,13 @@ class Files:
     def _key(self) -> str:
         config, rules = self.config, self.rules
         facts = [_VERSION, [(file.path, file.size, file.version) for file in self.listing.files]]
-        facts += [config.column, config.format, config.encoding, config.roles, config.held_out]
+        facts += [config.column, config.format, config.encoding, config.roles, config.held_out, config.sheet]
         facts += [rules.cuts, rules.template and [rules.template.digest(), rules.split]]
         return blake3.blake3(json.dumps(facts).encode()).hexdigest()[:32]
 
     @cached_property
     def _held_out(self) -> set[str]:
+        """The paths of the files that are held out. Only for parquet files, which have no sheets."""
         splits = splits_in(self.listing, self.config)
         return {file.path for file, split in zip(self.listing.files, splits, strict=True) if split is not Split.TRAIN}
 

@@ -17,6 +17,8 @@ from urllib.parse import unquote
 from fedgpt2.config import DataSource, path_of
 from fedgpt2.config.data import NO_FILES, OFF
 from fedgpt2.data.formats.base import without_compression
+from fedgpt2.data.formats.sheets.cells import ChosenSheet
+from fedgpt2.data.formats.workbook import names_sheet
 from fedgpt2.data.page_source import Shards, fixed_folder, local_shards, read_range
 from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError, UsageError
@@ -50,6 +52,7 @@ class ListedFile:
     size: int  # bytes
     version: str  # changes whenever the content does
     read: Callable[[int, int], bytes]  # start, stop -> bytes [start, stop); raises CorpusError
+    sheet: ChosenSheet | None = None  # if the entry stands for one sheet of a workbook; see `with_sheets`
 
 
 @dataclass(frozen=True)
@@ -313,6 +316,28 @@ def splits_by_words(paths: Sequence[str]) -> list[Split]:
     named_train = any(_TRAIN.intersection(_words(path)) for path in paths)
     splits = [_any_word(path) if named_train else _last_word(path) for path in paths]
     return splits if Split.TRAIN in splits else [Split.TRAIN] * len(paths)
+
+
+def splits_with_sheets(files: Sequence[ListedFile], rule: Callable[[Sequence[str]], list[Split]]) -> list[Split]:
+    """Return the splits of files and sheets. The `rule` may hold a sheet out by its name, or by its file's."""
+    of_files = rule([file.path for file in files])
+    of_sheets = rule([f"{file.sheet.name if file.sheet else 'data'}.xlsx" for file in files])
+    splits = [min(pair) for pair in zip(of_files, of_sheets, strict=True)]
+    return splits if Split.TRAIN in splits else of_files
+
+
+def named_splits(files: Sequence[ListedFile], held_out: str) -> list[Split]:
+    """Return the splits of files and sheets by a value of `--data.held_out`. Raises UsageError if it is wrong."""
+    paths = [file.path for file in files]
+    named = [bool(file.sheet and names_sheet(held_out, file.path, file.sheet.name)) for file in files]
+    if held_out in (NO_FILES, OFF) or not any(named):
+        sheets = ", ".join(dict.fromkeys(file.sheet.name for file in files if file.sheet))
+        if sheets and held_out not in (NO_FILES, OFF) and not any(matches(path, held_out) for path in paths):
+            raise UsageError(f"--data.held_out {held_out}: names no file, and none of the sheets {sheets[:300]}")
+        return splits_of(paths, held_out)
+    if all(named):
+        raise UsageError(f"--data.held_out {held_out}: names all of the sheets; {OFF} trains on everything")
+    return [Split.VALIDATION if is_named else Split.TRAIN for is_named in named]
 
 
 def subsets_of(paths: Sequence[str]) -> list[str]:

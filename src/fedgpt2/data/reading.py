@@ -112,6 +112,7 @@ class Account(Struct, frozen=True, kw_only=True):
     held_out: int = 0
     left_out: Mapping[str, int] = {}  # by reason
     readings: Mapping[str, int] = {}  # how files were read, such as "CSV under gzip, column text" -> their number
+    sheets: Sequence[str] = ()  # of workbooks, that are read
     held_out_files: Sequence[str] = ()
     left_out_files: Sequence[str] = ()  # each with the reason
     note: str = ""
@@ -140,6 +141,7 @@ class Account(Struct, frozen=True, kw_only=True):
         counts += f", {left_out:,} left out: {reasons}" if left_out else ""
         lines = {
             "format": "; ".join(f"{how} ({n:,} file{'s' * (n != 1)})" for how, n in self.readings.items()),
+            "sheets": _some(self.sheets, "; --data.sheet names others", "sheets"),
             "held out": _some(self.held_out_files, "; --data.held_out names others, or none"),
             "left out": _some(self.left_out_files),
             "unread": self._unread(),
@@ -158,6 +160,6 @@ class Account(Struct, frozen=True, kw_only=True):
         return listed and f"{listed}{more}; --data.column names the text, or QUESTION,ANSWER"
 
 
-def _some(files: Sequence[str], advice: str = "") -> str:
+def _some(files: Sequence[str], advice: str = "", kind: str = "files") -> str:
     more = len(files) - _NAMED_FILES
-    return ", ".join(files[:_NAMED_FILES]) + f" and {more:,} more files" * (more > 0) + advice * bool(files)
+    return ", ".join(files[:_NAMED_FILES]) + f" and {more:,} more {kind}" * (more > 0) + advice * bool(files)

@@ -25,7 +25,7 @@ from fedgpt2.data.listing import Split
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.packed import Example, examples_of, shortened
 from fedgpt2.data.sides import draw_of, keys_of, text_key
-from fedgpt2.data.spool import check_files, opened_file, parts_of, splits_in
+from fedgpt2.data.spool import check_files, opened_file, parts_of, splits_in, with_sheets
 from fedgpt2.errors import ChatTemplateError, TokenizerError
 from fedgpt2.model.chat.render import Worker
 from fedgpt2.model.chat.template import Chat, ChatTemplate, Use, plain_template
@@ -63,11 +63,12 @@ def read_rows(config: DataSource) -> list[Row]:
     files = Files.of(config, lambda _share: None)
     rules = replace(files.rules, template=plain_template(), rows_apart=True)
     check_files(files.listing, files.config, rules)
-    splits = splits_in(files.listing, files.config)
+    listing, _ = with_sheets(files.listing, files.config, rules)
+    splits = splits_in(listing, files.config)
     is_split_here = config.held_out != OFF and set(splits) == {Split.TRAIN}
     rows: dict[bytes, Row] = {}
-    for listed, split in zip(files.listing.files, splits, strict=True):
-        with opened_file(files.listing, listed, files.config, rules, lambda _size: None) as file:
+    for listed, split in zip(listing.files, splits, strict=True):
+        with opened_file(listing, listed, files.config, rules, lambda _size: None) as file:
             for batch in format_of(file).read(file):
                 documents = ["".join(batch.parts)] if isinstance(batch, LongDocument) else batch
                 for content in (each for document in documents for each in _contents(document)):

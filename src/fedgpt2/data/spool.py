@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
-from functools import cached_property, partial
+from functools import cached_property, lru_cache, partial
 from pathlib import PurePosixPath
 from typing import IO, Any
 
@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 from fedgpt2.config import DataSource
 from fedgpt2.config.data import OFF
 from fedgpt2.data.conversations import Relatives, Rendered, Renderer
-from fedgpt2.data.formats import format_of
+from fedgpt2.data.formats import format_of, workbook
 from fedgpt2.data.formats.base import (
     LONGEST,
     SEPARATOR,
@@ -33,7 +33,16 @@ from fedgpt2.data.formats.base import (
     within_limits,
 )
 from fedgpt2.data.formats.plain import separated
-from fedgpt2.data.listing import ListedFile, Listing, Split, splits_by_words, splits_of
+from fedgpt2.data.formats.sheets.cells import ChosenSheet, Grid, Sheet
+from fedgpt2.data.listing import (
+    ListedFile,
+    Listing,
+    Split,
+    named_splits,
+    splits_by_words,
+    splits_of,
+    splits_with_sheets,
+)
 from fedgpt2.data.page_source import DOCUMENT_BYTES, SourceFile
 from fedgpt2.data.reading import FREE_HEADER, NO_SPLIT, REJECTED, SPLIT_BY_KIND, Rules
 from fedgpt2.data.sides import Keys, SplitRule, text_key
@@ -79,7 +88,8 @@ class Spool:
     has_own_validation: bool = False  # see `Listing.validation`
     relatives: Relatives = field(default_factory=Relatives)
     cleaned: bool = False  # whether a record had a separator or other line ends
-    readings: Counter[str] = field(default_factory=Counter)  # see `Account`
+    readings: dict[str, set[str]] = field(default_factory=dict)  # see `Account`, but with the paths of the files
+    sheets: list[str] = field(default_factory=list)
     unread: Counter[str] = field(default_factory=Counter)
     changes: Counter[str] = field(default_factory=Counter)
     titles: list[str] = field(default_factory=list)
@@ -99,6 +109,8 @@ class Spool:
 
     def fill(self, listing: Listing, config: DataSource, rules: Rules, progress: Progress) -> None:
         """Read the files. Raises UnreadableTextError for one that is damaged or not text, CorpusError."""
+        listing, left_out = with_sheets(listing, config, rules)
+        self.left_out_files += left_out
         done, total = 0, max(1, listing.size)
 
         def on_read(size: int) -> None:
@@ -107,7 +119,7 @@ class Spool:
             progress(min(1.0, done / total))
 
         splits = splits_in(listing, config)
-        by_words = splits_by_words([file.path for file in listing.files])
+        by_words = splits_with_sheets(listing.files, splits_by_words)
         self.split = NO_SPLIT if config.held_out == OFF else ""
         self.rule = rules.split if set(splits) == {Split.TRAIN} and not self.split else SplitRule.TEXT
         self.has_own_validation = bool(listing.validation)
@@ -116,7 +128,9 @@ class Spool:
             for listed, split, mentioned in zip(listing.files, splits, by_words, strict=True):
                 with opened_file(listing, listed, config, rules, on_read) as file:
                     self._add_file(file, listed.size, split, worker)
-                self.titles += [listed.path] * (split is not mentioned and not config.held_out)
+                if listed.sheet:  # it was not read through `on_read`
+                    on_read(listed.size)
+                self.titles += [file.name] * (split is not mentioned and not config.held_out)
         self.text.flush()
 
     def entries(self) -> Iterator[tuple[int, Entries]]:
@@ -167,7 +181,8 @@ class Spool:
             self.left_out_files.append(f"{file.name} (a copy of {first})")
             return
         self.starts[file.name] = before[0]
-        self.readings[_reading(file, kind)] += 1
+        self.readings.setdefault(_reading(file, kind), set()).add(file.path)
+        self.sheets += [f"{file.sheet.name} of {file.path}"] if file.sheet else []
         self.held_out_files += [f"{file.name} ({self.size - before[0]:,} bytes)"] * (split is not Split.TRAIN)
         self.rendered |= bool(renderer.conversations)
         self.left_out.update({REJECTED: renderer.rejected, **renderer.left_out})
@@ -282,7 +297,37 @@ def splits_in(listing: Listing, config: DataSource) -> list[Split]:
     paths = [file.path for file in listing.files]
     if listing.validation:
         return [Split.VALIDATION if path in listing.validation else Split.TRAIN for path in paths]
-    return splits_of(paths, config.held_out)
+    if config.held_out:
+        return named_splits(listing.files, config.held_out)
+    return splits_with_sheets(listing.files, splits_of)
+
+
+def with_sheets(listing: Listing, config: DataSource, rules: Rules) -> tuple[Listing, list[str]]:
+    """Return the listing with an entry for each sheet to read in the place of a workbook, and the sheets left out.
+
+    Raises UnreadableTextError, CorpusError or UsageError.
+    """
+
+    @lru_cache(maxsize=1)  # a workbook is opened once for all its sheets, and only one is in memory
+    def sheets_of(listed: ListedFile) -> dict[str, Sheet]:
+        with listing.open(listed) as raw:
+            return workbook.sheets_of(OpenFile(listed.path, raw, config, rules))
+
+    def grid(listed: ListedFile, name: str) -> Grid:
+        return sheets_of(listed)[name].grid()
+
+    files: list[ListedFile] = []
+    left_out: list[str] = []
+    for listed in listing.files:
+        chosen: list[ChosenSheet] = []
+        if workbook.may_be_one(listed.path, config):  # other files are not opened, since they may be on the hub
+            with opened_file(listing, listed, config, rules, lambda _: None) as file:
+                if format_of(file) is workbook.FORMAT:
+                    chosen, others = workbook.choose(file, sheets_of(listed))
+                    left_out += others
+        sheets = (replace(sheet, grid=partial(grid, listed, sheet.name)) for sheet in chosen)
+        files += [replace(listed, sheet=sheet) for sheet in sheets] or [listed]
+    return replace(listing, files=files), left_out
 
 
 @contextmanager
@@ -299,11 +344,13 @@ def opened_file(
 
     with listing.open(listed, count) as raw:
         file = OpenFile(listed.path, raw, config, rules)
+        if listed.sheet:
+            file.turn_to(listed.sheet)
         try:
             with within_limits(file.name):
                 yield file
         except UnreadableTextError as error:
-            others = {each.path: partial(listing.open, each) for each in listing.files if each is not listed}
+            others = {each.path: partial(listing.open, each) for each in listing.files if each.path != listed.path}
             raise with_advice(error, file, partial(listing.open, listed), place, others) from error
 
 
@@ -390,7 +437,7 @@ class _Trial:
             if remedy.wording in ways or remedy.setting in changed:
                 continue
             settings = changed | {remedy.setting: remedy.value}
-            failure = self._failure(self.file.name, self.reopen, self.limit, settings)
+            failure = self._failure(self.file.path, self.reopen, self.limit, settings)
             cause = str(failure).removeprefix(f"{escaped(self.file.name)}: ")
             advice = remedy.wording.format(_flag(remedy))
             if failure is None and (other := self._harmed(settings)):

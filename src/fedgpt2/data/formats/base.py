@@ -20,6 +20,7 @@ from typing import IO, Any, TypeVar
 from msgspec.structs import replace
 
 from fedgpt2.config import DataSource
+from fedgpt2.data.formats.sheets.cells import ChosenSheet
 from fedgpt2.data.page_source import SourceFile
 from fedgpt2.data.reading import Rules
 from fedgpt2.errors import CorpusError, Remedy, UnreadableTextError, UsageError
@@ -64,9 +65,13 @@ Batch = Sequence[Document] | LongDocument
 class OpenFile:
     """A file that is read once, in parts. All methods raise UnreadableTextError if it is damaged or not text."""
 
+    may_have_wide_title = True  # see `below_wide_title`
+
     def __init__(self, name: str, raw: IO[bytes], config: DataSource, rules: Rules = _USUAL) -> None:
         """`name`: its path, for messages; `raw`: its bytes, seekable."""
-        self.name = name
+        self.path = name
+        self.name = name  # with that of the sheet
+        self.sheet: ChosenSheet | None = None  # None for all that are chosen, if it is a workbook
         self.raw = raw
         self.config = config
         self.rules = rules
@@ -78,6 +83,7 @@ class OpenFile:
         self.layouts: dict[str, None] = {}  # the columns of each layout of conversations
         self.unread: Counter[str] = Counter()  # other columns -> records that have a value in them
         self.changes: Counter[str] = Counter()  # other guesses, each as the words after its amount
+        self.unusable: dict[str, UnreadableTextError] = {}  # columns -> the refusal of their first such cell
         self.clean_forms: tuple[SourceFile, ...] = ()  # see `formats.plain`
         self.needs_scheme_3 = False  # see `Reading`
         self.has_reasoning = False  # whether a column of reasoning is read
@@ -146,12 +152,11 @@ class OpenFile:
         """Yield its lines, with their ends."""
         return chain.from_iterable(io.StringIO(part) for _, part in self.whole_lines())
 
-    def take_for(self, text: str) -> None:
-        """Let `text` be the content from now on, so that one format can hand a file on to another."""
-        self._content = io.BytesIO(codecs.BOM_UTF8 + text.encode())
-        self.head = self._read(_HEAD_BYTES)
-        for name in ("encoding", "start"):
-            vars(self).pop(name, None)
+    def turn_to(self, sheet: ChosenSheet) -> None:
+        """Let it stand for one sheet of its workbook from now on."""
+        self.sheet = sheet
+        self.name = f"sheet {sheet.name} of {self.path}"
+        self.unusable = {}
 
     def _read(self, size: int) -> bytes:
         try:

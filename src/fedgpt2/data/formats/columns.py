@@ -135,7 +135,8 @@ def choose_column(file: OpenFile, columns: Columns, *, binary: bool = False) -> 
 def _question_and_answer(names: Sequence[str]) -> list[str]:
     """Return the columns of a prompt and then that of its answer; none if the names leave the answer in doubt."""
     usable = [name for name in names if not _is_bad(name)]
-    if len({re.sub(r"(\d+|[\W_][ab])$", "", name.lower()) for name in usable}) < len(usable):
+    stems = {re.sub(r"(\d+|[\W_][ab])$", "", name.lower()) or name for name in usable}  # a bare number is a place
+    if len(stems) < len(usable):
         return []  # alternatives, such as response_a and response_b
     answers = [name for name in usable if _words(name) & (_ANSWERING | _GOOD)]
     answers = answers or [name for name in usable if not _words(name) & _ASKING]

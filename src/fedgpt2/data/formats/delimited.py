@@ -4,7 +4,7 @@ import csv
 import io
 import re
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import chain, islice
 from pathlib import PurePosixPath
@@ -12,35 +12,29 @@ from statistics import fmean
 from typing import NamedTuple
 
 from fedgpt2.config import DataSource
-from fedgpt2.data.formats import layouts
 from fedgpt2.data.formats.base import (
     AS_TEXT,
     LONGEST,
     Document,
     Format,
-    Numbered,
     OpenFile,
     too_long,
     without_compression,
 )
-from fedgpt2.data.formats.columns import SAMPLE_ROWS, USUAL_NAMES, choose_column, find_layout
-from fedgpt2.data.formats.messages import CONTENTS, SPEAKERS, named_columns
-from fedgpt2.data.formats.records import conversations_of
+from fedgpt2.data.formats.columns import SAMPLE_ROWS, USUAL_NAMES
+from fedgpt2.data.formats.headers import Row, below_wide_title, first_row, has_text, is_header
+from fedgpt2.data.formats.messages import named_columns
+from fedgpt2.data.formats.text_tables import column_names, documents_of_rows
 from fedgpt2.errors import UnreadableTextError
 
 _DELIMITERS = ",\t;|"
 _ONE_COLUMN = "\x1f"  # a delimiter that does not occur
-_TITLE_ROWS = 10  # most rows above the header
 _REGULAR = 0.9  # least share of the first rows that have the same number of cells in a table
 _LEAST_ROWS = 3  # of a table that is recognised without a suffix
 _SENTENCE_MARKS = re.compile("[\u3001\u3002\uff01\uff0c\uff1f\u060c\u061f\u0964]")  # Chinese, Arabic and Indian
 _ABOVE = "rows above the table are left out; --data.format text reads all"
 _GUESSED = "lines are taken for rows of a table, and only a part of each is read; --data.format text reads them whole"
-WORKBOOKS = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
-_SUFFIXES = (".csv", ".tsv", ".tab", *WORKBOOKS)
-_BATCH_CHARACTERS = 1 << 20
-
-Row = list[str]
+_SUFFIXES = (".csv", ".tsv", ".tab")
 
 
 class _Table(NamedTuple):
@@ -53,6 +47,7 @@ class _Table(NamedTuple):
     regular: bool  # whether nearly all rows have `width` cells
     rows: list[Row]  # the first ones, with the titles and the header
     longest: float  # mean characters of the longest cell of a row
+    has_wide_title: bool  # see `below_wide_title`
 
     def names_text(self, column: str) -> bool:
         """Whether the header has `column`, or if that is empty, a usual name of a text column."""
@@ -67,9 +62,9 @@ class _Table(NamedTuple):
 
 
 def is_named_table(path: str, config: DataSource) -> bool:
-    """Whether `--data.format`, or else its name, says that a file is CSV, TSV or a workbook."""
+    """Whether `--data.format`, or else its name, says that a file is CSV or TSV."""
     if config.format:
-        return config.format in ("csv", "tsv", "xlsx")
+        return config.format in ("csv", "tsv")
     return PurePosixPath(without_compression(path)).suffix.lower() in _SUFFIXES
 
 
@@ -92,37 +87,27 @@ def _recognises(delimiters: str, suffixes: Sequence[str], file: OpenFile) -> boo
     return bool(tables)
 
 
-def _table(file: OpenFile, delimiter: str) -> _Table:
+def _table(file: OpenFile, delimiter: str, *, wide_title: bool = False) -> _Table:
     csv.field_size_limit(max(csv.field_size_limit(), LONGEST))  # the module has one limit for all its readers
     reader = csv.reader(io.StringIO(file.start), delimiter=delimiter, skipinitialspace=True)
-    rows = [*islice(filter(_has_text, reader), SAMPLE_ROWS)] or [[]]
+    numbered = dict(islice(((number, row) for number, row in enumerate(reader) if has_text(row)), SAMPLE_ROWS))
+    rows = [*numbered.values()] or [[]]
     rows = rows if file.is_short else rows[:-1] or rows  # the last one may be cut
     widths = Counter(map(len, reversed(rows)))
     width = widths.most_common(1)[0][0]
-    top = rows[:_TITLE_ROWS]
-    # a title has one cell with text, the first; a header may lack the name of an index
-    first = next((i for i, row in enumerate(top) if len(row) == width and (width == 1 or _has_text(row[1:]))), 0)
-    named = (i for i, row in enumerate(top[: first + 1] if width > 1 else top) if _names_text(file, row))
-    first = next(named, first)
-    has_header = _names_text(file, rows[first]) or all(map(looks_like_name, rows[first]))
-    header = rows[first] if has_header else []
+    first, header = first_row(rows, width, file.config.column)
+    if lower := wide_title and below_wide_title(rows, [*numbered], first, file.config.column):
+        first, header = lower, rows[lower]
     width = len(header) or width
     regular = widths[width] >= _REGULAR * (len(rows) - first)
-    return _Table(delimiter, width, first, header, regular, rows, fmean(max(map(len, row), default=0) for row in rows))
-
-
-def _names_text(file: OpenFile, row: Row) -> bool:
-    wanted = [file.config.column.lower()] if file.config.column else USUAL_NAMES
-    return any(cell.strip().lower() in wanted and not cell.isdecimal() for cell in row)  # numbers name places
-
-
-def _has_text(row: Row) -> bool:
-    return any(map(str.strip, row))
+    longest = fmean(max(map(len, row), default=0) for row in rows)
+    return _Table(delimiter, width, first, header, regular, rows, longest, bool(lower))
 
 
 def _best_table(file: OpenFile, delimiters: str) -> _Table:
     """Return the table of the delimiter that explains the first rows best. Raises UnreadableTextError if none does."""
-    tables = [table for delimiter in delimiters if (table := _table(file, delimiter)).width > 1]
+    tables = [_table(file, delimiter, wide_title=file.may_have_wide_title) for delimiter in delimiters]
+    tables = [table for table in tables if table.width > 1]
     single = _table(file, _ONE_COLUMN)
     pair = {name.strip() for name in file.config.column.split(",")}
     ranked = chain(
@@ -209,64 +194,25 @@ def read(delimiters: str, file: OpenFile) -> Iterator[Sequence[Document]]:
     if file.is_short and not file.start.strip():
         return
     table = _best_table(file, delimiters)
+    file.needs_scheme_3 |= table.has_wide_title
     rows = _rows(file, table)
-    above = [*islice((row for _, row in rows if _has_text(row)), table.first + bool(table.header))]
+    above = [*islice((row for _, row in rows if has_text(row)), table.first + bool(table.header))]
     file.changes[_ABOVE] += table.first
     yield [""] * table.first
     header = above[-1] if table.header and above else []
     width = max(i for i, name in enumerate(header, 1) if name.strip()) if header else table.width
-    names = [name.strip() or str(i) for i, name in enumerate((header or [""] * width)[:width], 1)]
-    names = [name if names.count(name) == 1 else f"{name}.{i}" for i, name in enumerate(names, 1)]
-    sample = _batch(rows, SAMPLE_ROWS)
-    columns = {name: [row[i] for _, row in sample if i < len(row)] for i, name in enumerate(names)}
-    batches = _full_rows(file, chain([sample], iter(lambda: _batch(rows, _BATCH_CHARACTERS), [])), header, width)
-    if layout := find_layout(file, columns):
-        records = (
-            Numbered((dict(zip(names, row, strict=False)) for row in batch), batch.lines)
-            for batch in _counted(file, batches, names, layout.columns)
-        )
-        yield from conversations_of(file, layout, records)
-        return
-    column = names.index(choose_column(file, columns))
-    for batch in _counted(file, batches, names, [names[column]]):
-        file.changes[_GUESSED] += len(batch) * (file.suffix not in _SUFFIXES and not file.config.format)
-        if file.rules.rows_apart:
-            yield [file.with_records(row[column], dict(zip(names, row, strict=False))) for row in batch]
-        else:
-            yield [row[column] for row in batch]
-
-
-def _full_rows(
-    file: OpenFile, batches: Iterable[list[tuple[int, Row]]], header: Row, width: int
-) -> Iterator[Numbered[Row]]:
-    for batch in batches:
-        rows = {line: row for line, row in batch if row != header}  # joined files repeat the header
-        yield Numbered((_full(file, line, row, width) for line, row in rows.items()), list(rows))
-
-
-def _counted(
-    file: OpenFile, batches: Iterable[Numbered[Row]], names: Row, read: Sequence[str]
-) -> Iterator[Numbered[Row]]:
-    """Yield the batches, and count the cells of the columns that are not `read`."""
-    others = {name: place for place, name in enumerate(names) if name not in read}
-    for batch in batches:
-        file.unread.update({name: sum(1 for row in batch if row[place]) for name, place in others.items()})
+    names = column_names(dict(enumerate((header or [""] * width)[:width], 1)))
+    full = ((line, _full(file, line, row, width)) for line, row in rows)
+    for batch in documents_of_rows(file, names, header, full):
+        if file.columns and file.suffix not in _SUFFIXES and not file.config.format:
+            file.changes[_GUESSED] += len(batch)
         yield batch
 
 
-def _batch(rows: Iterator[tuple[int, Row]], most: int) -> list[tuple[int, Row]]:
-    batch, size = [], 0
-    for line, row in islice(rows, most):
-        batch.append((line, row))
-        if (size := size + sum(map(len, row)) + len(row) * 50) > _BATCH_CHARACTERS:  # a cell's object has 50 bytes
-            break
-    return batch
-
-
 def _full(file: OpenFile, line: int, row: Row, width: int) -> Row:
-    if len(row) >= width and not _has_text(row[width:]):
+    if len(row) >= width and not has_text(row[width:]):
         return row
-    if not _has_text(row):
+    if not has_text(row):
         return [""] * width
     raise UnreadableTextError(
         f"{file.name}: line {line} has {len(row)} cells, not {width}; "
@@ -277,54 +223,3 @@ def _full(file: OpenFile, line: int, row: Row, width: int) -> Row:
 
 TSV = Format("TSV", partial(_recognises, "\t", (".tsv", ".tab")), partial(read, "\t,;|"))
 CSV = Format("CSV", partial(_recognises, ",;", (".csv",)), partial(read, _DELIMITERS))
-
-
-# --- Tell a table's header from its first row of data, if not all of its cells look like names. No I/O.
-
-_NAME = re.compile(r"(?![\d\s.,+-]+$|.*\x22)(\S{1,40}( \S{1,20}){0,3}(?<![.!?]))?")
-_KNOWN = {*layouts.QUESTIONS, *layouts.ANSWERS, *layouts.CHOSEN, *layouts.REJECTED, *SPEAKERS, *CONTENTS, "messages"}
-_MIN_ROWS = 5  # below the header, for their cells to be evidence
-_MIN_REPEATS = 5  # of each value in a column of categories, on average
-_MIN_EVIDENCE = 2
-
-
-def looks_like_name(cell: str) -> bool:
-    """Whether a cell is empty, or has up to four words that are neither a number nor a sentence."""
-    return bool(_NAME.fullmatch(cell.strip()))
-
-
-def is_header(first: Sequence[str], rows: Sequence[Sequence[str]], wanted: str) -> bool:
-    """Whether `first` names the columns of the `rows` below it. `wanted`: the value of `--data.column`.
-
-    >>> is_header(["question", "answer", "Was it helpful?"], [["Why?", "Because.", "yes"]], "")
-    True
-    """
-    names = [cell.strip() for cell in first]
-    if all(part.strip().isdecimal() for part in wanted.split(",")):
-        return False  # only the columns of a table without a header have numbers
-    if wanted and named_columns(wanted, names):
-        return True
-    evidence = 0
-    for place, name in enumerate(names):
-        cells = [row[place].strip() for row in rows if place < len(row) and row[place].strip()]
-        evidence += _evidence(name, cells)
-    return evidence >= _MIN_EVIDENCE
-
-
-def _evidence(name: str, cells: Sequence[str]) -> int:
-    """Count the ways in which the first cell of a column differs from the other `cells`, as a name would."""
-    if not name or name in cells:
-        return 0
-    is_known = name.lower() in _KNOWN
-    if len(cells) < _MIN_ROWS:
-        return is_known
-    if all(map(_is_figure, cells)):
-        return 0 if _is_figure(name) else _MIN_EVIDENCE
-    is_above_prose = looks_like_name(name) and not any(map(looks_like_name, cells))
-    is_above_categories = len(cells) >= _MIN_REPEATS * len(set(cells))
-    return is_known + (is_above_prose or is_above_categories)
-
-
-def _is_figure(cell: str) -> bool:
-    """Whether a cell is a number, a date or a time."""
-    return 2 * sum(map(str.isdigit, cell)) >= sum(map(str.isalnum, cell)) > 0

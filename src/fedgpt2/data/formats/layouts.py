@@ -253,6 +253,11 @@ def with_reasoning(layout: Layout, columns: Columns, template: ChatTemplate | No
     return dataclasses.replace(layout, roles=roles, reasoning=reasoning, thinks_aloud=not knows_it)
 
 
+def governs_rows(name: str) -> bool:
+    """Whether a column of this name marks bad answers, or tells to which conversation a message belongs."""
+    return name.lower() in (*_RECORD_MARKS, *_GROUPS) and name.lower() not in ("label", *CHOSEN, *REJECTED)
+
+
 def turns_of(columns: Columns) -> Turns | None:
     """Return the columns of records that are single messages of a user and an assistant; None for other records."""
     speaker = first_named(columns, SPEAKERS)

@@ -61,9 +61,9 @@ def _placed(batches: Iterable[Sequence[_Record]]) -> Iterator[Iterable[tuple[_Pl
         before += len(batch)
 
 
-def _named(place: _Place) -> str:
+def _named(file: OpenFile, place: _Place) -> str:
     number, line = place
-    return f"line {line}" if line else f"record {number}"
+    return f"{'row' if file.sheet else 'line'} {line}" if line else f"record {number}"
 
 
 def _columns(records: Sequence[Record]) -> Columns:
@@ -176,7 +176,9 @@ def _conversation(file: OpenFile, layout: Layout, place: _Place, record: Record)
     file.changes.update(sorted(changes))
     if all(message.is_empty for message in chat.messages):
         return ""
-    return replace(chat, messages=[_with_known_role(file, place, each) for each in chat.messages], place=_named(place))
+    return replace(
+        chat, messages=[_with_known_role(file, place, each) for each in chat.messages], place=_named(file, place)
+    )
 
 
 def _with_known_role(file: OpenFile, place: _Place, message: Message) -> Message:
@@ -194,13 +196,13 @@ def _with_known_role(file: OpenFile, place: _Place, message: Message) -> Message
         for meant in ("assistant", "user")
     )
     raise UnreadableTextError(
-        f"{file.name}: {_named(place)} has the unknown role {role[:40]}; learn its messages with {answers}, "
+        f"{file.name}: {_named(file, place)} has the unknown role {role[:40]}; learn its messages with {answers}, "
         f"or only read them with {asks}"
     )
 
 
 def _refusal(file: OpenFile, place: _Place, error: Exception) -> UnreadableTextError:
-    return UnreadableTextError(f"{file.name}: {_named(place)}: {error}; mend or remove it")
+    return UnreadableTextError(f"{file.name}: {_named(file, place)}: {error}; mend or remove it")
 
 
 def _turns(file: OpenFile, layout: Turns, batch: Iterable[tuple[_Place, object]]) -> list[tuple[_Place, Record]]:
@@ -233,7 +235,7 @@ def _grouped(
     def finished() -> Document:
         file.changes.update(sorted(counted))
         counted.clear()
-        return file.with_records(Chat(joined(current), place=_named(start)), *records)
+        return file.with_records(Chat(joined(current), place=_named(file, start)), *records)
 
     for batch in chain([first], rest):
         ended: list[Document] = []

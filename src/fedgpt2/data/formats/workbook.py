@@ -1,63 +1,156 @@
-"""Workbooks of Excel and LibreOffice. A sheet is read as the CSV file that it would be saved as."""
+"""Workbooks of Excel and LibreOffice: which of their sheets are read. Each is a table of its own."""
 
-import csv
 import io
-from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+import lzma
+import re
+import struct
+import zlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import PurePosixPath
+from xml.etree.ElementTree import ParseError
+from zipfile import BadZipFile, ZipFile
 
-from fedgpt2.data.formats import delimited
-from fedgpt2.data.formats.base import Batch, Format, OpenFile
-from fedgpt2.data.formats.messages import as_text
-from fedgpt2.errors import UnreadableTextError
+from fedgpt2.config import DataSource
+from fedgpt2.data.formats.base import AS_TEXT, Batch, Format, OpenFile, without_compression
+from fedgpt2.data.formats.sheet_tables import SheetTable, first_table, read_sheet
+from fedgpt2.data.formats.sheets import ods, xlsx
+from fedgpt2.data.formats.sheets.cells import ChosenSheet, Grid, Line, Sheet
+from fedgpt2.errors import Remedy, UnreadableTextError
 
-if TYPE_CHECKING:
-    from python_calamine import CalamineWorkbook
+_SUFFIXES = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
+_DESCRIBING = re.compile(  # names of sheets that tell of the others
+    r"[\W\d_]*(read[ _-]?me|licen[cs]e|notes?|info(rmation)?|about|instructions|help|cover|legend|contents|"
+    r"change ?log|meta ?data)[\W\d_]*",
+    re.IGNORECASE,
+)
+_DAMAGE = (  # what the parsers raise on bytes that are no workbook
+    *(BadZipFile, ParseError, struct.error, zlib.error, lzma.LZMAError, EOFError, OSError, RuntimeError),
+    *(ArithmeticError, AssertionError, AttributeError, LookupError, TypeError, ValueError),
+)
+
+
+def may_be_one(path: str, config: DataSource) -> bool:
+    """Whether the name of a file, or `--data.format`, says that it is a workbook."""
+    return config.format == "xlsx" or PurePosixPath(without_compression(path)).suffix.lower() in _SUFFIXES
+
+
+def sheets_of(file: OpenFile) -> dict[str, Sheet]:
+    """Open a workbook, and return its sheets by their names. Raises UnreadableTextError."""
+    content = b"".join(file.blocks())
+    if not content:  # xlrd would look for a file instead
+        raise UnreadableTextError(f"{file.path}: is empty, and so no workbook; save it again")
+    with _intact(file):
+        if content.startswith(b"PK"):
+            sheets = _in_archive(file, ZipFile(io.BytesIO(content)))
+        else:
+            from fedgpt2.data.formats.sheets import xls  # imported here, since few workbooks need xlrd
+
+            sheets = xls.sheets_of(content)
+    return {sheet.name: sheet for sheet in sheets}
+
+
+def _in_archive(file: OpenFile, archive: ZipFile) -> list[Sheet]:
+    if part := archive.testzip():  # the readers may stop before the end of a part, where its checksum is tested
+        raise BadZipFile(f"wrong checksum of {part}")
+    if "xl/workbook.bin" in archive.namelist():
+        raise UnreadableTextError(f"{file.path}: is in Excel's binary format; save it as .xlsx")
+    return ods.sheets_of(archive) if "content.xml" in archive.namelist() else xlsx.sheets_of(archive)
+
+
+@contextmanager
+def _intact(file: OpenFile) -> Iterator[None]:
+    try:
+        yield
+    except _DAMAGE as error:
+        raise UnreadableTextError(
+            f"{file.path}: not a workbook, or a damaged or locked one ({str(error)[:200] or type(error).__name__}); "
+            "save it again as .xlsx without a password, or as CSV"
+        ) from error
+
+
+def _content(file: OpenFile, open_grid: Callable[[], Grid]) -> tuple[Iterator[Line], frozenset[int]]:
+    """Return the rows of a sheet, and its hidden columns. This and the rows raise UnreadableTextError."""
+
+    def lines() -> Iterator[Line]:
+        with _intact(file):
+            yield from grid.unmerged()
+
+    with _intact(file):
+        grid = open_grid()
+    return lines(), grid.hidden_columns
+
+
+def names_sheet(value: str, path: str, sheet: str) -> bool:
+    """Whether the value of a flag has the name of a sheet of the workbook `path`, alone or between commas.
+
+    >>> names_sheet("may, june", "a.xlsx", "June"), names_sheet("a.xlsx/May", "a.xlsx", "May")
+    (True, True)
+    """
+
+    def listed(names: str) -> str:
+        return f",{','.join(part.strip() for part in names.casefold().split(','))},"
+
+    return any(listed(name) in listed(value) for name in (sheet, f"{path}/{sheet}"))
+
+
+def choose(file: OpenFile, sheets: Mapping[str, Sheet]) -> tuple[list[ChosenSheet], list[str]]:
+    """Return the sheets to read, and the others that have values, each with the reason. Raises UnreadableTextError."""
+    config = file.config
+    named = [name for name in sheets if config.sheet and names_sheet(config.sheet, file.path, name)]
+    if config.sheet and not named:
+        raise UnreadableTextError(f"{file.name}: no sheet {config.sheet}, it has {', '.join(sheets)[:300] or 'none'}")
+    named += [name for name in sheets if config.held_out and names_sheet(config.held_out, file.path, name)]
+    reasons = {
+        name: "not in --data.sheet" if config.sheet else "hidden"
+        for name, sheet in sheets.items()
+        if name not in named and (config.sheet or sheet.is_hidden)
+    }
+    read = [name for name in sheets if name not in reasons]
+    if len(read) > 1:
+        found = {name: first_table(*_content(file, sheets[name].grid), config.column) for name in read}
+        tables = {name: table for name, table in found.items() if table}
+        reasons |= dict.fromkeys(_notes(file, tables, named), "no table like the others")
+        # A sheet whose rows are all hidden is read only to count them.
+        has_values = [name for name in read if name in tables or next(_content(file, sheets[name].grid)[0], None)]
+        read = [name for name in has_values if name not in reasons]
+    chosen = [ChosenSheet(name, sheets[name].grid, tuple(other for other in read if other != name)) for name in read]
+    return chosen, [f"sheet {name} of {file.path} ({reason})" for name, reason in reasons.items()]
+
+
+def _notes(file: OpenFile, tables: Mapping[str, SheetTable], named: Sequence[str]) -> list[str]:
+    """Return the sheets that only describe the others. Raises UnreadableTextError if one may be data or not.
+
+    No sheet does that is `named` by a flag, or whose columns have the usual names.
+    """
+    usual = [name for name, table in tables.items() if table.is_named(file.config.column)]
+    others = [name for name in tables if name not in usual and name not in named]
+    if not usual:
+        longest = max(tables, key=lambda name: len(tables[name].sample), default="")
+        return [name for name in others if _DESCRIBING.fullmatch(name) and name != longest]
+    unlike = [name for name in others if not _DESCRIBING.fullmatch(name) and len(tables[name].names) > 1]
+    if unlike:
+        raise UnreadableTextError(
+            f"{file.name}: the sheet {unlike[0]} has other columns than {usual[0]}",
+            remedies=[
+                Remedy("sheet", ",".join(usual), "leave it out with {}"),
+                Remedy("sheet", ",".join([*usual, *unlike]), "read it too with {}"),
+            ],
+        )
+    return others
 
 
 def _read(file: OpenFile) -> Iterator[Batch]:
-    sheets = _sheets(file)
-    if len({text.partition("\n")[0] for text in sheets.values()}) > 1:
-        raise UnreadableTextError(
-            f"{file.name}: the sheets {', '.join(sheets)[:300]} begin differently; hide those that are not to be read, "
-            "or save each in a file of its own"
-        )
     file.needs_scheme_3 = True
-    file.take_for("".join(sheets.values()))  # the reader skips a repeated header
-    return delimited.read(",", file)
+    for sheet in [file.sheet] if file.sheet else choose(file, sheets_of(file))[0]:
+        file.turn_to(sheet)
+        try:
+            yield from read_sheet(file, *_content(file, sheet.grid))
+        except UnreadableTextError as error:
+            remedies = [remedy for remedy in error.remedies if remedy != AS_TEXT]
+            if AS_TEXT in error.remedies and sheet.others:  # it has no text, so it may be no part of the data
+                remedies.insert(0, Remedy("sheet", ",".join(sheet.others), "leave this sheet out with {}"))
+            raise UnreadableTextError(str(error), remedies=remedies) from error
 
 
-def _sheets(file: OpenFile) -> dict[str, str]:
-    """Return each visible sheet that has values, as CSV, by its name."""
-    import python_calamine as calamine
-
-    sheets = {}
-    try:
-        book = calamine.load_workbook(io.BytesIO(b"".join(file.blocks())))
-        for sheet in book.sheets_metadata:
-            if sheet.visible == calamine.SheetVisibleEnum.Visible and sheet.typ == calamine.SheetTypeEnum.WorkSheet:
-                text = io.StringIO()
-                rows = _rows(book, sheet.name, has_ranges=file.suffix != ".ods")
-                csv.writer(text, quoting=csv.QUOTE_ALL).writerows(map(as_text, row) for row in rows)
-                sheets[sheet.name] = text.getvalue()
-    except calamine.CalamineError as error:
-        raise UnreadableTextError(
-            f"{file.name}: not a workbook, or a damaged or locked one ({str(error)[:200]}); save it again, or as CSV"
-        ) from error
-    return {name: text for name, text in sheets.items() if text}
-
-
-def _rows(book: "CalamineWorkbook", name: str, *, has_ranges: bool) -> list[list[Any]]:
-    """Return the cells of a sheet. A cell that is merged with those below it gives its value to each of their rows."""
-    sheet = book.get_sheet_by_name(name, load_merged_cells=has_ranges)
-    rows = sheet.to_python()
-    first_row, first_column = sheet.start or (0, 0)
-    for (top, left), (bottom, _) in sheet.merged_cell_ranges if has_ranges else ():
-        column = left - first_column
-        if 0 <= top - first_row < len(rows) and 0 <= column < len(rows[0]):
-            merged, *below = rows[top - first_row : bottom - first_row + 1]
-            for row in below:
-                row[column] = merged[column]
-    return rows
-
-
-FORMAT = Format("workbook", lambda file: file.suffix in delimited.WORKBOOKS, _read, binary=True)
+FORMAT = Format("workbook", lambda file: file.suffix in _SUFFIXES, _read, binary=True)

@@ -118,7 +118,7 @@ class Consent:
 
 # --- What the owner of a site is told when it starts, and when it has got the model. No I/O.
 
-_READING = ("column", "format", "encoding", "roles", "held_out", "revision")
+_READING = ("column", "format", "encoding", "sheet", "roles", "held_out", "revision")
 
 
 def first_lines(data: DataSource, privacy: Privacy, log: Path) -> list[str]:

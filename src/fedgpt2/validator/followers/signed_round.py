@@ -164,7 +164,7 @@ def _received(issued: IssuedOrder, answer: Envelope | None, folder: BlobFolder, 
 _OWN = (
     *("model.", "ranking.", "checkpoint."),
     *("data.source", "data.revision", "data.column", "data.format", "data.encoding", "data.roles", "data.held_out"),
-    *("data.sites", "privacy."),
+    *("data.sheet", "data.sites", "privacy."),
 )
 _IMPORTED = ("optimizer.name", "aggregation.rule")  # these may name a module
 

@@ -1,0 +1,137 @@
+"""Find the table in a sheet, and read it. What is hidden, and notes beside the table, are left out and counted."""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import chain, islice
+
+from fedgpt2.data.formats import layouts
+from fedgpt2.data.formats.base import Document, OpenFile, with_line_feeds
+from fedgpt2.data.formats.columns import SAMPLE_ROWS, USUAL_NAMES
+from fedgpt2.data.formats.headers import Row, below_wide_title, first_row, has_text, is_header
+from fedgpt2.data.formats.messages import Columns, first_named, named_columns
+from fedgpt2.data.formats.sheets.cells import Line, Unusable, column_name
+from fedgpt2.data.formats.text_tables import Rows, column_names, documents_of_rows
+from fedgpt2.errors import UnreadableTextError
+
+_FILLED = 0.1  # least share of the first rows that have a value in a column without a name; fewer values are notes
+_ABOVE = "rows above the table are left out"
+_BESIDE = "cells beside the table are left out"
+_HIDDEN_ROWS = "hidden rows are left out"
+_HIDDEN_CELLS = "values in hidden columns are left out"
+
+
+@dataclass(frozen=True)
+class SheetTable:
+    """The shape of a sheet's table, as its first rows show it."""
+
+    titles: int  # rows above it
+    header: Line | None
+    names: dict[int, str]  # of its columns, by their numbers in the sheet
+    sample: Sequence[Line]  # the first rows below the header
+
+    @property
+    def columns(self) -> Columns:
+        """The first values of each column."""
+        return {name: [line.cells.get(column, "") for line in self.sample] for column, name in self.names.items()}
+
+    def is_named(self, wanted: str) -> bool:
+        """Whether it has the columns of `--data.column`, or without that, the usual ones of a text or conversations."""
+        columns = self.columns
+        if wanted:
+            return bool(named_columns(wanted, columns))
+        return bool(first_named(columns, USUAL_NAMES) or layouts.turns_of(columns) or layouts.layout_of(columns))
+
+
+def first_table(lines: Iterable[Line], hidden_columns: frozenset[int], wanted: str) -> SheetTable | None:
+    """Return the table in the first of a sheet's `lines`; None if it shows nothing. `wanted`: `--data.column`."""
+    first = [*islice(_shown(lines, hidden_columns, Counter()), SAMPLE_ROWS)]
+    return _table(first, wanted) if first else None
+
+
+def read_sheet(file: OpenFile, lines: Iterable[Line], hidden_columns: frozenset[int]) -> Iterator[Sequence[Document]]:
+    """Yield the documents of a sheet. Raises UnreadableTextError."""
+    shown = _shown(lines, hidden_columns, file.changes)
+    first = [*islice(shown, SAMPLE_ROWS)]
+    if not first:
+        return
+    table = _table(first, file.config.column)
+    file.changes[_ABOVE] += table.titles
+    yield [""] * table.titles
+    header = []
+    if table.header:
+        _check_hidden(file, table.header, table.columns)
+        header = [table.header.cells.get(column, "") for column in table.names]
+    rows = _rows(file, table.names, chain(table.sample, shown))
+    yield from documents_of_rows(file, [*table.names.values()], header, rows)
+
+
+def _shown(lines: Iterable[Line], hidden_columns: frozenset[int], changes: Counter[str]) -> Iterator[Line]:
+    """Yield the rows that show a text, and count in `changes` what is hidden."""
+    for line in lines:
+        if line.is_hidden:
+            changes[_HIDDEN_ROWS] += 1
+            continue
+        if hidden_columns and not hidden_columns.isdisjoint(line.cells):
+            hidden = {column: text for column, text in line.cells.items() if column in hidden_columns}
+            cells = {column: text for column, text in line.cells.items() if column not in hidden}
+            changes[_HIDDEN_CELLS] += len(hidden)
+            line = Line(line.number, cells, hidden_cells=hidden)
+        if any(map(str.strip, line.cells.values())):
+            yield line
+
+
+def _table(lines: Sequence[Line], wanted: str) -> SheetTable:
+    """Find the table in the first `lines` that a sheet shows."""
+    counts = Counter(column for line in lines for column, text in line.cells.items() if text.strip())
+    used = sorted(counts)
+    filled = [column for column in used if counts[column] >= max(2, _FILLED * len(lines))] or used
+    rows = [[line.cells.get(column, "") for column in filled] for line in lines]
+    first, names = first_row(rows, len(filled), wanted)
+    whole = [[line.cells.get(column, "") for column in used] for line in lines]
+    lower = below_wide_title(whole, [line.number for line in lines], first, wanted)
+    first = lower or first
+    if lower or has_text(names) or is_header(rows[first], rows[first + 1 :], wanted):
+        header = lines[first]
+        cells = dict.fromkeys(filled, "") | {column: text for column, text in header.cells.items() if text.strip()}
+    else:
+        header = None
+        cells = dict.fromkeys(used if wanted else filled, "")
+    columns = sorted(cells)
+    numbered = column_names({column - columns[0] + 1: with_line_feeds(cells[column]) for column in columns})
+    return SheetTable(first, header, dict(zip(columns, numbered, strict=True)), lines[first + bool(header) :])
+
+
+def _check_hidden(file: OpenFile, header: Line, columns: Columns) -> None:
+    """Raise UnreadableTextError if a hidden column is one without which the others would mean something else."""
+    wanted = [name.strip() for name in (file.config.column, *file.config.column.split(","))]
+    has_conversations = len(wanted) > 2 or layouts.turns_of(columns) or layouts.layout_of(columns)
+    for column, text in (header.hidden_cells or {}).items():
+        name = text.strip()
+        if name and name not in columns and (name in wanted or (has_conversations and layouts.governs_rows(name))):
+            raise UnreadableTextError(
+                f"{file.name}: its column {column_name(column)}, {name[:40]}, is hidden, but decides what is learnt; "
+                "unhide it, or delete it"
+            )
+
+
+def _rows(file: OpenFile, names: dict[int, str], lines: Iterable[Line]) -> Rows:
+    """Yield the cells of the table's columns, and tell `file` of the first unusable one in each."""
+    columns, blanks, inside = [*names], [""] * len(names), frozenset(names)
+    for number, cells, _, _ in lines:
+        row: Row = [*map(cells.get, columns, blanks)]
+        if not inside.issuperset(cells):
+            file.changes[_BESIDE] += sum(1 for column, text in cells.items() if column not in names and text.strip())
+            if not has_text(row):
+                continue
+        if Unusable in map(type, row):
+            _note_unusable(file, names, number, row)
+        yield number, [*map(with_line_feeds, row)] if "\r" in "".join(row) else row
+
+
+def _note_unusable(file: OpenFile, names: dict[int, str], number: int, row: Row) -> None:
+    for (column, name), text in zip(names.items(), row, strict=True):
+        if isinstance(text, Unusable) and name not in file.unusable:
+            file.unusable[name] = UnreadableTextError(
+                f"{file.name}: the cell {column_name(column)}{number} {text.fault}"
+            )
