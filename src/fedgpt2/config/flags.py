@@ -32,7 +32,7 @@ _OTHER_TRAINERS = {  # their names for our settings
     **dict.fromkeys(("batch_size", "train_batch_size", "per_device_train_batch_size"), "optimizer.batch"),
     **dict.fromkeys(("num_epochs", "num_train_epochs"), "epochs"),
     **dict.fromkeys(("max_length", "max_seq_length", "block_size"), "data.seq_len"),
-    **dict.fromkeys(("model_name", "model_name_or_path"), "model.init"),
+    **dict.fromkeys(("model", "base_model", "model_name", "model_name_or_path"), "model.init"),
     **dict.fromkeys(("dataset", "dataset_name", "train_file"), "data.source"),
     **dict.fromkeys(("output_dir", "out_dir"), "run.dir"),
     "validation_file": "data.held_out",
