@@ -56,6 +56,26 @@ def test_a_template_needs_no_generation_prompt():
     assert answers(result(turn, exchanges("Q", "a", "Q", "b"), "")) == [" a</s>", " b</s>"]
 
 
+@pytest.mark.parametrize("before", [CALLING, exchanges("Q", "a"), [Message("system", "S")]], ids=lambda m: m[-1].role)
+def test_without_a_header_an_answer_begins_with_its_thought_after_any_message(before):
+    answer = "{% if m.reasoning_content %}[THINK]{{ m.reasoning_content }}[/THINK]{% endif %}{{ m.content }}"
+    turn = (
+        f"{{% if m.role == 'assistant' %}}{answer}{CALLS}</s>"
+        "{% else %}[{{ m.role }}]{{ m.content }}[/{{ m.role }}]{% endif %}"
+    )
+    reasoned = Message("assistant", "b", {"reasoning_content": "x"})
+    assert answers(result(turn, [*before, reasoned], ""))[-1] == "[THINK]x[/THINK]b</s>"
+
+
+def test_after_a_result_all_is_learnt_that_its_prompt_lacks():
+    answer = "{% if m.content %}[SAY]{{ m.content }}{% endif %}"
+    turn = (
+        f"{{% if m.role == 'assistant' %}}{answer}{CALLS}</s>"
+        "{% else %}[{{ m.role }}]{{ m.content }}{{ m.tool_call_id }}[/{{ m.role }}]{% endif %}"
+    )
+    assert answers(result(turn, [*CALLING, Message("assistant", "b")], ""))[-1] == "[SAY]b</s>"
+
+
 def test_marks_decide_but_the_end_token_is_always_learnt():
     turn = "{% if loop.last %}{% generation %}A: {{ m.content }}{% endgeneration %}{% else %}{{ m.content }}{% endif %}"
     assert answers(result(f"{turn}<end>", exchanges("Q", "a", "Q", "b"), "A: ")) == ["A: b<end>"]

@@ -30,6 +30,7 @@ _QUESTION = "question7319"
 _ANSWER = "answer7319"
 _FUNCTION = "function7319"
 _NEXT = "next7319"
+_THOUGHT = "thought7319"
 _ID = "call07319"  # Mistral demands nine letters or digits
 
 
@@ -40,9 +41,11 @@ def probes(variables: dict[str, Any], arguments: object) -> list[Chat]:
     call = {"id": _ID, "type": "function", "function": {"name": _FUNCTION, "arguments": arguments}}
     calling = Message("assistant", "", {"tool_calls": [call]})
     result = Message("tool", _NEXT, {"tool_call_id": _ID})
-    sequels: list[list[Message]] = [[], [answer], [answer, Message("user", _NEXT)], [calling], [calling, result]]
-    prompt = Chat([question], variables=variables | {"add_generation_prompt": True})
-    return [prompt, *(Chat([question, *sequel], variables=variables) for sequel in sequels)]
+    reasoned = Message("assistant", _ANSWER, {"reasoning_content": _THOUGHT})
+    sequels = [[], [answer], [answer, Message("user", _NEXT)], [calling], [calling, result], [reasoned]]
+    prompting = variables | {"add_generation_prompt": True}
+    prompts = [Chat([question, *sequel], variables=prompting) for sequel in ([], [calling, result])]
+    return [*prompts, *(Chat([question, *sequel], variables=variables) for sequel in sequels)]
 
 
 class Frame:
@@ -50,7 +53,8 @@ class Frame:
 
     def __init__(self, texts: Sequence[str], end_token: str) -> None:
         """`texts`: of `probes`, with "" for each that the template refuses. `end_token`: its `eos_token`."""
-        prompted, asked, answered, continued, called, returned = (text.partition(_QUESTION)[2] for text in texts)
+        after_question = (text.partition(_QUESTION)[2] for text in texts)
+        prompted, resumed, asked, answered, continued, called, returned, reasoned = after_question
         self.end_token = end_token
         before_answer, _, after_last = answered.partition(_ANSWER)
         before_earlier, _, after_earlier = continued.partition(_NEXT)[0].partition(_ANSWER)
@@ -64,7 +68,15 @@ class Frame:
         self._header = self._prompt  # the part of it that every answer has: <|im_start|>assistant\n
         for before in (before_answer, before_earlier):
             self._header = _shared(self._header, before[skipped:]) or self._header
-        self._call_opening = before_call.removeprefix(_shared(prompted, before_call))  # <tool_call>\n{"name": "
+        before_thought = reasoned.rpartition(_THOUGHT)[0]
+        self._openings = [  # <tool_call>\n{"name": ", and what an answer that reasons adds to the prompt
+            before.removeprefix(_shared(prompted, before)) for before in (before_call, before_thought)
+        ]
+        # Mistral writes no header after a tool's result. There, the prompt begins with the token that ends the result.
+        after_result = resumed.partition(_NEXT)[2]
+        result_tokens = _SPECIAL.findall(_shared(after_result, returned.partition(_NEXT)[2]))
+        self._result_end = result_tokens[-1] if result_tokens else ""
+        self._result_prompt = after_result[after_result.rfind(self._result_end) :]
         self._next_headers = [  # <|im_start|>user\n<tool_response>\n and <|im_start|>user\n
             before_result.removeprefix(_shared(before_result, after_call)),
             after_earlier.removeprefix(_shared(after_earlier, after_last)),
@@ -84,12 +96,14 @@ class Frame:
         """Whether the template ends any answer with a token."""
         return bool(self._endings)
 
-    def opening(self, gap: str) -> int:
+    def opening(self, gap: str, *, follows_result: bool) -> int:
         """Return the length of the end of `gap`, the text since the previous message, that belongs to an answer."""
-        if self._header and (header := gap.rfind(self._header)) >= 0:
-            return len(gap) - header - len(_shared(gap[header:], self._prompt))
-        if self._call_opening and gap.endswith(self._call_opening):
-            return len(self._call_opening)
+        prompts = [(self._header, self._prompt), *[(self._result_end, self._result_prompt)] * follows_result]
+        for header, prompt in prompts:
+            if header and (start := gap.rfind(header)) >= 0:
+                return len(gap) - start - len(_shared(gap[start:], prompt))
+        if opening := next((each for each in self._openings if each and gap.endswith(each)), ""):
+            return len(opening)
         return len(gap) - len(gap.rstrip(" "))
 
     def is_prompted(self, text: str, start: int) -> bool:
@@ -421,7 +435,8 @@ def _answers(
         is_resumed = number in answers  # after the result of its calls
         ending = frame.ending(gap, "" if is_resumed else str(message.calls[-1:]))
         stop = last + (ending or (frame.rest_of_call(gap) if message.calls else 0))
-        spans = marked.get(i) or [(first - frame.opening(text[previous:first]), stop)]
+        follows_result = i > 0 and chat.messages[extents[i - 1][0]].role == "tool"
+        spans = marked.get(i) or [(first - frame.opening(text[previous:first], follows_result=follows_result), stop)]
         if ending and text[spans[-1][1] : stop].strip():  # the marks leave out the end token
             spans[-1] = (spans[-1][0], stop)
         previous = spans[-1][1]
