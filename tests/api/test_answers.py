@@ -331,3 +331,28 @@ def test_text_stays_text_in_a_spreadsheet_and_exact_in_json_lines(tmp_path):
 def test_no_formula_begins_where_another_sign_separates_cells(tmp_path):
     answers_of([(text, text) for text in ("a;=1+1;b", "a\t@b", "a\n-1")]).write(tmp_path / "a.csv")
     assert not re.search(r"[;\t\n][-=+@]", (tmp_path / "a.csv").read_text())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("says", "is_right"), [("ant", True), ("ant or bee", False), ("ant" + " " * 20, False)])
+def test_an_answer_that_is_right_up_to_its_cut_must_end_there(project, monkeypatch, tmp_path, says, is_right):
+    def write_each(_model, _tokenizer, prompts, sampling, *_):
+        """Write a character for each token, and then the end token."""
+        return [Written(says[: sampling.tokens], is_cut=len(says) >= sampling.tokens)] * len(prompts)
+
+    monkeypatch.setattr("fedgpt2.api.answering.write_each", write_each)
+    file = write_records(tmp_path / "a.jsonl", FRESH[:1])
+    (row,) = fedgpt2.evaluate("my run", file, answers=True, baseline=None, tokens=3).rows
+    assert row.right is is_right
+
+
+@pytest.mark.slow
+def test_what_a_template_writes_before_an_answer_is_no_part_of_it(project, asked, tmp_path):
+    model = shutil.copytree("base", tmp_path / "model")
+    (model / "chat_template.jinja").write_text(
+        "{% for m in messages %}<{{ m.role }}>{{ ' to=user<says>' if m.role == 'assistant' }}{{ m.content }}</s>"
+        "{% endfor %}{% if add_generation_prompt %}<assistant>{% endif %}"
+    )
+    asked.replies = (" to=user<says>ant", " to=self<says>bee")
+    rows = fedgpt2.evaluate(model, "fresh.jsonl", answers=True, baseline=None).rows
+    assert [(row.given, row.right) for row in rows[:2]] == [("ant", True), ("to=self<says>bee", False)]

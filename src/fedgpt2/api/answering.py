@@ -26,7 +26,7 @@ from fedgpt2.data.sources import open_source
 from fedgpt2.data.whole import read_chats
 from fedgpt2.errors import ChatTemplateError, CorpusError, UnreadableTextError, UsageError
 from fedgpt2.model.chat.render import Rejection
-from fedgpt2.model.chat.stops import USUAL_THOUGHTS, Thought, thoughts_of, until
+from fedgpt2.model.chat.stops import USUAL_THOUGHTS, Thought, opening_of, thoughts_of, until
 from fedgpt2.model.chat.template import Chat, ChatTemplate, Message, Use
 from fedgpt2.model.chat.transcript import Transcript, transcribe
 from fedgpt2.model.hardware import release_memory
@@ -266,11 +266,13 @@ def _answer(model: LanguageModel, questions: Sequence[Question], tokens: int | N
         warn(f"{refusal}; they count as wrong")
 
     thoughts = thoughts_of(prompter.template)
-    expected = _expected(questions, prompter, thoughts)
+    opening = opening_of(prompter.template, model.usage.extras.variables)
+    expected = _expected(questions, prompter, thoughts, opening)
     reasoning = [question.answer.reasoning + question.answer.content for question in questions]
     lengths = [len(each) for each in prompter.tokenizer.encode_each([*expected, *reasoning])]
     context = model.network.shape.block_size
-    limit = min(tokens or max(lengths) * 5 // 4 + _SPARE_TOKENS, context)
+    spare = _SPARE_TOKENS + sum(map(len, prompter.tokenizer.encode_each([opening])))
+    limit = min(tokens or max(lengths) * 5 // 4 + spare, context)
     if long := sum(length > limit for length in lengths[: len(questions)]):
         warn(f"{long:,} expected answers have more than {limit:,} tokens, at which those of {model.name} are cut")
 
@@ -280,7 +282,6 @@ def _answer(model: LanguageModel, questions: Sequence[Question], tokens: int | N
     stops = [stop for stop in prompter.turn_ends if not any(stop in text for text in expected)]
 
     def reasoning_still(written: Mapping[int, Written]) -> list[int]:
-        """Any other answer that is cut is already longer than the expected one."""
         cut = {number: accepted[number][-_OPENING:] + each.text for number, each in written.items() if each.is_cut}
         return [number for number, text in cut.items() if any(_is_open(text, each) for each in thoughts)]
 
@@ -292,14 +293,20 @@ def _answer(model: LanguageModel, questions: Sequence[Question], tokens: int | N
         advice = "; raise --tokens" if limit < context else ""
         warn(f"{cut:,} answers of {model.name} are cut at {limit:,} tokens in their reasoning{advice}")
 
-    rows = []
-    for number, (question, wanted) in enumerate(zip(questions, expected, strict=True)):
-        given = _final(written[number].text, wanted, thoughts) if number in written else ""
+    def answer(number: int) -> Answer:
+        question, wanted = questions[number], expected[number]
+        given = _final(written[number].text, wanted, thoughts, opening) if number in written else ""
         is_same_call = question.answer.calls and _without_layout(given) == _without_layout(wanted)
-        rows.append(
-            Answer(question.chat.messages[-1].content, given if is_same_call else wanted, given, question.is_trained)
-        )
-    return Answers(model.name, rows)
+        asked = question.chat.messages[-1].content
+        is_cut = number in written and written[number].is_cut
+        return Answer(asked, given if is_same_call else wanted, given, question.is_trained, cut=is_cut)
+
+    # An answer that is right so far may lack only its end token, or may be about to go on.
+    if again := [
+        number for number, each in written.items() if each.is_cut and replace(answer(number), cut=False).right
+    ]:
+        written |= _write(model, {number: prompts[number] for number in again}, limit + _SPARE_TOKENS, stops)
+    return Answers(model.name, [answer(number) for number in range(len(questions))])
 
 
 def _write(
@@ -314,7 +321,9 @@ def _write(
     return dict(zip(prompts, written, strict=True))
 
 
-def _expected(questions: Sequence[Question], prompter: Prompter, thoughts: Sequence[Thought]) -> list[str]:
+def _expected(
+    questions: Sequence[Question], prompter: Prompter, thoughts: Sequence[Thought], opening: str
+) -> list[str]:
     """Return each answer without its reasoning. Its tool calls are as the model's own template writes them."""
     answers = [
         structs.replace(each.answer, content=_without_thought(each.answer.content), further={}) for each in questions
@@ -329,7 +338,7 @@ def _expected(questions: Sequence[Question], prompter: Prompter, thoughts: Seque
         if isinstance(result, Transcript):
             spans = result.answers.get(len(each.chat.messages), ())
             turn = "".join(until([result.text[start:stop] for start, stop in spans], prompter.turn_ends))
-            texts[number] = _final(turn, "", thoughts)
+            texts[number] = _final(turn, "", thoughts, opening)
         else:  # the model has no way to make such a call
             texts[number] += json.dumps([call["function"] for call in each.answer.calls], ensure_ascii=False)
     return texts
@@ -341,11 +350,14 @@ def _without_thought(answer: str) -> str:
     return next((answer.partition(end)[2] for end in ends), answer)
 
 
-def _final(text: str, expected: str, thoughts: Sequence[Thought]) -> str:
-    """Return what a model has written after its reasoning. The marks that the `expected` answer has end none."""
+def _final(text: str, expected: str, thoughts: Sequence[Thought], opening: str) -> str:
+    """Return what a model has written after its reasoning, and after the `opening` that its template gives answers.
+
+    The marks that the `expected` answer has end no reasoning.
+    """
     for _, end in thoughts:
         text = end.join(text.split(end)[-1 - expected.count(end) :])
-    return text.strip()
+    return text.strip().removeprefix(opening).lstrip()
 
 
 def _is_open(text: str, thought: Thought) -> bool:

@@ -38,11 +38,13 @@ class Answer:
     """The model's answer."""
     trained: bool = False
     """Whether the model's run, or one before it, has trained on this question."""
+    cut: bool = field(default=False, kw_only=True)
+    """Whether the model had not ended its answer at the limit of tokens."""
 
     @property
     def right(self) -> bool:
-        """Whether both answers are exactly the same text."""
-        return unicodedata.normalize("NFC", self.given) == unicodedata.normalize("NFC", self.expected)
+        """Whether both answers are exactly the same text, and the model's is whole."""
+        return not self.cut and unicodedata.normalize("NFC", self.given) == unicodedata.normalize("NFC", self.expected)
 
 
 @dataclass(frozen=True, repr=False)
@@ -132,7 +134,7 @@ class Answers:
         for row in examples:
             yield f"  {_shortened(row.question)}"
             yield f"    expected  {_shortened(row.expected)}"
-            yield f"    given     {_shortened(row.given)}"
+            yield f"    given     {_shortened(row.given)}{' (cut)' * row.cut}"
 
     def _score(self, title: str) -> str:
         right = f"{len(self.rows) - len(self.wrong):,} of {len(self.rows):,}"

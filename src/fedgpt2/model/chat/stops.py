@@ -59,6 +59,19 @@ def thoughts_of(template: ChatTemplate) -> list[Thought]:
     return [own, *USUAL_THOUGHTS] if own.end else list(USUAL_THOUGHTS)
 
 
+def opening_of(template: ChatTemplate, variables: Mapping[str, Any] | None = None) -> str:
+    """Return what a template writes between the generation prompt and an answer, such as its recipient.
+
+    Blocking. Raises as `render_each` does.
+    """
+    asked = [Message("user", _QUESTION)]
+    (prompt,) = render_each(template, [asked], prompt=True, variables=variables)
+    (answered,) = render_each(template, [[*asked, Message("assistant", _ANSWER)]], variables=variables)
+    if isinstance(prompt, Rejection) or isinstance(answered, Rejection) or not answered.startswith(prompt):
+        return ""
+    return answered.removeprefix(prompt).rpartition(_ANSWER)[0].strip()
+
+
 def _first_token(closing: str, tokens: Iterable[str]) -> str | None:
     found = [token for token in tokens if token.strip() and token in closing]  # Gemma's include runs of white space
     return min(found, key=lambda token: (closing.index(token), -len(token)), default=None)
