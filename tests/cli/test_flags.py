@@ -131,6 +131,7 @@ BAD_FLAGS = {
     "--qux 3": "unknown flag --qux",
     "--dev cpu": "unknown flag --dev; did you mean --device?",
     "--wallet.h x": "unknown flag --wallet.h; did you mean --wallet.hotkey?",
+    "--model a/b": "unknown flag --model; did you mean --model.init?",
     "--axon 8091": "unknown flag --axon; did you mean --axons?",
     "--round.dea=3": "unknown flag --round.dea; did you mean --round.deadline?",
     "stray": "unexpected argument 'stray'",
@@ -286,6 +287,7 @@ def test_a_miner_has_no_settings_of_a_validator() -> None:
         "held_out",
         "cache",
         "cache_gb",
+        "kept_rows",
         "own",
     )
     assert {key for key in keys if key.startswith("data.")} == {f"data.{name}" for name in reading}

@@ -22,7 +22,7 @@ from fedgpt2.data.hub import ADVICE
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.parquet import REFINEDWEB_COMMIT, ParquetSource, Place
-from fedgpt2.data.sources import build_manifest, open_corpus, open_source
+from fedgpt2.data.sources import build_manifest, check_source, divide, open_corpus, open_source
 from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError, EmptyShareError, Reason, Refused, UsageError
 from tests.support.waiting import TIMEOUT
@@ -336,16 +336,29 @@ def test_garbled_text_is_fetched_once_more(hub: LoopbackHub, tmp_path: Path):
     assert hub.faults == []
 
 
-def test_damaged_text_is_a_page_without_documents(tmp_path: Path, caplog: pytest.LogCaptureFixture):
-    """One row group that is not UTF-8 ended every run on its file."""
+@pytest.fixture
+def damaged(tmp_path: Path):
+    """The settings of a local file with one row group that is not UTF-8."""
     texts = [text.encode() for text in rows(0, 66, 3)]
     texts[10] = b"\xff\xfe"
     content = pa.array(texts, pa.binary()).view(pa.string())
     pq.write_table(pa.table({"content": content}), tmp_path / "x.parquet", row_group_size=3)
-    corpus = open_corpus(config_of(tmp_path, source=f"parquet:{tmp_path}/x.parquet"), seq_len=8, seed=1)
+    return config_of(tmp_path, source=f"parquet:{tmp_path}/x.parquet")
+
+
+@pytest.mark.parametrize("is_large", [False, True], ids=["prepared", "by row groups"])
+def test_a_damaged_local_file_is_refused(damaged, monkeypatch: pytest.MonkeyPatch, is_large: bool):
+    monkeypatch.setattr(Files, "too_large", is_large)
+    with pytest.raises(CorpusError, match=r"x\.parquet: .*damaged"):
+        open_source(damaged)
+
+
+def test_a_run_that_has_begun_on_a_damaged_file_goes_on(damaged, caplog: pytest.LogCaptureFixture):
+    begun = divide(check_source(damaged), damaged, 8, seed=1, shuffled=False).manifest
+    corpus = open_corpus(damaged, seq_len=8, seed=1, begun=begun)
     assert [len(corpus.tokens(Pool.ASSIGN, page)) > 0 for page in (2, 3, 3, 4)] == [True, False, False, True]
     assert all(corpus.assign(round, slot, 4).n_windows for round in range(40) for slot in range(2))
-    again = open_corpus(config_of(tmp_path, source=f"parquet:{tmp_path}/x.parquet"), seq_len=8, seed=1)
+    again = open_corpus(damaged, seq_len=8, seed=1, begun=begun)
     assert len(again.tokens(Pool.ASSIGN, 3)) == 0
     (said,) = [message for message in caplog.messages if "counts as empty" in message]
     assert said.startswith("x.parquet: row group 3 cannot be decoded")

@@ -15,8 +15,11 @@ import pyarrow.parquet as pq
 
 from fedgpt2.batch import Batch
 from fedgpt2.config import Data
+from fedgpt2.data.files import Files
 from fedgpt2.data.page_source import Pool
+from fedgpt2.data.reading import Rules
 from fedgpt2.data.sources import divide, open_source
+from fedgpt2.data.whole import read_chats
 from fedgpt2.model.chat.template import PLAIN
 from fedgpt2.model.tokenizer.gpt2 import EOT, load
 
@@ -138,6 +141,11 @@ def config_of(path, cache, **settings):
 def opened(path, cache, seq_len=32, template=PLAIN, **settings):
     config = config_of(path, cache, **settings)
     return divide(open_source(config, template=template), config, seq_len, seed=1, shuffled=False, longest=4096)
+
+
+def chats_in(path, cache, **settings):
+    files = Files.of(config_of(path, cache, **settings), lambda _share: None)
+    return list(read_chats(files.by(Rules(template=PLAIN))))
 
 
 def texts(source, *pools):

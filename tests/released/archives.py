@@ -120,6 +120,12 @@ GEMMA_FLAGS = {
 }
 """The flags of `train` of ed2887e, without the run directory and the rounds."""
 
+TABLE_RUNS = {
+    "25f04f5": {"floats": "floats.jsonl", "dates": "dates.parquet", "plain": "plain.csv"},
+    "56715e7": {"book": "book.xlsx", "classes": "classes.parquet", "log": "log.csv", "thought": "thought.jsonl"},
+}
+"""The runs of `make_tables` by their release, each with its file."""
+
 SHIRKER = "R2"  # the miner of `checked`, `staked` and `logged` that fails checks
 WITHOUT_LOG = "R3"  # the miner of `staked` and `logged` that sends no work log
 WITHOUT_STATES = "R4"  # the miner of `staked` that runs 4d680da, and so gets no exact checks
@@ -131,6 +137,7 @@ def unpack(name, folder):
     stems |= dict.fromkeys(SEVENTH_FLAGS, SEVENTH) | dict.fromkeys(EIGHTH_FLAGS, EIGHTH)
     stems |= dict.fromkeys(GEMMA_FLAGS, GEMMA) | {"wrapped": WRAPPED} | dict.fromkeys(NINTH_ROUNDS, NINTH)
     stems |= {"host": "7f18a07-convicted", "run": "38efb05-conversations"} | dict.fromkeys(TENTH_ROUNDS, TENTH)
+    stems |= {run: f"{commit}-tables" for commit, runs in TABLE_RUNS.items() for run in runs}
     with tarfile.open(fileobj=io.BytesIO(_decompressed(stems[name]))) as archive:
         archive.extractall(folder, **TAR_FILTER)  # noqa: S202  (our own archive)
     return folder / name

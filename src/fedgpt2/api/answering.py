@@ -117,6 +117,11 @@ def _held_out(model: LanguageModel, origin: Origin, typed: DataSource) -> tuple[
     manifest = origin.manifest
     where = f"in {config.held_out}" if config.held_out not in ("", NO_FILES, OFF) else f"of {config.source}"
     if manifest and manifest.packed and origin.was_trained_on(typed) and not typed.held_out:
+        if not origin.has_unseen_rows:
+            raise CorpusError(
+                f"the model from which {origin.name} began may have been trained on all questions that are held out "
+                f"{where}; {_NAME_A_FILE}"
+            )
         template = manifest.template or template
         try:
             sides = origin.sides or _sides_of_unchanged(model, origin, config)

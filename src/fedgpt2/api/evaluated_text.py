@@ -104,7 +104,7 @@ def has_both_sides(model: LanguageModel, source: DataSource) -> bool:
         sides and origin.was_trained_on(source) and origin.data and not origin.data.held_out and _whole_files(source)
     ):
         return False
-    is_left = any(not sides.earlier.has(row) for row in sides.held_out.values())
+    is_left = bool(sides.held_out) and origin.has_unseen_rows
     return is_left and not _has_changed(model, origin, origin.split_as_trained(source))
 
 

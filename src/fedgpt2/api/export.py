@@ -451,6 +451,7 @@ def _public_settings(run: StoredRun) -> dict[str, dict[str, Any]]:
     settings = {name: dict(stored.get(name, {})) for name in _SHAPING}
     data = settings["data"]
     data.pop("cache", None)
+    data.pop("kept_rows", None)
     for name in ("source", "held_out"):
         if data.get(name):
             data[name] = _public_source(data[name])

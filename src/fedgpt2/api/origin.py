@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from fedgpt2.api.card import is_export
 from fedgpt2.api.runs import holds_run
 from fedgpt2.config import DataSource
-from fedgpt2.config.data import OFF
+from fedgpt2.config.data import OFF, READING
 from fedgpt2.data.formats.base import Document
 from fedgpt2.data.manifest import Manifest, has_same_held_out, read_manifest
 from fedgpt2.data.own import count_held_out, open_own, split_rule
@@ -34,8 +34,8 @@ from fedgpt2.system.storage.files import moved_to
 from fedgpt2.terminal import shell_command
 from fedgpt2.validator.run.former_reading import export_has_todays_split, rules_differ
 from fedgpt2.validator.run.migration.steps import run_info
-from fedgpt2.validator.run.recipe import DRAW_FACT, published_draw, read_recipe, run_around
-from fedgpt2.validator.run.recipe_file import READING, OwnFiles
+from fedgpt2.validator.run.recipe import DRAW_FACT, data_as_read, published_draw, read_recipe, run_around
+from fedgpt2.validator.run.recipe_file import OwnFiles
 from fedgpt2.validator.run.settings import located_data
 
 CHAT_FACT = "trained_on_conversations"  # in run.json
@@ -64,6 +64,7 @@ class Origin:
     init_digest: str = ""  # of the weights of `init`, if that was a folder
     kept_init: str = ""  # the run's own copy of that folder
     sides: Sides | None = None  # of its data, if its run is here and has noted them
+    run: Path | None = None  # its directory, if that is here
     lowest_draw: float | None = None  # see `Seen`; None if its conversations were not split by their questions
 
     def seen_in(self, source: DataSource) -> Seen:
@@ -103,6 +104,12 @@ class Origin:
     def has_questions(self) -> bool:
         """Whether its data may have held-out conversations."""
         return bool(self.manifest and self.manifest.packed)
+
+    @property
+    def has_unseen_rows(self) -> bool:
+        """False if the runs before its own may have trained on all that it has held out."""
+        sides = self.sides
+        return not (sides and sides.held_out and all(map(sides.earlier.has, sides.held_out.values())))
 
     def held_out_rows(self, typed: DataSource) -> HeldOutRows | None:
         """Return the held-out rows; None if they follow from `held_out_split`. Blocking."""
@@ -152,7 +159,8 @@ class Origin:
                 "out; name a file to measure with --data.source, and leave out --only_held_out"
             )
         typed = {name: value for name, value in vars(source).items() if value and not isinstance(value, Auto)}
-        return replace(self.data, **typed)
+        data = replace(self.data, **typed)
+        return data_as_read(data, self.run) if self.run else data
 
     def holds_out_the_same(self, source: PageSource, tokenizer: Tokenizer) -> bool:
         """Whether `source`, opened by the manifest, has the run's held-out data; the other data may have changed."""
@@ -302,7 +310,7 @@ def answers_advice(run: Path) -> str | None:
     if not (origin.had_conversations and origin.data and origin.knows_split and origin.has_questions):
         return None
     flags: dict[str, object] = {"--answers": True, "--model": run}
-    if not origin.trained_on_all:
+    if not origin.trained_on_all and origin.has_unseen_rows:
         return f"count the right answers to the held-out questions with: {shell_command('fedgpt2 evaluate', flags)}"
     reading = {
         f"--data.{name}": getattr(origin.data, name) or None
@@ -336,7 +344,7 @@ def _of_run(name: str, run: Path) -> Origin:
         return SitesOrigin(**vars(origin), sites=manifest, own=recipe.own, is_here=True)
     info = run_info(run)
     is_unknown = manifest.trained_on_held_out if manifest else info and info.reading_unconfirmed
-    return replace(origin, data=data, manifest=manifest, info=info, knows_split=not is_unknown)
+    return replace(origin, data=data, manifest=manifest, info=info, run=run, knows_split=not is_unknown)
 
 
 def _place(source: str) -> str:

@@ -36,7 +36,7 @@ from fedgpt2.types import ModelShape
 from fedgpt2.validator.ranking.rank import Rank
 from fedgpt2.validator.run.migration.steps import FORMER_FILES, readable
 from fedgpt2.validator.run.recipe import read_recipe
-from fedgpt2.validator.run.recipe_file import RECIPE_FILE
+from fedgpt2.validator.run.recipe_file import KEPT_ROWS, RECIPE_FILE
 from fedgpt2.validator.run.summary import last_ranking
 from fedgpt2.validator.step.checkpoint_state import read_state
 
@@ -208,7 +208,7 @@ _FILES = (
     *("config.json", "manifest.json", "tokenizer.json", RECIPE_FILE, *FORMER_FILES),
     *("evaluation.key", "scores.json", "invitations.json", "base.json", SAMPLES_FILE),
 )
-_FOLDERS = (KEPT, INITIAL, "records")  # the last has data that came from memory
+_FOLDERS = (KEPT, INITIAL, KEPT_ROWS, "records")  # the last has data that came from memory
 _ATTEMPTS = 5  # a validator may remove the checkpoint before it is secured
 
 

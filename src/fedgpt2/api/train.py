@@ -48,8 +48,10 @@ from fedgpt2.system.storage.files import disk_errors, exclusive, make_private
 from fedgpt2.terminal import shell_command
 from fedgpt2.validator.run.length import longest_sequence, with_length
 from fedgpt2.validator.run.migration.steps import run_info
+from fedgpt2.validator.run.recipe_file import KEPT_ROWS
 from fedgpt2.validator.startup import open_text, resolved
 from fedgpt2.validator.step.device_memory import leaving
+from fedgpt2.validator.upgrade import needs_upgrade, upgrade_run
 
 _START_SECONDS = 300.0  # time limit for the start of the miners on a busy machine
 _IN_USE = "is in use by another run; wait until that has ended, or choose another --run.dir"
@@ -82,6 +84,8 @@ def train(
         make_private(folder)
     with exclusive(folder / "logs", _IN_USE), ExitStack() as shares:
         if not _is_one_miner(chosen):
+            if needs_upgrade(validator):  # the miners read its kept rows as soon as they start
+                upgrade_run(validator, last.notice)
             validator, miners = _sharing(validator, miners, shares, last)
         try:  # the export's line comes after the live display has ended, so that it is the last one
             with observing(observer, sys.stdout, chosen.log.format, chosen.run.scalars) as shown:
@@ -239,7 +243,7 @@ def _is_one_miner(config: TrainConfig) -> bool:
 def _miner_data(config: TrainConfig) -> MinerSource:
     data = MinerSource.of(config.data)
     if not config.data.sites:
-        return data
+        return replace(data, kept_rows=data.kept_rows or str(path_of("--run.dir", config.run.dir) / KEPT_ROWS))
     return replace(data, source=MinerConfig().data.source, own=data.source)
 
 

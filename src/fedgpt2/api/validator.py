@@ -19,7 +19,7 @@ from fedgpt2.event_loop import Stop, Stopped, off_loop
 from fedgpt2.model.hardware import device_errors, resolve
 from fedgpt2.reporting.dashboard.program import watched
 from fedgpt2.reporting.observe.observer import Observer
-from fedgpt2.reporting.observe.text import loss
+from fedgpt2.reporting.observe.text import announced, loss
 from fedgpt2.tools.simulate import program
 from fedgpt2.tools.simulate.attacks.base import Attack
 from fedgpt2.tools.simulate.honest_miners import Behaviour
@@ -28,10 +28,10 @@ from fedgpt2.validator.followers import evidence, roles
 from fedgpt2.validator.followers.evidence import CheckedEvidence
 from fedgpt2.validator.leader import Leadership
 from fedgpt2.validator.mode import OwnMachine
-from fedgpt2.validator.run.migration.steps import upgrade
 from fedgpt2.validator.run.notices import fallen_training_loss, why_nothing_learnt
 from fedgpt2.validator.run.settings import kept_notice
 from fedgpt2.validator.sites.program import check_kind
+from fedgpt2.validator.upgrade import needs_upgrade, upgrade_run
 
 
 def run_validator(
@@ -63,9 +63,11 @@ async def serve_validator(
     """
     folder = path_of("--run.dir", config.run.dir)
     config = with_sites(config)
-    await off_loop(upgrade, folder, shown.notice)
     await off_loop(check_kind, config)
     config = await off_loop(with_exported_init, config, shown.notice)
+    if await off_loop(needs_upgrade, config):
+        async with announced("checking the stored run", shown.waiting) as progress:
+            await off_loop(upgrade_run, config, shown.notice, progress)
     if line := await off_loop(kept_notice, config):
         shown.notice(line)
     if not config.run.patience and (kept := await off_loop(keep_best_export, folder)):

@@ -1,7 +1,7 @@
 """Settings of the training text, and of what a site's rows may give away."""
 
 import math
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import KW_ONLY, dataclass, fields
 from typing import Self
 
 from fedgpt2.errors import UsageError
@@ -40,6 +40,11 @@ class DataSource(Settings):
         "validation files; empty: detect them by name; none: split the data; off: train on all",
         note="A sheet, or a file, folder or glob, inside `--data.source` or elsewhere. See data.md.",
     )
+    kept_rows: str = setting(
+        "",
+        "a copy of the folder kept-rows of a migrated run",
+        note="Its miners and new followers need it if the run keeps an earlier version's reading of its files.",
+    )
 
     def __post_init__(self) -> None:
         """Raise UsageError if `roles` has another form."""
@@ -52,6 +57,10 @@ class DataSource(Settings):
         """`roles` as a mapping from the name in a file, in lower case, to the role."""
         pairs = (pair.partition("=") for pair in self.roles.split(",") if pair.strip())
         return {name.strip().lower(): role.strip() for name, _, role in pairs}
+
+
+OF_MACHINE = ("cache", "cache_gb", "kept_rows")  # the fields of `DataSource` that no other machine needs
+READING = tuple(each.name for each in fields(DataSource) if each.name not in OF_MACHINE)
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,8 @@ have a copy in the assign pool, and:
 
 Large parquet files need less. Those of over 256 MB are read by row groups unless over 1 % of the first one's documents
 have separators or other line ends. Those larger than half the cache always are; test files are then left out, with
-a notice. In every scheme, a file of several documents is left out if it repeats an earlier one of its split.
+a notice. In every scheme, a file of several documents is left out if it repeats an earlier one of its split, and a
+damaged local file is refused.
 """
 
 import json
@@ -27,11 +28,12 @@ import blake3
 import numpy as np
 
 from fedgpt2.config import DataSource
-from fedgpt2.config.data import OFF
+from fedgpt2.config.data import OFF, READING
 from fedgpt2.data.division import Division, in_conversations, in_groups, in_streams, trains_on_held_out
 from fedgpt2.data.formats.base import SEPARATOR
 from fedgpt2.data.formats.columns import USUAL_NAMES, may_have_answers
 from fedgpt2.data.formats.typed_tables import SUFFIXES
+from fedgpt2.data.kept_rows import with_kept_rows
 from fedgpt2.data.listing import Listing, Split, list_files
 from fedgpt2.data.page_source import DOCUMENTS, PageSource, Pool
 from fedgpt2.data.prepared import RENDERED, PreparedSource, finish
@@ -41,6 +43,7 @@ from fedgpt2.data.store import Store
 from fedgpt2.errors import ConversationsError, CorpusError, UnreadableTextError
 from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.terminal import shell_flags
+from fedgpt2.version import __version__
 
 if TYPE_CHECKING:
     from fedgpt2.data.parquet import ParquetSource
@@ -48,7 +51,7 @@ if TYPE_CHECKING:
 
 _LOGGER = logging.getLogger(__name__)
 
-_VERSION = 4  # of the readers and the prepared file; raise it whenever the same files would give another
+_VERSION = 5  # of the readers and the prepared file; within a release, raise it if the same files would give another
 _PREPARED, _CHECKED, _PROGRESS = "prepared", "checked", "progress"  # kinds of files in the cache
 _MOST_CHECKED = 256 << 20  # bytes of parquet files whose rows are read only to see whether scheme 1 suits them
 _UNCLEAN = 0.01  # in larger files, this share of the documents may have other line ends or separators
@@ -74,7 +77,8 @@ class Files:
         if config.source.startswith("parquet:"):
             config = replace(config, format=config.format or "parquet")
         rules = Rules(cuts=config.source.startswith("text:"))
-        return cls(config, store, list_files(config, store), progress, rules, template)
+        listing = with_kept_rows(list_files(config, store), config, store)
+        return cls(config, store, listing, progress, rules, template)
 
     def by(self, rules: Rules) -> "Files":
         """Return the same files, to be read by other rules."""
@@ -97,18 +101,18 @@ class Files:
             return prepared
         if self.too_large and (groups := self._usual_row_groups(only_training=True)):
             self._tell_of_row_groups(groups)
-            return groups if self.listing.remote and groups.looks_even() else groups.whole()
+            return self._intact(groups if self.listing.remote and groups.looks_even() else groups.whole())
         has_own_split = self._are_parquet and (self._held_out or self.config.held_out == OFF)
         groups = None if has_own_split else self._usual_row_groups()
         suited = groups if groups and groups.suits_its_files() else None
         if suited and self.store.get(_CHECKED, self._key) is not None:
             return suited
         if suited and self.listing.size > _MOST_CHECKED and self._looks_clean(suited):
-            return suited
+            return self._intact(suited)
         try:
             return self._prepare(self._key, suited)
         except UnreadableTextError as error:
-            if groups is None:
+            if groups is None or not self._passes_damage:
                 raise
             _LOGGER.warning("%s; the files are read by row groups, without those that are damaged", error)
             return groups
@@ -148,8 +152,8 @@ class Files:
     @cached_property
     def _key(self) -> str:
         config, rules = self.config, self.rules
-        facts = [_VERSION, [(file.path, file.size, file.version) for file in self.listing.files]]
-        facts += [config.column, config.format, config.encoding, config.roles, config.held_out, config.sheet]
+        facts = [__version__, _VERSION, [(file.path, file.size, file.version) for file in self.listing.files]]
+        facts += [getattr(config, name) for name in READING if name not in ("source", "revision")]
         facts += [rules.cuts, rules.template and [rules.template.digest(), rules.split]]
         return blake3.blake3(json.dumps(facts).encode()).hexdigest()[:32]
 
@@ -184,6 +188,17 @@ class Files:
                 groups = self.row_groups(column, only_training=only_training)
                 return groups if self.config.column or not may_have_answers(groups.unread()) else None
         return None
+
+    @property
+    def _passes_damage(self) -> bool:
+        """Nobody can mend a file on the hub, and to check all would download them."""
+        return self.listing.remote or self.rules.passes_damage
+
+    def _intact(self, groups: "ParquetSource") -> "ParquetSource":
+        """Return `groups`; raise UnreadableTextError if a local file is damaged."""
+        if not self._passes_damage:
+            groups.check(self.progress)
+        return groups
 
     def _looks_clean(self, groups: "ParquetSource") -> bool:
         """Whether the first row group for training is nearly free of other line ends and of separators."""

@@ -161,7 +161,7 @@ def _local(source: str, path: Path, store: Store) -> Listing:
     if not names:
         hub = re.fullmatch(r"[\w-]+/[\w-]+", source) and not root.exists()
         raise CorpusError(f"{source}: names no file" + (f"; on the hub it is hf://datasets/{source}" if hub else ""))
-    files = [_local_file(name, root / name) for name in names]
+    files = [local_file(name, root / name) for name in names]
     shards = partial(local_shards, source, root, names, store)
     return Listing(
         source, str(Path(glob.escape(str(root)), pattern)), "*.parquet" if folder else path.name, files, beside, shards
@@ -216,7 +216,8 @@ def _walk(root: Path, own: dict[str, str]) -> Iterator[str]:
         )
 
 
-def _local_file(name: str, path: Path) -> ListedFile:
+def local_file(name: str, path: Path) -> ListedFile:
+    """Return the file at `path` under another `name`. Raises CorpusError."""
     try:
         name.encode("utf-8")
         status = path.stat()

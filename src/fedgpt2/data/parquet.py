@@ -3,13 +3,14 @@
 import io
 import logging
 from bisect import bisect_right
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import astuple, dataclass, replace
 from functools import lru_cache
 from itertools import accumulate
 from statistics import median
 from typing import Any
 
+import blake3
 import pyarrow
 import pyarrow.parquet as pq
 
@@ -157,6 +158,7 @@ _GROUP_BYTES = (8 << 10, 32 << 20)  # of text; smaller groups fill few windows, 
 _UNEVEN = 1.01  # ratio of the sizes of two files that may differ in their number of row groups
 _MOST_COUNTED = 256  # files whose footers are all read to count the documents
 _BEYOND = "in row groups beyond those that a file is assumed to have"
+_INTACT = "intact"  # the kind of files in the cache that say so
 _FOOTERS_KEPT = 16  # parsed footers kept in memory
 _BYTES_PER_TOKEN = 4.5  # approximately, for English web text
 
@@ -294,6 +296,20 @@ class ParquetSource:
                 why = str(error)
         _LOGGER.warning("%s; shard %d of the %s pool counts as empty", why, page, pool)
         return []
+
+    def check(self, progress: Callable[[float], None]) -> None:
+        """Decode all row groups of the files that are not known to be intact. Raises CorpusError for a damaged one."""
+        entries = self.shards.entries
+        for number, file in enumerate(entries):
+            name = blake3.blake3(f"{file.sha256} {self.column}".encode()).hexdigest(16)
+            if self.store.get(_INTACT, name) is None:
+                try:
+                    for group in range(len(self.footer(number).groups)):
+                        self._decoded(Place(number, group))
+                except UnreadableTextError as error:
+                    raise UnreadableTextError(f"{error}; the file is damaged, so get it again, or remove it") from error
+                self.store.put(_INTACT, name, b"")
+                progress((number + 1) / len(entries))
 
     def _decoded(self, place: Place) -> list[str]:
         footer = self.footer(place.file)

@@ -127,8 +127,11 @@ def check_source(config: DataSource, progress: Progress | None = None) -> PageSo
 
     Returns None for conversations, whose text depends on the run.
     """
+    if config.source in ("sample", "refinedweb"):
+        return open_source(config)
+    files = Files.of(config, progress or (lambda _: None))
     try:
-        return open_source(config, progress=progress, template=None)
+        return files.by(replace(files.rules, passes_damage=True)).open()  # a begun run may have such files
     except ConversationsError:
         return None
 

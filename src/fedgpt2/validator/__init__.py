@@ -1,6 +1,7 @@
 """The validator: it holds the model and the only optimizer, and runs the rounds.
 
-`program` leads from the settings to the end. `startup` opens a run and builds its `context`, `training_loop` runs the
+`program` leads from the settings to the end. `upgrade` migrates the run of an earlier release.
+`startup` opens a run and builds its `context`, `training_loop` runs the
 rounds of a `mode`, and `ending` has the duties of the end. `round` shows a round with miners on one page. Its steps are
 in the subpackages, each of which imports only from those above it:
 

@@ -58,7 +58,7 @@ from fedgpt2.validator.run.length import (
     with_steps,
     with_validation,
 )
-from fedgpt2.validator.run.recipe import earlier_rows, first_split, run_template, run_tokenizer
+from fedgpt2.validator.run.recipe import data_as_read, earlier_rows, first_split, run_template, run_tokenizer
 from fedgpt2.validator.run.requirements import check_machine
 from fedgpt2.validator.run.settings import resolve_for_run
 from fedgpt2.validator.step.training import Training
@@ -80,7 +80,8 @@ def open_text(config: ValidatorConfig, progress: Progress | None = None) -> Corp
         raise UsageError(
             f"--run.dir {config.run.dir} is the folder of the data set; name another, which may lie inside it"
         )
-    source = open_source(data_of(config, begun), begun, progress, run_template(config), first_split(config))
+    data = data_as_read(data_of(config, begun), path_of("--run.dir", config.run.dir))
+    source = open_source(data, begun, progress, run_template(config), first_split(config))
     corpus = divide(
         source,
         config.data,

@@ -1,6 +1,6 @@
 """Read documents from files as people have them. A format is a module of this package and a line in `FORMATS`."""
 
-from fedgpt2.data.formats import arrow, delimited, json_values, plain, typed_tables, workbook
+from fedgpt2.data.formats import arrow, delimited, json_values, kept, plain, typed_tables, workbook
 from fedgpt2.data.formats.base import Format, OpenFile
 from fedgpt2.data.formats.plain import refuse_other_file
 from fedgpt2.registry import Registry
@@ -24,6 +24,8 @@ def format_of(file: OpenFile) -> Format:
 
     Raises UsageError for an unknown name, UnreadableTextError if the file is not text.
     """
+    if kept.FORMAT.recognises(file):  # they have the name and the settings of the file that they stand for
+        return kept.FORMAT
     named = FORMATS.get(file.config.format, "--data.format") if file.config.format else None
     if workbook.FORMAT is not named and not workbook.FORMAT.recognises(file):  # a workbook is a zip archive
         refuse_other_file(file.name, file.head)

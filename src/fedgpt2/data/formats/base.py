@@ -20,6 +20,7 @@ from typing import IO, Any, TypeVar
 from msgspec.structs import replace
 
 from fedgpt2.config import DataSource
+from fedgpt2.data.formats.layouts import Layout, Turns
 from fedgpt2.data.formats.sheets.cells import ChosenSheet
 from fedgpt2.data.page_source import SourceFile
 from fedgpt2.data.reading import Rules
@@ -88,6 +89,10 @@ class OpenFile:
         self.needs_scheme_3 = False  # see `Reading`
         self.has_reasoning = False  # whether a column of reasoning is read
         self.has_free_header = False  # see `FREE_HEADER`
+
+    def adapted(self, layout: Layout | Turns) -> Layout | Turns:
+        """Return the layout by which its records are read. A subclass may change the one that the columns suggest."""
+        return layout
 
     def leave_out(self, record: Mapping[str, object], read: Container[str]) -> None:
         """Count the values of a record that are not `read`."""

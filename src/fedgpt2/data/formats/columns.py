@@ -52,7 +52,7 @@ def find_layout(file: OpenFile, columns: Columns) -> layouts.Layout | layouts.Tu
             )
     shown = layout.text_columns if isinstance(layout, layouts.Layout) else layout.columns
     file.layouts.setdefault(" + ".join(shown))
-    return layout
+    return file.adapted(layout)
 
 
 def may_have_answers(names: Iterable[str]) -> bool:

@@ -2,7 +2,8 @@
 
 import dataclasses
 import os
-from collections.abc import Sequence
+import re
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from msgspec.structs import replace
@@ -45,7 +46,13 @@ REJECTED = [name.format(word) for word in ("rejected", "non_preferred", "dispref
 CHOSEN.append("response_j")  # as in stack-exchange-paired
 REJECTED.append("response_k")
 _RECORD_MARKS = (*MARKS, "desirable", "correct", "is_correct", "chosen", "accepted", "rejected")
-_GROUPS = ("conversation_id", "dialog_id", "dialogue_id", "chat_id", "thread_id", "session_id", "conv_id")
+# These three also match in other spellings, such as "Conversation ID" and "conversationId".
+_IDS = ("conversation_id", "dialog_id", "dialogue_id", "chat_id", "thread_id", "session_id", "conv_id", "ticket_id")
+_GROUPS = (*_IDS, "conversation", "dialog", "dialogue", "chat", "thread", "session")
+_ORDERS = (
+    *("turn", "turn_id", "turn_index", "turn_number", "message_index", "message_number", "seq", "sequence"),
+    *("timestamp", "created_at", "sent_at", "datetime", "time", "date"),
+)
 _OF_A_MESSAGE = ("tool_calls", "tool_call_id", "function_call", "reasoning_content", "weight", "train", "loss")
 _BETWEEN = "\n\n"  # an instruction and its input
 _PREFERENCE = "rejected answers are left out"
@@ -185,17 +192,22 @@ class Turns:
     content: str
     group: str  # the column that tells conversations apart; empty if there is none
     further: tuple[str, ...]  # such as tool_calls and weight
+    order: str = ""  # the column with the number or the time of a message within its conversation
 
     @property
     def columns(self) -> list[str]:
         """The columns that it reads."""
-        return [*filter(None, (self.group, self.speaker, self.content, *self.further))]
+        return [*filter(None, (self.group, self.order, self.speaker, self.content, *self.further))]
 
     def messages(self, record: Record, changes: set[str]) -> list[Message]:
         """Return the messages of a record; none for a blank one. Raises ValueError."""
         turn = {"role": record.get(self.speaker), "content": record.get(self.content)}
         further = {name.lower(): value for name, value in record.items() if name.lower() in _OF_A_MESSAGE}
         return messages_of(turn | further, changes) if any(turn.values()) else []
+
+    def conversation(self, record: Record) -> str:
+        """Return the id of a record's conversation; "" if it has none."""
+        return as_text(record.get(self.group)).strip()
 
 
 def layout_of(columns: Columns) -> Layout | None:
@@ -255,7 +267,8 @@ def with_reasoning(layout: Layout, columns: Columns, template: ChatTemplate | No
 
 def governs_rows(name: str) -> bool:
     """Whether a column of this name marks bad answers, or tells to which conversation a message belongs."""
-    return name.lower() in (*_RECORD_MARKS, *_GROUPS) and name.lower() not in ("label", *CHOSEN, *REJECTED)
+    is_mark = name.lower() in _RECORD_MARKS and name.lower() not in ("label", *CHOSEN, *REJECTED)
+    return is_mark or bool(_first_spelt([name], _IDS))
 
 
 def turns_of(columns: Columns) -> Turns | None:
@@ -266,7 +279,14 @@ def turns_of(columns: Columns) -> Turns | None:
     if not content or len(roles) < 2 or not roles & {"user", "assistant"}:
         return None
     further = tuple(name for name in columns if name.lower() in _OF_A_MESSAGE)
-    return Turns(speaker, content, first_named(columns, _GROUPS), further)
+    group = _first_spelt(columns, _GROUPS)
+    return Turns(speaker, content, group, further, _first_spelt(columns, _ORDERS) if group else "")
+
+
+def _first_spelt(names: Iterable[str], usual: Sequence[str]) -> str:
+    """Do as `first_named`, whatever separates the words of a name."""
+    by_letters = {re.sub(r"[\W_]", "", name): name for name in names}
+    return by_letters.get(first_named(by_letters, [each.replace("_", "") for each in usual]), "")
 
 
 def _layout(columns: Columns, roles: Sequence[tuple[str, str]], answer: str) -> Layout:

@@ -1,7 +1,8 @@
 """Make a document of each record of a file: a text, or a conversation. What a record has beside it is counted."""
 
+import tempfile
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import chain, count, islice, repeat
+from itertools import chain, count, islice, repeat, starmap
 from typing import Any, TypeVar
 
 from msgspec.structs import replace
@@ -10,6 +11,7 @@ from fedgpt2.data.formats.base import Document, Numbered, OpenFile
 from fedgpt2.data.formats.columns import SAMPLE_ROWS, USUAL_NAMES, choose_column, find_layout
 from fedgpt2.data.formats.layouts import Layout, Turns
 from fedgpt2.data.formats.messages import Columns, Record, as_text, is_missing, joined, role_of
+from fedgpt2.data.formats.turns import Conversations, Turn, position_of
 from fedgpt2.errors import UnreadableTextError
 from fedgpt2.model.chat.template import ROLES, Chat, Conversation, Message
 from fedgpt2.terminal import shell_flags
@@ -17,6 +19,7 @@ from fedgpt2.terminal import shell_flags
 _BARE = "lists of messages"  # as the column of a record that is such a list
 _MOST_SHAPES = 1000  # sets of keys whose layout is remembered
 _ONE_CONVERSATION = 100  # most messages of a file that is taken for one
+_BATCH_CONVERSATIONS = 256
 _GROUPING = "a column conversation_id tells where your conversations begin"
 _JOINED = f"files of single messages are read as one conversation each; {_GROUPING}"
 _BY_SYSTEM = f"conversations are begun at a system message; {_GROUPING}"
@@ -218,19 +221,51 @@ def _turns(file: OpenFile, layout: Turns, batch: Iterable[tuple[_Place, object]]
 def _grouped(
     file: OpenFile, layout: Turns, batches: Iterable[Iterable[tuple[_Place, Record]]]
 ) -> Iterator[list[Document]]:
-    """Join single messages to conversations; `_begins` tells where."""
+    """Join single messages to conversations."""
+    return _by_id(file, layout, batches) if layout.group else _by_roles(file, layout, batches)
+
+
+def _by_id(
+    file: OpenFile, layout: Turns, batches: Iterable[Iterable[tuple[_Place, Record]]]
+) -> Iterator[list[Document]]:
+    rows = count()
+    records: list[Record] = []  # only for a protected site
+
+    def document(turns: Sequence[Turn], changes: set[str]) -> Document:
+        file.changes.update(sorted(changes))
+        chat = Chat(joined(message for turn in turns for message in turn.messages), place=turns[0].place)
+        return file.with_records(chat, *(records[turn.row] for turn in turns if records))
+
+    with tempfile.TemporaryFile() as spare:
+        conversations = Conversations(spare, layout.order)
+        for batch in batches:
+            for place, record in batch:
+                changes: set[str] = set()
+                if messages := _messages(file, layout, place, record, changes):
+                    position = position_of(record.get(layout.order), layout.order)
+                    turn = Turn(next(rows), _named(file, place), messages, sorted(changes), position)
+                    conversations.add(layout.conversation(record), turn)
+                    records += [record] * file.rules.rows_apart
+            yield []  # a trial reads only the beginning of a file
+        documents = starmap(document, conversations)
+        yield from iter(lambda: list(islice(documents, _BATCH_CONVERSATIONS)), [])
+
+
+def _by_roles(
+    file: OpenFile, layout: Turns, batches: Iterable[Iterable[tuple[_Place, Record]]]
+) -> Iterator[list[Document]]:
+    """Join messages that have no id of a conversation; `_begins` tells where."""
     rest = iter(batches)
     first: list[tuple[_Place, Record]] = []
     while len(first) <= _ONE_CONVERSATION and (batch := next(rest, None)) is not None:
         first += batch
     few = len(first) <= _ONE_CONVERSATION
-    file.changes[_JOINED] += few and not layout.group
+    file.changes[_JOINED] += few
 
     current: list[Message] = []
     counted: set[str] = set()  # its changes
     records: list[Record] = []
     start = (0, 0)
-    group: object = None
 
     def finished() -> Document:
         file.changes.update(sorted(counted))
@@ -241,9 +276,8 @@ def _grouped(
         ended: list[Document] = []
         for place, record in batch:
             changes: set[str] = set()
-            its_group = record.get(layout.group)
             for message in _messages(file, layout, place, record, changes):
-                if current and (its_group != group if layout.group else not few and _begins(file, current, message)):
+                if current and not few and _begins(file, current, message):
                     ended.append(finished())
                     current = []
                     records = []
@@ -251,7 +285,6 @@ def _grouped(
                 current.append(message)
                 records.append(record)
                 counted.update(changes)
-                group = its_group
         yield ended
     yield [finished()] if current else []
 

@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedgpt2.data.formats.base import Document, Format, OpenFile
+from fedgpt2.data.formats.class_names import ClassNames
 from fedgpt2.data.formats.columns import (
     SAMPLE_ROWS,
     USUAL_NAMES,
@@ -35,8 +36,11 @@ def table_documents(
     """
     import pyarrow  # imported here, since that takes 0.5 s
 
+    classes = ClassNames.of(schema.metadata)
+
     def sample(names: Sequence[str]) -> Columns:
-        return sample_of(file, beginning(names))
+        columns = sample_of(file, beginning(names))
+        return {name: [classes.named(name, value) for value in values] for name, values in columns.items()}
 
     kinds = {field.name: str(field.type) for field in schema}
     strings = [name for name, kind in kinds.items() if "string" in kind and not _is_nested(kind)]
@@ -51,7 +55,7 @@ def table_documents(
         layout = find_layout(file, sample(list(kinds)))
     if layout:
         rows = (_with_doubles(batch).to_pylist() for batch in _counted(file, kinds, layout.columns, batches))
-        yield from conversations_of(file, layout, map(_without_nulls, rows))
+        yield from conversations_of(file, layout, map(_without_nulls, map(classes.in_rows, rows)))
         return
     shown = {name if name in strings else f"{name} ({kinds[name]})": values for name, values in first.items()}
     if not file.config.column:

@@ -41,7 +41,7 @@ from fedgpt2.validator.miners.agreement import differences, overlap, why_left_ou
 from fedgpt2.validator.miners.epoch_pay import miners_on, too_little_stake
 from fedgpt2.validator.miners.ports import addresses_of, open_listener
 from fedgpt2.validator.run.directory import check_same_run
-from fedgpt2.validator.run.former_reading import replaced_manifest
+from fedgpt2.validator.run.former_reading import manifest_to_check
 from fedgpt2.validator.run.length import with_length
 from fedgpt2.validator.run.requirements import check_direct, check_machine
 from fedgpt2.validator.run.settings import has_checkpoint, resolve_for_run
@@ -151,7 +151,7 @@ def _read_text(config: ValidatorConfig) -> Manifest:
     try:
         check_sequence(config, corpus.manifest)
         started = has_checkpoint(path_of("--run.dir", config.run.dir))
-        check_same_run(config, replaced_manifest(config, corpus) or corpus.manifest, started=started)
+        check_same_run(config, manifest_to_check(config, corpus), started=started)
         corpus.tokens(Pool.ASSIGN, 0)
         return corpus.manifest
     finally:

@@ -40,13 +40,14 @@ from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.ranking.table import ranks
 from fedgpt2.validator.run.directory import RunDirectory, open_run_directory
 from fedgpt2.validator.run.former_reading import KeepBest
-from fedgpt2.validator.run.migration.steps import run_info, upgrade
+from fedgpt2.validator.run.migration.steps import run_info
 from fedgpt2.validator.run.recipe import run_template
 from fedgpt2.validator.run.requirements import check_model
 from fedgpt2.validator.run.settings import change_notices, kept_settings, resolve_for_run
 from fedgpt2.validator.startup import LoadedRun, Start, open_run, open_text, prepare_run
 from fedgpt2.validator.step.training import Training
 from fedgpt2.validator.training_loop import run_rounds
+from fedgpt2.validator.upgrade import needs_upgrade, upgrade_run
 
 NONE, ABSENT = "none", "absent"  # --attack none: all miners are honest; absent: the hostile ones do not take part
 
@@ -89,7 +90,7 @@ async def run_simulation(
     """
     observer = observer or Observer()
     if config.run.dir:
-        config = await off_loop(_resuming, config, observer.notice)
+        config = await off_loop(_resuming, config)
     typed = await off_loop(with_size, config)
     config = with_simulation_defaults(typed)
     _check(config)
@@ -99,6 +100,7 @@ async def run_simulation(
     hostile = 0 if attack is None and config.attack == NONE else config.byzantine
     participants = draw_participants(config.miners, hostile, config.run.seed)
     with _folder(config) as folder:
+        await off_loop(_upgrade, config, folder, observer.notice)
         settings = await off_loop(resolve_for_run, _settings(config, folder))
         optimizer = replace(settings.optimizer, batch=config.optimizer.batch)
         config = replace(config, model=settings.model, round=replace(config.round, streaming=settings.round.streaming))
@@ -122,17 +124,21 @@ async def run_simulation(
             return summarise(config, participants, RunStart(), (), {}, (), finished=False)
 
 
-def _resuming(config: SimulationConfig, say: Callable[[str], None]) -> SimulationConfig:
-    """Return `config` with the values of the run in `run.dir` in place of `auto`; migrate that run if it is resumed."""
+def _resuming(config: SimulationConfig) -> SimulationConfig:
+    """Return `config` with the values of the run in `run.dir` in place of `auto`."""
     path = path_of("--run.dir", config.run.dir)
     found = run_info(path) if path.is_dir() else None
     if found is None:
         return config
     given = {key: value for key, value in values_of(config).items() if not isinstance(value, Auto)}
-    config = replace_values(config, kept_settings(path, found, given))
-    if _resumable(path, config):  # any other run is refused later, and must stay as it is
-        upgrade(path, say)
-    return config
+    return replace_values(config, kept_settings(path, found, given))
+
+
+def _upgrade(config: SimulationConfig, folder: Path, say: Callable[[str], None]) -> None:
+    """Migrate an earlier release's simulation. Any other run is refused later, and must stay as it is."""
+    settings = _settings(config, folder)
+    if _resumable(folder, config) and needs_upgrade(settings):
+        upgrade_run(settings, say)
 
 
 def _check(config: SimulationConfig) -> None:

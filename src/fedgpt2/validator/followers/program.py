@@ -45,6 +45,7 @@ from fedgpt2.validator.followers.witnesses import Witnesses
 from fedgpt2.validator.miners.epoch_pay import EpochPay, PayWeights, miners_on, open_epoch_pay, pay_stored_run
 from fedgpt2.validator.run.directory import RunDirectory, open_run_directory
 from fedgpt2.validator.run.former_reading import adopt_leaders_reading
+from fedgpt2.validator.run.recipe import data_as_read
 from fedgpt2.validator.run.requirements import check_model
 from fedgpt2.validator.startup import Start, open_run
 
@@ -210,8 +211,9 @@ class _Program:
         if config.data.source == "refinedweb" and not has_row_groups(manifest.source):
             raise CorpusError("the leader does not train on refinedweb: name a copy of its data set with --data.source")
         tokenizer = await self._tokenizer(manifest.own_tokenizer, config) if manifest.own_tokenizer else None
+        data = await off_loop(data_as_read, config.data, path_of("--run.dir", config.run.dir))
         try:
-            return await off_loop(corpus_for, config.data, manifest, tokenizer)
+            return await off_loop(corpus_for, data, manifest, tokenizer)
         except Refused as error:
             other = f"--data.source {config.data.source} is not the leader's data set ({error.detail})"
             raise CorpusError(f"{other}; name a copy of that") from error

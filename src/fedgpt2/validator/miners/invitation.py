@@ -25,7 +25,7 @@ from fedgpt2.reporting.observe.text import some_of
 from fedgpt2.terminal import shell_command
 from fedgpt2.types import Hotkey
 
-_OF_MACHINE = ("--data.cache", "--data.cache_gb")
+_OF_MACHINE = ("--data.cache", "--data.cache_gb", "--data.kept_rows")
 _POLL_SECONDS = 0.5
 _OTHER_RUN = "the run that listens now does not know this link, which is for another run of the host, or miscopied"
 

@@ -1,9 +1,10 @@
 """Bring the data of a migrated run to today's reading. All functions block.
 
 The migration of a run's files has no data at hand, so it only sets `RunInfo.reading_unconfirmed`. The next start opens
-the data by today's rules, and compares the result with the stored manifest:
+the data by today's rules, or by its kept rows (`migration.rows`), and compares the result with the stored manifest:
 
 - If that has shuffled epochs over the same pages, the run goes on.
+- If only a mended loss mask differs, it goes on with that (`adopt_reading`), and holds out the same rows.
 - If the pages differ although no rule that has changed applies to them, the files were edited, and the run is refused.
 - Otherwise it goes on with today's reading (`adopt_reading`). Unless that holds out the very same data, the run may
   have trained on it. Its manifest then has `trained_on_held_out`, and it reports no validation loss.
@@ -13,6 +14,7 @@ import json
 import os
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from itertools import pairwise
 from pathlib import Path, PurePath
 from typing import Any
 
@@ -20,13 +22,17 @@ import msgspec
 
 from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.files import Files
 from fedgpt2.data.manifest import ANY_READER, Manifest, has_same_held_out, read_manifest, write_manifest
-from fedgpt2.data.page_source import CONVERSATIONS, PageSource
-from fedgpt2.data.prepared import RENDERED
+from fedgpt2.data.page_source import CONVERSATIONS, PageSource, mark
+from fedgpt2.data.prepared import RENDERED, PreparedSource
 from fedgpt2.data.reading import FREE_HEADER, NO_SPLIT, SPLIT_BY_KIND
+from fedgpt2.data.whole import read_chats
 from fedgpt2.model.chat.template import RULES_MARK
 from fedgpt2.reporting.ledger.run_info import RunInfo, read_info, write_info
 from fedgpt2.system.storage.files import disk_errors, exclusive, write_durably
+from fedgpt2.types import Digest
+from fedgpt2.validator.run.migration.steps import is_earlier, release_of
 from fedgpt2.validator.run.recipe import read_recipe
 from fedgpt2.validator.run.recipe_file import write_recipe
 from fedgpt2.validator.run.settings import has_checkpoint
@@ -35,7 +41,7 @@ KeepBest = Callable[[Path], Path | None]
 """Exports the best weights of the run in a folder, and returns the export's folder; None if the run has none."""
 
 _BUILT_IN = ("sample", "refinedweb")
-_LAST_NEW_RULE = (0, 7)  # the release since which files are read as today
+_LAST_NEW_RULE = (0, 7)  # the release since which files are split as today
 _BEST = "best.safetensors"
 
 
@@ -63,12 +69,14 @@ def replaced_manifest(config: ValidatorConfig, corpus: Corpus) -> Manifest | Non
     path = path_of("--run.dir", config.run.dir)
     with disk_errors(path):
         info = read_info(path)
-    stored = read_manifest(path) if info and info.reading_unconfirmed else None
+    stored = read_manifest(path) if info and is_earlier(info) else None
     today = corpus.manifest
     if info is None or stored is None:
         return None
     if stored.text_digest() == today.text_digest():
         return None if stored.shuffled else stored
+    if _has_other_masks(config, stored, corpus):
+        return stored
     if (stored.seed, stored.tokenizer) != (today.seed, today.tokenizer):
         return None
     if stored.seq_len != today.seq_len and stored.packed == today.packed:  # whole conversations may need longer ones
@@ -79,13 +87,23 @@ def replaced_manifest(config: ValidatorConfig, corpus: Corpus) -> Manifest | Non
     return stored if is_same_data and rules_differ(info, stored, corpus.source) else None
 
 
+def manifest_to_check(config: ValidatorConfig, corpus: Corpus) -> Manifest:
+    """Return the manifest that must be that of the run in `--run.dir`, before any `adopt_reading`."""
+    stored = replaced_manifest(config, corpus)
+    info = read_info(path_of("--run.dir", config.run.dir)) if stored else None
+    is_half_adopted = info and info.identity.text == corpus.manifest.text_digest()
+    return stored if stored and not is_half_adopted else corpus.manifest
+
+
 def with_split(config: ValidatorConfig, corpus: Corpus) -> Corpus:
     """Return the data of a run, with a manifest that says whether the run may have trained on its held-out part."""
     stored = replaced_manifest(config, corpus)
     today = corpus.manifest
     if stored is None or today.split == NO_SPLIT or not has_checkpoint(path_of("--run.dir", config.run.dir)):
         return corpus
-    if stored.split != NO_SPLIT and has_same_held_out(stored, corpus.source):
+    if (stored.split != NO_SPLIT and has_same_held_out(stored, corpus.source)) or _has_other_masks(
+        config, stored, corpus
+    ):
         return corpus
     corpus.close()
     return Corpus(corpus.source, replace(today, trained_on_held_out=True), corpus.tokenizer, corpus.cache.store)
@@ -134,10 +152,34 @@ def export_has_todays_split(facts: Mapping[str, Any]) -> bool:
     data = facts["settings"]["data"]
     if data.get("source") in _BUILT_IN or data.get("sites"):
         return True
-    trained_by = str((facts.get("versions") or {}).get("fedgpt2", "")).split(".")[:2]
-    release = tuple(int(part) for part in trained_by if part.isdecimal())
+    release = release_of(facts.get("versions") or {})
     had_masks = data.get("loss") == "assistant" or "trained_on_conversations" in facts
     return release > _LAST_NEW_RULE or (release == _LAST_NEW_RULE and had_masks)
+
+
+def _has_other_masks(config: ValidatorConfig, stored: Manifest, corpus: Corpus) -> bool:
+    """Whether `corpus` has the rows of the manifest `stored` on the same sides, and learns more of some answers.
+
+    Up to 0.8, the mask could lack the first tokens of an answer that follows no question, but a tool's result.
+    """
+
+    def without_content(manifest: Manifest) -> Digest:
+        files = tuple(file._replace(sha256=mark("").sha256) for file in manifest.files)
+        return replace(manifest, files=files).text_digest()
+
+    source = corpus.source
+    if not (stored.must_be_sent and isinstance(source, PreparedSource)):
+        return False
+    if without_content(stored) != without_content(corpus.manifest) or stored.files == corpus.manifest.files:
+        return False
+    run = path_of("--run.dir", config.run.dir)
+    sides, today = read_recipe(run).sides, source.sides()
+    if sides and (sides.held_out, sides.trained.keys) != (today.held_out, today.trained.keys):
+        return False
+    files = Files.of(config.data, lambda _share: None)
+    chats = read_chats(files.by(replace(files.rules, template=stored.template)))
+    pairs = (pair for chat in chats for pair in pairwise(chat.messages))
+    return any(before.role != "user" and answer.role == "assistant" for before, answer in pairs)
 
 
 def _drop_best(checkpoint: Path) -> None:

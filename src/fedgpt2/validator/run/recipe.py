@@ -8,20 +8,22 @@ The functions raise RunDirectoryError, and UsageError for the files of `--model.
 import logging
 import os
 from collections.abc import Iterator
+from dataclasses import replace
 from importlib import metadata
 from pathlib import Path, PurePath
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 from msgspec import UNSET, structs
 
 from fedgpt2.config import DataSource, Model, ValidatorConfig, path_of
+from fedgpt2.config.data import READING
 from fedgpt2.data.assignment import Permutation
 from fedgpt2.data.conversations import Rendered
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.dataset import DataSet
 from fedgpt2.data.manifest import Manifest, has_same_held_out, read_manifest
-from fedgpt2.data.page_source import PageSource, Pool
+from fedgpt2.data.page_source import CONVERSATIONS, DOCUMENTS, PageSource, Pool
 from fedgpt2.data.prepared import PreparedSource
 from fedgpt2.data.reading import Reading
 from fedgpt2.data.rows import PROTECTED_SHARE
@@ -38,12 +40,15 @@ from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
 from fedgpt2.reporting.ledger.run_info import read_info
 from fedgpt2.system.storage.bases import folder_digest
 from fedgpt2.system.storage.files import disk_errors, write_durably
-from fedgpt2.validator.run.migration.steps import deduced_recipe
-from fedgpt2.validator.run.recipe_file import READING, Recipe, stored_recipe
+from fedgpt2.validator.run.migration.rows import as_stored, respelt_rows, stored_source
+from fedgpt2.validator.run.migration.steps import deduced_recipe, is_earlier, release_of, run_info
+from fedgpt2.validator.run.recipe_file import KEPT_ROWS, Recipe, stored_recipe
 from fedgpt2.validator.run.settings import calling_folder, has_checkpoint
 
 DRAW_FACT = "trained_from_draw"  # in an export's run.json: `Seen.lowest_draw`
 _TOKENIZER_FILE = "tokenizer.json"
+
+_Data = TypeVar("_Data", bound=DataSource)
 
 
 def read_recipe(run: Path) -> Recipe:
@@ -78,6 +83,28 @@ def with_place(recipe: Recipe, data: DataSource, run: Path) -> Recipe:
     """Return the recipe with the settings by which this start finds and reads the `data`."""
     reading = {name: str(getattr(data, name)) for name in READING}
     return structs.replace(recipe, data=reading, called_from=calling_folder(data, run) or "")
+
+
+def data_as_read(data: _Data, run: Path) -> _Data:
+    """Return `data` with the kept rows of the run in a folder, if it needs any. Nothing is written to the run."""
+    if data.kept_rows:
+        return data
+    if (run / KEPT_ROWS).is_dir():
+        return replace(data, kept_rows=str((run / KEPT_ROWS).resolve()))
+    if manifest := _earlier_manifest(run):
+        return replace(data, kept_rows=as_stored(data, manifest, _tokenizer_of(run, manifest)).kept_rows)
+    return data
+
+
+def _earlier_manifest(run: Path) -> Manifest | None:
+    """Return the manifest of a run on files of its own that an earlier release has last trained."""
+    info = run_info(run)
+    manifest = read_manifest(run) if info and is_earlier(info) and has_checkpoint(run) else None
+    return None if manifest is None or manifest.has_sites else manifest
+
+
+def _tokenizer_of(run: Path, manifest: Manifest) -> Tokenizer:
+    return stored_tokenizer(run, Model()) if manifest.own_tokenizer else GPT2Tokenizer(manifest.added_tokens)
 
 
 def full_path(model: str) -> str:
@@ -193,7 +220,26 @@ def published_draw(recipe: Recipe, manifest: Manifest | None) -> float | None:
     """Return the draw below which no run has trained on a conversation, in whole thousandths; None if unknown."""
     if manifest and manifest.has_sites:
         return PROTECTED_SHARE if manifest.is_protected else HELD_OUT_SHARE if manifest.split else None
-    return int(1000 * recipe.sides.seen.lowest_draw) / 1000 if recipe.sides else None
+    return int(1000 * recipe.sides.seen.lowest_draw) / 1000 if recipe.sides and recipe.has_draws else None
+
+
+def sides_in_todays_reading(data: DataSource, run: Path) -> Sides | None:
+    """Return the sides of the run in a folder, whose files `data` names; None if they are unknown.
+
+    A release before 0.8 has noted none, so they are known only while its files are unchanged. Of a run of an earlier
+    release, they also include the rows that are now spelt otherwise.
+    """
+    sides = read_recipe(run).sides
+    manifest = _earlier_manifest(run)
+    if manifest is None or manifest.source not in (DOCUMENTS, CONVERSATIONS):
+        return sides
+    if sides is None and not manifest.trained_on_held_out:
+        source = stored_source(data_as_read(data, run), manifest, _tokenizer_of(run, manifest))
+        sides = source.sides() if source else None
+    info = run_info(run)
+    if sides is None or info is None:
+        return None
+    return structs.replace(sides, trained=sides.trained | respelt_rows(data, manifest, release_of(info.versions)))
 
 
 def run_around(export: Path) -> Path | None:
@@ -216,9 +262,9 @@ def earlier_rows(config: ValidatorConfig, corpus: Corpus) -> Seen:
         return (read_recipe(own).sides or Sides()).earlier
     facts = _initial_facts(config)
     run = run_around(Path(config.model.init).expanduser()) if facts else None
-    if run and (sides := read_recipe(run).sides):
-        return sides.seen
     has_same_file = _had_same_file(config, facts)
+    if run and (sides := sides_in_todays_reading(config.data, run) if has_same_file else read_recipe(run).sides):
+        return sides.seen
     draw = facts.get(DRAW_FACT)
     if isinstance(draw, float) and corpus.manifest.packed:  # any file may have the rows, so some are left to measure on
         return Seen.from_draw(draw) if draw >= PROTECTED_SHARE or has_same_file else Seen()

@@ -1,13 +1,11 @@
 """The stored form of a run's recipe. `recipe` reads and fills it; a migration writes one for an older run."""
 
-from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
 import msgspec
 from msgspec import Struct
 
-from fedgpt2.config import DataSource
 from fedgpt2.data.sides import Sides
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.model.chat.template import ChatTemplate
@@ -15,9 +13,7 @@ from fedgpt2.model.pretrained.extras import Extras
 from fedgpt2.system.storage.files import disk_errors, write_durably
 
 RECIPE_FILE = "recipe.msgpack"
-
-
-READING = tuple(each.name for each in fields(DataSource) if not each.name.startswith("cache"))
+KEPT_ROWS = "kept-rows"  # the folder of `data.kept_rows`, if the run has any
 
 
 class OwnFiles(Struct, frozen=True):
@@ -39,6 +35,7 @@ class Recipe(Struct, frozen=True, kw_only=True):
     template: ChatTemplate | None = None  # a follower has none, unless the data has conversations
     extras: Extras | None = None  # of the initial model, with the system message and variables of the data
     sides: Sides | None = None  # the digests of the rows on each side of the split, if they are known
+    has_draws: bool = True  # False if the `sides` are of a release that knew no draws
     own: OwnFiles | None = None  # only if the host of sites is one of them
 
 

@@ -133,7 +133,7 @@ _KEPT = (
     *("run.seed", "run.eval_", "run.score_windows", "run.patience", "run.full_length", "run.check_budget"),
     *("limits.gradient_norm", "privacy."),
 )
-_NOT_KEPT = ("data.cache", "data.cache_gb", "data.without", "data.accept")
+_NOT_KEPT = ("data.cache", "data.cache_gb", "data.kept_rows", "data.without", "data.accept")
 _END = ("rounds", "tokens", "epochs")
 # Other lines speak of these, or they cannot change.
 _UNREPORTED = (

@@ -5,6 +5,8 @@
     settings     config.json, the invitations, and the rounds of ledger format 1
     checkpoints  the optimizer's state and state.json
     accounts     the miners' totals, credit and debts
+    rows         the rows of files that are now read otherwise; `readers` reads them as before
 
-`run.former_reading` converts the data's manifest, when the run next opens its data.
+`validator.upgrade` first checks that a run can go on, and then calls these. Where no former reader gives a run's pages,
+`run.former_reading` converts the data's manifest.
 """

@@ -15,7 +15,7 @@ Every start of a run calls this module before it has loaded torch, so the conver
 import os
 import shutil
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from itertools import count
 from pathlib import Path
@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
-from fedgpt2.errors import CheckpointError, RunDirectoryError, SetupError
+from fedgpt2.errors import CheckpointError, FedGPT2Error, RunDirectoryError, SetupError
 from fedgpt2.reporting.ledger.hash_chain import FORMAT, TABLES
 from fedgpt2.reporting.ledger.run_info import RunInfo, read_info, write_info
 from fedgpt2.system.storage.database import Database, copy_database, copy_untouched
@@ -42,6 +42,7 @@ _KEEPING = ".migration.tmp"  # the same until the commit
 _NEW = ".migrated"  # suffix of a checkpoint's converted files until the commit
 _LINKED = ("checkpoints", "updates", "checks")  # folders whose files are never changed, but removed as a run goes on
 _LEDGER = "ledger.sqlite"
+_LAST_OTHER_READING = (0, 8)  # see `readers`
 
 
 def run_info(directory: Path) -> RunInfo | None:
@@ -51,6 +52,16 @@ def run_info(directory: Path) -> RunInfo | None:
     """
     info = _stored_info(directory)
     return info if info is None or info.format else _convert(directory, info).going_on
+
+
+def release_of(versions: Mapping[str, object]) -> tuple[int, ...]:
+    """Return the first two numbers of this package's version among the `versions` that a run or an export states."""
+    return tuple(int(part) for part in str(versions.get("fedgpt2", "")).split(".")[:2] if part.isdecimal())
+
+
+def is_earlier(info: RunInfo) -> bool:
+    """Whether the run with this config.json was last started by a release that may have read its files otherwise."""
+    return not info.format or info.reading_unconfirmed or release_of(info.versions) <= _LAST_OTHER_READING
 
 
 def upgrade(directory: Path, say: Say) -> None:
@@ -95,7 +106,7 @@ def readable(directory: Path, say: Say) -> Iterator[Path]:
         try:
             _fill_view(view, directory, info.as_trained, say)
             yield view
-        except RunDirectoryError as error:
+        except FedGPT2Error as error:
             error.args = (str(error).replace(name, str(directory)),)
             raise
 
@@ -292,10 +303,11 @@ FORMER_FILES = ("chat_template.json", "model_extras.json", "own_reading.json")
 
 def deduced_recipe(run: Path) -> "Recipe":
     """Return the recipe of the run in a folder, without the sides of its rows. Blocking. Raises RunDirectoryError."""
+    from fedgpt2.config.data import READING
     from fedgpt2.data.manifest import read_manifest
     from fedgpt2.model.chat.template import ChatTemplate
     from fedgpt2.model.pretrained.extras import Extras
-    from fedgpt2.validator.run.recipe_file import READING, Recipe
+    from fedgpt2.validator.run.recipe_file import Recipe
 
     info = run_info(run)
     if info is None:

@@ -1,0 +1,87 @@
+"""Bring a run of an earlier release up to date: first check that it can go on, and only then change its folder."""
+
+import shutil
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+
+from msgspec import structs
+
+from fedgpt2.config import DataSource, ValidatorConfig, path_of
+from fedgpt2.data.manifest import read_manifest
+from fedgpt2.data.spool import Progress
+from fedgpt2.model.pretrained.folder import with_size
+from fedgpt2.system.storage.files import disk_errors, exclusive, fsync_folder
+from fedgpt2.terminal import shell_flags
+from fedgpt2.validator.context import check_sequence
+from fedgpt2.validator.run.directory import check_same_run
+from fedgpt2.validator.run.former_reading import manifest_to_check
+from fedgpt2.validator.run.migration.steps import Say, is_earlier, readable, run_info, upgrade
+from fedgpt2.validator.run.recipe import data_as_read, read_recipe, sides_in_todays_reading
+from fedgpt2.validator.run.recipe_file import KEPT_ROWS, write_recipe
+from fedgpt2.validator.run.settings import has_checkpoint, new_run_advice, resolve_for_run
+from fedgpt2.validator.startup import open_text
+
+
+def needs_upgrade(config: ValidatorConfig) -> bool:
+    """Whether `--run.dir` holds a run that an earlier release has last trained. Blocking."""
+    info = run_info(path_of("--run.dir", config.run.dir))
+    return info is not None and is_earlier(info)
+
+
+def upgrade_run(config: ValidatorConfig, say: Say, progress: Progress | None = None) -> None:
+    """Migrate the run in `--run.dir`, which is to go on with these typed settings. Blocking.
+
+    If it cannot go on with them or with its data, this raises the error of such a start, and has written nothing.
+    It also raises what `migration.steps.upgrade` does. After an error or a kill, call it again.
+    """
+    run = path_of("--run.dir", config.run.dir)
+    has_data = has_checkpoint(run) and not config.data.sites
+    is_leader = not (config.follow or config.takeover.validators)  # the others get their settings from one
+    if has_data and is_leader:
+        with readable(run, lambda _line: None) as view:
+            _check(replace(config, run=replace(config.run, dir=str(view))), progress)
+    upgrade(run, say)
+    if has_data:
+        with exclusive(run, "is in use by another validator; choose another --run.dir"), disk_errors(run):
+            _note_rows(config, run, say)
+
+
+def _check(typed: ValidatorConfig, progress: Progress | None) -> None:
+    config = resolve_for_run(with_size(typed))
+    with closing(open_text(config, progress)) as corpus:
+        check_sequence(config, corpus.manifest)
+        check_same_run(config, manifest_to_check(config, corpus), started=True)
+
+
+def _note_rows(config: ValidatorConfig, run: Path, say: Say) -> None:
+    """Store which rows the run has trained on, and the rows themselves if its files are now read otherwise."""
+    data = data_as_read(config.data, run)
+    recipe = read_recipe(run)
+    if sides := sides_in_todays_reading(data, run):
+        has_draws = recipe.has_draws and recipe.sides is not None
+        write_recipe(run, structs.replace(recipe, sides=sides, has_draws=has_draws))
+    if data.kept_rows != config.data.kept_rows and not (run / KEPT_ROWS).exists():
+        _copy(Path(data.kept_rows), run / KEPT_ROWS)
+        say(_kept_notice(config, data, run))
+
+
+def _copy(source: Path, target: Path) -> None:
+    draft = target.with_name(f".{target.name}.tmp")
+    shutil.copytree(source, draft, dirs_exist_ok=True)
+    for path in (*draft.iterdir(), draft):
+        fsync_folder(path)  # works for a file, too
+    draft.rename(target)
+    fsync_folder(target.parent)
+
+
+def _kept_notice(config: ValidatorConfig, data: DataSource, run: Path) -> str:
+    manifest = read_manifest(run)
+    line = (
+        f"this version reads {data.source} otherwise, so the run goes on with its former rows and validation set, "
+        f"which are now in {run / KEPT_ROWS}; for today's reading, {new_run_advice(config)}"
+    )
+    if manifest and not manifest.must_be_sent:
+        flag = shell_flags({"--data.kept_rows": "FOLDER"})
+        line += f"; a miner with its own copy of the data needs that folder too, as {flag}"
+    return line
