@@ -91,6 +91,7 @@ def test_a_million_spaces_end_no_run():
 @given(text=st.text("a1.' \n\t\x1c\x1f\x85\xa0\u2028\u3000", max_size=30))
 def test_text_cut_in_long_white_space_has_the_same_tokens(text: str):
     with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(tokenizer_module, "_LONG_RUN", 2)
         patch.setattr(
             tokenizer_module, "_LONG_SPACE", re.compile(tokenizer_module._LONG_SPACE.pattern.replace("100000", "2"))
         )

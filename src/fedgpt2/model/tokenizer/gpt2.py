@@ -32,7 +32,8 @@ END_TOKEN = AddedToken(EOT, END_OF_TEXT, special=True)
 MOST_WITH_ADDED = 1 << 16  # tokens; every miner stores the ids of this tokeniser as uint16
 _PATTERN = r"""'(?:[sdmt]|ll|ve|re)| ?\p{L}++| ?\p{N}++| ?[^\s\p{L}\p{N}]++|\s++$|\s+(?!\S)|\s"""
 _SPACE = r"[^\S\x1c-\x1f]"  # white space as tiktoken and the `tokenizers` library define it
-_SPACES, _LONG_SPACE = re.compile(f"{_SPACE}*"), re.compile(f"{_SPACE}{{100000,}}")
+_LONG_RUN = 100_000  # characters
+_SPACES, _LONG_SPACE = re.compile(f"{_SPACE}*"), re.compile(f"{_SPACE}{{{_LONG_RUN},}}")
 _WORD_CATEGORIES = ("L", "M", "Nd", "Nl", "Pc")  # of Unicode: letters, marks, digits, and connectors such as _
 
 
@@ -147,12 +148,14 @@ def _spaces(text: str, start: int) -> int:
     return next(_SPACES.finditer(text, start)).end()
 
 
-def _merge(text: str) -> Iterator[int]:
+def _merge(text: str) -> Iterable[int]:
     """Tokenise a text with the merges alone.
 
     tiktoken fails on a million white-space characters that are followed by any other character. So the text is cut
     before the last character of a long run of white space. The tokens stay the same, because none spans the cut.
     """
+    if len(text) < _LONG_RUN:  # the search would take half as long as tokenising a short row
+        return load().encode_ordinary(text)
     ends = (space.end() for space in _LONG_SPACE.finditer(text))
     cuts = [0, *(end - 1 for end in ends if end < len(text)), len(text)]
     return chain.from_iterable(load().encode_ordinary(text[start:end]) for start, end in pairwise(cuts))
