@@ -7,7 +7,7 @@ import shlex
 import tracemalloc
 import zipfile
 from contextlib import suppress
-from datetime import date
+from datetime import date, datetime
 from pathlib import Path
 
 import openpyxl
@@ -178,6 +178,13 @@ def test_a_result_that_a_script_has_not_computed_is_refused(tmp_path, cell, is_s
 def test_a_fault_in_a_record_names_its_sheet_and_row(tmp_path):
     rows = [["role", "content"], ["user", "Hi"], [], ["clerk", "Hello"]]
     assert "sheet Chats of a.xlsx: row 4 " in refusal(saved(book_of(Chats=rows), tmp_path))
+
+
+def test_messages_are_sorted_by_their_times_however_these_are_shown(tmp_path):
+    said = [("user", "When?"), ("assistant", (0.5, "h:mm")), ("user", "Sure?"), ("assistant", "Yes.")]
+    rows = [[7, (datetime(2027, 1, 9, 12, 0, second), "m/d/yy"), *turn] for second, turn in enumerate(said)]
+    file = saved(book_of(Log=[["chat_id", "timestamp", "role", "content"], *reversed(rows)]), tmp_path)
+    assert [text for _, text in dialogues(file)[0]] == ["When?", "12:00", "Sure?", "Yes."]
 
 
 def test_what_is_hidden_and_beside_the_table_is_counted(tmp_path):

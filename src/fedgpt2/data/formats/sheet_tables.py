@@ -10,7 +10,7 @@ from fedgpt2.data.formats.base import Document, OpenFile, with_line_feeds
 from fedgpt2.data.formats.columns import SAMPLE_ROWS, USUAL_NAMES
 from fedgpt2.data.formats.headers import Row, below_wide_title, first_row, has_text, is_header
 from fedgpt2.data.formats.messages import Columns, first_named, named_columns
-from fedgpt2.data.formats.sheets.cells import Line, Unusable, column_name
+from fedgpt2.data.formats.sheets.cells import Line, ShownTime, Unusable, column_name
 from fedgpt2.data.formats.text_tables import Rows, column_names, documents_of_rows
 from fedgpt2.errors import UnreadableTextError
 
@@ -62,7 +62,7 @@ def read_sheet(file: OpenFile, lines: Iterable[Line], hidden_columns: frozenset[
     if table.header:
         _check_hidden(file, table.header, table.columns)
         header = [table.header.cells.get(column, "") for column in table.names]
-    rows = _rows(file, table.names, chain(table.sample, shown))
+    rows = _rows(file, table, chain(table.sample, shown))
     yield from documents_of_rows(file, [*table.names.values()], header, rows)
 
 
@@ -77,7 +77,7 @@ def _shown(lines: Iterable[Line], hidden_columns: frozenset[int], changes: Count
             cells = {column: text for column, text in line.cells.items() if column not in hidden}
             changes[_HIDDEN_CELLS] += len(hidden)
             line = Line(line.number, cells, hidden_cells=hidden)
-        if any(map(str.strip, line.cells.values())):
+        if "".join(line.cells.values()).strip():
             yield line
 
 
@@ -115,23 +115,31 @@ def _check_hidden(file: OpenFile, header: Line, columns: Columns) -> None:
             )
 
 
-def _rows(file: OpenFile, names: dict[int, str], lines: Iterable[Line]) -> Rows:
-    """Yield the cells of the table's columns, and tell `file` of the first unusable one in each."""
-    columns, blanks, inside = [*names], [""] * len(names), frozenset(names)
+def _rows(file: OpenFile, table: SheetTable, lines: Iterable[Line]) -> Rows:
+    """Yield the cells of the table's columns, and count those beside it."""
+    columns, blanks, inside = [*table.names], [""] * len(table.names), frozenset(table.names)
+    turns = None if file.config.column else layouts.turns_of(table.columns)
+    order = turns.order if turns else ""
     for number, cells, _, _ in lines:
         row: Row = [*map(cells.get, columns, blanks)]
         if not inside.issuperset(cells):
-            file.changes[_BESIDE] += sum(1 for column, text in cells.items() if column not in names and text.strip())
+            file.changes[_BESIDE] += sum(1 for column, text in cells.items() if column not in inside and text.strip())
             if not has_text(row):
                 continue
-        if Unusable in map(type, row):
-            _note_unusable(file, names, number, row)
-        yield number, [*map(with_line_feeds, row)] if "\r" in "".join(row) else row
+        for text in row:
+            if type(text) is not str or "\r" in text:
+                row = [*_plain(file, table, number, row, order)]
+                break
+        yield number, row
 
 
-def _note_unusable(file: OpenFile, names: dict[int, str], number: int, row: Row) -> None:
-    for (column, name), text in zip(names.items(), row, strict=True):
+def _plain(file: OpenFile, table: SheetTable, number: int, row: Row, order: str) -> Iterator[str]:
+    """Yield the cells of a row as plain strings, and tell `file` of the first unusable one in each column.
+
+    `order`: the column by which messages are sorted, which gets whole times.
+    """
+    for (column, name), text in zip(table.names.items(), row, strict=True):
         if isinstance(text, Unusable) and name not in file.unusable:
-            file.unusable[name] = UnreadableTextError(
-                f"{file.name}: the cell {column_name(column)}{number} {text.fault}"
-            )
+            cell = f"{column_name(column)}{number}"
+            file.unusable[name] = UnreadableTextError(f"{file.name}: the cell {cell} {text.fault}")
+        yield text.moment if name == order and isinstance(text, ShownTime) else with_line_feeds(str(text))

@@ -19,6 +19,17 @@ class Unusable(str):
         return cell
 
 
+class ShownTime(str):
+    """The text of a cell with a date or time, which may not tell the order of two such cells."""
+
+    moment: str  # in ISO 8601
+
+    def __new__(cls, shown: str, moment: str) -> Self:
+        cell = super().__new__(cls, shown)
+        cell.moment = moment
+        return cell
+
+
 def error_cell(shown: str) -> Unusable:
     """Return a cell whose formula has failed with an error such as #N/A."""
     return Unusable(shown or "#", f"shows the error {shown[:20]}; mend the cell, or delete or hide its row")

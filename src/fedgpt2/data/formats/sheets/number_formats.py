@@ -6,13 +6,13 @@ date are those of the United States. The width of a column plays no part, as in 
 
 import math
 import re
-from datetime import datetime
+from datetime import datetime, timedelta
 from decimal import Decimal
 from functools import lru_cache
 
 import xlfmt
 
-from fedgpt2.data.formats.sheets.cells import Unusable, error_cell
+from fedgpt2.data.formats.sheets.cells import ShownTime, Unusable, error_cell
 
 GENERAL = "General"
 _SHORT_DATE = "m/d/yyyy"
@@ -43,7 +43,6 @@ _OTHER_DIGITS = re.compile(r"\[(dbnum|natnum)", re.IGNORECASE)
 _DIGITS = 15  # that a spreadsheet keeps of a number
 _SMALLEST = 1e-9  # that is written without an exponent
 _DAY = 86_400  # seconds
-_LAST_DAY = 2_958_465  # 31 December 9999
 _REMEMBERED = 1 << 14  # texts of each format
 _OTHER_FORMAT = "give its column another number format"
 
@@ -56,6 +55,7 @@ class NumberFormat:
         language = found[1].lower() if (found := _LANGUAGE.search(code)) else ""
         self._code = _OF_SYSTEM.get(language, _LOCAL_GENERAL.sub(GENERAL, _LANGUAGE.sub("", code)))
         self._from_1904 = from_1904
+        self._first_day = datetime(1904, 1, 1) if from_1904 else datetime(1899, 12, 30)
         symbols = "".join(_LITERAL.split(self._code)[::2]).lower()
         self._is_general = self._code.lower() in ("", "general", "@")
         self._is_date = bool(re.search("[ymdhs]", symbols))
@@ -80,7 +80,7 @@ class NumberFormat:
         """Return what a cell shows whose date or time is stored in ISO 8601. Raises ValueError."""
         if not self._is_date:
             return written
-        start = datetime(1904, 1, 1) if self._from_1904 else datetime(1899, 12, 30)
+        start = self._first_day
         moment = datetime.fromisoformat(written if "-" in written[:5] else f"{start:%Y-%m-%d}T{written.lstrip('T')}")
         return self.of_number((moment.replace(tzinfo=None) - start).total_seconds() / _DAY)
 
@@ -92,13 +92,13 @@ class NumberFormat:
         if self._is_duration and number < 0:
             shown = self._of_number(-number)
             return shown if isinstance(shown, Unusable) else f"-{shown}"
-        if self._is_date and not 0 <= number < _LAST_DAY + 1:
+        if self._is_date and not 0 <= number < (datetime.max - self._first_day).days + 1:
             return _NO_DATE
         value = Decimal(general(number))
         if self._is_date and not self._has_fractions:  # 14:29:45 shows as 14:29, which xlfmt would round up
             value = Decimal(round(number * _DAY) // self._step * self._step) / _DAY
-        shown = str(xlfmt.format_value(value, self._code, self._from_1904))
-        return shown.strip()  # the spaces only align it
+        shown = str(xlfmt.format_value(value, self._code, self._from_1904)).strip()  # the spaces only align it
+        return ShownTime(shown, (self._first_day + timedelta(number)).isoformat()) if self._is_date else shown
 
 
 _NO_DATE = Unusable(

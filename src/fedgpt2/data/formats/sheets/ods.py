@@ -13,6 +13,7 @@ from fedgpt2.data.formats.sheets.cells import (
     Line,
     Merged,
     Sheet,
+    ShownTime,
     error_cell,
 )
 from fedgpt2.data.formats.sheets.markup import growing, taken
@@ -29,6 +30,7 @@ _ROWS_SPANNED = f"{_TABLE}number-rows-spanned"
 _VISIBILITY, _PARAGRAPH = f"{_TABLE}visibility", f"{_TEXT}p"
 _SPACES = {f"{_TEXT}s": " ", f"{_TEXT}tab": "\t", f"{_TEXT}line-break": "\n"}
 _MAX_SPACES = 1 << 15  # as many characters as a cell of Excel holds
+_NUMBER, _DATE = f"{_OFFICE}value", f"{_OFFICE}date-value"
 _WRITTEN = [f"{_OFFICE}{kind}-value" for kind in ("string", "date", "time", "boolean")]
 
 
@@ -111,13 +113,15 @@ class _Content:
 def _shown(cell: Element) -> str | None:
     """Return the text of a cell; None if it has no value."""
     paragraphs = cell.findall(_PARAGRAPH)
-    number = cell.get(f"{_OFFICE}value")
+    number = cell.get(_NUMBER)
     if not paragraphs:  # as a script may write it
         written = general(float(number)) if number else next(filter(None, map(cell.get, _WRITTEN)), None)
         return UNCOMPUTED if written is None and cell.get(f"{_TABLE}formula") else written
     text = "\n".join(map(_text, paragraphs))
     if cell.get(_KIND) == "error":
         return error_cell(text)
+    if moment := cell.get(_DATE):
+        return ShownTime(text, moment)
     return text.strip() if number else text or None  # spaces only align a number
 
 
