@@ -69,6 +69,15 @@ def test_an_unusual_first_row_stays_data(first):
     assert documents(file_of(text, "a.csv"))[0] == first[0]
 
 
+@pytest.mark.parametrize("gap", ["", "\n"])
+@pytest.mark.parametrize("place", [1, 2])
+def test_rows_with_dates_and_a_short_row_among_them_stay_data(place, gap):
+    rows = [[question(row), f"May {2000 + row}"] for row in range(COUNT)]
+    rows[place] = [f"{gap}Thanks", "Soon"]
+    text = "".join(f"{asked},{said}\n" for asked, said in rows)
+    assert len([each for each in documents(file_of(text, "a.csv")) if each]) == COUNT
+
+
 def test_numbers_still_name_the_columns_of_a_table_that_had_no_header():
     file = file_of(table(["question", "answer", "Was it helpful?"], question, answer, label), "a.csv", column="1,2")
     assert len(documents(file)) == COUNT + 1

@@ -175,6 +175,11 @@ def test_a_result_that_a_script_has_not_computed_is_refused(tmp_path, cell, is_s
     assert "B2 has a formula" in refusal(with_cell(tmp_path, cell, is_stale=is_stale))
 
 
+def test_formulas_without_results_do_not_make_plain_text_of_the_questions(tmp_path):
+    rows = [["Frage", "Antwort"], *([question, "=C1"] for question, _ in pairs(0, 9))]
+    assert "B2 has a formula" in refusal(saved(book_of(Data=rows), tmp_path))
+
+
 def test_a_fault_in_a_record_names_its_sheet_and_row(tmp_path):
     rows = [["role", "content"], ["user", "Hi"], [], ["clerk", "Hello"]]
     assert "sheet Chats of a.xlsx: row 4 " in refusal(saved(book_of(Chats=rows), tmp_path))
@@ -305,6 +310,11 @@ def test_sheets_without_a_header_are_read_with_the_advised_numbers(tmp_path):
         ([["Support answers", "January 2027"], HEADER], ""),
         ([["Exported:", "2027-01-05"], ["By", "Ann"], [], HEADER], ""),
         ([["Support answers", "January 2027"], [], ["Frage", "Antwort"]], "Frage,Antwort"),
+        ([["Support answers", "January 2027"], ["Frage", "Antwort"]], "Frage,Antwort"),
+        ([["Support answers", "1/5/2027"], ["Q", "A"]], "Q,A"),
+        ([["Support answers", "January 2027"], []], "1,2"),
+        ([["Content", "January 2027"], [], HEADER], ""),
+        ([*([f"This is note {n}.", ""] for n in range(15)), HEADER], ""),
         ([["Frage", "Antwort"], []], "Frage,Antwort"),
     ],
 )

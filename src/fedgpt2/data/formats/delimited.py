@@ -97,7 +97,7 @@ def _table(file: OpenFile, delimiter: str, *, wide_title: bool = False) -> _Tabl
     width = widths.most_common(1)[0][0]
     first, header = first_row(rows, width, file.config.column)
     if lower := wide_title and below_wide_title(rows, [*numbered], first, file.config.column):
-        first, header = lower, rows[lower]
+        first, header = lower
     width = len(header) or width
     regular = widths[width] >= _REGULAR * (len(rows) - first)
     longest = fmean(max(map(len, row), default=0) for row in rows)

@@ -8,6 +8,7 @@ from fedgpt2.data.formats.columns import USUAL_NAMES
 from fedgpt2.data.formats.messages import CONTENTS, SPEAKERS, named_columns
 
 _NAME = re.compile(r"(?![\d\s.,+-]+$|.*\x22)(\S{1,40}( \S{1,20}){0,3}(?<![.!?]))?")
+_DATE = re.compile(r"\b(19|20)\d\d\b|\b\d\d?[./]\d\d?[./]\d\d\b")
 _KNOWN = {*layouts.QUESTIONS, *layouts.ANSWERS, *layouts.CHOSEN, *layouts.REJECTED, *SPEAKERS, *CONTENTS, "messages"}
 _MIN_ROWS = 5  # below the header, for their cells to be evidence
 _MIN_REPEATS = 5  # of each value in a column of categories, on average
@@ -36,30 +37,51 @@ def first_row(rows: Sequence[Row], width: int, wanted: str) -> tuple[int, Row]:
     return first, rows[first] if has_header else []
 
 
-def below_wide_title(rows: Sequence[Row], numbers: Sequence[int], first: int, wanted: str) -> int | None:
-    """Return the place of the header if the row `first` is only a title of several cells, such as a name and a date.
+def below_wide_title(rows: Sequence[Row], numbers: Sequence[int], first: int, wanted: str) -> tuple[int, Row] | None:
+    """Return what `first_row` does if its row `first` is only a title of several cells, such as a name and a date.
 
     `numbers`: those of the `rows` in their file, which skip blank ones. `wanted`: the value of `--data.column`.
 
     >>> below_wide_title([["Support", "May 2027"], ["question", "answer"], ["Why?", "So."]], [1, 2, 3], 0, "")
-    1
+    (1, ['question', 'answer'])
     """
-    places = range(first, min(len(rows), _TITLE_ROWS + 1))
-    if wanted:
-        named = next((place for place in places if _has_columns(rows[place], wanted)), first)
-        return named if named > first else None
-    if _names_text(rows[first], "") or _names_exchange(rows[first]):
+    by_names = bool(wanted) and not _are_numbers(wanted)
+    if _has_columns(rows[first], wanted) if by_names else _names_exchange(rows[first]):
         return None
-    for place in places[1:]:
-        row, above, below = rows[place], rows[first:place], rows[place + 1 :]
-        if _names_exchange(row) and is_header(row, below, ""):
-            return place
+    is_dated = _is_dated(rows[first]) and 2 * sum(map(_is_dated, rows[first + 1 :])) < len(rows) - first - 1
+    for place in range(first + 1, len(rows)):
+        row, above = rows[place], rows[first:place]
         is_wider = _count_texts(row) > max(map(_count_texts, above))
-        follows_gap = numbers[place] - numbers[place - 1] > 1 and numbers[place + 1 : place + 2] == [numbers[place] + 1]
-        follows_title = all(looks_like_name(cell) or _is_figure(cell) for each in above for cell in each[1:])
-        if (is_wider or follows_gap) and follows_title and all(map(looks_like_name, row)) and is_header(row, below, ""):
-            return place
-    return None
+        if place > _TITLE_ROWS and not is_wider:
+            if _count_texts(row) > 1:
+                break
+            continue
+        if by_names:
+            is_found = _has_columns(row, wanted)
+        else:
+            follows_title = _is_title(above, is_dated=is_dated, is_apart=is_wider or _follows_gap(numbers, place))
+            may_be_header = _names_exchange(row) or (follows_title and all(map(looks_like_name, row)))
+            is_found = may_be_header and is_header(row, rows[place + 1 :], wanted)
+        if is_found:
+            return place, row
+    is_above_data = not by_names and is_dated and _follows_gap(numbers, first + 1)
+    return (first + 1, []) if is_above_data and _is_title([rows[first]], is_dated=True, is_apart=True) else None
+
+
+def _is_title(rows: Sequence[Row], *, is_dated: bool, is_apart: bool) -> bool:
+    """Whether rows that have a date, or are set apart from what follows, are short enough for a title."""
+    cells = (cell for row in rows if _count_texts(row) > 1 for cell in (row[1:] if is_dated else row))
+    is_short = all(looks_like_name(cell) or _is_figure(cell) for cell in cells)
+    return is_short and not _names_text(rows[0], "") and (is_apart or (is_dated and len(rows) == 1))
+
+
+def _is_dated(row: Row) -> bool:
+    return any(map(_DATE.search, row[1:]))
+
+
+def _follows_gap(numbers: Sequence[int], place: int) -> bool:
+    """Whether an empty row stands above a row and none below it, unlike in a file with doubled line ends."""
+    return place + 1 < len(numbers) and numbers[place - 1] + 1 < numbers[place] == numbers[place + 1] - 1
 
 
 def _count_texts(row: Row) -> int:
@@ -79,7 +101,7 @@ def _names_exchange(row: Row) -> bool:
 
 
 def _has_columns(row: Row, wanted: str) -> bool:
-    return not _are_numbers(wanted) and bool(named_columns(wanted, [cell.strip() for cell in row]))
+    return bool(named_columns(wanted, [cell.strip() for cell in row]))
 
 
 def _are_numbers(wanted: str) -> bool:

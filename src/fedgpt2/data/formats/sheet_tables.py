@@ -10,7 +10,7 @@ from fedgpt2.data.formats.base import Document, OpenFile, with_line_feeds
 from fedgpt2.data.formats.columns import SAMPLE_ROWS, USUAL_NAMES
 from fedgpt2.data.formats.headers import Row, below_wide_title, first_row, has_text, is_header
 from fedgpt2.data.formats.messages import Columns, first_named, named_columns
-from fedgpt2.data.formats.sheets.cells import Line, ShownTime, Unusable, column_name
+from fedgpt2.data.formats.sheets.cells import UNCOMPUTED, Line, ShownTime, Unusable, column_name
 from fedgpt2.data.formats.text_tables import Rows, column_names, documents_of_rows
 from fedgpt2.errors import UnreadableTextError
 
@@ -58,6 +58,8 @@ def read_sheet(file: OpenFile, lines: Iterable[Line], hidden_columns: frozenset[
     table = _table(first, file.config.column)
     file.changes[_ABOVE] += table.titles
     yield [""] * table.titles
+    if not (file.config.column or table.is_named("")):
+        _check_computed(file, table)
     header = []
     if table.header:
         _check_hidden(file, table.header, table.columns)
@@ -89,9 +91,8 @@ def _table(lines: Sequence[Line], wanted: str) -> SheetTable:
     rows = [[line.cells.get(column, "") for column in filled] for line in lines]
     first, names = first_row(rows, len(filled), wanted)
     whole = [[line.cells.get(column, "") for column in used] for line in lines]
-    lower = below_wide_title(whole, [line.number for line in lines], first, wanted)
-    first = lower or first
-    if lower or has_text(names) or is_header(rows[first], rows[first + 1 :], wanted):
+    first, names = below_wide_title(whole, [line.number for line in lines], first, wanted) or (first, names)
+    if has_text(names) or is_header(rows[first], rows[first + 1 :], wanted):
         header = lines[first]
         cells = dict.fromkeys(filled, "") | {column: text for column, text in header.cells.items() if text.strip()}
     else:
@@ -113,6 +114,18 @@ def _check_hidden(file: OpenFile, header: Line, columns: Columns) -> None:
                 f"{file.name}: its column {column_name(column)}, {name[:40]}, is hidden, but decides what is learnt; "
                 "unhide it, or delete it"
             )
+
+
+def _check_computed(file: OpenFile, table: SheetTable) -> None:
+    """Raise UnreadableTextError at a formula without a result. It might be the text, whose column is to be guessed."""
+    for line in table.sample:
+        for column in table.names:
+            if line.cells.get(column) is UNCOMPUTED:
+                raise _refusal(file, column, line.number, UNCOMPUTED)
+
+
+def _refusal(file: OpenFile, column: int, number: int, cell: Unusable) -> UnreadableTextError:
+    return UnreadableTextError(f"{file.name}: the cell {column_name(column)}{number} {cell.fault}")
 
 
 def _rows(file: OpenFile, table: SheetTable, lines: Iterable[Line]) -> Rows:
@@ -140,6 +153,5 @@ def _plain(file: OpenFile, table: SheetTable, number: int, row: Row, order: str)
     """
     for (column, name), text in zip(table.names.items(), row, strict=True):
         if isinstance(text, Unusable) and name not in file.unusable:
-            cell = f"{column_name(column)}{number}"
-            file.unusable[name] = UnreadableTextError(f"{file.name}: the cell {cell} {text.fault}")
+            file.unusable[name] = _refusal(file, column, number, text)
         yield text.moment if name == order and isinstance(text, ShownTime) else with_line_feeds(str(text))
