@@ -117,7 +117,7 @@ def test_doctor_reads_a_resumed_run_and_tries_no_round(run, tmp_path, capsys):
 
 
 def test_a_file_that_only_a_site_can_train_on_passes_the_checks(tmp_path, capsys):
-    (tmp_path / "few.txt").write_text("A short text.")
+    (tmp_path / "few.txt").write_text("A brief text.")
     flags = ["--data.source", str(tmp_path / "few.txt"), "--model.preset", MODEL, "--device", "cpu"]
     for command in (["data", "verify"], ["doctor", "train", "--run.dir", str(tmp_path / "run")]):
         assert main([*command, *flags]) == 1

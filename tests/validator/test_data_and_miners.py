@@ -1,5 +1,6 @@
 """Which miners a data set admits."""
 
+import dataclasses
 import json
 from contextlib import closing
 
@@ -8,8 +9,11 @@ from msgspec.structs import replace
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.flags import replace_values
+from fedgpt2.data.page_source import mark
+from fedgpt2.data.reading import SPLIT_BY_QUESTION
 from fedgpt2.validator.miners.agreement import why_left_out
 from fedgpt2.validator.run.settings import resolve_for_run
+from fedgpt2.validator.sites.program import first_data
 from fedgpt2.validator.startup import open_text
 from tests.support.sum_conversations import write_conversations
 
@@ -71,3 +75,12 @@ def test_a_miner_is_told_what_the_data_set_needs(config, tmp_path):
     note.write_text("".join(f"This is line {number} of a note.\n" for number in range(60)))
     assert "more data" in why("fourth", **{"data.source": str(note)})
     assert why("plugin", **{"data.source": str(note)}) is None
+
+
+def test_a_site_that_would_hold_out_other_text_is_left_out_of_a_new_run(config):
+    config = resolve_for_run(replace_values(config, {"data.sites": 2, "privacy.epsilon": "off"}))
+    manifest = first_data(config).manifest
+    earlier = replace(INFO, ext={"site": True, "schemes": [5, 6]})
+    assert "update" in why_left_out(config, earlier, manifest)
+    assert why_left_out(config, replace(earlier, ext=earlier.ext | {"split_by_draw": True}), manifest) is None
+    assert why_left_out(config, earlier, dataclasses.replace(manifest, files=(mark(SPLIT_BY_QUESTION),))) is None

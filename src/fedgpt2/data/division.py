@@ -7,12 +7,14 @@ from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
 import numpy as np
+from msgspec import structs
 from numpy.typing import NDArray
 
 from fedgpt2.data.listing import Split
 from fedgpt2.data.page_source import LEAST_DOCUMENTS, PAGE_DOCUMENTS, Pool, pool_of
 from fedgpt2.data.reading import (
     COPIES,
+    DRAWN,
     EMPTY,
     IN_COPIED_FILE,
     LAST,
@@ -30,6 +32,7 @@ from fedgpt2.errors import TooSmallError
 HELD_OUT_BYTES = (16 << 10, 4 << 20)  # the least, which is also the size of a short book, and the most
 HELD_OUT_PART = 10  # one in so many bytes or conversations
 _MIN_DIVIDED = 640  # bytes of a plain document that can spare its end
+_DRAWN_BELOW = int(HELD_OUT_SHARE * 2**64)
 _RANKED_BYTES = HELD_OUT_PART * HELD_OUT_BYTES[1]
 
 Mask = NDArray[np.bool_]
@@ -67,11 +70,15 @@ def held_out_of(spool: Spool) -> HeldOut:
 def _at_site(spool: Spool, chosen: HeldOut) -> HeldOut:
     """Keep exactly the drawn conversations from training, and measure on those that have no trained relative."""
     drawn = frozenset(_all(spool, lambda entries: _is_drawn(spool, entries))["hash"].tolist())
+    whole = np.concatenate([_measured(spool, drawn), chosen.whole[chosen.whole["answered"] == 0]])
+    return replace(chosen, whole=whole, relatives=drawn)
+
+
+def _measured(spool: Spool, drawn: frozenset[int]) -> Entries:
+    """Return the first of the documents with the `drawn` hashes that have no trained relative."""
     families = spool.relatives.families()
     apart = np.fromiter((each for each in drawn if families.get(each, {each}) <= drawn), np.uint64)
-    whole = first_bytes(_ranked(spool, lambda entries: np.isin(entries["hash"], apart)), HELD_OUT_BYTES[1])
-    whole = np.concatenate([whole, chosen.whole[chosen.whole["answered"] == 0]])
-    return replace(chosen, whole=whole, relatives=drawn)
+    return first_bytes(_ranked(spool, lambda entries: np.isin(entries["hash"], apart)), HELD_OUT_BYTES[1])
 
 
 def _draws(spool: Spool, entries: Entries) -> NDArray[np.uint64]:
@@ -79,7 +86,7 @@ def _draws(spool: Spool, entries: Entries) -> NDArray[np.uint64]:
 
 
 def _is_drawn(spool: Spool, entries: Entries) -> Mask:
-    found: Mask = (entries["answered"] > 0) & (_draws(spool, entries) < int(HELD_OUT_SHARE * 2**64))
+    found: Mask = (entries["answered"] > 0) & (_draws(spool, entries) < _DRAWN_BELOW)
     return found
 
 
@@ -190,6 +197,8 @@ _FEWEST_HELD_OUT = 1 << 10  # bytes, even so
 _PAGE_BYTES = (4 << 10, 64 << 10)  # in small and in large texts
 _PAGES = (16, 64)  # least pages for training, one for each of the default slots; and most of the small size
 _LEAST_END = 64  # bytes
+_LONG_AT_SITE = 4 << 10  # bytes of a document that gives its end, since it may be all that a site has
+_LEAST_MEASURED = 4 * _LEAST_END  # held-out bytes of a site's plain text
 _COPY_BYTES = 4 << 20
 _BREAKS = tuple(map(re.compile, (START, rb"(?<=[!-~])[ \n]", rb"[^\x80-\xbf]")))  # between tokens, if possible
 
@@ -350,12 +359,77 @@ def in_streams(spool: Spool, name: str) -> Division:
     spool.text.writelines((rest, held[:end]))
     spool.text.flush()
     size += len(rest)
-    score, report = _pages(spool, size, size + end, 2)
+    return Division(_stream_pages(spool, size, end), starts, account, sides)
+
+
+def _stream_pages(spool: Spool, size: int, held: int) -> dict[Pool, list[Span]]:
+    """Cut a spool into pages that has `size` bytes for training, and then `held` held-out ones."""
+    score, report = _pages(spool, size, size + held, 2)
     count = max(_PAGES[0] if spool.suits_slots else 1, min(_PAGES[1], size // _PAGE_BYTES[0]), size // _PAGE_BYTES[1])
     pages = {Pool.ASSIGN: _pages(spool, 0, size, count)}
     for pool, (start, stop) in ((Pool.SCORE, score), (Pool.REPORT, report)):
         pages[pool] = _pages(spool, start, stop, max(1, (stop - start) // _PAGE_BYTES[1]))
-    return Division(pages, starts, account, sides)
+    return pages
+
+
+def by_draws(spool: Spool) -> Division:
+    """Divide a site's data so that the side of a text follows from its own document, as spec/sites.md defines it.
+
+    The held-out pools have no pages if too little is drawn, and no pool has any if all is. The index is then void.
+    """
+    spool.split = SPLIT_BY_QUESTION if spool.rendered else spool.split
+    books, ends = _drawn_ends(spool)
+
+    def is_drawn(entries: Entries) -> Mask:
+        is_short = _is_plain(entries) & ~np.isin(entries["hash"], books)
+        return _is_drawn(spool, entries) | (is_short & (entries["hash"] < _DRAWN_BELOW))
+
+    drawn = frozenset(_all(spool, is_drawn)["hash"].tolist())
+    whole = _measured(spool, drawn)
+    held = [*(spool.read(offset, size) for offset, size in whole[["offset", "size"]].tolist()), *ends.texts]
+    size, starts, account, sides = _keep_training(spool, whole, ends, cut=False, relatives=drawn)
+    unmeasured = len(drawn) - len(whole)
+    left_out = {**account.left_out, COPIES: account.left_out[COPIES] - unmeasured, DRAWN: unmeasured}
+    spool.text.truncate(spool.text.seek(size))
+    spool.text.writelines(held)
+    spool.text.flush()
+
+    held_bytes = sum(map(len, held))
+    pages: dict[Pool, list[Span]] = {pool: [] for pool in Pool}
+    if not spool.rendered and size >= _LEAST_BYTES and held_bytes >= _LEAST_MEASURED:
+        spool.needs_scheme_3 = True
+        spool.suits_slots = size >= _LEAST_IN_SCHEME_3 and held_bytes >= _FEWEST_HELD_OUT
+        pages = _stream_pages(spool, size, held_bytes)
+    elif size:
+        pages[Pool.ASSIGN] = _whole_pages(spool, 0, size)
+        if spool.rendered and len(held) > 1:
+            pages[Pool.REPORT] = _whole_pages(spool, size, size + held_bytes)
+    return Division(pages, starts, structs.replace(account, left_out=left_out), sides)
+
+
+def _drawn_ends(spool: Spool) -> tuple[NDArray[np.uint64], _Ends]:
+    """Return the hashes of a site's long plain documents, and their last tenths; of many, the texts of only some."""
+    longs = _all(spool, lambda entries: _is_plain(entries) & (entries["size"] > _LONG_AT_SITE))
+    kept: dict[int, int] = {}
+    ends: dict[int, Span] = {}
+    for offset, size, key in longs[["offset", "size", "hash"]].tolist():
+        start, stop = _trimmed(spool, offset + len(START), offset + size)
+        if stop - start > _LONG_AT_SITE:
+            end = min((stop - start) // HELD_OUT_PART, HELD_OUT_BYTES[1])
+            cut = _cut(spool.read, stop - end, end // 4)
+            kept[offset], ends[key] = cut - offset, (cut, stop)
+    books = sorted(ends)
+    sizes = np.cumsum([ends[key][1] - ends[key][0] for key in books])
+    measured = books[: np.searchsorted(sizes, HELD_OUT_BYTES[1]) + 1]
+    texts = [START + spool.read(start, stop - start) for start, stop in map(ends.__getitem__, measured)]
+    return np.array(books, np.uint64), _Ends(kept, texts, measured)
+
+
+def _trimmed(spool: Spool, start: int, stop: int) -> Span:
+    """Return bytes [start, stop) without the white space at their ends, in which the copies of a document differ."""
+    reach = min(stop - start, _PAGE_BYTES[1])
+    head, tail = spool.read(start, reach), spool.read(stop - reach, reach)
+    return start + reach - len(head.lstrip()), stop - reach + len(tail.rstrip())
 
 
 def _choose_held_out(spool: Spool) -> tuple[Entries, int]:

@@ -29,7 +29,7 @@ import numpy as np
 
 from fedgpt2.config import DataSource
 from fedgpt2.config.data import OFF, READING
-from fedgpt2.data.division import Division, in_conversations, in_groups, in_streams, trains_on_held_out
+from fedgpt2.data.division import Division, by_draws, in_conversations, in_groups, in_streams, trains_on_held_out
 from fedgpt2.data.formats.base import SEPARATOR
 from fedgpt2.data.formats.columns import USUAL_NAMES, may_have_answers
 from fedgpt2.data.formats.typed_tables import SUFFIXES
@@ -38,6 +38,7 @@ from fedgpt2.data.listing import Listing, Split, list_files
 from fedgpt2.data.page_source import DOCUMENTS, PageSource, Pool
 from fedgpt2.data.prepared import RENDERED, PreparedSource, finish
 from fedgpt2.data.reading import Rules
+from fedgpt2.data.sides import SplitRule
 from fedgpt2.data.spool import Progress, Spool, check_files, splits_in
 from fedgpt2.data.store import Store
 from fedgpt2.errors import ConversationsError, CorpusError, UnreadableTextError
@@ -99,6 +100,8 @@ class Files:
     def _open(self) -> PageSource:
         if prepared := self._cached(self._key):
             return prepared
+        if self.rules.split is SplitRule.DRAW and not (self.too_large and self.listing.remote):
+            return self._prepare(self._key)  # since row groups are held out by their place
         if self.too_large and (groups := self._usual_row_groups(only_training=True)):
             self._tell_of_row_groups(groups)
             return self._intact(groups if self.listing.remote and groups.looks_even() else groups.whole())
@@ -155,6 +158,7 @@ class Files:
         facts = [__version__, _VERSION, [(file.path, file.size, file.version) for file in self.listing.files]]
         facts += [getattr(config, name) for name in READING if name not in ("source", "revision")]
         facts += [rules.cuts, rules.template and [rules.template.digest(), rules.split]]
+        facts += [rules.split] * (rules.split is SplitRule.DRAW)  # no other rule concerns plain text
         return blake3.blake3(json.dumps(facts).encode()).hexdigest()[:32]
 
     @cached_property
@@ -279,6 +283,8 @@ class _SharedProgress:
 
 def _divided(spool: Spool, title: str, *, streams: bool) -> tuple[Division, str]:
     """Return the division that suits the text `title`, and the name of such a source. `streams`: never scheme 1's."""
+    if spool.rule is SplitRule.DRAW and spool.size:
+        return by_draws(spool), RENDERED if spool.rendered else DOCUMENTS
     if spool.rendered:
         return in_conversations(spool, title), RENDERED
     if not streams and (groups := in_groups(spool)):

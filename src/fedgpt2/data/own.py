@@ -1,7 +1,7 @@
 """A site's own data, read as `train` would read it, but by the template, tokeniser and length of a run. Blocking.
 
-The run's manifest, in data scheme 5, lists no files. A site holds out the conversations that `data.sides` draws, and
-has no validation set if these are fewer than two. The functions raise CorpusError, or UsageError for a wrong setting.
+The run's manifest, in data scheme 5, lists no files. A site never trains on the text that its `SplitRule` draws, and
+has no validation set if that is too little. The functions raise CorpusError, or UsageError for a wrong setting.
 """
 
 import json
@@ -26,7 +26,7 @@ from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.packed import SequenceLengths, packed_for
 from fedgpt2.data.page_source import CONVERSATIONS, PageSource, Pool
 from fedgpt2.data.prepared import RENDERED, PreparedSource
-from fedgpt2.data.reading import CUT_AT_TURN, CUT_IN_TURN, NO_ROOM, NO_SPLIT, SPLIT_BY_QUESTION
+from fedgpt2.data.reading import CUT_AT_TURN, CUT_IN_TURN, NO_ROOM, NO_SPLIT, SPLIT_BY_DRAW, SPLIT_BY_QUESTION
 from fedgpt2.data.sides import SplitRule
 from fedgpt2.data.sources import divide, notices, open_source
 from fedgpt2.data.spool import Progress
@@ -43,7 +43,7 @@ _MIN_ROWS = 2 * HELD_OUT_PART  # of which the usual share is the two that a vali
 
 
 class SmallData(DataSet):
-    """A site's files that are too small to hold rows out. All their sequences are in memory."""
+    """A site's files that are too small for a validation set. All their sequences for training are in memory."""
 
     def __init__(self, source: PreparedSource, run: Manifest, tokenizer: Tokenizer, longest: int) -> None:
         """With `longest`, the data decides the sequence length up to that; otherwise it is the run's."""
@@ -84,7 +84,9 @@ def exposure(privacy: Privacy) -> str:
 
 
 def split_rule(run: Manifest) -> SplitRule:
-    """Return the rule by which the sites of a run hold conversations out."""
+    """Return the rule by which the sites of a run hold rows out. A run keeps the one with which it has begun."""
+    if run.split == SPLIT_BY_DRAW:
+        return SplitRule.DRAW
     return SplitRule.SITE if run.split == SPLIT_BY_QUESTION or run.is_protected else SplitRule.TEXT
 
 
@@ -92,7 +94,7 @@ def read_own(
     config: DataSource,
     template: ChatTemplate | None = None,
     progress: Progress | None = None,
-    split: SplitRule = SplitRule.SITE,
+    split: SplitRule = SplitRule.DRAW,
 ) -> PageSource:
     """Read a site's files into the cache. Without the run's `template`, this shows their faults before any run."""
     template = template or plain_template()
@@ -179,7 +181,13 @@ def report_on(data: DataSet) -> list[str]:
 def _opened(config: DataSource, run: Manifest, tokenizer: Tokenizer, *, longest: int) -> DataSet:
     """With `longest`, the data decides the sequence length up to that; otherwise it is the run's."""
     template = run.template or plain_template()
-    source = read_own(config, template, split=split_rule(run))
+    rule = split_rule(run)
+    source = read_own(config, template, split=rule)
+    if not source.pools[Pool.ASSIGN]:
+        raise TooSmallError(
+            f"{config.source}: too small: all its text is among the tenth that every site holds out; add more, or "
+            f"train on it with --data.held_out {OFF}"
+        )
     if isinstance(source, PreparedSource) and not source.pools[Pool.REPORT]:
         return SmallData(source, run, tokenizer, longest)
     seq_len, fixed = (auto(run.seq_len), 0) if longest else (run.seq_len, run.longest)
@@ -189,7 +197,9 @@ def _opened(config: DataSource, run: Manifest, tokenizer: Tokenizer, *, longest:
     except TooSmallError:  # for sequences of this length
         if _names_held_out(config):
             raise
-        return SmallData(_whole(config, template), run, tokenizer, longest)
+    if rule is SplitRule.DRAW and isinstance(source, PreparedSource):
+        return SmallData(source.without_held_out(), run, tokenizer, longest)
+    return SmallData(_whole(config, template), run, tokenizer, longest)
 
 
 def _whole(config: DataSource, template: ChatTemplate) -> PreparedSource:

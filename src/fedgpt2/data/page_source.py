@@ -16,7 +16,7 @@ from typing import NamedTuple, Protocol
 
 import blake3
 
-from fedgpt2.data.reading import FREE_HEADER, NO_SPLIT, SPLIT_BY_KIND, SPLIT_BY_QUESTION
+from fedgpt2.data.reading import FREE_HEADER, NO_SPLIT, SPLIT_BY_DRAW, SPLIT_BY_KIND, SPLIT_BY_QUESTION
 from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError
 
@@ -99,7 +99,7 @@ def mark(name: str) -> SourceFile:
 
 def split_of(files: Iterable[SourceFile]) -> str:
     """Return `Manifest.split` for the files of a source."""
-    marks = SPLIT_BY_QUESTION, SPLIT_BY_KIND, NO_SPLIT
+    marks = SPLIT_BY_DRAW, SPLIT_BY_QUESTION, SPLIT_BY_KIND, NO_SPLIT
     return next((file.path for file in files if file.path in marks and not file.size), "")
 
 

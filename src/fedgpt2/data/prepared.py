@@ -197,6 +197,11 @@ class PreparedSource:
         account = msgspec.structs.replace(account, left_out_files=[*account.left_out_files, *left_out])
         return replace(self, header=msgspec.structs.replace(self.header, account=account))
 
+    def without_held_out(self) -> "PreparedSource":
+        """Return this source with only its pages for training."""
+        pools = {pool: pages if pool is Pool.ASSIGN else 0 for pool, pages in self.pools.items()}
+        return replace(self, header=msgspec.structs.replace(self.header, pools=pools))
+
     def file_of(self, page: int) -> str:
         """Return the path of the file in which a page for training begins; "all" for conversations, which are mixed."""
         start = self._place(Pool.ASSIGN, page)[0]

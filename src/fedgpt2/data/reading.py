@@ -13,6 +13,7 @@ from fedgpt2.model.chat.template import ChatTemplate, SystemMessage
 # Marks that a manifest lists as empty files, so that a peer which would read other pages refuses it.
 SPLIT_BY_KIND = "split of version 0.4"  # the split by kind or a column of reasoning has made a difference
 SPLIT_BY_QUESTION = "split by question"  # see `SplitRule`
+SPLIT_BY_DRAW = "split by draw"  # only in the manifest of sites; see `SplitRule.DRAW`
 NO_SPLIT = "split off"  # all is trained on, and the held-out pools are copies
 ALL_ROW_GROUPS = "all row groups"  # every parquet file has as many pages as its own footer says
 FREE_HEADER = "header of version 0.7"  # the header of a CSV file has more than plain names
@@ -56,6 +57,7 @@ def reading_of(source: object) -> Reading:
 
 EMPTY = "without text"
 COPIES = "that repeat a held-out document"
+DRAWN = "that other sites may hold out"
 IN_COPIED_FILE = "in a file that repeats another"
 LAST = "at the end, too few for a page"
 REJECTED = "that the chat template rejects"

@@ -22,10 +22,11 @@ _GREETING = 20  # characters; a shorter first message may be that of all convers
 
 
 class SplitRule(StrEnum):
-    """How the held-out conversations are drawn."""
+    """How the held-out conversations are drawn. Plain text gives about a tenth of each data set, except by `DRAW`."""
 
     QUESTION = "question"  # by their draws, but at least two, and not too many
     SITE = "site"  # by their draws alone, since other sites may have the same rows
+    DRAW = "draw"  # the same, and the side of plain text too follows from its own document alone
     TEXT = "text"  # a tenth, by the hashes of their texts, where a manifest lacks `SPLIT_BY_QUESTION`
 
 

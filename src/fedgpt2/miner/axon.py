@@ -185,6 +185,7 @@ class Axon:
             ext["shared_memory"] = True
         if miner.site:
             ext |= {"site": True, "schemes": miner.site.consent.schemes, "ahead": False, "duplex": False}
+            ext["split_by_draw"] = True
         return ext
 
     async def _take(self, request: web.Request) -> web.Response:

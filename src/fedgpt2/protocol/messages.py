@@ -365,6 +365,11 @@ class Info(Message, frozen=True, kw_only=True):
         return _entry(self.ext, "long_sequences") is True
 
     @property
+    def splits_by_draw(self) -> bool:
+        """Whether the site knows the manifest's mark `split by draw`: `split_by_draw` of `ext`."""
+        return _entry(self.ext, "split_by_draw") is True
+
+    @property
     def is_site(self) -> bool:
         """Whether the miner trains only on data of its own: `site` of `ext`."""
         return _entry(self.ext, "site") is True

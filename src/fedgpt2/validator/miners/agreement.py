@@ -13,6 +13,7 @@ from fedgpt2.config import Codec, ValidatorConfig
 from fedgpt2.config.conditions import may_stream
 from fedgpt2.data.manifest import ANY_READER, EPOCHS, PROTECTED_SITES, SITES, Manifest
 from fedgpt2.data.page_source import Pool
+from fedgpt2.data.reading import SPLIT_BY_DRAW
 from fedgpt2.errors import printable
 from fedgpt2.model.families.spec import INSTALL
 from fedgpt2.model.lora import spec as lora
@@ -42,6 +43,8 @@ def why_left_out(config: ValidatorConfig, info: Info, manifest: Manifest | None)
     if info.is_site:
         if not config.privacy.is_on and info.reads_scheme(PROTECTED_SITES) and not info.reads_scheme(SITES):
             return PublicDetail.PROTECTS_ROWS.value
+        if manifest and manifest.split == SPLIT_BY_DRAW and not info.splits_by_draw:
+            return _lacks(info, "holding out the same plain text as the other sites")
         return unsupported(config, info, PROTECTED_SITES if config.privacy.is_on else SITES)
     if manifest is None:
         return unsupported(config, info)

@@ -19,7 +19,7 @@ from fedgpt2.data.dataset import NO_PAGES, DataSet, RemoteData
 from fedgpt2.data.manifest import PROTECTED_SITES, SITES, Manifest
 from fedgpt2.data.packed import SequenceLengths
 from fedgpt2.data.page_source import mark
-from fedgpt2.data.reading import SPLIT_BY_QUESTION
+from fedgpt2.data.reading import SPLIT_BY_DRAW
 from fedgpt2.data.validation import WHOLE_SET
 from fedgpt2.errors import UsageError
 from fedgpt2.event_loop import cancel_all, off_loop
@@ -248,7 +248,7 @@ def manifest_for(
 
     `begun`: that of a resumed run, which keeps its split.
     """
-    marks = () if is_protected(config) else (mark(SPLIT_BY_QUESTION),)
+    marks = () if is_protected(config) else (mark(SPLIT_BY_DRAW),)
     return Manifest(
         source=NO_PAGES.name,
         files=begun.files if begun else marks,
