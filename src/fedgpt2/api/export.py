@@ -78,6 +78,7 @@ from fedgpt2.system.storage.bases import copies
 from fedgpt2.system.storage.files import disk_errors, write_durably
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.run.recipe import DRAW_FACT, published_draw, read_recipe
+from fedgpt2.validator.sites.initial_model import note_export
 from fedgpt2.version import __version__
 
 # --- Keep what a user has changed in an export when it is written anew.
@@ -291,6 +292,7 @@ def export(
         _write_card(out / CARD, readme, scores, earlier)
     facts["written"] = structs.asdict(Written(files, line_digests(readme)))
     write_durably(out / "run.json", to_json(facts).encode())  # last, since it marks the export as complete
+    note_export(out, stored.path)
     return Export(out, stored.path, number)
 
 

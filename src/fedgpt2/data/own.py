@@ -22,6 +22,7 @@ from fedgpt2.data.dataset import DataSet
 from fedgpt2.data.division import HELD_OUT_PART
 from fedgpt2.data.epochs import sequence_order
 from fedgpt2.data.files import Files
+from fedgpt2.data.lessons import lesson_of, note
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.packed import SequenceLengths, packed_for
 from fedgpt2.data.page_source import CONVERSATIONS, PageSource, Pool
@@ -105,6 +106,12 @@ def read_own(
             raise
         return _whole(config, template)
     return _whole(config, template) if split is SplitRule.TEXT and _has_few_rows(source) else source
+
+
+def note_rows(config: DataSource, run_id: str) -> None:
+    """Note on this machine that a run without protection learns a site's rows."""
+    source = read_own(config)
+    note(run_id, [lesson_of(run_id, config, source.sides() if isinstance(source, PreparedSource) else None)])
 
 
 def needed_lengths(config: DataSource, run: Manifest, tokenizer: Tokenizer, context: int) -> SequenceLengths:

@@ -9,7 +9,6 @@ shows if the other is lost. The methods raise DiskFullError or RunDirectoryError
 """
 
 import math
-import os
 import secrets
 import sqlite3
 from collections.abc import Callable, Iterable, Mapping
@@ -23,7 +22,7 @@ from fedgpt2.config.data import EPSILON_RANGE
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.system.storage.database import Database
-from fedgpt2.system.storage.files import disk_errors, fsync_folder, make_private, write_durably
+from fedgpt2.system.storage.files import disk_errors, fsync_folder, make_private, state_folder, write_durably
 from fedgpt2.terminal import shell_command
 from fedgpt2.training.privacy.accounting import epsilon_of
 
@@ -43,8 +42,7 @@ _TABLES = (
 
 def account_file() -> Path:
     """Return the place of this user's account. It is no cache, because whoever deletes it forgets what is spent."""
-    state = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state"
-    return Path(state, "fedgpt2", "privacy.sqlite")
+    return state_folder() / "privacy.sqlite"
 
 
 def discard_answers(miner_folder: Path, run_id: str) -> None:

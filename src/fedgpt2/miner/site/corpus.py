@@ -18,7 +18,7 @@ from fedgpt2.batch import Batch
 from fedgpt2.config import DataSource, MinerConfig
 from fedgpt2.data.dataset import DataSet, Received
 from fedgpt2.data.manifest import Manifest
-from fedgpt2.data.own import needed_lengths, open_own, read_epoch, report_on, size_of
+from fedgpt2.data.own import needed_lengths, note_rows, open_own, read_epoch, report_on, size_of
 from fedgpt2.data.packed import SequenceLengths
 from fedgpt2.data.rows import Row, read_rows
 from fedgpt2.errors import CorpusError, Reason, Refused, UsageError
@@ -113,6 +113,8 @@ class SiteFiles:
                 reading = _Reading(self._config, run, _tokenizer(run, tokenizer), key, self._say)
                 if self._reading:
                     self._reading.close()
+                elif not run.is_protected:
+                    note_rows(self._config, order.run_id)
                 self._reading = reading
             self._take_terms(order, self._reading.manifest)
         return True

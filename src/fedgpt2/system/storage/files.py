@@ -39,6 +39,11 @@ def disk_full(path: Path) -> DiskFullError:
     )
 
 
+def state_folder() -> Path:
+    """Return the folder for what this user's programs must remember beyond any run. It need not exist."""
+    return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state", "fedgpt2")
+
+
 def make_private(folder: Path) -> None:
     """Create `folder` for its owner only. An empty one is closed to others too; any other stays. Raises OSError."""
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -22,6 +22,7 @@ from fedgpt2.errors import UsageError
 from fedgpt2.event_loop import Stop, off_loop, until_stopped
 from fedgpt2.model.hardware import resolve
 from fedgpt2.model.state import FlatState
+from fedgpt2.protocol.messages import Info
 from fedgpt2.reporting.ledger.site_groups import Group, Site, read_groups, store_group
 from fedgpt2.reporting.observe.observer import Both, Observer
 from fedgpt2.reporting.observe.text import announced
@@ -49,6 +50,7 @@ from fedgpt2.validator.sites.gathering import (
     manifest_for,
     stored_manifest,
 )
+from fedgpt2.validator.sites.initial_model import InitialModel
 from fedgpt2.validator.sites.leading import Sites, Validation
 from fedgpt2.validator.sites.notices import Seats, WaitNotices, group_lines, new_group_line, seats_for
 from fedgpt2.validator.sites.rounds import SiteNewsroom, SiteRecipients, SiteRounds
@@ -91,6 +93,7 @@ class SitesStart(LeaderStart):
     """The `Start` of a run with sites. Its settings and its data follow from what they declare."""
 
     seats: Seats = field(init=False)
+    initial: InitialModel = field(init=False)
     asker: Asker = field(init=False)
     group: Group = field(init=False)
     _data: DataSet = field(init=False)  # before any site has spoken
@@ -136,12 +139,18 @@ class SitesStart(LeaderStart):
         ledger = run.directory.ledger
         self.seats = seats_for(run.config.data, await off_loop(read_groups, ledger, run.done))
         recall_names(await off_loop(ledger.names), self.observer)
-        return await super().connect(run, stack, self.seats.why_refused)
+        is_site = bool(self.leadership.machine)
+        self.initial = await off_loop(InitialModel.of, run.config, run.directory.path, is_site=is_site)
+        return await super().connect(run, stack, self._why_refused)
+
+    def _why_refused(self, info: Info, connected: Collection[Hotkey]) -> str | None:
+        return self.initial.why_refused(info.hotkey) or self.seats.why_refused(info, connected)
 
     async def gather(self, run: LoadedRun, collector: Collector) -> LoadedRun:
         """Wait for the sites, and ask for the sizes of their data."""
         observer = self.observer
         names = self.view.names
+        await self.initial.check(run.config.data.sites, observer)
         if machine := self.leadership.machine:
             await machine.started(collector.wait_for(machine.axon))
         trained = await off_loop(_trained, run)
