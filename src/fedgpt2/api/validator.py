@@ -15,7 +15,7 @@ from fedgpt2.api.settings import from_python, warn
 from fedgpt2.config import Aggregation, Optimizer, SimulationConfig, ValidatorConfig, path_of
 from fedgpt2.config.sites import with_sites
 from fedgpt2.errors import NothingLearntError, UsageError
-from fedgpt2.event_loop import Stop, Stopped, off_loop
+from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.model.hardware import device_errors, resolve
 from fedgpt2.reporting.dashboard.program import watched
 from fedgpt2.reporting.observe.observer import Observer
@@ -31,7 +31,7 @@ from fedgpt2.validator.mode import OwnMachine
 from fedgpt2.validator.run.notices import fallen_training_loss, why_nothing_learnt
 from fedgpt2.validator.run.settings import kept_notice
 from fedgpt2.validator.sites.program import check_kind
-from fedgpt2.validator.upgrade import needs_upgrade, upgrade_run
+from fedgpt2.validator.upgrade import check_run, migrate_run, needs_upgrade
 
 
 def run_validator(
@@ -66,8 +66,13 @@ async def serve_validator(
     await off_loop(check_kind, config)
     config = await off_loop(with_exported_init, config, shown.notice)
     if await off_loop(needs_upgrade, config):
-        async with announced("checking the stored run", shown.waiting) as progress:
-            await off_loop(upgrade_run, config, shown.notice, progress)
+        try:
+            async with announced("checking the stored run", shown.waiting) as progress:
+                await until_stopped(stop, off_loop(check_run, config, progress))
+        except Stopped:
+            shown.notice("stopped before the first round")
+            return
+        await off_loop(migrate_run, config, shown.notice)
     if line := await off_loop(kept_notice, config):
         shown.notice(line)
     if not config.run.patience and (kept := await off_loop(keep_best_export, folder)):

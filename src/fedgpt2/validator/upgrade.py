@@ -29,22 +29,35 @@ def needs_upgrade(config: ValidatorConfig) -> bool:
     return info is not None and is_earlier(info)
 
 
-def upgrade_run(config: ValidatorConfig, say: Say, progress: Progress | None = None) -> None:
-    """Migrate the run in `--run.dir`, which is to go on with these typed settings. Blocking.
+def upgrade_run(config: ValidatorConfig, say: Say) -> None:
+    """Do `check_run` and then `migrate_run`. Blocking."""
+    check_run(config)
+    migrate_run(config, say)
 
-    If it cannot go on with them or with its data, this raises the error of such a start, and has written nothing.
-    It also raises what `migration.steps.upgrade` does. After an error or a kill, call it again.
+
+def check_run(config: ValidatorConfig, progress: Progress | None = None) -> None:
+    """Raise the error of a start if the run in `--run.dir` cannot go on with these typed settings, or with its data.
+
+    Blocking. It writes nothing to the run, so it may be abandoned.
     """
     run = path_of("--run.dir", config.run.dir)
-    has_data = has_checkpoint(run) and not config.data.sites
     is_leader = not (config.follow or config.takeover.validators)  # the others get their settings from one
-    if has_data and is_leader:
+    if _has_data(config) and is_leader:
         with readable(run, lambda _line: None) as view:
             _check(replace(config, run=replace(config.run, dir=str(view))), progress)
+
+
+def migrate_run(config: ValidatorConfig, say: Say) -> None:
+    """Migrate the run in `--run.dir`. Blocking. Raises as `upgrade` does; after an error or a kill, call it again."""
+    run = path_of("--run.dir", config.run.dir)
     upgrade(run, say)
-    if has_data:
+    if _has_data(config):
         with exclusive(run, "is in use by another validator; choose another --run.dir"), disk_errors(run):
             _note_rows(config, run, say)
+
+
+def _has_data(config: ValidatorConfig) -> bool:
+    return has_checkpoint(path_of("--run.dir", config.run.dir)) and not config.data.sites
 
 
 def _check(typed: ValidatorConfig, progress: Progress | None) -> None:
