@@ -91,6 +91,13 @@ def test_the_end_of_a_run_is_kept_until_another_is_given(run):
     assert resumed(run).rounds == 12
 
 
+def test_a_run_that_had_no_strangers_gets_the_discounts_with_its_first(tmp_path):
+    run = unpack("helped", tmp_path)
+    assert resumed(run, axons={"addresses": ["8091"]}).ranking.discount == 0
+    ranking = resumed(run, axons={"addresses": REMOTE}).ranking
+    assert (ranking.discount, ranking.no_log_discount) == (0.5, 0.98)
+
+
 def test_only_a_given_profile_changes_its_codecs(run):
     assert (resumed(run, axons=REMOTE).codec.gradient, resumed(run, axons=REMOTE).codec.update) == ("fp32", "none")
     assert resumed(run, codec={"profile": "lan"}).codec.update == "int4"

@@ -182,6 +182,27 @@ def test_friends_of_train_upload_no_weights(run, flags):
 
 
 @pytest.mark.slow
+def test_of_two_miners_without_a_log_only_the_one_that_came_by_a_link_earns_in_full(run, streaming):
+    async def scene(world):
+        host = world.machine("host", 64, link=4)
+        own = {"data.source": streaming["data.source"], "axon.validators": [host.hotkey], "gradient.log": "off"}
+        stranger = world.machine("stranger", 256).mine(own)
+        flags = {"round.streaming": "off", "round.min_miners": 3, "data.share": True}
+        host.train(streaming | flags | {"axons": {"addresses": [stranger.axon]}})
+        friend = world.machine("friend", 256).join(host, {"gradient.log": "off"})
+
+        def both_admitted():
+            return [each.evidence for each in host.records if len(each.evidence.weak or ()) == 2]
+
+        assert await host.until(lambda: len(both_admitted()) >= 3, 300)
+        assert {each.invited for each in both_admitted()} == {(friend.hotkey,)}
+        assert any("earns 2%" in line for line in stranger.lines)
+        assert not any("earns 2%" in line for line in friend.lines)
+
+    run(scene)
+
+
+@pytest.mark.slow
 def test_a_miner_without_a_log_is_told_once_how_to_earn_in_full(run, streaming):
     async def scene(world):
         validator = world.machine("validator", 1e4, link=4)

@@ -128,19 +128,18 @@ def _on_subnet(config: RunConfig) -> bool:
 def _is_remote(config: RunConfig) -> bool:
     """Whether a miner may be on another machine."""
     axons = config.axons.addresses if isinstance(config, ValidatorConfig) else ()
-    places = [axon.rpartition("@")[2] for axon in axons]
-    here = all(place.isdecimal() or is_loopback(place.rpartition(":")[0]) for place in places)
-    return _on_subnet(config) or not here
+    return _on_subnet(config) or has_remote(axons)
+
+
+def has_remote(axons: Iterable[str]) -> bool:
+    """Whether one of these values of `--axons` may be a miner on another machine."""
+    places = (axon.rpartition("@")[2] for axon in axons)
+    return not all(place.isdecimal() or is_loopback(place.rpartition(":")[0]) for place in places)
 
 
 def _expects_streaming(config: RunConfig) -> bool:
     is_open_to_others = isinstance(config, ValidatorConfig) and bool(config.validator.port)
     return may_stream(config) and (is_open_to_others or _is_remote(config) or _is_emulated(config))
-
-
-def _pays_strangers(config: RunConfig) -> bool:
-    invites = isinstance(config, ValidatorConfig) and config.validator.invite
-    return _on_subnet(config) or (_is_remote(config) and not invites)
 
 
 def _has_remote_sites(config: RunConfig) -> bool:
@@ -178,7 +177,7 @@ ALWAYS = Condition(lambda _: True)
 ON_CPU = Condition(lambda config: config.device == "cpu")
 ON_SUBNET = Condition(_on_subnet)
 REMOTE = Condition(_is_remote)
-STRANGERS = Condition(_pays_strangers)
+STRANGERS = REMOTE  # invited friends do not count, since they are not among the `--axons`
 REMOTE_SITES = Condition(_has_remote_sites)
 PROTECTED = Condition(is_protected)
 ONLY_INVITED = Condition(_only_invites)

@@ -420,6 +420,7 @@ class Evidence(Record, frozen=True, kw_only=True):
     agreements: dict[Hotkey, float] | UnsetType = UNSET  # cosine of each invited friend's contribution with the host's
     period: Period | UnsetType = UNSET  # this and the following: only if the run pays by periods
     weak: tuple[Hotkey, ...] | UnsetType = UNSET  # the admitted miners that cannot be checked exactly; unset: no audits
+    invited: tuple[Hotkey, ...] | UnsetType = UNSET  # those of them that came by a link, if the run has a discount
     draws: tuple[Draw, ...] | UnsetType = UNSET
     openings: tuple[Opening, ...] | UnsetType = UNSET
 

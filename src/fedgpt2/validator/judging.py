@@ -83,7 +83,15 @@ def measure_round(ctx: RunContext, decided: Decided) -> Evidence:
     exact = settle_checks(ctx, aggregated, decided.exact, doubts_in(measured.table))
     is_audited = training.meter.audits(each.issued.miner for each in aggregated.admitted)
     weak = tuple(each.hotkey for each in aggregated.admitted if not is_exact(each)) if is_audited else UNSET
-    return replace(exact.added_to(evidence), period=aggregated.period or UNSET, weak=weak)
+    invited = _invited(ctx, aggregated, weak or ())
+    return replace(exact.added_to(evidence), period=aggregated.period or UNSET, weak=weak, invited=invited or UNSET)
+
+
+def _invited(ctx: RunContext, aggregated: Aggregated, weak: Collection[Hotkey]) -> tuple[Hotkey, ...]:
+    """Return the miners that are spared the discount for their `weak` proof. On a subnet, nobody is invited."""
+    if ctx.config.chain.netuid or not ctx.config.ranking.discount_for(has_log=False):
+        return ()
+    return tuple(each.hotkey for each in aggregated.admitted if each.issued.miner.invited and each.hotkey in weak)
 
 
 def table_before(ctx: RunContext, aggregated: Aggregated) -> Table:

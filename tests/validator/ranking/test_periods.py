@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedgpt2.config import Chain, Ranking, ValidatorConfig
+from fedgpt2.config import Axons, Chain, Ranking, ReversePort, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.errors import UsageError
 from fedgpt2.protocol.round_record import Check, Draw, Opening, Period, PlanRecord, StreamRecord, Trace
@@ -260,6 +260,21 @@ def test_work_without_a_log_earns_least_on_a_subnet_and_is_told_the_remedy(rule,
     stateless = line(after(Table(), rule=rule, plan=STREAMING, weak=("a",), checks=check(0.9, steps=6)))
     assert (unlogged.credit, unlogged.weight, stateless.credit) == (without_log, 1, without_states)
     assert ("--gradient.log on" in unlogged.shortfall) == (without_log < 100)
+
+
+@pytest.mark.parametrize("invite", [False, True])
+def test_a_stranger_has_its_discount_whether_or_not_friends_are_invited_and_they_have_none(invite):
+    config = ValidatorConfig(axons=Axons(("203.0.113.7:8091",)), validator=ReversePort(port=8089, invite=invite))
+    rule = resolve(config).ranking
+    trace = Trace(hotkey="a", layer=0, spans=8, span=8, share=1.0, trials=8, sigmas=20.0)
+    proofs = {"traces": (trace,)}, {"plan": STREAMING, "checks": check(0.9, steps=6)}
+
+    strangers = [line(after(Table(), rule=rule, weak=("a",), **proof)) for proof in proofs]
+    friends = [line(after(Table(), rule=rule, weak=("a",), invited=("a",), **proof)) for proof in proofs]
+
+    assert [each.credit for each in strangers] == [2, 50]
+    assert [each.credit for each in friends] == [100, 100]
+    assert not any("earns" in each.shortfall for each in friends)
 
 
 def test_the_history_that_a_follower_takes_unchecked_is_not_paid_again():

@@ -71,6 +71,7 @@ class ConnectedMiner:
     reads_optimizer: bool = field(default=False, compare=False)  # whether its steps follow `optimizer` in an order
     knows_epochs: bool = field(default=True, compare=False)  # whether it reads orders in data scheme 4
     own: bool = field(default=False, compare=False)  # whether the validator's operator runs it (`--axons.own`)
+    invited: bool = field(default=False, compare=False)  # whether it has come by one of the run's links
     logs_states: bool = field(default=False, compare=False)  # whether it can name and upload the weights of its steps
 
     @property

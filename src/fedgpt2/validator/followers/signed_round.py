@@ -126,7 +126,8 @@ class SignedRound:
         dealt = record.deal.orders.get(miner.slot, ()) if record.deal else ()
         if (order.assignment.sequences or ()) != dealt:
             raise InvalidRoundError(f"the order of {miner.hotkey} has other sequences than the record states")
-        return _Order(ConnectedMiner(miner.hotkey, miner.axon), order, exchange.order, name, tokens)
+        connected = ConnectedMiner(miner.hotkey, miner.axon, invited=miner.hotkey in (record.evidence.invited or ()))
+        return _Order(connected, order, exchange.order, name, tokens)
 
 
 def read_round(envelope: Envelope, leader: str, folder: BlobFolder) -> SignedRound:

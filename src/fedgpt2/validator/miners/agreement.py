@@ -154,12 +154,12 @@ def can_log_states(config: ValidatorConfig, info: Info) -> bool:
     return info.logs_states and _streaming_bytes(config) + rounded <= info.memory
 
 
-def weaker_proof(config: ValidatorConfig, info: Info) -> str | None:
+def weaker_proof(config: ValidatorConfig, info: Info, *, is_invited: bool = False) -> str | None:
     """Return the remark on a miner whose work this run cannot check exactly, although it would; else None."""
     ranking = config.ranking
     if not checks_exactly(ranking):
         return None
-    discount = ranking.discount_for(has_log=info.writes_log)
+    discount = 0.0 if is_invited else ranking.discount_for(has_log=info.writes_log)
     earns = f", which earns {1 - discount:.0%}" if discount else ""
     if not info.writes_log:
         return f"its proof of work is a weaker one{earns}"

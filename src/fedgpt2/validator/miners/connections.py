@@ -92,6 +92,7 @@ async def connected_miners(
             longest_pause=config.chain.poll_seconds if config.chain.netuid else 0.0,  # a subnet has many dead addresses
             named=partial(_named, ledger, observer),
             gets_text=door.gets_text if door else lambda _hotkey: None,
+            is_invited=lambda hotkey: door is not None and hotkey in door.miners,
             shared=shared,
             run=config,
             base=BaseSupply(offer, observer.notice) if offer else None,

@@ -173,6 +173,7 @@ class Discovery:
         longest_pause: float = 0.0,
         named: Callable[[Hotkey, str], Awaitable[None]] | None = None,
         gets_text: Callable[[Hotkey], bool | None] = lambda _hotkey: None,
+        is_invited: Callable[[Hotkey], bool] = lambda _hotkey: False,
         shared: SharedMemory | None = None,
         run: ValidatorConfig | None = None,
         base: BaseSupply | None = None,
@@ -182,7 +183,7 @@ class Discovery:
         `codecs`: those of the run. `notice` prints a line about a miner that has other software or codecs.
         `check_miner`: the miner's `Info`, connected hotkeys -> why the miner cannot take part; None if it can.
         `longest_pause`: the pause after a failed attempt to connect a miner doubles each time, up to so many seconds.
-        `named` gets the name of each miner that is connected. `gets_text`: see `ConnectedMiner`.
+        `named` gets the name of each miner that is connected. `gets_text`, `is_invited`: see `ConnectedMiner`.
         `shared`: for the miners on this machine that offer it. `run`: its settings; without them no miner streams.
         `base`: what its miners must have loaded before they are connected.
         """
@@ -195,6 +196,7 @@ class Discovery:
         self._own = {str(parse(text)) for text in axons.own}
         self._named = named
         self._gets_text = gets_text
+        self._is_invited = is_invited
         self._limits = limits
         self._book = book
         self._collector = collector
@@ -347,7 +349,7 @@ class Discovery:
             differences(self._codecs, info),
             overlap(info) if self._run else None,
             *(limits_of_steps(self._run, info) if self._run else ()),
-            weaker_proof(self._run, info) if self._run else None,
+            weaker_proof(self._run, info, is_invited=self._is_invited(hotkey)) if self._run else None,
             "the connection is not encrypted" if client.is_readable else None,
         )
         told, axon.differences = axon.differences, "; ".join(filter(None, remarks))
@@ -372,6 +374,7 @@ class Discovery:
             own=axon.name in self._own,
             downloads=info.downloads,
             gets_text=self._gets_text(hotkey),
+            invited=self._is_invited(hotkey),
         )
         offered = miner.loopback and info.shares_memory
         shared = self.shared.client(hotkey, client.address.port) if self.shared and offered else None

@@ -12,6 +12,7 @@ import msgspec
 
 from fedgpt2.config import DataSource, Model, Optimizer, Ranking, Run, SimulationConfig, ValidatorConfig, path_of
 from fedgpt2.config.changes import changed_defaults, describe_changes
+from fedgpt2.config.conditions import has_remote
 from fedgpt2.config.data import NO_FILES, OFF
 from fedgpt2.config.defaults import MUONS, PROFILES, resolve, with_profile
 from fedgpt2.config.flags import flags_of, values_of
@@ -188,9 +189,21 @@ def kept_settings(path: Path, found: RunInfo, given: Mapping[str, Any]) -> dict[
         changed.add("optimizer.warmup_exchanges")
     if given.get("codec.update", NO_UPDATES) != NO_UPDATES:
         changed.add("codec.state")  # updates need fp32
+    if not stored.get("ranking.discount") and _gets_strangers(found, given):
+        changed.update(("ranking.discount", "ranking.no_log_discount"))
     stored |= located_data(stored, found.called_from or "", path)
     kept = {key: value for key, value in stored.items() if key not in changed}
     return kept | without_origin(found, given)
+
+
+def _gets_strangers(found: RunInfo, given: Mapping[str, Any]) -> bool:
+    """Whether a run that had only its own miners and invited friends now names a miner on another machine."""
+    match found.settings:
+        case {"chain": {"netuid": int(netuid)}} if netuid:
+            return False
+        case {"axons": {"addresses": [*before]}}:
+            return has_remote(given.get("axons.addresses", ())) and not has_remote(before)
+    return False
 
 
 def _check_optimizer(path: Path, found: RunInfo, stored: Mapping[str, Any], given: Mapping[str, Any]) -> None:

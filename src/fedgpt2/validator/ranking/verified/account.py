@@ -287,6 +287,7 @@ class Account:
     is_weak: bool = False  # whether its last order could not be checked exactly
     loss: Loss | None = None
     on_trust: float = 0.0  # credit of its orders without a work log since the last audit that clearly found work
+    is_invited: bool = False  # whether that order with a weaker proof came by a link, which spares it the discount
 
     @property
     def log(self) -> CheckHistory | CheapChecks:

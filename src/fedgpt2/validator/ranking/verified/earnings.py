@@ -4,7 +4,7 @@ An admitted order is credited at once, in one of three ways:
 
     in full        the host's, and a streaming miner's whose unpaid credit is at stake in exact checks
     by its audits  as far as the miner's audits confirm its work; a failed check also costs the unchecked orders
-    discounted     a weaker proof, where strangers are paid: only what the order's own audit shows, less the discount
+    discounted     a stranger's weaker proof: only what the order's own audit shows, less the discount
 
 A `barred` miner earns nothing.
 """
@@ -37,7 +37,7 @@ def accounts_at(accounts: Mapping[Hotkey, Account], period: Period) -> dict[Hotk
 
 def discount_of(account: Account, settings: Ranking) -> float:
     """Return the fraction of the credit that a miner loses by the proof of its last audited order."""
-    return settings.discount_for(has_log=bool(account.log)) if account.is_weak else 0.0
+    return settings.discount_for(has_log=bool(account.log)) if account.is_weak and not account.is_invited else 0.0
 
 
 def add_earnings(

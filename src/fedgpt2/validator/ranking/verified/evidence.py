@@ -89,7 +89,8 @@ def _with_order(account: Account, miner: MinerRecord, trace: Trace | None, recor
     agreement = (evidence.agreements or {}).get(miner.hotkey)
     entry = Entry(record.round, tokens, miner.at_fault, trace, effect, is_own, agreement=agreement)
     if miner.admitted and evidence.weak is not UNSET:
-        account = replace(account, is_weak=miner.hotkey in evidence.weak and not is_own)
+        is_weak = miner.hotkey in evidence.weak and not is_own
+        account = replace(account, is_weak=is_weak, is_invited=miner.hotkey in (evidence.invited or ()))
     return replace(
         account,
         entries=(*account.entries, entry),
