@@ -356,3 +356,12 @@ def test_what_a_template_writes_before_an_answer_is_no_part_of_it(project, asked
     asked.replies = (" to=user<says>ant", " to=self<says>bee")
     rows = fedgpt2.evaluate(model, "fresh.jsonl", answers=True, baseline=None).rows
     assert [(row.given, row.right) for row in rows[:2]] == [("ant", True), ("to=self<says>bee", False)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("direct", ["on", "off"])
+def test_the_card_of_a_run_on_one_machine_claims_no_federation(project, direct):
+    run = project.train(f"alone-{direct}", {"held_out": "off"}, direct=direct, epochs=0.3)
+    card = (run.path / "export" / "README.md").read_text()
+    assert "trained on one machine" in card
+    assert not any(word in card for word in ("federat", "iner", "| pay", "validation loss", "language: en"))

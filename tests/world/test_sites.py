@@ -1,6 +1,7 @@
 """What a run with sites does when one of them is missing, fails, is surplus, or changes."""
 
 import asyncio
+import json
 import re
 import shutil
 from pathlib import Path
@@ -255,6 +256,31 @@ def test_a_site_that_is_too_small_to_hold_rows_out_only_trains_and_gets_the_mode
     assert site_in(records[-1], sites.ada).val_loss < site_in(records[-1], sites.ada).initial_val_loss
     assert said(sites.bob, "only trains")
     assert not [*invariants.all_have_the_model([sites.ada, sites.bob])]
+
+
+@pytest.mark.slow
+def test_the_card_of_a_site_s_copy_says_that_it_has_the_site_s_system_message(run, library, tmp_path):
+    def with_system(file):
+        chats = [json.loads(line)["messages"] for line in file.read_text().splitlines()]
+        system = {"role": "system", "content": "Ward 7"}
+        own = tmp_path / "ward.jsonl"
+        own.write_text("".join(json.dumps({"messages": [system, *chat]}) + "\n" for chat in chats))
+        return str(own)
+
+    async def scene(world):
+        sites = Sites(world, library, {"epochs": 1}, rows=(40, 60, 40))
+        sites.files[sites.ada] = with_system(Path(sites.files[sites.ada]))
+        await sites.start().host.wait(LONG_WAIT)
+        return sites
+
+    sites = run(scene)
+    (adas,), (bobs,) = ((site.folder / "models").glob("run-*") for site in (sites.ada, sites.bob))
+    merged = fedgpt2.export(adas, tmp_path / "merged").path
+    for folder in (sites.host.folder / "export", bobs, adas, merged):
+        card = (folder / "README.md").read_text()
+        has_text = (folder / "system_message.txt").exists()
+        assert has_text == (folder in (adas, merged))
+        assert ("has text from one site" in card, "says nothing of their files" in card) == (has_text, not has_text)
 
 
 @pytest.mark.slow

@@ -3,14 +3,16 @@
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
+from fedgpt2.config.data import OFF
 from fedgpt2.config.model import ModelSize
 from fedgpt2.data.rows import PIECE_BYTES
 from fedgpt2.model.chat.template import PLAIN, ChatTemplate
 from fedgpt2.model.pretrained.config import model_config
+from fedgpt2.model.pretrained.extras import NO_TEXT, OWN_TEXT, OWN_TEXT_FACT
 from fedgpt2.model.pretrained.original import auto_class
 from fedgpt2.model.scores.score import Score
 from fedgpt2.reporting.ledger.run_info import count_sites
@@ -28,27 +30,39 @@ _TEXTS: Mapping[str, str] = {
 _AT_HOME = "known only to each site"
 _BEGIN, _END = "<!-- scores: fedgpt2 evaluate rewrites this part -->", "<!-- end of scores -->"
 
+
+class _Manner(NamedTuple):
+    """How a run has trained, as the card words it."""
+
+    title: str
+    description: str
+
+
+_FEDERATED = _Manner("by federation", ": miners computed gradients or pseudo-gradients,\nand a validator combined them")
+_BY_SITES = _Manner("by federation", ": sites computed gradients on their own data,\nand their host combined them")
+_ALONE = _Manner("on one machine", " on one machine")
+_SIMULATED = _Manner("in a simulation", " on one machine, which simulated\nthe miners of a federation")
+ALONE_FACT = "trained_alone"  # in run.json: only the miners of `train` on its own machine have taken part
+SIMULATED_FACT = "simulated"  # there too
+
 _CARD = """\
 ---
-{origin}
-language: en
+{origin}{language}
 library_name: {library}
 pipeline_tag: text-generation
-tags: [{model_type}, federated-learning, fedgpt2]
+tags: [{tags}]
 ---
 
-# A {family} trained by federation
+# A {family} trained {manner.title}
 
-A {family} ({preset}, {parameters:,} parameters) trained with {package}: miners computed gradients or pseudo-gradients,
-and a validator combined them.{start}{lora}
+A {family} ({preset}, {parameters:,} parameters) trained with {package}{manner.description}.{start}{lora}
 
 | | |
 |---|---|
 | rounds | {rounds} ({rounds_that_kept_the_weights} without an optimizer step) |
 | tokens | {counted} |
-| validation loss, nats per token | {losses} |
-| bytes to miners, from miners | {bytes_down:,}, {bytes_up:,} |
-| run | `{run_id}` |
+| {measure}, nats per token | {losses} |
+{traffic}| run | `{run_id}` |
 | ledger head | `{ledger_head}` |
 
 {scores}
@@ -64,9 +78,11 @@ and a validator combined them.{start}{lora}
 The model continues text with likely words; nothing it writes was checked. `run.json` holds all facts.
 The tokeniser is {tokenizer_origin}.
 {stopping}"""
-_OF_MINERS = """\
+_TRAFFIC = "| bytes to miners, from miners | {bytes_down:,}, {bytes_up:,} |\n"
+_OF_DATA = """\
 {source}: {text}.
-Manifest (BLAKE3): `{manifest_digest}`.
+Manifest (BLAKE3): `{manifest_digest}`."""
+_OF_MINERS = """
 
 ## Miners
 
@@ -77,8 +93,8 @@ Pay is the share of the payout after the miner's last round. Miners choose their
 |---|---|---|---|---|---|---|---|
 {table}"""
 _OF_SITES = """\
-Each site trained on data of its own; ask the sites for its licence. This folder says nothing of their files, but the
-model can repeat their text to anybody who has it.
+Each site trained on data of its own; ask the sites for its licence. {files}
+The model can repeat their text to anybody who has it.
 
 ## Sites
 
@@ -88,7 +104,7 @@ Nobody else had a site's data, so nobody has checked its work. Sites choose thei
 |---|---|---|---|
 {table}"""
 _OF_PROTECTED_SITES = """\
-Each site trained on data of its own; ask the sites for its licence. This folder says nothing of their files.
+Each site trained on data of its own; ask the sites for its licence. {files}
 
 ## Privacy
 
@@ -160,15 +176,24 @@ def card(
         use += _LOCAL_BASE
     if has_system:
         use += "\n\nIts chat template adds the system message of the training data to a conversation that has none."
+    manner = _manner(facts)
+    is_federated = manner in (_FEDERATED, _BY_SITES)
+    data = facts["settings"]["data"]
+    is_english = not init and data.get("source") in _TEXTS
+    holds_nothing_out = data.get("held_out") == OFF and data.get("source") not in _TEXTS and not is_federated
     return _CARD.format(
         **facts,
+        manner=manner,
+        measure="loss on a part of the training data" if holds_nothing_out else "validation loss",
+        language="\nlanguage: en" * is_english,
+        tags=", ".join([config["model_type"], *["federated-learning"] * is_federated, "fedgpt2"]),
+        traffic="" if manner is _ALONE else _TRAFFIC.format(**facts),
         library="peft" if adapter else "transformers",
         use=use,
         lora=_lora(facts["model"].get("lora"), adapter=adapter),
         origin=(f"base_model: {init}" if "/" in init else "license: other") if init else "license: mit",
         start=f" It is fine-tuned from {_code(init)}, whose licence applies." if init else "",
         preset=preset,
-        model_type=config["model_type"],
         family=family,
         counted=_AT_HOME if "privacy" in facts else f"{facts['tokens']:,}",
         losses=_AT_HOME if "privacy" in facts else " → ".join(losses[:1] + losses[1:][-1:]) or "not measured",
@@ -179,20 +204,28 @@ def card(
     )
 
 
+def _manner(facts: Mapping[str, Any]) -> _Manner:
+    if count_sites(facts["settings"]):
+        return _BY_SITES
+    return _SIMULATED if SIMULATED_FACT in facts else _ALONE if ALONE_FACT in facts else _FEDERATED
+
+
 def _training(facts: Mapping[str, Any]) -> str:
     """Return the part of the card that says on which data the model was trained, and by whom."""
+    files = OWN_TEXT if OWN_TEXT_FACT in facts else NO_TEXT
     if "privacy" in facts:
         table = "\n".join(f"| {_who(site)} | {site['admitted']} |" for site in facts["miners"])
-        return _OF_PROTECTED_SITES.format(**facts["privacy"], piece=PIECE_BYTES, table=table)
+        return _OF_PROTECTED_SITES.format(**facts["privacy"], piece=PIECE_BYTES, files=files, table=table)
     if count_sites(facts["settings"]):
-        return _OF_SITES.format(table="\n".join(map(_site_row, facts["miners"])))
+        return _OF_SITES.format(files=files, table="\n".join(map(_site_row, facts["miners"])))
     source = facts["settings"]["data"].get("source", "unknown")
-    return _OF_MINERS.format(
+    data = _OF_DATA.format(
         source=_code(source),
         text=_TEXTS.get(source, "a data set supplied by whoever ran the training; ask them for its licence"),
         manifest_digest=facts["manifest_digest"],
-        table="\n".join(map(_miner_row, facts["miners"])),
     )
+    table = "\n".join(map(_miner_row, facts["miners"]))
+    return data if _manner(facts) is _ALONE else data + _OF_MINERS.format(table=table)
 
 
 def _use(text: Mapping[str, Any], whole: Mapping[str, Any] | None, form: str, *, adapter: bool) -> str:

@@ -34,7 +34,7 @@ from typing import Any
 from blake3 import blake3
 from msgspec import Struct, structs
 
-from fedgpt2.api.card import card, is_export, with_scores
+from fedgpt2.api.card import ALONE_FACT, SIMULATED_FACT, card, is_export, with_scores
 from fedgpt2.api.models import text_parts
 from fedgpt2.api.origin import CHAT_FACT, UNKNOWN_SPLIT_FACT, origin_of
 from fedgpt2.api.runs import StoredRun, open_run, open_weights
@@ -68,6 +68,7 @@ from fedgpt2.model.pretrained.writing import check_exportable, with_end_of_turn,
 from fedgpt2.model.scores.score import Score, add_scores, read_scores
 from fedgpt2.model.state import FlatState
 from fedgpt2.model.tokenizer.base import Tokenizer
+from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.protocol.tensors import model_digest
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.ledger.run_info import without_site_data
@@ -76,6 +77,7 @@ from fedgpt2.reporting.observe.board import Board, MinerStats
 from fedgpt2.reporting.observe.text import Names
 from fedgpt2.system.storage.bases import copies
 from fedgpt2.system.storage.files import disk_errors, write_durably
+from fedgpt2.tools.simulate.miners import is_simulated_axon
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.run.recipe import DRAW_FACT, published_draw, read_recipe
 from fedgpt2.validator.sites.initial_model import note_export
@@ -422,12 +424,17 @@ def facts_of(run: StoredRun, number: int) -> dict[str, Any]:
     with closing(Ledger(run.folder / "ledger.sqlite", reading=True)) as ledger:
         board = Board(names=Names(ledger.names()))
         trained_tokens = 0  # without void rounds, whose sequences were given out again
+        own: set[str] = set()  # the hotkeys of the miners that `train` has run on this machine
         for record in islice(ledger.records(), number):
             board.round_done(record)
+            own.update(_own_miners(record, run))
             trained_tokens += record.progress
         groups = read_groups(ledger, number)
     terms = groups[-1].terms if groups else None
+    is_simulated = any(map(is_simulated_axon, board.miners))
+    is_alone = all(each.hotkey in own for each in board.miners.values()) and not (groups or is_simulated)
     return {
+        **{name: True for name, holds in ((ALONE_FACT, is_alone), (SIMULATED_FACT, is_simulated)) if holds},
         **({"privacy": {"epsilon": terms.epsilon, "delta": DELTA}} if terms and terms.epsilon else {}),
         "package": f"fedgpt2 {__version__}",
         **{name: run.facts.get(name) for name in ("run_id", "seed", "manifest_digest", "model", "versions")},
@@ -445,6 +452,15 @@ def facts_of(run: StoredRun, number: int) -> dict[str, Any]:
         "val_loss": [{"round": round_, "loss": loss} for round_, loss in board.held_out],
         "miners": [_miner(stats, board.names) for stats in board.miners.values()],
     }
+
+
+def _own_miners(record: RoundRecord, run: StoredRun) -> list[str]:
+    """Return the hotkeys in a round that are known to be the operator's own, on the validator's machine."""
+    hotkeys = [miner.hotkey for miner in record.miners]
+    if record.is_direct:
+        return [*hotkeys]
+    hosts = record.evidence.hosts or ()
+    return [hotkey for hotkey in hotkeys if hotkey in hosts or (run.path / "miners" / hotkey).is_dir()]
 
 
 def _public_settings(run: StoredRun) -> dict[str, dict[str, Any]]:

@@ -232,7 +232,10 @@ class _Download:
         if own_reading and own_reading.template:  # the host knows neither
             system = usage.extras.system or own_reading.system  # that of the run's terms comes first
             extras = msgspec.structs.replace(usage.extras, system=system, variables=own_reading.variables)
-            usage = msgspec.structs.replace(usage, extras=extras)
+            papers = usage.papers
+            if papers and (system != usage.extras.system or own_reading.variables):
+                papers = papers.with_own_text()
+            usage = msgspec.structs.replace(usage, extras=extras, papers=papers)
         # miners that share a computer get the model at the same time
         with in_turn(folder.parent), keeping_earlier_model(folder) as kept:
             lines = self._write(folder, usage)

@@ -61,11 +61,26 @@ class Extras(Struct, frozen=True):
     system: str = ""  # the system message of all conversations on which it was last trained
 
 
+# What the card of a run with sites says of their files. If a site's copy differs, its run.json has the key.
+NO_TEXT = "This folder says nothing of their files."
+OWN_TEXT = (
+    "**This copy has text from one site's files:** their system message or template variables are in its chat template "
+    "and tokeniser's files. Read these before you pass it on, or pass on the host's copy."
+)
+OWN_TEXT_FACT = "has_text_of_site"
+
+
 class Papers(Struct, frozen=True):
     """What the host of sites says of its run, as the texts of two files."""
 
     card: str  # README.md
     facts: str  # run.json
+
+    def with_own_text(self) -> "Papers":
+        """Return the papers of a site's copy that has text from its files. Raises msgspec.DecodeError."""
+        facts = msgspec.json.decode(self.facts, type=dict[str, Any]) | {OWN_TEXT_FACT: True}
+        card = self.card.replace(NO_TEXT, OWN_TEXT) if NO_TEXT in self.card else f"{self.card}\n{OWN_TEXT}\n"
+        return Papers(card, msgspec.json.format(msgspec.json.encode(facts), indent=2).decode() + "\n")
 
 
 class Usage(Struct, frozen=True):

@@ -233,6 +233,13 @@ class RoundOrders:
 # --- miners ---
 
 _AXON = "miner-"  # followed by the miner's index
+
+
+def is_simulated_axon(axon: str) -> bool:
+    """Whether a record's address of a miner is that of a simulated one."""
+    return axon.startswith(_AXON) and axon.removeprefix(_AXON).isdecimal()
+
+
 _NO_GRADIENT = Refused(Reason.COMPUTE_FAILED, "no honest miner has computed a gradient to attack with")
 
 
