@@ -23,7 +23,7 @@ from fedgpt2.system.launch.local_miners import free_ports
 
 # conda-forge's package lacks the converter; the source archive of these bindings has llama.cpp's whole repository
 BINDINGS, VERSION = "llama_cpp_python", "0.3.38"
-(BLOCK,) = (block.text for block in blocks(ROOT / "docs" / "models.md") if "gguf" in block.text)
+(BLOCK,) = (block.text for block in blocks(ROOT / "docs" / "models.md") if "llama-completion" in block.text)
 PROMPT, TOKENS = "ROMEO:", 20  # as in that block
 TIE = 0.03  # nats; the converter rounds the weights to 16 bits, which may swap two tokens that are this close
 

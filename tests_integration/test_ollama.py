@@ -26,7 +26,10 @@ from tests_integration.test_llama_cpp import programs, repository, served_answer
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 QUESTION = "What is the capital of Norway?"
 MESSAGES = [{"role": "user", "content": QUESTION}]
-(BLOCK,) = (block.text for block in blocks(ROOT / "docs" / "models.md") if "ollama" in block.text)
+CONVERTING, SERVING, BLOCK = (
+    next(block.text for block in blocks(ROOT / "docs" / "models.md") if word in block.text)
+    for word in ("llama-quantize", "llama-server", "ollama")
+)
 
 
 @pytest.fixture(scope="module")
@@ -66,8 +69,16 @@ def ollama(tmp_path_factory):
     return prefix / "bin" / "ollama"
 
 
-@pytest.mark.parametrize("lines", [BLOCK, "echo FROM ./merged > Modelfile; ollama create mine"], ids=["ours", "bare"])
-def test_ollama_gives_the_answer_and_stops(home, expected, ollama, lines):
+@pytest.fixture(scope="module")
+def quantised(home, programs, repository):
+    """The GGUF file that the manual's commands make."""
+    (home / "llama.cpp").symlink_to(repository)
+    path = os.pathsep.join([str(Path(sys.executable).parent), str(programs), os.environ["PATH"]])
+    subprocess.run(["bash", "-ec", CONVERTING], cwd=home, env={**os.environ, "PATH": path}, check=True)
+    return home / SERVING.split()[2]
+
+
+def test_ollama_gives_the_answer_and_stops(home, quantised, programs, ollama):
     from transformers import AutoTokenizer
 
     port, closed = free_ports(2)
@@ -90,18 +101,17 @@ def test_ollama_gives_the_answer_and_stops(home, expected, ollama, lines):
 
         try:
             until(is_ready)
-            subprocess.run(["bash", "-ec", lines], cwd=home, env=environment, check=True)
+            subprocess.run(["bash", "-ec", BLOCK], cwd=home, env=environment, stdin=subprocess.DEVNULL, check=True)
             request = {"model": "mine", "messages": MESSAGES, "stream": False, "options": greedy}
             reply = client.post("/api/chat", json=request).raise_for_status().json()
         finally:
             server.terminate()
     assert reply["done_reason"] == "stop"
-    assert reply["message"]["content"]
-    if lines == BLOCK:  # a bare Modelfile lacks the default system message
-        prompt = AutoTokenizer.from_pretrained(home / "merged").apply_chat_template(
-            MESSAGES, add_generation_prompt=True
-        )
-        assert (reply["message"]["content"], reply["prompt_eval_count"]) == (expected, len(prompt["input_ids"]))
+    prompt = AutoTokenizer.from_pretrained(home / "merged").apply_chat_template(MESSAGES, add_generation_prompt=True)
+    assert reply["prompt_eval_count"] == len(prompt["input_ids"])
+    served = served_answer(programs, quantised, QUESTION)
+    assert served["finish_reason"] == "stop"
+    assert all("matey" in each["message"]["content"] for each in (reply, served))  # quantising may change other words
 
 
 def test_llama_cpp_gives_the_answer_and_takes_the_adapter(home, expected, programs, repository):

@@ -20,3 +20,12 @@ def test_quotes_do_not_end_it():
     text = modelfile(ChatTemplate('{% for m in messages %}"""{{ m.content }}{% endfor %}'), "", [])
     assert text.count('"""') == 2
     assert literals(text)[0] == '"""'
+
+
+def test_what_ollama_would_drop_is_escaped():
+    system = "Prix\u00a0: \u200c\u3000é"
+    text = modelfile(plain_template(), "", [], system=system)
+    assert text.replace("\n", "").isprintable()
+    assert f"System: {system}\n\nUser: " in "".join(literals(text))
+    assert "SYSTEM" not in text
+    assert 'SYSTEM """Sé\nbreve."""' in modelfile(plain_template(), "", [], system="Sé\nbreve.")

@@ -131,7 +131,9 @@ def modelfile(
     texts = ["" if isinstance(reply, Rejection) else reply for reply in replies]
     dialogue, with_system = ([*map(_literal, text.removeprefix(begin).split(_CONTENT))] for text in texts)
     lines = ["FROM .", *(f'PARAMETER stop """{stop}"""' for stop in stops if '"' not in stop)]
-    if system and '""' not in f'{system}"':  # a Modelfile cannot escape quotes, but its template can
+    # A Modelfile cannot escape quotes, and Ollama drops what is not printable, such as a no-break space. Its template
+    # can escape both.
+    if system and '""' not in f'{system}"' and system.replace("\n", "").isprintable():
         lines.append(f'SYSTEM """{system}"""')
     if len(dialogue) == 4:
         start, before_answer, after_answer, prompt = dialogue
@@ -150,4 +152,5 @@ def modelfile(
 def _literal(text: str) -> str:
     """Return the action that writes `text`. Its quotes are escaped by their code, so that no three end the template."""
     escaped = json.dumps(text, ensure_ascii=False)[1:-1].replace('\\"', "\\x22")
+    escaped = "".join(each if each.isprintable() else f"\\U{ord(each):08x}" for each in escaped)
     return f'{{{{ "{escaped}" }}}}'
