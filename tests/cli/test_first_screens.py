@@ -20,6 +20,15 @@ def test_each_command_is_in_a_section_and_shows_only_flags_that_it_has():
         assert set(command.shown.split()) <= {flag.key for flag in flags_of(command.settings)}
 
 
+def test_the_first_screen_fits_a_terminal_of_80_by_24(monkeypatch, capsys):
+    monkeypatch.setenv("COLUMNS", "80")
+    main(["--help"])
+    lines = capsys.readouterr().out.splitlines()
+    assert len(lines) < 24 - 1  # the command and the next prompt stay visible too
+    assert max(map(len, lines)) <= 80
+    assert all(len(line.split()) > 1 for line in lines if line)
+
+
 @pytest.mark.parametrize("guide", GUIDES)
 def test_the_short_help_has_the_flags_of_the_guides(guide, capsys):
     text = (ROOT / guide).read_text(encoding="utf-8").replace("\\\n", " ")

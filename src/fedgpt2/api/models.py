@@ -249,6 +249,10 @@ class Dialogue:
         self._sampling = sampling
         self._messages: list[Message] = []
 
+    def forget(self) -> None:
+        """Begin a new conversation."""
+        self._messages = []
+
     def answer(self, question: str) -> Iterator[str]:
         """Yield the answer in pieces; the conversation keeps it once it is whole. Raises ChatTemplateError."""
         prompter = self._prompter

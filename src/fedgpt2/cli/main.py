@@ -118,7 +118,7 @@ def _sections() -> Iterator[str]:
     for place, (title, words) in enumerate(SECTIONS.items()):
         yield f"{title}:"
         if place < _EXPLAINED:
-            yield from (_command_lines(word, COMMANDS[word].about) for word in words)
+            yield from (_command_lines(word, COMMANDS[word].brief) for word in words)
         else:
             yield f"  {', '.join(words)}"
 

@@ -163,7 +163,7 @@ def run_sample(settings: SampleSettings) -> int:
             return dialogue.answer(prompt) if dialogue else chain([prompt], continuation(model, prompt, sampling))
 
         if asks:
-            _ask(reply, "a message" if settings.chat else "a text to continue")
+            _ask(reply, dialogue)
         else:
             _print(reply(settings.prompt))
     return 0
@@ -203,13 +203,24 @@ def _run_or_export(folder: str) -> str:
     return name if any(path_of("--run.dir", name).glob("*.safetensors")) else str(run_folder(name))
 
 
-def _ask(reply: Callable[[str], Iterable[str]], wanted: str) -> None:
+def _ask(reply: Callable[[str], Iterable[str]], dialogue: Dialogue | None) -> None:
+    """Reply to each line that the user enters. In a `dialogue`, a single word after a slash is a command."""
     with suppress(ImportError):
         import readline  # noqa: F401  (gives `input` line editing and a history)
-    print(f"Enter {wanted}; Ctrl-D ends.")
+    print("Enter a message, or /help; Ctrl-D ends." if dialogue else "Enter a text to continue; Ctrl-D ends.")
     with suppress(EOFError):
         while True:
-            _print(reply(input("\n> ")))
+            line = input("\n> ")
+            command = line.strip().lower()
+            if dialogue is None or not re.fullmatch(r"/[a-z?]+", command):
+                _print(reply(line))
+            elif command in ("/exit", "/quit", "/bye"):
+                return
+            elif command in ("/new", "/clear"):
+                dialogue.forget()
+                print("A new conversation begins.")
+            else:
+                print("/new begins a new conversation, and /exit ends the program.")
     print()
 
 

@@ -106,7 +106,7 @@ class Dashboard(Settings):
     """The live page of a run, which a validator serves for web browsers."""
 
     port: int = setting(
-        8090, "port of the live page; 0: none; train takes a free one if 8090 is in use", least=0, most=65535
+        8090, "port of the live page; 0: none; auto: 8090, or a free one if that is in use", least=0, most=65535
     )
     host: str = setting("127.0.0.1", "address to bind")
 

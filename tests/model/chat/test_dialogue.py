@@ -83,6 +83,17 @@ def test_a_conversation_in_a_terminal_keeps_its_turns(model, monkeypatch, capsys
 
 
 @pytest.mark.slow
+def test_commands_do_not_reach_the_model(model, monkeypatch, capsys):
+    prompts = script(monkeypatch, " So.")
+    monkeypatch.setattr(sys, "stdin", io.StringIO("Why?\n/help\n/NEW\n/etc is what?\n/exit\nHow?\n"))
+    for stream in (sys.stdin, sys.stdout):
+        monkeypatch.setattr(stream, "isatty", lambda: True)
+    assert chat(model) == 0
+    assert prompts == [f"<|endoftext|>User: {question}\n\nAssistant:" for question in ("Why?", "/etc is what?")]
+    assert "/exit" in capsys.readouterr().out
+
+
+@pytest.mark.slow
 def test_a_hostile_template_is_refused_and_the_advice_works(model, capsys):
     (model / "chat_template.jinja").write_text(LOOPING)
     assert chat(model, "--prompt", "Why?") == 1
