@@ -22,12 +22,18 @@ from msgspec import structs
 from fedgpt2.api.models import open_any
 from fedgpt2.api.runs import open_run
 from fedgpt2.cli import main as entry
-from fedgpt2.cli.demo import EXPECTED_REFUSALS, faults, report, unseen
+from fedgpt2.cli.demo import EXPECTED_REFUSALS, _Watch, faults, report, unseen
 from fedgpt2.data.tokens import encode
 from fedgpt2.errors import CheckpointError, RunDirectoryError
+from fedgpt2.event_loop import Stop
 from fedgpt2.protocol.round_record import RoundRecord, decode_record
+from fedgpt2.reporting.dashboard.history import History
+from fedgpt2.reporting.dashboard.stored import read_stored
+from fedgpt2.reporting.ledger.stored_end import EndCause
 from fedgpt2.reporting.observe.board import Board
+from fedgpt2.reporting.observe.lines import Lines
 from fedgpt2.reporting.observe.observer import RunStart
+from fedgpt2.reporting.observe.view import Status
 from fedgpt2.system.launch.local_miners import ADMISSIBLE, CYCLE
 from tests.cli.conftest import Shown, demo, environment, running
 from tests.support.records import miner_record, round_record
@@ -40,7 +46,7 @@ def test_the_demo_shows_what_it_promises(shown: Shown) -> None:
     assert (shown.code, shown.err) == (0, "")
     assert re.search(r"too few rounds \(6\) to show a validation loss below 6\.\d\d\n", shown.out)
     assert "fault:" not in shown.out
-    assert re.search(r"baselines on the same data: unigram 6\.\d\d, bigram [45]\.\d\d\n", shown.out)
+    assert re.search(r"\(unigram\) 6\.\d+, .*\(bigram\) [45]\.\d+\n\n", shown.out)
     assert len(re.findall(r"^    \S.* …\n        before  .+\n        after   ", shown.out, re.MULTILINE)) == 3
     assert re.search(r"Mallory.* refused in 4 of 6 rounds", shown.out)
     assert re.findall(r"^    1x .* \((\w+)\)$", shown.out, re.MULTILINE) == list(EXPECTED_REFUSALS)
@@ -49,6 +55,50 @@ def test_the_demo_shows_what_it_promises(shown: Shown) -> None:
     assert f"run directory: {shown.folder}" in " ".join(shown.out.split())
     commands = shown.out.partition("next:\n")[2].splitlines()
     assert [line.split("fedgpt2 ")[1].split()[0] for line in commands] == ["sample", "ranking", "export"]
+
+
+def test_its_stored_run_is_finished_and_says_how_to_get_the_model(shown: Shown) -> None:
+    page = History()
+    page.adopt(read_stored(shown.folder).presence)
+    assert (page.status, page.start.is_resumable) == (Status.FINISHED, False)
+    assert page.state in shown.out
+    assert page.standing.export.startswith("fedgpt2 export")
+
+
+@pytest.mark.slow
+def test_a_demo_whose_time_is_up_is_finished_with_its_last_loss(tmp_path: Path) -> None:
+    with demo(tmp_path / "run", "--seconds", "1", "--dashboard.port", "0") as child:
+        out, err = child.communicate(timeout=TIMEOUT)
+    assert (child.returncode, err) == (0, "")
+    assert re.search(r"validation loss \d+\.\d+ -> \d+\.\d+ after", out)
+    assert "its time is up" in out
+    assert read_stored(tmp_path / "run").presence.end.cause is EndCause.TIME
+    assert open_run(tmp_path / "run").finished
+
+
+def test_a_slow_demo_shows_its_longer_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    def after(seconds: float) -> None:
+        monkeypatch.setattr(time, "monotonic", lambda: seconds)
+        monkeypatch.setattr(time, "time", lambda: 1000 + seconds)
+
+    after(10)
+    lines: list[str] = []
+    screen = Lines(lines.append)
+    watch = _Watch(screen, Stop(), 30.0, None, verbose=False, began=0.0)
+    watch.started(RunStart())
+    assert (watch.is_time_up(), screen.seconds_left) == (False, 20)
+    after(35)
+    assert (watch.is_time_up(), screen.seconds_left) == (False, 25)
+    assert "1:00" in lines[-1]
+    after(61)
+    assert watch.is_time_up()
+
+
+def test_the_first_of_its_limits_gives_the_time_left() -> None:
+    board = Board()
+    board.started(RunStart(rounds=3, seconds=900, began=time.time()))
+    board.round_done(record := round_record(1))
+    assert board.seconds_left == 2 * record.seconds.total
 
 
 def test_it_introduces_its_miners_and_keeps_an_operators_notices_for_the_log(shown: Shown) -> None:

@@ -93,7 +93,8 @@ class Program:
         self._err.touch()
         usual = {"HOME": str(folder), "PATH": os.environ["PATH"], "FEDGPT2_DASHBOARD__PORT": "0"}
         usual["OPENBLAS_NUM_THREADS"] = "1"
-        self.pid = self._start(folder, {**usual, **environment}, program)
+        given = {name: value for name, value in (usual | environment).items() if value is not None}
+        self.pid = self._start(folder, given, program)
 
     @property
     def out(self):

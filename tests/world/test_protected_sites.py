@@ -8,6 +8,7 @@ import pytest
 
 import fedgpt2
 from fedgpt2.errors import UsageError
+from fedgpt2.reporting.dashboard.stored import read_stored
 from tests.support.platforms import needs_world
 from tests.world.checked import rounds
 from tests.world.sites import OFF, base_of, weights_in
@@ -82,6 +83,9 @@ def test_a_run_learns_of_no_loss_and_every_site_gets_the_model_with_its_card(run
     assert len(records) == 8
     assert all(record.applied for record in records)
     assert not any(record.train_loss or record.val_loss or record.tokens for record in records)
+
+    start = read_stored(sites.host.folder).presence.start
+    assert (start.rounds, start.protected_epochs, start.site_unit) == (8, 2, "row")
 
     assert said(sites.ada, "privacy", "ε = 400")
     assert said(sites.ada, "members", "host", "Ada")

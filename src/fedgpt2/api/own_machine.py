@@ -31,7 +31,9 @@ from fedgpt2.network.link.client import parse
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.wallet import open_hotkey
 from fedgpt2.protocol.streaming import STREAMING
+from fedgpt2.reporting.ledger.own_losses import store_own_loss
 from fedgpt2.reporting.observe.factory import lines_for
+from fedgpt2.reporting.observe.observer import OwnLoss
 from fedgpt2.reporting.observe.text import many
 from fedgpt2.system.launch.child import ProcessGroup
 from fedgpt2.training.algorithms import algorithm_of, algorithm_of_strategy
@@ -119,12 +121,19 @@ class LocalMachine:
             async with self._in_thread(miner) if config.model.shape.lora else self._started(miner, first_rank=0):
                 yield device
 
+    def _tell_at_home(self, loop: asyncio.AbstractEventLoop, show: Callable[[str], None], line: str) -> None:
+        """Show a line of the own protected site, and keep its loss for the page. It is called in the site's thread."""
+        loop.call_soon_threadsafe(show, line)
+        if isinstance(line, OwnLoss):
+            try:
+                store_own_loss(self._logs.parent, line.epochs, line.loss)
+            except SetupError as error:  # the site's step must not fail for the sake of a chart
+                loop.call_soon_threadsafe(show, f"the page lacks this loss: {error}")
+
     @asynccontextmanager
     async def _in_thread(self, miner: MinerConfig) -> AsyncIterator[None]:
         async with self._started(miner, first_rank=1) as rank:
-            loop = asyncio.get_running_loop()
-            show = self._at_home
-            at_home = (lambda line: loop.call_soon_threadsafe(show, line)) if show else None
+            at_home = partial(self._tell_at_home, asyncio.get_running_loop(), self._at_home) if self._at_home else None
             thread = MinerThread(miner, self._logs / "miner-1.log", rank, at_home)
             self._thread = thread
             try:

@@ -12,7 +12,7 @@ import re
 import sys
 import textwrap
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -36,13 +36,13 @@ from fedgpt2.config import (
 from fedgpt2.errors import Reason, RunDirectoryError
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.reporting.ledger.stored_end import EndCause, RunEnd
 from fedgpt2.reporting.observe.board import Board, MinerStats
 from fedgpt2.reporting.observe.console import Live, miners_table, rank_key
 from fedgpt2.reporting.observe.factory import observer_for
+from fedgpt2.reporting.observe.lines import baselines_line
 from fedgpt2.reporting.observe.observer import Observer, RunStart
 from fedgpt2.reporting.observe.reasons import meaning_of
-from fedgpt2.reporting.observe.text import many
+from fedgpt2.reporting.observe.text import duration, many
 from fedgpt2.system.launch.child import ProcessGroup
 from fedgpt2.system.launch.local_miners import ADMISSIBLE, CYCLE, free_ports, new_folder, start_miner
 from fedgpt2.system.machine import browse
@@ -82,6 +82,7 @@ async def _run(settings: DemoSettings, stop: Stop) -> int:
             with suppress(Stopped):
                 # imports torch, which takes seconds, while the miners start
                 program = await until_stopped(stop, off_loop(importlib.import_module, "fedgpt2.validator.program"))
+                leader = importlib.import_module("fedgpt2.validator.leader")
                 page = await until_stopped(
                     stop, off_loop(importlib.import_module, "fedgpt2.reporting.dashboard.program")
                 )
@@ -89,7 +90,8 @@ async def _run(settings: DemoSettings, stop: Stop) -> int:
                 opened = browse if settings.open else None
                 async with page.watched(settings.dashboard, shown, opened) as console_and_page:
                     watch.shown = console_and_page
-                    await program.lead(_validator(settings, folder, tuple(ports.values())), stop, watch)
+                    config = _validator(settings, folder, tuple(ports.values()))
+                    await program.lead(config, stop, watch, leadership=leader.Leadership(is_time_up=watch.is_time_up))
             supervisor.cancel()
         ended = miners.ended()
         await off_loop(miners.stop)
@@ -124,7 +126,7 @@ async def _supervise(miners: ProcessGroup, watch: "_Watch") -> None:
 
 @dataclass
 class _Watch(Observer):
-    """Collects the totals of a run, passes its events on to the observer `shown`, and ends the run when time is up.
+    """Collects the totals of a run, passes its events on to the observer `shown`, and says when its time is up.
 
     The validator's notices advise an operator on flags that the demo does not have, so they are only collected for the
     log. Its reports of what it waits for are dropped.
@@ -132,39 +134,59 @@ class _Watch(Observer):
 
     shown: Observer
     stop: Stop
-    seconds: float  # time limit; doubled while `unseen` lists results that the run has not shown yet
+    seconds: float  # time limit; doubled if `unseen` lists results that the run has not shown by then
     hostile: str | None  # address of the hostile miner
     verbose: bool  # pass on those two kinds of events as well, for a program that reads them
     notices: list[str] = field(default_factory=list)
     board: Board = field(default_factory=Board)
     began: float = field(default_factory=time.monotonic)
     is_over: bool = False
+    is_prolonged: bool = False
 
     def end(self) -> None:
         """Stop the run."""
         self.is_over = True
         self.stop.set()
 
-    def started(self, start: RunStart) -> None:
-        """Record the start of the run."""
-        start = structs.replace(start, seconds=max(1.0, self.began + self.seconds - time.monotonic()))
-        self.board.started(start)
-        self.shown.started(start)
+    def is_time_up(self) -> bool:
+        """Whether the run ends with this round. If it takes more time instead, the screens say so."""
+        used = time.monotonic() - self.began
+        if used > self.seconds:
+            self.is_over = used > 2 * self.seconds or not unseen(self.board, self.hostile)
+            if not (self.is_over or self.is_prolonged):
+                self.is_prolonged = True
+                self.shown.announce(f"the demo has more to show, so it takes up to {duration(2 * self.seconds)} in all")
+                self.shown.prolonged(2 * self.seconds)
+        return self.is_over
 
     def opened(self, start: RunStart) -> None:
         """Pass on what is known."""
-        self.shown.opened(start)
+        self.shown.opened(structs.replace(start, is_resumable=False))
 
-    def finished(self, end: RunEnd) -> None:
-        """Pass on the end. The demo's time is its length."""
-        self.shown.finished(structs.replace(end, cause=EndCause.LENGTH) if self.is_over else end)
+    def started(self, start: RunStart) -> None:
+        """Record the start of the run."""
+        began = time.time() - (time.monotonic() - self.began)
+        start = structs.replace(start, seconds=self.seconds, began=began, is_resumable=False)
+        self.board.started(start)
+        self.shown.started(start)
+
+    def configured(self, settings: Mapping[str, object]) -> None:
+        """Pass on the settings."""
+        self.shown.configured(settings)
+
+    def miners_connected(self, hotkeys: Collection[Hotkey]) -> None:
+        """Pass on the miners."""
+        self.shown.miners_connected(hotkeys)
 
     def round_done(self, record: RoundRecord) -> None:
-        """Add the round to the totals; end the run if its time is up."""
+        """Add the round to the totals."""
         self.board.round_done(record)
         self.shown.round_done(record)
-        if time.monotonic() > self.began + self.seconds * (2 if unseen(self.board, self.hostile) else 1):
-            self.end()
+
+    def evaluated_at_stop(self, number: int, loss: float) -> None:
+        """Record the loss of the last weights."""
+        self.board.evaluated_at_stop(number, loss)
+        self.shown.evaluated_at_stop(number, loss)
 
     def waiting(self, message: str) -> None:
         """Drop the message, unless `verbose`."""
@@ -290,7 +312,7 @@ def _baselines(board: Board) -> list[str]:
     start = board.start
     if start.unigram_loss is None or start.bigram_loss is None:
         return []
-    return [f"baselines on the same data: unigram {start.unigram_loss:.2f}, bigram {start.bigram_loss:.2f}"]
+    return [baselines_line(start.unigram_loss, start.bigram_loss)]
 
 
 def _learned(folder: Path) -> list[str]:

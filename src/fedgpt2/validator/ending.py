@@ -8,8 +8,9 @@
     export, deliver          yes          yes             yes                          no
     pay out all credit       yes          yes             no                           no
 
-The first two causes finish the run: its command then trains no further, and only does the duties that a kill or a
-signal has cut short. After the other causes, the command resumes the run, and a skipped duty waits for its next end.
+The first two causes finish the run, and so does the demo's time: its command then trains no further, and only does the
+duties that a kill or a signal has cut short. After the other causes, the command resumes the run, and a skipped duty
+waits for its next end.
 """
 
 from contextlib import suppress
@@ -52,7 +53,7 @@ class Recipients:
     async def deliver(self, *, is_finished: bool) -> None:
         """Tell the miners of the end, and send them the model if the operator shares it."""
 
-    async def pay(self, outcome: RunEnd) -> None:
+    async def pay(self, outcome: RunEnd, *, is_finished: bool) -> None:
         """Disconnect the miners, report the `outcome`, and pay out a finished run's credit on its subnet."""
 
 
@@ -67,7 +68,7 @@ async def end_run(
     await rounds.await_commit()
     await _save(ctx, recipients)
     end = await off_loop(record_end, ledger, cause, ctx.config.run.patience)
-    await off_loop(store_outcome, ledger, await off_loop(run_end, ctx, cause))
+    await off_loop(store_outcome, ledger, await off_loop(run_end, ctx, _shown(ctx, cause)))
     if cause in (EndCause.OUTAGE, EndCause.TAKEOVER):
         return False
 
@@ -88,9 +89,9 @@ async def end_run(
         await evaluate_latest(ctx, observer)
     if ctx.stop.repeated.is_set():
         return False
-    outcome = await off_loop(run_end, ctx, end.cause if is_finished else EndCause.SIGNAL)
+    outcome = await off_loop(run_end, ctx, end.cause if is_finished else _shown(ctx, EndCause.SIGNAL))
     outcome = replace(outcome, model=await recipients.export(is_finished=is_finished))
-    await off_loop(store_outcome, ledger, outcome)
+    outcome = await off_loop(store_outcome, ledger, outcome)
     if is_finished:
         await off_loop(complete_end, ledger, end)
         with suppress(Stopped):
@@ -98,8 +99,13 @@ async def end_run(
     await recipients.deliver(is_finished=is_finished)
 
     # last, because the chain takes some epochs
-    await recipients.pay(outcome)
+    await recipients.pay(outcome, is_finished=is_finished)
     return is_finished
+
+
+def _shown(ctx: RunContext, cause: EndCause) -> EndCause:
+    """Return the true cause of an end. A run that gives up on its sites does the duties of a signal."""
+    return EndCause.OUTAGE if cause is EndCause.SIGNAL and ctx.ending.has_given_up else cause
 
 
 async def _save(ctx: RunContext, recipients: Recipients) -> None:

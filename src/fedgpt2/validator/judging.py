@@ -27,7 +27,7 @@ from fedgpt2.validator.audit.measuring import MeasuredRound
 from fedgpt2.validator.audit.meters import measure
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.exact_checks import settle_checks
-from fedgpt2.validator.plan.schedule import Position, evaluation_due, evaluation_tokens
+from fedgpt2.validator.plan.schedule import Position, evaluation_due, evaluation_tokens, is_over, stops_early
 from fedgpt2.validator.ranking.table import (
     Table,
     advance,
@@ -40,6 +40,7 @@ from fedgpt2.validator.ranking.table import (
 from fedgpt2.validator.ranking.verified.account import period_by_rounds
 from fedgpt2.validator.round_state import Aggregated, Decided, RoundState, Stepped
 from fedgpt2.validator.run.summary import Knowledge, summary_after
+from fedgpt2.validator.step.evaluation import has_stalled
 
 _FULL_TRUST = Trust(proven=True, history=1.0, is_host=True)
 _SAMPLE_SECONDS = 60.0  # between two texts that the model writes, if the device could train meanwhile
@@ -123,7 +124,7 @@ async def evaluate_round(ctx: RunContext, now: RoundState, record: RoundRecord, 
     """If it is due, add the validation loss and a text by the model to `record`, and keep the best weights.
 
     It is not due after a signal, nor after an early stop (see `evaluate_latest`). Where the same device also trains,
-    the model writes more rarely.
+    the model writes more rarely, but always after the last round.
     """
     if ctx.stop.is_set() or ctx.ending.cause is EndCause.EARLY_STOP or not is_evaluated(ctx, at):
         return record
@@ -139,12 +140,18 @@ async def evaluate_round(ctx: RunContext, now: RoundState, record: RoundRecord, 
         return record
     tokenizer = ctx.corpus.tokenizer
     record = structs.replace(record, val_loss=loss, val_bits_per_byte=tokenizer.bits_per_byte(loss, ctx.report.targets))
-    if ctx.directory.direct and time.monotonic() < evaluation.next_sample:
+    if ctx.directory.direct and time.monotonic() < evaluation.next_sample and not _is_last(ctx, at):
         return record
     began = time.monotonic()
     sample = await now.work("evaluate", evaluation.sample, tokenizer, ctx.report)
     evaluation.next_sample = began + max(_SAMPLE_SECONDS, (time.monotonic() - began) / _SAMPLE_SHARE)
     return structs.replace(record, sample=sample)
+
+
+def _is_last(ctx: RunContext, at: Position) -> bool:
+    """Whether the run ends with the round `at`, which is evaluated."""
+    best = ctx.training.best.state if ctx.training.best and stops_early(ctx.config) else None
+    return is_over(ctx.lengthened, at) or has_stalled(best, ctx.config.run.patience)
 
 
 async def evaluate_latest(ctx: RunContext, observer: Observer) -> None:

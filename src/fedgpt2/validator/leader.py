@@ -16,9 +16,9 @@ from fedgpt2.model.pretrained.extras import Papers
 from fedgpt2.network.chain.subnet import Subnet, repeat
 from fedgpt2.network.link.mirror import Mirror, open_store
 from fedgpt2.network.link.reverse import ReverseListener
-from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.reporting.ledger.stored_end import RunEnd, read_stop_losses
-from fedgpt2.reporting.observe.observer import Both, Observer
+from fedgpt2.reporting.ledger.stored_end import EndCause, RunEnd, end_at_rest, read_stop_losses, store_interruption
+from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.reporting.observe.protection import with_protection
 from fedgpt2.reporting.observe.text import Phase, announced, report_progress
 from fedgpt2.reporting.observe.view import DETAILS_FILE, RunView
 from fedgpt2.system.storage.files import write_durably
@@ -37,6 +37,7 @@ from fedgpt2.validator.run.directory import RunDirectory
 from fedgpt2.validator.run.former_reading import KeepBest
 from fedgpt2.validator.run.notices import best_notice
 from fedgpt2.validator.run.requirements import check_direct, check_model
+from fedgpt2.validator.run.settings import settings_json
 from fedgpt2.validator.speculation import Speculator
 from fedgpt2.validator.startup import LoadedRun, Start, open_text, prepare_run
 
@@ -79,12 +80,14 @@ class LeaderRecipients(Recipients):
         """See `Recipients`."""
         await self.newsroom.close("ended" if is_finished else "stopped", self.observer.announce)
 
-    async def pay(self, outcome: RunEnd) -> None:
+    async def pay(self, outcome: RunEnd, *, is_finished: bool) -> None:
         """See `Recipients`. After a signal, it says what is left unpaid."""
         await self.disconnect()
+        if outcome.is_finished and not is_finished:
+            self.observer.announce("no round was added, so the run keeps its earlier end")
         self.observer.finished(structs.replace(outcome, peak_mb=peak_memory() / 1e6))
         if self.by_epochs:
-            await self.by_epochs.finish(self.ctx.stop, is_over=outcome.is_finished)
+            await self.by_epochs.finish(self.ctx.stop, is_over=is_finished)
 
 
 # --- leader ---
@@ -106,6 +109,7 @@ class Leadership:
     keep_best: KeepBest | None = None  # see `prepare_run`
     tokenised: Tokenised | None = None  # the text that this validator has read as a follower
     papers: Callable[[], Papers | None] = lambda: None  # of the model that sites get; blocking
+    is_time_up: Callable[[], bool] = lambda: False  # see `run_rounds`
 
 
 @dataclass(kw_only=True)
@@ -184,11 +188,17 @@ class LeaderStart(Start):
         speculator = Speculator(self.discovery.shared) if self.discovery.shared else None
         return replace(ctx, listener=listener, mirror=mirror, speculator=speculator)
 
+    async def stopped(self, directory: RunDirectory) -> None:
+        """Report the end that the run has, or else this one."""
+        if self.leadership.tenure.valid():  # otherwise it goes on as a follower
+            await off_loop(store_interruption, directory.ledger, EndCause.SIGNAL)
+            self.observer.finished(await off_loop(end_at_rest, directory.ledger, str(directory.path)))
+
     async def rounds(self, ctx: RunContext, done: int, kind: type[Mode]) -> tuple[Mode, LeaderRecipients]:
         """Report the run, and return its mode, which is of this `kind`, and those who wait for its end."""
         await self._report(ctx, done, ctx.collector.phase)
         newsroom = Newsroom(ctx, self.view, self.discovery.readers, self.discovery.bystanders)
-        mode = kind(ctx, Both(Attendance(ctx, self.observer), self.observer), self.leadership.machine, self.discovery)
+        mode = kind(ctx, self.observer, self.leadership.machine, self.discovery)
         self.connections.push_async_callback(mode.release)
         export = self.leadership.export
         disconnect = self.connections.aclose
@@ -206,6 +216,7 @@ class LeaderStart(Start):
         ledger = ctx.directory.ledger
         start = await off_loop(run_start, ctx, [str(address) for address in addresses_of(ctx.config)], done)
         start = structs.replace(start, sites=dict(sites or {}), epoch_offset=epoch_offset)
+        start = await off_loop(with_protection, start, ledger, done + 1)
         # for the page
         await off_loop(ledger.set_meta, {"text_tokens": str(start.text_tokens), "epoch_offset": str(epoch_offset)})
         details = "".join(f"{line}\n" for line in self.view.details)
@@ -215,20 +226,8 @@ class LeaderStart(Start):
             names = await off_loop(ledger.names)
             if host := next((hotkey for hotkey, name in names.items() if name == machine.name), None):
                 hotkeys[machine.axon] = host
+        self.observer.configured(settings_json(ctx.config))
         self.observer.started(structs.replace(start, hotkeys=hotkeys))
         for number, loss in (await off_loop(read_stop_losses, ledger)).items():
             self.observer.evaluated_at_stop(number, loss)
         ctx.collector.spawn(report_progress(phase, self.observer.waiting))
-
-
-class Attendance(Observer):
-    """Tells an observer with each round which miners are connected; a record need not name those without an order."""
-
-    def __init__(self, ctx: RunContext, observer: Observer) -> None:
-        self._collector = ctx.collector
-        self._observer = observer
-
-    def round_done(self, record: RoundRecord) -> None:
-        """Pass on who is connected."""
-        del record
-        self._observer.miners_connected({miner.hotkey for miner in self._collector.miners})

@@ -102,9 +102,11 @@ async def lead(
             suited = next(each for each in MODES if each.suits(ctx.config, leadership.machine))
             mode, recipients = await start.rounds(ctx, done, suited)
         except Stopped:
-            observer.notice("stopped before the first round")
+            if view.end is None:  # the run was not opened yet
+                observer.notice("stopped before the first round")
             return False
-        return await run_rounds(ctx, done, mode.observer, mode=mode, recipients=recipients) is None
+        is_time_up = leadership.is_time_up
+        return await run_rounds(ctx, done, observer, mode=mode, recipients=recipients, is_time_up=is_time_up) is None
 
 
 class _ForFriends(Both):

@@ -27,7 +27,7 @@ from fedgpt2.data.dataset import DataSet
 from fedgpt2.data.page_source import has_row_groups
 from fedgpt2.data.sources import divide, notices, open_source, split_notice
 from fedgpt2.data.spool import Progress
-from fedgpt2.errors import CheckpointError, UsageError
+from fedgpt2.errors import CheckpointError, FedGPT2Error, SetupError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, entered_off_loop, off_loop, until_stopped
 from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.pretrained.bases.fetching import check_consent
@@ -39,8 +39,9 @@ from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.terms import NO_TERM, Term
 from fedgpt2.reporting.ledger.run_info import read_info
-from fedgpt2.reporting.ledger.stored_end import infer_end, store_outcome
+from fedgpt2.reporting.ledger.stored_end import EndCause, forget_discarded_end, infer_end, store_interruption
 from fedgpt2.reporting.observe.observer import Observer, RunStart
+from fedgpt2.reporting.observe.protection import with_protection
 from fedgpt2.reporting.observe.reasons import is_among_friends
 from fedgpt2.reporting.observe.text import announced
 from fedgpt2.validator.context import Buffers, RunContext, build_context, check_names, most_miners
@@ -60,7 +61,7 @@ from fedgpt2.validator.run.length import (
 )
 from fedgpt2.validator.run.recipe import data_as_read, earlier_rows, first_split, run_template, run_tokenizer
 from fedgpt2.validator.run.requirements import check_machine
-from fedgpt2.validator.run.settings import resolve_for_run
+from fedgpt2.validator.run.settings import resolve_for_run, settings_json
 from fedgpt2.validator.step.training import Training
 
 
@@ -199,6 +200,9 @@ class Start:
         """Return the context with the parts that only this kind of validator has."""
         return ctx
 
+    async def stopped(self, directory: RunDirectory) -> None:
+        """Note that a signal has come before the run was ready for a round."""
+
 
 class LoadedRun(NamedTuple):
     """A run whose weights are in memory."""
@@ -213,23 +217,57 @@ class LoadedRun(NamedTuple):
 @asynccontextmanager
 async def open_run(config: ValidatorConfig, data: DataSet, start: Start) -> AsyncIterator[tuple[RunContext, int]]:
     """Open the run with these final settings, and build each of its parts once; yields them, and its last round."""
-    stop = start.stop
     async with AsyncExitStack() as stack:
         directory = await stack.enter_async_context(entered_off_loop(await off_loop(start.directory, config, data)))
-        known = RunStart(run_dir=str(directory.path), rounds=config.rounds, among_friends=is_among_friends(config))
-        start.observer.opened(known)
-        await start.prepare(config, directory, stack)
-        run = await _load(config, data, directory, start)
-        if isinstance(data, Corpus):
-            data.prefetch_held_out()
-        report = await until_stopped(stop, off_loop(data.validation, config.run.eval_windows))
+        try:
+            ctx, done = await _build(config, data, directory, start, stack)
+        except Stopped:
+            await start.stopped(directory)
+            raise
+        try:
+            yield ctx, done
+        except FedGPT2Error:
+            with suppress(SetupError):  # the disk may be why it failed, and the first error says more
+                await off_loop(store_interruption, directory.ledger, EndCause.ERROR)
+            raise
 
-        collector = await start.connect(run, stack)
-        run = await until_stopped(stop, start.gather(run, collector))
 
-        parts = run.config, directory, run.buffers, run.data, start.signer, collector, report, stop, start.term
-        ctx = await until_stopped(stop, off_loop(build_context, *parts, timed=start.timed))
-        yield await start.complete(ctx), run.done
+async def _build(
+    config: ValidatorConfig, data: DataSet, directory: RunDirectory, start: Start, stack: AsyncExitStack
+) -> tuple[RunContext, int]:
+    stop = start.stop
+    observer = start.observer
+    last = await off_loop(directory.ledger.last_round)
+    observer.configured(settings_json(config))
+    observer.opened(await off_loop(_known, config, directory, last))
+    await start.prepare(config, directory, stack)
+    run = await _load(config, data, directory, start)
+    if run.done != last and not start.follows:  # it has discarded the rounds since its last checkpoint
+        observer.opened(await off_loop(_known, config, directory, run.done))
+    if isinstance(data, Corpus):
+        data.prefetch_held_out()
+    report = await until_stopped(stop, off_loop(data.validation, config.run.eval_windows))
+
+    collector = await start.connect(run, stack)
+    run = await until_stopped(stop, start.gather(run, collector))
+
+    parts = run.config, directory, run.buffers, run.data, start.signer, collector, report, stop, start.term
+    ctx = await until_stopped(stop, off_loop(build_context, *parts, timed=start.timed))
+    return await start.complete(ctx), run.done
+
+
+def _known(config: ValidatorConfig, directory: RunDirectory, done: int) -> RunStart:
+    """Return what screens can show of a run after round `done`, before its miners are there. Blocking."""
+    known = RunStart(
+        run_dir=str(directory.path),
+        model=config.model.title,
+        model_name=config.model.name,
+        source="" if config.data.sites else config.data.source,
+        rounds=config.rounds,
+        resumed_after=done,
+        among_friends=is_among_friends(config),
+    )
+    return with_protection(known, directory.ledger, done)
 
 
 async def _load(config: ValidatorConfig, data: DataSet, directory: RunDirectory, start: Start) -> LoadedRun:
@@ -250,7 +288,7 @@ async def _load(config: ValidatorConfig, data: DataSet, directory: RunDirectory,
                 await off_loop(directory.restore, training, observer.notice)
         else:
             done = await off_loop(directory.resume, config, training, observer.notice)
-        await off_loop(store_outcome, directory.ledger, None)
+        await off_loop(forget_discarded_end, directory.ledger)
         return LoadedRun(config, data, directory, Buffers(training), done)
 
 

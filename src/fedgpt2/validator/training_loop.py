@@ -5,6 +5,7 @@ It alone knows of signals, retries, early stopping and giving up. `ending` has t
 
 import asyncio
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -47,6 +48,7 @@ async def run_rounds(
     mode: Mode | None = None,
     recipients: Recipients | None = None,
     first_pause: float = FIRST_PAUSE,
+    is_time_up: Callable[[], bool] = lambda: False,
 ) -> int | None:
     """Run the rounds after round `done`, and end the run; return None if it is finished, else its next round.
 
@@ -56,12 +58,13 @@ async def run_rounds(
     `mode`: by default, checked rounds.
     `recipients`: of the run's export, model and pay.
     `first_pause`: seconds before a round that failed is first tried again.
+    `is_time_up`: is asked after each round, and may finish the run.
     """
     mode = mode or CheckedRounds(ctx, observer)
     recipients = recipients or Recipients()
     turn = Turn(done + 1, await off_loop(ctx.directory.ledger.attempt))
     watch = Watch(ctx.config, observer, short_answers=await off_loop(has_short_answers, ctx.corpus))
-    loop = _Loop(mode, observer, watch, turn, first_pause)
+    loop = _Loop(mode, observer, watch, turn, first_pause, is_time_up)
 
     cause = await loop.begin()
     timers = [asyncio.create_task(loop.count_down()), asyncio.create_task(loop.stop_if_held_up())]
@@ -96,6 +99,7 @@ class _Loop:
     watch: Watch
     turn: Turn
     first_pause: float
+    is_time_up: Callable[[], bool]
     outage: Outage | None = None  # while rounds lack their quorum
 
     async def begin(self) -> EndCause | None:
@@ -121,8 +125,10 @@ class _Loop:
             self.turn.is_over = cause is EndCause.LENGTH
             if cause is EndCause.EARLY_STOP and (best := ctx.training.best) and best.state and best.state.later:
                 self.observer.announce(stalled_notice(best.state))
-            if cause or not ctx.stop.is_set():
+            if cause:
                 return cause
+            if not ctx.stop.is_set():
+                return EndCause.TIME if self.is_time_up() else None
         if not self.mode.has_unsent:
             await self.mode.abandon()
         return EndCause.SIGNAL if ctx.collector.may_order else EndCause.TAKEOVER

@@ -7,6 +7,7 @@ import os
 import time
 from contextlib import aclosing
 from unittest.mock import Mock
+from urllib.parse import urljoin
 
 import aiohttp
 import pytest
@@ -14,17 +15,18 @@ from aiohttp.test_utils import make_mocked_request
 from prometheus_client.parser import text_string_to_metric_families
 
 from fedgpt2.config import Dashboard
-from fedgpt2.event_loop import Stop
 from fedgpt2.reporting.dashboard.live import LiveRun
-from fedgpt2.reporting.dashboard.program import show_run, watched
+from fedgpt2.reporting.dashboard.program import watched
 from fedgpt2.reporting.dashboard.server import is_operator, serve
 from fedgpt2.reporting.ledger.invitations import changing, join_command
 from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.reporting.ledger.own_losses import store_own_loss
 from fedgpt2.reporting.observe.observer import Observer, RunStart
 from fedgpt2.settings import auto
 from fedgpt2.system.launch.local_miners import free_ports
 from fedgpt2.types import Hotkey
 from tests.support.hostile_names import ADA, NAMES, RIVAL, is_harmless
+from tests.support.platforms import linux_only
 from tests.support.records import miner_record, round_record
 
 pytestmark = pytest.mark.usefixtures("virtual_clock")
@@ -61,8 +63,8 @@ async def get(client, address, **more):
 async def test_a_page_gets_the_history_and_then_each_round(client, port):
     run = LiveRun()
     run.round_done(round_record(1))
-    async with serve(run, Dashboard(port)) as address, client.get(f"{address}events") as events:
-        status, body = await get(client, f"{address}run")
+    async with serve(run, Dashboard(port)) as address, client.get(urljoin(address, "events")) as events:
+        status, body = await get(client, urljoin(address, "run"))
         assert status == 200
         data = json.loads(body)
         assert [row[0] for row in data["rounds"]] == [1]
@@ -73,7 +75,7 @@ async def test_a_page_gets_the_history_and_then_each_round(client, port):
         assert lines[2] == b"event: round\n"
         update = json.loads(lines[3].removeprefix(b"data: "))
         assert (update["round"][0], update["miners"][0][0]) == (2, "a")
-        assert lines[6] == b'data: "something happened"\n'
+        assert lines[6] == b'data: ["something happened"]\n'
 
 
 async def test_a_slow_page_is_disconnected(port):
@@ -102,17 +104,17 @@ async def test_a_page_that_is_slow_to_take_one_event_stays_connected(monkeypatch
 async def test_the_page_and_its_parts(client, port):
     run = LiveRun()
     async with serve(run, Dashboard(port)) as address:
-        assert (await get(client, f"{address}metrics"))[0] == 503
+        assert (await get(client, urljoin(address, "metrics")))[0] == 503
         run.started(RunStart(run_dir="nowhere"))
         status, page = await get(client, address)
         assert (status, b"Federated GPT2" in page) == (200, True)
         for name in ("app.js", "style.css", "icon.svg", "uplot.js"):
-            assert (await get(client, f"{address}assets/{name}"))[0] == 200
-        assert (await get(client, f"{address}assets/secret.txt"))[0] == 404
-        assert (await get(client, f"{address}miners/nobody"))[0] == 404
-        assert b"fedgpt2_rounds_total" in (await get(client, f"{address}metrics"))[1]
-        assert b"remedy" in (await get(client, f"{address}settings"))[1]
-        assert (await get(client, f"{address}run", headers={"Host": "evil.example"}))[0] == 403
+            assert (await get(client, urljoin(address, f"assets/{name}")))[0] == 200
+        assert (await get(client, urljoin(address, "assets/secret.txt")))[0] == 404
+        assert (await get(client, urljoin(address, "miners/nobody")))[0] == 404
+        assert b"fedgpt2_rounds_total" in (await get(client, urljoin(address, "metrics")))[1]
+        assert b"remedy" in (await get(client, urljoin(address, "settings")))[1]
+        assert (await get(client, urljoin(address, "run"), headers={"Host": "evil.example"}))[0] == 403
 
 
 async def test_on_other_addresses_the_page_asks_for_its_token(client, port, tmp_path, monkeypatch):
@@ -145,7 +147,7 @@ async def test_strangers_neither_close_an_open_page_nor_cause_errors(client, por
             assert [answer[9:12] for answer in answers if answer and isinstance(answer, bytes)] == [b"403"] * 2
             run.notice("still here")
             lines = [await asyncio.wait_for(events.content.readline(), 5) for _ in range(4)]
-        assert lines[3] == b'data: "still here"\n'
+        assert lines[3] == b'data: ["still here"]\n'
         for _, writer in opened:
             writer.close()
     assert not caplog.records
@@ -156,7 +158,7 @@ async def test_a_resumed_run_keeps_its_history(client, port, folder):
     async with watched(Dashboard(port), Observer(), opened.append) as observer:
         assert opened == []  # the run may still be refused
         observer.started(RunStart(run_dir=str(folder), resumed_after=2))
-        assert opened == [f"http://127.0.0.1:{port}/"]
+        assert [address.partition("?")[0] for address in opened] == [f"http://127.0.0.1:{port}/"]
         observer.round_done(round_record(3))
         for _ in range(200):
             data = json.loads((await get(client, f"http://127.0.0.1:{port}/run"))[1])
@@ -176,7 +178,8 @@ async def test_a_port_in_use_does_not_stop_the_run(port):
             self.lines.append(line)
 
     async with serve(LiveRun(), Dashboard(port)), watched(Dashboard(port), Notices()) as observer:
-        assert isinstance(observer, Notices)
+        observer.notice("it goes on")
+    assert Notices.lines[1:] == ["it goes on"]
     assert "--dashboard.port" in Notices.lines[0]
 
 
@@ -188,20 +191,7 @@ async def test_a_second_run_announces_a_page_of_its_own_or_why_it_has_none(clien
         async with watched(Dashboard(auto(port)), shown) as observer:
             observer.started(RunStart(run_dir="second"))
             address = shown.announce.call_args.args[0].split()[-1]
-            assert json.loads((await get(client, f"{address}run"))[1])["start"]["run_dir"] == "second"
-
-
-async def test_a_run_on_disk_is_shown_and_followed(client, port, folder):
-    stop, start, address = Stop(), RunStart(run_dir=str(folder)), asyncio.Queue()
-    showing = asyncio.create_task(show_run(start, Dashboard(port), stop, address.put_nowait, lambda: start))
-    async with client.get(f"{await address.get()}events") as events:
-        shown = []
-        while len(shown) < 3:
-            await asyncio.wait_for(events.content.readline(), 5)
-            shown = json.loads((await get(client, f"http://127.0.0.1:{port}/run"))[1])["rounds"]
-        assert [row[0] for row in shown] == [1, 2, 3]
-        stop.set()
-        await showing
+            assert json.loads((await get(client, urljoin(address, "run")))[1])["start"]["run_dir"] == "second"
 
 
 async def test_a_round_with_many_miners_costs_the_validator_little():
@@ -223,8 +213,8 @@ async def test_hostile_names_are_text_on_the_page_and_in_the_metrics(client, por
     run.notice(f"{RIVAL} is slow")
     run.round_done(round_record(1, [miner_record(hotkey, axon=hotkey) for hotkey in NAMES]))
     async with serve(run, Dashboard(port)) as address:
-        data = json.loads((await get(client, f"{address}run"))[1])
-        metrics = (await get(client, f"{address}metrics"))[1].decode()
+        data = json.loads((await get(client, urljoin(address, "run")))[1])
+        metrics = (await get(client, urljoin(address, "metrics")))[1].decode()
     assert is_harmless(metrics + "".join(data["names"].values()))
     assert (data["names"][ADA], data["names"][RIVAL]) == ("Ada", "Ada #2")
     assert data["notices"][0].startswith("Ada #2 (")
@@ -263,6 +253,40 @@ async def test_only_the_operator_gets_the_invitation(client, port, folder, monke
         assert "damaged" in (await asked())["error"]
 
 
+@pytest.mark.parametrize("table", [None, "  sl  local_address rem_address   st\n"], ids=["macOS", "WSL 1"])
+async def test_where_users_cannot_be_told_apart_data_and_links_need_the_token(client, port, folder, monkeypatch, table):
+    async def secrets_seen(**headers):
+        paths = ("run", "settings", "invitation", "own-losses")
+        answers = [await get(client, urljoin(address, path), headers=headers) for path in paths]
+        assert {status for status, _ in answers} == {200}
+        text = b"".join(body for _, body in answers).decode()
+        return {secret for secret in secrets if secret in text}
+
+    if table:
+        (folder / "tcp").write_text(table)
+    monkeypatch.setattr("fedgpt2.reporting.dashboard.server._SOCKETS", (folder / "tcp",))
+    monkeypatch.setenv("HOME", str(folder))
+    with changing(folder) as invitations:
+        invitations.hotkey, invitations.place = ADA, "h:1"
+        link = invitations.add(1).secret
+    store_own_loss(folder, 0, 7.654321)
+    secrets = {"rows.csv", "a sample", "a notice", link, "7.654321"}
+    run = LiveRun()
+    run.configured({"data": {"source": "rows.csv"}})
+    run.started(RunStart(run_dir=str(folder), source="rows.csv"))
+    run.round_done(round_record(1, sample="a sample"))
+    run.notice("a notice")
+
+    async with serve(run, Dashboard(port)) as address:
+        async with client.get(address, allow_redirects=False) as answer:
+            cookie = answer.headers["Set-Cookie"].partition(";")[0]
+        assert await secrets_seen() == await secrets_seen(Authorization="Bearer wrong") == set()
+        assert await secrets_seen(Cookie=cookie) == secrets
+        assert link not in await secrets_seen(Cookie=cookie, Via="a proxy")
+        assert (await get(client, urljoin(address, "metrics")))[0] == 200
+        assert (await get(client, address, headers={"Host": "evil.example"}))[0] == 403
+
+
 @pytest.mark.parametrize(("user", "shown"), [(os.getuid(), True), (os.getuid() + 1, False)])
 async def test_another_user_of_the_machine_is_not_the_operator(user, shown, tmp_path, monkeypatch):
     table = tmp_path / "tcp"
@@ -274,6 +298,7 @@ async def test_another_user_of_the_machine_is_not_the_operator(user, shown, tmp_
     assert await is_operator(request) == shown
 
 
+@linux_only("other systems know the operator by the token")
 @pytest.mark.parametrize(
     ("source", "headers", "shown"),
     [("rows.csv", {}, True), ("rows.csv", {"Via": "other"}, False), ("sample", {"Via": "other"}, True)],
@@ -282,14 +307,17 @@ async def test_only_the_operator_sees_the_samples_and_notices_of_private_data(cl
     run = LiveRun()
     run.started(RunStart(source=source))
     run.round_done(round_record(1, sample="first secret"))
-    async with serve(run, Dashboard(port)) as address, client.get(f"{address}events", headers=headers) as events:
+    async with (
+        serve(run, Dashboard(port)) as address,
+        client.get(urljoin(address, "events"), headers=headers) as events,
+    ):
         await events.content.readuntil(b"\n\n")
         run.notice("second secret")
         await asyncio.sleep(0)
         run.round_done(round_record(2, sample="third secret"))
         run.waiting("the end")
         streamed = await events.content.readuntil(b"the end")
-        _, body = await get(client, f"{address}run", headers=headers)
+        _, body = await get(client, urljoin(address, "run"), headers=headers)
     assert b"event: round" in streamed
     assert len(json.loads(body)["rounds"]) == 2
     assert (streamed.count(b"secret"), body.count(b"secret")) == ((2, 3) if shown else (0, 0))

@@ -143,7 +143,7 @@ def test_plain_lines_tell_the_whole_run() -> None:
     lines.notice("a miner left")
     lines.finished(END)
     assert said[0] == "run runs/x: nano (7.3M parameters), data set sample, 2 miners, for 20 rounds"
-    assert said[1] == "baselines for the validation loss: unigram model 6.700"
+    assert said[1] == "losses to beat: counting tokens (unigram) 6.700"
     assert said[2] == "looking for miners"
     assert said[3].startswith("round 1/20  ")
     assert said[6].startswith("finished after round 3")
@@ -168,7 +168,7 @@ def test_the_console_shows_the_run() -> None:
         "nano (7.3M parameters)",
         "round 3 of 20",
         "val 9.000",
-        "unigram 6.700",
+        "(unigram) 6.700",
         "[::1]:8092",
         "5Grwva…utQY",
         "wrong_shape 3x",
@@ -206,7 +206,7 @@ def test_a_narrow_terminal_gets_fewer_columns_of_miners_and_these_whole(
 def test_a_terminal_of_24_lines_shows_everything() -> None:
     console = Console(file=io.StringIO(), force_terminal=True, width=80, height=24)
     live = Live(console)
-    live.started(START)
+    live.started(msgspec.structs.replace(START, rounds=40))
     for number in range(1, 30):
         live.round_done(row(number, 9.0, miners=tuple(miner(f"127.0.0.1:{port}") for port in range(8091, 8096))))
         live.notice(f"127.0.0.1:8091: {'no answer for a long reason ' * 4}")
@@ -214,7 +214,7 @@ def test_a_terminal_of_24_lines_shows_everything() -> None:
     lines = ["".join(segment.text for segment in line) for line in console.render_lines(live.render())]
     assert len(lines) <= 24
     text = "\n".join(lines)
-    for part in ("round 29 of 20", "round 30: sending", HELD_OUT, "127.0.0.1:8095", "no answer for a long reason"):
+    for part in ("round 29 of 40", "round 30: sending", HELD_OUT, "127.0.0.1:8095", "no answer for a long reason"):
         assert part in text
 
 

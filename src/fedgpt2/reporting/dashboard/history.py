@@ -6,9 +6,8 @@ ratings. So even a run of 2,000 rounds with 1,000 miners needs less than 100 MB,
 
 from array import array
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing
 from dataclasses import dataclass, field, replace
-from pathlib import Path
+from pathlib import PurePath
 from statistics import fmean
 
 import msgspec
@@ -16,10 +15,11 @@ from msgspec import Raw, Struct, structs
 from msgspec.structs import asdict
 
 from fedgpt2.protocol.round_record import MinerRecord, MinerStatus, PhaseSeconds, RoundRecord
-from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.reporting.dashboard.presence import PageView
 from fedgpt2.reporting.ledger.stored_end import RunEnd
 from fedgpt2.reporting.observe.observer import RunStart
-from fedgpt2.reporting.observe.view import RunView, SiteRow, Status
+from fedgpt2.reporting.observe.view import SiteRow, Status
+from fedgpt2.terminal import shell_command, shell_flags
 from fedgpt2.types import Hotkey
 
 PHASES = tuple(name for name in PhaseSeconds.__struct_fields__ if name != "total")
@@ -188,9 +188,11 @@ class Standing(Struct, frozen=True):
     status: Status
     state: str
     awaited: list[Hotkey]
-    present: list[Hotkey]
+    present: list[Hotkey] | None  # the connected sites, or the miners before the start; None if the page shows none
     advice: str  # on how to go on without the awaited
     end: RunEnd | None
+    export: str = ""  # the command that writes the model, if the run has ended with weights and without an export
+    resume: str = ""  # the flag with which the run's command goes on in this directory, if it can
 
 
 class Update(Struct, frozen=True):
@@ -204,13 +206,14 @@ class Update(Struct, frozen=True):
 
 
 @dataclass
-class History(RunView):
+class History(PageView):
     """The view with all rounds of a run, also those from before a restart."""
 
     rounds: RoundRows = field(default_factory=RoundRows)
     totals: Totals = field(default_factory=Totals)
     miners: dict[str, MinerRow] = field(default_factory=dict)  # by hotkey
     series: dict[str, MinerSeries] = field(default_factory=dict)
+    updated: float | None = None  # Unix time at which the last round ended; None if that is not known
 
     @property
     def pace(self) -> Pace:
@@ -222,17 +225,32 @@ class History(RunView):
     @property
     def standing(self) -> Standing:
         """Where the run stands."""
-        advice = self.wait.advice if self.wait and not self.end else ""
-        return Standing(self.status, self.state, self.awaited, sorted(self.present or ()), advice, self.end)
+        end = self.end
+        if end:
+            return Standing(self.status, self.state, [], None, "", end, self._export(end), self._resume(end))
+        shows_present = self.present is not None and (self.start.sites or not self.has_started)
+        present = sorted(self.present or ()) if shows_present else None
+        return Standing(self.status, self.state, self.awaited, present, self.wait.advice if self.wait else "", None)
+
+    def _export(self, end: RunEnd) -> str:
+        saved = end.rounds if end.saved_round is None else end.saved_round
+        if end.model or not (saved and end.run_dir):
+            return ""
+        out = PurePath(end.run_dir, f"model-{saved}")  # a new folder whenever the run has gone on
+        return shell_command("fedgpt2 export", {"--run.dir": end.run_dir, "--out": str(out)})
+
+    def _resume(self, end: RunEnd) -> str:
+        can_go_on = self.start.is_resumable and not end.is_finished and end.run_dir
+        return shell_flags({"--run.dir": end.run_dir}) if can_go_on else ""
 
     def __post_init__(self) -> None:
         if self.start != RunStart():
             self.started(self.start)
 
-    def started(self, start: RunStart) -> None:
+    def opened(self, start: RunStart) -> None:
         """See `Observer`. The progress counts the earlier rounds as they are added."""
         progress = self.progress
-        super().started(start)
+        super().opened(start)
         self.progress = replace(progress, start=structs.replace(start, resumed_after=0, trained=0))
 
     def add(self, record: RoundRecord) -> Update:
@@ -296,10 +314,3 @@ def _computing(record: RoundRecord) -> float | None:
     if not spans or not record.seconds.total:
         return None
     return min(1.0, fmean(spans) / record.seconds.total)
-
-
-def with_stored_sizes(start: RunStart, folder: Path) -> RunStart:
-    """Add what counts the epochs, if the run in `folder` has stored it. Blocking."""
-    with closing(Ledger(folder / "ledger.sqlite", reading=True)) as ledger:
-        text_tokens = int(ledger.meta("text_tokens") or 0)
-        return structs.replace(start, text_tokens=text_tokens, epoch_offset=float(ledger.meta("epoch_offset") or 0))

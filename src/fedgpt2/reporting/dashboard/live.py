@@ -5,6 +5,7 @@ again whenever the connection was interrupted.
 """
 
 import asyncio
+import secrets
 import time
 from collections.abc import AsyncIterator, Collection, Mapping
 from pathlib import Path
@@ -15,8 +16,8 @@ from msgspec.structs import replace
 
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.dashboard.history import PHASES, History, MinerRow, Pace, RoundRow, Standing
+from fedgpt2.reporting.dashboard.presence import Presence
 from fedgpt2.reporting.ledger.stored_end import RunEnd
-from fedgpt2.reporting.observe.board import Notices
 from fedgpt2.reporting.observe.observer import Observer, RunStart
 from fedgpt2.reporting.observe.text import Names
 from fedgpt2.reporting.observe.view import SiteRow
@@ -24,7 +25,6 @@ from fedgpt2.types import Hotkey
 
 _WAITING = 64  # events that a slow page may be behind before it is disconnected; it then connects again
 _SILENCE = 15.0  # seconds after which a line without meaning is sent, so that proxies keep the connection
-_NOTICES = 50
 _TRUSTED = (True,)  # readers, by their `shows_all`
 _OTHERS = (False,)
 
@@ -32,9 +32,10 @@ _OTHERS = (False,)
 class PageData(Struct, frozen=True, kw_only=True):
     """All data of a run that a page needs to draw itself; the rows are arrays, whose fields `columns` names."""
 
+    identity: str = ""  # another one tells the page that nothing of what it has drawn holds any more
     start: RunStart
     standing: Standing
-    updated: float | None  # Unix time at which the last round ended
+    updated: float | None  # Unix time at which the last round ended; None if that is not known
     complete: bool = True  # False while earlier rounds are being read from the disk
     initial_loss: float | None
     columns: dict[str, tuple[str, ...]]
@@ -44,16 +45,17 @@ class PageData(Struct, frozen=True, kw_only=True):
     names: dict[str, str]  # by hotkey, see `Names.shown`
     notices: list[str] = []
     pace: Pace
-    now: float | None = None  # Unix time of the validator that trains the run; the browser's clock may differ
+    now: float | None = None  # Unix time of the server; the browser's clock may differ
     sites: list[SiteRow] = []
+    is_partial: bool = False  # whether this reader gets no samples and notices
 
     @classmethod
-    def of(cls, history: History, *, updated: float | None) -> "PageData":
+    def of(cls, history: History) -> "PageData":
         """Return the data of a history that is complete, without notices."""
         return cls(
             start=history.start,
             standing=history.standing,
-            updated=updated,
+            updated=history.updated,
             initial_loss=history.initial_loss,
             columns=_COLUMNS,
             phases=PHASES,
@@ -71,18 +73,14 @@ _COLUMNS = {"rounds": RoundRow.__struct_fields__, "miners": MinerRow.__struct_fi
 class LiveRun(Observer):
     """The run that the page shows. Use it on the event loop's thread."""
 
-    def __init__(self, folder: Path | None = None, *, has_sites: bool = False) -> None:
-        """`folder`: see the property.
-
-        `has_sites`: whether the host is a site, of whose files other readers of the page must learn nothing.
-        """
+    def __init__(self, *, has_sites: bool = False) -> None:
+        """`has_sites`: whether the host is a site, of whose files other readers of the page must learn nothing."""
         self.has_sites = has_sites
-        self._folder = folder
+        self.copy: Path | None = None  # a converted copy of the run, if an earlier release has stored it
         self.history = History()
-        self.updated: float | None = None  # Unix time at which the last round ended
+        self._identity = secrets.token_hex(8)
         self._sent: Standing | None = None
         self._loop = asyncio.get_running_loop()
-        self._notices = Notices(_NOTICES)
         self._streams: dict[asyncio.Queue[bytes], bool] = {}  # of each page; whether it `shows_all`
         self._later: list[RoundRecord] | None = None  # rounds that came while earlier ones are read; else None
 
@@ -95,15 +93,23 @@ class LiveRun(Observer):
 
     def opened(self, start: RunStart) -> None:
         """Show the directory, and with it the invitation."""
-        self.history.start = start
-        self._send("reload", None)
+        self.history.opened(start)
+        self._reload()
 
     def started(self, start: RunStart) -> None:
         """Store the data of the run."""
         self.history.started(start)
-        self._notices.set_reader(among_friends=start.among_friends)
-        self._sent = self.history.standing
-        self._send("reload", None)
+        self._reload()
+
+    def configured(self, settings: Mapping[str, object]) -> None:
+        """Show the settings of this start; config.json has the former ones until a round is committed."""
+        self.history.configured(settings)
+        self._reload()
+
+    def prolonged(self, seconds: float) -> None:
+        """Show the longer time."""
+        self.history.prolonged(seconds)
+        self._reload()
 
     def waiting(self, message: str) -> None:
         """Show what the run waits for."""
@@ -111,16 +117,19 @@ class LiveRun(Observer):
         self._send_standing()
 
     def miners_connected(self, hotkeys: Collection[Hotkey]) -> None:
-        """Show who is there while the run waits for the others."""
-        if not self.history.has_started:
-            self.history.miners_connected(hotkeys)
+        """Show who is there, and who is back."""
+        before = list(self.history.notices)
+        self.history.miners_connected(hotkeys)
+        self._send_standing()
+        if list(self.history.notices) != before:
+            self._send_notices()
 
     def detail(self, line: str) -> None:
         """Leave the line out: the page of the settings reads it from the run's directory."""
 
     def round_done(self, record: RoundRecord) -> None:
         """Add a round."""
-        self.updated = time.time()
+        self.history.updated = time.time()
         if self._later is None:
             update = self.history.add(record)
             self._send("round", update, _TRUSTED)
@@ -137,19 +146,17 @@ class LiveRun(Observer):
             rounds.encoded.pop()
             rounds.append(replace(last, val_loss=loss))
             self.history.evaluated_at_stop(number, loss)
-            self._send("reload", None)
+            self._reload()
 
     def notice(self, line: str) -> None:
         """Add a notice. Any thread may call this."""
-        line = self.names.within(line)
-        self._notices.append(line)
-        self._loop.call_soon_threadsafe(self._send, "notice", line, _TRUSTED)
+        self.history.notice(line)
+        self._loop.call_soon_threadsafe(self._send_notices)
 
     def explain(self, line: str) -> None:
         """Add the line as a notice, unless the run is among friends."""
-        line = self.names.within(line)
-        if self._notices.explain(line):
-            self._loop.call_soon_threadsafe(self._send, "notice", line, _TRUSTED)
+        self.history.explain(line)
+        self._loop.call_soon_threadsafe(self._send_notices)
 
     def announce(self, line: str) -> None:
         """Leave the line out: it is for the operator, and may hold a secret."""
@@ -159,15 +166,49 @@ class LiveRun(Observer):
         if changed := self.names.set(hotkey, name):
             self._loop.call_soon_threadsafe(self._send, "names", changed)
 
-    def finished(self, end: RunEnd | None) -> None:
-        """Show how the run has ended; None: it goes on again."""
-        self.history.end = end
+    def finished(self, end: RunEnd) -> None:
+        """Show how the run has ended."""
+        self.history.finished(end)
         self._send_standing()
+
+    def _reload(self) -> None:
+        self._sent = self.history.standing
+        self._send("reload", None)
 
     def _send_standing(self) -> None:
         if (standing := self.history.standing) != self._sent:
             self._sent = standing
             self._send("standing", standing)
+
+    def _send_notices(self) -> None:
+        self._send("notices", self._notices(), _TRUSTED)
+
+    def _notices(self) -> list[str]:
+        return [str(line) for line in [*self.history.notices]]
+
+    # --- a run on disk ---
+
+    def adopt(self, presence: Presence) -> None:
+        """Show the state of a run that another process trains, or that none does."""
+        before = self.history.presence()
+        self.history.adopt(presence)
+        if (presence.start, presence.settings) != (before.start, before.settings):
+            self._reload()
+        self._send_standing()
+        if presence.notices != before.notices:
+            self._send_notices()
+
+    def forget(self) -> None:
+        """Drop all that is known, and disconnect the pages: they may have other rights in the next run."""
+        self.history = History()
+        self._send("reload", None)
+        self._streams.clear()
+
+    def renamed(self, stored: Mapping[Hotkey, str]) -> None:
+        """Replace all names by those of `Ledger.names`."""
+        before, self.history.names = self.names, Names(stored)
+        if self.names.shown != before.shown:
+            self._send("names", dict.fromkeys(before.shown, "") | self.names.shown)
 
     # --- earlier rounds ---
 
@@ -183,26 +224,21 @@ class LiveRun(Observer):
         live = self.history
         for record in self._later or ():
             earlier.add(record)
+            earlier.updated = live.updated
         earlier.names = live.names
-        earlier.started(live.start)
-        earlier.wait = live.wait
-        earlier.end = live.end
+        earlier.adopt(live.presence())
+        earlier.notices = live.notices
         self.history = earlier
         self._later = None
-        self._send("reload", None)
-
-    def renamed(self, stored: Mapping[Hotkey, str]) -> None:
-        """Replace all names by those of `Ledger.names`."""
-        before, self.history.names = self.names, Names(stored)
-        if self.names.shown != before.shown:
-            self._send("names", dict.fromkeys(before.shown, "") | self.names.shown)
+        self._identity = secrets.token_hex(8)
+        self._reload()
 
     # --- pages ---
 
     @property
     def folder(self) -> Path:
-        """Where the ledger and config.json are read: the run directory, unless another folder was given."""
-        return self._folder or Path(self.history.start.run_dir)
+        """Where the ledger and config.json are read: the run directory, unless it has a `copy`."""
+        return self.copy or Path(self.history.start.run_dir)
 
     @property
     def complete(self) -> bool:
@@ -211,17 +247,16 @@ class LiveRun(Observer):
 
     def data(self, *, shows_all: bool = True) -> bytes:
         """Return a `PageData` as JSON; without `shows_all`, it lacks samples, notices and the data set's name."""
-        data = PageData.of(self.history, updated=self.updated)
-        now = None if self._folder else time.time()
         data = replace(
-            data,
-            now=now,
+            PageData.of(self.history),
+            identity=self._identity,
+            now=time.time(),
             complete=self._later is None,
-            notices=list(self._notices),
+            notices=self._notices(),
         )
         if not shows_all:
             rounds = [msgspec.Raw(msgspec.json.encode(replace(row, sample=None))) for row in self.history.rounds]
-            data = replace(data, start=replace(data.start, source=""), notices=[], rounds=rounds)
+            data = replace(data, start=replace(data.start, source=""), notices=[], rounds=rounds, is_partial=True)
         return msgspec.json.encode(data)
 
     async def events(self, *, shows_all: bool = True) -> AsyncIterator[bytes]:

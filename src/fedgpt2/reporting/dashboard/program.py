@@ -1,34 +1,32 @@
 """Show a run on the live page: one that a validator trains now, or one on disk."""
 
 import asyncio
-import math
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from functools import partial
-from itertools import takewhile
 from pathlib import Path
-from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
 from fedgpt2.config import Dashboard
-from fedgpt2.errors import PortInUseError, SetupError, UsageError
-from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
+from fedgpt2.errors import PortInUseError, RunDirectoryError, SetupError, UsageError
+from fedgpt2.event_loop import Stop, Stopped, cancel_all, off_loop, until_stopped
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
-from fedgpt2.reporting.dashboard.history import History, with_stored_sizes
+from fedgpt2.reporting.dashboard.history import History
 from fedgpt2.reporting.dashboard.live import LiveRun, PageData
+from fedgpt2.reporting.dashboard.presence import Presence, Wait, is_running, keeping_presence
 from fedgpt2.reporting.dashboard.server import LAST_ROUNDS, POLICY, PUBLIC_TEXTS, assets, explanations, serve
+from fedgpt2.reporting.dashboard.stored import Stored, read_rounds, read_stored
 from fedgpt2.reporting.ledger.ledger import Ledger
-from fedgpt2.reporting.ledger.stored_end import RunEnd, read_outcome, records_with_stop_losses
+from fedgpt2.reporting.ledger.stored_end import end_at_rest, records_with_stop_losses
 from fedgpt2.reporting.observe.observer import Both, Observer, RunStart
 from fedgpt2.reporting.observe.text import Names
 from fedgpt2.settings import Auto
 from fedgpt2.system.storage.files import disk_errors, write_durably
-from fedgpt2.types import Hotkey
 
-_POLL_SECONDS = 3.0  # between two looks for new rounds of a run that another process trains
+_POLL_SECONDS = 1.0  # between two looks at a run on disk
 
 
 @asynccontextmanager
@@ -38,29 +36,29 @@ async def watched(
     """Serve the live page; yields an observer that passes all events to it and to `shown`.
 
     `opened` gets the address of the page when the run is opened. For `has_sites`, see `LiveRun`.
-    If the page cannot be served, a lasting line says so. Then, and with port 0, `shown` itself is yielded.
+    If the page cannot be served, a lasting line says so. Then, and with port 0, `fedgpt2 dashboard` still shows it.
     """
     async with AsyncExitStack() as stack:
-        run = _TrainedRun(has_sites=has_sites)
         observer = shown
         if config.port:
+            run = _TrainedRun(has_sites=has_sites)
             try:
-                address = await _serve_somewhere(run, config, stack, shown)
+                address = await _serve_somewhere(run, config, stack, shown.announce)
                 run.set_up = partial(_announce, address, shown, opened)
                 observer = Both(shown, run)
             except SetupError as error:
                 shown.announce(f"no live page: {error}")
-        yield observer
+        yield Both(observer, stack.enter_context(keeping_presence()))
 
 
-async def _serve_somewhere(run: LiveRun, config: Dashboard, stack: AsyncExitStack, shown: Observer) -> str:
+async def _serve_somewhere(run: LiveRun, config: Dashboard, stack: AsyncExitStack, say: Callable[[str], None]) -> str:
     """Serve the page until `stack` is closed, and return its address. A default port in use gives way to a free one."""
     try:
         return await stack.enter_async_context(serve(run, config))
     except PortInUseError:
         if not isinstance(config.port, Auto):
             raise
-    shown.announce(f"port {config.port} is in use, perhaps by another run, so this run's page has another address")
+    say(f"port {config.port} is in use, perhaps by another run, so this page has another address")
     return await stack.enter_async_context(serve(run, Dashboard(0, config.host)))
 
 
@@ -82,16 +80,25 @@ class _TrainedRun(LiveRun):
 
     def opened(self, start: RunStart) -> None:
         super().opened(start)
+        self._recall(start.resumed_after)
+
+    def started(self, start: RunStart) -> None:
+        super().started(start)
+        self._recall(start.resumed_after)
+
+    def _recall(self, last: int) -> None:
+        """Let the page have the rounds up to `last`, in place of those that a start may have discarded."""
         if self.set_up:
             self.set_up()
             self.set_up = None
-
-    def started(self, start: RunStart) -> None:
-        self.opened(start)
-        super().started(start)
-        if start.resumed_after:
+        if self._reading:
+            self._reading.cancel()
+        self._unread = last
+        if last:
             self.begin_reading()
-            self._unread = start.resumed_after
+        elif self.history.rounds or self._later is not None:
+            self.begin_reading()
+            self.end_reading(History())
 
     def round_done(self, record: RoundRecord) -> None:
         super().round_done(record)
@@ -112,70 +119,104 @@ class _TrainedRun(LiveRun):
             self.notice(f"earlier rounds are not shown: {error}")
 
 
+SimpleLosses = Callable[[], tuple[float, float] | None]
+"""Returns the losses of a unigram and a bigram model of a run's data, if that is at hand. It may take long."""
+
+
 async def show_run(
-    start: RunStart,
+    run_dir: Path,
     config: Dashboard,
     stop: Stop,
     opened: Callable[[str], None],
-    simple: Callable[[], RunStart],
-    folder: Path | None = None,
+    *,
+    say: Callable[[str], None] = print,
+    simple: SimpleLosses = lambda: None,
+    copy: Path | None = None,
 ) -> None:
-    """Serve the page of a run on disk until `stop` is set; `opened` gets the address of the page.
+    """Serve the page of the run in `run_dir` until `stop` is set. It follows what other processes do with the run.
 
-    `simple` returns `start` with the losses of simple models; it may take long. Rounds that another process adds to the
-    run appear on the page. Raises SetupError if the page cannot be served, and RunDirectoryError for a damaged ledger.
-    `folder`: where the run's files are read, if not in `start.run_dir`.
+    `opened`: gets the address of the page.
+    `say`: gets a line if that is not the usual one.
+    `simple`: is called in a thread, once for each run.
+    `copy`: see `read_stored`.
+
+    Raises SetupError if the page cannot be served, and RunDirectoryError if the run is damaged at first.
     """
-    folder = folder or Path(start.run_dir)
-    run = LiveRun(folder)
-    run.updated = (folder / "ledger.sqlite").stat().st_mtime
-    run.started(start)
-    run.begin_reading()
-    async with serve(run, config) as address:
-        opened(address)
+    followed = _FollowedRun(run_dir, copy, simple)
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback(followed.close)
+        stored = await off_loop(read_stored, run_dir, copy)
+        followed.run.begin_reading()
+        followed.adopt(stored)
+        opened(await _serve_somewhere(followed.run, config, stack, say))
         with suppress(Stopped):
-            state = await off_loop(_stored, folder, start.run_dir, math.inf)
-            run.renamed(state.names)
-            run.finished(state.end)
-            run.end_reading(await until_stopped(stop, off_loop(read_rounds, folder)))
-            run.started(await until_stopped(stop, off_loop(lambda: with_stored_sizes(simple(), folder))))
-            run.finished(state.end)
-            while True:  # another process may go on with the run
-                attempt = state.attempt
-                state = await until_stopped(stop, off_loop(_stored, folder, start.run_dir, run.history.round))
-                if state.attempt != attempt:  # some rounds were discarded
-                    run.end_reading(await until_stopped(stop, off_loop(read_rounds, folder)))
-                run.renamed(state.names)
-                for record in state.later:
-                    if record.round > run.history.round:
-                        run.round_done(record)
-                run.finished(state.end)
-                await until_stopped(stop, asyncio.sleep(_POLL_SECONDS))
+            await until_stopped(stop, followed.follow())
 
 
-def read_rounds(folder: Path, last: int = 0) -> History:
-    """Read the rounds of a run up to round `last`, or all if it is 0. Blocking. Raises RunDirectoryError."""
-    history = History()
-    with closing(Ledger(folder / "ledger.sqlite", reading=True)) as ledger:
-        for record in takewhile(lambda record: not last or record.round <= last, records_with_stop_losses(ledger)):
-            history.add(record)
-    return history
+class _FollowedRun:
+    """Keeps a `LiveRun` equal to the run in a directory."""
 
+    def __init__(self, run_dir: Path, copy: Path | None, simple: SimpleLosses) -> None:
+        self.run = LiveRun()
+        self._run_dir = run_dir
+        self._copy = copy
+        self._simple = simple
+        self._run_id = ""
+        self._shown: Stored | None = None  # whose rounds the page has
+        self._losses: dict[str, asyncio.Task[tuple[float, float] | None]] = {}  # of `simple`, by the run's id
 
-class _Stored(NamedTuple):
-    """What may change in the ledger of a run that another process trains."""
+    async def follow(self) -> None:
+        """Look at the directory until cancelled. Raises RunDirectoryError if the first look fails."""
+        await self._look()
+        while True:
+            await asyncio.sleep(_POLL_SECONDS)
+            try:
+                await self._look()
+            except RunDirectoryError as error:  # somebody is replacing the run
+                self._lose(str(error))
 
-    attempt: int  # a validator raises it when it discards rounds
-    names: dict[Hotkey, str]
-    later: list[RoundRecord]
-    end: RunEnd | None
+    async def close(self) -> None:
+        """Stop waiting for the simple models."""
+        await cancel_all(list(self._losses.values()))
 
+    def adopt(self, stored: Stored) -> None:
+        """Show all but the rounds."""
+        run = self.run
+        self._run_id = stored.run_id
+        run.has_sites = stored.has_sites
+        run.copy = stored.copy
+        run.renamed(stored.names)
+        start = stored.presence.start
+        if start.unigram_loss is None and stored.round:
+            if stored.run_id not in self._losses:
+                self._losses[stored.run_id] = asyncio.create_task(off_loop(self._simple))
+            fitting = self._losses[stored.run_id]
+            if fitting.done() and (losses := fitting.result()):
+                start = replace(start, unigram_loss=losses[0], bigram_loss=losses[1])
+        run.adopt(replace(stored.presence, start=start))
 
-def _stored(folder: Path, run_dir: str, last: float) -> _Stored:
-    """Read the ledger in `folder`, with the rounds after the `last` one, in order."""
-    with closing(Ledger(folder / "ledger.sqlite", reading=True)) as ledger:
-        later = [*takewhile(lambda record: record.round > last, ledger.newest())][::-1]
-        return _Stored(ledger.attempt(), ledger.names(), later, read_outcome(ledger, run_dir))
+    async def _look(self) -> None:
+        run = self.run
+        shown = self._shown
+        stored = await off_loop(read_stored, self._run_dir, self._copy, shown.round if shown else None)
+        if shown and stored.continues(shown):
+            for record in stored.later:
+                run.round_done(record)
+            self.adopt(stored)
+        else:
+            rounds = await off_loop(read_rounds, stored.copy or self._run_dir, stored.round)
+            if stored.run_id != self._run_id:
+                run.forget()
+            self.adopt(stored)
+            run.end_reading(rounds)
+        self._shown = stored
+
+    def _lose(self, why: str) -> None:
+        if self._shown:
+            self._shown = None
+            self.run.forget()
+        start = RunStart(run_dir=str(self._run_dir))
+        self.run.adopt(Presence(start=start, has_started=False, wait=Wait(why, is_held_up=True)))
 
 
 # --- Write the page of a run as files for any web host.
@@ -219,15 +260,17 @@ def _data_files(folder: Path, start: RunStart) -> dict[str, bytes]:
     """Return the content of page.json and of the miners' files, by name."""
     last_rounds: defaultdict[str, deque[object]] = defaultdict(lambda: deque(maxlen=LAST_ROUNDS))
     with closing(Ledger(folder / "ledger.sqlite", reading=True)) as ledger:
-        history = History(with_stored_sizes(_public_start(start), folder), names=Names(ledger.names()))
+        history = History(_public_start(start), names=Names(ledger.names()))
         for record in records_with_stop_losses(ledger):
             history.add(_public_round(record))
             for miner in record.miners:
                 last_rounds[miner.hotkey].appendleft(_miner_round(record, miner))
-        history.end = read_outcome(ledger)
+        history.updated = ledger.committed_at(history.round)
+        run_dir = start.run_dir or str(folder)
+        if not is_running(Path(run_dir)):
+            history.finished(replace(end_at_rest(ledger, run_dir, folder), run_dir="", model=""))
     history.waiting("a saved copy")
-    updated = max(file.stat().st_mtime for file in folder.glob("ledger.sqlite*") if not file.name.endswith("-shm"))
-    data = PageData.of(history, updated=updated)
+    data = PageData.of(history)
     files = {"page.json": msgspec.json.encode({"run": data, **explanations()})}
     for row, hotkey in enumerate(history.miners):
         details = {"series": history.series[hotkey].columns(), "rounds": list(last_rounds[hotkey])}
@@ -244,6 +287,11 @@ def _public_start(start: RunStart) -> RunStart:
         unigram_loss=start.unigram_loss,
         bigram_loss=start.bigram_loss,
         among_friends=start.among_friends,
+        text_tokens=start.text_tokens,
+        epoch_offset=start.epoch_offset,
+        is_resumable=False,  # not by those who read a published page
+        site_unit=start.site_unit,
+        protected_epochs=start.protected_epochs,
     )
 
 

@@ -7,19 +7,24 @@
     GET /ratings?miner=HOTKEY  the ratings of one or more miners over the run
     GET /miners/HOTKEY         the same for one miner, and its records of the last rounds
     GET /settings              the settings of the run
-    GET /invitation            the command with which a miner joins; null unless the operator asks (`is_operator`)
+    GET /invitation            the command with which a miner joins; null unless the operator asks
+    GET /own-losses            those of a protected run's host, see `OwnLosses`; none unless the operator asks
     GET /metrics               the same numbers for Prometheus
 
 On loopback, everybody on this machine may read the page. On other addresses, the page asks for a token: it is part of
 the address that the program prints, and then kept in a cookie. Prometheus sends it as a bearer token.
 Samples, notices and the settings of the data can show the operator's files. So only the operator and readers with the
 token get them, unless the data set is built in. With sites, the token does not suffice.
+
+The operator is a reader on this machine whose connection belongs to this user. Where the system does not say whose a
+connection is, as on macOS, it is a reader on this machine with the token, which the address then has on loopback too.
 """
 
 import hmac
 import os
 import re
 import secrets
+import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, closing, suppress
 from importlib.resources import files
@@ -43,6 +48,7 @@ from fedgpt2.reporting.dashboard.history import PHASES, History, MinerRow, Miner
 from fedgpt2.reporting.dashboard.live import LiveRun
 from fedgpt2.reporting.ledger import invitations
 from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.reporting.ledger.own_losses import OwnLosses, read_own_losses
 from fedgpt2.reporting.ledger.run_info import read_info, without_site_data
 from fedgpt2.reporting.observe.reasons import EXPLANATIONS
 from fedgpt2.reporting.observe.text import Names
@@ -66,6 +72,8 @@ _TOKEN = Path("~/.fedgpt2/reporting/dashboard.token")  # the same for all runs, 
 _SEARCHED = 200  # rounds in which a miner's last ones are searched
 _OF_PROXIES = ("Forwarded", "X-Forwarded-For", "X-Real-IP", "Via")
 _SOCKETS = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
+_ESTABLISHED = "01"  # states in these tables
+_LISTENING = "0A"
 
 
 class MinerRound(Struct, frozen=True):
@@ -94,8 +102,10 @@ class InvitationData(Struct, frozen=True):
 @asynccontextmanager
 async def serve(run: LiveRun, config: Dashboard) -> AsyncIterator[str]:
     """Serve the page of `run`; yields its address. Raises PortInUseError, or SetupError if it cannot listen."""
-    token = "" if is_loopback(config.host) else await off_loop(_token)
-    pages = _Pages(run, token)
+    is_open = not is_loopback(config.host)
+    knows_users = await off_loop(_knows_users)
+    token = await off_loop(_token) if is_open or not knows_users else ""
+    pages = _Pages(run, token, is_open=is_open, knows_users=knows_users)
     server = Server(pages.app(), config.host, config.port, "--dashboard.port")
     await server.start()
     pages.cookie = f"fedgpt2-{server.port}"
@@ -121,15 +131,18 @@ def explanations() -> dict[str, object]:
 class _Pages:
     """The handlers of all requests."""
 
-    def __init__(self, run: LiveRun, token: str) -> None:
+    def __init__(self, run: LiveRun, token: str, *, is_open: bool, knows_users: bool) -> None:
+        """`token`: empty if none is needed. `is_open`: whether other machines reach the page."""
         self._run = run
+        self._is_open = is_open
+        self._knows_users = knows_users
         self._token = token
         self.cookie = "fedgpt2"  # its name; `serve` adds the port, because browsers send a cookie to all ports
         self._assets = assets()
 
     def app(self) -> web.Application:
         """Build the application."""
-        app = web.Application(middlewares=[self._guard])
+        app = web.Application(middlewares=[self._guard, _unless_unreadable])
         app.router.add_get("/", self._page)
         app.router.add_get("/assets/{name}", self._asset)
         app.router.add_get("/run", self._data)
@@ -138,31 +151,39 @@ class _Pages:
         app.router.add_get("/miners/{hotkey}", self._miner)
         app.router.add_get("/settings", self._settings)
         app.router.add_get("/invitation", self._invitation)
+        app.router.add_get("/own-losses", self._own_losses)
         app.router.add_get("/metrics", self._metrics)
         return app
 
     @web.middleware
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Refuse requests without the token, if there is one; without one, those that name this machine otherwise.
+        """Refuse requests without the token if the page is open; if not, those that name this machine otherwise.
 
         The latter keeps out other web sites, whose scripts could read the page under a name that points to loopback.
         """
-        if not self._token:
-            if not names_loopback(request):
-                raise web.HTTPForbidden(text="open this page as http://127.0.0.1 or http://localhost\n")
-            return await handler(request)
+        if not (self._is_open or names_loopback(request)):
+            raise web.HTTPForbidden(text="open this page as http://127.0.0.1 or http://localhost\n")
         if self._allows(request.query.get("token", "")):
             found = web.HTTPFound(request.path)
             found.set_cookie(self.cookie, self._token, httponly=True, samesite="Lax")
             raise found
-        bearer = request.headers.get("Authorization", "").removeprefix("Bearer ")
-        if not self._allows(request.cookies.get(self.cookie, bearer)):
+        if self._has_token(request):
+            authenticated(request)
+        elif self._is_open:
             raise web.HTTPForbidden(text="open the address that the validator printed, with its token\n")
-        authenticated(request)
         return await handler(request)
 
     def _allows(self, given: str) -> bool:
-        return hmac.compare_digest(given.encode(errors="replace"), self._token.encode())
+        return bool(self._token) and hmac.compare_digest(given.encode(errors="replace"), self._token.encode())
+
+    def _has_token(self, request: web.Request) -> bool:
+        bearer = request.headers.get("Authorization", "").removeprefix("Bearer ")
+        return self._allows(request.cookies.get(self.cookie, bearer))
+
+    async def _is_operator(self, request: web.Request) -> bool:
+        if self._knows_users:
+            return await is_operator(request)
+        return _is_local(request) and self._has_token(request)
 
     async def _page(self, _request: web.Request) -> web.Response:
         return self._file("index.html")
@@ -178,8 +199,8 @@ class _Pages:
 
     async def _shows_all(self, request: web.Request) -> bool:
         """Whether the reader of `request` may see what can name or quote the host's files."""
-        is_open = self._token or self._run.history.start.source in PUBLIC_TEXTS
-        return bool(is_open and not self._run.has_sites) or await is_operator(request)
+        is_allowed = self._has_token(request) or self._run.history.start.source in PUBLIC_TEXTS
+        return (is_allowed and not self._run.has_sites) or await self._is_operator(request)
 
     async def _data(self, request: web.Request) -> web.Response:
         self._run.requested()
@@ -207,21 +228,31 @@ class _Pages:
         return _json(msgspec.json.encode(MinerData(history.series.get(hotkey, MinerSeries()).columns(), rounds)))
 
     async def _settings(self, request: web.Request) -> web.Response:
-        info = await off_loop(read_info, self._run.folder) if self._run.history.start.run_dir else None
-        groups = without_site_data(info.settings) if info else {}
+        history = self._run.history
+        settings = history.settings
+        if settings is None and history.start.run_dir:
+            info = await off_loop(read_info, self._run.folder)
+            settings = info.settings if info else None
+        groups = without_site_data(settings or {})
         groups.pop("wallet", None)
         details: list[str] = []
         if not await self._shows_all(request):
             groups.pop("data", None)
-        elif info and (file := self._run.folder / DETAILS_FILE).exists():
+            groups.pop("terms", None)
+        elif settings and (file := self._run.folder / DETAILS_FILE).exists():
             details = (await off_loop(file.read_text, "utf-8")).splitlines()
         return _json(msgspec.json.encode({"settings": groups, "details": details, **explanations()}))
 
     async def _invitation(self, request: web.Request) -> web.Response:
         if not self._run.history.start.run_dir:
             return _json(msgspec.json.encode(InvitationData()))
-        found = await off_loop(_invitation_of, self._run.folder, secret=await is_operator(request))
+        found = await off_loop(_invitation_of, self._run.folder, secret=await self._is_operator(request))
         return _json(msgspec.json.encode(found))
+
+    async def _own_losses(self, request: web.Request) -> web.Response:
+        is_shown = self._run.history.start.run_dir and await self._is_operator(request)
+        losses = await off_loop(read_own_losses, self._run.folder) if is_shown else OwnLosses()
+        return _json(msgspec.json.encode(losses))
 
     async def _metrics(self, _request: web.Request) -> web.Response:
         self._run.requested()
@@ -229,6 +260,15 @@ class _Pages:
             raise web.HTTPServiceUnavailable(text="the run has not started yet\n")
         metrics = exposition(self._run.history, self._run.names)
         return web.Response(body=metrics, headers={"Content-Type": CONTENT_TYPE_LATEST})
+
+
+@web.middleware
+async def _unless_unreadable(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Answer 503 while the run's files cannot be read, as when somebody replaces them. The page then asks again."""
+    try:
+        return await handler(request)
+    except RunDirectoryError as error:
+        raise web.HTTPServiceUnavailable(text="the run's files cannot be read at present\n") from error
 
 
 def _token() -> str:
@@ -266,17 +306,21 @@ def _rounds_of(folder: Path, hotkey: str) -> list[MinerRound]:
 
 
 async def is_operator(request: web.Request) -> bool:
-    """Whether a request comes from this machine, without a proxy; on Linux also from this user or from root.
+    """Whether a request comes from this machine without a proxy, and the system says that this user or root sent it.
 
     Only such a reader may see the invitation's secret. The page's token does not suffice: Prometheus has it, and so has
     everyone to whom the operator has shown the run.
     """
-    if request.transport is None or not is_loopback(request.remote or "") or not names_loopback(request):
-        return False
-    if any(name in request.headers for name in _OF_PROXIES):
+    if request.transport is None or not _is_local(request):
         return False
     theirs, ours = (request.transport.get_extra_info(end)[1] for end in ("peername", "sockname"))
-    return await off_loop(_is_own, theirs, ours)
+    users = await off_loop(_users, theirs, ours, _ESTABLISHED)
+    return bool(users) and users <= {os.getuid(), 0}
+
+
+def _is_local(request: web.Request) -> bool:
+    is_forwarded = any(name in request.headers for name in _OF_PROXIES)
+    return is_loopback(request.remote or "") and names_loopback(request) and not is_forwarded
 
 
 def names_loopback(request: web.Request) -> bool:
@@ -287,12 +331,17 @@ def names_loopback(request: web.Request) -> bool:
         return False
 
 
-def _is_own(theirs: int, ours: int) -> bool:
-    """Whether this user or root has the open connection from port `theirs` to `ours`; True if the system cannot say."""
+def _users(port: int, peer: int, state: str) -> set[int]:
+    """Return the ids of the users with a socket from `port` to the port `peer` in this `state`, as Linux lists them."""
     tables = [file.read_text(encoding="ascii") for file in _SOCKETS if file.exists()]
-    connection = rf":{theirs:04X} \w+:{ours:04X} 01 \S+ \S+ \S+ +(\d+) "  # 01: established; then the user's id
-    users = {int(user) for table in tables for user in re.findall(connection, table)}
-    return not tables or (bool(users) and users <= {os.getuid(), 0})
+    row = rf":{port:04X} \w+:{peer:04X} {state} \S+ \S+ \S+ +(\d+) "
+    return {int(user) for table in tables for user in re.findall(row, table)}
+
+
+def _knows_users() -> bool:
+    """Whether the system says whose a socket is. macOS has no such table, and that of WSL 1 is empty."""
+    with socket.create_server(("127.0.0.1", 0)) as trial:
+        return os.getuid() in _users(trial.getsockname()[1], 0, _LISTENING)
 
 
 # --- The run as metrics for Prometheus, named by its conventions (https://prometheus.io/docs/practices/naming).

@@ -10,6 +10,7 @@ Each method that writes does so in one transaction. All methods block on the dis
 
 import contextlib
 import sqlite3
+import time
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import starmap, takewhile
@@ -265,6 +266,7 @@ class Ledger:
             seq, head = self._append(db, "round", record.round, record.attempt, checkpoint, body)
             db.execute("DELETE FROM admissions")
             db.execute("INSERT OR REPLACE INTO meta VALUES ('ranking', ?)", (ranking,))
+            db.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (_time_key(record.round), f"{time.time():.1f}"))
             db.execute("DELETE FROM meta WHERE key = ?", (_bits_key(record.round),))  # of a discarded attempt
             if record.val_bits_per_byte is not msgspec.UNSET:
                 db.execute("INSERT INTO meta VALUES (?, ?)", (_bits_key(record.round), repr(record.val_bits_per_byte)))
@@ -352,6 +354,11 @@ class Ledger:
         """Return the newest summary that `commit_round` stored; None if there is none."""
         rows = self._db.rows("SELECT body FROM summaries ORDER BY round DESC LIMIT 1")
         return rows[0][0] if rows else None
+
+    def committed_at(self, number: int) -> float | None:
+        """Return the Unix time at which round `number` was committed; None for a round of a release before 0.9."""
+        stored = self.meta(_time_key(number))
+        return None if stored is None else float(stored)
 
     def opening_accounts(self) -> OpeningAccounts | None:
         """Return what `commit_opening` stored last; None if the ranking follows from all rounds.
@@ -514,6 +521,10 @@ class Ledger:
 
 def _bits_key(number: int) -> str:
     return f"val_bits_per_byte/{number}"
+
+
+def _time_key(number: int) -> str:
+    return f"committed/{number}"
 
 
 def _forget(db: sqlite3.Connection, work: Collection[WorkId]) -> None:

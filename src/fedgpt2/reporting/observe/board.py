@@ -86,6 +86,13 @@ class Notices(deque[str]):
         self.append(line)
         return True
 
+    def drop_absences(self, present: Collection[Hotkey]) -> list[Hotkey]:
+        """Remove the notices that any of the `present` miners has left, and return these miners."""
+        outdated = [line for line in [*self] if isinstance(line, Absence) and line.hotkey in present]
+        for line in outdated:
+            self.remove(line)
+        return list(dict.fromkeys(line.hotkey for line in outdated))
+
     def set_reader(self, *, among_friends: bool) -> None:
         """Note who reads the screen; among friends, remove the explanations so far."""
         self._among_friends = among_friends
@@ -211,8 +218,7 @@ class Board(RunView):
     def miners_connected(self, hotkeys: Collection[Hotkey]) -> None:
         """Drop the notices that these miners have left."""
         super().miners_connected(hotkeys)
-        for line in [each for each in self.notices if isinstance(each, Absence) and each.hotkey in hotkeys]:
-            self.notices.remove(line)
+        self.notices.drop_absences(hotkeys)
 
     def ranks(self) -> dict[str, int]:
         """Return the miners' ranks by axon, no two of them equal.

@@ -21,6 +21,7 @@ from fedgpt2.reporting.ledger.stored_end import RunEnd
 from fedgpt2.reporting.observe.board import Board, MinerStats, read_losses, read_results, totals_of
 from fedgpt2.reporting.observe.display import BAR_WIDTH, Display, legend, loss_chart
 from fedgpt2.reporting.observe.lines import (
+    baselines_line,
     closing_line,
     data_words,
     length_words,
@@ -75,6 +76,16 @@ class Live(Display, Observer):
         self._commands: deque[str] = deque(maxlen=_MOST_COMMANDS)  # the last notices with a command
         self._began = time.monotonic()
         self._lock = threading.Lock()
+
+    def opened(self, start: RunStart) -> None:
+        """Show the round after which the run goes on."""
+        with self._lock:
+            self.board.opened(start)
+
+    def prolonged(self, seconds: float) -> None:
+        """Show the longer time."""
+        with self._lock:
+            self.board.prolonged(seconds)
 
     def started(self, start: RunStart) -> None:
         """Show the model and the settings of the run."""
@@ -153,7 +164,8 @@ class Live(Display, Observer):
     def _parts(self) -> list[RenderableType]:
         """Return the parts of the screen, top to bottom; old notices are left out if the chart needs their lines."""
         board, width = self.board, self._console.width
-        top = [_heading(board), _progress(board, time.monotonic() - self._began, width), _losses(board, width)]
+        top = [_heading(board), _progress(board, time.monotonic() - self._began, width)]
+        top += [line for line in (_losses(board, width), _baselines(board)) if line]
         if board.last and not board.is_calm and (plan := plan_line(board.last)):
             top.append(Text(plan, style="dim"))
         if gain := board.progress.gain:
@@ -195,7 +207,7 @@ class Live(Display, Observer):
 def _heading(board: Board) -> RenderableType:
     start = board.start
     text = Text("Federated GPT2", style="bold")
-    if start.model:
+    if start.model and board.has_started:
         size = f"  {model_words(start)}  {data_words(start)}  {length_words(start)}"
         text.append(escaped(size), style="dim")
     return text
@@ -205,7 +217,7 @@ def _progress(board: Board, seconds: float, width: int) -> RenderableType:
     """Return the round, the bar, the time and the pace, which gets a line of its own if `width` is too small."""
     number, rounds = board.round, board.start.rounds
     grid = Table.grid(padding=(0, 2))
-    title = f"round {number}{f' of {rounds}' if rounds else ''}"
+    title = f"round {number}{f' of {rounds}' if rounds >= max(1, number) else ''}"
     cells: list[RenderableType] = [Text(title, style="bold")]
     if (done := board.progress.done) is not None:
         cells.append(ProgressBar(total=1.0, completed=done, width=BAR_WIDTH))
@@ -220,27 +232,31 @@ def _progress(board: Board, seconds: float, width: int) -> RenderableType:
     return grid
 
 
-def _losses(board: Board, width: int) -> RenderableType:
+def _losses(board: Board, width: int) -> Text:
     train = board.train[-1][1] if board.train else None
     held_out = board.held_out[-1][1] if board.held_out else board.initial_loss
     text = Text()
     for name, value, style in (("train", train, "cyan"), ("val", held_out, "green")):
-        text.append(f"{name} ", style="dim").append(f"{loss(value)}  ", style=style)
+        if value is not None:
+            text.append(f"{name} ", style="dim").append(f"{loss(value)}  ", style=style)
     if held_out is not None and not board.held_out:
         text.append("(before training)  ", style="dim")
     if board.bits_per_byte:
         text.append(f"{board.bits_per_byte:.3f} bits/byte  ", style="dim")
-    for name, value in (("unigram", board.start.unigram_loss), ("bigram", board.start.bigram_loss)):
-        if value is not None and (
-            board.initial_loss is None or value <= board.initial_loss
-        ):  # else it was never a goal
-            text.append(f"{name} ", style="dim").append(f"{loss(value)}  ", style="yellow")
     traffic = f"down {volume(board.bytes_down)}  up {volume(board.bytes_up)}"
     if not board.is_calm:  # a calm table has the traffic of each friend
         text.append(traffic if len(text) + len(traffic) <= width else f"\n{traffic}", style="dim")
     if board.last is not None and not board.last.applied:
         text.append(f"  {step_line(board.last)}", style="red")
     return text
+
+
+def _baselines(board: Board) -> Text:
+    """Return the line on the simple models; one that the first weights have beaten was never a goal."""
+    first = math.inf if board.initial_loss is None else board.initial_loss
+    losses = (board.start.unigram_loss, board.start.bigram_loss)
+    unigram, bigram = (None if value is None or value > first else value for value in losses)
+    return Text("" if unigram is None and bigram is None else baselines_line(unigram, bigram), style="dim")
 
 
 def _chart(board: Board, width: int, height: int) -> RenderableType:
@@ -359,12 +375,15 @@ def _site_cells(site: SiteRow, board: Board, awaited: Collection[str]) -> dict[s
     """Return the cells of a site's row, by column."""
     orders = [miner for miner in board.miners.values() if miner.hotkey == site.hotkey]
     unknown = "at home" if site.keeps_losses else "only trains" if site.only_trains else ""
+    is_away = not board.end and board.present is not None and site.hotkey not in board.present
+    is_protected = bool(board.start.protected_epochs)
+    first = {} if site.keeps_losses else {"val at first": Text(loss(site.initial_loss), style="dim")}
     return {
         "site": Text(board.names.name(site.hotkey)),
-        "now": Text("awaited" if site.hotkey in awaited else "", style=_COLOURS["awaited"]),
-        "sequences": Text(f"{site.sequences:,}"),
+        "now": Text("awaited" if site.hotkey in awaited else "away" if is_away else "", style=_COLOURS["awaited"]),
+        f"{board.start.site_unit}s": Text(f"{'about ' * is_protected}{site.sequences:,}"),
         "share": Text(f"{site.share:.1%}"),
-        "val at first": Text(loss(site.initial_loss), style="dim"),
+        **first,
         "val": Text(unknown, style="dim") if unknown else Text(loss(site.loss), style="green"),
         "down": Text(volume(sum(miner.bytes_down for miner in orders))),
         "up": Text(volume(sum(miner.bytes_up for miner in orders))),

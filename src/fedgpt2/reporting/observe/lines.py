@@ -57,8 +57,7 @@ class Lines(RunView):
         what = f"{model_words(start)}, {data_words(start)}{miners}"
         self._write(f"run {start.run_dir}: {what}, {length_words(start)}{resumed}")
         if start.unigram_loss is not None:
-            bigram = "" if start.bigram_loss is None else f", bigram model {loss(start.bigram_loss)}"
-            self._write(f"baselines for the validation loss: unigram model {loss(start.unigram_loss)}{bigram}")
+            self._write(baselines_line(start.unigram_loss, start.bigram_loss))
 
     def waiting(self, message: str) -> None:
         """Write the message, with the names of the miners in it."""
@@ -122,6 +121,13 @@ def model_words(start: RunStart) -> str:
     return f"{start.model_name or start.model} ({count(start.parameters)} {trained})"
 
 
+def baselines_line(unigram: float | None, bigram: float | None) -> str:
+    """State the validation losses of simple models, with what these are."""
+    models = {"counting tokens (unigram)": unigram, "counting pairs (bigram)": bigram}
+    known = [f"{name} {loss(value)}" for name, value in models.items() if value is not None]
+    return f"losses to beat: {', '.join(known)}"
+
+
 def data_words(start: RunStart) -> str:
     """Name what the model is trained on: `data set my.txt`, or `3 sites`."""
     return many(len(start.sites), "site") if start.sites else f"data set {start.source}"
@@ -135,6 +141,8 @@ def length_words(start: RunStart) -> str:
         f"{count(start.tokens)} tokens{f' ({epochs:.1f} epochs)' if epochs >= 0.1 else ''}" if start.tokens else "",
         duration(start.seconds) if start.seconds else "",
     ]
+    if start.protected_epochs:
+        return f"for {many(start.protected_epochs, 'epoch')}"
     length = " or ".join(filter(None, limits))
     ends = [f"for {length}" if length else "", "until the validation loss stops falling" if start.stops_early else ""]
     return ", or ".join(filter(None, ends)) or "until it is stopped"

@@ -9,7 +9,7 @@ from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.ledger.stored_end import RunEnd
 from fedgpt2.types import Hotkey
 
-__all__ = ["Absence", "Both", "Invited", "Observer", "RunEnd", "RunStart", "Waiting"]
+__all__ = ["Absence", "Both", "Invited", "Observer", "OwnLoss", "RunEnd", "RunStart", "Waiting"]
 
 
 class Waiting(str):
@@ -50,6 +50,20 @@ class Absence(str):
         return self
 
 
+class OwnLoss(str):
+    """A line for the owner of a protected site, with the loss on its held-out rows."""
+
+    loss: float
+    epochs: int | None  # after which it was measured; None: at the end
+
+    def __new__(cls, line: str, loss: float, epochs: int | None) -> Self:
+        """Return `line` with these attributes."""
+        self = super().__new__(cls, line)
+        self.loss = loss
+        self.epochs = epochs
+        return self
+
+
 class Invited(Struct, frozen=True):
     """How other machines join a run. Both values hold a secret."""
 
@@ -80,7 +94,11 @@ class RunStart(Struct, frozen=True, kw_only=True):
     among_friends: bool = False  # as with `train`: screens then speak of audits and pay only if something is wrong
     sites: dict[Hotkey, int] = {}  # in a run with sites, the training sequences that each has declared
     epoch_offset: float = 0.0  # corrects the epochs for earlier groups of sites, whose epochs had other sizes
-    seconds: float = 0.0  # after which the caller stops the run; 0: never
+    seconds: float = 0.0  # after which the caller ends the run; 0: never
+    began: float = 0.0  # Unix time from which these seconds count
+    is_resumable: bool = True  # whether the same command goes on with the run; the demo's does not
+    site_unit: str = "sequence"  # what the sizes of `sites` count; in a protected run they have noise
+    protected_epochs: int = 0  # of all rounds of a protected run, which counts no tokens; 0 in any other run
 
 
 class Observer:
@@ -91,6 +109,12 @@ class Observer:
 
     def opened(self, start: RunStart) -> None:
         """Called with the little that is known before the miners are awaited; `event` is not called."""
+
+    def configured(self, settings: Mapping[str, object]) -> None:
+        """Called with the settings of this start, and again when sites have changed them; `event` is not called."""
+
+    def prolonged(self, seconds: float) -> None:
+        """Called when the demo takes more time than it has stated at its start; `event` is not called."""
 
     def invited(self, invitation: Invited) -> None:
         """Called with the link that an announced line has, too."""
@@ -140,7 +164,7 @@ class Observer:
         """
 
     def miners_connected(self, hotkeys: Collection[Hotkey]) -> None:
-        """Called before `round_done` with the miners that are connected to a leader; `event` is not called."""
+        """Called with the miners that are connected to a leader, whenever they change; `event` is not called."""
 
     def finished(self, end: RunEnd) -> None:
         """Called when the run has ended without an error."""
@@ -159,6 +183,14 @@ class Both(Observer):
     def opened(self, start: RunStart) -> None:
         """Pass on what is known."""
         self.event("opened", start)
+
+    def configured(self, settings: Mapping[str, object]) -> None:
+        """Pass on the settings."""
+        self.event("configured", settings)
+
+    def prolonged(self, seconds: float) -> None:
+        """Pass on the time."""
+        self.event("prolonged", seconds)
 
     def detail(self, line: str) -> None:
         """Pass on the line."""

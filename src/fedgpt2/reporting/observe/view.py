@@ -67,7 +67,6 @@ class Progress:
 
     start: RunStart = field(default_factory=RunStart)
     gain: Gain | None = None  # of the group in the last round; None for one machine, and until it is measured
-    _began: float = field(default_factory=time.monotonic)
     _rounds: int = 0  # since the start
     _tokens: int = 0
     _extra: int | None = None
@@ -110,13 +109,16 @@ class Progress:
     @property
     def epochs(self) -> float | None:
         """The tokens of all rounds, in multiples of the text for training; None if its size is not known."""
-        return self.start.epoch_offset + self.tokens / self.start.text_tokens if self.start.text_tokens else None
+        start = self.start
+        if start.protected_epochs:
+            return start.protected_epochs * (start.resumed_after + self._rounds) / start.rounds
+        return start.epoch_offset + self.tokens / start.text_tokens if start.text_tokens else None
 
     @property
     def done(self) -> float | None:
         """Share of the run that is done, 0 to 1; None if it has no end."""
         ends = ((self.start.resumed_after + self._rounds, self.start.rounds), (self.tokens, self.length))
-        timed = (time.monotonic() - self._began, self.start.seconds)
+        timed = (self._seconds_used, self.start.seconds)
         return max((min(1.0, done / end) for done, end in (*ends, timed) if end), default=None)
 
     @property
@@ -139,15 +141,19 @@ class Progress:
     @property
     def seconds_left(self) -> float | None:
         """Seconds until the run ends, at the speed of the last rounds; None if it has no end, or no speed yet."""
-        if self.start.seconds:
-            return max(0.0, self._began + self.start.seconds - time.monotonic())
+        start = self.start
         speed = self.speed
-        if speed is None or not (speed or self.start.rounds):  # the rounds of protected sites count no tokens
-            return None
-        start, each = self.start, sum(seconds for _, seconds in self._recent) / len(self._recent)
-        by_rounds = [(start.rounds - start.resumed_after - self._rounds) * each] if start.rounds else []
-        by_tokens = [(self.length - self.tokens) / speed] if start.tokens and speed else []
-        return min((max(0.0, seconds) for seconds in (*by_rounds, *by_tokens)), default=None)
+        estimates = [start.seconds - self._seconds_used] if start.seconds else []
+        if start.rounds and speed is not None:
+            each = sum(seconds for _, seconds in self._recent) / len(self._recent)
+            estimates.append((start.rounds - start.resumed_after - self._rounds) * each)
+        if start.tokens and speed:  # the rounds of protected sites count no tokens
+            estimates.append((self.length - self.tokens) / speed)
+        return max(0.0, min(estimates)) if estimates else None
+
+    @property
+    def _seconds_used(self) -> float:
+        return time.time() - self.start.began if self.start.seconds else 0.0
 
 
 # --- Collect what screens show of a run's sites: the size that each has declared, and its own validation losses.
@@ -184,11 +190,12 @@ class SiteRows:
             if site.val_loss is not None and (earlier is None or number >= earlier[0]):
                 self._evaluated[site.hotkey] = number, site
 
-    def rows(self, declared: Mapping[Hotkey, int]) -> list[SiteRow]:
+    def rows(self, declared: Mapping[Hotkey, int], *, is_protected: bool = False) -> list[SiteRow]:
         """Return the sites, the largest first; none in a run without sites.
 
         `declared`: `RunStart.sites`. If it is empty, as for a run on disk, the newest round says who the sites are.
         """
+        self._keep_losses |= is_protected
         _, newest = self._newest
         sizes = declared or {site.hotkey: site.sequences for site in newest}
         records = {site.hotkey: site for site in newest if site.sequences == sizes.get(site.hotkey)}
@@ -219,12 +226,27 @@ class SiteRows:
 DETAILS_FILE = "choices.txt"  # in the run's directory: the `details` of its last start
 _MAX_DETAILS = 100
 _ENDS = {
-    EndCause.LENGTH: "finished after round {}: the run has reached its length",
-    EndCause.EARLY_STOP: "finished after round {}: the validation loss has stopped falling",
-    EndCause.SIGNAL: "stopped after round {}; the same command goes on",
-    EndCause.OUTAGE: "stopped after round {}, because machines or data were missing; the same command goes on",
-    EndCause.TAKEOVER: "stopped after round {}, because another validator leads",
+    EndCause.LENGTH: "finished {}: the run has reached its length",
+    EndCause.EARLY_STOP: "finished {}: the validation loss has stopped falling",
+    EndCause.TIME: "finished {}: its time is up",
+    EndCause.SIGNAL: "stopped {}",
+    EndCause.OUTAGE: "stopped {}, because machines or data were missing",
+    EndCause.TAKEOVER: "stopped {}, because another validator leads",
+    EndCause.ERROR: "stopped {} by an error, which its terminal has shown",
+    EndCause.CUT_OFF: "not running: cut off {}, as by a kill or a backup",
 }
+
+
+def end_words(end: RunEnd, *, is_resumable: bool = True) -> str:
+    """Say how a run has ended, and where the same command goes on if it does."""
+    words = _ENDS[end.cause].format(f"after round {end.rounds}" if end.rounds else "before the first round")
+    if end.is_finished or end.cause is EndCause.TAKEOVER or not is_resumable:
+        return words
+    if end.saved_round is None:
+        return f"{words}; the same command goes on"
+    if end.saved_round:
+        return f"{words}; the same command goes on after round {end.saved_round}, the last one that was saved"
+    return f"{words}; no round was saved, so the same command begins anew"
 
 
 class Status(StrEnum):
@@ -275,9 +297,9 @@ class RunView(Observer):
         progress = self.progress
         if self.end and self.end.cause is EndCause.LENGTH and progress.length > progress.start.tokens:
             taken = f"this group took {progress.tokens:,} tokens in place of {progress.start.tokens:,}"
-            return f"{_ENDS[self.end.cause].format(self.end.rounds)}, for which {taken}"
+            return f"{end_words(self.end)}, for which {taken}"
         if self.end:
-            return _ENDS[self.end.cause].format(self.end.rounds)
+            return end_words(self.end, is_resumable=self.start.is_resumable)
         return self.names.labelled(self.wait) if self.wait else self.status.value
 
     @property
@@ -308,7 +330,7 @@ class RunView(Observer):
     @property
     def sites(self) -> list[SiteRow]:
         """The sites of the run, if it has any."""
-        return self.site_rows.rows(self.start.sites)
+        return self.site_rows.rows(self.start.sites, is_protected=bool(self.start.protected_epochs))
 
     @property
     def is_calm(self) -> bool:
@@ -322,14 +344,24 @@ class RunView(Observer):
 
     # --- events ---
 
-    def started(self, start: RunStart) -> None:
+    def opened(self, start: RunStart) -> None:
         """See `Observer`."""
         self.start = start
-        self.has_started = True
+        self.has_started = False
         self.end = None
-        self.wait = None
         self.progress = Progress(start)
+
+    def started(self, start: RunStart) -> None:
+        """See `Observer`."""
+        self.opened(start)
+        self.has_started = True
+        self.wait = None
         self.names.recall(start.hotkeys)
+
+    def prolonged(self, seconds: float) -> None:
+        """See `Observer`."""
+        self.start = msgspec.structs.replace(self.start, seconds=seconds)
+        self.progress.start = msgspec.structs.replace(self.progress.start, seconds=seconds)
 
     def waiting(self, message: str) -> None:
         """See `Observer`."""

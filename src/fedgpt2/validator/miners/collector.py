@@ -8,7 +8,7 @@ is stored as that order's result, so one failing miner does not stop the round.
 import asyncio
 import math
 import time
-from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -62,6 +62,7 @@ class _Absence(NamedTuple):
     why: str
     is_running: bool = False  # whether a miner answers there, but cannot take part
     has_left: bool = False  # whether its miner will not come back soon
+    hotkey: Hotkey | None = None  # of the miner that was there last
 
 
 class Collector:
@@ -81,12 +82,14 @@ class Collector:
         deadlines: bool = True,
         tenure: Tenure = ALONE,
         needs_all: bool = False,
+        attendance: Callable[[Collection[Hotkey]], None] | None = None,
     ) -> None:
         """`lease` returns a buffer for a contribution, given the buffer's name (`IssuedOrder.buffer`) and its size.
 
         `wait_seconds`: how long `present` waits for miners. `deadlines`: false for simulated miners, which compute
         one after the other; rounds then have no time limit. Receipts leave only while the `tenure` is valid.
         `needs_all`: whether the run waits for a miner that is gone, as it does for a site.
+        `attendance`: gets the connected miners, now and whenever they change.
         """
         self.downloads = Downloads(self._withdraw)
         self._signer = signer
@@ -104,6 +107,8 @@ class Collector:
         self._tasks: set[asyncio.Task[None]] = set()
         self._error: BaseException | None = None  # raised by a background task
         self._offers: list[tuple[IssuedOrder, asyncio.Task[OrderResult], Traffic]] = []  # orders of the round under way
+        self._attendance = attendance
+        self._tell_attendance()
 
     async def close(self) -> None:
         """Wait at most a second for the delivery of receipts, then cancel every background task."""
@@ -137,7 +142,12 @@ class Collector:
         """Use `link` to reach its miner; replaces an earlier link to the same axon."""
         self._axons[link.miner.axon] = link
         self._changed.set()
+        self._tell_attendance()
         self._courier.send(link)
+
+    def _tell_attendance(self) -> None:
+        if self._attendance:
+            self._attendance(frozenset(miner.hotkey for miner in self.miners))
 
     def disconnect(self, axon: str, why: str, *, running: bool = False, quiet: bool = False) -> None:
         """Mark the miner at `axon` as unusable; writes a notice, unless the reason `why` is the same as before.
@@ -145,12 +155,15 @@ class Collector:
         `running`: the miner answers, but cannot take part. `quiet`: its absence is no news.
         """
         before = self._absent.get(axon)
+        link = self._links.get(axon)
+        hotkey = link.miner.hotkey if link else before.hotkey if before else None
         if not quiet and not (before and before.why == why):
             line = f"{axon}: {why}{self._goes_on}"
-            link = self._links.get(axon)
-            self.notice(Absence(line, link.miner.hotkey) if link else line)
-        self._axons[axon] = _Absence(why, is_running=running, has_left=bool(before and before.has_left))
+            self.notice(Absence(line, hotkey) if hotkey else line)
+        self._axons[axon] = _Absence(why, is_running=running, has_left=bool(before and before.has_left), hotkey=hotkey)
         self._changed.set()
+        if link:
+            self._tell_attendance()
 
     @contextmanager
     def preparing(self, axon: str) -> Iterator[Callable[[], None]]:
@@ -172,7 +185,7 @@ class Collector:
     def release(self, axon: str, why: str, *, quiet: bool = False) -> None:
         """Disconnect a miner that has left or was sent away. The round no longer waits for it, and it has no fault."""
         self.disconnect(axon, why, quiet=quiet)
-        self._axons[axon] = _Absence(why, has_left=True)
+        self._axons[axon] = _Absence(why, has_left=True, hotkey=self._absent[axon].hotkey)
         for issued, task, traffic in self._offers:
             if issued.miner.axon == axon and not task.done():
                 traffic.away = _RELEASED()
@@ -180,10 +193,12 @@ class Collector:
 
     def forget(self, axon: str) -> None:
         """Stop using `axon`; writes a notice if its miner was connected. An order that it works on goes on."""
-        if axon in self._links:
-            self.notice(f"{axon}: no longer listed{self._goes_on}")
+        was_connected = axon in self._links
         self._axons.pop(axon, None)
         self._changed.set()
+        if was_connected:
+            self.notice(f"{axon}: no longer listed{self._goes_on}")
+            self._tell_attendance()
 
     @property
     def miners(self) -> list[ConnectedMiner]:
@@ -365,6 +380,10 @@ class Collector:
     def link_to(self, hotkey: Hotkey) -> Link | None:
         """Return the link to the miner with this hotkey; None if it is not connected."""
         return next((link for link in self._links.values() if link.miner.hotkey == hotkey), None)
+
+    def has_order(self, hotkey: Hotkey) -> bool:
+        """Whether an answer of this miner is awaited."""
+        return bool(self._under_way(hotkey))
 
     def is_sending(self, hotkey: Hotkey) -> bool:
         """Whether this miner's order, or its weights, are still on their way."""

@@ -63,7 +63,14 @@ async def connected_miners(
     """
     ledger, addresses, wait = directory.ledger, addresses_of(config), config.axons.wait_seconds
     collector = Collector(
-        signer, directory.outbox, lease, observer.notice, wait_seconds=wait, tenure=tenure, needs_all=bool(check_seat)
+        signer,
+        directory.outbox,
+        lease,
+        observer.notice,
+        wait_seconds=wait,
+        tenure=tenure,
+        needs_all=bool(check_seat),
+        attendance=observer.miners_connected,
     )
 
     def check(info: Info, connected: Collection[Hotkey]) -> str | None:

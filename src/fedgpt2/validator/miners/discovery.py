@@ -245,6 +245,22 @@ class Discovery:
             self._book.release(axon.name)
             self._collector.release(axon.name, why, quiet=quiet)
 
+    async def probe_idle(self) -> None:
+        """Disconnect the miners that have no order and do not respond. Only an order would show that otherwise."""
+        await asyncio.gather(*(self._probe(axon) for axon in self._axons if self._is_idle(axon)))
+
+    async def _probe(self, axon: _Axon) -> None:
+        link = self._collector.link_to(Hotkey(axon.client.receiver or ""))
+        try:
+            await copy.copy(axon.client).introduce()
+        except PeerError as error:
+            is_same = link is not None and self._collector.link_to(link.miner.hotkey) is link
+            if isinstance(error, NetworkError) and is_same and self._is_idle(axon):
+                self._lost(axon, str(error))
+
+    def _is_idle(self, axon: _Axon) -> bool:
+        return not axon.missing.is_set() and not self._collector.has_order(Hotkey(axon.client.receiver or ""))
+
     def readers(self) -> dict[Hotkey, AxonClient]:
         """Return the miners that want news, if they are connected or fetch the base model."""
         clients = (axon.reader for axon in self._axons if axon.fetching or not axon.missing.is_set())

@@ -10,7 +10,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from fedgpt2.config import DataSource, MinerConfig, ValidatorConfig
-from fedgpt2.config.data import MinerSource
+from fedgpt2.config.conditions import is_protected
+from fedgpt2.config.data import OFF, MinerSource
 from fedgpt2.config.flags import changed_flags
 from fedgpt2.config.network import ReversePort
 from fedgpt2.errors import Reason, Refused, SetupError
@@ -46,6 +47,8 @@ def open_invitations(run_dir: Path, config: ValidatorConfig, hotkey: Hotkey, rel
     """Store what links must say of this start of the run; at the first one, make a link for many. Blocking."""
     data = config.data
     source = ["--data.own", "FILE"] if data.sites else changed_flags(MinerConfig(data=MinerSource.of(data)))
+    if data.sites and not is_protected(config):  # or the site would refuse the run's terms
+        source += ["--privacy.epsilon", OFF]
     with changing(run_dir) as invitations:
         _place(invitations, config.validator)
         invitations.hotkey = hotkey

@@ -1,5 +1,6 @@
 """The start of a run with sites: it has no data, until it has gathered the sites."""
 
+import asyncio
 import dataclasses
 import math
 from collections.abc import Collection, Sequence
@@ -19,18 +20,19 @@ from fedgpt2.data.packed import Example
 from fedgpt2.data.reading import reading_of
 from fedgpt2.data.rows import fitted, read_rows, tokenised
 from fedgpt2.errors import UsageError
-from fedgpt2.event_loop import Stop, off_loop, until_stopped
+from fedgpt2.event_loop import Stop, cancel_all, off_loop, until_stopped
 from fedgpt2.model.hardware import resolve
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.messages import Info
 from fedgpt2.reporting.ledger.site_groups import Group, Site, read_groups, store_group
-from fedgpt2.reporting.observe.observer import Both, Observer
-from fedgpt2.reporting.observe.text import announced
+from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.reporting.observe.text import announced, report_progress
+from fedgpt2.reporting.observe.view import Status
 from fedgpt2.settings import Auto, part_of
 from fedgpt2.training.privacy.recipe import recipe_for
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RunContext, check_sequence, recall_names
-from fedgpt2.validator.leader import Attendance, LeaderRecipients, Leadership, LeaderStart
+from fedgpt2.validator.leader import LeaderRecipients, Leadership, LeaderStart
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.connections import CheckSeat
 from fedgpt2.validator.mode import Mode
@@ -57,6 +59,8 @@ from fedgpt2.validator.sites.rounds import SiteNewsroom, SiteRecipients, SiteRou
 from fedgpt2.validator.sites.terms import check_protectable, first_weights, protection_line, terms_for, with_schedule
 from fedgpt2.validator.startup import LoadedRun, fetch_base
 from fedgpt2.validator.step.training import Training
+
+_PROBE_SECONDS = 10.0
 
 
 def check_kind(config: ValidatorConfig) -> None:
@@ -153,12 +157,13 @@ class SitesStart(LeaderStart):
         await self.initial.check(run.config.data.sites, observer)
         if machine := self.leadership.machine:
             await machine.started(collector.wait_for(machine.axon))
+        collector.spawn(self._probe_while_waiting())
         trained = await off_loop(_trained, run)
         own = frozenset(miner.hotkey for miner in collector.miners if miner.own and machine)
         terms = await off_loop(terms_for, run.config, trained.group)
         notices = WaitNotices(self.seats, names, own)
         self.asker = await off_loop(Asker, run, collector, self.signer, observer, notices, terms)
-        group, data = await Gathering(run, self.asker, self.seats, trained, observer, names).group()
+        group, data = await self._group_of(Gathering(run, self.asker, self.seats, trained, observer, names))
         self.seats.trained = self.seats.members if trained.rounds else frozenset()
 
         usual = run.config.optimizer
@@ -180,6 +185,25 @@ class SitesStart(LeaderStart):
             observer.detail(steps)
         return run
 
+    async def _probe_while_waiting(self) -> None:
+        """Until cancelled, find the sites that are gone while the run waits for another, so that screens name all."""
+        while True:
+            await asyncio.sleep(_PROBE_SECONDS)
+            if self.view.status is Status.WAITING:
+                await self.discovery.probe_idle()
+
+    async def _group_of(self, gathering: Gathering) -> tuple[Group, RemoteData]:
+        """Return the result of the `gathering`, and meanwhile say which sites hold it up."""
+        asker = self.asker
+        say = self.observer.waiting
+        telling = asyncio.create_task(
+            report_progress(lambda: asker.phase() if asker.holding_up else None, say, lambda _line: say(""))
+        )
+        try:
+            return await gathering.group()
+        finally:
+            await cancel_all([telling])
+
     async def rounds(self, ctx: RunContext, done: int, kind: type[Mode]) -> tuple[Mode, LeaderRecipients]:
         """See `LeaderStart`. Sites have a mode of their own."""
         observer = self.observer
@@ -197,7 +221,7 @@ class SitesStart(LeaderStart):
         await self._report(ctx, done, self.asker.phase, sizes, offset)
 
         newsroom = SiteNewsroom(ctx, self.view, self.discovery, self.seats.members, self.asker, leadership.papers)
-        mode = SiteRounds(ctx, Both(Attendance(ctx, observer), observer), sites, self.seats)
+        mode = SiteRounds(ctx, observer, sites, self.seats)
         disconnect = self.connections.aclose
         return mode, SiteRecipients(ctx, observer, newsroom, mode, leadership.export, disconnect, None, self.view.names)
 

@@ -1,6 +1,6 @@
 // Show the page that the address names, and draw it again when the run changes.
 
-import { many, seconds } from "./dom.js";
+import { many, seconds, unbroken } from "./dom.js";
 import { MinerPage } from "./miner.js";
 import { Overview } from "./overview.js";
 import { Run, STATIC } from "./run.js";
@@ -17,6 +17,7 @@ const about = document.getElementById("run");
 const state = document.getElementById("state");
 
 let page = null;
+let identity = null; // of the data that the page was built for
 let waiting = false;
 
 const run = new Run(() => {
@@ -30,8 +31,17 @@ const run = new Run(() => {
 
 function draw() {
   if (!run.data) return;
+  if (identity !== run.data.identity) { // another start, or another run
+    identity = run.data.identity;
+    build();
+  }
   drawState();
   page.update(run);
+}
+
+/** Leave an element alone if it has this text, so that a selection stays, and no screen reader repeats it. */
+function write(element, text) {
+  if (element.textContent !== text) element.replaceChildren(...unbroken(text));
 }
 
 function drawState() {
@@ -39,18 +49,18 @@ function drawState() {
   const { start, complete, standing, sites } = run.data;
   const ended = Boolean(standing.end);
   const source = sites.length ? many(sites.length, "site") : start.source;
-  about.textContent = [start.model_name || start.model, source, start.run_dir].filter(Boolean).join(" · ");
+  write(about, [start.model_name || start.model, source, start.run_dir].filter(Boolean).join(" · "));
   const last = run.data.updated ? `; last round ended ${ago(Date.now() / 1000 - run.data.updated)}` : "";
   const { stalled } = run;
   const age = stalled ? `; no round has ended for ${seconds(stalled)}; one usually takes ${seconds(run.data.pace.round_seconds)}` : last;
   const now = complete ? `${standing.state}${age}` : "reading the earlier rounds";
-  const text = run.connected || ended ? now : `no connection: the validator has ended or cannot be reached${age}`;
-  if (state.textContent !== text) state.textContent = text;
+  const text = run.connected || ended ? now : `no connection: the run's program has ended or cannot be reached${age}`;
+  write(state, text);
   state.className = ended || STATIC ? "over" : !run.connected ? "lost" : stalled || standing.status === "waiting" ? "stalled" : "live";
   state.dataset.status = standing.status;
 }
 
-function open() {
+function build() {
   const [, name, hotkey] = location.hash.split("/");
   page = name === "miner" ? new MinerPage(hotkey) : name === "settings" && !STATIC ? new SettingsPage() : new Overview();
   content.replaceChildren(page.element);
@@ -59,7 +69,6 @@ function open() {
     if (link.hash === `#/${name ?? ""}`) link.setAttribute("aria-current", "page");
     else link.removeAttribute("aria-current");
   }
-  draw();
 }
 
 document.querySelector(".skip").addEventListener("click", (event) => {
@@ -67,12 +76,13 @@ document.querySelector(".skip").addEventListener("click", (event) => {
   content.focus();
 });
 addEventListener("hashchange", () => {
-  open();
+  build();
+  draw();
   content.focus();
   scrollTo(0, 0);
 });
 document.querySelector("nav").hidden = STATIC; // a copy has no settings
-open();
+build();
 run.follow();
 setInterval(drawState, 1000); // a stall sends no event
 setInterval(draw, 30_000); // nor does a new link

@@ -90,29 +90,34 @@ const STEPS = {
 export class LossChart {
   constructor() {
     this.chart = new Chart("Loss by round");
-    this.log = h("input", { type: "checkbox", onchange: () => this.update(this.run) });
+    this.log = h("input", { type: "checkbox", onchange: () => this.update(this.run, this.own) });
     this.smoothing = h("input", {
-      type: "range", min: "0", max: "0.95", step: "0.05", value: "0.6", oninput: () => this.update(this.run),
+      type: "range", min: "0", max: "0.95", step: "0.05", value: "0.6", oninput: () => this.update(this.run, this.own),
     });
     this.element = h(
       "section", { class: "wide", "aria-labelledby": "loss-title" },
       h("div", { class: "bar" },
         h("h2", { id: "loss-title" }, "Loss"),
-        h("label", {}, "Smoothing ", this.smoothing),
-        h("label", {}, this.log, " Logarithmic")),
+        this.controls = [h("label", {}, "Smoothing ", this.smoothing), h("label", {}, this.log, " Logarithmic")]),
       this.chart.place,
       this.note = h("p", { class: "note" }));
   }
 
-  update(run) {
+  /** `own`: the losses of a protected run's host, see `ownPoints`. */
+  update(run, own) {
     this.run = run;
+    this.own = own;
     const { rounds, initial_loss: initial } = run.data;
-    if (!rounds.length) {
-      this.note.textContent = "The first round is not over yet.";
+    const hasLosses = rounds.length > 0 && rounds[0].train_loss !== null;
+    this.chart.place.hidden = !hasLosses && !own.length;
+    for (const control of this.controls) control.hidden = !hasLosses;
+    if (own.length) {
+      this.showOwn(own);
       return;
     }
-    if (rounds[0].train_loss === null) {
-      this.note.textContent = "The sites protect their rows, so their losses stay at home.";
+    if (!hasLosses) {
+      const early = run.data.complete ? "The first round is not over yet." : "";
+      this.note.textContent = rounds.length ? "The sites protect their rows, so their losses stay at home." : early;
       return;
     }
     const begins = initial === null ? [] : [0];
@@ -147,7 +152,18 @@ export class LossChart {
     this.note.textContent = [
       last && `▲ ${marks.length} of ${rounds.length} rounds had a smaller step or none. Round ${last.round}: ${STEPS[last.reason] ?? last.reason}.`,
       this.kept !== null && `The line marks round ${this.kept}, whose weights are kept.`,
+      lines.length && "For comparison, a unigram model only counts tokens, and a bigram model pairs of them.",
     ].filter(Boolean).join(" ");
+  }
+
+  showOwn(points) {
+    const options = (colours) => ({
+      scales: { x: { time: false, range: [0, this.run.data.start.rounds] } },
+      axes: [{ values: whole }, {}],
+      series: [{ label: "round" }, { label: "your validation loss", stroke: colours("held-out"), width: 2.5, value: text, points: { show: true } }],
+    });
+    this.chart.show(options, [points.map(([round]) => round), points.map(([, loss]) => loss)], "own");
+    this.note.textContent = "This is the loss on your own held-out rows, after each epoch. Every site sees only its own.";
   }
 
   drawMarks(plot, colours) {

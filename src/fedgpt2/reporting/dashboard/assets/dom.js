@@ -12,6 +12,12 @@ export function h(tag, properties = {}, ...children) {
   return element;
 }
 
+/** Return the parts of a text whose lines may break within a path, but neither in a flag nor in a short hotkey. */
+export function unbroken(text) {
+  const path = (part) => part.split(/(?<=\/|\/\S*_)/).flatMap((piece, i) => (i ? [h("wbr"), piece] : [piece]));
+  return text.split(/(?<=^|\s)(--[a-z][\w.]*|\(\w+…\w+\))/).flatMap((part, i) => (i % 2 ? [h("span", { class: "flag" }, part)] : path(part)));
+}
+
 /** 7300000 -> "7.3M" */
 export function count(number) {
   for (const [limit, unit] of [[1e9, "G"], [1e6, "M"], [1e3, "k"]]) {

@@ -1,11 +1,11 @@
 // Figures that the page derives from the rounds. Nothing here needs a browser.
 
-import { fixed, many } from "./dom.js";
+import { count, fixed, many, seconds } from "./dom.js";
 
 /** The title, value and note of the latest validation loss, which may be many rounds old. */
 export function lossTile(data) {
   const evaluated = data.rounds.findLast((row) => row.val_loss !== null);
-  if (data.sites?.some((site) => site.keeps_losses)) return ["Validation loss", "–", "each site sees only its own"];
+  if (data.start.protected_epochs) return ["Validation loss", "–", "each site sees only its own"];
   const end = data.standing?.end;
   if (end && end.kept_loss !== null) {
     const last = evaluated ? `; the last ones have ${fixed(evaluated.val_loss, 3)}` : "";
@@ -23,6 +23,42 @@ export function lossTile(data) {
   return ["Validation loss", fixed(loss, 3), `after round ${evaluated.round}; ${compared}`];
 }
 
+/** The points [round, loss] of a protected run's host; `own`: its `OwnLosses`. */
+export function ownPoints({ start, rounds }, own) {
+  const points = Object.entries(own.by_epochs).map(([epochs, loss]) => [(epochs * start.rounds) / start.protected_epochs, loss]);
+  if (own.last !== null) points.push([start.rounds, own.last]);
+  return points.filter(([round]) => round <= (rounds.at(-1)?.round ?? 0)).sort(([a], [b]) => a - b);
+}
+
+/** The tile that replaces `lossTile` for a reader who gets the `ownPoints`. */
+export function ownLossTile(points) {
+  const [[, first], [round, loss]] = [points[0], points.at(-1)];
+  return ["Your validation loss", fixed(loss, 3), round ? `after round ${round}; ${fixed(first, 3)} at first` : "before training"];
+}
+
+/** Say when the run ends; its first limit does. */
+export function lengthWords({ start, pace, standing, rounds }) {
+  const last = rounds.at(-1)?.round ?? 0;
+  if (standing.status === "finished") return "finished";
+  const limits = [
+    start.rounds >= Math.max(1, last) && `of ${start.rounds}`,
+    start.tokens && `until ${count(pace.length)} tokens`,
+    start.seconds && `for ${seconds(start.seconds)}`,
+  ].filter(Boolean);
+  if (limits.length) return limits.join(", or ");
+  if (standing.end) return standing.status;
+  return start.stops_early ? "until it stops learning" : start.parameters ? "until it is stopped" : "";
+}
+
+/** The title, value and note of the tile on how much the run has trained. A protected one counts no tokens. */
+export function amountTile({ start, pace: { tokens, epochs, speed } }) {
+  if (start.protected_epochs) return ["Epochs", fixed(epochs, 1), `of ${start.protected_epochs}; the sites count no tokens`];
+  return ["Tokens per second", speed ? count(speed) : "–", `${count(tokens)} tokens so far${epochs >= 0.01 ? `, ${fixed(epochs, 2)} epochs` : ""}`];
+}
+
+/** The size that a site has declared; that of a protected one has noise. */
+export const declared = ({ protected_epochs: isProtected }, size) => `${isProtected ? "about " : ""}${size.toLocaleString("en")}`;
+
 /** The names and losses of the simple models to draw. One that is above all losses, as in fine-tuning, would flatten the curve. */
 export function baselines({ start, initial_loss: initial, rounds }) {
   const highest = rounds.reduce((most, row) => Math.max(most, row.train_loss, row.val_loss ?? 0), initial ?? 0);
@@ -31,7 +67,10 @@ export function baselines({ start, initial_loss: initial, rounds }) {
 
 /** The title, value and note of the tile on who took part in the last round. */
 export function helpersTile({ start, rounds, sites = [] }) {
-  if (sites.length) return ["Sites", String(sites.length), `with ${many(sites.reduce((sum, site) => sum + site.sequences, 0), "sequence")} in all`];
+  if (sites.length) {
+    const size = sites.reduce((sum, site) => sum + site.sequences, 0);
+    return ["Sites", String(sites.length), `with ${declared(start, size)} ${start.site_unit}s in all`];
+  }
   const last = rounds.at(-1);
   const title = start.among_friends ? "Machines" : "Miners";
   if (!last) return [title, "–", "none has answered yet"];

@@ -1,7 +1,7 @@
 // The page of one miner: what it did in its last rounds, and what it was paid for.
 
 import { RatingChart, ratingTitle } from "./charts.js";
-import { count, fixed, h, many, percent, seconds, short, volume } from "./dom.js";
+import { count, fixed, h, many, percent, seconds, short, unbroken, volume } from "./dom.js";
 import { ranks } from "./figures.js";
 import { audited, credit, creditTitle, isolated } from "./miners.js";
 import { judged, result } from "./run.js";
@@ -25,6 +25,7 @@ export class MinerPage {
       "div", { class: "grid" },
       h("div", { class: "full" }, this.name = h("h1", {}, "Miner"), this.key = h("p", { class: "key" }, hotkey), this.why),
       this.facts,
+      this.lost = h("p", { class: "full note", hidden: true }),
       h("section", { class: "wide", "aria-labelledby": "rating-title" }, this.rating = h("h2", { id: "rating-title" }, "Rating"), this.chart.element),
       h("section", { "aria-labelledby": "failures-title" }, h("h2", { id: "failures-title" }, "Refused and failed"), this.failures),
       h("section", { class: "full", "aria-labelledby": "receipts-title" },
@@ -32,12 +33,14 @@ export class MinerPage {
         this.note = h("p", { class: "note" }),
         h("div", { class: "scroll", tabindex: "0", role: "region", "aria-labelledby": "receipts-title" },
           h("table", {}, h("thead", {}, this.heads), this.body))));
+    this.sections = [...this.element.querySelectorAll("section")]; // they are empty until the miner's rounds are fetched
+    for (const section of this.sections) section.hidden = true;
   }
 
   async update(run) {
     const miner = run.miners.get(this.hotkey);
     if (!miner) {
-      this.why.textContent = "This run has no miner with this hotkey.";
+      this.why.textContent = run.data.complete ? "This run has no miner with this hotkey." : "";
       return;
     }
     const status = run.status(miner);
@@ -49,7 +52,6 @@ export class MinerPage {
     this.rating.textContent = ratingTitle(miner.percent);
     const verified = audited([...run.miners.values()]);
     const calm = run.calm(miner);
-    this.rating.parentNode.hidden = calm || (miner.percent && !verified); // without audits, there is no estimate
     this.note.textContent = calm ? "Newest first." : "Newest first. After each round, the miner gets a signed receipt with its result, rating and pay.";
     const columns = calm ? CALM_COLUMNS : HEADS.length;
     this.heads.replaceChildren(...HEADS.slice(0, columns).map((head) => h("th", { scope: "col" }, head)));
@@ -65,12 +67,16 @@ export class MinerPage {
     ];
     this.facts.replaceChildren(...tiles.map(([name, value, about]) =>
       h("div", {}, h("dt", {}, name), h("dd", {}, h("strong", {}, value), h("small", {}, about)))));
-    const found = await run.fetchMiner(this.hotkey).catch((error) => {
-      if (!(error instanceof TypeError)) throw error; // as fetch reports that nobody answers
+    const found = await run.fetchMiner(this.hotkey);
+    this.lost.hidden = Boolean(found);
+    if (!found) {
       this.at = 0;
-      this.note.textContent = `The run's program has ended. To see these rounds, enter: fedgpt2 dashboard --run.dir ${run.data.start.run_dir}`;
-    });
-    if (!found) return;
+      const advice = "The run's program has ended. To see this miner's rounds, open the run with ";
+      this.lost.replaceChildren(advice, h("code", {}, unbroken("fedgpt2 dashboard --run.dir")), " and its folder.");
+      return;
+    }
+    for (const section of this.sections) section.hidden = false;
+    this.rating.parentNode.hidden = calm || (miner.percent && !verified); // without audits, there is no estimate
     const { series, rounds } = found;
     this.chart.update([[miner.percent ? "share of its assigned tokens" : "rating", series]], miner.percent);
     this.body.replaceChildren(...rounds.map((row) => h("tr", {}, receipt(run, row, calm).slice(0, columns))));

@@ -1,6 +1,6 @@
 // The table of all miners, and the invitation for further ones.
 
-import { count, h, many, percent, seconds, short, volume } from "./dom.js";
+import { count, h, many, percent, seconds, short, unbroken, volume } from "./dom.js";
 import { ranks } from "./figures.js";
 import { fetchJson, judged, result } from "./run.js";
 
@@ -38,6 +38,7 @@ export class Miners {
       h("div", { class: "bar" }, this.title = h("h2", { id: "miners-title" }, "Miners"), h("label", {}, "Find ", this.search)),
       h("div", { class: "scroll", tabindex: "0", role: "region", "aria-labelledby": "miners-title" },
         this.table = h("table", { class: "miners" }, h("thead", {}, h("tr", {}, this.heads)), this.body)),
+      this.none = h("p", { class: "note", role: "status" }),
       this.more,
       this.note = h("p", { class: "note" }, "While the run goes on, the rank follows recent work; the final place counts all of it. Miners choose their names; only the hotkey is proven."));
   }
@@ -56,7 +57,7 @@ export class Miners {
     this.table.classList.toggle("calm", calm);
     this.heads[1].firstChild.textContent = calm ? "Machine" : "Miner";
     this.note.hidden = calm;
-    const placed = (calm || run.over || !run.data.now) && audited([...run.miners.values()]); // no `now`: a run on disk
+    const placed = (calm || run.over) && audited([...run.miners.values()]);
     const ranked = ranks([...run.miners.values()]);
     const rows = [...run.miners.values()]
       .sort((a, b) => credit(b, true) - credit(a, true) || a.rank - b.rank)
@@ -71,7 +72,8 @@ export class Miners {
       .map((row) => ({ row, key: COLUMNS[this.sorted][2](row, run, verified) }))
       .sort((a, b) => (a.key < b.key ? -1 : a.key > b.key ? 1 : 0));
     const focused = this.body.contains(document.activeElement) && document.activeElement.getAttribute("href");
-    this.body.replaceChildren(...found.slice(0, this.most).map(({ row }) => line(run, row, verified)), ...absent(run));
+    this.body.replaceChildren(...found.slice(0, this.most).map(({ row }) => line(run, row, verified)), ...(wanted ? [] : absent(run)));
+    this.none.textContent = wanted && !found.length ? `No ${calm ? "machine" : "miner"} matches “${this.search.value}”.` : "";
     if (focused) this.body.querySelector(`a[href="${focused}"]`)?.focus();
     this.more.hidden = found.length <= this.most;
     this.more.textContent = `Show more of ${many(found.length, "miner")}`;
@@ -110,7 +112,7 @@ function absent(run) {
     "tr", { class: "away" }, h("td", { class: "rank" }, "–"),
     h("th", { scope: "row", class: "who" }, axon.includes(":") ? axon : isolated(run.name({ hotkey: axon, axon }))),
     h("td", { class: "credit" }, "–"), h("td", { class: "extra pay" }, "–"),
-    h("td", { class: "result", colspan: 3 }, h("span", { class: "status warn" }, "not here yet"), h("small", {}, "it has not taken part in a round"))));
+    h("td", { class: "result", colspan: 3 }, h("span", { class: "status warn" }, run.over ? "absent" : "not here yet"), h("small", {}, "it has not taken part in a round"))));
 }
 
 /** The command with which a friend joins. The server gives it only to the operator; others see how to get one. */
@@ -126,7 +128,7 @@ export class Invitation {
       this.title = h("h2", { id: "invite-title" }),
       this.secret,
       this.error = h("p", { class: "status bad", hidden: true }),
-      h("p", { class: "note" }, h("code", {}, "fedgpt2 invite --run.dir"),
+      h("p", { class: "note" }, h("code", {}, unbroken("fedgpt2 invite --run.dir")),
         " with this run's folder makes and withdraws links, without a restart."));
     this.element.hidden = true;
   }
@@ -137,21 +139,25 @@ export class Invitation {
     this.copy.textContent = "Copied";
   }
 
-  async update({ data, connected }) {
+  async update(run) {
+    const { data } = run;
+    const isOpen = () => run.connected && !run.data.standing.end;
     this.title.textContent = data.sites.length ? "Invite a site" : "Invite a miner";
     if (!data.rounds.length && !data.sites.length) this.title.textContent = "Invite another machine";
     const who = data.sites.length
       ? "Give this line only to your sites. A new one also needs a restart of the run with a higher --data.sites."
       : "Whoever has this line can join, so send it in private.";
-    this.caution.textContent = `${who} Only a browser on the machine that leads the run shows it.`;
-    const answer = connected && !data.standing.end ? await fetchJson("invitation") : {};
+    const found = isOpen() && (await fetchJson("invitation"));
+    const answer = found && isOpen() ? found : {}; // the run may have ended meanwhile
     const command = answer.command ?? "";
+    const exposed = command.includes("--privacy.epsilon off") ? " With it, a site lets this machine read its rows." : "";
+    this.caution.replaceChildren(...unbroken(`${who}${exposed} Only a browser on the machine that leads the run shows it.`));
     this.element.hidden = !answer.possible;
     this.error.hidden = !answer.error;
     this.error.textContent = answer.error ?? "";
     this.secret.hidden = !command;
     if (command === this.command.textContent) return; // keeps the selection
-    this.command.textContent = command;
+    this.command.replaceChildren(...unbroken(command));
     this.copy.textContent = "Copy";
   }
 }

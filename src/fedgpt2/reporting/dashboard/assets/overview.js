@@ -1,10 +1,10 @@
 // The first page: whether the model learns, who helps, and where time and bytes go.
 
 import { LossChart, RatingChart, ratingTitle } from "./charts.js";
-import { count, fixed, h, many, percent, roughly, seconds, short, volume } from "./dom.js";
-import { helpersTile, lossTile } from "./figures.js";
+import { fixed, h, many, percent, roughly, seconds, short, unbroken, volume } from "./dom.js";
+import { amountTile, helpersTile, lengthWords, lossTile, ownLossTile, ownPoints } from "./figures.js";
 import { Invitation, Miners, audited } from "./miners.js";
-import { STATIC } from "./run.js";
+import { STATIC, fetchJson } from "./run.js";
 import { Sites } from "./sites.js";
 
 const RECENT = 10; // rounds over which times and bytes are averaged, as the speed is
@@ -16,19 +16,29 @@ const mean = (values) => (values.length ? values.reduce((sum, value) => sum + va
 /** What the operator can do while the run waits, or once it has ended. */
 class Next {
   constructor() {
-    this.element = h("p", { class: "full why", id: "next", hidden: true });
+    this.element = h("div", { class: "full", id: "next", hidden: true });
   }
 
-  update({ data }) {
-    const { status, present, advice, end } = data.standing;
-    const there = present.map((hotkey) => data.names[hotkey] || short(hotkey)).sort().join(", ");
+  update({ data, connected }) {
+    const { status, present, advice, end, export: command, resume } = data.standing;
+    const there = (present ?? []).map((hotkey) => data.names[hotkey] || short(hotkey)).sort().join(", ");
     const sentences = [
-      status === "waiting" && there && !data.sites.length && `Here so far: ${there}.`,
-      advice && `The run waits; ${advice}.`,
-      end?.model && !STATIC && `The model is in ${end.model}.`,
-    ];
-    this.element.textContent = sentences.filter(Boolean).join(" ");
-    this.element.hidden = !this.element.textContent;
+      connected && status === "waiting" && there && `Connected: ${there}.`,
+      connected && advice && `The run waits; ${advice}.`,
+      resume && `To go on, repeat the run's command with ${resume}.`,
+      end?.model && `The model is in ${end.model}.`,
+      command && "To get the model, enter:",
+    ].filter(Boolean).join(" ");
+    const hint = data.is_partial && "Samples, notices and links are shown only to the run's user, at the address that the program has printed.";
+    const shown = [sentences, command, hint].join();
+    if (shown === this.shown) return; // keeps the selection
+    this.shown = shown;
+    this.element.replaceChildren(...[
+      sentences && h("p", { class: "why" }, unbroken(sentences)),
+      command && h("div", { class: "command" }, h("code", {}, unbroken(command))),
+      hint && h("p", { class: "note" }, hint),
+    ].filter(Boolean));
+    this.element.hidden = !this.element.childElementCount;
   }
 }
 
@@ -38,21 +48,20 @@ class Tiles {
     this.element = h("dl", { class: "tiles" });
   }
 
-  update({ data, over }) {
+  update({ data, training }, own) {
     const recent = data.rounds.slice(-RECENT);
     const last = recent.at(-1);
     const computing = mean(recent.map((row) => row.computing).filter((share) => share !== null));
-    const { tokens, epochs, speed, throughput } = data.pace;
-    const { status, end } = data.standing;
-    const left = over || status !== "training" ? 0 : data.pace.seconds_left;
-    const until = data.start.rounds ? `of ${data.start.rounds}` : data.start.tokens ? `until ${count(data.pace.length)} tokens` : end ? status : data.start.seconds ? `for ${seconds(data.start.seconds)}` : data.start.stops_early ? "until it stops learning" : data.start.model ? "until it is stopped" : "";
+    const { throughput } = data.pace;
+    const left = training ? data.pace.seconds_left : 0;
+    const until = lengthWords(data);
     const transfers = data.sites.length ? "the rest is transfers, waiting and the step" : "when streaming, also during transfers";
     const otherwise = last?.direct ? "the rest is evaluating and saving" : transfers;
     const tiles = [
-      lossTile(data),
+      own.length ? ownLossTile(own) : lossTile(data),
       ["Round", last ? String(last.round) : "–", left ? `${until}; ${seconds(left)} left` : until],
       helpersTile(data),
-      ["Tokens per second", speed ? count(speed) : "–", `${count(tokens)} tokens so far${epochs >= 0.01 ? `, ${fixed(epochs, 2)} epochs` : ""}`],
+      amountTile(data),
       [data.start.among_friends ? "Machines compute" : "Miners compute", computing === null ? "–" : percent(computing), `of the time; ${otherwise}`],
     ];
     if (last && (left || throughput)) {
@@ -82,6 +91,7 @@ class Costs {
   }
 
   update({ data }) {
+    this.element.hidden = !data.rounds.length;
     const direct = data.rounds.at(-1)?.direct;
     const recent = data.rounds.slice(-RECENT).filter((row) => row.direct === direct);
     const words = direct ? DIRECT_PHASES : data.start.among_friends ? FRIENDS_PHASES : PHASES;
@@ -95,7 +105,7 @@ class Costs {
     }));
     const [down, up] = ["bytes_down", "bytes_up"].map((name) => mean(recent.map((row) => row[name])) ?? 0);
     const together = data.sites.length ? "All sites together" : "Checking, evaluating and saving may overlap the next round. All miners together";
-    const traffic = direct ? "" : ` ${together} receive ${volume(down)} and send ${volume(up)} a round.`;
+    const traffic = direct ? " It has one or more steps of the optimizer." : ` ${together} receive ${volume(down)} and send ${volume(up)} a round.`;
     this.note.textContent = recent.length
       ? `A round takes ${seconds(mean(recent.map((row) => row.seconds)))} (mean of ${many(recent.length, "round")}).${traffic}`
       : "";
@@ -123,9 +133,13 @@ class Ratings {
     shown.sort((a, b) => (a.hotkey < b.hotkey ? -1 : 1)); // so that a miner keeps its colour when ranks change
     const state = [run.data.rounds.at(-1)?.round, ...shown.map((row) => run.name(row))].join();
     const percent = shown.every((row) => row.percent);
-    if ((percent && !audited(ranked)) || state === this.drawn) return;
+    if ((percent && !audited(ranked)) || state === this.drawn || !run.connected) return;
     this.drawn = state;
     const found = await run.fetchRatings(shown.map((row) => row.hotkey));
+    if (!found) {
+      this.drawn = "";
+      return;
+    }
     this.title.textContent = ratingTitle(percent);
     this.element.hidden = run.calm(); // a later round may have come meanwhile
     this.chart.update(shown.map((row) => [run.name(row), found[row.hotkey]]), percent);
@@ -156,12 +170,13 @@ class Notices {
 
   update({ data }) {
     this.element.hidden = !data.notices.length;
-    this.list.replaceChildren(...data.notices.slice().reverse().map((notice) => h("li", {}, notice)));
+    this.list.replaceChildren(...data.notices.slice().reverse().map((notice) => h("li", {}, unbroken(notice))));
   }
 }
 
 export class Overview {
   title = "Run";
+  own = []; // see `ownPoints`
 
   constructor() {
     this.invitation = STATIC ? null : new Invitation();
@@ -174,6 +189,19 @@ export class Overview {
     this.invitation?.update(run); // links change without an event of the run
     if (run.version === this.version) return;
     this.version = run.version;
-    for (const part of this.parts) part.update(run);
+    this.draw(run);
+    if (run.data.start.protected_epochs && run.connected && !STATIC) this.fetchOwnLosses(run);
+  }
+
+  draw(run) {
+    for (const part of this.parts) part.update(run, this.own);
+  }
+
+  async fetchOwnLosses(run) {
+    const found = await fetchJson("own-losses");
+    const own = found ? ownPoints(run.data, found) : this.own;
+    if (String(own) === String(this.own)) return;
+    this.own = own;
+    this.draw(run);
   }
 }

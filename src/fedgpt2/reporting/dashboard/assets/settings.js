@@ -1,6 +1,6 @@
 // All settings of the run.
 
-import { h } from "./dom.js";
+import { h, unbroken } from "./dom.js";
 
 export class SettingsPage {
   title = "Settings";
@@ -16,9 +16,9 @@ export class SettingsPage {
     if (settings === this.shown) return; // they change only with a restart
     this.shown = settings;
     this.chosen.hidden = !details.length;
-    this.chosen.lastChild.replaceChildren(...details.map((line) => h("li", {}, line)));
+    this.chosen.lastChild.replaceChildren(...details.map((line) => h("li", {}, unbroken(line))));
     const [groups, single] = [true, false].map((group) =>
-      Object.entries(settings).filter(([, value]) => (typeof value === "object" && !Array.isArray(value)) === group));
+      Object.entries(settings).filter(([, value]) => (value !== null && typeof value === "object" && !Array.isArray(value)) === group));
     this.list.replaceChildren(...[["run", Object.fromEntries(single)], ...groups].map(([name, values], i) =>
       h("section", { "aria-labelledby": `group-${i}` }, h("h2", { id: `group-${i}` }, i ? name : "General"),
         h("dl", { class: "settings" }, Object.entries(values).map(([key, value]) =>

@@ -1,0 +1,16 @@
+"""What screens must know of a protected run, whose records have no tokens and no losses. Blocking."""
+
+from msgspec.structs import replace
+
+from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.reporting.ledger.site_groups import read_groups
+from fedgpt2.reporting.observe.observer import RunStart
+
+
+def with_protection(start: RunStart, ledger: Ledger, done: int) -> RunStart:
+    """Add the length of a protected run after round `done`, and what its sites count. Raises RunDirectoryError."""
+    groups = read_groups(ledger, done)
+    schedule = groups[-1].schedule if groups else None
+    if schedule is None:
+        return start
+    return replace(start, rounds=schedule.steps, protected_epochs=schedule.epochs, site_unit="row")
