@@ -30,6 +30,7 @@ from fedgpt2.model.state import FlatState
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.sites import Count, Schedule, Terms
+from fedgpt2.reporting.observe.observer import OwnLoss
 from fedgpt2.reporting.observe.text import count, loss, many
 from fedgpt2.terminal import escaped
 from fedgpt2.training.privacy.accounting import COUNT_SHARE, cost_of, count_noise
@@ -159,10 +160,11 @@ class ProtectedRun:
         now = self.clipper.mean_loss(model, self.examples.held_out, check)
         first = self.record.first_loss(now)
         if epochs is None:
-            self.say(f"on your held-out rows, the loss was {loss(first)} when you joined, and is {loss(now)} now")
+            line = f"on your held-out rows, the loss was {loss(first)} when you joined, and is {loss(now)} now"
         else:
             when = f"after {many(epochs, 'epoch')}" if epochs else "before training"
-            self.say(f"on your held-out rows, the loss is {loss(now)} {when}; it stays at home")
+            line = f"on your held-out rows, the loss is {loss(now)} {when}; it stays at home"
+        self.say(OwnLoss(line, now, epochs))
 
     def place(self, key: bytes, schedule: Schedule) -> int:
         """Return the step of each epoch, counted from 0, that has the row `key`."""

@@ -199,7 +199,7 @@ class Asker:
         told: set[str] = set()
         pause = _FIRST_PAUSE
         self._number = number
-        watching = asyncio.create_task(self._watch(lambda: tasks.keys() - answers.keys()))
+        watching = asyncio.create_task(self._watch(tasks, lambda: tasks.keys() - answers.keys()))
         try:
             while pending := tasks.keys() - answers.keys():
                 miners = [miner for miner in await self.collector.present(0) if miner.hotkey in pending]
@@ -272,13 +272,19 @@ class Asker:
                 return
             await asyncio.sleep(POLL_SECONDS)
 
-    async def _watch(self, pending: Callable[[], Collection[Hotkey]]) -> None:
-        """Until cancelled, say which of the `pending` sites stay away, once for each absence."""
+    async def _watch(self, asked: Collection[Hotkey], pending: Callable[[], Collection[Hotkey]]) -> None:
+        """Until cancelled, say once which sites stay away while one of the `pending` ones does.
+
+        A site that has answered before it left is named too, because the next round would wait for it.
+        """
         since: dict[Hotkey, float] = {}
         while True:
             await asyncio.sleep(POLL_SECONDS)
             now = time.monotonic()
-            away = [hotkey for hotkey in sorted(pending()) if self.collector.link_to(hotkey) is None]
+            sites = sorted(self._notices.seats.members.union(asked))
+            away = [hotkey for hotkey in sites if self.collector.link_to(hotkey) is None]
+            if set(away).isdisjoint(pending()):
+                away = []
             self.waited += POLL_SECONDS * bool(away or self._failed)
             since = {hotkey: since.get(hotkey, now) for hotkey in away}
             self._note_missing([hotkey for hotkey in away if now - since[hotkey] >= _AWAY_SECONDS])

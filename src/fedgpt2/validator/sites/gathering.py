@@ -165,7 +165,6 @@ class Gathering:
             if seated != told:
                 told = seated
                 line = vacancy_line(self.seats.count - len(seated), self.seats.count)
-                self.observer.miners_connected(seated)
                 self.observer.waiting(Waiting(line, is_held_up=True))
                 for miner in miners:
                     collector.tell(miner, line)
