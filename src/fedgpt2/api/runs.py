@@ -25,6 +25,7 @@ from fedgpt2.protocol.messages import REQUIRED_CODEC, ROUNDED_CODEC
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.protocol.tensors import model_digest
 from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.reporting.ledger.own_losses import OWN_LOSSES_FILE
 from fedgpt2.reporting.ledger.run_info import SAMPLES_FILE
 from fedgpt2.reporting.ledger.stored_end import read_end
 from fedgpt2.system.storage import checkpoints
@@ -206,9 +207,10 @@ def open_weights(
 
 _FILES = (
     *("config.json", "manifest.json", "tokenizer.json", RECIPE_FILE, *FORMER_FILES),
-    *("evaluation.key", "scores.json", "invitations.json", "base.json", SAMPLES_FILE),
+    *("evaluation.key", "scores.json", "invitations.json", "base.json", SAMPLES_FILE, OWN_LOSSES_FILE),
 )
-_FOLDERS = (KEPT, INITIAL, KEPT_ROWS, "records")  # the last has data that came from memory
+OWN_WALLET = "wallets/host"  # in a run of `train` whose user has no hotkey
+_FOLDERS = (KEPT, INITIAL, KEPT_ROWS, OWN_WALLET, "records")  # the last has data that came from memory
 _ATTEMPTS = 5  # a validator may remove the checkpoint before it is secured
 
 
@@ -272,7 +274,7 @@ def _copy_own_site(source: Path, out: Path) -> None:
         target.parent.mkdir(parents=True)
         shutil.copy2(consent, target)
     if (out / "miners").exists():
-        shutil.copytree(source / "wallets", out / "wallets")
+        shutil.copytree(source / "wallets", out / "wallets", dirs_exist_ok=True)
 
 
 @contextlib.contextmanager

@@ -15,7 +15,7 @@ from fedgpt2.api.origin import answers_advice
 from fedgpt2.api.own_machine import Devices, LocalMachine, MinerThread, choose_devices, share_gpu
 from fedgpt2.api.run_export import current_export, export_at_end, has_current_export, last_export, with_exported_init
 from fedgpt2.api.running import observing, run
-from fedgpt2.api.runs import StoredRun, holds_run, open_run
+from fedgpt2.api.runs import OWN_WALLET, StoredRun, holds_run, open_run
 from fedgpt2.api.settings import from_python
 from fedgpt2.api.validator import serve_validator, trained_run
 from fedgpt2.config import (
@@ -38,6 +38,7 @@ from fedgpt2.errors import NothingLearntError, SetupError
 from fedgpt2.event_loop import Stop
 from fedgpt2.miner.site.account import discard_answers
 from fedgpt2.model.hardware import resolve, usable_cores
+from fedgpt2.protocol.identity.wallet import has_hotkey
 from fedgpt2.reporting.observe.factory import lines_for
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.text import many
@@ -136,6 +137,8 @@ def _train_as_one(
     shown.notice(f"training {manner} on {', '.join(devices)}")
     if not validator.data.sites and (flags := one_step_flags(validator)):
         shown.notice(f"because of {' and '.join(flags)}, each round has only one step, which is slower for short steps")
+    elif not validator.data.sites:
+        shown.notice("a round is the optimizer's steps of a few seconds, after which the run records its progress")
     if validator.device == "cpu":  # this process is one of those that share the cores
         validator = replace(validator, run=replace(validator.run, threads=miner.run.threads))
     logs = path_of("--run.dir", validator.run.dir) / "logs"
@@ -276,11 +279,28 @@ def _validator(config: TrainConfig, miners: Sequence[MinerConfig]) -> ValidatorC
         ranking = replace(ranking, proof=CHEAP)
     return replace(
         part_of(config, ValidatorConfig),
+        wallet=_wallet(config),
         axons=replace(axons, wait_seconds=max(axons.wait_seconds, _START_SECONDS)),
         validator=replace(config.validator, invite=invites),
         round=replace(config.round, min_miners=max(config.round.min_miners, len(miners))),
         ranking=ranking,
     )
+
+
+def _wallet(config: TrainConfig) -> Wallet:
+    """Return the validator's wallet. A user who has none and needs none gets a key in the run's directory instead.
+
+    Others know a validator by its hotkey from one run to the next, unless they come by a link.
+    """
+    is_known = config.axons.addresses or config.chain.netuid or config.data.sites or config.followers.port
+    if config.wallet != Wallet() or is_known or config.follow or config.takeover.validators:
+        return config.wallet
+    folder = path_of("--run.dir", config.run.dir)
+    place = folder / OWN_WALLET
+    own = Wallet(place.name, path=str(place.parent))
+    if holds_run(folder):  # its links name the key with which it has begun
+        return own if has_hotkey(own) else config.wallet
+    return config.wallet if has_hotkey(config.wallet) else own
 
 
 async def _supervised(

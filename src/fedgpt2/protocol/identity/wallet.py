@@ -39,6 +39,11 @@ def open_hotkey(
     return keypair
 
 
+def has_hotkey(wallet: config.Wallet) -> bool:
+    """Whether the file of `wallet`'s hotkey exists. Raises UsageError for an impossible name."""
+    return _keyfile(wallet).exists()
+
+
 def wallet_flags(wallet: config.Wallet, names: Sequence[str] = _OURS) -> dict[str, str]:
     """Return the flags that choose `wallet` in an advised command. `names`: those of its name, hotkey and path."""
     path = os.path.expanduser(wallet.path)  # a shell does not expand a quoted ~
