@@ -122,7 +122,13 @@ GEMMA_FLAGS = {
 
 TABLE_RUNS = {
     "25f04f5": {"floats": "floats.jsonl", "dates": "dates.parquet", "plain": "plain.csv"},
-    "56715e7": {"book": "book.xlsx", "classes": "classes.parquet", "log": "log.csv", "thought": "thought.jsonl"},
+    "56715e7": {
+        "book": "book.xlsx",
+        "errors": "errors.xlsx",
+        "classes": "classes.parquet",
+        "log": "log.csv",
+        "thought": "thought.jsonl",
+    },
 }
 """The runs of `make_tables` by their release, each with its file."""
 

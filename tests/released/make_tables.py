@@ -55,10 +55,21 @@ def write_book():
     book.save("book.xlsx")
 
 
+def write_refused_book():
+    """Today's reader refuses its errors. The release took its title for the header, and learnt plain text."""
+    book = openpyxl.Workbook()
+    for row in (["Tickets", "January 2027"], [], ["question", "answer"]):
+        book.active.append(row)
+    for number in range(ROWS):
+        book.active.append([question(number), "#N/A" if number % 20 == 7 else number % 3])
+    book.save("errors.xlsx")
+
+
 def write_inputs():
     numbers = range(ROWS)
     questions = [question(number) for number in numbers]
     write_book()
+    write_refused_book()
     write_lines("floats.jsonl", ({"question": question(n), "answer": float(n % 3)} for n in numbers))
     Path("plain.csv").write_text("question,answer\n" + "".join(f"{question(n)},desk {n % 3}\n" for n in numbers))
 
