@@ -3,6 +3,7 @@
 import pytest
 
 import fedgpt2
+from fedgpt2.reporting.dashboard.stored import read_stored
 from tests.released.archives import EIGHTH_ROUNDS, unpack
 
 pytestmark = pytest.mark.slow
@@ -18,7 +19,10 @@ def _in_a_folder(tmp_path, monkeypatch):
 @pytest.mark.parametrize("name", ["complete", "overfitted", "stalled", "interrupted"])
 def test_python_tells_whether_it_is_finished(tmp_path, name):
     unpack(name, tmp_path)
-    assert fedgpt2.open_run(name).finished is (name != "interrupted")
+    run = fedgpt2.open_run(name)
+    assert run.finished is (name != "interrupted")
+    end = read_stored(run.path, run.folder).presence.end  # as the page shows it
+    assert (end.is_finished, end.rounds) == (run.finished, EIGHTH_ROUNDS[name])
 
 
 def test_an_early_stop_holds_until_the_patience_is_raised(tmp_path):

@@ -85,7 +85,7 @@ def test_a_run_learns_of_no_loss_and_every_site_gets_the_model_with_its_card(run
     assert not any(record.train_loss or record.val_loss or record.tokens for record in records)
 
     start = read_stored(sites.host.folder).presence.start
-    assert (start.rounds, start.protected_epochs, start.site_unit) == (8, 2, "row")
+    assert (start.rounds, start.protected_epochs, start.site_units) == (8, 2, "rows")
 
     assert said(sites.ada, "privacy", "ε = 400")
     assert said(sites.ada, "members", "host", "Ada")

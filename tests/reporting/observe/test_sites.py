@@ -56,12 +56,12 @@ def test_the_console_says_that_protected_sites_keep_their_losses():
     assert "only trains" not in shown(live)
 
 
-@pytest.mark.parametrize("unit", ["row", "person"])
+@pytest.mark.parametrize("unit", ["rows", "persons"])
 def test_a_protected_run_shows_its_epochs_and_about_how_large_its_sites_are(unit):
-    live = begun(Live(terminal()), replace(START, rounds=4, protected_epochs=2, site_unit=unit))
+    live = begun(Live(terminal()), replace(START, rounds=4, protected_epochs=2, site_units=unit))
     assert re.search("about 1,500 .* at home", row_of("host", live))
     live.round_done(replace(site_round(1), train_loss=None, tokens=0))
-    assert f"{unit}s" in shown(live)
+    assert unit in shown(live)
     assert "0.50 epochs" in shown(live)
     assert not re.search("sequences|train |tokens", shown(live))
 

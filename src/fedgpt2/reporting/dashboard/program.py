@@ -290,7 +290,7 @@ def _public_start(start: RunStart) -> RunStart:
         text_tokens=start.text_tokens,
         epoch_offset=start.epoch_offset,
         is_resumable=False,  # not by those who read a published page
-        site_unit=start.site_unit,
+        site_units=start.site_units,
         protected_epochs=start.protected_epochs,
     )
 

@@ -381,7 +381,7 @@ def _site_cells(site: SiteRow, board: Board, awaited: Collection[str]) -> dict[s
     return {
         "site": Text(board.names.name(site.hotkey)),
         "now": Text("awaited" if site.hotkey in awaited else "away" if is_away else "", style=_COLOURS["awaited"]),
-        f"{board.start.site_unit}s": Text(f"{'about ' * is_protected}{site.sequences:,}"),
+        board.start.site_units: Text(f"{'about ' * is_protected}{site.sequences:,}"),
         "share": Text(f"{site.share:.1%}"),
         **first,
         "val": Text(unknown, style="dim") if unknown else Text(loss(site.loss), style="green"),

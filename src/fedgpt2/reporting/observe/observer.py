@@ -97,7 +97,7 @@ class RunStart(Struct, frozen=True, kw_only=True):
     seconds: float = 0.0  # after which the caller ends the run; 0: never
     began: float = 0.0  # Unix time from which these seconds count
     is_resumable: bool = True  # whether the same command goes on with the run; the demo's does not
-    site_unit: str = "sequence"  # what the sizes of `sites` count; in a protected run they have noise
+    site_units: str = "sequences"  # what the sizes of `sites` count; in a protected run they have noise
     protected_epochs: int = 0  # of all rounds of a protected run, which counts no tokens; 0 in any other run
 
 

@@ -69,7 +69,7 @@ export function baselines({ start, initial_loss: initial, rounds }) {
 export function helpersTile({ start, rounds, sites = [] }) {
   if (sites.length) {
     const size = sites.reduce((sum, site) => sum + site.sequences, 0);
-    return ["Sites", String(sites.length), `with ${declared(start, size)} ${start.site_unit}s in all`];
+    return ["Sites", String(sites.length), `with ${declared(start, size)} ${start.site_units} in all`];
   }
   const last = rounds.at(-1);
   const title = start.among_friends ? "Machines" : "Miners";

@@ -19,11 +19,11 @@ export class Sites {
   }
 
   update(run) {
-    const { site_unit: unit, protected_epochs: isProtected } = run.data.start;
+    const { site_units: units, protected_epochs: isProtected } = run.data.start;
     this.element.hidden = !run.data.sites.length;
-    this.heads[1].textContent = `${unit[0].toUpperCase()}${unit.slice(1)}s`;
+    this.heads[1].textContent = units[0].toUpperCase() + units.slice(1);
     this.note.textContent = isProtected
-      ? `Each site adds noise to the number of its ${unit}s, and keeps its loss to itself.`
+      ? `Each site adds noise to the number of its ${units}, and keeps its loss to itself.`
       : "Each site declares its size, and measures the loss on rows of its own that it holds out. Nobody checks either.";
     this.body.replaceChildren(...run.data.sites.map((site) => line(run, site)));
   }
