@@ -47,7 +47,8 @@ test-long: $(LONG_STAMP)
 
 # the scenarios that `make test` runs on emulated GPUs, on the real one of this machine
 test-gpu: $(TEST_STAMP)
-	REAL_GPU=$(GPU) $(BIN)/python -m pytest tests/gpu/test_scenarios.py tests/gpu/test_faults.py $(ARGS)
+	REAL_GPU=$(GPU) $(BIN)/python -m pytest tests/gpu/test_scenarios.py tests/gpu/test_faults.py \
+		tests/gpu/test_protected_rows.py::test_one_more_person_moves_the_sum_by_at_most_the_bound $(ARGS)
 
 bench: $(TEST_STAMP)
 	$(BIN)/fedgpt2 bench transport $(ARGS)

@@ -55,7 +55,7 @@ class Benchmark:
     def count(self, run: Run, export: Path, rows: Mapping[str, Sequence[Row]]) -> dict[str, int]:
         """Return the numbers of questions and of right answers, in all and in the categories of the first site."""
         right = right_rows(self.base, export, rows["test"])
-        own = {answer for _, answer in rows[f"{run.split}-0"]}
+        own = {row[1] for row in rows[f"{run.split}-0"]}
         return {
             "asked": len(rows["test"]),
             "right": len(right),

@@ -27,6 +27,8 @@ def train_flags(run: Run, base: str) -> list[str]:
 
 
 def _privacy_flags(run: Run) -> list[str]:
+    if run.split == "persons":
+        return ["--data.person", "person"]
     return [] if run.epsilon == Privacy().epsilon else ["--privacy.epsilon", run.epsilon]
 
 

@@ -14,6 +14,7 @@ _CONTESTANTS = (  # name, set, split, way, ε
     ("Flower with Opacus, ε = 8", "first", "unlike", "flower", "8"),
     ("sites, ε = 3", "first", "unlike", "sites", "3"),
     ("unequal sites, ε = 8", "first", "unequal", "sites", "8"),
+    ("sites with 1,000 persons each, ε = 8 for a person", "first", "persons", "sites", "8"),
     ("sites without protection", "first", "unlike", "sites", "off"),
     ("**sites**, ε = 8, on 24 other categories", "second", "unlike", "sites", "8"),
 )
@@ -33,7 +34,7 @@ def figures(record: Mapping[str, Any]) -> dict[str, str]:
     """Return the fields of the section Protected sites. Any run may be missing."""
     results = {row["name"]: row for row in record["rows"]}
     seeds = {name: seeds_of(results, *run, epsilon=epsilon) for name, *run, epsilon in _CONTESTANTS}
-    ours, theirs, _, _, unprotected, _ = seeds.values()
+    ours, theirs, *_, unprotected, _ = seeds.values()
     return {
         "table": table(seeds),
         "commits": ", ".join(dict.fromkeys(row["commit"] for each in seeds.values() for row in each)) or MISSING,

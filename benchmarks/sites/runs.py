@@ -44,7 +44,7 @@ class Run:
 
     way: str  # pooled, alone, sites, flower, or a recipe of FedAvg, which is then tried in one process
     size: str  # all, small, or one of `splits.THIRDS`
-    split: str  # unlike, like, long or unequal
+    split: str  # unlike, like, long, unequal or persons
     seed: int = 1
     has_length: bool = True  # or it trains until its early stop
     epsilon: str = "off"  # of sites; a protected run has the default length
@@ -82,5 +82,6 @@ RUNS = [
     Run("flower", "first", "unlike", epsilon="8"),
     Run("sites", "first", "unlike", epsilon="3"),
     Run("sites", "first", "unequal", epsilon="8"),
+    Run("sites", "first", "persons", epsilon="8"),
     Run("sites", "first", "unlike"),
 ]

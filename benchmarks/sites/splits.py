@@ -3,7 +3,7 @@
 import csv
 import random
 from collections.abc import Iterable, Sequence
-from itertools import chain
+from itertools import chain, cycle
 from pathlib import Path
 
 SITES = 3
@@ -17,8 +17,10 @@ _ROWS = {
 _UNEQUAL = (0, 14, 21, 24)  # the first category of each site, and the end
 _LONG_ROWS = 2  # of a category
 _JOINED = 20  # messages in a long row, which then has about ten times the tokens of another
+_PERSONS = 1000  # of a site
+_FURTHER_ROWS = (0,) * 8 + (1,) * 4 + (2, 2, 3, 4)  # of a person; half have only one row
 
-Row = tuple[str, str]
+Row = tuple[str, ...]  # a question, its answer, and perhaps its person
 
 
 def categories(file: Path, size: str) -> list[list[Row]]:
@@ -40,7 +42,7 @@ def tables(folder: Path, size: str) -> dict[str, list[Row]]:
 
     The sites of the split `like` have all categories, and those of `unlike` a third each. The split `long` is `unlike`
     with long rows at the second site, and `pooled-long` has those too. Those of `unequal` have 14, 7 and 3 of 24
-    categories.
+    categories. The split `persons` is `unlike` with `_of_persons`.
     """
     for_training, for_test = _ROWS[size]
     whole = categories(folder / "train.csv", size)
@@ -55,7 +57,18 @@ def tables(folder: Path, size: str) -> dict[str, list[Row]]:
         found[f"unlike-{site}"] = own
         found[f"unequal-{site}"] = _flat(training[_UNEQUAL[site] : _UNEQUAL[site + 1]])
         found[f"long-{site}"] = own + long if site == 1 else own
+        found[f"persons-{site}"] = _of_persons(own, site)
     return found
+
+
+def _of_persons(own: Sequence[Row], site: int) -> list[Row]:
+    """Return the rows of made-up persons, with their ids. Each has a message of its own, and up to four drawn ones."""
+    chance = random.Random(site)  # noqa: S311
+    rows: list[Row] = []
+    for person, first in zip(range(_PERSONS), cycle(own), strict=False):
+        further = chance.choices(own, k=chance.choice(_FURTHER_ROWS))
+        rows += [(*row, f"P{site}-{person}") for row in (first, *further)]
+    return rows
 
 
 def _long_rows(spare: Sequence[Row]) -> list[Row]:
@@ -70,9 +83,9 @@ def _flat(groups: Iterable[Sequence[Row]]) -> list[Row]:
 
 
 def write_rows(file: Path, rows: Sequence[Row]) -> None:
-    """Write a CSV file with the columns `question` and `answer`."""
+    """Write a CSV file with the columns `question` and `answer`, and `person` if the rows have one."""
     with file.open("w", encoding="utf-8", newline="") as opened:
-        csv.writer(opened).writerows([("question", "answer"), *rows])
+        csv.writer(opened).writerows([("question", "answer", "person")[: len(rows[0])], *rows])
 
 
 def read_rows(file: Path) -> list[Row]:

@@ -9,7 +9,7 @@ import pytest
 import fedgpt2
 from fedgpt2.cli.main import main
 from fedgpt2.config import DataSource
-from fedgpt2.data.rows import read_rows
+from fedgpt2.data.rows import read_units
 from fedgpt2.errors import UsageError
 from fedgpt2.miner.site.account import Account, account_file
 from fedgpt2.training.privacy.accounting import cost_of
@@ -102,7 +102,7 @@ def test_verify_says_how_a_sites_file_is_read_and_what_budget_it_lacks(tmp_path,
     assert "spent" not in fresh
     assert not account_file().exists()
 
-    with closing(Account(account_file(), cost_of(8.0))) as account:
-        account.charge({row.key: 1.0 for row in read_rows(DataSource(source=str(file)))}, cost_of(8.0))
+    with closing(Account(account_file(), cost_of(8.0), ())) as account:
+        account.charge("a run", [(unit, cost_of(8.0)) for unit in read_units(DataSource(source=str(file))).all])
     assert "--privacy.epsilon 12.3" in verified()
     assert "next to nothing" not in verified("--privacy.epsilon", "12.3")

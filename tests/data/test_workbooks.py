@@ -15,7 +15,7 @@ import pytest
 
 from fedgpt2.data.formats.sheets.number_formats import NumberFormat
 from fedgpt2.data.page_source import Pool
-from fedgpt2.data.rows import read_rows
+from fedgpt2.data.rows import read_units
 from fedgpt2.data.sources import notices, open_source
 from fedgpt2.errors import UnreadableTextError, UsageError
 
@@ -260,9 +260,10 @@ def test_a_title_holds_no_sheet_out_and_the_name_of_a_file_holds_out_all(tmp_pat
 
 def test_a_protected_site_holds_the_sheet_test_out(tmp_path):
     file = saved(book_of(train=[HEADER, *pairs(0, 60)], test=[HEADER, *pairs(60, 80)]), tmp_path)
-    rows = read_rows(source(file))
-    assert len(rows) == 80
-    assert {row.content.messages[0].content for row in rows if row.is_held_out} == {q for q, _ in pairs(60, 80)}
+    units = read_units(source(file)).all
+    assert len(units) == 80
+    held_out = {unit.rows[0].content.messages[0].content for unit in units if unit.is_held_out}
+    assert held_out == {question for question, _ in pairs(60, 80)}
 
 
 def test_a_flag_names_sheets_also_hidden_ones(tmp_path):

@@ -13,6 +13,7 @@ from fedgpt2.model.network import build_network
 from fedgpt2.training.privacy import clipping
 from fedgpt2.training.privacy.clipping import Clipper, row_gradients
 from tests.gpu import second_device
+from tests.gpu.federation import REAL
 from tests.gpu.isolated import isolated
 from tests.model.families.models import save_model
 from tests.privacy.site import adapted, flat, random_rows, save_bases
@@ -28,12 +29,13 @@ def models(folder, family, device="cuda:1", **sizes):
     transformers.logging.disable_progress_bar()
     base = save_bases(Path(folder))["gpt2"] if family == "gpt2" else save_model(Path(folder), family, **sizes)
     here = adapted(base, 0.3)
-    second_device.install(kind=device.partition(":")[0])
+    if device != REAL:
+        second_device.install(kind=device.partition(":")[0])
     return here, build_network(here.shape, here.weights.to(device))
 
 
 def summed(clipper, model, rows):
-    result = clipper.sum(model, rows, [1.0] * len(rows), lambda: None)
+    result = clipper.sum(model, [[row] for row in rows], [1.0] * len(rows), lambda: None)
     assert not result.failed
     return flat(result.tensors.values())
 
@@ -102,8 +104,29 @@ def test_a_row_has_the_same_bits_in_every_place_although_fused_attention_adds_in
     assert torch.equal(gradients(rows, recomputing=True), wanted)
 
 
+@pytest.mark.parametrize(("family", "precision"), [("gpt2", "bf16"), ("mistral", "bf16"), ("gemma3", "fp32")])
 @isolated
-def test_a_pass_waits_only_for_its_inputs_and_the_sum_is_fetched_once():
+def test_one_more_person_moves_the_sum_by_at_most_the_bound(family, precision):
+    """`make test-gpu` runs this on a real card. The rows are longer than the sliding windows of these models."""
+    with tempfile.TemporaryDirectory() as folder:
+        here, model = models(folder, family, REAL or "cuda:1")
+    persons = [random_rows(1 + seed % 3, seed, lengths=(18, 30)) for seed in range(9)]
+    clipper = Clipper(precision)
+
+    def total(some, on=model):
+        result = (clipper if on is model else Clipper("fp32")).sum(on, some, [1.0] * len(some), lambda: None)
+        assert not result.failed
+        return flat(result.tensors.values())
+
+    whole = total(persons)
+    for number in (0, 4):
+        change = whole - total(persons[:number] + persons[number + 1 :])
+        assert 0.99 < change.norm() <= 1
+    assert torch.cosine_similarity(whole, total(persons, here), 0) > 0.95
+
+
+@isolated
+def test_the_host_waits_once_in_a_step():
     with tempfile.TemporaryDirectory() as folder:
         _, model = models(folder, "gpt2")
     clipping._GPU_TOKENS = 4 * 16
@@ -114,7 +137,7 @@ def test_a_pass_waits_only_for_its_inputs_and_the_sum_is_fetched_once():
         with second_device.label(f"{passes} passes"):
             summed(clipper, model, rows[: 4 * passes])
         counts = second_device.counts[f"{passes} passes"]
-        assert (counts["syncs"], counts["d2h"]) == (2 * passes + 1, 1)  # the tokens and the rows' weights
+        assert (counts["syncs"], counts["d2h"]) == (1, 1)
 
 
 @pytest.mark.parametrize("device", ["cuda:1", "mps"])
@@ -132,7 +155,8 @@ def test_rows_are_clipped_and_weighed_as_on_a_cpu_and_one_that_overflows_counts_
         return gradients
 
     clipping.row_gradients = spoilt
-    wanted, found = (Clipper("fp32").sum(model, rows, [1.0, 1.0, 0.25, 1.0, 0.5], lambda: None) for model in both)
+    units = [[row] for row in rows]
+    wanted, found = (Clipper("fp32").sum(model, units, [1.0, 1.0, 0.25, 1.0, 0.5], lambda: None) for model in both)
     assert found.failed == wanted.failed == 2
     wanted, found = (flat(each.tensors.values()) for each in (wanted, found))
     assert (found - wanted).norm() < 0.03 * wanted.norm()  # a GPU holds the base in 16 bits

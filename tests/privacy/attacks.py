@@ -20,7 +20,7 @@ import torch.nn.functional as F
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.packed import padded
-from fedgpt2.data.rows import tokenised
+from fedgpt2.data.terms import usable_examples
 from fedgpt2.model.chat.template import Chat, Message, plain_template
 from fedgpt2.model.lora.adapters import factor_names
 from fedgpt2.model.loss import to_tokens
@@ -49,7 +49,8 @@ def word_lists(count):
 
 def examples(words):
     chats = [Chat([Message("user", QUESTION.format(word)), Message("assistant", ANSWER)]) for word in words]
-    return tokenised(chats, manifest_for(ValidatorConfig(), TOKENIZER, plain_template(), CONTEXT), TOKENIZER)
+    run = manifest_for(ValidatorConfig(), TOKENIZER, plain_template(), CONTEXT)
+    return usable_examples(chats, run, TOKENIZER, seq_len=CONTEXT, vocab_size=TOKENIZER.size)
 
 
 def received(model, words, epsilon, schedule):

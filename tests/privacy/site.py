@@ -12,12 +12,15 @@ from fedgpt2.config import Gradient, Lora, MinerConfig, MinerSource, Model, Priv
 from fedgpt2.data.manifest import PROTECTED_SITES, SITES
 from fedgpt2.data.packed import Example
 from fedgpt2.data.reading import Reading
+from fedgpt2.data.rows import Row, Unit, Units
+from fedgpt2.data.terms import Prepared
 from fedgpt2.errors import PeerError
 from fedgpt2.miner.site.consent import Consent
 from fedgpt2.miner.site.core import Site, SiteCore
 from fedgpt2.miner.site.corpus import SiteFiles
+from fedgpt2.miner.site.review import Review
 from fedgpt2.miner.work import HonestEncoder, Trainer
-from fedgpt2.model.chat.template import plain_template
+from fedgpt2.model.chat.template import Chat, Message, plain_template
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.model.pretrained.folder import sized, with_base
 from fedgpt2.model.pretrained.writing import write_model
@@ -63,6 +66,23 @@ def random_rows(count, seed=0, lengths=(6, 30)):
     return [Example(draw.integers(200, size=size, dtype=np.uint16), np.arange(size) >= size * 2 // 3) for size in sizes]
 
 
+def made_up(units, *, are_persons=False):
+    """Return a `Review` of units that have these examples, by their keys. A unit may be a list; None has failed."""
+    examples = {key: each if isinstance(each, list) else [each] for key, each in units.items()}
+    rows = {
+        key: [Row(Chat([Message("user", f"{key} {number}")])) for number in range(len(each))]
+        for key, each in examples.items()
+    }
+    prepared = {
+        key: [
+            Prepared(row.content, example, left_out="" if example else "fail")
+            for row, example in zip(rows[key], each, strict=True)
+        ]
+        for key, each in examples.items()
+    }
+    return Review(Units([Unit(key, each) for key, each in rows.items()], are_persons), prepared)
+
+
 def flat(tensors):
     return torch.cat([each.flatten() for each in tensors])
 
@@ -74,14 +94,18 @@ class Served:
         folder.mkdir(exist_ok=True)
         self.lines = []
         self._shape = shape
-        self._tokenizer = tokenizer
-        self._manifest = manifest_for(ValidatorConfig(), tokenizer, template or plain_template(), seq_len)
+        self.read_with(tokenizer, template, seq_len)
         data = MinerSource(own=str(file), cache=str(folder / "cache"), **reading)
         config = MinerConfig(data=data, privacy=Privacy(epsilon), gradient=Gradient(precision="fp32"))
         consent = Consent(folder, needs_protection=config.privacy.is_on)
         self._site = Site(consent, SiteFiles(config, consent, folder, self.lines.append), folder, Reading())
         trainer = Trainer(CPU, build(config.gradient, CPU))
         self._core = SiteCore(trainer, OwnWeights(), FlatState(shape.schema()), self._site)
+
+    def read_with(self, tokenizer, template=None, seq_len=CONTEXT):
+        """Name these in the orders from now on."""
+        self._tokenizer = tokenizer
+        self._manifest = manifest_for(ValidatorConfig(), tokenizer, template or plain_template(), seq_len)
 
     def __enter__(self):
         return self

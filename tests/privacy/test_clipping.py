@@ -3,11 +3,13 @@
 import numpy as np
 import pytest
 import torch
+import torch.nn.functional as F
 from peft import PeftModel
 from transformers import AutoModelForCausalLM
 
 from fedgpt2.data.packed import Example, padded
 from fedgpt2.model.pretrained.adapter_weights import adapter_files
+from fedgpt2.training.privacy import clipping
 from fedgpt2.training.privacy.clipping import SMALLEST_NORM, Clipper, row_gradients, second_factors
 from tests.privacy.site import adapted, flat, random_rows
 
@@ -16,7 +18,7 @@ PRECISIONS = ["fp32", "bf16"]
 
 
 def summed(model, rows, precision="fp32", weights=None):
-    result = Clipper(precision).sum(model, rows, weights or [1.0] * len(rows), lambda: None)
+    result = Clipper(precision).sum(model, [[row] for row in rows], weights or [1.0] * len(rows), lambda: None)
     return flat(result.tensors.values()), result.failed
 
 
@@ -143,7 +145,7 @@ def test_a_row_on_which_the_model_fails_takes_no_other_with_it_and_raises_nothin
 
     with model.get_submodule("wte").register_forward_pre_hook(trip):
         with_row, failed = summed(model, [planted, *rows])
-        assert np.isnan(Clipper("fp32").mean_loss(model, [planted], lambda: None))
+        assert np.isnan(Clipper("fp32").mean_loss(model, [planted], [], lambda: None))
     assert failed == 1
     assert (with_row - summed(model, rows)[0]).norm() < 1e-5
 
@@ -153,3 +155,30 @@ def test_a_model_that_mixes_the_rows_of_a_pass_gets_them_one_by_one(bases):
     planted, *rows = random_rows(8, lengths=(10, 16))
     with model.get_submodule("wte").register_forward_hook(lambda _, _read, rows: rows + 9 * rows.mean(0)):
         assert (summed(model, [planted, *rows])[0] - summed(model, rows)[0]).norm() <= 1
+
+
+def of_persons(model, persons, precision="fp32"):
+    return flat(Clipper(precision).sum(model, persons, [1.0] * len(persons), lambda: None).tensors.values())
+
+
+@pytest.mark.usefixtures("in_fp32")
+@pytest.mark.parametrize("held", [1, 1 << 27])
+def test_the_rows_of_a_person_are_added_up_and_then_clipped(bases, tmp_path, monkeypatch, held):
+    monkeypatch.setattr(clipping, "_MAX_HELD", held)
+    model = adapted(bases["gpt2"], 0.05)
+    rows = random_rows(10)
+    exact = by_autograd(bases["gpt2"], model, rows, tmp_path)
+    persons = [slice(0, 1), slice(1, 6), slice(6, 8), slice(8, 10)]
+    wanted = sum(F.normalize(sum(exact[each]), dim=0) for each in persons)
+    assert (of_persons(model, [rows[each] for each in persons]) - wanted).norm() < 2e-3
+
+
+@pytest.mark.parametrize("precision", PRECISIONS)
+@pytest.mark.parametrize("size", [1, 1e6])
+def test_a_person_with_many_rows_changes_no_other(bases, size, precision):
+    model = adapted(bases["llama"], size)
+    persons = [random_rows(1 + seed % 4, seed, lengths=(10, 22)) for seed in range(12)]
+    planted = random_rows(50, seed=99, lengths=(10, 30))
+    change = of_persons(model, [*persons[:5], planted, *persons[5:]], precision) - of_persons(model, persons, precision)
+    assert change.norm() <= 1
+    assert (change - of_persons(model, [planted], precision)).norm() < 1e-4

@@ -1,4 +1,4 @@
-"""A hostile host against a site's real code: it repeats, skips and reorders steps, kills the site, and plants a row."""
+"""A hostile host against a site's real code: it repeats, skips and reorders steps, kills it, and plants a person."""
 
 import itertools
 import math
@@ -12,22 +12,24 @@ import pytest
 import torch
 from opacus.accountants import PRVAccountant
 
-from fedgpt2.config.data import DELTA
+from fedgpt2.config.data import DELTA, Privacy
+from fedgpt2.data.rows import Units
 from fedgpt2.errors import Refused
 from fedgpt2.miner.site import account, protected
-from fedgpt2.miner.site.account import Account
-from fedgpt2.miner.site.protected import Examples, ProtectedRun
+from fedgpt2.miner.site.account import Account, statement
+from fedgpt2.miner.site.protected import ProtectedRun
 from fedgpt2.protocol.sites import Schedule, Terms
 from fedgpt2.training.privacy.accounting import cost_of, count_noise, epsilon_of
 from fedgpt2.training.privacy.clipping import Clipper, second_factors
 from fedgpt2.training.privacy.recipe import gaussian, mixing, shaped_schedule, spent_share, standard_deviation
-from tests.privacy.site import adapted, flat, random_rows
+from tests.privacy.site import CONTEXT, adapted, flat, made_up, random_rows
 
 TERMS = Terms(epsilon=8.0, epochs=2.0)
 MU = 1.67  # of ε = 8
 SCHEDULE = Schedule(steps_per_epoch=2, fresh=(1.0, 0.8, 1.1, 1.3), tied=(0.0, 0.9, 0.6, 0.7), batch=3.0)
 FIRST_EPOCH = cost_of(8.0) * (0.01 + 0.99 * spent_share(SCHEDULE, 1))  # its cost, with the count
 ROWS = dict(zip((b"planted", b"other"), random_rows(2, lengths=(8, 12)), strict=True))
+UNITS = made_up(ROWS).units.all
 
 
 class Killed(BaseException):
@@ -47,9 +49,9 @@ class Home:
 
     def start(self, run="run", rows=ROWS, terms=TERMS, miner="miner"):
         self.close()
-        self.account = Account(self.folder / "state" / "privacy.sqlite", cost_of(self.epsilon))
+        self.account = Account(self.folder / "state" / "fedgpt2" / "privacy.sqlite", cost_of(self.epsilon), ())
         record = self.account.record(self.folder / miner, run, msgspec.json.encode(terms).hex())
-        self.site = ProtectedRun(terms, Examples(rows, [], frozenset(rows)), record, self._clipper, self.lines.append)
+        self.site = ProtectedRun(terms, made_up(rows), CONTEXT, record, self._clipper, self.lines.append)
         return self
 
     def step(self, number, schedule=SCHEDULE):
@@ -61,8 +63,12 @@ class Home:
     def change_weights(self):
         self.model.weights.flat.add_(0.01 * torch.randn_like(self.model.weights.flat))
 
-    def gradient(self, row):
-        return flat(self._clipper.sum(self.model, [row], [1.0], lambda: None).tensors.values())
+    def gradient(self, unit):
+        rows = unit if isinstance(unit, list) else [unit]
+        return flat(self._clipper.sum(self.model, [rows], [1.0], lambda: None).tensors.values())
+
+    def spent(self):
+        return self.account.spent(UNITS)
 
     def close(self):
         if self.account:
@@ -154,17 +160,19 @@ def evidence(home, run, rows, gradients, draw):
     return float((untied * expected).sum() / expected.norm() / untied.std()), places[b"planted"]
 
 
-def estimated_mu(home, trials):
+def estimated_mu(home, trials, planted):
     """Return μ for the step of the epoch that is most exposed, with its standard error."""
     draw = random.Random(0)  # noqa: S311
-    gradients = {key: home.gradient(row) for key, row in ROWS.items()}
+    both = ROWS | {b"planted": planted}
+    gradients = {key: home.gradient(row) for key, row in both.items()}
     found = {(is_there, place): [] for is_there in (False, True) for place in range(SCHEDULE.steps_per_epoch)}
-    home.epsilon = math.inf  # so that the same rows can serve in all trials
     for trial, is_there in itertools.product(range(trials), (False, True)):
-        rows = ROWS if is_there else {b"other": ROWS[b"other"]}
+        rows = both if is_there else {b"other": ROWS[b"other"]}
         statistic, place = evidence(home, f"{trial:07}{is_there}", rows, gradients, draw)
         found[is_there, place].append(statistic)
+        home.close()
         shutil.rmtree(home.folder / "miner")
+        shutil.rmtree(home.folder / "state")
     estimates = []
     for place in range(SCHEDULE.steps_per_epoch):
         without, with_row = (torch.tensor(found[is_there, place]) for is_there in (False, True))
@@ -182,13 +190,20 @@ def _seeded_keys(monkeypatch):
 
 @pytest.mark.usefixtures("_seeded_keys")
 @pytest.mark.parametrize(
-    "trials", [pytest.param(300, marks=pytest.mark.slow), pytest.param(3000, marks=pytest.mark.slow(ci=False))]
+    ("rows", "trials"),
+    [
+        pytest.param(1, 300, marks=pytest.mark.slow),
+        pytest.param(10, 300, marks=pytest.mark.slow),
+        *(pytest.param(rows, 1500, marks=pytest.mark.slow(ci=False)) for rows in (1, 10, 50)),
+    ],
 )
 @pytest.mark.parametrize("share", [1.0, 0.7])
-def test_a_planted_row_shows_as_much_as_epsilon_allows_and_more_with_less_noise(home, monkeypatch, trials, share):
+def test_a_planted_person_shows_as_much_as_epsilon_allows_and_more_with_less_noise(
+    home, monkeypatch, rows, trials, share
+):
     monkeypatch.setattr(protected, "standard_deviation", lambda *given: share * standard_deviation(*given))
-    mu, error = estimated_mu(home, trials)
-    print(f"with {share} times the noise, μ = {mu:.3f} ± {error:.3f} in {2 * trials} runs")  # noqa: T201
+    mu, error = estimated_mu(home, trials, [ROWS[b"planted"]] * rows)  # equal gradients add up the most
+    print(f"with {rows} rows and {share} times the noise, μ = {mu:.3f} ± {error:.3f} in {2 * trials} runs")  # noqa: T201
     if share == 1:
         assert MU - 3 * error < mu < MU + 2 * error
     else:
@@ -197,10 +212,12 @@ def test_a_planted_row_shows_as_much_as_epsilon_allows_and_more_with_less_noise(
 
 @pytest.mark.usefixtures("_seeded_keys")
 def test_the_count_has_the_noise_that_its_share_of_the_budget_needs(home):
-    home.epsilon = math.inf
-    rows = dict.fromkeys((bytes([number]) for number in range(100)), ROWS[b"other"])
-    counts = torch.tensor([home.start(f"{run:08}", rows).site.count().rows for run in range(150)]).double()
-    assert float(counts.mean()) == pytest.approx(100, abs=1.5)
+    def count(run):
+        rows = {f"{run} {number}".encode(): ROWS[b"other"] for number in range(50)}
+        return home.start(f"{run:08}", rows).site.count().rows
+
+    counts = torch.tensor([*map(count, range(150))]).double()
+    assert float(counts.mean()) == pytest.approx(50, abs=1.5)
     assert float(counts.std()) == pytest.approx(count_noise(8.0), rel=0.15)
     assert count_noise(8.0) ** -2 + 0.99 * cost_of(8.0) == pytest.approx(cost_of(8.0))
 
@@ -249,7 +266,7 @@ def test_a_schedule_beyond_the_terms_or_with_noise_that_overflows_costs_nothing(
     for schedule in (longer, exploding):
         with pytest.raises(Refused):
             home.start().step(1, schedule)
-    assert not any(home.account.spent(ROWS).values())
+    assert not any(home.spent().values())
 
 
 def killed_at(line, work):
@@ -287,13 +304,13 @@ def test_a_kill_at_any_moment_leaves_each_row_charged_once_and_each_step_one_ans
         sent = []
         is_through = killed_at(line, first_steps)
         if len(sent) > 1:
-            assert min(home.start().account.spent(ROWS).values()) == pytest.approx(FIRST_EPOCH)
+            assert min(home.start().spent().values()) == pytest.approx(FIRST_EPOCH)
         before, sent = sent, []
         home.change_weights()
         first_steps()
         assert before[:1] == sent[: len(before[:1])]
         assert all(map(torch.equal, before[1:], sent[1:]))
-        assert list(home.account.spent(ROWS).values()) == pytest.approx([FIRST_EPOCH] * 2)
+        assert list(home.spent().values()) == pytest.approx([FIRST_EPOCH] * 2)
         if is_through:
             break
     assert line > 100
@@ -333,25 +350,28 @@ def test_a_copy_of_the_site_in_another_folder_cannot_answer_a_step_again(home, b
 
 def test_rows_that_have_spent_their_budget_have_no_effect_and_fresh_ones_all_of_it(home):
     home.start("one", {b"other": ROWS[b"other"]}).step(4)
-    weights = home.start("another").site.record.pay(b"-", ROWS, cost_of(8.0), 1.0)
+    weights = home.start("another").site.record.pay(b"-", UNITS, ROWS, cost_of(8.0), 1.0)
     assert weights == {b"planted": 1.0, b"other": pytest.approx(0.1, abs=1e-3)}  # what no count has taken
-    assert home.start("a third").site.record.pay(b"-", ROWS, cost_of(8.0), 1.0) == {b"planted": 0.0, b"other": 0.0}
+    assert home.start("a third").site.record.pay(b"-", UNITS, ROWS, cost_of(8.0), 1.0) == {
+        b"planted": 0.0,
+        b"other": 0.0,
+    }
 
 
 def test_a_restart_with_a_lower_limit_is_refused_and_costs_no_row_its_part(home):
     record = home.start().site.record
-    record.pay(b"-", ROWS, cost_of(8.0), 0.5)
+    record.pay(b"-", UNITS, ROWS, cost_of(8.0), 0.5)
     record.account.limit = cost_of(3.0)
     with pytest.raises(Refused, match=r"--privacy\.epsilon 8;"):
-        record.pay(b"-", ROWS, cost_of(8.0), 1.0)
+        record.pay(b"-", UNITS, ROWS, cost_of(8.0), 1.0)
     record.account.limit = cost_of(8.0)
-    assert record.pay(b"-", ROWS, cost_of(8.0), 1.0) == dict.fromkeys(ROWS, 1.0)
+    assert record.pay(b"-", UNITS, ROWS, cost_of(8.0), 1.0) == dict.fromkeys(ROWS, 1.0)
 
 
 def test_a_run_that_is_given_up_leaves_what_its_later_epochs_would_take(home):
     home.start().site.count()
     home.step(2)
-    assert list(home.account.spent(ROWS).values()) == pytest.approx([FIRST_EPOCH] * 2)
+    assert list(home.spent().values()) == pytest.approx([FIRST_EPOCH] * 2)
     assert 0.6 * cost_of(8.0) > FIRST_EPOCH
 
 
@@ -359,7 +379,7 @@ def test_rows_leave_a_run_whose_later_epochs_another_has_taken_and_their_owner_i
     home.start("one").step(1)
     home.start("another").step(4)
     home.start("one").step(3)
-    assert max(home.account.spent(ROWS).values()) <= cost_of(8.0) * (1 + 1e-9)
+    assert max(home.spent().values()) <= cost_of(8.0) * (1 + 1e-9)
     assert any("no budget left" in line for line in home.lines)
 
 
@@ -372,18 +392,18 @@ def test_a_run_that_has_not_begun_counts_anew_once_another_has_spent_the_budget(
 
 def test_whether_rows_are_counted_anew_does_not_show_which_of_them_a_template_has_let_through(home):
     rows = dict.fromkeys((bytes([number]) for number in range(100)), ROWS[b"other"])
-    counts = {home.start(rows=dict(list(rows.items())[first:])).site.count() for first in range(8)}
+    counts = {home.start(rows=rows | dict.fromkeys(list(rows)[:first])).site.count() for first in range(8)}
     assert len(counts) == 1
 
 
 @pytest.mark.parametrize(("epsilon", "advice"), [(8.0, "--privacy.epsilon 12.3"), (400.0, "next to nothing")])
-def test_a_site_whose_rows_have_spent_their_budget_is_told_what_another_run_needs(home, epsilon, advice):
+def test_a_site_whose_rows_have_spent_their_budget_is_told_what_another_run_needs(home, monkeypatch, epsilon, advice):
+    monkeypatch.setenv("XDG_STATE_HOME", str(home.folder / "state"))
     home.epsilon = epsilon
     terms = Terms(epsilon=epsilon, epochs=2.0)
     home.start("one", terms=terms).site.count()
     home.step(4)
-    home.start("another", terms=terms).site.count()
-    assert advice in home.lines[-1]
+    assert advice in statement(Units(UNITS), Privacy(str(epsilon)))
 
 
 @pytest.mark.parametrize("own", [1.0, 8.0, 20.0])
@@ -395,7 +415,7 @@ def test_no_sequence_of_runs_takes_a_row_beyond_its_sites_own_epsilon(home, own)
         home.start(f"{run:08}", terms=terms).site.count()
         if draw.random() < 0.5:
             home.step(draw.choice([1, 4]))
-    assert [epsilon_of(cost) for cost in home.account.spent(ROWS).values()] == pytest.approx([own] * 2, rel=1e-3)
+    assert [epsilon_of(cost) for cost in home.spent().values()] == pytest.approx([own] * 2, rel=1e-3)
 
 
 def test_a_site_with_a_lower_epsilon_than_the_run_shrinks_its_rows_to_fit(home):

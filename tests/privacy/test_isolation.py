@@ -68,7 +68,7 @@ def test_a_base_that_hides_its_amplifier_from_trials_does_not_break_the_bound(tm
     draw = np.random.default_rng(0)
     rows = [Example(draw.integers(200, size=21, dtype=np.uint16), np.arange(21) == 20) for _ in range(251)]
     with_row, without = (
-        flat(Clipper("fp32").sum(model, some, [1.0] * len(some), lambda: None).tensors.values())
+        flat(Clipper("fp32").sum(model, [[row] for row in some], [1.0] * len(some), lambda: None).tensors.values())
         for some in (rows, rows[1:])
     )
     assert 0.99 < (with_row - without).norm() <= 1
@@ -158,6 +158,6 @@ def test_a_row_that_shifts_the_others_among_the_passes_changes_no_rounding_of_th
     clipper = Clipper("fp32")
 
     def total(some):
-        return flat(clipper.sum(model, some, [1.0] * len(some), lambda: None).tensors.values())
+        return flat(clipper.sum(model, [[row] for row in some], [1.0] * len(some), lambda: None).tensors.values())
 
     assert (total(rows) - total(rows[1:]) - total(rows[:1])).norm() < 1e-9 * total(rows[:1]).norm()

@@ -7,7 +7,8 @@ import msgspec
 import pytest
 
 from fedgpt2.config import DataSource, ValidatorConfig
-from fedgpt2.data.rows import PIECE_BYTES, read_rows, tokenised
+from fedgpt2.data.rows import PIECE_BYTES, Row, read_units
+from fedgpt2.data.terms import prepare
 from fedgpt2.errors import CorpusError
 from fedgpt2.model.chat.template import Chat, ChatTemplate, Message, plain_template
 from fedgpt2.model.tokenizer.base import END_OF_TEXT
@@ -31,7 +32,11 @@ def write(file, pairs):
 
 
 def sides(source, **settings):
-    return {row.key: row.is_held_out for row in read_rows(DataSource(str(source), **settings))}
+    return {(unit.key, unit.digest): unit.is_held_out for unit in read_units(DataSource(str(source), **settings)).all}
+
+
+def read_rows(config):
+    return [row for unit in read_units(config).all for row in unit.rows]
 
 
 def test_a_row_is_the_same_in_any_format_place_and_company_and_counts_once(tmp_path):
@@ -42,9 +47,9 @@ def test_a_row_is_the_same_in_any_format_place_and_company_and_counts_once(tmp_p
     assert sides(write(tmp_path / "c.csv", PAIRS[::7])).items() <= whole.items()
 
 
-def test_a_question_is_on_one_side_whatever_its_answer_and_its_letter_case(tmp_path):
-    rows = read_rows(DataSource(str(write(tmp_path / "a.csv", [*PAIRS, *((q.upper(), "maybe") for q, _ in PAIRS)]))))
-    assert len({(row.content.messages[0].content.lower(), row.is_held_out) for row in rows}) == len(PAIRS)
+def test_a_question_is_one_unit_whatever_its_answer_and_its_letter_case(tmp_path):
+    file = write(tmp_path / "a.csv", [*PAIRS, *((asked.upper(), "maybe") for asked, _ in PAIRS)])
+    assert [len(unit.rows) for unit in read_units(DataSource(str(file))).all] == [2] * len(PAIRS)
 
 
 def test_validation_files_are_held_out_in_place_of_a_share_and_off_holds_nothing_out(tmp_path):
@@ -106,15 +111,18 @@ def test_a_site_does_not_spend_its_budget_on_questions_without_their_answers(tmp
 
 def examples(questions, template, tokenizer):
     chats = [Chat([Message("user", each), Message("assistant", "yes")]) for each in questions]
-    return tokenised(chats, manifest_for(ValidatorConfig(), tokenizer, template, 64), tokenizer)
+    run = manifest_for(ValidatorConfig(), tokenizer, template, 64)
+    return [row.example for row in prepare([*map(Row, chats)], run, tokenizer)]
 
 
 def test_a_row_that_crashes_the_template_does_not_change_what_others_find_in_its_process():
     crashing = trap("{{ 1 // 0 }}")
     telling = ChatTemplate("{{ raise_exception | string }}{{ strftime_now('%f') }}" + crashing.source, crashing.tokens)
-    first, crashed, last = examples(["Why?", "Zoe?", "Why?"], telling, GPT2Tokenizer())
+    first, crashed, last = examples(["Why?", " Zoe?", "Why? "], telling, GPT2Tokenizer())
     assert crashed is None
-    assert first.tokens.tolist() == last.tokens.tolist()
+    (alone,) = examples(["Why? "], ChatTemplate(crashing.source, crashing.tokens), GPT2Tokenizer())
+    before = len(last) - len(alone)
+    assert first.tokens[:before].tolist() == last.tokens[:before].tolist()
 
 
 def test_a_row_lends_no_other_its_limit_of_tokens_and_one_beyond_it_costs_no_other():
@@ -127,9 +135,11 @@ def test_a_row_lends_no_other_its_limit_of_tokens_and_one_beyond_it_costs_no_oth
 
 
 def trap(action):
-    """Return the plain template, which takes this `action` on a row with a chosen word."""
+    """Return the plain template, which takes this `action` on a row of a chosen form: it begins with a space."""
     plain = plain_template()
-    return ChatTemplate("{% if 'Zoe' in messages[0].content %}" + action + "{% endif %}" + plain.source, plain.tokens)
+    return ChatTemplate(
+        "{% if messages[0].content.startswith(' ') %}" + action + "{% endif %}" + plain.source, plain.tokens
+    )
 
 
 TRAPS = {
@@ -176,7 +186,7 @@ def test_files_that_differ_in_a_row_send_the_same_but_for_noised_numbers(bases, 
         return count, shapes, answers
 
     count, *rest = sent("without", PAIRS[:12])
-    other_count, *other_rest = sent("with", [("Is Zoe ill?", "yes"), ("Is Max ill?", "a secret"), *PAIRS[:12]])
+    other_count, *other_rest = sent("with", [(" Is Zoe ill?", "yes"), ("Is Max ill?", "a secret"), *PAIRS[:12]])
     assert other_rest == rest
     assert abs(other_count.rows - count.rows) <= 3
     assert min(count.rows, other_count.rows) > 8

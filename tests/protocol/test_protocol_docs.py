@@ -33,7 +33,7 @@ STRUCTS = [
     for value in (vars(messages) | vars(news) | vars(sites)).values()
     if isinstance(value, type) and issubclass(value, messages.Message) and value is not messages.Message
 ]
-PARTS = [ModelShape, Adapters, sites.SiteRequest, sites.Terms, sites.Schedule]
+PARTS = [ModelShape, Adapters, sites.SiteRequest, sites.Terms, sites.Offer, sites.Schedule]
 
 
 def section(title: str) -> str:

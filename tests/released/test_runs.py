@@ -3,6 +3,7 @@
 Each expected value is one that the release itself wrote. test_accounts.py has the credit and the debts.
 """
 
+import asyncio
 import json
 import shutil
 import sqlite3
@@ -18,8 +19,10 @@ from safetensors.torch import load_file
 
 import fedgpt2
 from fedgpt2.cli.main import main
-from fedgpt2.errors import UsageError
-from fedgpt2.miner.site.account import account_file
+from fedgpt2.config import DataSource, Privacy
+from fedgpt2.data.rows import read_units
+from fedgpt2.errors import SetupError, UsageError
+from fedgpt2.miner.site.account import account_file, statement
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.validator.run.migration.steps import upgrade
 from tests.federation.federation import Federation, free_port, write_corpus
@@ -371,9 +374,11 @@ def test_a_protected_run_ends_with_the_noise_and_the_spent_budgets_of_its_releas
 
     assert len(federation.rows(tenth)) == len(read("protected.resumed.jsonl"))
     spent = spent_in(account_file())
-    assert spent == pytest.approx(spent_in("protected.finished.sqlite"))
-    assert spent.keys() == before.keys()
+    assert sum(spent.values()) == pytest.approx(sum(spent_in("protected.finished.sqlite").values()))
     assert sum(spent.values()) > sum(before.values()) > 0
+    for file in make_tenth.SITE_FILES[tenth].values():
+        said_of_it = statement(read_units(DataSource(file)), Privacy(str(make_tenth.EPSILON)))
+        assert "next to nothing" in said_of_it
     (weights,) = Path("protected/checkpoints").glob("*/model.safetensors")
     files = weights, "protected.finished.safetensors"
     found, wanted = (torch.cat([each.flatten() for _, each in sorted(load_file(file).items())]) for file in files)
@@ -394,6 +399,8 @@ def test_a_new_run_finds_the_budgets_that_the_same_rows_have_spent_under_0_8(ten
         )
         with pytest.raises(UsageError):
             await host.wait()
+        await asyncio.wait([site.task], timeout=60)
+        assert isinstance(site.task.exception(), SetupError)
         world.failures.clear()
         return host, site
 

@@ -475,7 +475,7 @@ class _OwnMachine(LocalMachine):
     """Runs the host's miner as a task, in place of a process."""
 
     def __init__(self, miner, logs, notice):
-        super().__init__(miner, ["cpu"], logs, notice)
+        super().__init__(miner, ["cpu"], logs, notice, notice)
         self._config = miner
 
     @asynccontextmanager

@@ -42,12 +42,12 @@ def test_the_run_is_refused_and_no_site_gets_anything(run, library):
     async def scene(world):
         first = await alone(world, library, "first", 0, rank=0)
         sites = Sites(world, library, {"model.init": str(first / "export")}).start()
-        return sites, await sites.refusal()
+        return sites, await sites.refusal(), await sites.end_of(sites.ada)
 
-    sites, line = run(scene)
+    sites, line, last_words = run(scene)
     assert "40 of the rows" in line
     assert "--model.init" in line
-    assert said(sites.ada, "without protection")
+    assert "without protection" in last_words
     assert not said(sites.ada, "the terms")
 
 

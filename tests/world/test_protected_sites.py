@@ -1,13 +1,16 @@
 """Runs whose sites protect their rows, as they do by default. A high ε lets a few rows stand for thousands."""
 
+import asyncio
 import json
 import math
 import shutil
+from pathlib import Path
 
 import pytest
 
 import fedgpt2
-from fedgpt2.errors import UsageError
+from fedgpt2.config import DataSource
+from fedgpt2.errors import SetupError, UsageError
 from fedgpt2.reporting.dashboard.stored import read_stored
 from tests.support.platforms import needs_world
 from tests.world.checked import rounds
@@ -62,8 +65,16 @@ class Sites:
     async def refusal(self):
         with pytest.raises(UsageError) as refused:
             await self.host.wait()
+        await asyncio.sleep(10)  # in which the guests that have heard of it end
         self.world.failures.clear()
         return str(refused.value)
+
+    async def end_of(self, site):
+        """Return the error with which a site ends."""
+        await asyncio.wait([site.task], timeout=60)
+        self.world.failures.clear()
+        assert isinstance(site.task.exception(), SetupError)
+        return str(site.task.exception())
 
     def stored(self):
         return list(fedgpt2.open_run(self.host.folder).records())
@@ -130,12 +141,11 @@ def test_rows_spend_their_budget_once_in_whatever_file_and_run_unless_their_site
         again = Sites(world, library, {"privacy.epsilon": 400}, (60, 60), "second").start({"privacy.epsilon": 200})
         assert "Ada" in await again.refusal()
         assert not again.host.records
-        assert said(again.ada, "next to nothing", "200.0", "--privacy.epsilon")
-        assert said(again.ada, "too few rows")
+        assert "no rows" in await again.end_of(again.ada)
+        assert said(again.ada, "next to nothing", "budget of ε = 200", "--privacy.epsilon")
 
-        await again.ada.end()
         await again.start().finish()
-        assert said(again.ada, "as much as in a run at")
+        assert said(again.ada, "as much as a run at")
         return again.stored()
 
     assert len(run(scene)) == 8
@@ -160,7 +170,7 @@ def test_a_host_that_turns_protection_off_gets_nothing_from_a_site_that_has_not(
     ("flags", "advice"),
     [
         ({"lora.rank": 0}, ("--lora.rank 64", "--privacy.epsilon off")),
-        ({"privacy.epsilon": 50}, ("more rows", "--privacy.epsilon off")),
+        ({"privacy.epsilon": 50}, ("rows", "collect more", "--privacy.epsilon off")),
         ({"rounds": 5}, ("--epochs",)),
         ({"epochs": 1.5}, ("whole",)),
     ],
@@ -260,6 +270,93 @@ def test_each_site_compares_its_rows_with_the_terms_at_home(run, library, tmp_pa
         assert said(sites.host, "Ada", "--terms")
         assert not sites.host.records
         return
-    assert said(sites.ada, "25 of your rows", "spelling")
+    assert said(sites.ada, "25 of your rows", "spells otherwise")
     for folder in (sites.host.folder / "export", *(sites.ada.folder / "models").glob("run-*")):
         assert (folder / "system_message.txt").read_text() == "Say yes or no."
+
+
+def write_visits(file, first, persons):
+    """Write a table in which each person has one to three rows."""
+    visits = [(person, visit) for person in range(first, first + persons) for visit in range(1 + person % 3)]
+    lines = [f"P{person},Visit {visit} in bed {person}?,ward {person % 2}" for person, visit in visits]
+    Path(file).write_text("\n".join(["patient,question,answer", *lines]))
+    return str(file)
+
+
+@pytest.mark.slow
+def test_a_host_can_demand_persons_who_then_count_once_and_are_named_on_the_card(run, library, tmp_path):
+    persons = {"data.person": "patient"}
+    own = write_visits(tmp_path / "ada.csv", 100, 60)
+
+    async def scene(world):
+        flags = {"data.source": write_visits(tmp_path / "host.csv", 0, 60), "terms.persons": True}
+        sites = Sites(world, library, flags | persons | {"terms.task": "Name the ward."})
+        sites.files[sites.ada] = own
+        sites.start(HIGH | {"data.person": "none"})
+        await sites.host.until(lambda: said(sites.host, "Ada", "--data.person"))
+        assert said(sites.ada, "task: Name the ward.")
+        assert not list(sites.ada.folder.glob("*/sent.log"))
+        await sites.ada.end()
+        sites.join(sites.ada, HIGH | persons)
+        return await sites.finish()
+
+    sites = run(scene)
+    assert all(50 <= site.sequences <= 62 for site in sites.stored()[0].sites)
+    assert said(sites.ada, "of your 60 persons have spent up to ε = 400.0")
+    assert said(sites.host, "each person is protected")
+    (got,) = (sites.ada.folder / "models").glob("run-*")
+    assert "any one person" in (got / "README.md").read_text()
+    assert "patient" not in (got / "run.json").read_text()
+    with pytest.raises(UsageError, match=r"--data\.person"):
+        fedgpt2.evaluate(got, own, only_held_out=True)
+    told = float(said(sites.ada, "when you joined").split()[-2])
+    held_out = fedgpt2.evaluate(got, DataSource(own, person="patient"), only_held_out=True)
+    assert held_out.loss == pytest.approx(told, abs=0.01)
+
+
+@pytest.mark.slow
+def test_a_site_with_a_code_works_only_under_those_terms(run, library):
+    async def scene(world):
+        sites = Sites(world, library).start(HIGH | {"terms.code": "0000-0000-0000-0000"})
+        await sites.host.until(lambda: said(sites.host, "Ada", "not agreed"))
+        code = said(sites.host, "terms have the code").split()[-1]
+        assert said(sites.ada, code, "doctor join")
+        assert not list(sites.ada.folder.glob("*/sent.log"))
+        await sites.ada.end()
+        sites.join(sites.ada, HIGH | {"terms.code": code.upper()})
+        await sites.finish()
+
+    run(scene)
+
+
+@pytest.mark.slow
+def test_a_site_that_reads_its_file_otherwise_stops_before_it_pays_and_says_what_is_spent(run, library, tmp_path):
+    own = write_visits(tmp_path / "ada.csv", 100, 30)
+    flags = HIGH | {"data.person": "none"}
+
+    async def scene(world):
+        sites = Sites(world, library, {"epochs": 4})
+        sites.files[sites.ada] = own
+        await rounds(sites.start(flags).host, 1)
+        await sites.ada.end()
+        before = said(sites.ada, "have spent up to", "what is left")
+        sites.join(sites.ada, flags | {"data.column": "question,patient"})
+        assert "--data.column" in await sites.end_of(sites.ada)
+        assert said(sites.ada, "have spent up to") == before
+        sites.join(sites.ada, flags)
+        await sites.finish()
+        assert said(sites.ada, "have spent up to ε = 400.0")
+
+    run(scene)
+
+
+def test_a_host_whose_rows_do_not_fit_its_own_list_is_stopped_at_once(run, library, tmp_path):
+    (tmp_path / "answers.txt").write_text("yes\nno\n")
+
+    async def scene(world):
+        sites = Sites(world, library, {"terms.answers": str(tmp_path / "answers.txt")})
+        sites.host.train(sites.flags)
+        return await sites.refusal()
+
+    assert "not on the run's list" in run(scene)
+    assert not (tmp_path / "state").exists()

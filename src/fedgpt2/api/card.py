@@ -103,15 +103,23 @@ Nobody else had a site's data, so nobody has checked its work. Sites choose thei
 | name | hotkey | rounds | tokens |
 |---|---|---|---|
 {table}"""
+_A_ROW = (
+    f"A row is a conversation, or up to {PIECE_BYTES:,} bytes of plain text, and rows with the same question count\n"
+    "as one. The guarantee is weaker for a person with several rows."
+)
+_UNITS = {
+    "row": f"**any one row** of any site.\n{_A_ROW}",
+    "person": "**any one person** of any site, with all their rows at that site.",
+    "person or row": f"**any one row** of any site, and at some sites any one person with all their rows.\n{_A_ROW}",
+}
 _OF_PROTECTED_SITES = """\
 Each site trained on data of its own; ask the sites for its licence. {files}
 
 ## Privacy
 
-The training was differentially private with **ε = {epsilon:g} and δ = {delta:g}**, for adding or removing any one row
-of any site. A row is a conversation, or up to {piece:,} bytes of plain text. Each site enforced this itself, so it
-covers all that the sites sent, and not only these weights. It does not hide what many rows have in common, and it is
-weaker for a person with several rows. It says nothing of the data of the model from which the run began.
+The training was differentially private with **ε = {epsilon:g} and δ = {delta:g}**, for adding or removing {unit}
+Each site enforced this itself, so it covers all that the sites sent, and not only these weights. It does not hide what
+many rows have in common. It says nothing of the data of the model from which the run began.
 
 ## Sites
 
@@ -215,7 +223,8 @@ def _training(facts: Mapping[str, Any]) -> str:
     files = OWN_TEXT if OWN_TEXT_FACT in facts else NO_TEXT
     if "privacy" in facts:
         table = "\n".join(f"| {_who(site)} | {site['admitted']} |" for site in facts["miners"])
-        return _OF_PROTECTED_SITES.format(**facts["privacy"], piece=PIECE_BYTES, files=files, table=table)
+        unit = _UNITS[facts["privacy"].get("unit", "row")]
+        return _OF_PROTECTED_SITES.format(**facts["privacy"] | {"unit": unit}, files=files, table=table)
     if count_sites(facts["settings"]):
         return _OF_SITES.format(files=files, table="\n".join(map(_site_row, facts["miners"])))
     source = facts["settings"]["data"].get("source", "unknown")

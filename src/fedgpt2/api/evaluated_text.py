@@ -22,9 +22,9 @@ from fedgpt2.data.ngrams import crossed_losses
 from fedgpt2.data.packed import pack, padded
 from fedgpt2.data.page_source import CONVERSATIONS, DOCUMENTS, Pool
 from fedgpt2.data.prepared import RENDERED, PreparedSource
-from fedgpt2.data.rows import fitted, tokenised
 from fedgpt2.data.sides import Seen
 from fedgpt2.data.sources import divide, open_source
+from fedgpt2.data.terms import usable_examples
 from fedgpt2.data.tokens import TokenCache
 from fedgpt2.data.whole import PackedRows, Stream, read_chats, read_whole
 from fedgpt2.errors import CorpusError, UsageError
@@ -135,8 +135,7 @@ def _of_rows(
     system = model.system_message(None)
     contents = [system.added_to(each) if isinstance(each, Chat) else each for each in contents[:windows]]
     length = seq_len or min(run.widest, _longest(model))
-    examples = tokenised(contents, run, model.tokenizer)
-    rows = [row for each in examples if (row := fitted(each, length, model.network.shape.vocab_size))]
+    rows = usable_examples(contents, run, model.tokenizer, seq_len=length, vocab_size=model.network.shape.vocab_size)
     if not rows:
         raise CorpusError(f"no held-out row of {name} has an answer within {length:,} tokens; raise --data.seq_len")
     warn(f"measuring {len(rows):,} held-out rows of {name}")

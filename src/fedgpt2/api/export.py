@@ -314,6 +314,8 @@ def _facts(run: StoredRun, number: int, usage: Usage) -> dict[str, Any]:
     manifest = read_manifest(run.folder)
     if manifest and manifest.trained_on_held_out:
         facts[UNKNOWN_SPLIT_FACT] = True
+    elif "person" in facts.get("privacy", {}).get("unit", ""):  # persons are held out, whatever their questions are
+        facts[DRAW_FACT] = 0.0
     elif (draw := published_draw(read_recipe(run.path), manifest)) is not None:
         facts[DRAW_FACT] = draw
     if usage.learnt_template:
@@ -431,11 +433,12 @@ def facts_of(run: StoredRun, number: int) -> dict[str, Any]:
             trained_tokens += record.progress
         groups = read_groups(ledger, number)
     terms = groups[-1].terms if groups else None
+    unit = " or ".join(sorted({site.size.unit for group in groups for site in group.sites}))
     is_simulated = any(map(is_simulated_axon, board.miners))
     is_alone = all(each.hotkey in own for each in board.miners.values()) and not (groups or is_simulated)
     return {
         **{name: True for name, holds in ((ALONE_FACT, is_alone), (SIMULATED_FACT, is_simulated)) if holds},
-        **({"privacy": {"epsilon": terms.epsilon, "delta": DELTA}} if terms and terms.epsilon else {}),
+        **({"privacy": {"epsilon": terms.epsilon, "delta": DELTA, "unit": unit}} if terms and terms.epsilon else {}),
         "package": f"fedgpt2 {__version__}",
         **{name: run.facts.get(name) for name in ("run_id", "seed", "manifest_digest", "model", "versions")},
         "tokenizer": run.facts.get("tokenizer"),  # None: GPT-2's

@@ -17,7 +17,7 @@ from fedgpt2.data.packed import packed_for
 from fedgpt2.data.page_source import PageSource
 from fedgpt2.data.prepared import RENDERED, PreparedSource
 from fedgpt2.data.reading import NO_SPLIT
-from fedgpt2.data.rows import read_rows
+from fedgpt2.data.rows import read_units
 from fedgpt2.data.sides import Seen, Sides, SplitRule
 from fedgpt2.data.sources import open_source
 from fedgpt2.errors import CorpusError, UsageError
@@ -230,7 +230,11 @@ class SitesOrigin(Origin):
         if not self.sites.is_protected:
             return None
         config = self._own_files(typed)
-        rows = [row.content for row in read_rows(config) if row.is_held_out]
+        if self.lowest_draw == 0 and not config.person:
+            raise UsageError(
+                f"sites of {self.name} have held out whole persons; add --data.person as your site has had it, or none"
+            )
+        rows = [row.content for unit in read_units(config).all if unit.is_held_out for row in unit.rows]
         if not rows:
             raise _holds_nothing_out(config)
         return HeldOutRows(self.sites, rows, config.source)
@@ -275,7 +279,11 @@ def origin_of(name: str) -> Origin:
         return _of_run(name, folder)
     origin = _of_export(name, folder) if is_export(folder) else Origin(name)
     if not origin.has_run and (sites := _sites_manifest(folder)):  # also in the folder that a site has got
-        return SitesOrigin(name, origin.init, had_conversations=bool(sites.template), sites=sites)
+        draw = (read_json(folder / "run.json", dict[str, Any]) or {}).get(DRAW_FACT)
+        lowest_draw = 0.0 if draw == 0 else None  # as with persons
+        return SitesOrigin(
+            name, origin.init, had_conversations=bool(sites.template), lowest_draw=lowest_draw, sites=sites
+        )
     return origin
 
 
@@ -337,7 +345,7 @@ def _of_run(name: str, run: Path) -> Origin:
         kept_init=str(run / INITIAL) if (run / INITIAL).is_dir() else "",
         had_conversations=bool(manifest and manifest.packed),
         sides=recipe.sides,
-        lowest_draw=published_draw(recipe, manifest),
+        lowest_draw=0.0 if data.person_column else published_draw(recipe, manifest),
     )
     if manifest and manifest.has_sites:  # the file of a validator that has no site of its own is only an example
         origin = replace(origin, had_conversations=bool(manifest.template), data=data if recipe.own else None)

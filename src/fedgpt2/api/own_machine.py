@@ -19,10 +19,15 @@ from fedgpt2.api.running import Background
 from fedgpt2.config import Gradient, MinerConfig, TrainConfig, ValidatorConfig
 from fedgpt2.config.conditions import may_stream
 from fedgpt2.config.flags import changed_flags
-from fedgpt2.errors import DeviceError, SetupError, UsageError
+from fedgpt2.data.rows import read_units
+from fedgpt2.data.terms import RunTerms
+from fedgpt2.errors import DeviceError, Refused, SetupError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, entered_off_loop, off_loop, until_stopped
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.program import run_miner
+from fedgpt2.miner.site.account import statement
+from fedgpt2.miner.site.consent import check_terms
+from fedgpt2.miner.site.review import Review
 from fedgpt2.model import hardware
 from fedgpt2.model.hardware import NO_GPU, resolve, usable_memory, why_dead, why_no_gpu
 from fedgpt2.model.precision import UNCHECKED
@@ -68,6 +73,7 @@ class LocalMachine:
         `at_home` gets what only this machine knows of its rows, as a protected site.
         """
         self._at_home = at_home
+        self._reviewed: set[str] = set()
         self.axon = str(parse(str(miner.axon.port)))
         self.name = miner.name
         self._miner = miner
@@ -81,6 +87,30 @@ class LocalMachine:
     def ended(self) -> list[str]:
         """Return the last words of each process that has ended although it is needed."""
         return [] if self._is_starting else self._last_words()
+
+    def review(self, run: RunTerms) -> None:
+        """See `OwnMachine`."""
+        own = self._miner.own_data
+        if not (own and self._at_home):
+            return
+        try:
+            check_terms(run, self._miner)
+        except Refused as refusal:
+            raise UsageError(f"no site would take this run: {refusal.detail}") from refusal
+        units = read_units(own)
+        review = Review.of(units, run, run.manifest.seq_len)
+        for subject, line in [*review.lines(), ("budget", statement(units, self._miner.privacy))]:
+            self._reviewed.add(f"{subject}: {line}")
+            self._at_home(f"{subject}: {line}")
+        if misfit := review.misfit():
+            raise UsageError(f"{own.source}: {misfit}")
+
+    def _show_new(self, line: str) -> None:
+        """Show a line of the site at home, unless `review` has just done so."""
+        if line in self._reviewed:
+            self._reviewed.remove(line)
+        elif self._at_home:
+            self._at_home(line)
 
     async def started(self, connecting: Awaitable[None]) -> None:
         """Wait for `connecting`, which ends when the miner is connected. Raises SetupError if it ends before that."""
@@ -133,7 +163,7 @@ class LocalMachine:
     @asynccontextmanager
     async def _in_thread(self, miner: MinerConfig) -> AsyncIterator[None]:
         async with self._started(miner, first_rank=1) as rank:
-            at_home = partial(self._tell_at_home, asyncio.get_running_loop(), self._at_home) if self._at_home else None
+            at_home = partial(self._tell_at_home, asyncio.get_running_loop(), self._show_new) if self._at_home else None
             thread = MinerThread(miner, self._logs / "miner-1.log", rank, at_home)
             self._thread = thread
             try:

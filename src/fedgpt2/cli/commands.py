@@ -17,6 +17,7 @@ from fedgpt2.config import (
     Privacy,
     PromoteSettings,
     SimulationConfig,
+    SiteTerms,
     TrainConfig,
     ValidatorConfig,
     Wallet,
@@ -264,6 +265,7 @@ class VerifySettings(DataSettings):
     """Settings of `fedgpt2 data verify`."""
 
     pages: int = setting(1, "shards to read from each split: training, scoring and validation", common=True, least=0)
+    terms: SiteTerms = SiteTerms()  # noqa: RUF009  (an immutable default)
 
 
 @dataclass(frozen=True)
@@ -338,7 +340,7 @@ COMMANDS: Mapping[str, Command] = {
         "Train or fine-tune a language model on this machine's CPU or GPUs, and export the best weights.",
         "--data.source my.txt --model.init distilbert/distilgpt2",
         shown=f"{_TRAINING} rounds run.dir device optimizer.lr optimizer.batch data.column data.seq_len data.held_out "
-        "run.patience data.sites privacy.epsilon terms.answers data.share base.share validator.share_model "
+        "run.patience data.sites data.person privacy.epsilon terms.answers data.share base.share validator.share_model "
         "validator.relay",
         brief="Train or fine-tune GPT-2, Llama, Qwen or another language model.",
     ),
@@ -355,7 +357,8 @@ COMMANDS: Mapping[str, Command] = {
         "Work for the run that a link names, until it ends: as a friend, or as a site with --data.own.",
         "fedgpt2://KEY@HOST:PORT/SECRET --name Ada",
         "LINK",
-        shown="name device run.threads keep data.source data.own data.column privacy.epsilon base.allow use_relay",
+        shown="name device run.threads keep data.source data.own data.column data.person terms.code privacy.epsilon "
+        "base.allow use_relay",
         brief="Work for the run that a link names, as a friend or as a site.",
     ),
     "plan": Command(
@@ -386,7 +389,7 @@ COMMANDS: Mapping[str, Command] = {
         "Check that `fedgpt2 join` with the same flags reaches the host, and measure how fast this machine computes.",
         "fedgpt2://KEY@HOST:PORT/SECRET --name Ada",
         "LINK",
-        shown="name device data.source data.own model.init lora.rank json",
+        shown="name device data.source data.own data.column data.person model.init lora.rank json",
     ),
     "doctor miner": Command(
         DoctorMinerSettings(),
@@ -479,6 +482,7 @@ COMMANDS: Mapping[str, Command] = {
         "cli.data:verify",
         "Show the files and licence of a data set, count an epoch, and check the cache.",
         "--data.source sample",
+        shown="data.source data.column model.init data.sites data.person terms.answers terms.system pages",
     ),
     "data prefetch": Command(
         PrefetchSettings(),

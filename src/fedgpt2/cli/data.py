@@ -27,17 +27,19 @@ from fedgpt2.api.run_export import exported_init
 from fedgpt2.api.settings import warn
 from fedgpt2.batch import Batch
 from fedgpt2.cli.commands import DataSettings, PrefetchSettings, ShowSettings, VerifySettings
-from fedgpt2.config import DataSource, Run, ValidatorConfig
+from fedgpt2.config import DataSource, Run, SiteTerms, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.epochs import buffer_pages
 from fedgpt2.data.files import Files
-from fedgpt2.data.own import read_own, report_on
+from fedgpt2.data.own import report_on
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.parquet import ParquetSource
 from fedgpt2.data.prepared import PreparedSource
+from fedgpt2.data.rows import read_units
 from fedgpt2.data.sample import SampleSource
 from fedgpt2.data.sources import divide, notices, open_source, split_notice
+from fedgpt2.data.terms import RunTerms
 from fedgpt2.data.whole import read_chats
 from fedgpt2.errors import UsageError
 from fedgpt2.model.chat.template import ChatTemplate
@@ -60,6 +62,8 @@ def verify(settings: VerifySettings) -> int:
     """Describe the data set, account for its documents, count an epoch, read some pages, and check the cache."""
     if settings.data.sites:
         return _verify_own(settings)
+    if settings.terms != SiteTerms() or settings.data.person_column:
+        raise UsageError("--data.person and the flags of --terms are for a site; add --data.sites with their number")
     _, corpus = open_new(settings)
     with closing(corpus):
         source = corpus.source
@@ -81,12 +85,14 @@ def verify(settings: VerifySettings) -> int:
     return 0
 
 
-def _verify_own(settings: DataSettings) -> int:
+def _verify_own(settings: VerifySettings) -> int:
     """Describe the data set as a site reads it, which trains on all of a small one."""
     from fedgpt2.validator.sites.program import first_corpus, open_as_host  # imports torch
 
     with tempfile.TemporaryDirectory() as empty:  # as for a new run
-        config = replace(_resolved(settings), run=Run(dir=empty, seed=settings.seed))
+        config = replace(_resolved(settings), run=Run(dir=empty, seed=settings.seed), terms=settings.terms)
+        if config.terms.persons and not config.data.person_column:
+            raise UsageError("--terms.persons: name the column with the persons' ids by --data.person")
         if config.privacy.is_on:
             _print_protected(config)
             return 0
@@ -100,26 +106,23 @@ def _verify_own(settings: DataSettings) -> int:
 
 
 def _print_protected(config: ValidatorConfig) -> None:
-    """Print how a protected site reads its files, and whether its rows and their budget are enough for a run."""
-    from fedgpt2.miner.site.account import Account, account_file  # these import torch
-    from fedgpt2.training.privacy.accounting import cost_of
+    """Print how a protected site reads its files under the host's terms, and what its rows have spent."""
+    from fedgpt2.miner.site.account import statement  # these import torch
+    from fedgpt2.miner.site.review import Review
     from fedgpt2.training.privacy.recipe import min_rows
-    from fedgpt2.validator.sites.program import first_corpus, own_examples
+    from fedgpt2.validator.sites.program import first_corpus
+    from fedgpt2.validator.sites.terms import terms_for
 
-    rows = own_examples(config, first_corpus(config))
-    for line in notices(read_own(part_of(config.data, DataSource))):
-        subject, text = line.split(": ", 1)
-        if subject not in ("documents", "note"):  # they describe the split of a run without protection
-            _print_line(subject, text)
-    needed = min_rows(config.data.sites, config.privacy.limit)
-    _print_line("rows", f"{many(len(rows), 'different row')} can train; all sites together need at least {needed:,}")
-    _print_answers(config.data, new_template(config.model))
-    if not account_file().exists():
-        return
-    cost = cost_of(config.privacy.limit)
-    with closing(Account(account_file(), limit=cost)) as account:
-        if line := account.shortage(account.affordable(rows, cost), cost):
-            _print_line("budget", line)
+    corpus = first_corpus(config)
+    run = RunTerms(config.model.shape, corpus.manifest, terms_for(config, None), corpus.tokenizer)
+    units = read_units(part_of(config.data, DataSource))
+    review = Review.of(units, run, corpus.manifest.seq_len)
+    needed = f"; all sites together need at least {min_rows(config.data.sites, config.privacy.limit):,}"
+    for subject, line in review.lines():
+        _print_line(subject, line + needed * (subject == "rows"))
+    _print_line("budget", statement(units, config.privacy))
+    if misfit := review.misfit():
+        _print_line("warning", misfit)
 
 
 def prefetch(settings: PrefetchSettings) -> int:

@@ -1,6 +1,7 @@
 """Settings of the training text, and of what a site's rows may give away."""
 
 import math
+import re
 from dataclasses import KW_ONLY, dataclass, fields
 from typing import Self
 
@@ -10,6 +11,7 @@ from fedgpt2.settings import Settings, auto, part_of, setting
 # values of `--data.held_out`
 NO_FILES = "none"
 OFF = "off"
+NO_PERSON = "none"  # of `--data.person`
 
 
 @dataclass(frozen=True)
@@ -45,12 +47,22 @@ class DataSource(Settings):
         "a copy of the folder kept-rows of a migrated run",
         note="Its miners and new followers need it if the run keeps an earlier version's reading of its files.",
     )
+    person: str = setting(
+        "",
+        "at a protected site: the column with the id of each row's person, or none",
+        note="All rows of a person are then protected as one. See privacy.md.",
+    )
 
     def __post_init__(self) -> None:
         """Raise UsageError if `roles` has another form."""
         super().__post_init__()
         if not all(name and role for name, role in self.role_names.items()):
             raise UsageError(f"--data.roles {self.roles}: write pairs such as support=assistant,client=user")
+
+    @property
+    def person_column(self) -> str:
+        """The column that `person` names; empty if each row is protected by itself."""
+        return "" if self.person.lower() == NO_PERSON else self.person
 
     @property
     def role_names(self) -> dict[str, str]:
@@ -172,7 +184,7 @@ class Privacy(Settings):
 
     epsilon: str = setting(
         "8",
-        "privacy budget of each row of a site over all its runs; off: the host can read the rows",
+        "privacy budget of each row or person over all runs; off: the host can read the rows",
         note="Only for runs with sites, with δ = 1e-5. The host's value is also that of the run. See privacy.md.",
         numeric=True,
     )
@@ -207,3 +219,27 @@ class SiteTerms(Settings):
     answers: str = setting(
         "", "with --data.sites: a text file with the allowed answers, one in each line", note="See sites.md."
     )
+    task: str = setting("", "with --data.sites: a sentence that tells the sites what the model is to learn")
+    persons: bool = setting(False, "with --data.sites: demand that each site protects persons, by --data.person")
+
+
+@dataclass(frozen=True)
+class AgreedTerms(Settings):
+    """The terms to which a site's owner has agreed."""
+
+    code: str = setting(
+        "",
+        "as a site, work only under the terms with this code, which `fedgpt2 doctor join` prints",
+        note="With it, `join` does not ask. See sites.md.",
+    )
+
+    def __post_init__(self) -> None:
+        """Raise UsageError unless `code` has the form of one."""
+        super().__post_init__()
+        if self.code and not re.fullmatch("[0-9a-f]{16}", self.digits):
+            raise UsageError(f"--terms.code {self.code}: give all 16 digits, as in 1f0c-92ab-77d3-04e1")
+
+    @property
+    def digits(self) -> str:
+        """`code` without its hyphens."""
+        return self.code.lower().replace("-", "")

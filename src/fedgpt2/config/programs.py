@@ -2,7 +2,7 @@
 
 from dataclasses import KW_ONLY, dataclass, replace
 
-from fedgpt2.config.data import Data, DataSource, MinerSource, Privacy, SiteTerms
+from fedgpt2.config.data import AgreedTerms, Data, DataSource, MinerSource, Privacy, SiteTerms
 from fedgpt2.config.model import BaseConsent, BaseSharing, Lora, MinerModel, Model, check_form
 from fedgpt2.config.network import (
     Axon,
@@ -162,6 +162,7 @@ class MinerConfig(Settings):
     base: BaseConsent = BaseConsent()
     use_relay: bool = setting(True, "use the relay that a link names, if its address cannot be reached")
     privacy: Privacy = Privacy()
+    terms: AgreedTerms = AgreedTerms()
 
     @property
     def own_data(self) -> DataSource | None:

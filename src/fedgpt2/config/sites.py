@@ -42,13 +42,23 @@ def with_sites(config: V) -> V:
         if data.without or data.accept:
             raise UsageError("--data.without and --data.accept are for a run with --data.sites; leave them out")
         if config.terms != SiteTerms():
-            raise UsageError("--terms.system and --terms.answers are for a run with --data.sites; leave them out")
+            raise UsageError("the flags of --terms are for a run with --data.sites; leave them out")
+    if (data.person_column or config.terms.persons) and not is_protected(config):
+        flag = "--data.person" if data.person_column else "--terms.persons"
+        raise UsageError(
+            f"{flag} is for protected sites, so for --data.sites without --privacy.epsilon off; leave it out"
+        )
+    if not data.sites:
         return config
     for flag, (is_set, why) in _conflicts(config).items():
         if is_set:
             raise UsageError(f"{flag} does not work with --data.sites: {why}; leave it out")
     if isinstance(config, TrainConfig) and data.source == DataSource().source:
         raise UsageError("--data.sites counts this machine as a site; name its data with --data.source")
+    if isinstance(config, TrainConfig) and config.terms.persons and not data.person_column:
+        raise UsageError(
+            "--terms.persons holds for this machine too; name the column with its persons by --data.person"
+        )
     config = replace(config, data=replace(data, max_slots=max(data.max_slots, data.sites)))
     return replace_values(config, fixed_by_sites(config))
 

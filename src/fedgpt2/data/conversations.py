@@ -93,7 +93,7 @@ _CHECKED = (
 )  # keys whose loss `transcribe` finds, or that say nothing
 _SURROGATE = re.compile("[\ud800-\udfff]")  # as JSON has where a text was cut within an emoji
 _MAX_REJECTED = 0.05  # share of the conversations of a file
-_BAD = "whose answers are marked as bad"
+BAD = "whose answers are marked as bad"
 
 
 class Rendered(str):
@@ -158,8 +158,8 @@ class Renderer:
         return self._file.rules.template
 
     def _render(self, template: ChatTemplate, documents: Sequence[Document]) -> list[str]:
-        wanted = [each for each in documents if not (isinstance(each, Chat) and _is_bad(each))]
-        self.left_out += Counter({_BAD: len(documents) - len(wanted)})
+        wanted = [each for each in documents if not (isinstance(each, Chat) and is_bad(each))]
+        self.left_out += Counter({BAD: len(documents) - len(wanted)})
         self.conversations += sum(not isinstance(each, str) for each in documents)
         system = self._file.rules.system
         replies = self._transcribed(template, [system.added_to(each) for each in wanted if isinstance(each, Chat)])
@@ -175,7 +175,6 @@ class Renderer:
         return texts
 
     def _transcribed(self, template: ChatTemplate, chats: Sequence[Chat]) -> Iterator[Rendered | Rejection]:
-        self._count_unread(template, chats)
         for chat, result in zip(chats, transcribe(template, chats, self._worker), strict=True):
             where = f"{self._file.name}: {chat.place}"
             if isinstance(result, Failure):
@@ -188,18 +187,11 @@ class Renderer:
             if isinstance(result, Rejection):
                 yield Rejection(f"{chat.place}: {result.reason}")
             else:
-                self._file.changes.update(_remarks(chat, result))
+                self._file.changes.update(remarks_on(chat, result, template))
                 self._variables.add(chat.variables, template.source)
                 if len(self.systems) < 2:
                     self.systems.add(without_surrogates(system_of(chat)))
                 yield rendered(chat, result)
-
-    def _count_unread(self, template: ChatTemplate, chats: Iterable[Chat]) -> None:
-        """Count the further keys of messages, such as `name`, that the template never names."""
-        for chat in chats:
-            for key in sorted({key for message in chat.messages for key in message.further}.difference(_CHECKED)):
-                if not any(name in template.source for name in (_REASONING if key in _REASONING else [key])):
-                    self._file.changes[f"conversations lose the key {key[:40]}, which the template does not read"] += 1
 
 
 def without_surrogates(text: str) -> str:
@@ -207,7 +199,7 @@ def without_surrogates(text: str) -> str:
     return _SURROGATE.sub("\ufffd", text)
 
 
-def _is_bad(chat: Chat) -> bool:
+def is_bad(chat: Chat) -> bool:
     """Whether marks leave no answer to learn."""
     uses = {message.use for message in chat.messages if message.role == "assistant"}
     return Use.UNWANTED in uses and Use.LEARNT not in uses
@@ -226,7 +218,7 @@ def rendered(chat: Chat, transcript: Transcript) -> Rendered:
     return text
 
 
-def _remarks(chat: Chat, transcript: Transcript) -> list[str]:
+def remarks_on(chat: Chat, transcript: Transcript, template: ChatTemplate) -> list[str]:
     """Return what the user should know of a conversation, each as the words after a number."""
     roles = {message.role for message in chat.messages if not message.is_empty}
     answered = "assistant" in roles
@@ -241,6 +233,9 @@ def _remarks(chat: Chat, transcript: Transcript) -> list[str]:
         "lose reasoning that the template leaves out": transcript.lost_reasoning,
         "lose their tools, which the template leaves out and no answer calls": transcript.lost_tools,
     }
+    for key in sorted({key for message in chat.messages for key in message.further}.difference(_CHECKED)):
+        is_read = any(name in template.source for name in (_REASONING if key in _REASONING else [key]))
+        remarks[f"lose the key {key[:40]}, which the template does not read"] = not is_read
     return [f"conversations {remark}" for remark, applies in remarks.items() if applies]
 
 

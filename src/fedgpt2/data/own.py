@@ -71,16 +71,17 @@ class SmallData(DataSet):
         return self.all
 
 
-def exposure(privacy: Privacy) -> str:
-    """Say what a site with this setting gives away."""
+def exposure(privacy: Privacy, data: DataSource) -> str:
+    """Say what a site with these settings gives away."""
     if not privacy.is_on:
         return (
             "your files are not sent, but with --privacy.epsilon off the host can reconstruct text from a gradient; "
             "the model can repeat your text to anybody who has it, and any one site can spoil the model"
         )
+    unit = "person" if data.person_column else "row"
     return (
-        f"each of your rows spends at most ε = {privacy.limit:g} over all its runs, whatever the host does; what many "
-        "rows have in common is not hidden, and any one site can spoil the model"
+        f"each of your {unit}s spends at most ε = {privacy.limit:g} over all its runs, whatever the host does; what "
+        "many rows have in common is not hidden, and any one site can spoil the model"
     )
 
 

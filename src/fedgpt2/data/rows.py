@@ -1,15 +1,20 @@
-"""A protected site's data as rows, of which none has any effect on another (data scheme 6). Blocking.
+"""A protected site's data as units, of which none has any effect on another (data scheme 6). Blocking.
 
-A *row* is a conversation, or a piece of plain text with at most `PIECE_BYTES`. It is the unit of the guarantee, so what
-it is does not depend on anything that a host chooses. Equal rows count once.
+A *row* is a conversation, or a piece of plain text with at most `PIECE_BYTES`. Its *key* follows from what was written:
+the text, or the questions of the conversation. A *unit* is what the guarantee hides: all rows with one key, or with
+`--data.person` all rows of one person. Nothing here depends on anything that a host chooses.
+
+All hashes here could confirm a guess of the text, so never send them.
 """
 
 import json
 import re
+import unicodedata
 from bisect import bisect
-from collections.abc import Iterator, Sequence
-from contextlib import closing
-from dataclasses import dataclass, replace
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
 from itertools import pairwise
 
 import blake3
@@ -17,79 +22,182 @@ import msgspec
 
 from fedgpt2.config import DataSource
 from fedgpt2.config.data import OFF
-from fedgpt2.data.conversations import rendered, without_surrogates
+from fedgpt2.data.conversations import without_surrogates
 from fedgpt2.data.files import Files
-from fedgpt2.data.formats import format_of
-from fedgpt2.data.formats.base import Document, LongDocument
+from fedgpt2.data.formats import FORMATS, format_of
+from fedgpt2.data.formats.base import Document, LongDocument, OpenFile
+from fedgpt2.data.formats.messages import Record, is_missing
 from fedgpt2.data.listing import Split
-from fedgpt2.data.manifest import Manifest
-from fedgpt2.data.packed import Example, examples_of, shortened
+from fedgpt2.data.persons import FurtherColumns, person_of
+from fedgpt2.data.reading import Account
 from fedgpt2.data.sides import draw_of, keys_of, text_key
-from fedgpt2.data.spool import check_files, opened_file, parts_of, splits_in, with_sheets
-from fedgpt2.errors import ChatTemplateError, TokenizerError
-from fedgpt2.model.chat.render import Worker
-from fedgpt2.model.chat.template import Chat, ChatTemplate, Use, plain_template
-from fedgpt2.model.chat.transcript import Transcript, transcribe
-from fedgpt2.model.tokenizer.base import Tokenizer
-from fedgpt2.model.tokenizer.custom import CustomTokenizer
+from fedgpt2.data.spool import check_files, how_read, opened_file, parts_of, splits_in, with_sheets
+from fedgpt2.errors import CorpusError
+from fedgpt2.model.chat.template import Chat, Use, plain_template
 
 PIECE_BYTES = 1000  # so that a piece fits into a context of 1,024 tokens with any byte-level tokeniser
-PROTECTED_SHARE = (
-    0.05  # of the rows are held out; they decide nothing, and every row that trains helps against the noise
-)
+PROTECTED_SHARE = 0.05  # of the units are held out; they decide nothing, and all that train help against the noise
 _BREAKS = (rb"\n", rb" ", rb"[^\x80-\xbf]")  # before which text is cut, the best first
 _AROUND = 16  # bytes on each side of a break, whose hash decides whether it is used
-# All that a host's programs can cause on a row, also by an output on which our own code trips
-_FAILURES = (
-    *(ChatTemplateError, TokenizerError, MemoryError, RuntimeError, re.error),
-    *(ArithmeticError, AttributeError, LookupError, TypeError, ValueError),
-)
+_TABLES = (".csv", ".tsv", ".tab", ".json", ".jsonl", ".ndjson")
 
 
 @dataclass(frozen=True)
 class Row:
-    """A row with what follows from its content."""
+    """A row as it was read."""
 
-    key: bytes  # a hash, the same in every format and place; it could confirm a guess of the text, so never send it
-    content: Document
-    is_held_out: bool
+    content: Document  # without its records
+    records: Sequence[Record] = ()  # from which it was read, with all columns; none in a text file
+    has_reasoning_column: bool = False  # see `Layout.reasoning`
+
+    @cached_property
+    def key(self) -> bytes:
+        """A hash of what was written. Answers, system messages, further keys, letter case and spaces have no part."""
+        content = self.content
+        texts = [content] if isinstance(content, str) else [m.content for m in content.messages if m.role == "user"]
+        return _hash("text", _folded(" ".join(texts)))
+
+    @cached_property
+    def digest(self) -> bytes:
+        """A hash of the whole content, the same in every format and place."""
+        value: object = self.content
+        if isinstance(value, Chat):
+            value = {"messages": value.messages, "tools": value.tools, "variables": value.variables, "place": ""}
+        return blake3.blake3(json.dumps(msgspec.to_builtins(value), sort_keys=True).encode()).digest(16)
+
+    @cached_property
+    def record_key(self) -> bytes:
+        """A hash of all values of its records, which is the same whichever of them are read."""
+        values = (value for record in self.records for value in record.values() if not is_missing(value))
+        return _hash("record", sorted(map(str, values))) if self.records else self.digest
 
 
-def read_rows(config: DataSource) -> list[Row]:
-    """Return the different rows of a site's files, in the order of their keys. Raises CorpusError or UsageError.
+@dataclass(frozen=True)
+class Unit:
+    """Rows that are clipped together, count once, lie on one side of the split, and share one budget."""
 
-    Validation files are held out. Without any, a row is if the hash of its question says so, at every site alike.
+    key: bytes  # of its person, or else of all its rows
+    read: Sequence[Row]  # with the equal ones
+    is_held_out: bool = False
+
+    @cached_property
+    def rows(self) -> list[Row]:
+        """Its different rows, in an order that follows from their content."""
+        different = {row.digest: row for row in reversed(self.read)}
+        return [different[digest] for digest in sorted(different)]
+
+    @cached_property
+    def digest(self) -> bytes:
+        """A hash that changes with any of its rows; for a single one, it is that row's."""
+        digests = [row.digest for row in self.rows]
+        return digests[0] if len(digests) == 1 else blake3.blake3(b"".join(digests)).digest(16)
+
+
+@dataclass(frozen=True)
+class Units:
+    """The files of a site."""
+
+    all: Sequence[Unit]  # in the order of their keys
+    are_persons: bool = False
+    account: Account = field(default_factory=Account)  # of the formats and columns, without numbers of documents
+
+    @property
+    def training(self) -> list[Unit]:
+        """Those that are not held out."""
+        return [unit for unit in self.all if not unit.is_held_out]
+
+    @property
+    def noun(self) -> str:
+        """What one of them is called."""
+        return "person" if self.are_persons else "row"
+
+
+def read_units(config: DataSource) -> Units:
+    """Read the files of a protected site. Raises CorpusError or UsageError.
+
+    A unit is held out if a validation file has one of its rows. Without such files, it is if the hash of its person or
+    its question says so, at every site alike.
     """
     files = Files.of(config, lambda _share: None)
     rules = replace(files.rules, template=plain_template(), rows_apart=True)
     check_files(files.listing, files.config, rules)
     listing, _ = with_sheets(files.listing, files.config, rules)
     splits = splits_in(listing, files.config)
-    is_split_here = config.held_out != OFF and set(splits) == {Split.TRAIN}
-    rows: dict[bytes, Row] = {}
+    reader = _Reader(config, is_split_here=config.held_out != OFF and set(splits) == {Split.TRAIN})
     for listed, split in zip(listing.files, splits, strict=True):
         with opened_file(listing, listed, files.config, rules, lambda _size: None) as file:
-            for batch in format_of(file).read(file):
-                documents = ["".join(batch.parts)] if isinstance(batch, LongDocument) else batch
-                for content in (each for document in documents for each in _contents(document)):
-                    key = _hash(content)
-                    is_held_out = _is_held_out(content) if is_split_here else split is not Split.TRAIN
-                    if is_held_out or key not in rows:
-                        rows[key] = Row(key, content, is_held_out)
-    return [rows[key] for key in sorted(rows)]
+            reader.add(file, split)
+    return reader.units()
 
 
-def _contents(document: Document) -> Iterator[Document]:
+class _Reader:
+    """Sorts the rows of a site's files into units."""
+
+    def __init__(self, config: DataSource, *, is_split_here: bool) -> None:
+        self._config = config
+        self._is_split_here = is_split_here
+        self._rows: defaultdict[bytes, list[Row]] = defaultdict(list)
+        self._held_out: set[bytes] = set()
+        self._further = FurtherColumns()
+        self._records: set[bytes] = set()
+        self._readings: Counter[str] = Counter()
+        self._unread: Counter[str] = Counter()
+        self._changes: Counter[str] = Counter()
+
+    def add(self, file: OpenFile, split: Split) -> None:
+        kind = format_of(file)
+        if kind is FORMATS["text"] and file.config.format and file.suffix in _TABLES:
+            raise CorpusError(
+                f"{file.name}: a protected site keeps a budget for each record, so it does not read a table as plain "
+                "text; leave out --data.format, and name the text with --data.column"
+            )
+        for batch in kind.read(file):
+            for document in ["".join(batch.parts)] if isinstance(batch, LongDocument) else batch:
+                for row in _rows_of(document, has_reasoning_column=file.has_reasoning):
+                    self._add_row(row, file, split)
+        self._readings[how_read(file, kind)] += 1
+        self._unread += file.unread
+        self._changes += file.changes
+
+    def _add_row(self, row: Row, file: OpenFile, split: Split) -> None:
+        if column := self._config.person_column:
+            place = row.content.place if isinstance(row.content, Chat) else f"the row {row.content[:40]!r}"
+            key = _hash("person", person_of(row.records, column, f"{file.name}: {place}"))
+            draw = int.from_bytes(key[:8], "little")
+        else:
+            key = row.key
+            draw = keys_of(row.content).question if isinstance(row.content, Chat) else text_key(row.content.encode())
+        if not self._config.person and row.record_key not in self._records:
+            self._records.add(row.record_key)
+            self._further.add(row.records, file.unread)
+        self._rows[key].append(row)
+        if draw_of(draw) < PROTECTED_SHARE if self._is_split_here else split is not Split.TRAIN:
+            self._held_out.add(key)
+
+    def units(self) -> Units:
+        self._further.check(self._config.source)
+        person = self._config.person_column.casefold()
+        unread = {name: count for name, count in self._unread.items() if name.casefold() != person}
+        return Units(
+            [Unit(key, self._rows[key], key in self._held_out) for key in sorted(self._rows)],
+            are_persons=bool(person),
+            account=Account(readings=self._readings, unread=unread, changes=self._changes),
+        )
+
+
+def _rows_of(document: Document, *, has_reasoning_column: bool) -> Iterator[Row]:
+    records = getattr(document, "records", ())
     if isinstance(document, Chat):
         # Layouts differ in how they mark the other roles, and a row must be the same in all of them.
         messages = [
             each if each.role == "assistant" else msgspec.structs.replace(each, use=Use.CONTEXT)
             for each in document.messages
         ]
-        yield msgspec.structs.replace(document, messages=messages)
+        yield Row(msgspec.structs.replace(document, messages=messages, records=()), records, has_reasoning_column)
         return
     for part in parts_of(without_surrogates(document)):
-        yield from filter(str.strip, map(bytes.decode, _pieces(part.strip().encode(), _BREAKS)))
+        for piece in filter(str.strip, map(bytes.decode, _pieces(part.strip().encode(), _BREAKS))):
+            yield Row(piece, records)
 
 
 def _pieces(text: bytes, breaks: Sequence[bytes]) -> Iterator[bytes]:
@@ -113,53 +221,9 @@ def _pieces(text: bytes, breaks: Sequence[bytes]) -> Iterator[bytes]:
         yield from _pieces(text[start:stop], breaks[1:])
 
 
-def _is_held_out(content: Document) -> bool:
-    key = keys_of(content).question if isinstance(content, Chat) else text_key(content.encode())
-    return draw_of(key) < PROTECTED_SHARE
+def _folded(text: str) -> str:
+    return " ".join(unicodedata.normalize("NFC", text).casefold().split())
 
 
-def _hash(content: Document) -> bytes:
-    value: object = content
-    if isinstance(content, Chat):
-        value = {"messages": content.messages, "tools": content.tools, "variables": content.variables, "place": ""}
-    return blake3.blake3(json.dumps(msgspec.to_builtins(value), sort_keys=True).encode()).digest(16)
-
-
-def tokenised(contents: Sequence[Document], run: Manifest, tokenizer: Tokenizer) -> list[Example | None]:
-    """Return the whole example of each row; None for one on which the run's template or tokeniser fails.
-
-    Both come from the host, who could make them fail on a chosen word. So they get each row in a process of its own,
-    and no failure on a row is raised. Raises ChatTemplateError or TokenizerError if they cannot be loaded.
-    """
-    template = run.template or plain_template()
-    if isinstance(tokenizer, CustomTokenizer):
-        tokenizer = CustomTokenizer(tokenizer.file, tokenizer.end_of_text, apart=True)
-    examples: list[Example | None] = []
-    with closing(Worker.apart(template)) as worker:
-        for content in contents:
-            try:
-                examples.append(_example(content, template, worker, run, tokenizer))
-            except _FAILURES:  # the site's owner is told how many rows have failed
-                examples.append(None)
-    return examples
-
-
-def _example(
-    content: Document, template: ChatTemplate, worker: Worker, run: Manifest, tokenizer: Tokenizer
-) -> Example | None:
-    if isinstance(content, str):
-        (example,) = examples_of([[content]], tokenizer, run.loss, run.begin)
-        return Example(example.tokens[:-1], example.learnt[:-1])  # the text may go on, so it gets no end token
-    (result,) = transcribe(template, [content], worker)
-    if not isinstance(result, Transcript):
-        return None
-    (example,) = examples_of([[rendered(content, result)]], tokenizer, run.loss, run.begin)
-    return example
-
-
-def fitted(example: Example | None, seq_len: int, vocab_size: int) -> Example | None:
-    """Return as much of an example as a model can read in `seq_len` tokens; None if that has nothing to learn."""
-    if example is not None and len(example) > seq_len + 1:
-        example = shortened(example, seq_len + 1)
-    is_usable = example is not None and example.learnt.any() and example.tokens.max() < vocab_size
-    return example if is_usable else None
+def _hash(kind: str, value: str | Iterable[str]) -> bytes:
+    return blake3.blake3(json.dumps([kind, value]).encode()).digest(16)

@@ -181,7 +181,7 @@ class Spool:
             self.left_out_files.append(f"{file.name} (a copy of {first})")
             return
         self.starts[file.name] = before[0]
-        self.readings.setdefault(_reading(file, kind), set()).add(file.path)
+        self.readings.setdefault(how_read(file, kind), set()).add(file.path)
         self.sheets += [f"{file.sheet.name} of {file.path}"] if file.sheet else []
         self.held_out_files += [f"{file.name} ({self.size - before[0]:,} bytes)"] * (split is not Split.TRAIN)
         self.rendered |= bool(renderer.conversations)
@@ -283,12 +283,14 @@ def parts_of(text: str) -> list[str]:
     return (separated(text) or [""]) if SEPARATOR in text else [text]
 
 
-def _reading(file: OpenFile, kind: Format) -> str:
+def how_read(file: OpenFile, kind: Format) -> str:
+    """Describe the format and the columns of a file that has been read."""
     encoding = "" if kind.binary or file.encoding == "utf-8" else f" in {file.encoding}"
     template = "the plain" if file.rules.template and file.rules.template.built_in else "the model's"
     parts = [f"{kind.title}{encoding}{file.compression and ' under '}{file.compression}"]
     parts += [f"column {' or '.join(file.columns)}"] * bool(file.columns)
-    parts += [f"conversations of {' or '.join(file.layouts)} in {template} chat template"] * bool(file.layouts)
+    rendered = "" if file.rules.rows_apart else f" in {template} chat template"  # a site's terms name it
+    parts += [f"conversations of {' or '.join(file.layouts)}{rendered}"] * bool(file.layouts)
     return ", ".join(parts)
 
 

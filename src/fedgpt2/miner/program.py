@@ -187,7 +187,7 @@ def _open_site(
     consent = Consent(folder, secret, needs_protection=config.privacy.is_on)
     corpus = SiteFiles(config, consent, folder, say)
     if config.privacy.is_on:
-        corpus.read_rows()
+        _ = corpus.units  # so that the faults of the files show before any run
     site = Site(consent, corpus, folder, reading_of(read_own(own)))
     for line in first_lines(own, config.privacy, site.log):
         screen.notice(line)

@@ -360,7 +360,7 @@ class Scheduler:
                 f"round {number}: answered in {made.seconds:.1f} s, {made.tokens} tokens, "
                 f"loss {made.claimed_loss:.3f}, {volume(made.blob.length)}"
             )
-        else:
+        elif not self._closing:  # a job may outlast the wait for it, and with that the miner's screen
             self._say(f"round {number}: {task.result().failure}")
             self.end_turn(job)
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from fedgpt2.config import MinerLimits
-from fedgpt2.errors import Reason, Refused, printable
+from fedgpt2.errors import Reason, Refused, SetupError, printable
 from fedgpt2.event_loop import off_loop
 from fedgpt2.miner.bases import Bases
 from fedgpt2.miner.job import Job, MinerContext
@@ -24,7 +24,7 @@ from fedgpt2.protocol.identity.signing import open_envelope
 from fedgpt2.protocol.messages import NO_RUN, NO_WEIGHTS_YET, Accepted, Envelope, Order, Receipt, WorkStatus
 from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.protocol.round_record import SEND_A_LOG
-from fedgpt2.protocol.sites import site_request
+from fedgpt2.protocol.sites import RUN_REFUSED, site_request
 from fedgpt2.protocol.streaming import LEAVING_SECONDS, STREAMING, Fragment
 from fedgpt2.protocol.tensors import work_id
 from fedgpt2.protocol.work_log import STATE_PIECE_BYTES, log_request
@@ -249,6 +249,9 @@ class Miner:
         receipt = open_envelope(envelope, "receipt", Receipt, signer=caller)
         if receipt.receiver != self.hotkey:
             raise Refused(Reason.WRONG_RECEIVER, f"the receipt is for {receipt.receiver[:60]}")
+        if self.site and (receipt.run_id, receipt.reason) == (NO_RUN, RUN_REFUSED):
+            self.fail(SetupError(f"the host has called the run off: {printable(receipt.detail)}"))
+            return
         if receipt.run_id == NO_RUN:
             if self.last_order and self.last_order.sender == caller:
                 self.unsent.forget()

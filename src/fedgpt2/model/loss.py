@@ -178,7 +178,7 @@ _Parcel = Callable[[], list[Tensor]]  # returns some arrays of a `_Transfer`, on
 class _Transfer:
     """Collects arrays of whole numbers, and copies all of them to a device when the first is needed.
 
-    The host waits for each copy until the device has done all earlier work.
+    Each copy has a fixed cost, and but for CUDA the host waits for it until the device has done all earlier work.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -193,7 +193,7 @@ class _Transfer:
 
     def _get(self, first: int, end: int) -> list[Tensor]:
         if end > len(self._arrived):
-            joined = torch.from_numpy(np.concatenate(self._waiting, axis=None, dtype=np.int64)).to(self._device)
+            joined = to_tokens(np.concatenate(self._waiting, axis=None)[None], self._device)[0]
             parts = torch.split(joined, [each.size for each in self._waiting])
             self._arrived += [part.view(array.shape) for part, array in zip(parts, self._waiting, strict=True)]
             self._waiting = []
@@ -301,8 +301,8 @@ _DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16, "fp32": torch.float32}
 
 
 def to_tokens(windows: Shaped[np.ndarray, "n l"], device: torch.device) -> Int[Tensor, "n l"]:
-    """Convert windows of token ids (uint16 or int64) to int64 on `device`."""
-    return torch.from_numpy(windows.astype(np.int64)).to(device)
+    """Convert windows of token ids (uint16 or int64) to int64 on `device`. The host does not wait for CUDA."""
+    return torch.from_numpy(windows.astype(np.int64)).to(device, non_blocking=device.type == "cuda")
 
 
 def target_states(

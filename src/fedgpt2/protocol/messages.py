@@ -40,6 +40,7 @@ _Ranges = Annotated[tuple[Range, ...], Meta(max_length=_MOST_PAGES)]
 Extensions = dict[str, object]  # further entries; readers ignore those that they do not know
 Kind = Literal[
     "info",
+    "offer",
     "order",
     "contribution",
     "failure",

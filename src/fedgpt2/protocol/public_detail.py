@@ -41,6 +41,8 @@ class PublicDetail(StrEnum):
     OWN_DATA_CHANGED = "the site's data has changed"
     PROTECTS_ROWS = "this run lets its host read the sites' rows; a site that agrees adds --privacy.epsilon off"
     OTHER_TERMS = "the site has begun this run on other terms; restore the settings, or choose another --run.dir"
+    TERMS_REFUSED = "the site has not agreed to these terms, and its screen says why"
+    NO_PERSONS = "the run has --terms.persons, and the site has not named its persons with --data.person"
     STEP_PASSED = "the site has gone past this step without answering it; go on without the site, or begin a new run"
     RECORD_LOST = "the site has lost its record of this run, so it answers no more; go on without it"
     BREAKS_TERMS = "the site's rows do not follow the run's --terms, and its screen says where"

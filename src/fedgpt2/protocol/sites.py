@@ -8,6 +8,7 @@ If the `Terms` have an ε, the run is *protected*, and a site gives only three a
 "losses", which it measures for itself, and to "gradient" the noised step `Order.round` with no loss and no tokens.
 """
 
+from functools import cached_property
 from typing import Annotated, Literal
 
 import msgspec
@@ -15,10 +16,12 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from fedgpt2.errors import MinerFault, ProtocolError, Reason
 from fedgpt2.protocol.messages import Hex64, Line, Message, Natural, Order, Word
+from fedgpt2.types import ModelShape
 
 DOCUMENT_BYTES = 4096  # most of the answer to a question
 MOST_HELD_OUT = 4096  # sequences that a site offers for validation
 MAX_STEPS = 1024  # of a protected run
+RUN_REFUSED = "run_refused"  # the `reason` of a receipt without a run, after which a site ends
 
 Ask = Literal["lengths", "size", "losses", "gradient"]
 
@@ -27,7 +30,7 @@ _Count = Annotated[int, Meta(ge=1, le=2**53 - 1)]
 _Factors = Annotated[tuple[Annotated[float, Meta(ge=0, le=1e3)], ...], Meta(min_length=1, max_length=MAX_STEPS)]
 
 
-class Terms(Struct, frozen=True, omit_defaults=True, kw_only=True):
+class Terms(Struct, frozen=True, omit_defaults=True, kw_only=True, dict=True):
     """What a site is shown before it sends anything, beside the model of the order and the manifest."""
 
     title: Line = ""  # the model's name, as the host states it
@@ -39,6 +42,29 @@ class Terms(Struct, frozen=True, omit_defaults=True, kw_only=True):
     rounds: Natural = 0
     system: str = ""  # the system message of all conversations; empty: each has its own
     answers: tuple[str, ...] = ()  # those that rows may have; empty: any
+    task: Line = ""  # what the model is to learn, in the host's words
+    persons: bool = False  # whether a site must protect each person with all their rows
+
+    @cached_property
+    def spellings(self) -> dict[str, str]:
+        """Each of the `answers` with single spaces, by its `folded` form."""
+        return {self.folded(answer): " ".join(answer.split()) for answer in self.answers}
+
+    @staticmethod
+    def folded(answer: str) -> str:
+        """Return an answer as it is compared: without letter case, and with single spaces."""
+        return " ".join(answer.casefold().split())
+
+
+class Offer(Struct, frozen=True, kw_only=True):
+    """What a validator shows a site that has not joined yet. The tokeniser that the manifest names follows it."""
+
+    run_id: Hex64
+    sender: Word
+    sites: _Count  # that the run has, or waits for
+    model: ModelShape
+    manifest: str
+    terms: Terms
 
 
 class Schedule(Struct, frozen=True, kw_only=True):
@@ -77,10 +103,11 @@ class SiteRequest(Struct, frozen=True, omit_defaults=True):
 
 
 class Count(Message, frozen=True, kw_only=True):
-    """All that a validator knows of a protected site's data. Both fields follow from counts with noise."""
+    """All that a validator knows of a protected site's data. The first two fields follow from counts with noise."""
 
-    rows: Annotated[int, Meta(ge=0, le=10**10)]  # that train; one that has spent a part of its budget counts less
-    conversations: bool  # whether any of them are
+    rows: Annotated[int, Meta(ge=0, le=10**10)]  # units that train; one that has spent some of its budget counts less
+    conversations: bool  # whether any of them has one
+    persons: bool = False  # whether each unit is a person; it follows from the site's flags
 
 
 class Done(Message, frozen=True, kw_only=True):
@@ -107,6 +134,12 @@ class Size(Message, frozen=True, kw_only=True):
     answers: _Count  # their unbroken stretches of targets
     held_out: Annotated[int, Meta(ge=0, le=MOST_HELD_OUT)]  # sequences; 0: the site only trains
     conversations: bool  # whether the chat template has rendered any of it
+    persons: bool | UnsetType = UNSET  # see `Count`
+
+    @property
+    def unit(self) -> str:
+        """What each of a protected site's `sequences` stands for."""
+        return "person" if self.persons else "row"
 
     def check(self, seq_len: int) -> None:
         """Raise MinerFault if no data set with sequences of `seq_len` tokens has these numbers."""

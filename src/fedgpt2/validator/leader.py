@@ -121,6 +121,7 @@ class LeaderStart(Start):
     subnet: Subnet | None
     view: RunView  # that `observer` keeps up to date
     connections: AsyncExitStack = field(default_factory=AsyncExitStack)  # to miners and followers
+    offer: bytes = field(init=False, default=b"")  # see `ReverseListener`
     discovery: Discovery = field(init=False)
     by_epochs: EpochPay | None = field(init=False, default=None)
 
@@ -160,6 +161,8 @@ class LeaderStart(Start):
         if port is None:
             listening = open_listener(config, addresses_of(config), self.signer.hotkey, observer.notice)
             port = await connections.enter_async_context(listening)
+        if port:
+            port.offer = self.offer
         lease = run.buffers.training.contributions.receiving(run.directory.buffers.lease)
         tenure = self.leadership.tenure
         connecting = connected_miners(config, port, self.signer, run.directory, lease, observer, tenure, seats)

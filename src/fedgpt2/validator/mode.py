@@ -19,6 +19,7 @@ from fedgpt2.batch import Batch
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.corpus import local
 from fedgpt2.data.sampler import EpochSampler
+from fedgpt2.data.terms import RunTerms
 from fedgpt2.errors import SetupError
 from fedgpt2.event_loop import Stop, off_loop
 from fedgpt2.network.link.base import ConnectedMiner
@@ -64,6 +65,9 @@ class OwnMachine(Protocol):
 
     def mining(self, config: ValidatorConfig, validator: Hotkey) -> AbstractAsyncContextManager[torch.device]:
         """Run them as a miner for `validator` only; yields its device. Raises SetupError if both do not fit."""
+
+    def review(self, run: RunTerms) -> None:
+        """Show how their rows are read under a protected run's terms. Blocking. Raises UsageError for a misfit."""
 
     async def started(self, connecting: Awaitable[None]) -> None:
         """Wait until their miner is connected. Raises SetupError if it ends before that."""

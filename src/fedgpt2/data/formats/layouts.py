@@ -165,7 +165,7 @@ class Layout:
         if has_some or answer.is_empty or answer.role != "assistant":
             return answer
         if self.thinks_aloud:
-            return replace(answer, content=f"<think>\n{thought}\n</think>\n\n{answer.content}")
+            return thinking_aloud(answer, thought)
         return replace(answer, further=answer.further | {"reasoning_content": thought})
 
     def _earlier(self, record: Record, changes: set[str]) -> list[Message]:
@@ -259,8 +259,7 @@ def with_reasoning(layout: Layout, columns: Columns, template: ChatTemplate | No
     reasoning = first_named(named if is_named else texts, _REASONING)
     if not reasoning:
         return layout
-    # DeepSeek-R1's template would cut it out of the answer, and thereby refuse the record.
-    knows_it = template and ("reasoning_content" in template.source or "split('</think>')" in template.source)
+    knows_it = template and knows_reasoning(template)
     roles = tuple(each for each in layout.roles if each[0] != reasoning)
     return dataclasses.replace(layout, roles=roles, reasoning=reasoning, thinks_aloud=not knows_it)
 
@@ -269,6 +268,16 @@ def governs_rows(name: str) -> bool:
     """Whether a column of this name marks bad answers, or tells to which conversation a message belongs."""
     is_mark = name.lower() in _RECORD_MARKS and name.lower() not in ("label", *CHOSEN, *REJECTED)
     return is_mark or bool(_first_spelt([name], _IDS))
+
+
+def knows_reasoning(template: ChatTemplate) -> bool:
+    """Whether a template has a place for reasoning. DeepSeek-R1's would cut it out of the answer, and refuse that."""
+    return "reasoning_content" in template.source or "split('</think>')" in template.source
+
+
+def thinking_aloud(answer: Message, thought: str) -> Message:
+    """Return an answer whose text begins with its reasoning."""
+    return replace(answer, content=f"<think>\n{thought}\n</think>\n\n{answer.content}")
 
 
 def turns_of(columns: Columns) -> Turns | None:

@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain, islice
 
+from fedgpt2.config.data import NO_PERSON
 from fedgpt2.data.formats import layouts
 from fedgpt2.data.formats.base import Document, OpenFile, with_line_feeds
 from fedgpt2.data.formats.columns import SAMPLE_ROWS, USUAL_NAMES
@@ -113,6 +114,12 @@ def _check_hidden(file: OpenFile, header: Line, columns: Columns) -> None:
             raise UnreadableTextError(
                 f"{file.name}: its column {column_name(column)}, {name[:40]}, is hidden, but decides what is learnt; "
                 "unhide it, or delete it"
+            )
+        person = file.config.person.strip()
+        if file.rules.rows_apart and name and name not in columns and person.casefold() in ("", name.casefold()):
+            raise UnreadableTextError(
+                f"{file.name}: its column {column_name(column)}, {name[:40]}, is hidden, and may name persons; unhide "
+                f"it, or if it does not, add --data.person {NO_PERSON}"
             )
 
 

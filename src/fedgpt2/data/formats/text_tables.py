@@ -71,8 +71,9 @@ def _counted(
     Raises UnreadableTextError if one that is read has a cell without a usable value.
     """
     others = {name: place for place, name in enumerate(names) if name not in read}
+    needed = {*read, *(name for name in names if name.casefold() == file.config.person_column.casefold())}
     for batch in batches:
-        if refusal := next((fault for name, fault in file.unusable.items() if name in read), None):
+        if refusal := next((fault for name, fault in file.unusable.items() if name in needed), None):
             raise refusal
         file.unread.update({name: sum(1 for row in batch if row[place]) for name, place in others.items()})
         yield batch

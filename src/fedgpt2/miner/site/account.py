@@ -1,8 +1,8 @@
-"""The account of what each row on this machine has spent, and a site's record of each protected run. Blocking.
+"""The account of what each unit on this machine has spent, and a site's record of each protected run. Blocking.
 
-The account is one file for all of a user's runs, links and wallets, and knows a row by its hash. A row that cannot
-afford a whole run takes part with a smaller weight, down to 0. So no decision depends on any other row. It
-pays as the run goes on, so a run that is given up leaves the rest of its budget.
+The account is one file for all of a user's runs, links and wallets, and knows units by hashes (`site.budget`). A unit
+that cannot afford a whole run takes part with a smaller weight, down to 0. So no decision depends on any other unit of
+the run. It pays as the run goes on, so a run that is given up leaves the rest of its budget.
 
 The answers of a run are large, so they lie in the miner's folder, and the account has their digests. Each of the two
 shows if the other is lost. The methods raise DiskFullError or RunDirectoryError.
@@ -11,31 +11,37 @@ shows if the other is lost. The methods raise DiskFullError or RunDirectoryError
 import math
 import secrets
 import sqlite3
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Container, Iterable, Sequence
+from contextlib import closing
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import blake3
+import msgspec
 
-from fedgpt2.config.data import EPSILON_RANGE
+from fedgpt2.config.data import EPSILON_RANGE, Privacy
+from fedgpt2.data.rows import Unit, Units
 from fedgpt2.errors import Reason, Refused
+from fedgpt2.miner.site import budget, migration
 from fedgpt2.protocol.public_detail import PublicDetail
+from fedgpt2.protocol.sites import Schedule
+from fedgpt2.reporting.observe.text import many
 from fedgpt2.system.storage.database import Database
 from fedgpt2.system.storage.files import disk_errors, fsync_folder, make_private, state_folder, write_durably
 from fedgpt2.terminal import shell_command
-from fedgpt2.training.privacy.accounting import epsilon_of
+from fedgpt2.training.privacy.accounting import cost_of, epsilon_of
 
 _ANSWERS = "answers"  # in a miner's folder; it has a folder for each protected run
 _LEAST_WEIGHT = 0.01  # less is what rounding leaves of a spent budget
-_FULL_WEIGHT = 0.9  # a row with less is worth a line; an earlier start that counted it has taken only a hundredth
 _LITTLE = 0.1  # of a run's cost
 _ROUNDING = 1e-9  # of a sum of costs; `cost_of` leaves a thousand times as much to spare
 _TABLES = (
-    "CREATE TABLE IF NOT EXISTS spent (row BLOB PRIMARY KEY, cost REAL NOT NULL) WITHOUT ROWID",
+    *budget.TABLES,
     "CREATE TABLE IF NOT EXISTS runs (run TEXT PRIMARY KEY, terms TEXT NOT NULL, key BLOB NOT NULL, "
     "counted TEXT, count BLOB, schedule BLOB, paid REAL NOT NULL DEFAULT 0, first_loss REAL, budget REAL)",
-    "CREATE TABLE IF NOT EXISTS weights (run TEXT, row BLOB, weight REAL, PRIMARY KEY (run, row)) WITHOUT ROWID",
+    "CREATE TABLE IF NOT EXISTS members (run TEXT, unit BLOB, digest BLOB, weight REAL, paid REAL, "
+    "PRIMARY KEY (run, unit)) WITHOUT ROWID",
     "CREATE TABLE IF NOT EXISTS steps (run TEXT, step INTEGER, digest TEXT, PRIMARY KEY (run, step)) WITHOUT ROWID",
 )
 
@@ -52,11 +58,38 @@ def discard_answers(miner_folder: Path, run_id: str) -> None:
             file.unlink()
 
 
+def statement(units: Units, privacy: Privacy) -> str:
+    """Tell a site's owner what the `units` have spent, and what is left within their `privacy`."""
+    costs = []
+    if account_file().exists():
+        with closing(Account(account_file(), math.inf, units.all)) as account:
+            costs = [cost for cost in account.spent(units.all).values() if cost]
+    within = f" of their budget of ε = {privacy.limit:g}" if privacy.is_on else ""
+    if not costs:
+        return f"your {units.noun}s have used nothing{within}"
+    spent = max(costs)
+    whose = f"{len(costs):,} of your {many(len(units.all), units.noun)}"
+    line = f"{whose} have spent up to ε = {epsilon_of(spent):.1f}{within}"
+    if not privacy.is_on:
+        return line
+    limit = cost_of(privacy.limit)
+    if limit - spent > _LITTLE * limit:
+        return f"{line}; what is left gives as much as a run at ε = {epsilon_of(limit - spent):.1f}"
+    needed = epsilon_of(spent + min(spent, limit))
+    line += ", and have next to nothing left"
+    if needed < EPSILON_RANGE[1]:
+        line += f"; to use them again, begin a new run with --privacy.epsilon {math.ceil(10 * needed) / 10:g}"
+    return line
+
+
 class Account:
     """The open account. Costs are values of μ²; see `training.privacy.accounting`."""
 
-    def __init__(self, file: Path, limit: float) -> None:
-        """Open or create the `file`. `limit`: the most that a row may have spent after any use by this program."""
+    def __init__(self, file: Path, limit: float, units: Sequence[Unit]) -> None:
+        """Open or create the `file` for a site with these `units`.
+
+        `limit`: the most that a unit may have spent after any use by this program.
+        """
         with disk_errors(file):
             make_private(file.parent)
         self.file = file
@@ -65,56 +98,36 @@ class Account:
         with self.database.transaction() as db:
             for statement in _TABLES:
                 db.execute(statement)
+            migration.move_weights(db)
+            migration.adopt_entries(db, units)
 
     def close(self) -> None:
         """Close the file."""
         self.database.close()
 
-    def spent(self, rows: Iterable[bytes]) -> dict[bytes, float]:
-        """Return the cost that each of the `rows` has had so far."""
+    def spent(self, units: Iterable[Unit]) -> dict[bytes, float]:
+        """Return the cost that each of the `units` has had so far, by its key."""
         with self.database.transaction() as db:
-            found = {row: db.execute("SELECT cost FROM spent WHERE row = ?", (row,)).fetchone() for row in rows}
-        return {row: entry[0] if entry else 0.0 for row, entry in found.items()}
+            return {unit.key: budget.spent_by(db, unit) for unit in units}
 
-    def affordable(self, rows: Iterable[bytes], cost: float) -> dict[bytes, float]:
-        """Return the weight, 0 to 1, with which each row can afford `cost`.
+    def affordable(self, units: Iterable[Unit], cost: float) -> dict[bytes, float]:
+        """Return the weight, 0 to 1, with which each unit can afford `cost`.
 
-        A row whose contribution is multiplied by its weight w spends w² times the cost.
+        A unit whose contribution is multiplied by its weight w spends w² times the cost.
         """
-        left = {row: max(0.0, self.limit - spent) for row, spent in self.spent(rows).items()}
-        weights = {row: min(1.0, math.sqrt(budget / cost)) for row, budget in left.items()}
-        return {row: weight if weight >= _LEAST_WEIGHT else 0.0 for row, weight in weights.items()}
+        left = {key: max(0.0, self.limit - spent) for key, spent in self.spent(units).items()}
+        weights = {key: min(1.0, math.sqrt(each / cost)) for key, each in left.items()}
+        return {key: weight if weight >= _LEAST_WEIGHT else 0.0 for key, weight in weights.items()}
 
-    def shortage(self, weights: Mapping[bytes, float], cost: float) -> str:
-        """Return a line for the rows' owner if the `weights` that they can afford for `cost` are low; else none.
-
-        The rows must not have paid yet.
-        """
-        short = [row for row, weight in weights.items() if weight < _FULL_WEIGHT]
-        if not short:
-            return ""
-        spent = max(self.spent(short).values())
-        left = max(0.0, self.limit - spent)
-        line = f"{len(short):,} of your rows have spent up to ε = {epsilon_of(spent):.1f} in other runs"
-        if left > _LITTLE * cost:
-            return f"{line}; within your --privacy.epsilon, they give as much as in a run at ε = {epsilon_of(left):.1f}"
-        needed = epsilon_of(spent + min(spent or math.inf, cost))
-        line += ", and can give next to nothing within your --privacy.epsilon"
-        if needed < EPSILON_RANGE[1]:
-            line += f"; to use them, begin a new run with --privacy.epsilon {math.ceil(10 * needed) / 10:g}"
-        return line
-
-    def charge(self, weights: Mapping[bytes, float], cost: float) -> dict[bytes, float]:
-        """Charge rows for `cost` at their `weights`, and return these; 0 for a row that cannot afford its own."""
+    def charge(self, run: str, costs: Sequence[tuple[Unit, float]]) -> set[bytes]:
+        """Charge each unit its cost in a `run`; return the keys of those that cannot afford it, and pay nothing."""
         with self.database.transaction() as db:
-            spent = self.spent(weights)
-            limit = self.limit * (1 + _ROUNDING)
-            paying = {row: weight if spent[row] + weight**2 * cost <= limit else 0.0 for row, weight in weights.items()}
-            db.executemany(
-                "INSERT INTO spent VALUES (?, ?) ON CONFLICT DO UPDATE SET cost = cost + excluded.cost",
-                [(row, weight**2 * cost) for row, weight in paying.items()],
-            )
-        return paying
+            spent = self.spent(unit for unit, _ in costs)
+            short = {unit.key for unit, cost in costs if spent[unit.key] + cost > self.limit * (1 + _ROUNDING)}
+            for unit, cost in costs:
+                if cost and unit.key not in short:
+                    budget.charge(db, run, unit, cost)
+        return short
 
     def record(self, miner_folder: Path, run: str, terms: str) -> "RunRecord":
         """Return the record of a run, and begin one with a fresh key if there is none.
@@ -181,29 +194,73 @@ class RunRecord:
             first: float | None = self._field("first_loss")
         return loss if first is None else first
 
-    def pay(self, schedule: bytes, rows: Iterable[bytes], cost: float, share: float) -> Mapping[bytes, float]:
-        """Let the rows have paid this `share` of the `cost` of all steps; return the weights with which they take part.
+    def pay_for_count(self, units: Sequence[Unit], cost: float, share: float) -> dict[bytes, float]:
+        """Charge the `units` this `share` of a run's `cost`, at the weights that they can afford; return these."""
+        with self.account.database.transaction():
+            weights = self.account.affordable(units, cost)
+            self.account.charge(self.name, [(unit, weights[unit.key] ** 2 * share * cost) for unit in units])
+        return weights
 
-        The first call begins the run, and fixes its `rows`. Also raises Refused if that had another `schedule`, or a
-        higher limit, without which rows would drop out for good.
+    def pay(
+        self, schedule: bytes, units: Sequence[Unit], usable: Container[bytes], cost: float, share: float
+    ) -> dict[bytes, float]:
+        """Let the members among the `units` have paid this `share` of all steps' `cost`; return their weights.
+
+        The first call begins the run, and makes members of all `units`; those that are not `usable` get the weight 0.
+        Also raises Refused if that had another `schedule`, or a higher limit, without which units would drop out.
         """
         with self.account.database.transaction() as db:
-            begun = self._field("schedule")
-            if begun not in (None, schedule):
-                raise _other_terms()
-            if begun and self.account.limit < self._field("budget"):
-                needed = math.ceil(round(10 * epsilon_of(self._field("budget")), 3)) / 10
-                detail = f"you have begun this run with --privacy.epsilon {needed:g}; start again with that flag"
-                raise Refused(Reason.DATA_UNAVAILABLE, detail, public=PublicDetail.OWN_DATA_UNUSABLE)
-            if not begun:
-                db.execute("UPDATE runs SET budget = ? WHERE run = ?", (self.account.limit, self.name))
-            weights = dict(db.execute("SELECT row, weight FROM weights WHERE run = ?", (self.name,)))
-            if (due := share - self._field("paid")) > 0:
-                weights = self.account.charge(weights if begun else self.account.affordable(rows, cost), due * cost)
-                entries = [(self.name, *each) for each in weights.items()]
-                db.executemany("INSERT OR REPLACE INTO weights VALUES (?, ?, ?)", entries)
-                db.execute("UPDATE runs SET schedule = ?, paid = ? WHERE run = ?", (schedule, share, self.name))
+            self._begin(db, schedule, units, usable, cost)
+            members = self._members()
+            present = [(unit, *members[unit.key, unit.digest]) for unit in units if (unit.key, unit.digest) in members]
+            due = [(unit, weight**2 * (share - paid) * cost) for unit, weight, paid in present if share > paid]
+            short = self.account.charge(self.name, due)
+            weights = {unit.key: 0.0 if unit.key in short else weight for unit, weight, _ in present}
+            db.executemany(
+                "UPDATE members SET weight = ?, paid = ? WHERE run = ? AND unit = ?",
+                [(weights[unit.key], share, self.name, unit.key) for unit, _ in due],
+            )
+            db.execute("UPDATE runs SET paid = max(paid, ?) WHERE run = ?", (share, self.name))
             return weights
+
+    def _begin(
+        self, db: sqlite3.Connection, schedule: bytes, units: Sequence[Unit], usable: Container[bytes], cost: float
+    ) -> None:
+        begun = self._field("schedule")
+        if begun is None:
+            weights = self.account.affordable(units, cost)
+            members = [(self.name, unit.key, unit.digest, weights[unit.key] * (unit.key in usable)) for unit in units]
+            db.executemany("INSERT INTO members VALUES (?, ?, ?, ?, 0)", members)
+            db.execute(
+                "UPDATE runs SET schedule = ?, budget = ? WHERE run = ?", (schedule, self.account.limit, self.name)
+            )
+        elif begun != schedule:
+            raise _other_terms()
+        elif self.account.limit < self._field("budget"):
+            needed = math.ceil(round(10 * epsilon_of(self._field("budget")), 3)) / 10
+            detail = f"you have begun this run with --privacy.epsilon {needed:g}; start again with that flag"
+            raise Refused(Reason.DATA_UNAVAILABLE, detail, public=PublicDetail.OWN_DATA_UNUSABLE)
+
+    def as_begun(self, units: Units) -> Units:
+        """Return a site's units as the run groups their rows."""
+        with self.account.database.transaction() as db:
+            return units if units.are_persons else replace(units, all=migration.as_begun(db, self.name, units.all))
+
+    def missing(self, units: Iterable[Unit]) -> tuple[int, int]:
+        """Count the members that are not among the `units` as they were, and all members. No terms affect that."""
+        members = self._members().keys()
+        return len(members - {(unit.key, unit.digest) for unit in units}), len(members)
+
+    def is_complete(self) -> bool:
+        """Whether the last step has been answered."""
+        schedule = self._field("schedule")
+        ((last,),) = self.account.database.rows("SELECT max(step) FROM steps WHERE run = ?", self.name)
+        return bool(schedule) and last == msgspec.json.decode(schedule, type=Schedule).steps
+
+    def _members(self) -> dict[tuple[bytes, bytes], tuple[float, float]]:
+        """Return the weight of each, and the share of the steps for which it has paid, by its key and digest."""
+        rows = self.account.database.rows("SELECT unit, digest, weight, paid FROM members WHERE run = ?", self.name)
+        return {(unit, digest): (weight, paid) for unit, digest, weight, paid in rows}
 
     def answer(self, step: int) -> bytes | None:
         """Return the stored answer of a step; None if it is still to be computed.

@@ -14,10 +14,12 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
-from fedgpt2.config import DataSource, Privacy, Wallet
+from fedgpt2.config import DataSource, MinerConfig, Privacy, Wallet
 from fedgpt2.data.manifest import PROTECTED_SITES, SITES
 from fedgpt2.data.own import exposure
+from fedgpt2.data.terms import RunTerms
 from fedgpt2.errors import Reason, Refused, RunDirectoryError
+from fedgpt2.model.tokenizer.kinds import unknown_part
 from fedgpt2.protocol.messages import STRATEGY, Order
 from fedgpt2.protocol.news import News
 from fedgpt2.protocol.public_detail import PublicDetail
@@ -26,6 +28,7 @@ from fedgpt2.protocol.work_log import log_request
 from fedgpt2.reporting.observe.text import loss
 from fedgpt2.system.storage.files import disk_errors, write_durably
 from fedgpt2.terminal import shell_command
+from fedgpt2.training.privacy.clipping import keeps_rows_apart
 
 
 class _Stored(Struct, frozen=True):
@@ -116,15 +119,41 @@ class Consent:
         return Refused(Reason.UNKNOWN_CALLER, detail, public=PublicDetail.OTHER_RUN)
 
 
+def check_terms(run: RunTerms, config: MinerConfig) -> None:
+    """Raise Refused unless a site with this `config` works under the terms of a `run`. No row has a part in that."""
+    is_protected = run.manifest.is_protected
+    if is_protected != (run.terms.epsilon is not None) or (is_protected and not run.model.lora):
+        raise Refused(Reason.BAD_MESSAGE, "the run's terms do not fit its manifest or its model")
+    if config.privacy.is_on and not is_protected:
+        raise Refused(Reason.UNSUPPORTED_STRATEGY, PublicDetail.PROTECTS_ROWS, public=PublicDetail.PROTECTS_ROWS)
+    if is_protected and not keeps_rows_apart(run.model):
+        raise Refused(Reason.BAD_MESSAGE, "a site cannot protect its rows in a model of this type")
+    if is_protected and (part := unknown_part(run.tokenizer)):
+        detail = f"the model's tokeniser could tell a word by its time, because of {part}; the host must choose another"
+        raise Refused(Reason.WRONG_MANIFEST, detail, public=PublicDetail.TERMS_REFUSED)
+    if run.terms.persons and not config.data.person_column:
+        detail = "the host demands that persons are protected; name the column with their ids by --data.person"
+        raise Refused(Reason.WRONG_MANIFEST, detail, public=PublicDetail.NO_PERSONS)
+    if not run.digest.startswith(config.terms.digits):
+        detail = (
+            f"the run's terms have the code {run.code}, not {config.terms.code}; "
+            "to read them, enter this command with `doctor join` in place of `join`"
+        )
+        raise Refused(Reason.WRONG_MANIFEST, detail, public=PublicDetail.TERMS_REFUSED)
+
+
 # --- What the owner of a site is told when it starts, and when it has got the model. No I/O.
 
-_READING = ("column", "format", "encoding", "sheet", "roles", "held_out", "revision")
+_READING = ("column", "format", "encoding", "sheet", "roles", "held_out", "revision", "person")
 
 
 def first_lines(data: DataSource, privacy: Privacy, log: Path) -> list[str]:
     """Say what a site agrees to by naming its `data`."""
     sent = "gradients and a count, both with noise" if privacy.is_on else "gradients, counts and losses"
-    return [f"this machine trains on {data.source} for one run, and sends {sent}; {log} lists them", exposure(privacy)]
+    return [
+        f"this machine trains on {data.source} for one run, and sends {sent}; {log} lists them",
+        exposure(privacy, data),
+    ]
 
 
 def last_lines(data: DataSource, news: News, model: Path, *, has_questions: bool, holds_out: bool) -> list[str]:

@@ -104,6 +104,8 @@ class SiteCore(TrainingCore):
         encoder: AnswerEncoder,
         stop: threading.Event,
     ) -> tuple[Contribution, Blob]:
+        if request.ask == "lengths" or (request.ask == "gradient" and not request.schedule):
+            raise Refused(Reason.BAD_MESSAGE, f"a protected run has no such request for {request.ask}")
         run = self.site.corpus.protected(order, self.trainer.device)
         model = self.trainer.model_with(order.model, weights)
         check = partial(check_stop, stop)
@@ -116,16 +118,15 @@ class SiteCore(TrainingCore):
 
         document: Message
         if request.ask == "size":
-            run.clipper.try_out(model)
+            run.try_out(model)
             document = count = run.count()
             kind = "with" if count.conversations else "without"
-            self.site.note(order, f"a count with noise: about {count.rows:,} rows, {kind} conversations")
-        elif request.ask == "losses":
-            run.measure(model, check)
+            units = many(count.rows, run.review.units.noun)
+            self.site.note(order, f"a count with noise: about {units}, {kind} conversations")
+        else:
+            run.finish(model, check)
             document = Done()
             self.site.note(order, "word that the validation loss is measured, but not that loss")
-        else:
-            raise Refused(Reason.BAD_MESSAGE, f"a protected run has no such request for {request.ask}")
         blob = Blob.of(MANIFEST_CODEC, b"", memoryview(encode(document)))
         return describe(order, work_id, nothing, blob.ref), blob
 

@@ -8,24 +8,25 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
-import blake3
-import msgspec
 import numpy as np
 import torch
-from msgspec.structs import replace
 
 from fedgpt2.batch import Batch
 from fedgpt2.config import DataSource, MinerConfig
+from fedgpt2.config.data import NO_PERSON
 from fedgpt2.data.dataset import DataSet, Received
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.own import needed_lengths, note_rows, open_own, read_epoch, report_on, size_of
 from fedgpt2.data.packed import SequenceLengths
-from fedgpt2.data.rows import Row, read_rows
-from fedgpt2.errors import CorpusError, Reason, Refused, UsageError
+from fedgpt2.data.rows import Units, read_units
+from fedgpt2.data.terms import RunTerms, conform, counted
+from fedgpt2.errors import CorpusError, Reason, Refused, SetupError, UsageError
 from fedgpt2.miner.corpus import within_vocabulary
-from fedgpt2.miner.site.account import Account, account_file
-from fedgpt2.miner.site.consent import Consent
-from fedgpt2.miner.site.protected import ProtectedRun, conform, members_line, prepared, terms_lines
+from fedgpt2.miner.site.account import Account, account_file, statement
+from fedgpt2.miner.site.consent import Consent, check_terms
+from fedgpt2.miner.site.protected import ProtectedRun
+from fedgpt2.miner.site.review import Review, members_line, terms_lines
+from fedgpt2.model.chat.template import Chat
 from fedgpt2.model.lengths import longest_on
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
@@ -33,8 +34,9 @@ from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.protocol.sites import SiteRequest, Size, Terms, site_request
+from fedgpt2.reporting.observe.text import many
 from fedgpt2.training.privacy.accounting import cost_of
-from fedgpt2.training.privacy.clipping import Clipper, keeps_rows_apart
+from fedgpt2.training.privacy.clipping import Clipper
 
 _NO_SEQUENCES = Batch(np.empty((0, 2), np.int64))
 
@@ -75,10 +77,9 @@ class SiteFiles:
         self._consent = consent
         self._folder = folder
         self._say = say
-        self._terms: Terms | None = None  # that were last shown
-        self._followed: Terms | None = None  # that unprotected rows are known to follow
+        self._terms: RunTerms | None = None  # that were last taken
         self._account: Account | None = None
-        self._protected: tuple[str, ProtectedRun] | None = None  # with the digest of its terms
+        self._protected: ProtectedRun | None = None
         self._reading: _Reading | None = None
         self._lock = threading.Lock()
 
@@ -86,14 +87,14 @@ class SiteFiles:
     def has_questions(self) -> bool:
         """Whether the run has had conversations read."""
         if self._protected:
-            return bool(self._protected[1].examples.conversations)
+            return self._protected.has_questions
         return bool(self._counted and self._counted.conversations)
 
     @property
     def holds_out(self) -> bool:
         """Whether the run has had rows held out."""
         if self._protected:
-            return bool(self._protected[1].examples.held_out)
+            return bool(self._protected.review.usable(held_out=True))
         return bool(self._counted and self._counted.held_out)
 
     @property
@@ -109,66 +110,83 @@ class SiteFiles:
         with self._using():
             key = self._consent.bind(order)
             run = _parse(manifest, order)
-            if self._reading is None or self._reading.manifest != run:
-                reading = _Reading(self._config, run, _tokenizer(run, tokenizer), key, self._say)
-                if self._reading:
-                    self._reading.close()
-                elif not run.is_protected:
-                    note_rows(self._config, order.run_id)
-                self._reading = reading
-            self._take_terms(order, self._reading.manifest)
+            reading = self._reading
+            if reading is None or reading.manifest != run:
+                reading = _Reading(self._config, run, tokenizer_of(run, tokenizer), key, self._say)
+            self._take_terms(RunTerms(order.model, run, _terms_of(order), reading.tokenizer), order.run_id)
+            if self._reading is None and not run.is_protected:
+                note_rows(self._config, order.run_id)
+            elif self._reading and self._reading is not reading:
+                self._reading.close()
+            self._reading = reading
         return True
 
     def protected(self, order: Order, device: torch.device) -> ProtectedRun:
-        """Return the site's part in the protected run of `order`, which computes on `device`. Call `check` first."""
-        with self._using():
-            reading = self._checked()
-            terms = replace(_terms_of(order), members=(), title="")
-            digest = blake3.blake3(msgspec.json.encode([order.model, reading.manifest.digest(), terms])).hexdigest()
-            if self._protected and self._protected[0] == digest:
-                return self._protected[1]
-            self._account = self._account or Account(account_file(), cost_of(self._settings.privacy.limit))
-            record = self._account.record(self._folder, order.run_id + order.sender + order.receiver, digest)
-            examples = prepared(
-                self._rows,
-                terms,
-                reading.manifest,
-                reading.tokenizer,
-                seq_len=min(reading.manifest.seq_len, longest_on(order.model, str(device))),
-                vocab_size=order.model.vocab_size,
-                say=self._say,
-            )
-            clipper = Clipper.on(device, self._settings.gradient.precision)
-            self._protected = digest, ProtectedRun(terms, examples, record, clipper, self._say)
-            return self._protected[1]
+        """Return the site's part in the protected run of `order`, which computes on `device`. Call `check` first.
 
-    def read_rows(self) -> None:
-        """Read the rows now, so that the faults of the files show before any run. Raises CorpusError or UsageError."""
-        _ = self._rows
+        Also raises SetupError if the run has begun with other rows.
+        """
+        with self._using():
+            if self._protected is None:
+                self._protected = self._joined(order, self._checked_terms(), device)
+            return self._protected
+
+    def _joined(self, order: Order, run: RunTerms, device: torch.device) -> ProtectedRun:
+        privacy = self._settings.privacy
+        self._account = self._account or Account(account_file(), cost_of(privacy.limit), self.units.all)
+        record = self._account.record(self._folder, order.run_id + order.sender + order.receiver, run.digest)
+        units = record.as_begun(self.units)
+        gone, members = record.missing(units.training)
+        if 2 * gone > members:
+            raise SetupError(
+                f"{self._config.source}: {gone:,} of the {many(members, units.noun)} with which this site began the "
+                "run are gone or read otherwise, so it has paid nothing more; restore the files and the flags "
+                "--data.column and --data.person, or begin a new run"
+            )
+        seq_len = min(run.manifest.seq_len, longest_on(order.model, str(device)))
+        review = Review.of(units, run, seq_len)
+        if not self._is_shown:
+            for subject, line in [*review.lines(), ("budget", statement(units, privacy))]:
+                self._say(f"{subject}: {line}")
+        clipper = Clipper.on(device, self._settings.gradient.precision)
+        return ProtectedRun(run.terms, review, seq_len, record, clipper, self._say)
 
     @cached_property
-    def _rows(self) -> list[Row]:
-        return read_rows(self._config)
+    def units(self) -> Units:
+        """The rows as a protected run reads them. Raises CorpusError or UsageError."""
+        return read_units(self._config)
 
-    def _take_terms(self, order: Order, run: Manifest) -> None:
-        """Show terms that are new. Raises Refused if they do not fit the manifest, or the unprotected rows."""
-        terms = _terms_of(order)
-        if run.is_protected != (terms.epsilon is not None) or (run.is_protected and not order.model.lora):
-            raise Refused(Reason.BAD_MESSAGE, "the run's terms do not fit its manifest or its model")
-        if run.is_protected and not keeps_rows_apart(order.model):
-            raise Refused(Reason.BAD_MESSAGE, "a site cannot protect its rows in a model of this type")
-        if self._terms and replace(self._terms, members=terms.members) == terms:
-            if dict(self._terms.members).keys() != dict(terms.members).keys():
-                self._say(members_line(terms))
-        else:
-            for line in terms_lines(order, run, terms):
-                self._say(line)
-        self._terms = terms
-        if not run.is_protected and (terms.system or terms.answers) and terms != self._followed:
-            if differences := conform([row.content for row in self._rows], terms).differences():
-                detail = f"{next(iter(differences))}; mend them, and start this command again"
-                raise Refused(Reason.WRONG_MANIFEST, detail, public=PublicDetail.BREAKS_TERMS)
-            self._followed = terms
+    @property
+    def _is_shown(self) -> bool:
+        """Whether the owner has seen the terms before, since they have a code."""
+        return bool(self._settings.terms.code)
+
+    def _take_terms(self, run: RunTerms, run_id: str) -> None:
+        """Show terms that are new. Raises Refused if the site does not work under them."""
+        known = self._terms
+        if known is None or known.digest != run.digest:
+            if known and (known.manifest.is_protected or run.manifest.is_protected):
+                detail = "the host has changed the terms; to see the new ones, start this command again"
+                raise Refused(Reason.WRONG_MANIFEST, detail, public=PublicDetail.TERMS_REFUSED)
+            if known or not self._is_shown:
+                for line in terms_lines(run, f"the terms of run {run_id[:8]}:"):
+                    self._say(line)
+            check_terms(run, self._settings)
+            if not run.manifest.is_protected:
+                self._check_followed(run.terms)
+        elif dict(known.terms.members).keys() != dict(run.terms.members).keys():
+            self._say(members_line(run.terms))
+        self._terms = run
+
+    def _check_followed(self, terms: Terms) -> None:
+        """Raise Refused unless unprotected rows have the system message and the answers of the `terms`."""
+        if not (terms.system or terms.answers):
+            return
+        units = read_units(dataclasses.replace(self._config, person=NO_PERSON))
+        chats = [row.content for unit in units.all for row in unit.rows if isinstance(row.content, Chat)]
+        if found := counted((chat, what) for chat in chats for what in conform(chat, terms)[1]):
+            detail = f"{found[min(found)]}; mend them, and start this command again"
+            raise Refused(Reason.WRONG_MANIFEST, detail, public=PublicDetail.BREAKS_TERMS)
 
     def windows(
         self,
@@ -200,16 +218,23 @@ class SiteFiles:
             return self._checked().size
 
     def close(self) -> None:
-        """Stop all reading in the background, and close the account."""
+        """Stop all reading in the background, close the account, and say what the rows have spent."""
         if self._reading:
             self._reading.close()
         if self._account:
             self._account.close()
+        if "units" in vars(self):
+            self._say(statement(self.units, self._settings.privacy))
 
     def _checked(self) -> _Reading:
         if self._reading is None:
             raise Refused(Reason.WRONG_MANIFEST, "no order has named a manifest yet")
         return self._reading
+
+    def _checked_terms(self) -> RunTerms:
+        if self._terms is None:
+            raise Refused(Reason.WRONG_MANIFEST, "no order has named the terms yet")
+        return self._terms
 
     @contextmanager
     def _using(self) -> Iterator[None]:
@@ -256,7 +281,8 @@ def _parse(manifest: bytes, order: Order) -> Manifest:
     return run
 
 
-def _tokenizer(run: Manifest, file: memoryview | None) -> Tokenizer:
+def tokenizer_of(run: Manifest, file: memoryview | None) -> Tokenizer:
+    """Return the tokeniser that a manifest names, from its `file`. Raises Refused or TokenizerError."""
     ref = run.own_tokenizer
     if (ref is None) != (file is None):
         raise Refused(Reason.BAD_MESSAGE, "order and manifest do not name the same tokeniser")

@@ -5,7 +5,7 @@ import signal
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import cached_property
 from pathlib import Path
 from subprocess import DEVNULL, PIPE
 from threading import Lock
@@ -48,19 +48,16 @@ LIMITS = Limits()
 class TokenizerProcess:
     """A loaded tokeniser. Its process ends with this object, and after any error. Not thread-safe."""
 
-    def __init__(self, file: bytes, limits: Limits, *, apart: bool = False) -> None:
-        """Start the process and load `file`. Raises TokenizerError. Blocking.
-
-        `apart`: no call of `encode` affects another, and the process outlives its errors.
-        """
+    def __init__(self, file: bytes, limits: Limits) -> None:
+        """Start the process and load `file`. Raises TokenizerError. Blocking."""
         self._limits = limits
-        self._is_apart = apart
-        self._child = _start(*["apart"] * apart)
+        self._child = _start()
         request = limits.load_seconds, file, MOST_TOKENS
         reply = self._ask("be loaded", request, MOST_BYTES)
-        pieces, added = cast("tuple[list[bytes], dict[str, int]]", reply)
+        pieces, added, parts = cast("tuple[list[bytes], dict[str, int], list[bytes]]", reply)
         self.pieces = pieces  # the bytes of each token, by id
         self.added = added  # the id of each added token
+        self.parts = parts  # JSON on its model, normaliser, pre-tokeniser and post-processor
 
     @property
     def running(self) -> bool:
@@ -74,17 +71,7 @@ class TokenizerProcess:
         most_tokens = limits.tokens_per_byte * size + _SPARE_TOKENS * (len(texts) + 1)
         most_bytes = _ID_BYTES * most_tokens * (3 if offsets else 1)
         request = seconds, texts, offsets, most_bytes
-        if self._is_apart:
-            return self._encode_apart(request)
         return cast("list[bytes]", self._ask(f"encode {size:,} bytes", request, most_bytes))
-
-    def _encode_apart(self, request: _Request) -> list[bytes]:
-        requests, replies = self._child.pipes
-        worker.write_frame(requests, request)
-        frames = list(iter(partial(worker.read_frame, replies), b""))
-        if not frames:
-            raise TokenizerError("the tokeniser fails, or exceeds a limit")
-        return msgspec.msgpack.decode(frames[0], type=list[bytes])
 
     def _ask(self, task: str, request: _Request, most_bytes: int) -> object:
         """Send a request, which begins with its time limit, and return the reply."""
@@ -109,10 +96,10 @@ class TokenizerProcess:
             return f"it takes more than {request[0]:.3g} s" if late else "it crashes or needs too much memory"
 
 
-def _start(*arguments: str) -> Child:
+def _start() -> Child:
     try:
         return Child(
-            python_command(Path(worker.__file__), *arguments),
+            python_command(Path(worker.__file__)),
             stdin=PIPE,
             stdout=PIPE,
             stderr=DEVNULL,  # the library prints its panics
@@ -132,18 +119,15 @@ class _File(msgspec.Struct):
 class CustomTokenizer(Tokenizer):
     """Gives the library's tokens, without padding, truncation, dropout and the special tokens of a template."""
 
-    def __init__(self, file: bytes, end_of_text: int | str, limits: Limits = LIMITS, *, apart: bool = False) -> None:
-        """Load a tokenizer.json. Raises TokenizerError. Blocking.
-
-        `end_of_text`: an id, or an added token. `apart`: see `TokenizerProcess`.
-        """
+    def __init__(self, file: bytes, end_of_text: int | str, limits: Limits = LIMITS) -> None:
+        """Load a tokenizer.json; `end_of_text` is an id, or an added token. Raises TokenizerError. Blocking."""
         if len(file) > MOST_BYTES:
             raise TokenizerError(f"the tokeniser has {len(file):,} bytes; at most {MOST_BYTES:,} are possible")
         self.file = file
         self._limits = limits
-        self._is_apart = apart
         self._lock = Lock()
-        self._process = TokenizerProcess(file, limits, apart=apart)
+        self._process = TokenizerProcess(file, limits)
+        self.parts = self._process.parts  # see `TokenizerProcess`
         self._pieces = self._process.pieces
         self.added_ids: Mapping[str, int] = self._process.added  # added token -> its id
         if isinstance(end_of_text, str) and end_of_text not in self.added_ids:
@@ -191,7 +175,7 @@ class CustomTokenizer(Tokenizer):
     def _encode(self, texts: Sequence[str], *, offsets: bool) -> list[Tokens]:
         with self._lock:
             if not self._process.running:
-                self._process = TokenizerProcess(self.file, self._limits, apart=self._is_apart)
+                self._process = TokenizerProcess(self.file, self._limits)
             encoded = self._process.encode([text.encode(errors="replace") for text in texts], offsets=offsets)
         return [np.frombuffer(words, np.uint32) for words in encoded]
 

@@ -1,10 +1,9 @@
 """The program that runs a tokenizer.json for `model.tokenizer.custom`. It imports nothing heavy of this package.
 
 Requests and replies are MessagePack, each after its length (`LENGTH`). The first request is the file, and its reply
-has the bytes of each token and the ids of the added ones. Each later request is a list of texts, and its reply has
-their ids as uint32, and their offsets if it asks. The reply to a request that fails is a string, and the last one.
-With the argument `apart`, each list of texts is encoded in a copy of the process. Its reply is then followed by an
-empty frame, and a request that fails gets only that.
+has the bytes of each token, the ids of the added ones, and the tokeniser's parts. Each later request is a list of
+texts, and its reply has their ids as uint32, and their offsets if it asks. The reply to a request that fails is a
+string, and the last one.
 
 The kernel ends this process if a request takes too much CPU time or memory, also in the middle of native code.
 """
@@ -16,7 +15,6 @@ import sys
 from array import array
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial
 from itertools import chain
 from typing import IO, TYPE_CHECKING
 
@@ -66,8 +64,8 @@ class _Worker:
 
     _tokenizer: "Tokenizer"
 
-    def load(self, file: bytes, most_tokens: int) -> tuple[list[bytes], dict[str, int]]:
-        """Load a tokenizer.json; return the bytes of each id, and the id of each added token."""
+    def load(self, file: bytes, most_tokens: int) -> tuple[list[bytes], dict[str, int], list[bytes]]:
+        """Load a tokenizer.json; return the bytes of each id, the id of each added token, and `_parts`."""
         from tokenizers import Tokenizer, models  # not needed by those who import this module
 
         tokenizer = self._tokenizer = Tokenizer.from_buffer(file)
@@ -81,7 +79,23 @@ class _Worker:
         added = {id_: token.content for id_, token in tokenizer.get_added_tokens_decoder().items()}
         spell = self._spelling()
         pieces = [added[id_].encode() if id_ in added else spell(id_) for id_ in range(size)]
-        return pieces, {content: id_ for id_, content in added.items()}
+        return pieces, {content: id_ for id_, content in added.items()}, self._parts()
+
+    def _parts(self) -> list[bytes]:
+        """Describe the model, normaliser, pre-tokeniser and post-processor in JSON, as the library has read them."""
+        tokenizer = self._tokenizer
+        model = tokenizer.model
+        unknown = getattr(model, "unk_token", None)
+        facts = {
+            "type": type(model).__name__,
+            "has_affixes": any(
+                getattr(model, name, "") for name in ("continuing_subword_prefix", "end_of_word_suffix")
+            ),
+            "lacks_unknown": unknown is not None and model.token_to_id(unknown) is None,
+            "byte_fallback": getattr(model, "byte_fallback", False),
+        }
+        steps = (tokenizer.normalizer, tokenizer.pre_tokenizer, tokenizer.post_processor)
+        return [msgspec.json.encode(facts), *(b"null" if each is None else each.__getstate__() for each in steps)]
 
     def encode(self, texts: list[bytes]) -> list[bytes]:
         """Return the ids of each text, as uint32."""
@@ -123,16 +137,12 @@ def _limited(seconds: float, memory: int) -> Iterator[None]:
     signal.setitimer(signal.ITIMER_PROF, 0)
 
 
-def _serve(requests: IO[bytes], replies: IO[bytes], *, apart: bool) -> None:
+def _serve(requests: IO[bytes], replies: IO[bytes]) -> None:
     """Answer requests. Raises EOFError when there are no more."""
     worker = _Worker()
     seconds, file, most_tokens = msgspec.msgpack.decode(read_frame(requests))
     with _limited(seconds, _MEMORY):
         write_frame(replies, worker.load(file, most_tokens))
-    if apart:
-        from fedgpt2.system.launch.apart import serve_apart
-
-        serve_apart(partial(_encode_next, worker), end=LENGTH.pack(0))
     while True:
         _encode_next(worker, requests, replies)
 
@@ -156,4 +166,4 @@ if __name__ == "__main__":
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     signal.signal(signal.SIGPROF, signal.SIG_DFL)
     sys.excepthook = _report
-    _serve(sys.stdin.buffer, sys.stdout.buffer, apart="apart" in sys.argv)
+    _serve(sys.stdin.buffer, sys.stdout.buffer)

@@ -13,6 +13,7 @@ from fedgpt2.config.network import is_loopback
 from fedgpt2.errors import NetworkError, PeerError, ProtocolError, Reason, Refused, SetupError, UsageError, printable
 from fedgpt2.network.link.client import Address, parse
 from fedgpt2.network.link.http_server import OpenConnection, Server
+from fedgpt2.network.link.offer import OFFER
 from fedgpt2.network.link.ports import connect, host_and_port, is_nearby, is_private
 from fedgpt2.network.link.relay import LIMITS, PATH_SECONDS, Dialler
 from fedgpt2.network.link.reverse import CONNECTIONS, HEAD_BYTES, INSTANCE, PATH, PROOF, SECONDS, UPGRADE, keep_alive
@@ -42,6 +43,7 @@ class ValidatorAddress:
     secret: str = field(default="", repr=False)  # of the link that names this address
     via: Via | None = field(default=None, repr=False)  # the relay of that link
     instance: str = field(default="", repr=False, compare=False)  # names this start of the miner; see `reverse`
+    wants_offer: bool = field(default=False, repr=False, compare=False)  # in place of requests; see `link.offer`
     tickets: TicketHolder = field(default_factory=TicketHolder, init=False, repr=False, compare=False)
 
     @property
@@ -117,9 +119,9 @@ async def _keep_one(
     redial_pauses = iter(_REDIAL_PAUSES)
     while True:
         try:
-            opened = await (_open_either(signer, to, relay) if relay else open_connection(signer, to))
+            opened = await open_either(signer, to, relay)
         except (PeerError, OSError) as error:
-            if final := _final(error, to):
+            if final := final_error(error, to):
                 raise final from error
             if to.hotkey not in closing:
                 said(f"cannot connect: {_why(error, to, relay)}; trying again")
@@ -143,7 +145,7 @@ def _why(error: PeerError | OSError, to: ValidatorAddress, relay: Dialler | None
     return why_not_connected(error, to.host)
 
 
-def _final(error: PeerError | OSError, to: ValidatorAddress) -> SetupError | None:
+def final_error(error: PeerError | OSError, to: ValidatorAddress) -> SetupError | None:
     """Return the error with which a miner ends after a failure to connect; None if it should try again."""
     if not isinstance(error, Refused):
         return None
@@ -154,13 +156,15 @@ def _final(error: PeerError | OSError, to: ValidatorAddress) -> SetupError | Non
     return None
 
 
-async def _open_either(signer: Signer, to: ValidatorAddress, relay: Dialler) -> OpenConnection:
+async def open_either(signer: Signer, to: ValidatorAddress, relay: Dialler | None) -> OpenConnection:
     """Open a connection at the validator's address, or else through the relay. Raises as `open_connection` does."""
+    if relay is None:
+        return await open_connection(signer, to)
     if not relay.is_connected:
         try:
             return await _call("GET", signer, to, "101", _NEARBY_SECONDS)
         except (PeerError, OSError) as error:
-            if _final(error, to):
+            if final_error(error, to):
                 raise
     return await _call("GET", signer, to, "101", SECONDS, relay)
 
@@ -228,6 +232,8 @@ def _request(method: str, signer: Signer, to: ValidatorAddress) -> bytes:
     headers = signer.headers(method, PATH, receiver=to.hotkey, nonce=to.tickets.nonce(), ticket=to.tickets.ticket)
     if to.instance:
         headers[INSTANCE] = to.instance
+    if to.wants_offer:
+        headers[OFFER] = "1"
     if to.secret:
         headers[PROOF] = proof_of(to.secret, to.hotkey, signer.hotkey)
     lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())

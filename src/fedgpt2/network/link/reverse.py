@@ -9,7 +9,7 @@ A reverse proxy may stand between the two, if it passes on upgrades. It may also
 because the signature covers only /v1/connect, and use TLS of its own.
 
 A miner whose hotkey the validator does not know may connect if it is invited: a header then proves that it has a link.
-A miner that ends sends `DELETE /v1/connect`.
+A miner that ends sends `DELETE /v1/connect`. A site may ask for the run's terms instead of requests (`link.offer`).
 
 This is the validator's side; `link.calling` is the miner's.
 """
@@ -27,6 +27,7 @@ from weakref import WeakSet
 from fedgpt2.errors import PeerError, ProtocolError, Reason, Refused
 from fedgpt2.network.link.aiohttp_internals import connection_to_close, max_strangers, network_of
 from fedgpt2.network.link.http_server import http_status
+from fedgpt2.network.link.offer import OFFER, send_offer
 from fedgpt2.network.link.ports import accept, listen
 from fedgpt2.protocol.identity.signing import Authenticator
 from fedgpt2.protocol.identity.tickets import TICKET, StaleRequestError
@@ -62,6 +63,7 @@ class ReverseListener:
         """`receiver`: the validator's hotkey; `miners`: hotkeys that may connect; `proxies`: as in `Authenticator`."""
         self.welcome: Callable[[Guest], Awaitable[None]] | None = None  # raises Refused unless the guest is invited
         self.refused: Callable[[str, Refused], None] = lambda _address, _error: None  # gets each refused caller
+        self.offer: bytes | None = None  # for `link.offer`; empty: the run has no sites; None: it is not known yet
         self.host = ""
         self.port = 0  # until it has started
         self._left: Callable[[Hotkey], None] | None = None
@@ -71,6 +73,7 @@ class ReverseListener:
         self._idle: dict[str, asyncio.Queue[socket.socket]] = {miner.lower(): asyncio.Queue() for miner in allowed}
         self._in_use: defaultdict[str, WeakSet[socket.socket]] = defaultdict(WeakSet)
         self._handshakes: dict[_Handshake, tuple[socket.socket, str]] = {}  # with the address; the oldest first
+        self._offering: dict[Hotkey, asyncio.Task[None]] = {}
         self._instances = Instances(self._challenge)
         self._most = max_strangers()  # maximum number of handshakes at a time
         self._listening: socket.socket | None = None
@@ -101,7 +104,7 @@ class ReverseListener:
     async def close(self) -> None:
         """Stop to listen, and close all idle connections."""
         await self._stop_accepting()
-        tasks = [*self._handshakes]
+        tasks = [*self._handshakes, *self._offering.values()]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -186,23 +189,28 @@ class ReverseListener:
             async with asyncio.timeout(SECONDS / 2):
                 try:
                     keep_alive(caller)
-                    hotkey = await self._caller(await _request(caller))
+                    method, headers = _parse(await _request(caller))
+                    hotkey = await self._caller(method, headers)
                 except PeerError as error:
                     if isinstance(error, Refused):
                         self.refused(address, error)
                     await loop.sock_sendall(caller, _refusal(error))
                     return None
                 await loop.sock_sendall(caller, _SWITCHING if hotkey else _FAREWELL)
-            if hotkey and (waiting := self._idle.get(hotkey.lower())):
+            if hotkey and self.offer and OFFER.lower() in headers:
+                failing.pop_all()
+                if earlier := self._offering.get(hotkey):
+                    earlier.cancel()
+                self._offering[hotkey] = asyncio.create_task(send_offer(caller, hotkey, self.offer))
+            elif hotkey and (waiting := self._idle.get(hotkey.lower())):
                 failing.pop_all()
                 _close_oldest(waiting, CONNECTIONS - 1)  # the miner has opened others since, so these may be broken
                 waiting.put_nowait(caller)
                 return hotkey
         return None
 
-    async def _caller(self, request: bytes) -> Hotkey | None:
+    async def _caller(self, method: str, headers: Mapping[str, str]) -> Hotkey | None:
         """Return the hotkey of a named or invited miner that connects; None if one leaves. Raises PeerError."""
-        method, headers = _parse(request)
         welcome = self.welcome
         proof = headers.get(PROOF.lower(), "")
         instance = headers.get(INSTANCE.lower(), "")
@@ -219,7 +227,12 @@ class ReverseListener:
         if welcome and hotkey not in self._named:
             await welcome(Guest(hotkey, proof))
             self._idle.setdefault(hotkey.lower(), asyncio.Queue())
-        await self._instances.claim(hotkey, instance)
+        if OFFER.lower() not in headers:
+            await self._instances.claim(hotkey, instance)
+        elif self.offer is None:
+            raise Refused(Reason.BUSY, "the validator is still starting")
+        elif not self.offer:
+            raise Refused(Reason.WRONG_MANIFEST, "this run has no sites; ask its host for one with --data.sites")
         return hotkey
 
 

@@ -54,6 +54,11 @@ class Group(Struct, frozen=True, kw_only=True):
         """The training sequences of all sites, which make an epoch."""
         return sum(site.size.sequences for site in self.sites)
 
+    @property
+    def unit(self) -> str:
+        """What the sites of a protected run protect: "person", "row", or both."""
+        return " or ".join(sorted({site.size.unit for site in self.sites}))
+
 
 def read_groups(ledger: Ledger, done: int) -> list[Group]:
     """Return a run's groups up to the one that trains after round `done`; none before round 1, or without sites."""

@@ -1,7 +1,7 @@
 """Let a worker answer each request in a copy of itself, so that no request affects another.
 
-A program that a host has written runs on a site's rows. In one process, a row could change what it does to later ones,
-such as by its allocations, whose addresses a template can read, or by a crash and the new process after it.
+A template that a host has written runs on the forms of a site's rows. In one process, a form could change what it does
+to later ones, such as by its allocations, whose addresses it can read, or by a crash and the new process after it.
 """
 
 import io

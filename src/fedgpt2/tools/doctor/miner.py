@@ -14,12 +14,14 @@ from fedgpt2.config.network import is_loopback
 from fedgpt2.config.sites import check_site
 from fedgpt2.data.own import exposure, read_own
 from fedgpt2.data.page_source import PageSource, Pool
+from fedgpt2.data.rows import Units, read_units
 from fedgpt2.data.sources import check_source, notices
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.event_loop import off_loop
 from fedgpt2.miner.metrics import MinerMetrics
 from fedgpt2.miner.program import assist, check_network, needs_own_text
 from fedgpt2.miner.site.consent import site_wallet
+from fedgpt2.miner.site.preview import Preview, fetch_offer, offer_lines, preview
 from fedgpt2.model.pretrained.bases.fetching import check_consent
 from fedgpt2.model.pretrained.folder import sized
 from fedgpt2.network.chain.subnet import open_subnet
@@ -29,6 +31,7 @@ from fedgpt2.network.link.http_server import Server
 from fedgpt2.network.link.ports import host_and_port, reachable
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.reporting.observe.factory import lines_for
+from fedgpt2.reporting.observe.text import many
 from fedgpt2.settings import Auto
 from fedgpt2.terminal import shell_command
 from fedgpt2.tools.doctor.machine import check_device, check_folder, check_gradient, check_pretrained, check_wallet
@@ -37,6 +40,8 @@ from fedgpt2.tools.settings import DoctorJoinSettings, DoctorMinerSettings
 from fedgpt2.training.gradient.processes import Processes, connected
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.run.recipe import new_template
+
+_INDENT = "\n      "  # of a finding's further lines
 
 
 def run(settings: DoctorMinerSettings) -> int:
@@ -68,13 +73,13 @@ async def _check(config: DoctorMinerSettings, processes: Processes | None, repor
             await _check_subnet(report, config.chain, Hotkey(keypair.ss58_address))
     port = None
     if config.validator and keypair:
-        await _check_validators(report, Signer(keypair), config.validator)
+        await _check_validators(report, config, Signer(keypair))
     elif not (config.validator or is_guest):
         port = await report.check("port", _listen(config), lambda port: f"{config.axon.host}:{port} is free")
     if device:
         await _check_speed(report, config, device, processes)
     if is_guest and not config.model.init:
-        unchecked = "the link does not name the run's model, so its memory, speed and chat template are unchecked"
+        unchecked = "the run's model is not on this machine yet, so its memory and speed are unchecked"
         report.add("model", f"{unchecked}; ask the host for --model.init and --lora.rank, and add them", Severity.NOTE)
     if keypair and port and not is_loopback(config.axon.host) and not config.chain.netuid:
         axon = f"{keypair.ss58_address}@{host_and_port(reachable(config.axon.host), port)}"
@@ -123,8 +128,11 @@ async def _look_up(chain: Chain, hotkey: Hotkey) -> Neuron:
 
 async def _check_text(report: Report, config: DoctorMinerSettings, *, is_guest: bool) -> None:
     if own := config.own_data:
-        await report.check("text", off_loop(_read_own, own, config.model.init), _describe_own)
-        report.add("sites", exposure(config.privacy), Severity.NOTE)
+        if config.privacy.is_on:
+            await report.check("text", off_loop(read_units, own), _describe_units)
+        else:
+            await report.check("text", off_loop(_read_own, own, config.model.init), _describe_own)
+        report.add("sites", exposure(config.privacy, config.data), Severity.NOTE)
     elif is_guest and isinstance(config.data.source, Auto):
         report.add("text", "what the host sends")
     elif needs_own_text(config):
@@ -166,10 +174,37 @@ def _describe_own(source: PageSource) -> str:
     return "; ".join(notices(source)) or _describe_text(source)
 
 
-async def _check_validators(report: Report, signer: Signer, validators: str) -> None:
+def _describe_units(units: Units) -> str:
+    return f"{units.account.lines()['format']}; {many(len(units.all), units.noun)}"
+
+
+async def _check_validators(report: Report, config: MinerConfig, signer: Signer) -> None:
     with suppress(UsageError):  # reported with the settings
-        for address in validator_addresses(validators):
-            await report.check("validator", _connect(signer, address), "{} accepts this miner".format)
+        for address in validator_addresses(config.validator):
+            if config.own_data:
+                await _check_terms(report, config, config.own_data, signer, address)
+            else:
+                await report.check("validator", _connect(signer, address), "{} accepts this miner".format)
+
+
+async def _check_terms(
+    report: Report, config: MinerConfig, own: DataSource, signer: Signer, host: ValidatorAddress
+) -> None:
+    """Show the terms of a run, and the site's rows `own` under them."""
+    has_files = not any(each.check == "text" and each.severity is Severity.ERROR for each in report.findings)
+    offered = await report.check("validator", fetch_offer(config, signer, host), lambda _: f"{host} accepts this miner")
+    if offered is None:
+        return
+    offer, run = offered
+    report.add("terms", _INDENT.join(offer_lines(offer, run)))
+    if has_files:
+        shown = await report.check("rows", off_loop(preview, config, own, run), _describe_preview)
+        if shown and shown.misfit:
+            report.add("rows", shown.misfit, Severity.ERROR)
+
+
+def _describe_preview(shown: Preview) -> str:
+    return _INDENT.join(shown.lines)
 
 
 async def _connect(signer: Signer, address: ValidatorAddress) -> ValidatorAddress:

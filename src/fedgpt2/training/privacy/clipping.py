@@ -1,4 +1,4 @@
-"""Add up the gradients of single rows for the adapters' second factors, each scaled to a bounded norm. Blocking.
+"""Add up gradients for the adapters' second factors, that of each unit's rows scaled to a bounded norm. Blocking.
 
 The host chooses the weights, so nothing here may trust them:
 
@@ -7,6 +7,7 @@ The host chooses the weights, so nothing here may trust them:
     an error on one row             the others of its pass are computed again, and no error leaves the site
     a strange architecture          it could carry values from row to row, so only `keeps_rows_apart` are computed
     amplified rounding              a row is padded by its own length, and `RowsApart` fixes its bits for all passes
+    slow numbers on one word        subnormal numbers are zero, and a row that overflows is added as zeros
 
 Letters in shapes: b rows of t tokens, o outputs of a layer, r the rank.
 """
@@ -16,11 +17,12 @@ import math
 import random
 import re
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field
-from functools import partial
-from typing import NamedTuple
+from functools import cached_property, partial
+from typing import NamedTuple, TypeVar
 
 import numpy as np
 import torch
@@ -32,8 +34,8 @@ from fedgpt2.batch import Batch, mean_over_targets
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.packed import Example, padded
 from fedgpt2.data.page_source import Pool
-from fedgpt2.data.rows import fitted, tokenised
 from fedgpt2.data.sample import SampleSource
+from fedgpt2.data.terms import usable_examples
 from fedgpt2.errors import ChatTemplateError
 from fedgpt2.model.chat.render import OTHER_TEMPLATE
 from fedgpt2.model.chat.template import Chat, Message, SystemMessage
@@ -57,15 +59,19 @@ _GPU_TOKENS = 2048
 _HEAD_SHARE = 16  # a product with the output head has a sixteenth as many targets as a pass has tokens
 _PARTS = 6  # the last pass of a length may have so many different sizes, whose kernels are tried once each
 _MAX_VALUES = 1 << 29  # of the gradients of one pass
+_MAX_HELD = 1 << 27  # values of the units with several rows, whose sums are held until they are whole
 _LOGGER = logging.getLogger(__name__)
 _FAILURES = (MemoryError, RuntimeError, ArithmeticError, AssertionError, LookupError, TypeError, ValueError)
 
+T = TypeVar("T")
+_Take = Callable[[Sequence[int], Sequence[Tensor]], None]
+
 
 class ClippedSum(NamedTuple):
-    """The sum over some rows."""
+    """The sum over some units."""
 
     tensors: dict[str, Float64[Tensor, "o r"]]  # on the CPU, by the names of `second_factors`
-    failed: int  # rows that count as zero, because they have overflowed or do not fit into the memory
+    failed: int  # units that count as zero, because they have overflowed or do not fit into the memory
 
 
 def keeps_rows_apart(shape: ModelShape) -> bool:
@@ -171,35 +177,71 @@ class Clipper:
         precision = gradient_precision(device) if precision == "auto" else precision
         return cls("bf16" if precision == "bf16" else "fp32")
 
-    def sum(self, model: Network, rows: Sequence[Example], weights: Sequence[float], check: Check) -> ClippedSum:
-        """Add up the rows' gradients, each with a norm of at most its entry of `weights`. Raises what `check` does."""
+    def sum(
+        self, model: Network, units: Sequence[Sequence[Example]], weights: Sequence[float], check: Check
+    ) -> ClippedSum:
+        """Add up the gradients of `units` of rows, each with a norm of at most its weight. Raises what `check` does."""
         names = second_factors(model.shape)
         shapes = [model.weights.schema[name] for name in names]
         sizes = [math.prod(shape) for shape in shapes]
         total = torch.zeros(sum(sizes) + 1, dtype=torch.float64, device=_sums_device(model.device))
+        singles = [number for number, rows in enumerate(units) if len(rows) == 1]
+        others = [number for number, rows in enumerate(units) if len(rows) > 1]
 
-        def add(numbers: Sequence[int], length: int) -> None:
-            """Add the rows of one pass; after an error, each by itself."""
-            is_added = False
-            with _at_home(model.device):
-                full, recomputing = self._fit(model, length)
-                batch = padded([rows[number] for number in numbers], length, _padded_rows(len(numbers), full))
-                gradients = row_gradients(model, batch, self.precision, recomputing=recomputing, full=full, check=check)
-                # in one operation, or an error could let a row count twice
-                total.add_(_clipped_sum(gradients, [weights[number] for number in numbers]))
-                is_added = True
-            if not is_added and len(numbers) > 1:
-                for number in numbers:
-                    add([number], length)
+        def add(numbers: Sequence[int], gradients: Sequence[Tensor]) -> None:
+            # in one operation, or an error could let a unit count twice
+            total.add_(_clipped_sum(gradients, [weights[number] for number in numbers]))
 
-        for length, members in _by_length(rows, model.shape.block_size).items():
-            with _at_home(model.device):
-                size, _ = self._fit(model, length)
-                for first in range(0, len(members), size):
-                    add(members[first : first + size], length)
+        def add_all() -> None:
+            self._each_pass(model, [(number, units[number][0]) for number in singles], add, check)
+            most = max(1, _MAX_HELD // sum(sizes))
+            for first in range(0, len(others), most):
+                some = others[first : first + most]
+                with _at_home(model.device):
+                    sums = self._unit_gradients(model, [units[number] for number in some], sum(sizes), check)
+                    parts = zip(torch.split(sums, sizes, 1), shapes, strict=True)
+                    add(some, [part.view(-1, *shape) for part, shape in parts])
+
+        self._without_subnormals(model.device, add_all)
         *parts, added = torch.split(total.cpu(), [*sizes, 1])
         tensors = {name: part.view(shape) for name, part, shape in zip(names, parts, shapes, strict=True)}
-        return ClippedSum(tensors, len(rows) - int(added))
+        return ClippedSum(tensors, sum(weight > 0 for weight in weights) - int(added))
+
+    def _unit_gradients(
+        self, model: Network, units: Sequence[Sequence[Example]], values: int, check: Check
+    ) -> Float[Tensor, "units values"]:
+        """Return the sum of each unit's gradients. Its rows are added in an order that no other unit changes."""
+        sums = torch.zeros(len(units), values, device=model.device)
+
+        def add(numbers: Sequence[int], gradients: Sequence[Tensor]) -> None:
+            rows = torch.cat([each.flatten(1) for each in gradients], 1)
+            for number, row in zip(numbers, rows, strict=False):
+                sums[number].add_(row)
+
+        self._each_pass(model, [(number, row) for number, rows in enumerate(units) for row in rows], add, check)
+        return sums
+
+    def _each_pass(self, model: Network, rows: Sequence[tuple[int, Example]], take: _Take, check: Check) -> None:
+        """Give `take` the gradients of the `rows` pass by pass, with their numbers. A row that fails is left out."""
+
+        def compute(some: Sequence[tuple[int, Example]], length: int) -> None:
+            """Compute the rows of one pass; after an error, each by itself."""
+            is_taken = False
+            with _at_home(model.device):
+                full, recomputing = self._fit(model, length)
+                batch = padded([row for _, row in some], length, _padded_rows(len(some), full))
+                gradients = row_gradients(model, batch, self.precision, recomputing=recomputing, full=full, check=check)
+                take([number for number, _ in some], gradients)
+                is_taken = True
+            if not is_taken and len(some) > 1:
+                for each in some:
+                    compute([each], length)
+
+        for length, places in _by_length([row for _, row in rows], model.shape.block_size).items():
+            with _at_home(model.device):
+                size, _ = self._fit(model, length)
+                for first in range(0, len(places), size):
+                    compute([rows[place] for place in places[first : first + size]], length)
 
     def mean_squares(self, model: Network, rows: Sequence[Example]) -> Float64[Tensor, " tensors"]:
         """Return the mean squared norm of a row's gradient for each of `second_factors`. Only for public rows."""
@@ -211,22 +253,45 @@ class Clipper:
                 squares.append(squared_norms(row_gradients(model, batch, self.precision, recomputing=recomputing)))
         return torch.cat(squares).mean(0).cpu()
 
-    def mean_loss(self, model: Network, rows: Sequence[Example], check: Check) -> float:
-        """Return the loss of the `rows` in nats per token; NaN if that fails, as for lack of memory."""
-        losses = []
-        groups = _by_length(rows, model.shape.block_size)
-        with _at_home(model.device):
-            for length, members in groups.items():
-                batch = padded([rows[number] for number in members], length)
-                size = max(1, _GPU_TOKENS // length)
-                losses.append((mean_loss(model, batch, micro_batch=size, precision=self.precision, check=check), batch))
-        if len(losses) < len(groups):
-            return math.nan
-        return mean_over_targets((value, batch.n_targets) for value, batch in losses)
+    def mean_loss(self, model: Network, rows: Sequence[Example], idle: Sequence[Example], check: Check) -> float:
+        """Return the loss of the `rows` in nats per token; NaN if that fails, as for lack of memory, or they are none.
 
-    def try_out(self, model: Network) -> None:
-        """Compute a gradient without any row, and raise the error of a device on which `sum` would fail for all."""
-        self._fit(model, _padded_length(1, model.shape.block_size))
+        `idle`: rows that are computed too, only to take their time.
+        """
+
+        def of(some: Sequence[Example]) -> float:
+            losses = []
+            groups = _by_length(some, model.shape.block_size)
+            with _at_home(model.device):
+                for length, members in groups.items():
+                    batch = padded([some[number] for number in members], length)
+                    size = max(1, _GPU_TOKENS // length)
+                    value = mean_loss(model, batch, micro_batch=size, precision=self.precision, check=check)
+                    losses.append((value, batch.n_targets))
+            return mean_over_targets(losses) if 0 < len(losses) == len(groups) else math.nan
+
+        self._without_subnormals(model.device, partial(of, idle))
+        return self._without_subnormals(model.device, partial(of, rows))
+
+    def try_out(self, model: Network, longest: int = 1) -> None:
+        """Prepare the passes for rows of up to `longest` tokens, so that no step is slow for meeting a new length.
+
+        Raises the error of a device on which `sum` would fail for all rows.
+        """
+        first, *others = sorted({_padded_length(tokens, model.shape.block_size) for tokens in range(longest + 1)})
+        self._fit(model, first)
+        with _at_home(model.device):
+            for length in others:
+                self._fit(model, length)
+
+    def _without_subnormals(self, device: torch.device, work: Callable[[], T]) -> T:
+        """Return what `work` does. A CPU takes subnormal numbers for zero, since some are a hundred times as slow."""
+        return self._flushing.submit(work).result() if device.type == "cpu" else work()
+
+    @cached_property
+    def _flushing(self) -> ThreadPoolExecutor:
+        # The mode belongs to a thread, and OpenMP's workers inherit it only when their thread first starts them.
+        return ThreadPoolExecutor(1, "rows", initializer=torch.set_flush_denormal, initargs=(True,))
 
     def _fit(self, model: Network, length: int) -> tuple[int, bool]:
         """Return the rows of each pass with this `length`, and whether its activations are recomputed."""
@@ -280,30 +345,31 @@ def _padded_length(tokens: int, context: int) -> int:
 def _clipped_sum(gradients: Sequence[Tensor], weights: Sequence[float]) -> Float64[Tensor, " values"]:
     """Add up the first rows of a pass, one for each of the `weights`, on the device of `_sums_device`.
 
-    Returns the sums of all tensors end to end, followed by the number of rows that are finite. In fp32, a row that
+    Returns the sums of all tensors end to end, followed by the number of finite rows with a weight. In fp32, a row that
     shifts the others among the passes would change the rounding of all their sums.
     """
     device = _sums_device(gradients[0].device)
-    limits = _MARGIN * torch.tensor(weights, dtype=torch.float64, device=device)
+    limits = _MARGIN * torch.tensor(weights, dtype=torch.float64).to(device, non_blocking=device.type == "cuda")
     norms = squared_norms(gradients).sum(1).sqrt()[: len(weights)]
     is_finite = norms < _MAX_NORM
     scales = torch.where(is_finite, limits / norms.clamp(min=SMALLEST_NORM), 0.0)
     sizes = [math.prod(gradient.shape[1:]) for gradient in gradients]
     result = limits.new_zeros(sum(sizes) + 1)
     *parts, count = torch.split(result, [*sizes, 1])
-    count.copy_(is_finite.sum())
+    count.copy_((is_finite & (limits > 0)).sum())
     if device.type == "cuda":  # all rows at once, and without asking which are finite
         overflowed = ~is_finite[:, None]
         for gradient, part in zip(gradients, parts, strict=True):
             torch.mv(gradient[: len(weights)].flatten(1).masked_fill(overflowed, 0).double().T, scales, out=part)
         return result
 
-    finite = {row: float(scales[row]) for row in is_finite.nonzero().flatten().tolist()}
+    factors = list(zip(is_finite.tolist(), scales.tolist(), strict=True))
     for gradient, part in zip(gradients, parts, strict=True):
         rows = gradient.cpu()
         wide = part.new_empty(rows.shape[1:])
-        for row, scale in finite.items():
-            part.add_(wide.copy_(rows[row]).flatten(), alpha=scale)
+        zeros = torch.zeros_like(rows[0])  # stand in for a row that has overflowed, which must save no time
+        for row, (counts, scale) in zip(rows, factors, strict=False):
+            part.add_(wide.copy_(row if counts else zeros).flatten(), alpha=scale)
     return result
 
 
@@ -336,7 +402,7 @@ def public_rows(run: Manifest, tokenizer: Tokenizer, vocab_size: int, system: st
         words = other.lower().rstrip(".?!").split()
         answer = " ".join(words[draw.randrange(len(words)) :][: draw.randint(1, 4)])
         chats.append(SystemMessage(system).added_to(Chat([Message("user", question), Message("assistant", answer)])))
-    rows = [row for each in tokenised(chats, run, tokenizer) if (row := fitted(each, run.seq_len, vocab_size))]
+    rows = usable_examples(chats, run, tokenizer, seq_len=run.seq_len, vocab_size=vocab_size)
     if not rows:
         raise ChatTemplateError(
             f"no short conversation fits into {run.seq_len:,} tokens, or the chat template fails on them; "

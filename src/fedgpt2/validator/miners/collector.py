@@ -26,7 +26,7 @@ from fedgpt2.reporting.ledger.receipts import Outbox
 from fedgpt2.reporting.observe.observer import Absence
 from fedgpt2.reporting.observe.text import Phase, some_of
 from fedgpt2.types import Digest, Hotkey
-from fedgpt2.validator.miners.receipts import Courier, Downloads, left_out_receipt
+from fedgpt2.validator.miners.receipts import CalledOff, Courier, Downloads, left_out_receipt
 from fedgpt2.validator.miners.time_limit import Awaited, QuorumWait, WaitLimit
 
 # --- A validator's right to lead its run.
@@ -51,6 +51,7 @@ ALONE = Tenure(NO_TERM, lambda: True, lambda _why: None)
 
 # --- collector ---
 
+_LAST_WORD_SECONDS = 5.0  # for sites to hear why a run does not start
 _CLOSING_SECONDS = 1.0  # longest time to deliver the remaining receipts when the program ends
 _LOST = partial(NetworkError, Reason.UNREACHABLE, "the miner is no longer connected")
 _RELEASED = partial(Refused, Reason.CANCELLED, "the miner has left", Culprit.NETWORK)
@@ -411,6 +412,13 @@ class Collector:
             self.notice(f"{miner.hotkey} gets no orders: {why}")
         if (link := self._link(miner)) is not None:
             self.spawn(_tell(link, left_out_receipt(self._signer, miner.hotkey, why)))
+
+    async def refuse_run(self, why: str) -> None:
+        """Tell the sites of other machines that the run does not take place, so that they end. Waits a few seconds."""
+        links = {miner.hotkey: link for miner in self.miners if not miner.own and (link := self._link(miner))}
+        told = (_tell(link, left_out_receipt(self._signer, hotkey, CalledOff(why))) for hotkey, link in links.items())
+        with suppress(TimeoutError):
+            await asyncio.wait_for(asyncio.gather(*told), _LAST_WORD_SECONDS)
 
 
 async def _tell(link: Link, receipt: Envelope) -> None:

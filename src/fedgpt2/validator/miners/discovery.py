@@ -42,7 +42,7 @@ from fedgpt2.validator.miners.agreement import (
     why_left_out,
 )
 from fedgpt2.validator.miners.collector import Collector
-from fedgpt2.validator.miners.receipts import left_out_receipt
+from fedgpt2.validator.miners.receipts import CalledOff, left_out_receipt
 from fedgpt2.validator.run.directory import RunDirectory
 
 # --- Offer the base of a LoRA run to a miner, and wait until it is loaded there; if the host shares it, send it.
@@ -310,6 +310,8 @@ class Discovery:
                 await self._tell(axon, str(axon.client.receiver), why)
 
     async def _tell(self, axon: _Axon, miner: str, why: str) -> None:
+        if axon.name in self._own and isinstance(why, CalledOff):  # its end would hide the run's own last line
+            return
         with suppress(PeerError):  # the validator's operator has the same line
             await axon.client.deliver_receipt(left_out_receipt(self._signer, miner, why))
 

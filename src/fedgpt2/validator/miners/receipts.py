@@ -10,6 +10,7 @@ from fedgpt2.event_loop import cancel_all
 from fedgpt2.network.link.base import IssuedOrder, Link, OrderResult, Traffic
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import NO_RUN, Envelope, Receipt
+from fedgpt2.protocol.sites import RUN_REFUSED
 from fedgpt2.reporting.ledger.receipts import MAX_WAITING, Outbox
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.plan.speed import Download
@@ -149,6 +150,10 @@ class Courier:
         return True
 
 
+class CalledOff(str):
+    """Why a run does not take place at all. A site that is told so ends."""
+
+
 def left_out_receipt(signer: Signer, miner: str, why: str) -> Envelope:
     """Return the reason as a signed receipt, because miners of all versions print these."""
     notice = Receipt(
@@ -158,7 +163,7 @@ def left_out_receipt(signer: Signer, miner: str, why: str) -> Envelope:
         receiver=miner,
         work_id=secrets.token_hex(32),  # a miner does not print a receipt that it has stored before
         status="failed",
-        reason="left_out",
+        reason=RUN_REFUSED if isinstance(why, CalledOff) else "left_out",
         detail=printable(why),
         applied=False,
         model=NO_RUN,

@@ -273,7 +273,7 @@ _RATE = ("optimizer.lr", *_WARMUP, *_DECAY)
 _BATCH = ("optimizer.batch", "optimizer.first_batch", "optimizer.critical_batch")
 _OF_ADAM = ("optimizer.beta2", "optimizer.eps")
 # With these, other data would have been refused.
-_READING = ("data.column", "data.format", "data.encoding", "data.sheet", "data.roles", "data.revision")
+_READING = ("data.column", "data.format", "data.encoding", "data.sheet", "data.roles", "data.revision", "data.person")
 _OF_GROUPS = (  # keys and their beginnings
     *("codec.", "aggregation.", "ranking.", "round.", "limits.", "run.score_windows", "run.check_budget"),
     *("optimizer.warmup_exchanges", "optimizer.batch_stretch"),
@@ -349,6 +349,8 @@ def _on_batch(config: ValidatorConfig, earlier: ValidatorConfig, at: Position) -
 
 
 def _on_others(config: ValidatorConfig, key: str, at: Position, *, is_direct: bool) -> str:
+    if key in _READING and config.data.sites:
+        return "this machine's site checks whether it still reads its rows as before"
     if key in _READING:
         return "no effect, because the data set reads as before"
     if key in _OF_ADAM and config.optimizer.name == "sgd":

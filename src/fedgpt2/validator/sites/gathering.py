@@ -6,12 +6,13 @@ A resumed run goes on with its group and asks nothing, unless the host's flags c
 import asyncio
 import dataclasses
 import math
+import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from msgspec import structs
+from msgspec import UNSET, structs
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.conditions import is_open, is_protected
@@ -39,8 +40,6 @@ from fedgpt2.validator.sites.asking import POLL_SECONDS, RUN_LENGTHS, Asker, Sit
 from fedgpt2.validator.sites.notices import Seats, vacancy_line
 from fedgpt2.validator.sites.terms import check_counts, with_members
 from fedgpt2.validator.startup import LoadedRun
-
-_LAST_WORD_SECONDS = 1.0  # for the sites to hear why a run does not start
 
 
 class Trained(NamedTuple):
@@ -97,7 +96,13 @@ def regrouped(
 def _as_size(count: Count) -> Size:
     rows = count.rows
     return Size(
-        fingerprint="0" * 64, sequences=rows, targets=rows, answers=rows, held_out=0, conversations=count.conversations
+        fingerprint="0" * 64,
+        sequences=rows,
+        targets=rows,
+        answers=rows,
+        held_out=0,
+        conversations=count.conversations,
+        persons=count.persons or UNSET,
     )
 
 
@@ -209,19 +214,15 @@ class Gathering:
             self.asker.lengths[hotkey] = SequenceLengths(own if own > shared else 0, long_length(lengths, own, context))
 
     async def _ask_protected(self, sites: Sequence[Hotkey]) -> dict[Hotkey, Size]:
-        """Ask for the noised counts. Raises UsageError, which the sites are told too, if they have too few rows."""
+        """Ask for the noised counts. Raises UsageError, with which the sites end too, if they have too few."""
         tasks = {hotkey: Task(slot, SiteRequest("size")) for slot, hotkey in enumerate(sites)}
         counts = await self.asker.ask(self.trained.rounds + 1, tasks, partial(document_of, kind=Count))
-        rows = {hotkey: count.rows for hotkey, count in counts.items()}
         epsilon = self.run.config.privacy.limit
         try:
-            await off_loop(check_counts, rows, epsilon, self.names, has_begun=bool(self.trained.group))
-        except UsageError:
-            for miner in self.asker.collector.miners:
-                self.asker.collector.tell(
-                    miner, f"the run cannot go on: the sites have too few rows for ε = {epsilon:g}"
-                )
-            await asyncio.sleep(_LAST_WORD_SECONDS)
+            await off_loop(check_counts, counts, epsilon, self.names, has_begun=bool(self.trained.group))
+        except UsageError as error:
+            cause = re.split(r"[;:] ", str(error))[0]  # without the advice to the host
+            await self.asker.collector.refuse_run(cause)
             raise
         return {hotkey: _as_size(count) for hotkey, count in counts.items()}
 

@@ -21,6 +21,7 @@ from fedgpt2.model.pretrained.bases.keeping import INITIAL, KEPT
 from fedgpt2.model.pretrained.json_files import read_json
 from fedgpt2.reporting.observe.observer import Observer, Waiting
 from fedgpt2.settings import part_of
+from fedgpt2.validator.miners.receipts import CalledOff
 from fedgpt2.validator.run.recipe import read_recipe, run_around
 from fedgpt2.validator.run.settings import has_checkpoint, located_data
 from fedgpt2.validator.sites.asking import POLL_SECONDS
@@ -135,7 +136,7 @@ class InitialModel:
         """Return why a site gets nothing of the model; None if it may. Any thread may call this."""
         if self.refusal:
             self._told.add(hotkey)
-            return "the run does not start, because its model has learnt the host's rows without protection"
+            return CalledOff("its model has learnt the host's rows without protection")
         if hotkey in self.sites:
             return (
                 f"the run's model has learnt this site's rows without protection: the host must {_ADVICE}; or, if the "

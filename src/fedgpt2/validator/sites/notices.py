@@ -162,7 +162,7 @@ def _size_line(site: Site, group: Group) -> str:
     size = site.size
     share = size.sequences / group.sequences
     if group.schedule:
-        return f"{site.hotkey} declares about {many(size.sequences, 'row')} ({share:.1%} of all)"
+        return f"{site.hotkey} declares about {many(size.sequences, size.unit)} ({share:.1%} of all)"
     held_out = f"holds {size.held_out:,} out" if size.held_out else "only trains"
     return f"{site.hotkey} declares {many(size.sequences, 'sequence')} ({share:.1%} of each step), and {held_out}"
 

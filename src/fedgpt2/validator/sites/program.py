@@ -18,12 +18,14 @@ from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.own import count_held_out, exposure, needed_lengths, open_own, read_own, report_on, size_of
 from fedgpt2.data.packed import Example
 from fedgpt2.data.reading import reading_of
-from fedgpt2.data.rows import fitted, read_rows, tokenised
+from fedgpt2.data.rows import read_units
+from fedgpt2.data.terms import RunTerms, usable_examples
 from fedgpt2.errors import UsageError
 from fedgpt2.event_loop import Stop, cancel_all, off_loop, until_stopped
 from fedgpt2.model.hardware import resolve
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.messages import Info
+from fedgpt2.protocol.sites import Terms
 from fedgpt2.reporting.ledger.site_groups import Group, Site, read_groups, store_group
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.text import announced, report_progress
@@ -56,7 +58,14 @@ from fedgpt2.validator.sites.initial_model import InitialModel
 from fedgpt2.validator.sites.leading import Sites, Validation
 from fedgpt2.validator.sites.notices import Seats, WaitNotices, group_lines, new_group_line, seats_for
 from fedgpt2.validator.sites.rounds import SiteNewsroom, SiteRecipients, SiteRounds
-from fedgpt2.validator.sites.terms import check_protectable, first_weights, protection_line, terms_for, with_schedule
+from fedgpt2.validator.sites.terms import (
+    check_protectable,
+    first_weights,
+    offer_of,
+    protection_line,
+    terms_for,
+    with_schedule,
+)
 from fedgpt2.validator.startup import LoadedRun, fetch_base
 from fedgpt2.validator.step.training import Training
 
@@ -100,6 +109,7 @@ class SitesStart(LeaderStart):
     initial: InitialModel = field(init=False)
     asker: Asker = field(init=False)
     group: Group = field(init=False)
+    _terms: Terms = field(init=False)
     _data: DataSet = field(init=False)  # before any site has spoken
 
     @staticmethod
@@ -107,13 +117,18 @@ class SitesStart(LeaderStart):
         """Return the data before any site has spoken, and check the host's own files."""
         await off_loop(check_protectable, config)
         await off_loop(check_model, config, resolve(config.device))
-        await off_loop(terms_for, config, None)  # shows a list of answers that cannot be read, before any download
+        terms = await off_loop(
+            terms_for, config, None
+        )  # shows a list of answers that cannot be read, before any download
         data = await until_stopped(stop, off_loop(first_data, config))
         if leadership.machine:
             async with announced("reading the data set", observer.waiting) as progress:
                 reading = off_loop(read_own, part_of(config.data, DataSource), data.manifest.template, progress)
                 await until_stopped(stop, reading)
-            observer.announce(exposure(config.privacy))
+                if data.manifest.is_protected and not await off_loop(begun_manifest, config):
+                    run = RunTerms(config.model.shape, data.manifest, terms, data.tokenizer)
+                    await until_stopped(stop, off_loop(leadership.machine.review, run))
+            observer.announce(exposure(config.privacy, config.data))
         elif config.data.source != DataSource().source:
             observer.notice(f"nobody trains on {config.data.source}, because each site has data of its own")
         return data
@@ -141,7 +156,12 @@ class SitesStart(LeaderStart):
     async def connect(self, run: LoadedRun, stack: AsyncExitStack, seats: CheckSeat | None = None) -> Collector:
         """Let in the members of the run's group, and newcomers while there is room."""
         ledger = run.directory.ledger
-        self.seats = seats_for(run.config.data, await off_loop(read_groups, ledger, run.done))
+        groups = await off_loop(read_groups, ledger, run.done)
+        self.seats = seats_for(run.config.data, groups)
+        self._terms = await off_loop(terms_for, run.config, groups[-1] if groups else None)
+        agreed = RunTerms(run.config.model.shape, run.data.manifest, self._terms, run.data.tokenizer)
+        self.offer = await off_loop(offer_of, agreed, run.directory.run_id, self.seats.count, self.signer)
+        self.observer.announce(f"the run's terms have the code {agreed.code}")
         recall_names(await off_loop(ledger.names), self.observer)
         is_site = bool(self.leadership.machine)
         self.initial = await off_loop(InitialModel.of, run.config, run.directory.path, is_site=is_site)
@@ -160,7 +180,7 @@ class SitesStart(LeaderStart):
         collector.spawn(self._probe_while_waiting())
         trained = await off_loop(_trained, run)
         own = frozenset(miner.hotkey for miner in collector.miners if miner.own and machine)
-        terms = await off_loop(terms_for, run.config, trained.group)
+        terms = self._terms
         notices = WaitNotices(self.seats, names, own)
         self.asker = await off_loop(Asker, run, collector, self.signer, observer, notices, terms)
         group, data = await self._group_of(Gathering(run, self.asker, self.seats, trained, observer, names))
@@ -299,22 +319,26 @@ def open_as_host(config: ValidatorConfig, corpus: RemoteData, *, is_length_typed
     return manifest, open_own(own, manifest, corpus.tokenizer)
 
 
-def own_examples(config: ValidatorConfig, corpus: RemoteData) -> dict[bytes, Example]:
-    """Return the rows of `--data.source` on which a protected site trains, by their keys.
+def own_examples(config: ValidatorConfig, corpus: RemoteData) -> tuple[int, list[Example]]:
+    """Return the number of the units of `--data.source` on which a protected site trains, and their rows.
 
     `corpus`: the result of `first_corpus`.
     """
-    own = part_of(config.data, DataSource)
-    read_own(own)  # shows the faults of the files, as the start of a site does
-    rows = [row for row in read_rows(own) if not row.is_held_out]
-    whole = tokenised([row.content for row in rows], corpus.manifest, corpus.tokenizer)
-    usable = (fitted(each, corpus.manifest.seq_len, config.model.shape.vocab_size) for each in whole)
-    return {row.key: example for row, example in zip(rows, usable, strict=True) if example}
+    units = read_units(part_of(config.data, DataSource)).training
+    contents = [row.content for unit in units for row in unit.rows]
+    run = corpus.manifest
+    vocab_size = config.model.shape.vocab_size
+    return len(units), usable_examples(contents, run, corpus.tokenizer, seq_len=run.seq_len, vocab_size=vocab_size)
 
 
-def _with_protected_rows(config: ValidatorConfig, own: Collection[Example], hosts_share: float) -> ValidatorConfig:
-    """Return the settings with the rounds of a protected run, and with the tokens that these have."""
-    rows = round(len(own) / hosts_share)
+def _with_protected_rows(
+    config: ValidatorConfig, units: int, own: Collection[Example], hosts_share: float
+) -> ValidatorConfig:
+    """Return the settings with the rounds of a protected run, and with the tokens that these have.
+
+    `units`, `own`: the number of the host's units, and their rows.
+    """
+    rows = round(units / hosts_share)
     recipe = recipe_for(max(1, rows), config.data.sites, config.privacy.limit, math.ceil(config.epochs))
     tokens = max(1, round(recipe.epochs * sum(map(len, own)) / hosts_share))
     longest = max(map(len, own), default=2) - 1
@@ -328,7 +352,7 @@ def with_pooled_data(config: ValidatorConfig, typed: ValidatorConfig, hosts_shar
     """
     corpus = first_corpus(config)
     if corpus.manifest.is_protected:
-        return _with_protected_rows(config, own_examples(config, corpus).values(), hosts_share)
+        return _with_protected_rows(config, *own_examples(config, corpus), hosts_share)
     manifest, data = open_as_host(config, corpus, is_length_typed=bool(typed.data.seq_len))
     with closing(data):
         own = size_of(data, key=bytes(32))

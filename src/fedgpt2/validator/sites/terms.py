@@ -11,11 +11,15 @@ from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.config.conditions import is_protected
 from fedgpt2.config.data import DELTA, TURN_OFF
 from fedgpt2.data.dataset import DataSet
-from fedgpt2.errors import UsageError, printable
+from fedgpt2.data.terms import RunTerms
+from fedgpt2.errors import LINE_LENGTH, UsageError, printable
 from fedgpt2.model.families.known.options import FAMILIES
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.model.state import FlatState
-from fedgpt2.protocol.sites import Terms
+from fedgpt2.model.tokenizer.custom import CustomTokenizer
+from fedgpt2.protocol.identity.signing import Signer
+from fedgpt2.protocol.messages import encode
+from fedgpt2.protocol.sites import Count, Offer, Terms
 from fedgpt2.reporting.ledger.site_groups import Group
 from fedgpt2.reporting.observe.text import Names, many
 from fedgpt2.training.privacy.clipping import Clipper, fit_first_factors, keeps_rows_apart, public_rows
@@ -67,7 +71,11 @@ def terms_for(config: ValidatorConfig, begun: Group | None) -> Terms:
     system = config.terms.system or (earlier.system if earlier else "")
     if len("".join([system, *answers]).encode()) > _MAX_TERMS_BYTES:
         raise UsageError(f"--terms.system and --terms.answers have over {_MAX_TERMS_BYTES:,} bytes; shorten them")
-    terms = Terms(title=printable(config.model.name), system=system, answers=answers)
+    task = config.terms.task or (earlier.task if earlier else "")
+    if len(task) > LINE_LENGTH:
+        raise UsageError(f"--terms.task has over {LINE_LENGTH} characters; shorten it")
+    persons = config.terms.persons or bool(earlier and earlier.persons)
+    terms = Terms(title=printable(config.model.name), system=system, answers=answers, task=task, persons=persons)
     if earlier:
         terms = structs.replace(terms, title=earlier.title)
     if not is_protected(config):
@@ -103,6 +111,14 @@ def with_members(terms: Terms, hotkeys: Iterable[Hotkey], names: Names) -> Terms
     return structs.replace(terms, members=tuple((each, names.shown.get(each, "")) for each in sorted(hotkeys)))
 
 
+def offer_of(run: RunTerms, run_id: str, sites: int, signer: Signer) -> bytes:
+    """Return the document that shows a site the terms before it joins: a line with the `Offer`, and the tokeniser."""
+    manifest = run.manifest.to_bytes().decode()
+    offer = Offer(run_id=run_id, sender=signer.hotkey, sites=sites, model=run.model, manifest=manifest, terms=run.terms)
+    file = run.tokenizer.file if isinstance(run.tokenizer, CustomTokenizer) else b""
+    return encode(signer.seal("offer", offer)) + b"\n" + file
+
+
 def first_weights(
     config: ValidatorConfig, corpus: DataSet, system: str, start: FlatState | None, device: torch.device
 ) -> FlatState:
@@ -118,19 +134,21 @@ def first_weights(
     return model.weights
 
 
-def check_counts(rows: Mapping[Hotkey, int], epsilon: float, names: Names, *, has_begun: bool) -> None:
-    """Raise UsageError if the sites have declared too few `rows` to learn anything; they would spend them in vain."""
-    if empty := [names.label(hotkey) for hotkey, count in rows.items() if not count]:
-        fewer = ", or with fewer --data.sites" if len(empty) < len(rows) else ""
+def check_counts(counts: Mapping[Hotkey, Count], epsilon: float, names: Names, *, has_begun: bool) -> None:
+    """Raise UsageError if the sites have declared too few units to learn anything; they would spend them in vain."""
+    if empty := [names.label(hotkey) for hotkey, count in counts.items() if not count.rows]:
+        fewer = ", or with fewer --data.sites" if len(empty) < len(counts) else ""
         raise UsageError(
             f"{' and '.join(empty)} can give next to no rows at ε = {epsilon:g}, and would only add noise; each site's "
             f"screen says why. Start again with more rows or a higher --privacy.epsilon there{fewer}; or, {TURN_OFF}"
         )
-    needed = min_rows(len(rows), epsilon)
-    if not has_begun and sum(rows.values()) < needed:
+    needed = min_rows(len(counts), epsilon)
+    total = sum(count.rows for count in counts.values())
+    if not has_begun and total < needed:
+        kinds = {"persons" if count.persons else "rows" for count in counts.values()}
         raise UsageError(
-            f"the sites have about {sum(rows.values()):,} rows, but would learn nothing from under {needed:,} at "
-            f"ε = {epsilon:g}: collect more rows; or, {TURN_OFF}"
+            f"the sites have about {total:,} {' and '.join(sorted(kinds))}, but would learn nothing from under "
+            f"{needed:,} at ε = {epsilon:g}: collect more; or, {TURN_OFF}"
         )
 
 
@@ -156,6 +174,6 @@ def protection_line(config: ValidatorConfig, group: Group) -> str:
     """State the guarantee and the length of a protected run."""
     length = f"{many(group.schedule.epochs, 'epoch')} in {many(config.rounds, 'round')}" if group.schedule else ""
     return (
-        f"each row is protected with ε = {config.privacy.limit:g} and δ = {DELTA:g}, and losses stay at home; "
+        f"each {group.unit} is protected with ε = {config.privacy.limit:g} and δ = {DELTA:g}, and losses stay at home; "
         f"the run has {length}, at a learning rate of {config.optimizer.lr:g}"
     )

@@ -1,0 +1,45 @@
+"""Hide how many tokens a site's rows have, by computing a secret amount of made-up rows beside them. No I/O.
+
+The host chooses the vocabulary, so it can make one word cost a token or its whole row cost one for each byte. That
+changes the work by at most the *reach* of the word's unit, which follows from its bytes alone. The decoys have a
+uniform number of tokens up to `_COVER` times the largest reach. So the times with any two words differ in at most one
+of `_COVER` cases, and a guess of one among many words gains at most that share of chance.
+
+Decoys are real work, in the same passes as the rows. A pause would show by how fast the site answers other requests.
+"""
+
+import math
+import random
+from collections.abc import Sequence
+
+import blake3
+import numpy as np
+
+from fedgpt2.data.packed import Example
+from fedgpt2.data.terms import Bulk
+
+_COVER = 4
+_PADDING = 0.25  # of a row's length; one more token can add so much
+
+
+def decoys(units: Sequence[Sequence[Bulk]], key: bytes, label: str, *, seq_len: int, vocab_size: int) -> list[Example]:
+    """Return the decoys for one computation on some `units`.
+
+    `key`: the site's secret. `label`: must be the same whenever these units are computed, or the mean of several times
+    would show them. `seq_len`, `vocab_size`: the limits of the run's rows.
+    """
+    rows = [row for unit in units for row in unit]
+    if not rows:
+        return []
+    reach = max(sum(min(seq_len, row.own + _PADDING * row.whole) for row in unit) for unit in units)
+    draw = random.Random(blake3.blake3(f"decoys {label}".encode(), key=key).digest())  # noqa: S311  (no value leaves)
+    left = round(draw.uniform(0, _COVER * reach))
+    made = []
+    while left > 0:
+        like = draw.choice(rows)
+        length = min(left, draw.randint(1, min(seq_len, like.whole)))
+        targets = max(1, math.ceil(length * like.learnt / like.whole))
+        tokens = np.array([draw.randrange(vocab_size) for _ in range(length + 1)], np.uint32)
+        made.append(Example(tokens, np.arange(length + 1) > length - min(length, targets)))
+        left -= length
+    return made
