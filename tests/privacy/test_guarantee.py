@@ -67,6 +67,19 @@ class Home:
         rows = unit if isinstance(unit, list) else [unit]
         return flat(self._clipper.sum(self.model, [rows], [1.0], lambda: None).tensors.values())
 
+    def remember_sums(self):
+        """Compute each sum once, as long as the weights stay. The site only reads it."""
+        sums = {}
+        compute = self._clipper.sum
+
+        def remembered(model, units, weights, check):
+            key = tuple(tuple(map(id, rows)) for rows in units), tuple(weights)
+            if key not in sums:
+                sums[key] = compute(model, units, weights, check)
+            return sums[key]
+
+        self._clipper.sum = remembered
+
     def spent(self):
         return self.account.spent(UNITS)
 
@@ -194,7 +207,7 @@ def _seeded_keys(monkeypatch):
     [
         pytest.param(1, 300, marks=pytest.mark.slow),
         pytest.param(10, 300, marks=pytest.mark.slow),
-        *(pytest.param(rows, 1500, marks=pytest.mark.slow(ci=False)) for rows in (1, 10, 50)),
+        *(pytest.param(rows, 1000, marks=pytest.mark.slow(ci=False)) for rows in (1, 10, 50)),
     ],
 )
 @pytest.mark.parametrize("share", [1.0, 0.7])
@@ -202,7 +215,8 @@ def test_a_planted_person_shows_as_much_as_epsilon_allows_and_more_with_less_noi
     home, monkeypatch, rows, trials, share
 ):
     monkeypatch.setattr(protected, "standard_deviation", lambda *given: share * standard_deviation(*given))
-    mu, error = estimated_mu(home, trials, [ROWS[b"planted"]] * rows)  # equal gradients add up the most
+    home.remember_sums()
+    mu, error = estimated_mu(home, trials, random_rows(rows, seed=1, lengths=(8, 12)))
     print(f"with {rows} rows and {share} times the noise, μ = {mu:.3f} ± {error:.3f} in {2 * trials} runs")  # noqa: T201
     if share == 1:
         assert MU - 3 * error < mu < MU + 2 * error

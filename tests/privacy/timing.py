@@ -2,7 +2,8 @@
 
 The host knows the code and all else of the row. It chooses the template, the tokeniser, the terms and the requests, and
 first times a site of its own with each name. Its clock is better than any real one: the CPU time of the site and its
-workers, which the load of the machine does not disturb. Chance gives 2 %.
+workers, which the load of the machine does not disturb. Chance gives 2 %. The arguments are the number of trials, and
+words that choose among the `WAYS`.
 """
 
 import json
@@ -154,8 +155,9 @@ class Host:
 
 
 if __name__ == "__main__":
-    count = int(sys.argv[1]) if len(sys.argv) > 1 else 200
+    count, *words = sys.argv[1:] or ["200"]
     with tempfile.TemporaryDirectory() as base:
         network = small_model(Path(base, "base"), "2x2x128")
         for title, chosen in WAYS.items():
-            print(f"{title}: {Host(chosen, network).found(count)} of {count}", flush=True)  # noqa: T201
+            if not words or any(word in title for word in words):
+                print(f"{title}: {Host(chosen, network).found(int(count))} of {count}", flush=True)  # noqa: T201

@@ -13,4 +13,5 @@ def with_protection(start: RunStart, ledger: Ledger, done: int) -> RunStart:
     schedule = groups[-1].schedule if groups else None
     if schedule is None:
         return start
-    return replace(start, rounds=schedule.steps, protected_epochs=schedule.epochs, site_units="rows")
+    units = " or ".join(f"{unit}s" for unit in groups[-1].unit.split(" or "))
+    return replace(start, rounds=schedule.steps, protected_epochs=schedule.epochs, site_units=units)

@@ -2,8 +2,8 @@
 
 The host chooses the vocabulary, so it can make one word cost a token or its whole row cost one for each byte. That
 changes the work by at most the *reach* of the word's unit, which follows from its bytes alone. The decoys have a
-uniform number of tokens up to `_COVER` times the largest reach. So the times with any two words differ in at most one
-of `_COVER` cases, and a guess of one among many words gains at most that share of chance.
+uniform number of tokens, up to c times the reach. So the times with any two words differ in at most one of c cases, and
+a guess of one among many words is right at most 1 + 1 / c times as often as by chance.
 
 Decoys are real work, in the same passes as the rows. A pause would show by how fast the site answers other requests.
 """
@@ -11,6 +11,7 @@ Decoys are real work, in the same passes as the rows. A pause would show by how 
 import math
 import random
 from collections.abc import Sequence
+from statistics import fmean
 
 import blake3
 import numpy as np
@@ -18,7 +19,8 @@ import numpy as np
 from fedgpt2.data.packed import Example
 from fedgpt2.data.terms import Bulk
 
-_COVER = 4
+_USUAL_COVER = 4  # c for a unit of the mean reach
+_LEAST_COVER = 2  # and for the largest; with 4, the decoys would add a quarter to the work on short messages
 _PADDING = 0.25  # of a row's length; one more token can add so much
 
 
@@ -31,9 +33,10 @@ def decoys(units: Sequence[Sequence[Bulk]], key: bytes, label: str, *, seq_len: 
     rows = [row for unit in units for row in unit]
     if not rows:
         return []
-    reach = max(sum(min(seq_len, row.own + _PADDING * row.whole) for row in unit) for unit in units)
+    reaches = [sum(min(seq_len, row.own + _PADDING * row.whole) for row in unit) for unit in units]
+    most = max(_USUAL_COVER * fmean(reaches), _LEAST_COVER * max(reaches))
     draw = random.Random(blake3.blake3(f"decoys {label}".encode(), key=key).digest())  # noqa: S311  (no value leaves)
-    left = round(draw.uniform(0, _COVER * reach))
+    left = round(draw.uniform(0, most))
     made = []
     while left > 0:
         like = draw.choice(rows)
