@@ -72,7 +72,7 @@ async def serve_validator(
         except Stopped:
             shown.notice("stopped before the first round")
             return
-        await off_loop(migrate_run, config, shown.notice)
+        await off_loop(migrate_run, config, shown.announce)
     if line := await off_loop(kept_notice, config):
         shown.notice(line)
     if not config.run.patience and (kept := await off_loop(keep_best_export, folder)):
