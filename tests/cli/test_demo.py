@@ -223,7 +223,7 @@ def test_the_card_tells_where_the_model_comes_from(exported: Path, shown: Shown)
     assert facts["manifest_digest"] == stored["manifest_digest"]
     assert facts["tokens"] == sum(miner["tokens"] for miner in facts["miners"]) > 0
     assert sum(miner["refused"] for miner in facts["miners"]) == 4
-    assert "trained in a simulation" in card
+    assert "trained by federation" in card
     for part in (stored["manifest_digest"], stored["run_id"], "State of the Union", "CC0", "parameters"):
         assert part in card
     for text in (card, json.dumps(facts)):

@@ -463,7 +463,8 @@ def _own_miners(record: RoundRecord, run: StoredRun) -> list[str]:
     if record.is_direct:
         return [*hotkeys]
     hosts = record.evidence.hosts or ()
-    return [hotkey for hotkey in hotkeys if hotkey in hosts or (run.path / "miners" / hotkey).is_dir()]
+    has_own = run.facts.get("settings", {}).get("axons", {}).get("own")  # the demo's miners have such folders too
+    return [hotkey for hotkey in hotkeys if hotkey in hosts or (has_own and (run.path / "miners" / hotkey).is_dir())]
 
 
 def _public_settings(run: StoredRun) -> dict[str, dict[str, Any]]:
