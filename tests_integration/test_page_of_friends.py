@@ -16,6 +16,7 @@ from fedgpt2.api.runs import open_run
 from fedgpt2.cli.dashboard import publish
 from fedgpt2.reporting.ledger.invitations import changing, join_command
 from fedgpt2.system.launch.local_miners import free_ports
+from fedgpt2.system.storage.files import exclusive
 from tests_integration.test_page import PICTURES, SERIOUS
 
 
@@ -31,9 +32,10 @@ def run(tmp_path_factory):
 
 @contextmanager
 def live(run):
+    """The page of a run that goes on, as far as its lock tells: only such a run shows its invitation."""
     (port,) = free_ports(1)
     command = [sys.executable, "-m", "fedgpt2", "dashboard", "--run.dir", run, "--dashboard.port", str(port)]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as program:
+    with exclusive(run, "is in use"), subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as program:
         try:
             assert "live page" in program.stdout.readline()
             yield f"http://127.0.0.1:{port}/"
