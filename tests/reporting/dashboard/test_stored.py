@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from fedgpt2.config import Dashboard
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.event_loop import Stop
+from fedgpt2.protocol.sites import Schedule, Size
 from fedgpt2.reporting.dashboard.history import History
 from fedgpt2.reporting.dashboard.live import LiveRun
 from fedgpt2.reporting.dashboard.presence import FILE, keeping_presence
@@ -24,6 +25,7 @@ from fedgpt2.reporting.dashboard.program import show_run, watched
 from fedgpt2.reporting.dashboard.stored import read_rounds, read_stored
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.ledger.run_info import read_info, write_info
+from fedgpt2.reporting.ledger.site_groups import Group, Site, store_group
 from fedgpt2.reporting.ledger.stored_end import (
     EndCause,
     RunEnd,
@@ -273,3 +275,15 @@ async def test_a_start_that_waits_shows_its_earlier_rounds_and_its_new_settings(
             assert data["standing"]["status"] == "starting"
             observer.opened(RunStart(run_dir=str(run)))  # no round had a checkpoint
             await once(lambda data: not data["rounds"])
+
+
+@pytest.mark.parametrize(
+    ("persons", "units"), [((False, False), "rows"), ((True, True), "persons"), ((False, True), "persons or rows")]
+)
+def test_a_protected_run_says_what_its_sites_count(run, ledger, persons, units):
+    size = Size(fingerprint="0" * 64, sequences=9, targets=9, answers=9, held_out=0, conversations=True)
+    sites = [Site(hotkey=f"site {at}", size=replace(size, persons=each), joined=0) for at, each in enumerate(persons)]
+    schedule = Schedule(steps_per_epoch=2, fresh=(1.0,) * 6, tied=(0.0,) * 6, batch=4.0)
+    store_group(ledger, Group(sites=tuple(sites), schedule=schedule))
+    start = read_stored(run).presence.start
+    assert (start.site_units, start.rounds, start.protected_epochs) == (units, 6, 3)

@@ -21,7 +21,7 @@ from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import encode
 from fedgpt2.protocol.sites import Count, Offer, Terms
 from fedgpt2.reporting.ledger.site_groups import Group
-from fedgpt2.reporting.observe.text import Names, many
+from fedgpt2.reporting.observe.text import Names
 from fedgpt2.training.privacy.clipping import Clipper, fit_first_factors, keeps_rows_apart, public_rows
 from fedgpt2.training.privacy.recipe import EPOCHS, MAX_EPOCHS, min_rows, recipe_for, shaped_schedule
 from fedgpt2.types import Hotkey
@@ -171,9 +171,8 @@ def with_schedule(config: ValidatorConfig, group: Group) -> tuple[ValidatorConfi
 
 
 def protection_line(config: ValidatorConfig, group: Group) -> str:
-    """State the guarantee and the length of a protected run."""
-    length = f"{many(group.schedule.epochs, 'epoch')} in {many(config.rounds, 'round')}" if group.schedule else ""
+    """State the guarantee and the learning rate of a protected run. The screens show its length."""
     return (
         f"each {group.unit} is protected with ε = {config.privacy.limit:g} and δ = {DELTA:g}, and losses stay at home; "
-        f"the run has {length}, at a learning rate of {config.optimizer.lr:g}"
+        f"the learning rate is {config.optimizer.lr:g}"
     )
