@@ -132,7 +132,10 @@ def check_terms(run: RunTerms, config: MinerConfig) -> None:
         detail = f"the model's tokeniser could tell a word by its time, because of {part}; the host must choose another"
         raise Refused(Reason.WRONG_MANIFEST, detail, public=PublicDetail.TERMS_REFUSED)
     if run.terms.persons and not config.data.person_column:
-        detail = "the host demands that persons are protected; name the column with their ids by --data.person"
+        detail = (
+            "the host demands that persons are protected; name the column with their ids by --data.person, "
+            "or if there is none, check that this is the right file"
+        )
         raise Refused(Reason.WRONG_MANIFEST, detail, public=PublicDetail.NO_PERSONS)
     if not run.digest.startswith(config.terms.digits):
         detail = (

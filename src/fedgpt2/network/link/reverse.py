@@ -54,6 +54,7 @@ class Guest(NamedTuple):
 
     hotkey: Hotkey
     proof: str  # see `identity.links`
+    only_looks: bool = False  # whether it asks for the run's terms, and does not join yet
 
 
 class ReverseListener:
@@ -214,6 +215,7 @@ class ReverseListener:
         welcome = self.welcome
         proof = headers.get(PROOF.lower(), "")
         instance = headers.get(INSTANCE.lower(), "")
+        only_looks = OFFER.lower() in headers
         if proof and not welcome:  # its link may well be valid in a moment, or after a restart
             raise Refused(Reason.BUSY, "the validator takes no invitations at present")
         self._authenticator.allowed = None if proof else self._named
@@ -225,9 +227,9 @@ class ReverseListener:
                     self._left(hotkey)
             return None
         if welcome and hotkey not in self._named:
-            await welcome(Guest(hotkey, proof))
+            await welcome(Guest(hotkey, proof, only_looks))
+        if not only_looks:
             self._idle.setdefault(hotkey.lower(), asyncio.Queue())
-        if OFFER.lower() not in headers:
             await self._instances.claim(hotkey, instance)
         elif self.offer is None:
             raise Refused(Reason.BUSY, "the validator is still starting")

@@ -137,6 +137,9 @@ class Door:
         async with self._busy:
             await self._refresh()
             invitation = _shown(self._invitations, guest)
+            if guest.only_looks:
+                self._notice(f"somebody reads the terms by link {invitation.number}")
+                return
             if guest.hotkey not in invitation.miners:
                 try:
                     self._invitations = await off_loop(self._record, guest)
