@@ -80,6 +80,26 @@ def test_persons_who_have_written_the_same_text_each_pay_once(spend):
     assert spend([each | {"case": f"new {each['case']}"} for each in records], **BY_PERSON) == [2.0] * 6
 
 
+def test_a_stock_phrase_of_an_earlier_person_costs_new_ones_nothing(spend):
+    thanks = [each | {"note": "Thank you."} for each in NOTES]
+    spend(NOTES[:1] + thanks[:1], 1.0, **BY_PERSON)
+    assert spend(NOTES[1:] + thanks[1:], **BY_PERSON) == [0.0] * 5
+
+
+def test_a_new_piece_of_a_long_record_has_spent_no_more_than_another(tmp_path):
+    long = [NOTES[0] | {"note": "\n".join(letter * 900 for letter in "abc")}]
+    held_out, *trained = units_of(tmp_path / "a.csv", long, column="note")
+    with closing(Account(tmp_path / "account.sqlite", math.inf, ())) as account:
+        account.charge("a run", [(unit, 1.0) for unit in trained])
+        assert account.spent([held_out]) == {held_out.key: 1.0}
+
+
+def test_an_account_of_0_8_knows_a_question_that_had_a_further_column(spend, tmp_path):
+    pairs = [(f"{each['case']}\n\n{each['note']}", each["diagnosis"]) for each in NOTES]
+    write_account_of_0_8(tmp_path / "account.sqlite", pairs, 0.25)
+    assert spend(NOTES, **ASKED) == [0.25] * 6
+
+
 def test_a_long_text_that_was_several_rows_has_spent_what_they_have_together(spend):
     long = [NOTES[0] | {"note": "\n".join(letter * 900 for letter in "abc")}]
     assert spend(long, 1.0, column="note") == [0.0] * 3

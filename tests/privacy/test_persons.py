@@ -96,8 +96,15 @@ def test_a_column_that_repeats_like_ids_needs_the_flag(tmp_path, suffix):
     ids=["ids of rows", "categories", "dates", "measures"],
 )
 def test_other_columns_need_none_even_if_whole_rows_repeat(tmp_path, value):
-    records = [each | {"patient": value(number)} for number, each in enumerate(VISITS)]
+    records = [each | {"patient": number, "more": value(number)} for number, each in enumerate(VISITS)]
     assert len(units_of(tmp_path / "a.csv", records + records[:30])) == len(VISITS)
+
+
+@pytest.mark.parametrize(("name", "form"), [("no", "123-45-6{}"), ("no", "2024.1{}"), ("patient", "{}.5")])
+def test_ids_may_look_much_like_dates_and_measures(tmp_path, name, form):
+    records = [{name: form.format(each["patient"]), "question": each["question"], "answer": "a"} for each in VISITS]
+    with pytest.raises(CorpusError, match=f"--data.person {name}"):
+        units_of(tmp_path / "a.csv", records)
 
 
 def test_a_table_is_not_read_as_plain_text_which_would_lose_its_records(tmp_path):

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from fedgpt2.data.terms import Bulk
+from fedgpt2.data.terms import Bulk, Prepared
 from fedgpt2.miner.site import account, protected
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
 from fedgpt2.model.tokenizer.kinds import unknown_part
@@ -76,13 +76,18 @@ def test_a_vocabulary_tells_the_name_only_without_the_decoys(model, work, monkey
 
 
 def test_decoys_leave_the_cheapest_and_the_dearest_row_alike_in_three_of_four_cases():
-    row = Bulk(whole=220, own=200, learnt=5)
+    row = Bulk(whole=220, learnt=5)
     drawn = [decoys([[row]], key.to_bytes(32), "step", seq_len=256, vocab_size=9) for key in range(400)]
     tokens = np.array([sum(len(each) - 1 for each in rows) for rows in drawn])
     assert np.mean(tokens + row.whole > tokens.max()) < 0.27
     assert np.histogram(tokens, 4)[0].min() > 75
     again = decoys([[row]], bytes(32), "step", seq_len=256, vocab_size=9)
     assert [len(each) for each in again] == [len(each) for each in drawn[0]]
+
+
+def test_a_row_never_has_many_more_tokens_than_the_bytes_that_the_decoys_cover():
+    (example,) = random_rows(1, lengths=(60, 61))
+    assert len(Prepared("text", example, Bulk(20, 20)).fitted(64, 256).example) < 30
 
 
 def test_no_request_makes_a_site_compute_its_rows_before_they_have_paid(bases, tmp_path, work):
@@ -145,11 +150,12 @@ def twice():
 
 _SPACES = {"type": "Replace", "pattern": {"String": " "}, "content": "\u2581"}
 _CASES = r"[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]*[\p{Ll}\p{Lm}\p{Lo}\p{M}]+(?i:'s|'t|'re|'ve|'m|'ll|'d)?"
+_OTHER_CASES = "|" + _CASES.replace("]*[", "]+[").replace("]+(", "]*(")
 _ENDS = r"|\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
 KNOWN = {
     "GPT-2": {},
     "Qwen": split(r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+" + _ENDS) | {"normalizer": {"type": "NFC"}},
-    "Phi-4": split(_CASES + _ENDS),
+    "Phi-4": split(_CASES + _OTHER_CASES + _ENDS.replace("]+[\\r\\n]*", "]+[\\r\\n/]*")),
     "Llama 2": {
         "normalizer": {"type": "Sequence", "normalizers": [{"type": "Prepend", "prepend": "\u2581"}, _SPACES]},
         "pre_tokenizer": None,
@@ -157,6 +163,8 @@ KNOWN = {
 }
 UNKNOWN = {
     "backtracking": split(r"Zoe(\w*\s*)*$|\s+"),
+    "quadratic": split(r"\s*[\r\n]+|\p{N}"),
+    "long token": {"added": ["x" * 999]},
     "replacing": {"normalizer": {"type": "Replace", "pattern": {"String": "Zoe"}, "content": "x" * 99}},
     "doubling bytes": {"normalizer": {"type": "ByteLevel"}, "pre_tokenizer": split(r"\s+")["pre_tokenizer"]},
     "repeating": twice(),

@@ -2,11 +2,12 @@
 
 The host knows the code and all else of the row. It chooses the template, the tokeniser, the terms and the requests, and
 first times a site of its own with each name. Its clock is better than any real one: the CPU time of the site and its
-workers, which the load of the machine does not disturb. Chance gives 2 %. The arguments are the number of trials, and
-words that choose among the `WAYS`.
+tokeniser, which the load of the machine does not disturb. Only templates are timed by the wall.
+Chance gives 2 %. The arguments are the number of trials, and words that choose among the `WAYS`.
 """
 
 import json
+import math
 import os
 import random
 import string
@@ -46,15 +47,12 @@ def tokenizer_with(added=(), **parts):
     return CustomTokenizer(json.dumps(file).encode(), END_OF_TEXT)
 
 
-def slow_template():
-    """Loop the longer, the later the row's name is in the list."""
+def slow_template(names=NAMES[::2]):
+    """Loop for about a second on a row with one of the `names`."""
     plain = plain_template()
-    loops = (
-        f"{{% if '{name}' in messages[0].content %}}{{% for i in range({number}) %}}{{% for j in range(9000) %}}"
-        "{% set k = i * j %}{% endfor %}{% endfor %}{% endif %}"
-        for number, name in enumerate(NAMES)
-    )
-    return ChatTemplate("".join(loops) + plain.source, plain.tokens)
+    found = " or ".join(f"'{name}' in messages[0].content" for name in names)
+    loop = "{% for i in range(99) %}{% for j in range(30000) %}{% endfor %}{% endfor %}"
+    return ChatTemplate(f"{{% if {found} %}}{loop}{{% endif %}}{plain.source}", plain.tokens)
 
 
 def growing_normaliser():
@@ -83,7 +81,7 @@ def swallowing_tokens():
 
 
 WAYS = {
-    "a template that is slow on a name": Way(template=slow_template),
+    "a template that is slow on half the names": Way(template=slow_template),
     "a normaliser that lengthens a name": Way(growing_normaliser),
     "tokens that swallow the row": Way(swallowing_tokens),
     "tokens that swallow a held-out row": Way(swallowing_tokens, is_held_out=True),
@@ -146,6 +144,30 @@ class Host:
                     marks.append(self.clock())
         return np.diff(marks)
 
+    def found_by_halves(self, trials):
+        """Return how many secret names it finds by six templates, of which each is slow on half of the names."""
+        halves = [[name for number, name in enumerate(NAMES) if number >> bit & 1] for bit in range(6)]
+        secrets = self.draw.choices(range(len(NAMES)), k=trials)
+        templates = [slow_template(each) for each in (["nobody"], [REST[:9]], *halves)]
+        found = 0
+        for secret in secrets:
+            quick, slow, *times = self._wall_times(NAMES[secret], templates)
+            found += secret == sum((each > math.sqrt(quick * slow)) << bit for bit, each in enumerate(times))
+        return found
+
+    def _wall_times(self, name, templates):
+        request = SiteRequest("losses", terms=Terms(epsilon=8.0, epochs=2.0))
+        times = []
+        with tempfile.TemporaryDirectory() as folder, patch.dict(os.environ, XDG_STATE_HOME=folder):
+            file = Path(folder, "secret.jsonl")
+            file.write_text(json.dumps({"prompt": name + REST, "completion": "no"}))
+            for template in templates:  # as if its owner started the site again for each
+                with Served(file, Path(folder), self.model.shape, self._tokenizer, template, held_out="off") as site:
+                    began = time.perf_counter()
+                    site.ask(request, self.model.weights)
+                    times.append(time.perf_counter() - began)
+        return times
+
     def found(self, trials, rehearsals=1):
         """Return how many of so many secret names it finds, as those whose rehearsed times are the nearest."""
         rehearsed = np.array([[self.times(name) for name in NAMES] for _ in range(rehearsals)]).mean(0)
@@ -160,4 +182,6 @@ if __name__ == "__main__":
         network = small_model(Path(base, "base"), "2x2x128")
         for title, chosen in WAYS.items():
             if not words or any(word in title for word in words):
-                print(f"{title}: {Host(chosen, network).found(int(count))} of {count}", flush=True)  # noqa: T201
+                host = Host(chosen, network)
+                found = host.found_by_halves if "template" in title else host.found
+                print(f"{title}: {found(int(count))} of {count}", flush=True)  # noqa: T201

@@ -12,7 +12,10 @@ from fedgpt2.terminal import escaped, shell_flags
 
 _MIN_IDS = 20  # different values; a column with fewer has categories
 _MOST_WORDS = 5  # of a name
-_NO_ID = re.compile(r"\d{1,4}[-/.]\d\d?[-/.]\d{1,4}([ T].*)?|\d\d?:\d\d.*|-?\d*[.,]\d+")  # dates, times and measures
+_DAY = r"(0?[1-9]|[12]\d|3[01])"  # or a month
+_DATE = rf"(19|20)\d\d[-/.]{_DAY}[-/.]{_DAY}|{_DAY}[-/.]{_DAY}[-/.](19|20)?\d\d"
+_NO_ID = re.compile(rf"({_DATE})([ t].*)?|\d\d?:\d\d.*|-?\d{{0,3}}[.,]\d+")  # dates, times and measures
+_OF_PERSONS = re.compile(r"(\b|_)id(\b|_)|[a-z]Id\b|(?i:patient|person|user|customer|client|member|birth|dob\b)")
 _SHOWN_COLUMNS = 12
 
 
@@ -50,7 +53,7 @@ class FurtherColumns:
 
     def check(self, source: str) -> None:
         """Raise CorpusError if a column may name persons, of whom some have several rows."""
-        suspects = sorted(name for name, counts in self._values.items() if _repeats_like_ids(counts))
+        suspects = sorted(name for name, counts in self._values.items() if _repeats_like_ids(name, counts))
         if not suspects:
             return
         name = max(suspects, key=lambda each: len(self._values[each]))
@@ -63,8 +66,9 @@ class FurtherColumns:
         )
 
 
-def _repeats_like_ids(counts: Counter[str]) -> bool:
-    ids = [value for value in counts if len(value.split()) <= _MOST_WORDS and not _NO_ID.fullmatch(value)]
+def _repeats_like_ids(name: str, counts: Counter[str]) -> bool:
+    short = [value for value in counts if len(value.split()) <= _MOST_WORDS]
+    ids = short if _OF_PERSONS.search(name) else [value for value in short if not _NO_ID.fullmatch(value)]
     return len(ids) >= max(_MIN_IDS, len(counts) / 2) and max(counts.values()) > 1
 
 

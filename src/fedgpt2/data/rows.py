@@ -50,12 +50,18 @@ class Row:
     records: Sequence[Record] = ()  # from which it was read, with all columns; none in a text file
     has_reasoning_column: bool = False  # see `Layout.reasoning`
 
+    @property
+    def written(self) -> str:
+        """Its text, or its questions. Answers, system messages and further keys have no part."""
+        content = self.content
+        return (
+            content if isinstance(content, str) else " ".join(m.content for m in content.messages if m.role == "user")
+        )
+
     @cached_property
     def key(self) -> bytes:
-        """A hash of what was written. Answers, system messages, further keys, letter case and spaces have no part."""
-        content = self.content
-        texts = [content] if isinstance(content, str) else [m.content for m in content.messages if m.role == "user"]
-        return _hash("text", _folded(" ".join(texts)))
+        """A hash of what was `written`, whatever its letter case and its spaces are."""
+        return _hash("text", _folded(self.written))
 
     @cached_property
     def digest(self) -> bytes:
@@ -85,6 +91,11 @@ class Unit:
         """Its different rows, in an order that follows from their content."""
         different = {row.digest: row for row in reversed(self.read)}
         return [different[digest] for digest in sorted(different)]
+
+    @property
+    def is_person(self) -> bool:
+        """Whether its key is that of an id."""
+        return self.key not in (self.read[0].key, self.read[0].digest)
 
     @cached_property
     def digest(self) -> bytes:
@@ -195,9 +206,13 @@ def _rows_of(document: Document, *, has_reasoning_column: bool) -> Iterator[Row]
         ]
         yield Row(msgspec.structs.replace(document, messages=messages, records=()), records, has_reasoning_column)
         return
-    for part in parts_of(without_surrogates(document)):
-        for piece in filter(str.strip, map(bytes.decode, _pieces(part.strip().encode(), _BREAKS))):
-            yield Row(piece, records)
+    yield from (Row(piece, records) for piece in pieces_of(document))
+
+
+def pieces_of(text: str) -> Iterator[str]:
+    """Yield the rows of a plain text."""
+    for part in parts_of(without_surrogates(text)):
+        yield from filter(str.strip, map(bytes.decode, _pieces(part.strip().encode(), _BREAKS)))
 
 
 def _pieces(text: bytes, breaks: Sequence[bytes]) -> Iterator[bytes]:

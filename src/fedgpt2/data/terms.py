@@ -23,9 +23,9 @@ from fedgpt2.data.packed import Example, examples_of, shortened
 from fedgpt2.data.reading import NO_ANSWER, NO_ROOM
 from fedgpt2.data.rows import Row
 from fedgpt2.errors import TokenizerError
-from fedgpt2.model.chat.placeholders import Filled, transcribe_blind
+from fedgpt2.model.chat.placeholders import transcribe_blind
 from fedgpt2.model.chat.template import Chat, Message, SystemMessage, Use, plain_template, system_of
-from fedgpt2.model.chat.transcript import Omission, Transcript
+from fedgpt2.model.chat.transcript import Omission, Result, Transcript
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.protocol.sites import Terms
 from fedgpt2.types import ModelShape
@@ -37,6 +37,7 @@ OTHER_SYSTEM = "have another system message than the run's, or none"
 NO_LISTED = "are plain text, although the run has a list of answers"
 _BEYOND = "have a token that the model lacks"
 _BAD = f"are conversations {BAD}"
+_SPARE_TOKENS = 8  # of a row beyond its bytes, such as the mark with which SentencePiece begins
 _CODE_GROUPS = 4  # of four digits; a host could find other terms for a much shorter code
 
 
@@ -66,7 +67,6 @@ class Bulk(NamedTuple):
     """The bytes of a row's text. No vocabulary changes them, and a row has at most about as many tokens."""
 
     whole: int = 0
-    own: int = 0  # that the row has given, and not the template
     learnt: int = 0
 
 
@@ -88,6 +88,7 @@ class Prepared:
         example = self.example
         if example is None or len(example) < 2:
             return replace(self, example=None, left_out=self.left_out or f"are {NO_ANSWER}")
+        seq_len = min(seq_len, self.bulk.whole + _SPARE_TOKENS)  # the decoys cover no more
         remarks = self.remarks
         why = f"are {NO_ANSWER}"
         if len(example) > seq_len + 1:
@@ -144,11 +145,10 @@ def _plain(text: str, run: Manifest, tokenizer: Tokenizer) -> Prepared:
     size = len(text.encode())
     whole = _example(text, run, tokenizer)
     example = whole and Example(whole.tokens[:-1], whole.learnt[:-1])  # the text may go on, so it gets no end token
-    return Prepared(text, example, Bulk(size, size, size))
+    return Prepared(text, example, Bulk(size, size))
 
 
-def _conversation(chat: Chat, filled: Filled, run: Manifest, tokenizer: Tokenizer) -> Prepared:
-    result = filled.result
+def _conversation(chat: Chat, result: Result, run: Manifest, tokenizer: Tokenizer) -> Prepared:
     if isinstance(result, Omission):
         return Prepared(chat, None, left_out=f"would lose {result.what} in the chat template")
     if not isinstance(result, Transcript):
@@ -160,7 +160,7 @@ def _conversation(chat: Chat, filled: Filled, run: Manifest, tokenizer: Tokenize
     return Prepared(
         chat,
         _example(text, run, tokenizer),
-        Bulk(size, filled.own_bytes, learnt),
+        Bulk(size, learnt),
         _BAD if is_bad(chat) else "",
         [remark.removeprefix("conversations ") for remark in remarks],
     )

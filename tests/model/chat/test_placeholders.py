@@ -18,6 +18,7 @@ CHATS = [
     Chat([Message("system", "Be brief. /no_think"), *exchanges("Q", "a", "Q", "b")]),
     Chat(exchanges("Q", "<think>\nwhy\n</think>\n\nso", "And?", "<think>then</think>done")),
     Chat([Message("user", "Q"), Message("assistant", "a", {"reasoning_content": "because"})]),
+    Chat([Message("user", "Q", {"speaker": "nurse"}), Message("assistant", "a")], variables={"lang": "de"}),
     Chat(exchanges("Qz7319p0 is no placeholder", "a"), variables={"enable_thinking": False}),
     Chat(
         [
@@ -37,12 +38,13 @@ def template_of(turn):
 
 
 def blind(template, chats, system=""):
-    return [each.result for each in transcribe_blind(template, chats, system)]
+    return list(transcribe_blind(template, chats, system))
 
 
 TEMPLATES = {
     "plain": plain_template(),
     "trimming": template_of(TURN),
+    "keys": template_of("{{ lang }}{{ m.speaker }}" + TURN),
     "ascii": template_of(TURN.replace("tojson", "tojson(true)")),
     "python": template_of(TURN.replace(" | tojson", "")),
     "without thoughts": template_of(
@@ -65,7 +67,7 @@ def test_the_result_is_that_of_the_conversation_itself(name):
 
 
 def test_the_template_sees_no_word_and_no_number_but_those_of_the_hosts_system_message():
-    words = ("Zoe", "Zürich", "book", "city", "room", "9.5", "because", "brief", "Hi")
+    words = ("Zoe", "Zürich", "book", "city", "room", "9.5", "because", "brief", "true", "Hi")
     found = "".join(f"{{% if '{word}' in (messages, tools) | tojson %}}[{word}]{{% endif %}}" for word in words)
     plain = plain_template()
     chats = [*CHATS, Chat([Message("system", "Hi"), *CHATS[0].messages])]

@@ -2,6 +2,7 @@
 
 import dataclasses
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -37,6 +38,7 @@ from fedgpt2.protocol.sites import SiteRequest, Size, Terms, site_request
 from fedgpt2.reporting.observe.text import many
 from fedgpt2.training.privacy.accounting import cost_of
 from fedgpt2.training.privacy.clipping import Clipper
+from fedgpt2.training.privacy.decoys import pause_after_tokenising
 
 _NO_SEQUENCES = Batch(np.empty((0, 2), np.int64))
 
@@ -145,9 +147,9 @@ class SiteFiles:
             )
         seq_len = min(run.manifest.seq_len, longest_on(order.model, str(device)))
         review = Review.of(units, run, seq_len)
-        if not self._is_shown:
-            for subject, line in [*review.lines(), ("budget", statement(units, privacy))]:
-                self._say(f"{subject}: {line}")
+        time.sleep(pause_after_tokenising(row.bulk for rows in review.rows.values() for row in rows))
+        for subject, line in [*review.lines(), ("budget", statement(units, privacy))]:
+            self._say(f"{subject}: {line}")
         clipper = Clipper.on(device, self._settings.gradient.precision)
         return ProtectedRun(run.terms, review, seq_len, record, clipper, self._say)
 
@@ -156,11 +158,6 @@ class SiteFiles:
         """The rows as a protected run reads them. Raises CorpusError or UsageError."""
         return read_units(self._config)
 
-    @property
-    def _is_shown(self) -> bool:
-        """Whether the owner has seen the terms before, since they have a code."""
-        return bool(self._settings.terms.code)
-
     def _take_terms(self, run: RunTerms, run_id: str) -> None:
         """Show terms that are new. Raises Refused if the site does not work under them."""
         known = self._terms
@@ -168,9 +165,8 @@ class SiteFiles:
             if known and (known.manifest.is_protected or run.manifest.is_protected):
                 detail = "the host has changed the terms; to see the new ones, start this command again"
                 raise Refused(Reason.WRONG_MANIFEST, detail, public=PublicDetail.TERMS_REFUSED)
-            if known or not self._is_shown:
-                for line in terms_lines(run, f"the terms of run {run_id[:8]}:"):
-                    self._say(line)
+            for line in terms_lines(run, f"the terms of run {run_id[:8]}:"):
+                self._say(line)
             check_terms(run, self._settings)
             if not run.manifest.is_protected:
                 self._check_followed(run.terms)

@@ -13,13 +13,14 @@ from decimal import Decimal
 from msgspec.structs import replace
 
 from fedgpt2.data.formats.messages import as_text
-from fedgpt2.data.rows import Row, Unit
+from fedgpt2.data.rows import Row, Unit, pieces_of
 from fedgpt2.miner.site.budget import link
 from fedgpt2.model.chat.template import Chat, Message, Use
 
 _ITS_RUNS = "0.8.0"  # counts as one run
 _MOST_CLASSES = 200
 _PROBED_ROWS = 50
+_JOINED_COLUMNS = 6  # the first ones, of which one may have been a part of the question
 
 
 def move_weights(db: sqlite3.Connection) -> None:
@@ -44,17 +45,15 @@ def adopt_entries(db: sqlite3.Connection, units: Sequence[Unit]) -> None:
 
 
 def _readings(row: Row) -> Iterator[bytes]:
-    """Yield the digests of a row, and of its question or longest value: as plain text, and with each answer."""
-    content = row.content
+    """Yield the digests of a row, and of the likely other readings of its record: as plain text, and as a question."""
     values = [as_text(value) for record in row.records[:1] for value in record.values() if not isinstance(value, bytes)]
     answers = {*values, *map(_bare, values)}
     yield row.digest
     yield from _answered(row, answers)
-    asked = (
-        [content] if isinstance(content, str) else [each.content for each in content.messages if each.role == "user"]
-    )
-    for text in {*asked, max(values, key=len, default="")}:
-        yield Row(text.strip()).digest
+    texts = {row.written, max(values, key=len, default="")}
+    yield from (Row(piece).digest for text in texts for piece in pieces_of(text))
+    joined = ((text, value) for text in texts for value in values[:_JOINED_COLUMNS])
+    for text in texts | {"\n\n".join(each) for pair in joined for each in (pair, pair[::-1])}:
         yield from _answered(Row(Chat([Message("user", text, use=Use.CONTEXT), Message("assistant", "")])), answers)
 
 

@@ -71,14 +71,7 @@ _SPELLINGS = {
 }
 
 
-class Filled(NamedTuple):
-    """What a template has made of a conversation."""
-
-    result: Result
-    own_bytes: int = 0  # of the text that come from the conversation; each copy counts
-
-
-def transcribe_blind(template: ChatTemplate, chats: Iterable[Chat], system: str = "") -> Iterator[Filled]:
+def transcribe_blind(template: ChatTemplate, chats: Iterable[Chat], system: str = "") -> Iterator[Result]:
     """Yield what `transcribe` gives for each conversation. Raises ChatTemplateError if the template is invalid.
 
     `system`: a system message that the template may see, because it is the host's own.
@@ -89,41 +82,43 @@ def transcribe_blind(template: ChatTemplate, chats: Iterable[Chat], system: str 
     with closing(Worker.apart(template)) as worker:
         for chat in chats:
             try:
-                form = _Form(chat, system)
+                form = _Form(chat, system, template.source)
                 key = msgspec.json.encode(form.chat)
                 if key not in results:
                     results[key] = Failure("the template fails, or exceeds a limit")  # unless the next line succeeds
                     (results[key],) = transcribe(template, [form.chat], worker)
                 result = results[key]
-                yield form.filled(result) if isinstance(result, Transcript) else Filled(result)
+                yield form.filled(result) if isinstance(result, Transcript) else result
             except _FAILURES:  # the rows' owner is told how many have failed
-                yield Filled(Failure("the template fails, or exceeds a limit"))
+                yield Failure("the template fails, or exceeds a limit")
 
 
 class _Form:
     """A conversation with placeholders, and their values."""
 
-    def __init__(self, chat: Chat, system: str) -> None:
+    def __init__(self, chat: Chat, system: str, source: str) -> None:
+        self._source = source
         self._values: list[object] = []
         self._names: dict[str, str] = {}  # an id or a key has one placeholder wherever it stands
         messages = [self._message(each, system) for each in chat.messages]
-        self.chat = Chat(messages, self._json(chat.tools), self._json(chat.variables))
+        variables = {self._field(name): self._json(value) for name, value in chat.variables.items()}
+        self.chat = Chat(messages, self._json(chat.tools), variables)
 
-    def filled(self, transcript: Transcript) -> Filled:
+    def filled(self, transcript: Transcript) -> Result:
         """Put the values into what the template has made of `chat`."""
         text = transcript.text
         most = _MAX_COPIES * sum(len(str(each)) for each in self._values) + _SPARE_CHARACTERS
         parts = []
         ends = [0]  # of the placeholders in `text`
         growth = [0]  # of the text at each of these
-        own_bytes = 0
+        filled = 0
         for found in _WRITTEN.finditer(text):
             if found[2] not in _SPELLINGS:
-                return Filled(Omission("a text, which it changes"))
+                return Omission("a text, which it changes")
             start, stop, value = self._value_at(found)
-            own_bytes += len(value.encode(errors="replace"))
-            if own_bytes > 4 * most:
-                return Filled(Failure("the template makes too much text"))
+            filled += len(value)
+            if filled > most:
+                return Failure("the template makes too much text")
             parts += [text[ends[-1] : start], value]
             ends.append(stop)
             growth.append(len(value) - (stop - start))
@@ -137,7 +132,7 @@ class _Form:
             for number, spans in transcript.answers.items()
         }
         whole = "".join(parts) + text[ends[-1] :]
-        return Filled(dataclasses.replace(transcript, text=whole, answers=answers), own_bytes)
+        return dataclasses.replace(transcript, text=whole, answers=answers)
 
     def _value_at(self, found: re.Match[str]) -> tuple[int, int, str]:
         """Return the start and stop of a written placeholder, with its quotes if it has any, and what replaces it."""
@@ -153,7 +148,7 @@ class _Form:
         is_public = message.role == "system" and message.content == system
         content = message.content if is_public else self._text(message.content)
         further = {
-            self._name(key): self._text(value) if key == "reasoning_content" and value else self._json(value)
+            self._field(key): self._text(value) if key == "reasoning_content" and value else self._json(value)
             for key, value in message.further.items()
         }
         return Message(message.role, content, further, message.use)
@@ -168,12 +163,27 @@ class _Form:
 
     def _json(self, value: Any) -> Any:  # noqa: ANN401  (any JSON value)
         if isinstance(value, Mapping):
-            return {self._name(key): self._json(each) for key, each in value.items()}
+            return {
+                self._name(key): self._arguments(each) if key == "arguments" else self._json(each)
+                for key, each in value.items()
+            }
         if isinstance(value, list | tuple):
             return [self._json(each) for each in value]
         if isinstance(value, str):
             return self._name(value)
         return value if value is None or isinstance(value, bool) else self._placeholder(value)
+
+    def _arguments(self, value: Any) -> Any:  # noqa: ANN401  (any JSON value)
+        """All keys and values of a call's arguments are the row's own, even true and "high"."""
+        if isinstance(value, Mapping):
+            return {self._placeholder(key): self._arguments(each) for key, each in value.items()}
+        if isinstance(value, list | tuple):
+            return [self._arguments(each) for each in value]
+        return self._placeholder(value)
+
+    def _field(self, name: str) -> str:
+        """Keep the name of a variable, or of a further key of a message, if the template may read it."""
+        return name if name in self._source else self._name(name)
 
     def _name(self, name: str) -> str:
         if name not in _FORM and name not in self._names:

@@ -16,16 +16,23 @@ _CONTRACTIONS = "(?i:'s|'t|'re|'ve|'m|'ll|'d)"
 _LEAD = r"[^\r\n\p{L}\p{N}]?"
 _UPPER = r"[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]"
 _LOWER = r"[\p{Ll}\p{Lm}\p{Lo}\p{M}]"
-# The alternatives in the patterns of GPT-2, Llama 3, Qwen, Phi-4 and Mistral, without their groups of contractions
-# fmt: off
-_ALTERNATIVES = frozenset({
-    "", "'s", "'t", "'re", "'ve", "'m", "'ll", "'d", r" ?\p{L}+", r" ?\p{N}+", r"\p{N}", r"\p{N}{1,3}",
-    _LEAD + r"\p{L}+", _LEAD + r"[\p{L}\p{M}]+", f"{_LEAD}{_UPPER}*{_LOWER}+", f"{_LEAD}{_UPPER}+{_LOWER}*",
-    r" ?[^\s\p{L}\p{N}]+", r" ?[^\s\p{L}\p{N}]+[\r\n]*", r" ?[^\s\p{L}\p{N}]+[\r\n/]*",
-    r" ?[^\s\p{L}\p{M}\p{N}]+[\r\n]*", r"\s*[\r\n]+", r"\s+(?!\S)", r"\s+",
-})
-# fmt: on
-_LONGEST_PATTERN = 400
+_SPACES = r"\s*[\r\n]+|\s+(?!\S)|\s+"
+_CASED = f"{_LEAD}{_UPPER}*{_LOWER}+{{0}}|{_LEAD}{_UPPER}+{_LOWER}*{{0}}"
+# Of GPT-2, Llama 3, Qwen, Phi-4 and Mistral. Only whole ones are safe: a part of one can take quadratic time.
+_PATTERNS = frozenset(
+    {r"'s|'t|'re|'ve|'m|'ll|'d| ?\p{L}+| ?\p{N}+| ?[^\s\p{L}\p{N}]+|\s+(?!\S)|\s+"}
+    | {
+        "|".join((words, digits, marks, _SPACES))
+        for words, marks in (
+            (rf"{_CONTRACTIONS}|{_LEAD}\p{{L}}+", r" ?[^\s\p{L}\p{N}]+[\r\n]*"),
+            (rf"{_CONTRACTIONS}|{_LEAD}[\p{{L}}\p{{M}}]+", r" ?[^\s\p{L}\p{M}\p{N}]+[\r\n]*"),
+            (_CASED.replace("{0}", ""), r" ?[^\s\p{L}\p{N}]+[\r\n/]*"),
+            (_CASED.replace("{0}", f"{_CONTRACTIONS}?"), r" ?[^\s\p{L}\p{N}]+[\r\n/]*"),
+        )
+        for digits in (r"\p{N}", r"\p{N}{1,3}")
+    }
+)
+_ADDED_CHARACTERS = 256  # of one added token, and of all that GPT-2's tokeniser tries in turn at each place
 _PLAIN_STEPS = ("NFC", "ByteLevel", "Digits", "Punctuation", "Whitespace", "WhitespaceSplit")
 _OF_SENTENCEPIECE = {"Replace", "Prepend", "Metaspace"}
 
@@ -35,7 +42,9 @@ _Step = Mapping[str, Any]
 def unknown_part(tokenizer: Tokenizer) -> str:
     """Name the part of a tokeniser whose time is not known, such as "the step Precompiled"; empty if it has none."""
     if not isinstance(tokenizer, CustomTokenizer):
-        return ""
+        return "its added tokens" if sum(len(each.content) for each in tokenizer.added) > _ADDED_CHARACTERS else ""
+    if max(map(len, tokenizer.added_ids), default=0) > _ADDED_CHARACTERS:
+        return "its added tokens"
     model, *parts = map(json.loads, tokenizer.parts)
     if model["type"] not in ("BPE", "WordLevel") or model["has_affixes"] or model["lacks_unknown"]:
         return f"its {model['type']} model"
@@ -62,8 +71,7 @@ def _steps(part: _Step | None) -> Iterator[_Step]:
 def _is_known(step: _Step) -> bool:
     match step:
         case {"type": "Split", "pattern": {"Regex": str(pattern)}}:
-            alternatives = pattern.replace(f"{_CONTRACTIONS}?|", "|").replace(f"{_CONTRACTIONS}|", "|").split("|")
-            return len(pattern) <= _LONGEST_PATTERN and _ALTERNATIVES.issuperset(alternatives)
+            return pattern in _PATTERNS
         case {"type": "Split", "pattern": {"String": " "}}:
             return True
         case {"type": "Replace", "pattern": {"String": " "}, "content": space} | {"type": "Prepend", "prepend": space}:

@@ -1,7 +1,7 @@
 """Hide how many tokens a site's rows have, by computing a secret amount of made-up rows beside them. No I/O.
 
 The host chooses the vocabulary, so it can make one word cost a token or its whole row cost one for each byte. That
-changes the work by at most the *reach* of the word's unit, which follows from its bytes alone. The decoys have a
+changes the work by at most the *reach* of the word's unit, which is the bytes of its texts. The decoys have a
 uniform number of tokens, up to c times the reach. So the times with any two words differ in at most one of c cases, and
 a guess of one among many words is right at most 1 + 1 / c times as often as by chance.
 
@@ -10,7 +10,7 @@ Decoys are real work, in the same passes as the rows. A pause would show by how 
 
 import math
 import random
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from statistics import fmean
 
 import blake3
@@ -21,7 +21,14 @@ from fedgpt2.data.terms import Bulk
 
 _USUAL_COVER = 4  # c for a unit of the mean reach
 _LEAST_COVER = 2  # and for the largest; with 4, the decoys would add a quarter to the work on short messages
-_PADDING = 0.25  # of a row's length; one more token can add so much
+_SECONDS_PER_BYTE = 20e-6  # the known kinds of tokeniser take less than a tenth of this
+_LONGEST_PAUSE = 10.0  # seconds
+
+
+def pause_after_tokenising(rows: Iterable[Bulk]) -> float:
+    """Return secret seconds that hide how long the tokeniser has taken for any one of the `rows`."""
+    longest = max((row.whole for row in rows), default=0)
+    return random.SystemRandom().uniform(0, min(_LONGEST_PAUSE, _SECONDS_PER_BYTE * longest))
 
 
 def decoys(units: Sequence[Sequence[Bulk]], key: bytes, label: str, *, seq_len: int, vocab_size: int) -> list[Example]:
@@ -33,7 +40,7 @@ def decoys(units: Sequence[Sequence[Bulk]], key: bytes, label: str, *, seq_len: 
     rows = [row for unit in units for row in unit]
     if not rows:
         return []
-    reaches = [sum(min(seq_len, row.own + _PADDING * row.whole) for row in unit) for unit in units]
+    reaches = [sum(min(seq_len, row.whole) for row in unit) for unit in units]
     most = max(_USUAL_COVER * fmean(reaches), _LEAST_COVER * max(reaches))
     draw = random.Random(blake3.blake3(f"decoys {label}".encode(), key=key).digest())  # noqa: S311  (no value leaves)
     left = round(draw.uniform(0, most))
