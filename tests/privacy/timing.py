@@ -51,7 +51,7 @@ def slow_template(names=NAMES[::2]):
     """Loop for about a second on a row with one of the `names`."""
     plain = plain_template()
     found = " or ".join(f"'{name}' in messages[0].content" for name in names)
-    loop = "{% for i in range(99) %}{% for j in range(30000) %}{% endfor %}{% endfor %}"
+    loop = "{% for i in range(399) %}{% for j in range(30000) %}{% endfor %}{% endfor %}"
     return ChatTemplate(f"{{% if {found} %}}{loop}{{% endif %}}{plain.source}", plain.tokens)
 
 
@@ -149,6 +149,7 @@ class Host:
         halves = [[name for number, name in enumerate(NAMES) if number >> bit & 1] for bit in range(6)]
         secrets = self.draw.choices(range(len(NAMES)), k=trials)
         templates = [slow_template(each) for each in (["nobody"], [REST[:9]], *halves)]
+        self._wall_times(NAMES[0], templates[:1])  # the first site of a process is slow to start
         found = 0
         for secret in secrets:
             quick, slow, *times = self._wall_times(NAMES[secret], templates)

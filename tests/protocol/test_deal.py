@@ -121,6 +121,8 @@ def test_a_miner_takes_masks_only_if_it_says_so(ext, takes):
     assert info.takes_masks is takes
     assert not info.takes_long_sequences
     assert msgspec.structs.replace(info, ext={"long_sequences": True}).takes_long_sequences
+    assert not info.splits_by_draw
+    assert msgspec.structs.replace(info, ext={"split_by_draw": True}).splits_by_draw
 
 
 def test_a_late_miner_keeps_its_order_and_what_it_has_begun_after_it():

@@ -17,6 +17,7 @@ from fedgpt2.protocol.sites import (
     Schedule,
     SiteRequest,
     Size,
+    Terms,
     check_targets,
     site_request,
 )
@@ -155,3 +156,12 @@ def test_a_protected_order_states_its_terms_and_its_schedule():
 def test_a_schedule_without_whole_epochs_or_without_noise_in_a_step_is_refused(change):
     with pytest.raises(ProtocolError):
         site_request(order(site={"ask": "gradient", "schedule": msgspec.to_builtins(SCHEDULE) | change}))
+
+
+def test_a_listed_answer_is_found_in_any_case_and_has_single_spaces():
+    terms = Terms(answers=("Top  Up\t",))
+    assert terms.spellings == {Terms.folded(" top up"): "Top Up"}
+
+
+def test_a_size_that_names_no_unit_counts_rows():
+    assert (SIZE.unit, replace(SIZE, persons=True).unit) == ("row", "person")

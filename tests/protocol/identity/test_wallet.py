@@ -14,7 +14,7 @@ from bittensor.wallet import Wallet as BittensorWallet
 from fedgpt2.config import Wallet
 from fedgpt2.errors import UsageError
 from fedgpt2.protocol.identity.signing import verify
-from fedgpt2.protocol.identity.wallet import open_hotkey
+from fedgpt2.protocol.identity.wallet import has_hotkey, open_hotkey
 
 
 @pytest.fixture
@@ -31,6 +31,13 @@ def refused(wallet, create=False) -> str:
         open_hotkey(wallet, create=create, notice=lambda _: None)
     assert "\n" not in str(caught.value)
     return str(caught.value)
+
+
+def test_asking_for_a_hotkey_makes_none(wallet):
+    assert not has_hotkey(wallet)
+    assert not Path(wallet.path, "miners").exists()
+    open_hotkey(wallet, create=True, notice=lambda _: None)
+    assert has_hotkey(wallet)
 
 
 def test_a_missing_hotkey_names_the_command_that_makes_it(wallet):
