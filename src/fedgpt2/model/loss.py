@@ -24,6 +24,7 @@ from fedgpt2.model.network import Kernels, Network
 from fedgpt2.model.packing import common_length
 from fedgpt2.model.pass_size import in_large_passes
 from fedgpt2.model.state import FlatState
+from fedgpt2.system.storage.pinned import host_buffer
 
 # --- A `Batch` on the model's device.
 # Which tokens are targets is worked out on the host. A boolean index on a GPU would make the host wait for its size.
@@ -96,14 +97,15 @@ class DeviceBatch:
         self._tokens = tokens
 
     @staticmethod
-    def of(batch: Batch, device: torch.device) -> "DeviceBatch":
+    def of(batch: Batch, device: torch.device, *, waits: bool = True) -> "DeviceBatch":
         """Copy a batch to `device`, in one transfer.
 
         With masks, that waits until a tensor is first needed, and takes along the trees of all `passes` made so far.
+        Unless it `waits`, a batch with masks then goes by `upload`.
         """
         if not batch.is_masked:
             return DeviceBatch(to_tokens(batch.tokens, device))
-        transfer = _Transfer(device)
+        transfer = _Transfer(device, waits=waits)
         if batch.usual:  # the passes do not need the padded whole, so it travels apart, if at all
             return replace(_MaskedBatch.on(batch, _Transfer(device)), transfer=transfer)
         return _MaskedBatch.on(batch, transfer)
@@ -178,11 +180,12 @@ _Parcel = Callable[[], list[Tensor]]  # returns some arrays of a `_Transfer`, on
 class _Transfer:
     """Collects arrays of whole numbers, and copies all of them to a device when the first is needed.
 
-    Each copy has a fixed cost, and but for CUDA the host waits for it until the device has done all earlier work.
+    If it `waits`, the host does so for each copy until the device has done all earlier work.
     """
 
-    def __init__(self, device: torch.device) -> None:
+    def __init__(self, device: torch.device, *, waits: bool = True) -> None:
         self._device = device
+        self._waits = waits
         self._waiting: list[np.ndarray] = []
         self._arrived: list[Tensor] = []
 
@@ -193,7 +196,8 @@ class _Transfer:
 
     def _get(self, first: int, end: int) -> list[Tensor]:
         if end > len(self._arrived):
-            joined = to_tokens(np.concatenate(self._waiting, axis=None)[None], self._device)[0]
+            joined = torch.from_numpy(np.concatenate(self._waiting, axis=None, dtype=np.int64))
+            joined = joined.to(self._device) if self._waits else upload(joined, self._device)
             parts = torch.split(joined, [each.size for each in self._waiting])
             self._arrived += [part.view(array.shape) for part, array in zip(parts, self._waiting, strict=True)]
             self._waiting = []
@@ -300,9 +304,17 @@ _MAX_PARTS = 16  # each costs a product with the output head
 _DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16, "fp32": torch.float32}
 
 
+def upload(values: Tensor, device: torch.device) -> Tensor:
+    """Copy a contiguous tensor of the CPU to `device`. For CUDA it goes by pinned memory, so the host does not wait."""
+    if device.type != "cuda":
+        return values.to(device)
+    pinned = host_buffer(values.nbytes, device).view(values.dtype).view(values.shape)
+    return pinned.copy_(values).to(device, non_blocking=True)
+
+
 def to_tokens(windows: Shaped[np.ndarray, "n l"], device: torch.device) -> Int[Tensor, "n l"]:
-    """Convert windows of token ids (uint16 or int64) to int64 on `device`. The host does not wait for CUDA."""
-    return torch.from_numpy(windows.astype(np.int64)).to(device, non_blocking=device.type == "cuda")
+    """Convert windows of token ids (uint16 or int64) to int64 on `device`."""
+    return torch.from_numpy(windows.astype(np.int64)).to(device)
 
 
 def target_states(

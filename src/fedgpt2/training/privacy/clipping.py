@@ -43,7 +43,7 @@ from fedgpt2.model.families.known.options import FAMILIES
 from fedgpt2.model.hardware import check_alive, gradient_precision, release_after
 from fedgpt2.model.head import Check
 from fedgpt2.model.lora.adapters import factor_names
-from fedgpt2.model.loss import DeviceBatch, arithmetic, dtype_of, mean_loss, to_tokens
+from fedgpt2.model.loss import DeviceBatch, arithmetic, dtype_of, mean_loss, to_tokens, upload
 from fedgpt2.model.network import Kernels, Network
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.training.privacy.isolation import RowsApart
@@ -144,7 +144,7 @@ def _squared_norms(gradient: Float[Tensor, "b o r"]) -> Float64[Tensor, " b"]:
 def _summed_loss(
     model: Network, batch: Batch, precision: str, kernels: Kernels | None, full: int, check: Check | None
 ) -> Tensor:
-    rows = DeviceBatch.of(batch, model.device)
+    rows = DeviceBatch.of(batch, model.device, waits=False)
     read = rows.tokens[:, :-1]
     with arithmetic(model.device, precision), _apart(len(batch), batch.seq_len, full):
         hidden = rows.at_targets(model(read, check, kernels))
@@ -349,7 +349,7 @@ def _clipped_sum(gradients: Sequence[Tensor], weights: Sequence[float]) -> Float
     shifts the others among the passes would change the rounding of all their sums.
     """
     device = _sums_device(gradients[0].device)
-    limits = _MARGIN * torch.tensor(weights, dtype=torch.float64).to(device, non_blocking=device.type == "cuda")
+    limits = _MARGIN * upload(torch.tensor(weights, dtype=torch.float64), device)
     norms = squared_norms(gradients).sum(1).sqrt()[: len(weights)]
     is_finite = norms < _MAX_NORM
     scales = torch.where(is_finite, limits / norms.clamp(min=SMALLEST_NORM), 0.0)
