@@ -23,7 +23,8 @@ from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.model.precision import measure_precision
 from fedgpt2.model.pretrained.folder import initial_tokenizer, initial_weights, sized, with_base
 from fedgpt2.protocol.work_log import folded
-from fedgpt2.training.gradient.strategy import Exact, Sketcher
+from fedgpt2.training.gradient.sketch import Sketcher
+from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.validator.audit.exact import _agreement
 from fedgpt2.validator.ranking.verified.log_checks import exact_share
 

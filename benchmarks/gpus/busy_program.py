@@ -47,7 +47,8 @@ from fedgpt2.protocol import tensors
 from fedgpt2.system.launch.process import exit_process
 from fedgpt2.system.storage import checkpoints
 from fedgpt2.training.gradient import strategy
-from fedgpt2.training.gradient.strategy import Exact, Result, Sketcher, check_stop
+from fedgpt2.training.gradient.sketch import Sketcher
+from fedgpt2.training.gradient.strategy import Exact, Result, check_stop
 from fedgpt2.training.optim.flat import FlatOptimizer
 from fedgpt2.validator import judging, leading, ordering, speculation
 from fedgpt2.validator.aggregation import gram, history, rules

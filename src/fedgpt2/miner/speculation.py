@@ -25,7 +25,7 @@ from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.work_log import log_request
 from fedgpt2.training import codec
 from fedgpt2.training.algorithms import algorithm_of_order
-from fedgpt2.training.gradient.strategy import sign_bits
+from fedgpt2.training.gradient.sketch import sign_bits
 from fedgpt2.training.state import Replica
 from fedgpt2.types import Digest
 

@@ -18,7 +18,8 @@ from fedgpt2.protocol.tensors import blob_digest
 from fedgpt2.protocol.work_log import NO_DISTANCE, folded, log_request, pieces_of, read_log, read_steps
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.training.codec.distance import add_distance, state_bytes
-from fedgpt2.training.gradient.strategy import Exact, Sketcher
+from fedgpt2.training.gradient.sketch import Sketcher
+from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.training.optim.diloco import OwnWeights
 from fedgpt2.types import ModelShape
 from tests.network.link.orders import issue

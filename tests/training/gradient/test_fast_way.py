@@ -14,7 +14,8 @@ from fedgpt2.model.network import Kernels
 from fedgpt2.training.gradient import fast_way
 from fedgpt2.training.gradient.fast_way import MOST_TRIALS, FastWay
 from fedgpt2.training.gradient.registry import build
-from fedgpt2.training.gradient.strategy import Exact, Sketcher
+from fedgpt2.training.gradient.sketch import Sketcher
+from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.types import ModelShape
 from tests.support.packed_conversations import packed, unequal
 from tests.support.trials import decide_trials

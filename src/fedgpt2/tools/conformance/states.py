@@ -41,7 +41,7 @@ from fedgpt2.training.algorithms.streaming import Streaming
 from fedgpt2.training.codec.distance import add_distance, state_bytes
 from fedgpt2.training.codec.fragments import FragmentCodec
 from fedgpt2.training.gradient.registry import build
-from fedgpt2.training.gradient.strategy import Sketcher
+from fedgpt2.training.gradient.sketch import Sketcher
 from fedgpt2.validator.audit.exact import DrawnStep, recompute
 from fedgpt2.validator.ranking.verified.log_checks import FULL
 

@@ -48,7 +48,8 @@ from fedgpt2.tools.simulate.attacks.base import with_marks
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.training.gradient import registry
 from fedgpt2.training.gradient.log_writer import sketched
-from fedgpt2.training.gradient.strategy import Result, Sketcher, check_stop, for_batches
+from fedgpt2.training.gradient.sketch import Sketcher
+from fedgpt2.training.gradient.strategy import Result, check_stop, for_batches
 from fedgpt2.training.optim.diloco import OwnWeights
 from fedgpt2.types import Digest, ModelShape, Schema, WorkId
 from fedgpt2.validator.plan.forecast import shared_link

@@ -28,16 +28,8 @@ from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.public_detail import PublicDetail, public_detail
 from fedgpt2.training.gradient.log_writer import sketched
 from fedgpt2.training.gradient.processes import Processes, transfer
-from fedgpt2.training.gradient.strategy import (
-    Exact,
-    Queue,
-    Result,
-    Sketcher,
-    Strategy,
-    check_stop,
-    for_batches,
-    obeys_masks,
-)
+from fedgpt2.training.gradient.sketch import Sketcher
+from fedgpt2.training.gradient.strategy import Exact, Queue, Result, Strategy, check_stop, for_batches, obeys_masks
 from fedgpt2.types import ModelShape
 
 _CHECK_SECONDS = 0.05  # between two checks of `stop`

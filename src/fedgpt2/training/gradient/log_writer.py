@@ -36,7 +36,8 @@ from fedgpt2.protocol.work_log import (
     log_request,
     pieces_of,
 )
-from fedgpt2.training.gradient.strategy import Result, Sketcher, Strategy
+from fedgpt2.training.gradient.sketch import Sketcher
+from fedgpt2.training.gradient.strategy import Result, Strategy
 
 
 @runtime_checkable

@@ -38,7 +38,7 @@ from fedgpt2.protocol.work_log import (
 )
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.training.codec.distance import add_distance, state_bytes
-from fedgpt2.training.gradient.strategy import Sketcher
+from fedgpt2.training.gradient.sketch import Sketcher
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.admitted import AdmittedGradient
 from fedgpt2.validator.audit.logs import cosine, varied_rows, without

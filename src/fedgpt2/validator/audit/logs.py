@@ -33,7 +33,7 @@ from fedgpt2.protocol.round_record import Check
 from fedgpt2.protocol.work_log import MOST_PARTS, SECTIONS, LogRequest, Sketches, log_bytes, log_request
 from fedgpt2.training import codec
 from fedgpt2.training.algorithms import algorithm_of_order
-from fedgpt2.training.gradient.strategy import Sketcher
+from fedgpt2.training.gradient.sketch import Sketcher
 from fedgpt2.validator.admitted import AdmittedGradient
 from fedgpt2.validator.aggregation.gram import norm
 from fedgpt2.validator.audit.base import AuditedRound, Findings, Submission
