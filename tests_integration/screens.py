@@ -9,7 +9,7 @@ from playwright.sync_api import expect
 from tests.federation.program import MAIN, SRC, Forked, start_server
 from tests.support.waiting import TIMEOUT
 
-from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.run.ledger.ledger import Ledger
 
 SMALL = ("--model.preset", "1x2x16x16", "--device", "cpu", "--run.threads", "1")
 PHONE = 390  # pixels

@@ -33,6 +33,7 @@ from tests.gpu import second_device
 from tests.gpu.test_streaming_memory import streaming_order
 
 import fedgpt2
+from benchmarks.bench.report import commit, hardware
 from benchmarks.data.speeches import speeches
 from benchmarks.fine_tuning.recipes_gpu import CONTEXT
 from benchmarks.gpus import busy_device
@@ -43,21 +44,20 @@ from fedgpt2.cli.parsing import parse
 from fedgpt2.config import Gradient, Lora, Model, ReversePort, TrainConfig, ValidatorConfig
 from fedgpt2.miner.core import TrainingCore
 from fedgpt2.miner.work import HonestEncoder, Trainer
+from fedgpt2.model.device.memory import peak_memory
 from fedgpt2.model.families.spec import family_named
-from fedgpt2.model.hardware import peak_memory
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.pretrained.config import model_config
 from fedgpt2.model.pretrained.folder import initial_tokenizer, sized, with_base
 from fedgpt2.model.pretrained.writing import write_model
-from fedgpt2.model.state import FlatState
-from fedgpt2.model.tokenizer.base import END_OF_TEXT
 from fedgpt2.model.tokenizer.custom import train_bpe
+from fedgpt2.model.tokenizer.interface import END_OF_TEXT
 from fedgpt2.protocol.tensors import write_header
-from fedgpt2.tools.bench.report import commit, hardware
 from fedgpt2.training.algorithms import algorithm_of_order
-from fedgpt2.training.gradient.strategy import Exact
+from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.optim.diloco import OwnWeights
 from fedgpt2.types import ModelShape
-from fedgpt2.validator.run.requirements import check_device, host_memory
+from fedgpt2.validator.machine_requirements import check_device, host_memory
 from fedgpt2.validator.startup import resolved
 from fedgpt2.validator.step.device_memory import leaving
 from fedgpt2.validator.step.device_needs import miner_bytes

@@ -39,16 +39,18 @@ from fedgpt2.data.corpus import Prefetcher
 from fedgpt2.event_loop import Threads
 from fedgpt2.miner import core
 from fedgpt2.miner.work import HonestEncoder
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.network import build_network, random_weights
-from fedgpt2.model.state import FlatState
 from fedgpt2.network.link import blobs
 from fedgpt2.network.link.shared.channel import SharedAnswers
 from fedgpt2.protocol import tensors
+from fedgpt2.run import checkpoints
+from fedgpt2.run.directory import RunDirectory
 from fedgpt2.system.launch.process import exit_process
-from fedgpt2.system.storage import checkpoints
-from fedgpt2.training.gradient import strategy
+from fedgpt2.training.gradient import exact as exact_module
+from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.gradient.sketch import Sketcher
-from fedgpt2.training.gradient.strategy import Exact, Result, check_stop
+from fedgpt2.training.gradient.strategy import Result, check_stop
 from fedgpt2.training.optim.flat import FlatOptimizer
 from fedgpt2.validator import judging, leading, ordering, speculation
 from fedgpt2.validator.aggregation import gram, history, rules
@@ -58,7 +60,6 @@ from fedgpt2.validator.plan.round_plan import Request, Supply
 from fedgpt2.validator.plan.schedule import Overheads
 from fedgpt2.validator.plan.workload import Workload
 from fedgpt2.validator.round_state import RoundState
-from fedgpt2.validator.run.directory import RunDirectory
 from fedgpt2.validator.step.evaluation import Evaluation
 
 _EVALUATED = (2, 3)  # the only rounds with an evaluation; the report charges the last for each of the whole run
@@ -169,8 +170,8 @@ def spare_the_emulator() -> None:
     Evaluation.loss_of = busy_device.counted_once(
         Evaluation.loss_of, lambda _self, _weights, windows, *_: Batch.of(windows).tokens.shape
     )
-    strategy.add_gradient = busy_device.counted_once(
-        strategy.add_gradient, lambda _model, batch, *_, **__: batch.tokens.shape
+    exact_module.add_gradient = busy_device.counted_once(
+        exact_module.add_gradient, lambda _model, batch, *_, **__: batch.tokens.shape
     )
     FlatOptimizer.prepare = busy_device.counted_once(FlatOptimizer.prepare, lambda *_: None)
     first = Sketcher.__call__  # of a round, which puts the signs on the device

@@ -12,14 +12,14 @@ import torch
 from torch import Tensor
 
 import fedgpt2
+from benchmarks.bench.report import commit, hardware
 from fedgpt2.config import DataSource
 from fedgpt2.data.manifest import read_manifest
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import corpus_for
 from fedgpt2.reporting.observe.observer import Observer
-from fedgpt2.tools.bench.report import commit, hardware
-from fedgpt2.validator.run.recipe import stored_tokenizer
-from fedgpt2.validator.run.settings import stored_model
+from fedgpt2.run.recipe import stored_tokenizer
+from fedgpt2.run.settings import stored_model
 
 Row = dict[str, Any]
 

@@ -18,13 +18,13 @@ from fedgpt2.api.settings import from_python
 from fedgpt2.api.train import programs_of
 from fedgpt2.cli.main import main
 from fedgpt2.config import Codec, Run, TrainConfig
-from fedgpt2.config.changes import one_step_flags, why_checked
 from fedgpt2.config.defaults import resolve
+from fedgpt2.config.direct_rounds import one_step_flags, why_checked
 from fedgpt2.errors import SetupError, UsageError
 from fedgpt2.model.network import build_network, random_weights
-from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.observe.lines import Lines
 from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.system.launch.local_miners import free_ports
 from fedgpt2.validator.step.training import Training
 

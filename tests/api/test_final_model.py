@@ -15,10 +15,10 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import SetupError
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.reporting.dashboard.program import read_rounds
-from fedgpt2.reporting.ledger.ledger import Ledger
-from fedgpt2.reporting.ledger.stored_end import read_stop_losses
 from fedgpt2.reporting.observe.board import Board
 from fedgpt2.reporting.observe.observer import Both
+from fedgpt2.run.ledger.ledger import Ledger
+from fedgpt2.run.ledger.stop_losses import read_stop_losses
 from fedgpt2.validator.news import final_model
 from tests.api.test_join import Seen, party, until  # noqa: F401
 from tests.support.waiting import TIMEOUT

@@ -13,7 +13,7 @@ from fedgpt2.api.card import show_scores
 from fedgpt2.api.models import open_any
 from fedgpt2.cli.main import main
 from fedgpt2.model.scores.score import Score, add_scores
-from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.run.ledger.ledger import Ledger
 from tests.model.pretrained.folders import bare_model
 from tests.support.hostile_names import RIVAL, is_harmless
 

@@ -15,7 +15,7 @@ from fedgpt2.data.manifest import read_manifest
 from fedgpt2.model.lengths import longest_within
 from fedgpt2.model.pretrained.folder import initial_tokenizer, sized
 from fedgpt2.validator.plan.schedule import max_order_windows
-from fedgpt2.validator.run.length import with_length
+from fedgpt2.validator.settings_from_data import with_length
 from fedgpt2.validator.startup import open_text
 from tests.data.writers import lines, save
 from tests.model.families.models import in_transformers, save_model

@@ -31,7 +31,7 @@ from fedgpt2.reporting.observe.reasons import EXPLANATIONS
 from fedgpt2.system.storage.files import exclusive
 from fedgpt2.validator.context import check_names
 from fedgpt2.validator.miners.ports import addresses_of
-from fedgpt2.validator.run import notices
+from fedgpt2.validator.notices import rounds as notices
 from tests.federation.federation import free_port
 from tests.support.waiting import TIMEOUT
 

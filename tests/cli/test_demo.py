@@ -29,11 +29,11 @@ from fedgpt2.event_loop import Stop
 from fedgpt2.protocol.round_record import RoundRecord, decode_record
 from fedgpt2.reporting.dashboard.history import History
 from fedgpt2.reporting.dashboard.stored import read_stored
-from fedgpt2.reporting.ledger.stored_end import EndCause
 from fedgpt2.reporting.observe.board import Board
 from fedgpt2.reporting.observe.lines import Lines
 from fedgpt2.reporting.observe.observer import RunStart
 from fedgpt2.reporting.observe.view import Status
+from fedgpt2.run.ledger.stored_end import EndCause
 from fedgpt2.system.launch.local_miners import ADMISSIBLE, CYCLE
 from tests.cli.conftest import Shown, demo, environment, running
 from tests.support.records import miner_record, round_record

@@ -10,7 +10,7 @@ import pytest
 from fedgpt2.cli.main import main
 from fedgpt2.errors import SetupError, UsageError
 from fedgpt2.network.link import relay as endpoint
-from fedgpt2.reporting.ledger.invitations import changing, read_invitations
+from fedgpt2.run.invitations import changing, read_invitations
 from fedgpt2.validator.miners.ports import relay_for
 from tests.support.pasting import pasted
 

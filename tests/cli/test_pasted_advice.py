@@ -11,10 +11,10 @@ from fedgpt2.cli.main import main
 from fedgpt2.config import DataSource
 from fedgpt2.data.sources import open_source
 from fedgpt2.errors import UnreadableTextError
-from fedgpt2.reporting.ledger.invitations import changing, read_invitations
 from fedgpt2.reporting.observe.console import Live
 from fedgpt2.reporting.observe.lines import Lines
 from fedgpt2.reporting.observe.observer import RunStart
+from fedgpt2.run.invitations import changing, read_invitations
 from tests.support.pasting import AWKWARD, pasted
 
 PROSE = "the baker carries a lamp under the old mill, and finds the quiet road number {}"

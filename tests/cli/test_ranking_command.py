@@ -20,7 +20,7 @@ from fedgpt2.errors import UsageError
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import Envelope, Receipt, decode, encode
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.validator.ranking.table import ranks
 from tests.cli.conftest import environment
 from tests.support.hostile_names import ADA, NAMES, RIVAL, is_harmless, write_named_run

@@ -18,11 +18,11 @@ from fedgpt2.config import Codec, Data, Model, ValidatorConfig
 from fedgpt2.config import Run as RunConfig
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.errors import CheckpointError
-from fedgpt2.model.state import FlatState
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.protocol.tensors import model_digest
-from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.run.directory import open_run_directory
+from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.run.directory import open_run_directory
 from fedgpt2.validator.step.training import Training
 from tests.support.records import round_record
 

@@ -16,9 +16,9 @@ from fedgpt2.data.assignment import key_digest
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.protocol.messages import Receipt, encode
-from fedgpt2.reporting.ledger.ledger import Admission
+from fedgpt2.run.directory import open_run_directory
+from fedgpt2.run.ledger.ledger import Admission
 from fedgpt2.types import Digest, Hotkey, WorkId
-from fedgpt2.validator.run.directory import open_run_directory
 from tests.support.records import round_record
 
 ROUNDS, NEXT, WINDOWS = 6, 7, 4

@@ -12,7 +12,7 @@ from fedgpt2.data.sample import SampleSource
 from fedgpt2.data.sources import divide
 from fedgpt2.data.store import Store
 from fedgpt2.errors import Refused, UsageError
-from fedgpt2.validator.run.recipe import trained_tokenizer, training_sample
+from fedgpt2.run.recipe import trained_tokenizer, training_sample
 from tests.model.tokenizer_files import paragraphs
 
 

@@ -17,7 +17,7 @@ from contextlib import closing
 from dataclasses import asdict, dataclass
 from statistics import median
 
-from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.run.ledger.ledger import Ledger
 from tests.support.waiting import TIMEOUT
 
 from .federation import Federation, write_corpus

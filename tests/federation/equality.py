@@ -27,11 +27,11 @@ from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.manifest import read_manifest
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.errors import FedGPT2Error
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.model.loss import mean_loss
-from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.deal import Range
-from fedgpt2.system.storage.checkpoints import checkpoint_name, load
+from fedgpt2.run.checkpoints import checkpoint_name, load
 from fedgpt2.training.optim.server import ServerOptimizer
 
 SGD = Optimizer(name="sgd", lr=0.3, min_lr_factor=1.0, warmup=0, momentum=0.0, clip=0.0)

@@ -9,8 +9,8 @@ import sys
 from itertools import count
 from pathlib import Path
 
+from fedgpt2.run.migration.steps import upgrade
 from fedgpt2.system.storage import database
-from fedgpt2.validator.run.migration.steps import upgrade
 
 _EVENTS = ("open", "os.mkdir", "os.rename", "os.link", "os.remove", "os.rmdir", "shutil.rmtree", "sqlite3.connect")
 

@@ -14,12 +14,12 @@ import time
 from contextlib import contextmanager
 
 from fedgpt2.cli.main import main as real_main
+from fedgpt2.run import directory as run_directory
+from fedgpt2.run.directory import RunDirectory
 from fedgpt2.validator import training_loop
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.plan.roster import Roster
 from fedgpt2.validator.round_state import RoundState
-from fedgpt2.validator.run import directory as run_directory
-from fedgpt2.validator.run.directory import RunDirectory
 
 _SIGEV_SIGNAL = 0  # asm-generic/siginfo.h
 

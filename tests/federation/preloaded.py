@@ -6,9 +6,9 @@ from itertools import chain
 import torch
 
 from fedgpt2.data.sample import SampleSource
-from fedgpt2.model.hardware import native_precision, route_fp32
+from fedgpt2.model.device.precision import native_precision, route_fp32
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
-from fedgpt2.reporting.ledger.run_info import package_versions
+from fedgpt2.run.run_info import package_versions
 from tests.support.ports import use_own_ports
 from tests.support.seeded import seed_generators, seed_secrets
 from tests.support.shortcuts import take_shortcuts

@@ -13,11 +13,11 @@ import pytest
 
 from fedgpt2.api.runs import backup
 from fedgpt2.errors import DiskFullError, RunDirectoryError
-from fedgpt2.reporting.ledger.hash_chain import conversions_digest, pack, unpack
-from fedgpt2.reporting.ledger.ledger import Ledger
-from fedgpt2.reporting.ledger.run_info import read_info
-from fedgpt2.system.storage import checkpoints
-from fedgpt2.validator.run.migration.steps import readable, upgrade
+from fedgpt2.run import checkpoints
+from fedgpt2.run.ledger.hash_chain import conversions_digest, pack, unpack
+from fedgpt2.run.ledger.ledger import Ledger
+from fedgpt2.run.migration.steps import readable, upgrade
+from fedgpt2.run.run_info import read_info
 from tests.cli.test_stored_runs import read_only  # noqa: F401  (a fixture)
 from tests.released.archives import unpack as unpack_archive
 from tests.support.records import edit_entry
@@ -103,7 +103,7 @@ def test_other_folders_are_left_alone_without_loading_torch(tmp_path):
     upgrade(folders[0], print)
     before = content(tmp_path)
     program = (
-        "import sys, pathlib, fedgpt2.validator.run.migration.steps as runs\n"
+        "import sys, pathlib, fedgpt2.run.migration.steps as runs\n"
         "for name in sys.argv[1:]: runs.upgrade(pathlib.Path(name), sys.exit)\n"
         "assert not {'torch', 'numpy'} & sys.modules.keys()"
     )

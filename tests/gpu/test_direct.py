@@ -11,11 +11,11 @@ import fedgpt2
 from fedgpt2.config import Model, Optimizer, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.errors import DeviceError
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.network import build_network, random_weights
-from fedgpt2.model.state import FlatState
 from fedgpt2.reporting.observe.observer import Observer
-from fedgpt2.training.gradient.strategy import Exact
-from fedgpt2.validator.run.requirements import check_direct
+from fedgpt2.training.gradient.exact import Exact
+from fedgpt2.validator.machine_requirements import check_direct
 from fedgpt2.validator.step import evaluation
 from fedgpt2.validator.step.device_needs import direct_layout
 from fedgpt2.validator.step.training import Training

@@ -8,7 +8,7 @@ import torch
 
 from fedgpt2.config import Model, ValidatorConfig
 from fedgpt2.config.defaults import resolve
-from fedgpt2.validator.run.requirements import check_device
+from fedgpt2.validator.machine_requirements import check_device
 from fedgpt2.validator.step.device_memory import free_bytes, leaving
 from fedgpt2.validator.step.device_needs import device_bytes
 from fedgpt2.validator.step.training import Training

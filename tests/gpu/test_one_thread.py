@@ -9,11 +9,11 @@ import torch
 
 from fedgpt2.miner.work import Trainer
 from fedgpt2.miner.workspace import Workspace
-from fedgpt2.model.hardware import prepare
-from fedgpt2.system.storage import checkpoints
+from fedgpt2.model.device.selection import prepare
+from fedgpt2.run import checkpoints
 from fedgpt2.system.storage.mps import one_at_a_time
-from fedgpt2.training.gradient.strategy import Exact
-from fedgpt2.training.state import allocate
+from fedgpt2.training.gradient.exact import Exact
+from fedgpt2.training.weights.replica import allocate
 from fedgpt2.validator.step.training import Training
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated

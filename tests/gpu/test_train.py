@@ -15,12 +15,12 @@ import torch
 from fedgpt2.api import own_machine
 from fedgpt2.config.defaults import resolve
 from fedgpt2.errors import DeviceError
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.network import build_network
-from fedgpt2.model.state import FlatState
 from fedgpt2.reporting.observe.observer import Observer
-from fedgpt2.training.gradient.strategy import Exact
+from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.validator import startup
-from fedgpt2.validator.run.requirements import check_device
+from fedgpt2.validator.machine_requirements import check_device
 from fedgpt2.validator.step.training import Training
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated

@@ -8,7 +8,7 @@ from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder
 from fedgpt2.network.link.client import Address, AxonClient
 from fedgpt2.network.link.dial import DialLink
 from fedgpt2.protocol.tensors import work_id
-from fedgpt2.reporting.ledger.receipts import Outbox
+from fedgpt2.run.ledger.receipts import Outbox
 from fedgpt2.system.storage.files import MemoryPool
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.miners.collector import Collector

@@ -10,11 +10,11 @@ import pytest
 
 import fedgpt2
 from fedgpt2.cli.main import main
-from fedgpt2.protocol.round_record import Period
-from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.protocol.pay import Period
+from fedgpt2.run.ledger.ledger import Ledger
+from fedgpt2.run.migration.steps import upgrade
+from fedgpt2.validator.ranking.stored_ranking import opening_table
 from fedgpt2.validator.ranking.table import differences, distrusted, doubts_in, payout, ranks, replay, trust_in
-from fedgpt2.validator.run.migration.steps import upgrade
-from fedgpt2.validator.run.summary import opening_table
 from tests.released import archives, make_ninth
 from tests.released.archives import unpack
 from tests.support.platforms import needs_world

@@ -9,11 +9,11 @@ from bittensor_core import Keypair
 from fedgpt2.config.flags import replace_values
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.protocol.identity.signing import Signer
-from fedgpt2.reporting.ledger.run_info import read_info
-from fedgpt2.validator.run.former_reading import adopt_reading, replaced_manifest
-from fedgpt2.validator.run.migration.steps import upgrade
-from fedgpt2.validator.run.settings import kept_settings, resolve_for_run
-from fedgpt2.validator.run.summary import opening_table
+from fedgpt2.run.migration.manifest import adopt_reading, replaced_manifest
+from fedgpt2.run.migration.steps import upgrade
+from fedgpt2.run.run_info import read_info
+from fedgpt2.run.settings import kept_settings, resolve_for_run
+from fedgpt2.validator.ranking.stored_ranking import opening_table
 from fedgpt2.validator.startup import open_text
 from tests.federation.federation import write_corpus
 from tests.released.archives import unpack

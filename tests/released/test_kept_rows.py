@@ -13,8 +13,8 @@ from fedgpt2.config import DataSource
 from fedgpt2.data.manifest import read_manifest
 from fedgpt2.data.sources import corpus_for
 from fedgpt2.errors import CorpusError, FedGPT2Error, RunDirectoryError
-from fedgpt2.validator.run.migration.steps import upgrade
-from fedgpt2.validator.run.recipe import read_recipe, stored_tokenizer
+from fedgpt2.run.migration.steps import upgrade
+from fedgpt2.run.recipe import read_recipe, stored_tokenizer
 from tests.api.test_validation import trained
 from tests.released.archives import TABLE_RUNS, unpack
 from tests.released.make_tables import ROWS, question
@@ -82,7 +82,7 @@ def test_kept_rows_need_neither_a_former_reader_nor_the_cache_again(tmp_path, mo
     trained(tmp_path, "floats", rounds=3, data__cache="first-cache")
     fedgpt2.backup("floats", "copy")
     shutil.rmtree("first-cache")
-    monkeypatch.delattr("fedgpt2.validator.run.migration.rows.FormerFile")
+    monkeypatch.delattr("fedgpt2.run.migration.rows.FormerFile")
 
     run, said = trained(tmp_path, "copy", rounds=4, data__cache="second-cache")
 

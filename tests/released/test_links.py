@@ -6,9 +6,9 @@ import pytest
 
 from fedgpt2.network.link.reverse import Guest
 from fedgpt2.protocol.identity.links import proof_of
-from fedgpt2.reporting.ledger.invitations import FILE, changing, read_invitations
+from fedgpt2.run.invitations import FILE, changing, read_invitations
+from fedgpt2.run.migration.settings import migrate_links
 from fedgpt2.validator.miners.invitation import Door
-from fedgpt2.validator.run.migration.settings import migrate_links
 from tests.released.archives import unpack
 
 SECRET = "0123456789abcdef" * 2

@@ -7,7 +7,7 @@ import pytest
 import fedgpt2
 from fedgpt2.data.manifest import read_manifest
 from fedgpt2.errors import RunDirectoryError
-from fedgpt2.validator.run import former_reading as reading
+from fedgpt2.run.migration import manifest as reading
 from tests.api.test_validation import trained
 from tests.federation.federation import write_corpus
 from tests.released.archives import unpack

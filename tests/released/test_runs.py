@@ -23,8 +23,8 @@ from fedgpt2.config import DataSource, Privacy
 from fedgpt2.data.rows import read_units
 from fedgpt2.errors import SetupError, UsageError
 from fedgpt2.miner.site.account import account_file, statement
-from fedgpt2.reporting.ledger.ledger import Ledger
-from fedgpt2.validator.run.migration.steps import upgrade
+from fedgpt2.run.ledger.ledger import Ledger
+from fedgpt2.run.migration.steps import upgrade
 from tests.federation.federation import Federation, free_port, write_corpus
 from tests.federation.program import start_server, wait_until
 from tests.model.families.conftest import examined_here  # noqa: F401

@@ -9,8 +9,8 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.flags import replace_values
 from fedgpt2.data.manifest import Manifest, write_manifest
 from fedgpt2.data.sources import corpus_for, open_corpus
-from fedgpt2.validator.run.migration.steps import upgrade
-from fedgpt2.validator.run.settings import resolve_for_run
+from fedgpt2.run.migration.steps import upgrade
+from fedgpt2.run.settings import resolve_for_run
 from fedgpt2.validator.startup import open_text
 from tests.support.platforms import TAR_FILTER
 

@@ -5,9 +5,9 @@ from contextlib import closing
 from pathlib import Path
 
 from fedgpt2.config import PRESETS, Ranking
-from fedgpt2.reporting.ledger.hash_chain import FORMAT
-from fedgpt2.reporting.ledger.ledger import Ledger
-from fedgpt2.reporting.ledger.run_info import Identity, RunInfo, write_info
+from fedgpt2.run.ledger.hash_chain import FORMAT
+from fedgpt2.run.ledger.ledger import Ledger
+from fedgpt2.run.run_info import Identity, RunInfo, write_info
 from fedgpt2.types import Digest, Hotkey
 from fedgpt2.validator.ranking.table import no_evidence
 from tests.support.records import miner_record, round_record

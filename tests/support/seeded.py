@@ -17,9 +17,9 @@ import numpy as np
 import torch
 from bittensor.wallet import Wallet
 
+from fedgpt2.run import directory
 from fedgpt2.validator.followers import witnesses
 from fedgpt2.validator.plan import membership
-from fedgpt2.validator.run import directory
 
 _SESSION_FOLDER = re.compile(r".*/pytest-\d+/(popen-gw\d+/)?")
 _drawn = Counter()  # by place; a key that is lost must be followed by another

@@ -10,7 +10,7 @@ import sqlite3
 from fedgpt2.model.chat import render
 from fedgpt2.model.tokenizer import gpt2
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
-from fedgpt2.validator.run import recipe as trained
+from fedgpt2.run import recipe as trained
 
 _MAX_CHARACTERS = 200_000  # of a call whose tokens are kept; tests of memory use longer texts
 

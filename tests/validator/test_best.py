@@ -10,8 +10,8 @@ from msgspec import structs
 import fedgpt2
 from fedgpt2.protocol.tensors import model_digest
 from fedgpt2.reporting.observe.lines import Lines
+from fedgpt2.run.checkpoint_state import Best
 from fedgpt2.validator.plan.schedule import Position
-from fedgpt2.validator.step.checkpoint_state import Best
 from fedgpt2.validator.step.evaluation import has_stalled, noise
 from fedgpt2.validator.step.training import Training
 

@@ -5,8 +5,8 @@ import pytest
 from fedgpt2.config import Model, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.config.flags import replace_values, values_of
+from fedgpt2.validator.notices.changed_settings import effect_notices
 from fedgpt2.validator.plan.schedule import Position
-from fedgpt2.validator.run.notices import effect_notices
 
 NEXT = Position(21, before=20_000, tokens=1000)
 

@@ -11,7 +11,7 @@ import pytest
 from fedgpt2.errors import Culprit, MinerFault, NetworkError, Reason, Refused, SetupError
 from fedgpt2.network.link.base import ConnectedMiner, OrderResult
 from fedgpt2.protocol.messages import Receipt, decode
-from fedgpt2.reporting.ledger.receipts import MAX_WAITING, Outbox
+from fedgpt2.run.ledger.receipts import MAX_WAITING, Outbox
 from fedgpt2.system.storage.files import MemoryPool
 from fedgpt2.validator.miners import time_limit
 from fedgpt2.validator.miners.collector import Collector

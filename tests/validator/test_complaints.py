@@ -5,7 +5,7 @@ import pytest
 from fedgpt2.config import Aggregation, Codec, ValidatorConfig
 from fedgpt2.protocol.round_record import PhaseSeconds
 from fedgpt2.reporting.observe.observer import Observer
-from fedgpt2.validator.run.notices import Watch
+from fedgpt2.validator.notices.rounds import Watch
 from tests.support.records import miner_record, round_record
 
 CONFIG = ValidatorConfig(aggregation=Aggregation(rule="mean"))

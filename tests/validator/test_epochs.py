@@ -18,7 +18,7 @@ from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.system.storage.files import MemoryPool
 from fedgpt2.validator.context import Buffers, build_context
 from fedgpt2.validator.miners.collector import Collector
-from fedgpt2.validator.run.length import with_epochs, with_steps
+from fedgpt2.validator.settings_from_data import with_epochs, with_steps
 from fedgpt2.validator.training_loop import run_rounds
 from tests.validator.conftest import SIGNER, connected, gone, nan, noisy
 

@@ -5,7 +5,7 @@ import pytest
 from fedgpt2.cli.parsing import parse
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.defaults import resolve
-from fedgpt2.validator.run.notices import Watch
+from fedgpt2.validator.notices.rounds import Watch
 from tests.support.records import miner_record, round_record
 from tests.validator.test_complaints import Listener
 

@@ -11,7 +11,7 @@ from fedgpt2.config.flags import replace_values
 from fedgpt2.config.network import ReversePort
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.network.link.ports import Interface
-from fedgpt2.reporting.ledger.invitations import Invitations, Relay, changing
+from fedgpt2.run.invitations import Invitations, Relay, changing
 from fedgpt2.settings import auto
 from fedgpt2.validator.miners.connections import RefusalLog, with_port_of_links
 from fedgpt2.validator.miners.invitation import dead_links_line, has_moved, move_invitations, reach_line

@@ -4,7 +4,7 @@ import pytest
 
 import fedgpt2
 from fedgpt2.errors import NothingLearntError
-from fedgpt2.validator.run.notices import fallen_training_loss, why_nothing_learnt
+from fedgpt2.validator.notices.nothing_learnt import fallen_training_loss, why_nothing_learnt
 from tests.support.records import round_record
 
 

@@ -11,10 +11,10 @@ from fedgpt2.config.defaults import resolve
 from fedgpt2.errors import NetworkError, Reason
 from fedgpt2.network.link.base import OrderResult
 from fedgpt2.reporting.observe.lines import Lines, plan_line
-from fedgpt2.system.storage import checkpoints
-from fedgpt2.system.storage.checkpoints import WriteBudget
+from fedgpt2.run import checkpoints
+from fedgpt2.run.checkpoints import WriteBudget
 from fedgpt2.validator.context import run_start
-from fedgpt2.validator.run.summary import read_rounds
+from fedgpt2.validator.miner_knowledge import read_rounds
 from fedgpt2.validator.training_loop import run_rounds
 
 from .conftest import MINERS, answer, with_settings

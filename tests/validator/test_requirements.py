@@ -9,7 +9,15 @@ from fedgpt2.config import Model, Run, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.errors import SetupError
 from fedgpt2.training.buffers import Buffer
-from fedgpt2.validator.run.requirements import Machine, check, check_direct, check_machine, look_at, needs, statement
+from fedgpt2.validator.machine_requirements import (
+    Machine,
+    check,
+    check_direct,
+    check_machine,
+    look_at,
+    needs,
+    statement,
+)
 
 BODY = 1_000_000_000
 TABLE = {

@@ -7,10 +7,10 @@ import pytest
 from fedgpt2.api.settings import from_python
 from fedgpt2.config import Optimizer, Run, ValidatorConfig
 from fedgpt2.errors import RunDirectoryError
-from fedgpt2.reporting.ledger.run_info import read_info
+from fedgpt2.run.migration.steps import upgrade
+from fedgpt2.run.run_info import read_info
+from fedgpt2.run.settings import former_values, resolve_for_run
 from fedgpt2.validator.plan.schedule import Position, learning_rate
-from fedgpt2.validator.run.migration.steps import upgrade
-from fedgpt2.validator.run.settings import former_values, resolve_for_run
 from tests.released.archives import unpack
 
 REMOTE = ["5CSWmaSqJzBDipJYL3ir6rWKA5iS1TsAUmTrdyjJ3uK1h7BK@miner.example:8091"]

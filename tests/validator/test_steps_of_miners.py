@@ -6,9 +6,9 @@ from msgspec import structs
 from fedgpt2.config import Axons, Limits, Optimizer, Round, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.miner.service import Miner
-from fedgpt2.model import hardware
-from fedgpt2.protocol.identity.signing import KeyBook
-from fedgpt2.reporting.ledger.receipts import Outbox
+from fedgpt2.model.device import memory
+from fedgpt2.protocol.identity.trusted_keys import KeyBook
+from fedgpt2.run.ledger.receipts import Outbox
 from fedgpt2.system.storage.files import MemoryPool
 from fedgpt2.validator.miners.agreement import limits_of_steps, unsupported
 from fedgpt2.validator.miners.collector import Collector
@@ -21,12 +21,12 @@ from tests.support.waiting import TIMEOUT
 def offers_steps(monkeypatch):
     monkeypatch.setattr(Miner, "strategies", ("mean_gradient", "streaming"))
     monkeypatch.setattr("fedgpt2.miner.service.physical_memory", lambda: 64 * 10**9)
-    monkeypatch.setattr(hardware, "usable_memory", lambda _device: 24 * 10**9)
+    monkeypatch.setattr(memory, "usable_memory", lambda _device: 24 * 10**9)
 
 
 @pytest.mark.parametrize(("gigabytes", "streams"), [(4, False), (8, True)])
 async def test_gpt2_small_streams_only_on_a_device_with_room(rig, signers, monkeypatch, gigabytes, streams):  # noqa: F811
-    monkeypatch.setattr(hardware, "usable_memory", lambda _device: gigabytes * 10**9)
+    monkeypatch.setattr(memory, "usable_memory", lambda _device: gigabytes * 10**9)
     config = resolve(ValidatorConfig())
     notices = []
     collector = Collector(signers[1], Outbox(), MemoryPool().lease, print, wait_seconds=TIMEOUT)

@@ -37,12 +37,12 @@ from fedgpt2.network.link import client
 from fedgpt2.protocol.messages import MANIFEST_CODEC, PAGE_CODEC
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.view import RunView
+from fedgpt2.run import directory
 from fedgpt2.settings import part_of
 from fedgpt2.system import machine as identity
 from fedgpt2.system.launch.local_miners import free_ports
-from fedgpt2.training.gradient.strategy import Exact
+from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.optim.flat import FlatOptimizer
-from fedgpt2.validator.run import directory
 from fedgpt2.validator.step.evaluation import BestWeights, Evaluation
 from tests.support.precision import without_bf16
 from tests.world.clock import Clock, VirtualLoop, Workers, spend

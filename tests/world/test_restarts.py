@@ -8,7 +8,7 @@ import pytest
 
 import fedgpt2
 from fedgpt2.errors import DiskFullError
-from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.run.ledger.ledger import Ledger
 from tests.support.platforms import needs_world
 from tests.world.sites import OFF, base_of
 from tests.world.test_groups import together, works

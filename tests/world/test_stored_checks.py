@@ -9,7 +9,7 @@ import pytest
 
 import fedgpt2
 from fedgpt2.training.gradient.log_writer import LogWriter
-from fedgpt2.validator.run.check_files import CheckFiles
+from fedgpt2.validator.audit.stored_checks import CheckFiles
 from tests.support.platforms import needs_world
 from tests.world.checked import add_follower, draw, draws, rounds, steer_draws
 from tests.world.test_exact_checks import credited, openings, start, uploads_held

@@ -15,7 +15,7 @@ from fedgpt2.model.pretrained.config import model_config
 from fedgpt2.model.pretrained.extras import NO_TEXT, OWN_TEXT, OWN_TEXT_FACT
 from fedgpt2.model.pretrained.original import auto_class
 from fedgpt2.model.scores.score import Score
-from fedgpt2.reporting.ledger.run_info import count_sites
+from fedgpt2.run.run_info import count_sites
 from fedgpt2.system.storage.files import write_durably
 from fedgpt2.terminal import escaped
 from fedgpt2.types import ModelShape

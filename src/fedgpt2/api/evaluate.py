@@ -28,19 +28,19 @@ from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.manifest import read_manifest
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.errors import CorpusError, FedGPT2Error, UsageError
+from fedgpt2.model.chat.messages import Chat, SystemMessage, system_of
 from fedgpt2.model.chat.render import Rejection, Worker
-from fedgpt2.model.chat.template import Chat, SystemMessage, system_of
-from fedgpt2.model.hardware import device_errors, resolve
+from fedgpt2.model.device.selection import device_errors, resolve
 from fedgpt2.model.loss import mean_loss, without_overflow
 from fedgpt2.model.network import Network
 from fedgpt2.model.pass_size import forward_tokens, in_large_passes
 from fedgpt2.model.precision import UNCHECKED, loss_precision, measure_precision
 from fedgpt2.model.pretrained.extras import Usage
 from fedgpt2.model.scores.score import Score, add_scores, check_harness, parse_tasks
+from fedgpt2.run.recipe import stored_tokenizer
+from fedgpt2.run.settings import stored_model
 from fedgpt2.settings import auto, part_of
 from fedgpt2.types import Digest
-from fedgpt2.validator.run.recipe import stored_tokenizer
-from fedgpt2.validator.run.settings import stored_model
 
 _BATCH_TOKENS = 4096  # in one forward pass, unless one window is longer; more on CUDA
 

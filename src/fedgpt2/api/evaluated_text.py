@@ -28,11 +28,12 @@ from fedgpt2.data.terms import usable_examples
 from fedgpt2.data.tokens import TokenCache
 from fedgpt2.data.whole import PackedRows, Stream, read_chats, read_whole
 from fedgpt2.errors import CorpusError, UsageError
-from fedgpt2.model.chat.template import PLAIN, Chat, ChatTemplate
-from fedgpt2.model.hardware import total_memory
+from fedgpt2.model.chat.messages import Chat
+from fedgpt2.model.chat.template import PLAIN, ChatTemplate
+from fedgpt2.model.device.memory import total_memory
 from fedgpt2.model.lengths import longest_within
+from fedgpt2.run.recipe import with_end_token
 from fedgpt2.settings import plain
-from fedgpt2.validator.run.recipe import with_end_token
 
 _KEY = bytes(32)  # determines the held-out windows, so that every model gets the same ones
 _HELD_OUT_WINDOWS = 16

@@ -39,11 +39,12 @@ from fedgpt2.api.models import text_parts
 from fedgpt2.api.origin import CHAT_FACT, UNKNOWN_SPLIT_FACT, origin_of
 from fedgpt2.api.runs import StoredRun, open_run, open_weights
 from fedgpt2.config import Model, path_of
-from fedgpt2.config.data import DELTA
 from fedgpt2.config.model import check_form
+from fedgpt2.config.privacy import DELTA
 from fedgpt2.data.manifest import read_manifest
 from fedgpt2.errors import ChatTemplateError, UsageError
 from fedgpt2.model.chat.stops import modelfile
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.pretrained.adapter_config import ADAPTER_CONFIG, ADAPTER_WEIGHTS, is_adapter
 from fedgpt2.model.pretrained.adapter_weights import adapter_form, trained_on
 from fedgpt2.model.pretrained.bases.keeping import KEPT
@@ -66,20 +67,19 @@ from fedgpt2.model.pretrained.tokenizer import TEMPLATE_FILES
 from fedgpt2.model.pretrained.tokenizer_files import FILES, FOREIGN
 from fedgpt2.model.pretrained.writing import check_exportable, with_end_of_turn, write_model
 from fedgpt2.model.scores.score import Score, add_scores, read_scores
-from fedgpt2.model.state import FlatState
-from fedgpt2.model.tokenizer.base import Tokenizer
+from fedgpt2.model.tokenizer.interface import Tokenizer
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.protocol.tensors import model_digest
-from fedgpt2.reporting.ledger.ledger import Ledger
-from fedgpt2.reporting.ledger.run_info import without_site_data
-from fedgpt2.reporting.ledger.site_groups import read_groups
 from fedgpt2.reporting.observe.board import Board, MinerStats
 from fedgpt2.reporting.observe.text import Names
+from fedgpt2.run.ledger.ledger import Ledger
+from fedgpt2.run.ledger.site_groups import read_groups
+from fedgpt2.run.recipe import DRAW_FACT, published_draw, read_recipe
+from fedgpt2.run.run_info import without_site_data
 from fedgpt2.system.storage.bases import copies
 from fedgpt2.system.storage.files import disk_errors, write_durably
 from fedgpt2.tools.simulate.miners import is_simulated_axon
 from fedgpt2.types import ModelShape
-from fedgpt2.validator.run.recipe import DRAW_FACT, published_draw, read_recipe
 from fedgpt2.validator.sites.initial_model import note_export
 from fedgpt2.version import __version__
 

@@ -21,10 +21,14 @@ from fedgpt2.api.settings import warn
 from fedgpt2.config import Lora, Model
 from fedgpt2.data.manifest import Manifest, read_manifest
 from fedgpt2.errors import ChatTemplateError, DeviceError, UsageError
+from fedgpt2.model.chat.messages import Chat, Message, SystemMessage
 from fedgpt2.model.chat.render import OTHER_TEMPLATE, Failure, Rejection, Worker, render_chats
 from fedgpt2.model.chat.stops import stops_of, until
-from fedgpt2.model.chat.template import PLAIN, Chat, ChatTemplate, Message, SystemMessage
-from fedgpt2.model.hardware import device_errors, physical_memory, usable_memory
+from fedgpt2.model.chat.template import PLAIN, ChatTemplate
+from fedgpt2.model.device.host_limits import physical_memory
+from fedgpt2.model.device.memory import usable_memory
+from fedgpt2.model.device.selection import device_errors
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.lora.frozen import base_dtype
 from fedgpt2.model.lora.memory import base_bytes
 from fedgpt2.model.lora.spec import UNQUANTISED
@@ -42,14 +46,13 @@ from fedgpt2.model.pretrained.folder import (
 )
 from fedgpt2.model.pretrained.tokenizer import added_ids, role_ids
 from fedgpt2.model.sample import Sampling, write
-from fedgpt2.model.state import FlatState
-from fedgpt2.model.tokenizer.base import Tokenizer
+from fedgpt2.model.tokenizer.interface import Tokenizer
 from fedgpt2.protocol.tensors import model_digest
+from fedgpt2.run.recipe import read_recipe, stored_tokenizer, stored_usage
+from fedgpt2.run.settings import stored_model
 from fedgpt2.terminal import escaped
 from fedgpt2.types import Digest, ModelShape
 from fedgpt2.units import volume
-from fedgpt2.validator.run.recipe import read_recipe, stored_tokenizer, stored_usage
-from fedgpt2.validator.run.settings import stored_model
 
 _WEIGHTS_SHARE = 0.75  # of a device's memory; activations need the rest
 _SHOWN_CHARACTERS = 60

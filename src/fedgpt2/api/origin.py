@@ -26,17 +26,17 @@ from fedgpt2.model.pretrained.bases.keeping import INITIAL
 from fedgpt2.model.pretrained.download import REPOSITORY
 from fedgpt2.model.pretrained.extras import SITES_FILE
 from fedgpt2.model.pretrained.json_files import read_bytes, read_json
-from fedgpt2.model.tokenizer.base import Tokenizer
+from fedgpt2.model.tokenizer.interface import Tokenizer
 from fedgpt2.model.tokenizer.ref import MOST_BYTES
-from fedgpt2.reporting.ledger.run_info import RunInfo
+from fedgpt2.run.migration.manifest import export_has_todays_split, rules_differ
+from fedgpt2.run.migration.steps import run_info
+from fedgpt2.run.recipe import DRAW_FACT, data_as_read, published_draw, read_recipe, run_around
+from fedgpt2.run.recipe_file import OwnFiles
+from fedgpt2.run.run_info import RunInfo
+from fedgpt2.run.settings import located_data
 from fedgpt2.settings import Auto
 from fedgpt2.system.storage.files import moved_to
 from fedgpt2.terminal import shell_command
-from fedgpt2.validator.run.former_reading import export_has_todays_split, rules_differ
-from fedgpt2.validator.run.migration.steps import run_info
-from fedgpt2.validator.run.recipe import DRAW_FACT, data_as_read, published_draw, read_recipe, run_around
-from fedgpt2.validator.run.recipe_file import OwnFiles
-from fedgpt2.validator.run.settings import located_data
 
 CHAT_FACT = "trained_on_conversations"  # in run.json
 UNKNOWN_SPLIT_FACT = "split_unknown"  # there too: see `Origin.knows_split`

@@ -28,18 +28,20 @@ from fedgpt2.miner.program import run_miner
 from fedgpt2.miner.site.account import statement
 from fedgpt2.miner.site.consent import check_terms
 from fedgpt2.miner.site.review import Review
-from fedgpt2.model import hardware
-from fedgpt2.model.hardware import NO_GPU, resolve, usable_memory, why_dead, why_no_gpu
+from fedgpt2.model.device import nvidia
+from fedgpt2.model.device.failures import why_dead
+from fedgpt2.model.device.memory import usable_memory
+from fedgpt2.model.device.selection import NO_GPU, resolve, why_no_gpu
 from fedgpt2.model.precision import UNCHECKED
 from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.network.link.client import parse
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.wallet import open_hotkey
 from fedgpt2.protocol.streaming import STREAMING
-from fedgpt2.reporting.ledger.own_losses import store_own_loss
 from fedgpt2.reporting.observe.factory import lines_for
 from fedgpt2.reporting.observe.observer import OwnLoss
 from fedgpt2.reporting.observe.text import many
+from fedgpt2.run.own_losses import store_own_loss
 from fedgpt2.system.launch.child import ProcessGroup
 from fedgpt2.training.algorithms import algorithm_of, algorithm_of_strategy
 from fedgpt2.training.algorithms.base import Algorithm
@@ -49,8 +51,9 @@ from fedgpt2.training.gradient.processes import LocalRank, connected_locally
 from fedgpt2.training.gradient.registry import build
 from fedgpt2.types import Hotkey
 from fedgpt2.units import volume
+from fedgpt2.validator.machine_requirements import check_machine
 from fedgpt2.validator.mode import OwnDevice
-from fedgpt2.validator.run.requirements import check_machine, memory_advice
+from fedgpt2.validator.notices.lora_advice import memory_advice
 from fedgpt2.validator.step.device_memory import free_bytes, leaving
 from fedgpt2.validator.step.device_needs import adapter_bytes, device_bytes, fitting_bytes, miner_bytes
 
@@ -261,7 +264,7 @@ def choose_devices(config: TrainConfig, run_on: Callable[[TrainConfig], Validato
     Raises DeviceError if a listed device is missing or does not compute, and UsageError.
     """
     name = config.device
-    gpus = [torch.device("cuda", number) for number in range(hardware.cuda_count())]
+    gpus = [torch.device("cuda", number) for number in range(nvidia.cuda_count())]
     if name not in ("auto", "cuda") or len(gpus) < 2:
         cause = why_no_gpu() if name == "auto" else ""
         return Devices(_listed(name), [cause] if cause and cause != NO_GPU else [])
@@ -285,11 +288,11 @@ def choose_devices(config: TrainConfig, run_on: Callable[[TrainConfig], Validato
 
 def _why_unusable(gpu: torch.device) -> str:
     """Run a kernel only if in doubt: it leaves a context, of some hundred megabytes, on another process's GPU."""
-    return "" if hardware.has_kernels(gpu) else why_dead(gpu)
+    return "" if nvidia.has_kernels(gpu) else why_dead(gpu)
 
 
 def _free_memory(gpu: torch.device) -> int:
-    free = hardware.free_memory(gpu)
+    free = nvidia.free_memory(gpu)
     return usable_memory(gpu) if free is None else free
 
 

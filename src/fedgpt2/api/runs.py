@@ -17,29 +17,29 @@ import msgspec
 from fedgpt2.api.settings import warn
 from fedgpt2.config import path_of
 from fedgpt2.errors import CheckpointError, RunDirectoryError, UsageError
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.network import Network, build_network
 from fedgpt2.model.pretrained.bases.keeping import INITIAL, KEPT
 from fedgpt2.model.pretrained.bases.origin import restore_base
-from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.messages import REQUIRED_CODEC, ROUNDED_CODEC
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.protocol.tensors import model_digest
-from fedgpt2.reporting.ledger.ledger import Ledger
-from fedgpt2.reporting.ledger.own_losses import OWN_LOSSES_FILE
-from fedgpt2.reporting.ledger.run_info import SAMPLES_FILE
-from fedgpt2.reporting.ledger.stored_end import read_end
-from fedgpt2.system.storage import checkpoints
-from fedgpt2.system.storage.checkpoints import check_complete
+from fedgpt2.run import checkpoints
+from fedgpt2.run.checkpoint_state import read_state
+from fedgpt2.run.checkpoints import check_complete
+from fedgpt2.run.ledger.ledger import Ledger
+from fedgpt2.run.ledger.stored_end import read_end
+from fedgpt2.run.migration.steps import FORMER_FILES, readable
+from fedgpt2.run.own_losses import OWN_LOSSES_FILE
+from fedgpt2.run.recipe import read_recipe
+from fedgpt2.run.recipe_file import KEPT_ROWS, RECIPE_FILE
+from fedgpt2.run.samples_file import SAMPLES_FILE
 from fedgpt2.system.storage.database import copy_database
 from fedgpt2.system.storage.files import disk_errors
 from fedgpt2.training import codec
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.ranking.rank import Rank
-from fedgpt2.validator.run.migration.steps import FORMER_FILES, readable
-from fedgpt2.validator.run.recipe import read_recipe
-from fedgpt2.validator.run.recipe_file import KEPT_ROWS, RECIPE_FILE
-from fedgpt2.validator.run.summary import last_ranking
-from fedgpt2.validator.step.checkpoint_state import read_state
+from fedgpt2.validator.ranking.stored_ranking import last_ranking
 
 
 @dataclass(frozen=True)

@@ -12,8 +12,8 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from fedgpt2.config import MinerConfig, SimulationConfig, TrainConfig, ValidatorConfig, path_of
-from fedgpt2.config.changes import decide_direct, with_typed_checks
 from fedgpt2.config.data import OFF
+from fedgpt2.config.direct_rounds import decide_direct, with_typed_checks
 from fedgpt2.config.flags import flags_of, replace_values, values_of
 from fedgpt2.config.sites import check_typed
 from fedgpt2.config.sources import FILE_VARIABLE, from_environment, from_file, from_table
@@ -58,8 +58,8 @@ def _with_direct(settings: S, typed: Mapping[str, Any]) -> S:
     path = path_of("--run.dir", settings.run.dir)
     was_checked = False
     if os.path.isfile(path / "config.json"):
-        from fedgpt2.validator.run.migration.steps import run_info
-        from fedgpt2.validator.run.settings import has_checkpoint
+        from fedgpt2.run.migration.steps import run_info
+        from fedgpt2.run.settings import has_checkpoint
 
         found = run_info(path)
         was_checked = found is not None and has_checkpoint(path) and not found.direct
@@ -87,8 +87,8 @@ def _with_kept(defaults: S, given: Mapping[str, Any]) -> S:
     path = path_of("--run.dir", settings.run.dir)
     if not os.path.isfile(path / "config.json"):
         return settings
-    from fedgpt2.validator.run.migration.steps import run_info
-    from fedgpt2.validator.run.settings import kept_settings
+    from fedgpt2.run.migration.steps import run_info
+    from fedgpt2.run.settings import kept_settings
 
     found = run_info(path)
     return replace_values(settings, kept_settings(path, found, given)) if found else settings

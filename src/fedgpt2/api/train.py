@@ -28,28 +28,29 @@ from fedgpt2.config import (
     Wallet,
     path_of,
 )
-from fedgpt2.config.changes import one_step_flags, why_checked
 from fedgpt2.config.conditions import is_protected
 from fedgpt2.config.data import OFF, MinerSource
+from fedgpt2.config.direct_rounds import one_step_flags, why_checked
 from fedgpt2.config.flags import changed_flags
 from fedgpt2.config.sites import with_sites
 from fedgpt2.config.training import CHEAP
 from fedgpt2.errors import NothingLearntError, SetupError
 from fedgpt2.event_loop import Stop
 from fedgpt2.miner.site.account import discard_answers
-from fedgpt2.model.hardware import resolve, usable_cores
+from fedgpt2.model.device.host_limits import usable_cores
+from fedgpt2.model.device.selection import resolve
 from fedgpt2.protocol.identity.wallet import has_hotkey
 from fedgpt2.reporting.observe.factory import lines_for
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.text import many
+from fedgpt2.run.migration.steps import run_info
+from fedgpt2.run.recipe_file import KEPT_ROWS
 from fedgpt2.settings import Auto, part_of
 from fedgpt2.system.launch.child import ProcessGroup
 from fedgpt2.system.launch.local_miners import free_ports, is_free
 from fedgpt2.system.storage.files import disk_errors, exclusive, make_private
 from fedgpt2.terminal import shell_command
-from fedgpt2.validator.run.length import longest_sequence, with_length
-from fedgpt2.validator.run.migration.steps import run_info
-from fedgpt2.validator.run.recipe_file import KEPT_ROWS
+from fedgpt2.validator.settings_from_data import longest_sequence, with_length
 from fedgpt2.validator.startup import open_text, resolved
 from fedgpt2.validator.step.device_memory import leaving
 from fedgpt2.validator.upgrade import needs_upgrade, upgrade_run

@@ -16,10 +16,11 @@ from fedgpt2.config import Aggregation, Optimizer, SimulationConfig, ValidatorCo
 from fedgpt2.config.sites import with_sites
 from fedgpt2.errors import NothingLearntError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
-from fedgpt2.model.hardware import device_errors, resolve
+from fedgpt2.model.device.selection import device_errors, resolve
 from fedgpt2.reporting.dashboard.program import watched
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.text import announced, loss
+from fedgpt2.run.settings import kept_notice
 from fedgpt2.tools.simulate import program
 from fedgpt2.tools.simulate.attacks.base import Attack
 from fedgpt2.tools.simulate.honest_miners import Behaviour
@@ -28,8 +29,7 @@ from fedgpt2.validator.followers import evidence, roles
 from fedgpt2.validator.followers.evidence import CheckedEvidence
 from fedgpt2.validator.leader import Leadership
 from fedgpt2.validator.mode import OwnMachine
-from fedgpt2.validator.run.notices import fallen_training_loss, why_nothing_learnt
-from fedgpt2.validator.run.settings import kept_notice
+from fedgpt2.validator.notices.nothing_learnt import fallen_training_loss, why_nothing_learnt
 from fedgpt2.validator.sites.program import check_kind
 from fedgpt2.validator.upgrade import check_run, migrate_run, needs_upgrade
 

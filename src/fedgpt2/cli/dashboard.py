@@ -16,7 +16,7 @@ from fedgpt2.errors import CorpusError, RunDirectoryError
 from fedgpt2.event_loop import Stop
 from fedgpt2.reporting.dashboard.program import show_run, write_page
 from fedgpt2.reporting.dashboard.stored import read_stored
-from fedgpt2.reporting.ledger.run_info import count_sites
+from fedgpt2.run.run_info import count_sites
 from fedgpt2.system.machine import browse
 from fedgpt2.terminal import escaped, shell_command
 

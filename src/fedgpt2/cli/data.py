@@ -43,17 +43,18 @@ from fedgpt2.data.terms import RunTerms
 from fedgpt2.data.whole import read_chats
 from fedgpt2.errors import UsageError
 from fedgpt2.model.chat.template import ChatTemplate
-from fedgpt2.model.tokenizer.base import Tokenizer, Tokens
+from fedgpt2.model.device import selection
+from fedgpt2.model.tokenizer.interface import Tokenizer, Tokens
 from fedgpt2.protocol.deal import Deck, Range, Ranges
-from fedgpt2.reporting.ledger.run_info import count_sites
 from fedgpt2.reporting.observe.text import many
+from fedgpt2.run.recipe import new_template, new_tokenizer
+from fedgpt2.run.run_info import count_sites
 from fedgpt2.settings import part_of
 from fedgpt2.terminal import escaped
 from fedgpt2.units import volume
 from fedgpt2.validator.plan.gradient_orders import FIRST_WINDOWS
 from fedgpt2.validator.plan.schedule import max_order_windows
-from fedgpt2.validator.run.length import longest_sequence, with_length
-from fedgpt2.validator.run.recipe import new_template, new_tokenizer
+from fedgpt2.validator.settings_from_data import longest_sequence, with_length
 
 _MOST_LABELS = 200
 
@@ -183,11 +184,10 @@ def _resolved(settings: DataSettings) -> ValidatorConfig:
     model = settings.model
     device = settings.device.split(",")[0]
     if model.origin:  # only then does the device decide the sequence length
-        from fedgpt2.model import hardware  # these import torch
         from fedgpt2.model.pretrained.folder import sized
 
         model = sized(exported_init(model, warn))
-        device = str(hardware.resolve(device))
+        device = str(selection.resolve(device))
     return resolve(ValidatorConfig(model=model, data=settings.data, device=device, privacy=settings.privacy))
 
 

@@ -8,11 +8,11 @@ from fedgpt2.api.run_export import with_exported_init
 from fedgpt2.api.settings import warn
 from fedgpt2.api.train import devices_of, programs_of
 from fedgpt2.config.sites import with_sites
-from fedgpt2.model import hardware
+from fedgpt2.model.device import nvidia
 from fedgpt2.protocol.identity.links import split_link
+from fedgpt2.run.migration.steps import readable
 from fedgpt2.tools.doctor import miner, validator
 from fedgpt2.tools.settings import DoctorJoinSettings, DoctorTrainSettings, DoctorValidatorSettings
-from fedgpt2.validator.run.migration.steps import readable
 
 
 def run(settings: DoctorValidatorSettings) -> int:
@@ -27,7 +27,7 @@ def run_train(settings: DoctorTrainSettings) -> int:
     """Do the same for `fedgpt2 train`, on the first of its devices, and say which GPUs it leaves out."""
     settings = with_exported_init(with_sites(settings), warn)
     device = settings.device
-    if hardware.cuda_count() > 1:  # with fewer, the checks of the device and the model say it all
+    if nvidia.cuda_count() > 1:  # with fewer, the checks of the device and the model say it all
         (device, *_), notices = devices_of(settings)
         for line in notices:
             warn(line)

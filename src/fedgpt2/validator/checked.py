@@ -6,8 +6,8 @@ from contextlib import suppress
 
 from fedgpt2.errors import SetupError
 from fedgpt2.event_loop import Stop, Stopped, cancel_all, off_loop, until_stopped
-from fedgpt2.reporting.ledger.stored_end import EndCause, StoredEnd
 from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.run.ledger.stored_end import EndCause, StoredEnd
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.exact_checks import pull_states
 from fedgpt2.validator.leading import Leading

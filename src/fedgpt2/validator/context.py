@@ -15,18 +15,20 @@ from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.page_source import Pool, has_row_groups
 from fedgpt2.errors import UsageError
 from fedgpt2.event_loop import Stop
-from fedgpt2.model.hardware import peak_memory, release_memory
+from fedgpt2.model.device.memory import peak_memory, release_memory
 from fedgpt2.network.link.mirror import Mirror
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.terms import NO_TERM, Term
-from fedgpt2.reporting.ledger.stored_end import EndCause, RunEnd
 from fedgpt2.reporting.observe.observer import Observer, RunStart
 from fedgpt2.reporting.observe.reasons import is_among_friends
+from fedgpt2.run.directory import RunDirectory
+from fedgpt2.run.ledger.stored_end import EndCause, RunEnd
 from fedgpt2.training import codec
 from fedgpt2.training.algorithms import all_algorithms
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.aggregation.registry import rule_of
 from fedgpt2.validator.audit.exact import OpenChecks
+from fedgpt2.validator.miner_knowledge import RankingState, read_rounds
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.orders import OrderBook
 from fedgpt2.validator.plan.forecast import GainMeter
@@ -37,8 +39,6 @@ from fedgpt2.validator.plan.workload import Workload
 from fedgpt2.validator.ranking.rank import by_place
 from fedgpt2.validator.ranking.table import check_ranking, doubts_in, pays_by_period, ranks
 from fedgpt2.validator.round_state import RoundListener
-from fedgpt2.validator.run.directory import RunDirectory
-from fedgpt2.validator.run.summary import RankingState, read_rounds
 from fedgpt2.validator.speculation import Speculator
 from fedgpt2.validator.step.training import Training
 

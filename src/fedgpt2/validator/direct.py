@@ -26,14 +26,15 @@ from fedgpt2.data.corpus import local
 from fedgpt2.data.sampler import EpochSampler
 from fedgpt2.errors import CorpusError, Reason, Refused, SetupError
 from fedgpt2.event_loop import Stopped, off_loop, until_stopped
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.lora.frozen import load_base
-from fedgpt2.model.state import FlatState
 from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.protocol.deal import Deal, joined
-from fedgpt2.protocol.round_record import MinerStatus, PlanRecord, RoundRecord
-from fedgpt2.reporting.ledger.stored_end import StoredEnd
+from fedgpt2.protocol.miner_status import MinerStatus
+from fedgpt2.protocol.round_record import PlanRecord, RoundRecord
 from fedgpt2.reporting.observe.observer import Observer
-from fedgpt2.system.storage.checkpoints import Checkpoint
+from fedgpt2.run.checkpoints import Checkpoint
+from fedgpt2.run.ledger.stored_end import StoredEnd
 from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.training.algorithms.steps import TakenStep
 from fedgpt2.types import Digest

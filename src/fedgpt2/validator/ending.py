@@ -20,8 +20,8 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from fedgpt2.event_loop import Stopped, off_loop, until_stopped
-from fedgpt2.reporting.ledger.stored_end import EndCause, RunEnd, StoredEnd, complete_end, record_end, store_outcome
 from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.run.ledger.stored_end import EndCause, RunEnd, StoredEnd, complete_end, record_end, store_outcome
 from fedgpt2.validator.context import RunContext, run_end
 from fedgpt2.validator.exact_checks import fetch_states
 from fedgpt2.validator.judging import evaluate_latest

@@ -14,10 +14,11 @@ from fedgpt2.event_loop import Stop, Stopped, off_loop
 from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.protocol.messages import Receipt
 from fedgpt2.protocol.round_record import Evidence, RoundRecord
-from fedgpt2.reporting.ledger.hash_chain import Signed
-from fedgpt2.reporting.ledger.stored_end import EndCause, read_stop_losses, store_stop_loss
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.text import loss as loss_text
+from fedgpt2.run.ledger.hash_chain import Signed
+from fedgpt2.run.ledger.stop_losses import read_stop_losses, store_stop_loss
+from fedgpt2.run.ledger.stored_end import EndCause
 from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.types import Hotkey, Trust, WorkId
 from fedgpt2.validator.aggregation.registry import rule_of
@@ -27,6 +28,7 @@ from fedgpt2.validator.audit.measuring import MeasuredRound
 from fedgpt2.validator.audit.meters import measure
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.exact_checks import settle_checks
+from fedgpt2.validator.miner_knowledge import Knowledge, summary_after
 from fedgpt2.validator.plan.schedule import Position, evaluation_due, evaluation_tokens, is_over, stops_early
 from fedgpt2.validator.ranking.table import (
     Table,
@@ -39,7 +41,6 @@ from fedgpt2.validator.ranking.table import (
 )
 from fedgpt2.validator.ranking.verified.account import period_by_rounds
 from fedgpt2.validator.round_state import Aggregated, Decided, RoundState, Stepped
-from fedgpt2.validator.run.summary import Knowledge, summary_after
 from fedgpt2.validator.step.evaluation import has_stalled
 
 _FULL_TRUST = Trust(proven=True, history=1.0, is_host=True)

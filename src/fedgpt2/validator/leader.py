@@ -11,20 +11,26 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.corpus import Tokenised, local
 from fedgpt2.data.dataset import DataSet
 from fedgpt2.event_loop import Stop, off_loop, until_stopped
-from fedgpt2.model.hardware import peak_memory, resolve
+from fedgpt2.model.device.memory import peak_memory
+from fedgpt2.model.device.selection import resolve
 from fedgpt2.model.pretrained.extras import Papers
 from fedgpt2.network.chain.subnet import Subnet, repeat
 from fedgpt2.network.link.mirror import Mirror, open_store
 from fedgpt2.network.link.reverse import ReverseListener
-from fedgpt2.reporting.ledger.stored_end import EndCause, RunEnd, end_at_rest, read_stop_losses, store_interruption
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.protection import with_protection
 from fedgpt2.reporting.observe.text import Phase, announced, report_progress
 from fedgpt2.reporting.observe.view import DETAILS_FILE, RunView
+from fedgpt2.run.directory import RunDirectory
+from fedgpt2.run.ledger.stop_losses import read_stop_losses
+from fedgpt2.run.ledger.stored_end import EndCause, RunEnd, end_at_rest, store_interruption
+from fedgpt2.run.migration.manifest import KeepBest
+from fedgpt2.run.settings import settings_json
 from fedgpt2.system.storage.files import write_durably
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RunContext, run_start
 from fedgpt2.validator.ending import Recipients
+from fedgpt2.validator.machine_requirements import check_direct, check_model
 from fedgpt2.validator.miners.collector import ALONE, Collector, Tenure
 from fedgpt2.validator.miners.connections import CheckSeat, connected_miners
 from fedgpt2.validator.miners.discovery import Discovery
@@ -32,12 +38,8 @@ from fedgpt2.validator.miners.epoch_pay import EpochPay, Payment, open_epoch_pay
 from fedgpt2.validator.miners.ports import addresses_of, forwarding_line, open_listener
 from fedgpt2.validator.mode import Mode, OwnMachine
 from fedgpt2.validator.news import Newsroom
+from fedgpt2.validator.notices.best_weights import best_notice
 from fedgpt2.validator.round_state import RoundListener
-from fedgpt2.validator.run.directory import RunDirectory
-from fedgpt2.validator.run.former_reading import KeepBest
-from fedgpt2.validator.run.notices import best_notice
-from fedgpt2.validator.run.requirements import check_direct, check_model
-from fedgpt2.validator.run.settings import settings_json
 from fedgpt2.validator.speculation import Speculator
 from fedgpt2.validator.startup import LoadedRun, Start, open_text, prepare_run
 

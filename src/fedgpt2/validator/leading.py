@@ -15,13 +15,14 @@ from msgspec.structs import replace
 
 from fedgpt2.errors import PeerError
 from fedgpt2.event_loop import beside
-from fedgpt2.model.state import FlatState
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.network.link.base import IssuedOrder, OrderResult
 from fedgpt2.network.link.shared.bodies import SharedBody, SharedScratch
 from fedgpt2.protocol.messages import Receipt
-from fedgpt2.protocol.round_record import Bytes, MinerStatus, PlanRecord, RoundRecord
-from fedgpt2.reporting.ledger.ledger import Admission
-from fedgpt2.reporting.ledger.stored_end import EndCause
+from fedgpt2.protocol.miner_status import MinerStatus
+from fedgpt2.protocol.round_record import Bytes, PlanRecord, RoundRecord
+from fedgpt2.run.ledger.ledger import Admission
+from fedgpt2.run.ledger.stored_end import EndCause
 from fedgpt2.training import codec
 from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.types import Digest
@@ -35,13 +36,13 @@ from fedgpt2.validator.exact_checks import choose_checks, end_uploads, finish_ch
 from fedgpt2.validator.judging import initial_loss, table_before, trust_of
 from fedgpt2.validator.miners.time_limit import NoGradientError, order_stretches, wait_limit
 from fedgpt2.validator.mode import Judged
+from fedgpt2.validator.notices.fallbacks import speculation_obstacle
 from fedgpt2.validator.ordering import PreparedRound
 from fedgpt2.validator.plan.quorum import Quorum
 from fedgpt2.validator.plan.schedule import Position, is_over, server_rate
 from fedgpt2.validator.ranking.table import distrusted, doubts_in, no_evidence
 from fedgpt2.validator.ranking.verified.account import PROBATION
 from fedgpt2.validator.round_state import Aggregated, Decided, RoundState, Stated, Stepped, admitted_in
-from fedgpt2.validator.run.notices import speculation_obstacle
 from fedgpt2.validator.speculation import Speculator
 from fedgpt2.validator.step.admission import AdmissionResult, admit, check_values
 from fedgpt2.validator.step.update import Step, aggregate, choose_rule, prepare_step, try_step

@@ -25,8 +25,9 @@ from fedgpt2.event_loop import Stop, off_loop
 from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.protocol.messages import Envelope
 from fedgpt2.protocol.round_record import Bytes, MinerRecord, RoundRecord
-from fedgpt2.reporting.ledger.stored_end import EndCause, StoredEnd, read_end
 from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.run.directory import RunDirectory
+from fedgpt2.run.ledger.stored_end import EndCause, StoredEnd, read_end
 from fedgpt2.training.gradient.strategy import Strategy
 from fedgpt2.types import Digest, Hotkey, WorkId
 from fedgpt2.validator.context import RunContext
@@ -36,7 +37,6 @@ from fedgpt2.validator.plan.round_plan import step_windows
 from fedgpt2.validator.plan.schedule import Position, is_over, learning_rate, stops_early
 from fedgpt2.validator.ranking.table import no_evidence
 from fedgpt2.validator.round_state import RoundState
-from fedgpt2.validator.run.directory import RunDirectory
 from fedgpt2.validator.step.evaluation import has_stalled
 from fedgpt2.validator.step.training import Training
 

@@ -17,17 +17,17 @@ from fedgpt2.network.link.client import AxonClient
 from fedgpt2.protocol.messages import MANIFEST_CODEC, Envelope
 from fedgpt2.protocol.news import NEWS_SECONDS, FinalModel, News, RunState
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.reporting.ledger.invitations import read_invitations
 from fedgpt2.reporting.observe.lines import stall_line
 from fedgpt2.reporting.observe.reasons import concerns, is_among_friends
 from fedgpt2.reporting.observe.text import Names, some_of
 from fedgpt2.reporting.observe.view import RunView
+from fedgpt2.run.invitations import read_invitations
+from fedgpt2.run.recipe import stored_usage
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.plan.roster import DOWNLOADS
 from fedgpt2.validator.ranking.rank import by_place
 from fedgpt2.validator.ranking.table import Table, ranks
-from fedgpt2.validator.run.recipe import stored_usage
 
 _POLL_SECONDS = 0.5  # between two looks for miners that have just connected
 _LAST_SECONDS = 2.0  # for the last news, without a model

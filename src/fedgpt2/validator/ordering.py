@@ -14,12 +14,14 @@ from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder
 from fedgpt2.network.link.client import parse
 from fedgpt2.network.link.mirror import Mirror
 from fedgpt2.protocol.deal import Deal, Deck
-from fedgpt2.protocol.round_record import Gain, Lengthening, MinerStatus
+from fedgpt2.protocol.miner_status import MinerStatus
+from fedgpt2.protocol.round_record import Gain, Lengthening
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.audit.budget import is_unaudited, mean_check_share, trusts_friends
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.judging import trust_of
 from fedgpt2.validator.miners.collector import Collector
+from fedgpt2.validator.notices.run_length import is_news, length_notice, needed_length
 from fedgpt2.validator.plan.candidates import Group
 from fedgpt2.validator.plan.gradient_orders import Plan
 from fedgpt2.validator.plan.quorum import may_wait, reasons_to_wait, verified_work
@@ -38,7 +40,6 @@ from fedgpt2.validator.plan.schedule import Position, decays, instructions, is_o
 from fedgpt2.validator.plan.speed import Lead
 from fedgpt2.validator.ranking.table import doubts_in
 from fedgpt2.validator.round_state import Clock, RoundState
-from fedgpt2.validator.run.notices import is_news, length_notice, needed_length
 from fedgpt2.validator.speculation import NextRound, Speculator
 from fedgpt2.validator.step.training import Snapshot
 

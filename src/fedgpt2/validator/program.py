@@ -7,7 +7,7 @@ from dataclasses import replace
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.defaults import with_profile
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
-from fedgpt2.model.hardware import device_errors, prepare
+from fedgpt2.model.device.selection import device_errors, prepare
 from fedgpt2.model.pretrained.folder import with_size
 from fedgpt2.network.chain.subnet import Subnet, open_subnet
 from fedgpt2.network.link.client import Address
@@ -19,6 +19,7 @@ from fedgpt2.reporting.observe.observer import Both, Observer
 from fedgpt2.reporting.observe.reasons import is_among_friends
 from fedgpt2.reporting.observe.text import announced
 from fedgpt2.reporting.observe.view import RunView
+from fedgpt2.run.settings import change_notices, resolve_for_run
 from fedgpt2.validator.checked import CheckedRounds
 from fedgpt2.validator.context import check_names, check_sequence
 from fedgpt2.validator.direct import DirectRounds
@@ -27,7 +28,6 @@ from fedgpt2.validator.miners.connections import with_port_of_links
 from fedgpt2.validator.miners.invitation import public_place
 from fedgpt2.validator.miners.ports import addresses_of
 from fedgpt2.validator.mode import Mode
-from fedgpt2.validator.run.settings import change_notices, resolve_for_run
 from fedgpt2.validator.sites.program import SitesStart
 from fedgpt2.validator.startup import open_run
 from fedgpt2.validator.training_loop import run_rounds

@@ -17,16 +17,9 @@ from torch import Tensor
 from fedgpt2.event_loop import Threads
 from fedgpt2.network.link.base import OrderResult, Traffic
 from fedgpt2.protocol.messages import Receipt
-from fedgpt2.protocol.round_record import (
-    Draw,
-    Evidence,
-    MinerRecord,
-    Opening,
-    Period,
-    PhaseSeconds,
-    RoundRecord,
-)
-from fedgpt2.reporting.ledger.hash_chain import Signed
+from fedgpt2.protocol.pay import Draw, Opening, Period
+from fedgpt2.protocol.round_record import Evidence, MinerRecord, PhaseSeconds, RoundRecord
+from fedgpt2.run.ledger.hash_chain import Signed
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.types import Digest, WorkId
 from fedgpt2.validator.admitted import AdmittedGradient

@@ -30,39 +30,31 @@ from fedgpt2.data.spool import Progress
 from fedgpt2.errors import CheckpointError, FedGPT2Error, SetupError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, entered_off_loop, off_loop, until_stopped
 from fedgpt2.model.chat.template import ChatTemplate
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.pretrained.bases.fetching import check_consent
 from fedgpt2.model.pretrained.bases.origin import restore_base
 from fedgpt2.model.pretrained.folder import initial_weights, with_base, with_size, with_untrained_tokens
 from fedgpt2.model.pretrained.tokenizer import added_ids
-from fedgpt2.model.state import FlatState
-from fedgpt2.model.tokenizer.base import Tokenizer
+from fedgpt2.model.tokenizer.interface import Tokenizer
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.terms import NO_TERM, Term
-from fedgpt2.reporting.ledger.run_info import read_info
-from fedgpt2.reporting.ledger.stored_end import EndCause, forget_discarded_end, infer_end, store_interruption
 from fedgpt2.reporting.observe.observer import Observer, RunStart
 from fedgpt2.reporting.observe.protection import with_protection
 from fedgpt2.reporting.observe.reasons import is_among_friends
 from fedgpt2.reporting.observe.text import announced
+from fedgpt2.run.directory import RunDirectory, begun_manifest, open_run_directory
+from fedgpt2.run.ledger.stored_end import EndCause, forget_discarded_end, infer_end, store_interruption
+from fedgpt2.run.migration.manifest import KeepBest, adopt_reading, replaced_manifest, with_split
+from fedgpt2.run.recipe import data_as_read, earlier_rows, first_split, run_template, run_tokenizer
+from fedgpt2.run.run_info import read_info
+from fedgpt2.run.settings import resolve_for_run, settings_json
 from fedgpt2.validator.context import Buffers, RunContext, build_context, check_names, most_miners
+from fedgpt2.validator.machine_requirements import check_machine
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.plan.schedule import max_order_windows
-from fedgpt2.validator.run.directory import RunDirectory, begun_manifest, open_run_directory
-from fedgpt2.validator.run.former_reading import KeepBest, adopt_reading, replaced_manifest, with_split
-from fedgpt2.validator.run.length import (
-    data_of,
-    longest_sequence,
-    overlap_notice,
-    steps_notice,
-    with_epochs,
-    with_length,
-    with_steps,
-    with_validation,
-)
-from fedgpt2.validator.run.recipe import data_as_read, earlier_rows, first_split, run_template, run_tokenizer
-from fedgpt2.validator.run.requirements import check_machine
-from fedgpt2.validator.run.settings import resolve_for_run, settings_json
+from fedgpt2.validator.settings_from_data import longest_sequence, steps_notice, with_epochs, with_length, with_steps
 from fedgpt2.validator.step.training import Training
+from fedgpt2.validator.validation_set import data_of, overlap_notice, with_validation
 
 
 def resolved(given: ValidatorConfig) -> ValidatorConfig:

@@ -11,11 +11,12 @@ from dataclasses import dataclass
 
 from fedgpt2.errors import CorpusError, NoMinersError, Reason, SetupError
 from fedgpt2.event_loop import Stopped, cancel_all, off_loop, until_stopped
-from fedgpt2.model.hardware import trim_heap_if_due
+from fedgpt2.model.device.memory import trim_heap_if_due
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.protocol.streaming import LEAVING_SECONDS
-from fedgpt2.reporting.ledger.stored_end import EndCause, StoredEnd
 from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.run.checkpoint_state import Best
+from fedgpt2.run.ledger.stored_end import EndCause, StoredEnd
 from fedgpt2.validator.audit.logs import has_short_answers
 from fedgpt2.validator.checked import CheckedRounds, suggest_sharing
 from fedgpt2.validator.context import RunContext, recall_names
@@ -29,10 +30,11 @@ from fedgpt2.validator.miners.time_limit import (
     attempt_after_refusal,
 )
 from fedgpt2.validator.mode import Judged, Mode, PendingRound, Turn, store_attempt
+from fedgpt2.validator.notices.best_weights import stalled_notice
+from fedgpt2.validator.notices.changed_settings import effect_notices, unused_notice
+from fedgpt2.validator.notices.rounds import Watch
 from fedgpt2.validator.plan.schedule import Position, is_over, stops_early
 from fedgpt2.validator.ranking.verified.account import PROBATION
-from fedgpt2.validator.run.notices import Watch, effect_notices, stalled_notice, unused_notice
-from fedgpt2.validator.step.checkpoint_state import Best
 from fedgpt2.validator.step.evaluation import has_stalled
 from fedgpt2.validator.step.update import SkipReason
 

@@ -11,15 +11,15 @@ from fedgpt2.config import DataSource, ValidatorConfig, path_of
 from fedgpt2.data.manifest import read_manifest
 from fedgpt2.data.spool import Progress
 from fedgpt2.model.pretrained.folder import with_size
+from fedgpt2.run.directory import check_same_run
+from fedgpt2.run.migration.manifest import manifest_to_check
+from fedgpt2.run.migration.steps import Say, is_earlier, readable, run_info, upgrade
+from fedgpt2.run.recipe import data_as_read, read_recipe, sides_in_todays_reading
+from fedgpt2.run.recipe_file import KEPT_ROWS, write_recipe
+from fedgpt2.run.settings import has_checkpoint, new_run_advice, resolve_for_run
 from fedgpt2.system.storage.files import disk_errors, exclusive, fsync_folder
 from fedgpt2.terminal import shell_flags
 from fedgpt2.validator.context import check_sequence
-from fedgpt2.validator.run.directory import check_same_run
-from fedgpt2.validator.run.former_reading import manifest_to_check
-from fedgpt2.validator.run.migration.steps import Say, is_earlier, readable, run_info, upgrade
-from fedgpt2.validator.run.recipe import data_as_read, read_recipe, sides_in_todays_reading
-from fedgpt2.validator.run.recipe_file import KEPT_ROWS, write_recipe
-from fedgpt2.validator.run.settings import has_checkpoint, new_run_advice, resolve_for_run
 from fedgpt2.validator.startup import open_text
 
 

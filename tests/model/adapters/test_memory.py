@@ -10,8 +10,9 @@ from fedgpt2.config.defaults import resolve
 from fedgpt2.errors import SetupError
 from fedgpt2.model.factors import token_factors
 from fedgpt2.model.network import build_network
-from fedgpt2.training.gradient.strategy import Exact
-from fedgpt2.validator.run.requirements import check_model, link_advice
+from fedgpt2.training.gradient.exact import Exact
+from fedgpt2.validator.machine_requirements import check_model
+from fedgpt2.validator.notices.lora_advice import link_advice
 from tests.model.adapters.bases import WINDOWS, adapted, gradient_of, save_base, trained_weights
 
 ONE = 'llama:16x32x2048x8192x128256{"num_key_value_heads":8}'
@@ -32,7 +33,7 @@ def test_a_host_with_friends_is_admitted_to_a_home_card(preset, card):
 @pytest.mark.parametrize("direct", [True, False])
 @pytest.mark.parametrize(("adapters", "flag"), [("", "--lora.rank 16"), (ADAPTERS, "--lora.bits 4")])
 def test_a_refusal_names_the_flag_that_needs_less(adapters, flag, direct, monkeypatch):
-    monkeypatch.setattr("fedgpt2.validator.run.requirements.physical_memory", lambda: 16 * 10**9)
+    monkeypatch.setattr("fedgpt2.validator.machine_requirements.physical_memory", lambda: 16 * 10**9)
     with pytest.raises(SetupError, match=rf"{flag} .*needs [\d.]+ GB"):
         check_model(host(EIGHT + adapters), torch.device("cpu"), direct=direct)
 

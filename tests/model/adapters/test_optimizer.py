@@ -8,8 +8,8 @@ from fedgpt2.cli.parsing import parse
 from fedgpt2.config import Model, Optimizer, Run, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.model.network import random_weights
+from fedgpt2.run.settings import resolve_for_run
 from fedgpt2.training.optim.flat import FlatOptimizer
-from fedgpt2.validator.run.settings import resolve_for_run
 from tests.model.adapters.bases import save_base
 from tests.model.families.test_runs import _quick_start, words  # noqa: F401
 

@@ -17,7 +17,7 @@ from fedgpt2.data.reading import Reading
 from fedgpt2.data.sources import corpus_for, open_corpus
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.model.chat.template import ChatTemplate, plain_template
-from fedgpt2.validator.run.recipe import new_recipe
+from fedgpt2.run.recipe import new_recipe
 from tests.model.chat.templates import CHATML, LOOPING
 from tests.model.pretrained.folders import bare_model
 

@@ -20,8 +20,8 @@ from fedgpt2.model.families.known.options import library_config
 from fedgpt2.model.pretrained.extras import Extras
 from fedgpt2.model.pretrained.folder import sized
 from fedgpt2.model.pretrained.writing import with_end_of_turn, write_model
-from fedgpt2.validator.run.recipe import read_recipe
-from fedgpt2.validator.run.recipe_file import write_recipe
+from fedgpt2.run.recipe import read_recipe
+from fedgpt2.run.recipe_file import write_recipe
 from tests.model.families.chat_model import END, OVER, save_chat_model, write_conversations
 from tests.model.families.models import in_transformers
 from tests.model.pretrained.folders import change_json

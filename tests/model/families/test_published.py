@@ -21,8 +21,8 @@ from fedgpt2.cli.main import main
 from fedgpt2.errors import UsageError
 from fedgpt2.model.pretrained.original import find_original
 from fedgpt2.model.pretrained.writing import write_model
-from fedgpt2.validator.run.recipe import read_recipe
-from fedgpt2.validator.run.recipe_file import write_recipe
+from fedgpt2.run.recipe import read_recipe
+from fedgpt2.run.recipe_file import write_recipe
 from tests.model.families.any_type import assert_same_logits, save_random, small_config
 from tests.model.families.chat_model import write_conversations
 from tests.model.families.models import save_model, save_tokenizer

@@ -11,12 +11,13 @@ from msgspec import structs
 from fedgpt2.config import Ranking
 from fedgpt2.errors import ChainError, RunDirectoryError
 from fedgpt2.event_loop import Stop
-from fedgpt2.protocol.round_record import Draw, Opening, Trace
-from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.protocol.pay import Draw, Opening
+from fedgpt2.protocol.round_record import Trace
 from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.run.ledger.ledger import Ledger
+from fedgpt2.validator.miner_knowledge import RankingState
 from fedgpt2.validator.miners.epoch_pay import EpochPay, stored_payout
 from fedgpt2.validator.ranking.table import advance, doubts_in, no_evidence, ranks
-from fedgpt2.validator.run.summary import RankingState
 from tests.support.records import miner_record, round_record
 
 POLL = 30  # blocks

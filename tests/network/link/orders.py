@@ -9,7 +9,7 @@ from fedgpt2.network.link.blobs import Blob
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import Assignment, BlobRef, Caps, Contribution, Order
 from fedgpt2.protocol.tensors import work_id, write_header
-from fedgpt2.reporting.ledger.receipts import Outbox
+from fedgpt2.run.ledger.receipts import Outbox
 from fedgpt2.system.storage.files import MemoryPool
 from fedgpt2.training import codec
 from fedgpt2.types import Hotkey, ModelShape

@@ -18,7 +18,7 @@ from fedgpt2.network.link.client import AxonClient, open_session, parse
 from fedgpt2.network.link.http_server import Server
 from fedgpt2.network.link.reverse import ReverseListener
 from fedgpt2.protocol.messages import Accepted, WorkStatus, encode
-from fedgpt2.reporting.ledger.receipts import Outbox
+from fedgpt2.run.ledger.receipts import Outbox
 from fedgpt2.system.storage.files import MemoryPool
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.time_limit import WaitLimit

@@ -18,10 +18,10 @@ from fedgpt2.config import Dashboard
 from fedgpt2.reporting.dashboard.live import LiveRun
 from fedgpt2.reporting.dashboard.program import watched
 from fedgpt2.reporting.dashboard.server import is_operator, serve
-from fedgpt2.reporting.ledger.invitations import changing, join_command
-from fedgpt2.reporting.ledger.ledger import Ledger
-from fedgpt2.reporting.ledger.own_losses import store_own_loss
 from fedgpt2.reporting.observe.observer import Observer, RunStart
+from fedgpt2.run.invitations import changing, join_command
+from fedgpt2.run.ledger.ledger import Ledger
+from fedgpt2.run.own_losses import store_own_loss
 from fedgpt2.settings import auto
 from fedgpt2.system.launch.local_miners import free_ports
 from fedgpt2.types import Hotkey

@@ -23,10 +23,11 @@ from fedgpt2.reporting.dashboard.live import LiveRun
 from fedgpt2.reporting.dashboard.presence import FILE, keeping_presence
 from fedgpt2.reporting.dashboard.program import show_run, watched
 from fedgpt2.reporting.dashboard.stored import read_rounds, read_stored
-from fedgpt2.reporting.ledger.ledger import Ledger
-from fedgpt2.reporting.ledger.run_info import read_info, write_info
-from fedgpt2.reporting.ledger.site_groups import Group, Site, store_group
-from fedgpt2.reporting.ledger.stored_end import (
+from fedgpt2.reporting.observe.observer import Absence, Observer, RunStart, Waiting
+from fedgpt2.reporting.observe.view import Status
+from fedgpt2.run.ledger.ledger import Ledger
+from fedgpt2.run.ledger.site_groups import Group, Site, store_group
+from fedgpt2.run.ledger.stored_end import (
     EndCause,
     RunEnd,
     complete_end,
@@ -35,8 +36,7 @@ from fedgpt2.reporting.ledger.stored_end import (
     store_interruption,
     store_outcome,
 )
-from fedgpt2.reporting.observe.observer import Absence, Observer, RunStart, Waiting
-from fedgpt2.reporting.observe.view import Status
+from fedgpt2.run.run_info import read_info, write_info
 from fedgpt2.system.launch.local_miners import free_ports
 from fedgpt2.system.storage.files import exclusive, is_in_use
 from tests.federation.program import wait_until

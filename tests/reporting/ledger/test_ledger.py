@@ -10,9 +10,9 @@ import pytest
 
 from fedgpt2.errors import DiskFullError, RunDirectoryError
 from fedgpt2.protocol.round_record import encode_record
-from fedgpt2.reporting.ledger.hash_chain import FORMAT
-from fedgpt2.reporting.ledger.ledger import Admission, Ledger
-from fedgpt2.reporting.ledger.receipts import Outbox
+from fedgpt2.run.ledger.hash_chain import FORMAT
+from fedgpt2.run.ledger.ledger import Admission, Ledger
+from fedgpt2.run.ledger.receipts import Outbox
 from fedgpt2.system.storage.files import replace_durably
 from fedgpt2.types import Digest, Hotkey, WorkId
 from tests.support.records import edit_entry, miner_record, round_record
@@ -305,7 +305,7 @@ def test_a_receipt_of_another_version_is_left_for_that(ledger: Ledger, tmp_path:
 
 
 def test_a_miner_that_never_takes_receipts_loses_the_oldest(ledger: Ledger, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fedgpt2.reporting.ledger.receipts.MAX_WAITING", 3)
+    monkeypatch.setattr("fedgpt2.run.ledger.receipts.MAX_WAITING", 3)
     outbox = Outbox()
     for number in range(1, 6):
         outbox.add(commit(ledger, number, "a"))

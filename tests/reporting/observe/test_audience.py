@@ -11,10 +11,10 @@ from fedgpt2.api.train import programs_of
 from fedgpt2.cli.parsing import parse
 from fedgpt2.config import TrainConfig, ValidatorConfig
 from fedgpt2.config.defaults import resolve
-from fedgpt2.protocol.round_record import NOT_AUDITED, MinerStatus, PhaseSeconds, Work
+from fedgpt2.protocol.miner_status import MinerStatus
+from fedgpt2.protocol.pay import NOT_AUDITED
+from fedgpt2.protocol.round_record import PhaseSeconds, Work
 from fedgpt2.reporting.dashboard.live import LiveRun
-from fedgpt2.reporting.ledger.receipts import receipts_of
-from fedgpt2.reporting.ledger.stored_end import RunEnd
 from fedgpt2.reporting.observe.console import Live
 from fedgpt2.reporting.observe.factory import JsonLines
 from fedgpt2.reporting.observe.lines import Lines
@@ -22,9 +22,11 @@ from fedgpt2.reporting.observe.miner_display import MinerDisplay
 from fedgpt2.reporting.observe.miner_screen import friendly_line, news_line
 from fedgpt2.reporting.observe.observer import Both, RunStart
 from fedgpt2.reporting.observe.reasons import concerns, is_among_friends, was_among_friends
+from fedgpt2.run.ledger.receipts import receipts_of
+from fedgpt2.run.ledger.stored_end import RunEnd
 from fedgpt2.validator.news import personal_news
+from fedgpt2.validator.notices.rounds import Watch
 from fedgpt2.validator.ranking.table import Table
-from fedgpt2.validator.run.notices import Watch
 from tests.reporting.observe.test_screens import NEWS, row_of, shown, terminal
 from tests.support.records import miner_record, round_record
 

@@ -17,7 +17,6 @@ from rich.console import Console
 from fedgpt2.config import Model
 from fedgpt2.errors import Reason, UsageError
 from fedgpt2.protocol.round_record import MinerRecord, PhaseSeconds, PlanRecord, RoundRecord
-from fedgpt2.reporting.ledger.stored_end import RunEnd
 from fedgpt2.reporting.observe.board import Board
 from fedgpt2.reporting.observe.console import Live, miners_table
 from fedgpt2.reporting.observe.display import HELD_OUT, TRAIN, UNIGRAM, loss_chart
@@ -27,6 +26,7 @@ from fedgpt2.reporting.observe.observer import Both, RunStart
 from fedgpt2.reporting.observe.reasons import EXPLANATIONS
 from fedgpt2.reporting.observe.text import count, duration, loss, short_key
 from fedgpt2.reporting.observe.view import PhaseTimes
+from fedgpt2.run.ledger.stored_end import RunEnd
 from fedgpt2.units import volume
 from tests.support.records import miner_record, round_record
 

@@ -10,10 +10,10 @@ import pytest
 from rich.console import Console
 
 from fedgpt2.config import ValidatorConfig
+from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.news import News
-from fedgpt2.protocol.round_record import ForecastRecord, Gain, MinerStatus, PhaseSeconds, PlanRecord, encode_record
+from fedgpt2.protocol.round_record import ForecastRecord, Gain, PhaseSeconds, PlanRecord, encode_record
 from fedgpt2.reporting.dashboard.live import LiveRun
-from fedgpt2.reporting.ledger.stored_end import RunEnd
 from fedgpt2.reporting.observe import console, miner_display
 from fedgpt2.reporting.observe.board import Board, read_losses, read_results, totals_of
 from fedgpt2.reporting.observe.console import Live
@@ -21,10 +21,11 @@ from fedgpt2.reporting.observe.lines import Lines
 from fedgpt2.reporting.observe.miner_display import MinerDisplay
 from fedgpt2.reporting.observe.miner_screen import help_line
 from fedgpt2.reporting.observe.observer import Both, RunStart, Waiting
+from fedgpt2.run.ledger.stored_end import RunEnd
 from fedgpt2.validator.news import personal_news
+from fedgpt2.validator.notices.rounds import Watch
 from fedgpt2.validator.ranking.rank import by_place, lines_by_score
 from fedgpt2.validator.ranking.table import Table
-from fedgpt2.validator.run.notices import Watch
 from tests.support.records import miner_record, round_record
 
 ADA = miner_record("5GrwvaEF5zXb26Fz9rcQpDWS57CtERHpNehXCPcNoHGKutQY", axon="127.0.0.1:1", rank=1, weight=0.25)

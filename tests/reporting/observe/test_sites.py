@@ -11,7 +11,6 @@ from fedgpt2.config.defaults import resolve
 from fedgpt2.config.sites import fixed_by_sites, with_sites
 from fedgpt2.protocol.round_record import encode_record
 from fedgpt2.protocol.sites import Size
-from fedgpt2.reporting.ledger.site_groups import Group, Site
 from fedgpt2.reporting.observe.board import read_losses
 from fedgpt2.reporting.observe.console import Live
 from fedgpt2.reporting.observe.lines import Lines
@@ -20,6 +19,7 @@ from fedgpt2.reporting.observe.miner_screen import MinerScreen, news_line
 from fedgpt2.reporting.observe.observer import Waiting
 from fedgpt2.reporting.observe.reasons import is_among_friends, was_among_friends
 from fedgpt2.reporting.observe.view import RunView, SiteRows
+from fedgpt2.run.ledger.site_groups import Group, Site
 from fedgpt2.validator.sites.notices import CODE, Seats, WaitNotices, gain_lines, group_lines, hold_up_line
 from tests.reporting.observe.test_audience import TERMS
 from tests.reporting.observe.test_screens import NEWS, row_of, shown, terminal

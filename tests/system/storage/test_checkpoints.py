@@ -9,9 +9,8 @@ import torch
 from safetensors.torch import load_file
 
 from fedgpt2.errors import CheckpointError, DiskFullError, RunDirectoryError
-from fedgpt2.system.storage import checkpoints as checkpoints
-from fedgpt2.system.storage import files as files
-from fedgpt2.system.storage.checkpoints import (
+from fedgpt2.run import checkpoints
+from fedgpt2.run.checkpoints import (
     Checkpoint,
     checkpoint_name,
     load,
@@ -20,6 +19,7 @@ from fedgpt2.system.storage.checkpoints import (
     save,
     write_replacements,
 )
+from fedgpt2.system.storage import files as files
 
 MODEL = {"a": (2, 3), "b": (4,)}
 OPTIMIZER = {"exp_avg": (10,)}

@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 
 from fedgpt2.errors import RunDirectoryError
-from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.system.storage import database
 
 

@@ -12,8 +12,8 @@ from fedgpt2.config import Data, Model, Run, SimulationConfig
 from fedgpt2.data.manifest import read_manifest
 from fedgpt2.data.sources import corpus_for
 from fedgpt2.errors import RunDirectoryError
-from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.observe.lines import round_line
+from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.tools.simulate.program import simulate
 from tests.model.tokenizer_files import paragraphs
 

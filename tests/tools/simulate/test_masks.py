@@ -11,10 +11,10 @@ from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sample import SampleSource
 from fedgpt2.model.network import build_network, random_weights
-from fedgpt2.system.storage import checkpoints
+from fedgpt2.run import checkpoints
 from fedgpt2.tools.simulate.attacks.base import with_marks
 from fedgpt2.tools.simulate.honest_miners import as_asked
-from fedgpt2.training.gradient.strategy import Exact
+from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.validator.ranking.verified.log_checks import exact_share
 from tests.support.packed_conversations import error, gradient_of, unequal
 from tests.tools.simulate.test_streaming import LINK, Told

@@ -8,9 +8,9 @@ import torch
 
 from fedgpt2.config import Ranking
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.reporting.ledger.ledger import Ledger
-from fedgpt2.reporting.ledger.receipts import receipts_of
 from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.run.ledger.ledger import Ledger
+from fedgpt2.run.ledger.receipts import receipts_of
 from fedgpt2.tools.simulate.program import simulate
 from fedgpt2.validator.ranking.table import differences, replay
 

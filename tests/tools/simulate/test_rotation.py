@@ -5,7 +5,7 @@ from contextlib import closing
 import pytest
 
 from fedgpt2.cli.main import main
-from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.tools.simulate.program import simulate
 
 

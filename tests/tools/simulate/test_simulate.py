@@ -16,17 +16,17 @@ from fedgpt2.config import Data
 from fedgpt2.data.sources import divide, open_source
 from fedgpt2.errors import NoMinersError, Reason, Refused, SetupError, UsageError
 from fedgpt2.event_loop import Stop
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.gpt2 import GPT2, initialise
-from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.deal import Range
 from fedgpt2.protocol.identity.signing import is_hotkey
 from fedgpt2.protocol.tensors import model_digest
 from fedgpt2.reporting.observe.observer import Observer
-from fedgpt2.system.storage import checkpoints as checkpoints
+from fedgpt2.run import checkpoints
 from fedgpt2.tools.simulate import honest_miners, program
 from fedgpt2.tools.simulate.attacks.base import Submission, encode
 from fedgpt2.tools.simulate.program import run_simulation, simulate
-from fedgpt2.training.gradient.strategy import Exact
+from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.validator import checked, training_loop
 from fedgpt2.validator import program as validator_program
 from fedgpt2.validator import round as validator_round

@@ -9,9 +9,9 @@ from examples.ranking_rule import Downhill
 from fedgpt2.cli.main import main
 from fedgpt2.config import Ranking
 from fedgpt2.errors import SetupError
-from fedgpt2.reporting.ledger.ledger import Ledger
-from fedgpt2.reporting.ledger.receipts import receipts_of
 from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.run.ledger.ledger import Ledger
+from fedgpt2.run.ledger.receipts import receipts_of
 from fedgpt2.tools.simulate.program import simulate
 from fedgpt2.validator.audit.measuring import Meter
 

@@ -5,7 +5,7 @@ import torch
 from safetensors.torch import load_file
 
 import fedgpt2
-from fedgpt2.system.storage.checkpoints import Checkpoint, load, save
+from fedgpt2.run.checkpoints import Checkpoint, load, save
 from fedgpt2.validator.aggregation.history import quarantined, updated
 
 

@@ -16,8 +16,10 @@ from fedgpt2.network.link.client import Address
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import Envelope, Receipt, decode, encode
 from fedgpt2.protocol.terms import Term
-from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.run.directory import open_run_directory
+from fedgpt2.run.ledger.ledger import Ledger
+from fedgpt2.run.settings import resolve_for_run
 from fedgpt2.system.storage.files import MemoryPool
 from fedgpt2.tools.simulate.miners import Answer, MemoryLink, SimulatedMiners
 from fedgpt2.tools.simulate.result import Participants
@@ -27,8 +29,6 @@ from fedgpt2.validator.followers.roles import publishing
 from fedgpt2.validator.followers.server import FollowerPort, serving
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.orders import OrderBook
-from fedgpt2.validator.run.directory import open_run_directory
-from fedgpt2.validator.run.settings import resolve_for_run
 from fedgpt2.validator.startup import open_text
 from fedgpt2.validator.step.training import Training
 from tests.validator.rounds import run_whole_round

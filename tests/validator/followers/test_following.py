@@ -12,10 +12,10 @@ from msgspec.structs import replace
 
 from fedgpt2.config import Followers, Limits
 from fedgpt2.errors import CorpusError, Reason, Refused, RunDirectoryError, SetupError, UsageError
-from fedgpt2.network.chain.weights import Neuron
+from fedgpt2.network.chain.neurons import Neuron
 from fedgpt2.network.link.client import Address, open_session
 from fedgpt2.protocol.following import FOLLOWER_PROTOCOL
-from fedgpt2.reporting.ledger.receipt_file import compare, of_other_ledgers
+from fedgpt2.run.ledger.receipt_file import compare, of_other_ledgers
 from fedgpt2.validator.followers import client
 from fedgpt2.validator.followers.program import leader_of
 from fedgpt2.validator.followers.server import FollowerPort, named_validators, serving

@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fedgpt2.config import Data, ValidatorConfig
-from fedgpt2.protocol.round_record import MinerStatus
-from fedgpt2.reporting.ledger.receipts import receipts_of
+from fedgpt2.protocol.miner_status import MinerStatus
+from fedgpt2.run.ledger.receipts import receipts_of
 from fedgpt2.types import Trust
 from fedgpt2.validator.plan.membership import TRANSITIONS, Member, Membership, Stay
 from fedgpt2.validator.plan.roster import Known, select

@@ -8,7 +8,7 @@ import msgspec
 
 from fedgpt2.config import PRESETS
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.ranking.table import Table, advance, encode_ranks
 from tests.support.records import edit_entry

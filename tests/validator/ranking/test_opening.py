@@ -5,11 +5,11 @@ from contextlib import closing
 import pytest
 
 from fedgpt2.errors import RunDirectoryError, UsageError
-from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.run.ledger.ledger import Ledger
+from fedgpt2.validator.migrated_accounts import opening_accounts
 from fedgpt2.validator.ranking.rule import Off
+from fedgpt2.validator.ranking.stored_ranking import RankedAgain, last_ranking, opening_table
 from fedgpt2.validator.ranking.table import differences, ranks, replay
-from fedgpt2.validator.run.migration.accounts import opening_accounts
-from fedgpt2.validator.run.summary import RankedAgain, last_ranking, opening_table
 from tests.validator.ranking.runs import SENDER, write_run
 from tests.validator.ranking.worlds import checked_rounds, fold, rule
 

@@ -9,7 +9,7 @@ import msgspec
 
 from fedgpt2.cli.ranking import Replayed, difference_lines
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.validator.ranking.rank import Rank
 from fedgpt2.validator.ranking.table import Difference, differences, ranks, replay, stored_differences
 from tests.validator.ranking.runs import write_run

@@ -14,11 +14,12 @@ import msgspec
 from msgspec import Raw, Struct, structs
 from msgspec.structs import asdict
 
-from fedgpt2.protocol.round_record import MinerRecord, MinerStatus, PhaseSeconds, RoundRecord
+from fedgpt2.protocol.miner_status import MinerStatus
+from fedgpt2.protocol.round_record import MinerRecord, PhaseSeconds, RoundRecord
 from fedgpt2.reporting.dashboard.presence import PageView
-from fedgpt2.reporting.ledger.stored_end import RunEnd
 from fedgpt2.reporting.observe.observer import RunStart
 from fedgpt2.reporting.observe.view import SiteRow, Status
+from fedgpt2.run.ledger.stored_end import RunEnd
 from fedgpt2.terminal import shell_command, shell_flags
 from fedgpt2.types import Hotkey
 

@@ -17,10 +17,10 @@ from msgspec.structs import replace
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.dashboard.history import PHASES, History, MinerRow, Pace, RoundRow, Standing
 from fedgpt2.reporting.dashboard.presence import Presence
-from fedgpt2.reporting.ledger.stored_end import RunEnd
 from fedgpt2.reporting.observe.observer import Observer, RunStart
 from fedgpt2.reporting.observe.text import Names
 from fedgpt2.reporting.observe.view import SiteRow
+from fedgpt2.run.ledger.stored_end import RunEnd
 from fedgpt2.types import Hotkey
 
 _WAITING = 64  # events that a slow page may be behind before it is disconnected; it then connects again

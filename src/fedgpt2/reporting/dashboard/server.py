@@ -43,16 +43,17 @@ from fedgpt2.errors import RunDirectoryError
 from fedgpt2.event_loop import off_loop
 from fedgpt2.network.link.http_server import Server, authenticated
 from fedgpt2.network.link.ports import host_and_port, reachable
-from fedgpt2.protocol.round_record import MinerRecord, MinerStatus
+from fedgpt2.protocol.miner_status import MinerStatus
+from fedgpt2.protocol.round_record import MinerRecord
 from fedgpt2.reporting.dashboard.history import PHASES, History, MinerRow, MinerSeries
 from fedgpt2.reporting.dashboard.live import LiveRun
-from fedgpt2.reporting.ledger import invitations
-from fedgpt2.reporting.ledger.ledger import Ledger
-from fedgpt2.reporting.ledger.own_losses import OwnLosses, read_own_losses
-from fedgpt2.reporting.ledger.run_info import read_info, without_site_data
 from fedgpt2.reporting.observe.reasons import EXPLANATIONS
 from fedgpt2.reporting.observe.text import Names
 from fedgpt2.reporting.observe.view import DETAILS_FILE, Status
+from fedgpt2.run import invitations
+from fedgpt2.run.ledger.ledger import Ledger
+from fedgpt2.run.own_losses import OwnLosses, read_own_losses
+from fedgpt2.run.run_info import read_info, without_site_data
 from fedgpt2.system.storage.files import disk_errors, write_durably
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]

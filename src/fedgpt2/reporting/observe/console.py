@@ -17,7 +17,6 @@ from rich.table import Table
 from rich.text import Text
 
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
-from fedgpt2.reporting.ledger.stored_end import RunEnd
 from fedgpt2.reporting.observe.board import Board, MinerStats, read_losses, read_results, totals_of
 from fedgpt2.reporting.observe.display import BAR_WIDTH, Display, legend, loss_chart
 from fedgpt2.reporting.observe.lines import (
@@ -35,6 +34,7 @@ from fedgpt2.reporting.observe.lines import (
 from fedgpt2.reporting.observe.observer import Observer, RunStart
 from fedgpt2.reporting.observe.text import duration, loss, short_key
 from fedgpt2.reporting.observe.view import SiteRow
+from fedgpt2.run.ledger.stored_end import RunEnd
 from fedgpt2.terminal import escaped
 from fedgpt2.types import Hotkey
 from fedgpt2.units import volume

@@ -6,7 +6,7 @@ from typing import Self
 from msgspec import Struct
 
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.reporting.ledger.stored_end import RunEnd
+from fedgpt2.run.ledger.stored_end import RunEnd
 from fedgpt2.types import Hotkey
 
 __all__ = ["Absence", "Both", "Invited", "Observer", "OwnLoss", "RunEnd", "RunStart", "Waiting"]

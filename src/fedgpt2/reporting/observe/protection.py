@@ -2,9 +2,9 @@
 
 from msgspec.structs import replace
 
-from fedgpt2.reporting.ledger.ledger import Ledger
-from fedgpt2.reporting.ledger.site_groups import read_groups
 from fedgpt2.reporting.observe.observer import RunStart
+from fedgpt2.run.ledger.ledger import Ledger
+from fedgpt2.run.ledger.site_groups import read_groups
 
 
 def with_protection(start: RunStart, ledger: Ledger, done: int) -> RunStart:

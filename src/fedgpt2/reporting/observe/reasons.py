@@ -11,8 +11,10 @@ from typing import Any, NamedTuple
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.training import CHEAP, EXACT
 from fedgpt2.errors import Reason, printable
-from fedgpt2.protocol.round_record import NOT_AUDITED, MinerRecord, MinerStatus, RoundRecord
-from fedgpt2.reporting.ledger.run_info import count_sites
+from fedgpt2.protocol.miner_status import MinerStatus
+from fedgpt2.protocol.pay import NOT_AUDITED
+from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
+from fedgpt2.run.run_info import count_sites
 
 
 class Explanation(NamedTuple):

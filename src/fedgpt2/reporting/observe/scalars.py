@@ -15,8 +15,8 @@ from typing import Any, Protocol
 
 from fedgpt2.errors import RunDirectoryError, UsageError
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.reporting.ledger.run_info import read_info, without_site_data
 from fedgpt2.reporting.observe.observer import Observer, RunStart
+from fedgpt2.run.run_info import read_info, without_site_data
 
 _CLOSING = 30.0  # maximum seconds to wait for the library at the end
 # The settings that W&B gets. The others describe the machine, its wallet and its addresses.

@@ -11,10 +11,10 @@ import msgspec
 from msgspec import Struct
 
 from fedgpt2.protocol.round_record import Gain, PhaseSeconds, RoundRecord, SiteRecord
-from fedgpt2.reporting.ledger.stored_end import EndCause, RunEnd
 from fedgpt2.reporting.observe.observer import Observer, RunStart, Waiting
 from fedgpt2.reporting.observe.reasons import concerns
 from fedgpt2.reporting.observe.text import Names
+from fedgpt2.run.ledger.stored_end import EndCause, RunEnd
 from fedgpt2.types import Hotkey
 
 # --- How far a run is, how fast it goes, and how long it will still take.

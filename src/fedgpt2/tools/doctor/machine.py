@@ -18,34 +18,28 @@ from fedgpt2.batch import Batch
 from fedgpt2.config import Gradient, MinerConfig, Model, ValidatorConfig, Wallet, path_of
 from fedgpt2.errors import SetupError
 from fedgpt2.event_loop import off_loop
-from fedgpt2.model.hardware import (
-    INTERPRETER_BYTES,
-    check_alive,
-    first_line,
-    out_of_memory,
-    physical_memory,
-    prepare,
-    select,
-    usable_memory,
-)
+from fedgpt2.model.device.failures import check_alive, first_line, out_of_memory
+from fedgpt2.model.device.host_limits import physical_memory
+from fedgpt2.model.device.memory import INTERPRETER_BYTES, usable_memory
+from fedgpt2.model.device.selection import prepare, select
 from fedgpt2.model.lora.frozen import base_dtype, random_base
 from fedgpt2.model.lora.memory import base_bytes
 from fedgpt2.model.lora.spec import require_libraries
 from fedgpt2.model.network import build_network, random_weights
-from fedgpt2.model.tokenizer.base import Tokens, token_dtype
+from fedgpt2.model.tokenizer.interface import Tokens, token_dtype
 from fedgpt2.protocol.identity.wallet import open_hotkey
 from fedgpt2.reporting.observe.text import count, many
 from fedgpt2.system.storage.database import open_database
 from fedgpt2.system.storage.files import disk_errors, exclusive, existing, file_system, write_durably, write_parts
 from fedgpt2.tools.doctor.report import Report, Severity
 from fedgpt2.training.codec import decoded_bytes
+from fedgpt2.training.gradient.exact import CPU_TOKENS, Exact
 from fedgpt2.training.gradient.processes import Processes
 from fedgpt2.training.gradient.registry import build
-from fedgpt2.training.gradient.strategy import CPU_TOKENS, Exact
 from fedgpt2.training.gradient.trial import difference
 from fedgpt2.types import ModelShape
 from fedgpt2.units import volume
-from fedgpt2.validator.run.requirements import memory_advice
+from fedgpt2.validator.notices.lora_advice import memory_advice
 from fedgpt2.validator.step.device_needs import miner_bytes
 
 _CHUNK, _CHUNKS = bytes(1 << 20), 64  # what is written to measure the disk

@@ -24,14 +24,15 @@ from fedgpt2.miner.site.consent import site_wallet
 from fedgpt2.miner.site.preview import Preview, fetch_offer, offer_lines, preview
 from fedgpt2.model.pretrained.bases.fetching import check_consent
 from fedgpt2.model.pretrained.folder import sized
+from fedgpt2.network.chain.neurons import BURNED, Neuron, own_neuron
 from fedgpt2.network.chain.subnet import open_subnet
-from fedgpt2.network.chain.weights import BURNED, Neuron, own_neuron
 from fedgpt2.network.link.calling import ValidatorAddress, open_connection, validator_addresses
 from fedgpt2.network.link.http_server import Server
 from fedgpt2.network.link.ports import host_and_port, reachable
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.reporting.observe.factory import lines_for
 from fedgpt2.reporting.observe.text import many
+from fedgpt2.run.recipe import new_template
 from fedgpt2.settings import Auto
 from fedgpt2.terminal import shell_command
 from fedgpt2.tools.doctor.machine import check_device, check_folder, check_gradient, check_pretrained, check_wallet
@@ -39,7 +40,6 @@ from fedgpt2.tools.doctor.report import Report, Severity, run_checks
 from fedgpt2.tools.settings import DoctorJoinSettings, DoctorMinerSettings
 from fedgpt2.training.gradient.processes import Processes, connected
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.run.recipe import new_template
 
 _INDENT = "\n      "  # of a finding's further lines
 

@@ -21,11 +21,16 @@ from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.dataset import DataSet
 from fedgpt2.errors import NoMinersError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
-from fedgpt2.model.hardware import device_errors, prepare
+from fedgpt2.model.device.selection import device_errors, prepare
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.pretrained.folder import with_size
-from fedgpt2.model.state import FlatState
-from fedgpt2.reporting.ledger.stored_end import read_outcome
 from fedgpt2.reporting.observe.observer import Observer, RunStart
+from fedgpt2.run.directory import RunDirectory, open_run_directory
+from fedgpt2.run.ledger.stored_end import read_outcome
+from fedgpt2.run.migration.manifest import KeepBest
+from fedgpt2.run.migration.steps import run_info
+from fedgpt2.run.recipe import run_template
+from fedgpt2.run.settings import change_notices, kept_settings, resolve_for_run
 from fedgpt2.settings import Auto, plain
 from fedgpt2.system.storage.files import disk_errors, make_private
 from fedgpt2.tools.simulate.attacks.base import Attack
@@ -36,14 +41,9 @@ from fedgpt2.tools.simulate.result import Result, draw_participants, seeded_byte
 from fedgpt2.training.gradient.registry import takes_masks
 from fedgpt2.validator.context import check_names, check_sequence, run_start
 from fedgpt2.validator.ending import Recipients
+from fedgpt2.validator.machine_requirements import check_model
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.ranking.table import ranks
-from fedgpt2.validator.run.directory import RunDirectory, open_run_directory
-from fedgpt2.validator.run.former_reading import KeepBest
-from fedgpt2.validator.run.migration.steps import run_info
-from fedgpt2.validator.run.recipe import run_template
-from fedgpt2.validator.run.requirements import check_model
-from fedgpt2.validator.run.settings import change_notices, kept_settings, resolve_for_run
 from fedgpt2.validator.startup import LoadedRun, Start, open_run, open_text, prepare_run
 from fedgpt2.validator.step.training import Training
 from fedgpt2.validator.training_loop import run_rounds

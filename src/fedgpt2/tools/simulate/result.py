@@ -15,9 +15,9 @@ from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.observe.board import Board
 from fedgpt2.reporting.observe.observer import RunStart
+from fedgpt2.run.settings import settings_json
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.ranking.rank import Rank
-from fedgpt2.validator.run.settings import settings_json
 
 # --- Derive the miners of a simulation, the validator's key and all random numbers from one seed.
 

@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from fedgpt2.errors import PeerError, SetupError, printable
 from fedgpt2.event_loop import off_loop, until_stopped
-from fedgpt2.model.hardware import trim_heap_if_due
+from fedgpt2.model.device.memory import trim_heap_if_due
 from fedgpt2.protocol.following import RunStatement, statement_digest
 from fedgpt2.protocol.messages import Envelope
 from fedgpt2.reporting.observe.observer import Observer
@@ -21,9 +21,9 @@ from fedgpt2.validator.followers.replay import Replay
 from fedgpt2.validator.followers.reports import Reporter
 from fedgpt2.validator.followers.signed_round import Finding, InvalidRoundError, SignedRound
 from fedgpt2.validator.followers.witnesses import Witnesses
+from fedgpt2.validator.miner_knowledge import read_rounds
 from fedgpt2.validator.ranking.table import doubts_in
 from fedgpt2.validator.round import judge_round, take_step, train_round
-from fedgpt2.validator.run.summary import read_rounds
 
 T = TypeVar("T")
 

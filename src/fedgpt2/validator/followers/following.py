@@ -17,8 +17,8 @@ from fedgpt2.protocol.deal import Deal, Deck, count_sequences
 from fedgpt2.protocol.following import PastRound, statement_digest
 from fedgpt2.protocol.messages import Envelope, Receipt, decode
 from fedgpt2.protocol.round_record import RoundRecord, decode_record
-from fedgpt2.reporting.ledger.hash_chain import Signed
-from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.run.ledger.hash_chain import Signed
+from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.types import Hotkey, Trust, WorkId
 from fedgpt2.validator.aggregation.base import Terms
 from fedgpt2.validator.audit.sequences import assigned_targets

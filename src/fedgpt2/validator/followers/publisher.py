@@ -32,15 +32,15 @@ from fedgpt2.protocol.following import (
 )
 from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef, Envelope, encode
 from fedgpt2.protocol.round_record import encode_record
-from fedgpt2.reporting.ledger.hash_chain import Signed, next_head
-from fedgpt2.training.state import StateBlob
+from fedgpt2.run.directory import RunDirectory
+from fedgpt2.run.ledger.hash_chain import Signed, next_head
+from fedgpt2.training.weights.versions import StateBlob
 from fedgpt2.types import Digest, Hotkey, WorkId
 from fedgpt2.validator.followers.handover import BlobFolder, blobs_of, is_due, write_state
 from fedgpt2.validator.followers.signed_round import describe_run
 from fedgpt2.validator.miners.discovery import offer_of
 from fedgpt2.validator.miners.orders import OrderBook
 from fedgpt2.validator.round_state import RoundListener, Stepped
-from fedgpt2.validator.run.directory import RunDirectory
 from fedgpt2.validator.step.training import Training
 
 _LOGGER = logging.getLogger(__name__)

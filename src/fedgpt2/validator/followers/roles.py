@@ -13,7 +13,7 @@ from fedgpt2.config.defaults import with_profile
 from fedgpt2.data.corpus import Tokenised
 from fedgpt2.errors import UsageError
 from fedgpt2.event_loop import Stop, off_loop
-from fedgpt2.model.hardware import device_errors, prepare
+from fedgpt2.model.device.selection import device_errors, prepare
 from fedgpt2.network.chain.subnet import Subnet, open_subnet
 from fedgpt2.network.link.client import Address
 from fedgpt2.network.link.reverse import ReverseListener
@@ -22,8 +22,10 @@ from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.wallet import open_hotkey
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.protocol.terms import Term
-from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.observe.observer import Both, Observer
+from fedgpt2.run.ledger.ledger import Ledger
+from fedgpt2.run.migration.manifest import KeepBest
+from fedgpt2.run.settings import has_checkpoint
 from fedgpt2.validator.context import RunContext, check_names
 from fedgpt2.validator.followers.program import follow, leader_of
 from fedgpt2.validator.followers.publisher import Publisher
@@ -42,8 +44,6 @@ from fedgpt2.validator.miners.collector import Tenure
 from fedgpt2.validator.miners.ports import addresses_of, open_listener
 from fedgpt2.validator.program import lead
 from fedgpt2.validator.round_state import RoundListener
-from fedgpt2.validator.run.former_reading import KeepBest
-from fedgpt2.validator.run.settings import has_checkpoint
 
 
 async def run_validator(

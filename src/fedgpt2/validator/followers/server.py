@@ -33,8 +33,8 @@ from fedgpt2.errors import (
 )
 from fedgpt2.event_loop import off_loop
 from fedgpt2.model.pretrained.bases.origin import read_piece
+from fedgpt2.network.chain.neurons import Neuron
 from fedgpt2.network.chain.subnet import Subnet, poll
-from fedgpt2.network.chain.weights import Neuron
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.network.link.client import Address, parse
 from fedgpt2.network.link.http_server import (
@@ -52,7 +52,7 @@ from fedgpt2.protocol.following import FOLLOWER_PROTOCOL, TLS_FAILED, PastRound,
 from fedgpt2.protocol.identity.signing import Authenticator, Signer
 from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef, encode
 from fedgpt2.protocol.round_record import encode_record
-from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.followers.publisher import Publisher
 from fedgpt2.version import __version__

@@ -32,14 +32,14 @@ from fedgpt2.protocol.messages import BlobRef, Contribution, Envelope, Order, de
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord, decode_record
 from fedgpt2.protocol.tensors import PREFIX, work_id
 from fedgpt2.protocol.work_log import without_log
-from fedgpt2.reporting.ledger.hash_chain import next_head
+from fedgpt2.run.directory import RunDirectory
+from fedgpt2.run.ledger.hash_chain import next_head
+from fedgpt2.run.settings import is_kept
 from fedgpt2.settings import plain
 from fedgpt2.training import codec
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.followers.handover import BlobFolder
 from fedgpt2.validator.miners.orders import OrderBook
-from fedgpt2.validator.run.directory import RunDirectory
-from fedgpt2.validator.run.settings import is_kept
 from fedgpt2.validator.step.device_memory import Lease
 from fedgpt2.version import __version__
 

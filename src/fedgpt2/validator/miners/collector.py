@@ -22,9 +22,9 @@ from fedgpt2.network.link.dial import DialLink
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import NO_WEIGHTS_YET, Envelope
 from fedgpt2.protocol.terms import NO_TERM, Term
-from fedgpt2.reporting.ledger.receipts import Outbox
 from fedgpt2.reporting.observe.observer import Absence
 from fedgpt2.reporting.observe.text import Phase, some_of
+from fedgpt2.run.ledger.receipts import Outbox
 from fedgpt2.types import Digest, Hotkey
 from fedgpt2.validator.miners.receipts import CalledOff, Courier, Downloads, left_out_receipt
 from fedgpt2.validator.miners.time_limit import Awaited, QuorumWait, WaitLimit

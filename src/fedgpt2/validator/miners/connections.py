@@ -17,12 +17,14 @@ from fedgpt2.network.link.ports import interfaces, wsl_advice
 from fedgpt2.network.link.relay import disclosure
 from fedgpt2.network.link.reverse import ReverseListener
 from fedgpt2.network.link.shared.client import SharedMemory
-from fedgpt2.protocol.identity.signing import KeyBook, Signer
+from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.tickets import StaleRequestError
+from fedgpt2.protocol.identity.trusted_keys import KeyBook
 from fedgpt2.protocol.messages import Info
-from fedgpt2.reporting.ledger.invitations import Invitations, read_invitations
-from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.observe.observer import Invited, Observer
+from fedgpt2.run.directory import RunDirectory
+from fedgpt2.run.invitations import Invitations, read_invitations
+from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.settings import Auto, auto
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.miners.agreement import why_left_out
@@ -40,7 +42,6 @@ from fedgpt2.validator.miners.invitation import (
     reach_line,
 )
 from fedgpt2.validator.miners.ports import RelayKeeper, addresses_of, checked_relay, relay_for
-from fedgpt2.validator.run.directory import RunDirectory
 from fedgpt2.validator.step.device_memory import Lease
 
 CheckSeat = Callable[[Info, Collection[Hotkey]], str | None]

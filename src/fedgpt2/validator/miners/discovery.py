@@ -22,12 +22,15 @@ from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.network.link.client import Address, AxonClient, InterceptedError, parse
 from fedgpt2.network.link.dial import DialLink
 from fedgpt2.network.link.shared.client import SharedMemory
-from fedgpt2.protocol.identity.signing import KeyBook, Signer
+from fedgpt2.protocol.base_model import BaseOffer, BaseStatus
+from fedgpt2.protocol.identity.signing import Signer
+from fedgpt2.protocol.identity.trusted_keys import KeyBook
 from fedgpt2.protocol.messages import ROUNDED_CODEC, Info
-from fedgpt2.protocol.news import BaseOffer, BaseStatus, clean_name
+from fedgpt2.protocol.miner_name import clean_name
 from fedgpt2.protocol.terms import Term
 from fedgpt2.protocol.work_log import MOST_PARTS, log_bytes
-from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.run.directory import RunDirectory
+from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.system.machine import machine_proof
 from fedgpt2.types import Hotkey
 from fedgpt2.units import volume
@@ -43,7 +46,6 @@ from fedgpt2.validator.miners.agreement import (
 )
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.receipts import CalledOff, left_out_receipt
-from fedgpt2.validator.run.directory import RunDirectory
 
 # --- Offer the base of a LoRA run to a miner, and wait until it is loaded there; if the host shares it, send it.
 

@@ -13,21 +13,22 @@ from msgspec.structs import replace
 from fedgpt2.config import MinerChain, ValidatorConfig, path_of
 from fedgpt2.errors import RunDirectoryError, TooEarlyError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
+from fedgpt2.network.chain.neurons import Neuron, above_floor, check_permit, stake_shares
 from fedgpt2.network.chain.subnet import Standing, Subnet, repeat
-from fedgpt2.network.chain.weights import ChainWeights, Neuron, above_floor, check_permit, stake_shares
+from fedgpt2.network.chain.weights import ChainWeights
 from fedgpt2.network.link.client import Address, parse
 from fedgpt2.protocol.identity.signing import Signer
-from fedgpt2.protocol.round_record import Period
-from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.protocol.pay import Period
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.text import many
+from fedgpt2.run.ledger.ledger import Ledger
+from fedgpt2.run.settings import has_checkpoint
 from fedgpt2.system.storage.files import exclusive
 from fedgpt2.types import Hotkey
+from fedgpt2.validator.miner_knowledge import RankingState, read_rounds
 from fedgpt2.validator.miners.discovery import Discovery
 from fedgpt2.validator.miners.payouts import Arrears, Payout, are_cleared, epochs_of_a_payout, payout_weights, shares_of
 from fedgpt2.validator.ranking.table import doubts_in, payout, pays_by_period, ranks
-from fedgpt2.validator.run.settings import has_checkpoint
-from fedgpt2.validator.run.summary import RankingState, read_rounds
 
 _KEY = "payout"  # in the ledger's values of the run
 _BURNED = "under Null consensus they never expire, so the subnet gets no new TAO until somebody sets new weights"

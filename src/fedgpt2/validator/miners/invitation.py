@@ -21,8 +21,8 @@ from fedgpt2.network.link.client import Address
 from fedgpt2.network.link.ports import Interface, host_and_port, interfaces, is_private, reachable
 from fedgpt2.network.link.reverse import Guest
 from fedgpt2.protocol.identity.links import proof_of
-from fedgpt2.reporting.ledger.invitations import FILE, Invitation, Invitations, Relay, changing, read_invitations
 from fedgpt2.reporting.observe.text import some_of
+from fedgpt2.run.invitations import FILE, Invitation, Invitations, Relay, changing, read_invitations
 from fedgpt2.terminal import shell_command
 from fedgpt2.types import Hotkey
 

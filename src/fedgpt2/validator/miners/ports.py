@@ -18,7 +18,7 @@ from fedgpt2.network.link.relay import (
 )
 from fedgpt2.network.link.reverse import ReverseListener
 from fedgpt2.protocol.identity.links import relay_url
-from fedgpt2.reporting.ledger.invitations import Invitations, Relay
+from fedgpt2.run.invitations import Invitations, Relay
 from fedgpt2.settings import Auto
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.miners.collector import Collector

@@ -11,7 +11,7 @@ from fedgpt2.network.link.base import IssuedOrder, Link, OrderResult, Traffic
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import NO_RUN, Envelope, Receipt
 from fedgpt2.protocol.sites import RUN_REFUSED
-from fedgpt2.reporting.ledger.receipts import MAX_WAITING, Outbox
+from fedgpt2.run.ledger.receipts import MAX_WAITING, Outbox
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.plan.speed import Download
 

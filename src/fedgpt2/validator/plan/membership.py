@@ -38,8 +38,9 @@ from typing import Literal
 
 from fedgpt2.errors import Reason
 from fedgpt2.protocol.messages import MAX_UPDATES
-from fedgpt2.protocol.round_record import MinerRecord, MinerStatus, RoundRecord
-from fedgpt2.reporting.ledger.hash_chain import give_slots
+from fedgpt2.protocol.miner_status import MinerStatus
+from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
+from fedgpt2.run.ledger.hash_chain import give_slots
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.plan.workload import OVERTIME, got_weights, late_after, quarter
 

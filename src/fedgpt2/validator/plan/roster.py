@@ -11,8 +11,9 @@ from itertools import takewhile
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import NoMinersError
 from fedgpt2.network.link.base import ConnectedMiner
-from fedgpt2.protocol.round_record import MinerStatus, RoundRecord
-from fedgpt2.reporting.ledger.hash_chain import Lease, give_slots
+from fedgpt2.protocol.miner_status import MinerStatus
+from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.run.ledger.hash_chain import Lease, give_slots
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.plan.membership import (
     NEWCOMERS,

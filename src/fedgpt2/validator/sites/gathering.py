@@ -15,7 +15,8 @@ from typing import NamedTuple
 from msgspec import UNSET, structs
 
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.config.conditions import is_open, is_protected
+from fedgpt2.config.conditions import is_protected
+from fedgpt2.config.default_rows import is_open
 from fedgpt2.data.dataset import NO_PAGES, DataSet, RemoteData
 from fedgpt2.data.manifest import PROTECTED_SITES, SITES, Manifest
 from fedgpt2.data.packed import SequenceLengths
@@ -25,17 +26,17 @@ from fedgpt2.data.validation import WHOLE_SET
 from fedgpt2.errors import UsageError
 from fedgpt2.event_loop import cancel_all, off_loop
 from fedgpt2.model.chat.template import ChatTemplate
-from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
+from fedgpt2.model.tokenizer.interface import Tokenizer
 from fedgpt2.network.link.base import OrderResult
 from fedgpt2.protocol.sites import Count, Lengths, SiteRequest, Size
-from fedgpt2.reporting.ledger.site_groups import Group, Site
 from fedgpt2.reporting.observe.observer import Observer, Waiting
 from fedgpt2.reporting.observe.text import Names
+from fedgpt2.run.ledger.site_groups import Group, Site
 from fedgpt2.settings import Auto, plain
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.plan.schedule import affordable_sequences
-from fedgpt2.validator.run.length import Answers, longest_sequence, with_batches, with_epochs, with_length
+from fedgpt2.validator.settings_from_data import Answers, longest_sequence, with_batches, with_epochs, with_length
 from fedgpt2.validator.sites.asking import POLL_SECONDS, RUN_LENGTHS, Asker, SiteOrders, Task, document_of
 from fedgpt2.validator.sites.notices import Seats, vacancy_line
 from fedgpt2.validator.sites.terms import check_counts, with_members

@@ -18,8 +18,9 @@ from fedgpt2.protocol.messages import Receipt
 from fedgpt2.protocol.round_record import Bytes, RoundRecord, SiteRecord
 from fedgpt2.protocol.sites import Losses, SiteRequest, check_targets
 from fedgpt2.protocol.tensors import blob_digest
-from fedgpt2.reporting.ledger.ledger import Admission
-from fedgpt2.reporting.ledger.site_groups import Group, read_site_losses, store_site_losses
+from fedgpt2.run.checkpoint_state import Best
+from fedgpt2.run.ledger.ledger import Admission
+from fedgpt2.run.ledger.site_groups import Group, read_site_losses, store_site_losses
 from fedgpt2.types import Digest, Hotkey
 from fedgpt2.validator.aggregation.base import Terms
 from fedgpt2.validator.context import RunContext
@@ -29,7 +30,6 @@ from fedgpt2.validator.round_state import Aggregated, Decided, RoundState, State
 from fedgpt2.validator.sites.asking import Asker, Task, document_of, received_in
 from fedgpt2.validator.sites.deck import batch_size, ranges_of, shares
 from fedgpt2.validator.step.admission import AdmissionResult, admit
-from fedgpt2.validator.step.checkpoint_state import Best
 from fedgpt2.validator.step.evaluation import contest
 from fedgpt2.validator.step.update import Step, prepare_step
 

@@ -7,8 +7,8 @@ from fedgpt2.config import Data, ValidatorConfig
 from fedgpt2.errors import PeerError, UsageError
 from fedgpt2.protocol.messages import Info
 from fedgpt2.protocol.sites import Size
-from fedgpt2.reporting.ledger.site_groups import Group, Site
 from fedgpt2.reporting.observe.text import Names, loss, many, some_of
+from fedgpt2.run.ledger.site_groups import Group, Site
 from fedgpt2.types import Hotkey
 
 # --- Decide which sites may take part: the members of the run's group, and newcomers while there is room. No I/O.

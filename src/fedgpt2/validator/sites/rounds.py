@@ -18,11 +18,12 @@ from fedgpt2.network.link.client import AxonClient
 from fedgpt2.protocol.news import News
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.protocol.sites import Done, SiteRequest
-from fedgpt2.reporting.ledger.site_groups import Cooling, read_site_losses, store_group
-from fedgpt2.reporting.ledger.stored_end import EndCause, StoredEnd, read_stop_losses, store_stop_loss
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.text import Names
 from fedgpt2.reporting.observe.view import RunView
+from fedgpt2.run.ledger.site_groups import Cooling, read_site_losses, store_group
+from fedgpt2.run.ledger.stop_losses import read_stop_losses, store_stop_loss
+from fedgpt2.run.ledger.stored_end import EndCause, StoredEnd
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.leader import LeaderRecipients

@@ -9,8 +9,8 @@ import psutil
 import torch
 from torch import Tensor
 
-from fedgpt2.model.hardware import physical_memory
-from fedgpt2.system.storage.checkpoints import Checkpoint
+from fedgpt2.model.device.host_limits import physical_memory
+from fedgpt2.run.checkpoints import Checkpoint
 from fedgpt2.validator.step.device_memory import free_bytes
 
 _PART = 4  # a copy takes at most this part of the free memory, since the next steps need theirs

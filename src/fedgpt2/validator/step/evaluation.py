@@ -20,8 +20,9 @@ from fedgpt2.batch import Batch, BatchLike
 from fedgpt2.config import Gradient
 from fedgpt2.errors import SetupError, printable
 from fedgpt2.event_loop import Stop, Stopped
+from fedgpt2.model.device.precision import native_precision
 from fedgpt2.model.factors import Factors, token_factors
-from fedgpt2.model.hardware import native_precision
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.head import Check
 from fedgpt2.model.loss import L, mean_loss, part_losses, part_sizes, without_overflow
 from fedgpt2.model.network import Network, build_network
@@ -29,16 +30,15 @@ from fedgpt2.model.pass_size import in_large_passes
 from fedgpt2.model.precision import CHECKED, measure_precision
 from fedgpt2.model.pretrained.tokenizer import added_ids
 from fedgpt2.model.sample import generate
-from fedgpt2.model.state import FlatState
-from fedgpt2.model.tokenizer.base import Tokenizer
+from fedgpt2.model.tokenizer.interface import Tokenizer
 from fedgpt2.protocol.tensors import blob_digest
+from fedgpt2.run.checkpoint_state import Best
 from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.system.storage.pinned import host_buffer
-from fedgpt2.training.gradient.strategy import Exact
-from fedgpt2.training.state import WeightVersions
+from fedgpt2.training.gradient.exact import Exact
+from fedgpt2.training.weights.versions import WeightVersions
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.plan.schedule import Position
-from fedgpt2.validator.step.checkpoint_state import Best
 from fedgpt2.validator.step.device_memory import free_bytes, working_bytes
 
 _LOGGER = logging.getLogger(__name__)

@@ -27,10 +27,11 @@ from fedgpt2.batch import BatchLike
 from fedgpt2.config import Gradient, ValidatorConfig
 from fedgpt2.config.conditions import may_stream, streams_after_updates
 from fedgpt2.errors import CheckpointError
-from fedgpt2.model.hardware import supports_bf16, usable_memory
+from fedgpt2.model.device.memory import usable_memory
+from fedgpt2.model.device.precision import supports_bf16
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.network import random_weights
 from fedgpt2.model.precision import CHECKED, UNCHECKED, loss_precision
-from fedgpt2.model.state import FlatState
 from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.protocol.messages import (
@@ -40,7 +41,8 @@ from fedgpt2.protocol.messages import (
 from fedgpt2.protocol.round_record import PlanRecord
 from fedgpt2.protocol.streaming import BITS, Fragment
 from fedgpt2.protocol.tensors import model_digest
-from fedgpt2.system.storage.checkpoints import Checkpoint
+from fedgpt2.run.checkpoint_state import CheckpointState, read_state
+from fedgpt2.run.checkpoints import Checkpoint
 from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.training import codec
 from fedgpt2.training.algorithms import algorithm_of
@@ -48,12 +50,12 @@ from fedgpt2.training.algorithms.steps import TakenStep, take_steps
 from fedgpt2.training.codec import decoded_bytes
 from fedgpt2.training.gradient.strategy import Strategy
 from fedgpt2.training.optim.server import ServerOptimizer, add_weights
-from fedgpt2.training.state import StateBlob, WeightVersions, round_weights
+from fedgpt2.training.weights.rounding import round_weights
+from fedgpt2.training.weights.versions import StateBlob, WeightVersions
 from fedgpt2.types import Digest, Hotkey, Schema
 from fedgpt2.validator.aggregation.history import History
 from fedgpt2.validator.audit.measuring import Meter
 from fedgpt2.validator.audit.meters import meter_of
-from fedgpt2.validator.step.checkpoint_state import CheckpointState, read_state
 from fedgpt2.validator.step.device_memory import Contributions, free_bytes, working_bytes
 from fedgpt2.validator.step.device_needs import fitting_buffers, miner_bytes
 from fedgpt2.validator.step.evaluation import BestWeights, Evaluation

@@ -1,0 +1,288 @@
+"""Convert the small files of an earlier release: config.json, the rounds of ledger format 1, and the invitations.
+
+It has the resolved value of each setting that its release knew, and a resumed run keeps these. So only two kinds need
+work: settings that came later, whose defaults would change the training, and values that no longer exist.
+"""
+
+import re
+import sqlite3
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from fedgpt2.data.manifest import Manifest
+from fedgpt2.errors import CorpusError, RunDirectoryError
+from fedgpt2.network.link.ports import is_private
+from fedgpt2.protocol.round_record import Evidence, MinerRecord, RoundRecord, encode_record
+from fedgpt2.run.invitations import FILE, Invitation, Invitations, changing
+from fedgpt2.run.ledger.hash_chain import FORMAT, conversions_digest, pack
+from fedgpt2.run.run_info import RunInfo
+from fedgpt2.system.storage.files import disk_errors
+from fedgpt2.terminal import shell_command
+from fedgpt2.validator.ranking.rank import Rank
+
+SPARSE_CODECS = ("planned", "top", "sparse", "signs")  # how the names of the codecs begin that are gone
+
+Groups = dict[str, Any]  # the settings as config.json has them: group -> name -> value
+
+_LATER_SETTINGS: dict[str, dict[str, object]] = {
+    "round": {"streaming": "off"},
+    "codec": {"update": "none"},
+    "data": {"trial_share": 0.0, "loss": "all"},
+    "optimizer": {
+        "decay": "cosine",
+        "warmup_tokens": 0,
+        "warmup_exchanges": 0,
+        "first_batch": 0,
+        "critical_batch": 0,
+        "batch_stretch": 1.0,
+    },
+}
+"""The values with which a run goes on as it began, if its release lacked these settings."""
+
+_OF_PERIODS = ("period", "proof", "discount", "no_log_discount")
+_NO_RATE = 1e-30  # format 1 meant a learning rate of 0 literally; today that lets the run choose one
+
+
+class ConvertedInfo(NamedTuple):
+    """An earlier release's config.json in today's form."""
+
+    as_trained: RunInfo  # for readers: its settings describe the stored rounds
+    going_on: RunInfo  # with the settings of the next round
+    changes: list[str]  # what differs between the two, as clauses for the user
+    needs_optimizer: bool  # whether the checkpoints lack an optimizer's state, because the miners had it
+
+
+def convert_info(directory: Path, info: RunInfo) -> ConvertedInfo:
+    """Convert `info`, the config.json in `directory`. Raises RunDirectoryError if it or the manifest is damaged."""
+    try:
+        if not info.identity.text:
+            info = _from_first_format(info, _manifest(directory / "manifest.json", info))
+        settings: Groups = msgspec.json.decode(msgspec.json.encode(info.settings))  # a deep copy
+        needs_optimizer = bool(settings["optimizer"].get("local_steps"))
+        identity = replace(info.identity, optimizer=settings["optimizer"]["name"]) if needs_optimizer else info.identity
+        _keep_schedule(settings, info)
+        changes = [*_replace_algorithms(settings), *_replace_pay_rules(settings["ranking"])]
+    except (KeyError, TypeError, AttributeError) as error:
+        raise RunDirectoryError(f"{directory / 'config.json'} is damaged: its settings: {error}") from error
+    as_trained = replace(info, format=FORMAT, identity=identity, reading_unconfirmed=True)
+    return ConvertedInfo(as_trained, replace(as_trained, settings=settings), changes, needs_optimizer)
+
+
+def _manifest(file: Path, info: RunInfo) -> Manifest:
+    try:
+        with disk_errors(file):
+            manifest = msgspec.json.decode(file.read_bytes(), type=Manifest)
+    except (msgspec.DecodeError, UnicodeError, CorpusError) as error:
+        raise RunDirectoryError(f"{file} is damaged: {error}") from error
+    if manifest.digest() != info.manifest_digest:
+        raise RunDirectoryError(f"{file} is damaged: it is not the manifest that config.json names")
+    return manifest
+
+
+def _from_first_format(info: RunInfo, manifest: Manifest) -> RunInfo:
+    """Add what format 1 had only in the manifest, or under other names."""
+    stored: Groups = info.settings
+    optimizer = stored["optimizer"]
+    peak = optimizer["lr"] or _NO_RATE
+    momentum = optimizer["beta1"] if optimizer["name"] == "adamw" else 0.0  # sgd had none
+    added = {
+        "optimizer": {"lr": peak, "min_lr_factor": optimizer["min_lr"] / peak, "momentum": momentum},
+        "ranking": first_ranking(stored["ranking"]),
+    }
+    return replace(
+        info,
+        identity=replace(info.identity, text=manifest.text_digest(), init=""),
+        max_slots=manifest.max_slots,
+        max_pages=manifest.max_pages,
+        span=manifest.span,
+        settings=stored | {group: stored[group] | values for group, values in added.items()},
+    )
+
+
+def _keep_schedule(settings: Groups, info: RunInfo) -> None:
+    """Write out the values that the run's release implied, where today's defaults would give others."""
+    optimizer = settings["optimizer"]
+    if optimizer["lr"] == 0 and "batch" not in optimizer:  # the first releases stored their automatic rate as 0
+        optimizer["lr"] = 1e-5 if info.identity.init else 2 / info.model.n_embd
+    for group, values in _LATER_SETTINGS.items():
+        settings[group] = values | settings[group]
+    if info.model.lora:
+        settings["lora"].setdefault("embeddings", "missing")
+
+
+def _replace_algorithms(settings: Groups) -> list[str]:
+    """Replace the algorithms and codecs that are gone; returns what changes."""
+    changes = []
+    if settings["optimizer"].pop("local_steps", 0):
+        changes.append("miners send gradients in place of local steps, to a new optimizer")
+    if settings["round"].pop("ahead", 0):
+        changes.append("miners no longer compute gradients ahead")
+    if settings["optimizer"].pop("outer_step", "constant") == "constant" and settings["round"]["streaming"] != "off":
+        changes.append("streaming rounds have today's outer step")
+
+    codec = settings["codec"]
+    if codec.get("profile") == "wan":
+        codec["profile"] = "lan"
+    for name in ("gradient", "update"):
+        if codec[name].startswith(SPARSE_CODECS):
+            changes.append(f"--codec.{name} is int4 in place of {codec[name]}")
+            codec[name] = "int4"  # without updates, the run would go on from the miners' rounded weights
+    return changes
+
+
+def _replace_pay_rules(ranking: dict[str, Any]) -> list[str]:
+    """Replace the pay rules that are gone; returns what changes. A deleted setting gets today's default."""
+    changes = []
+    if ranking["rule"] == "contribution":
+        ranking["rule"] = "verified"
+        del ranking["audits"], ranking["tokens"]
+        changes.append("pay follows verified tokens in place of ratings")
+    elif ranking["rule"] == "verified" and not ranking.get("period"):
+        changes.append("pay covers periods in place of the last rounds")
+    if ranking.get("period"):
+        ranking.setdefault("no_log_discount", 0.0)  # left out if it was 0
+    else:
+        for name in _OF_PERIODS:
+            ranking.pop(name, None)
+    return changes
+
+
+# --- Convert the rounds of ledger format 1 to records. Verdicts, scores, ratings and pay are copied.
+# Each entry keeps its body, and so its place in the hash chain. Its record goes into the table `conversions`.
+
+
+def first_ranking(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the ranking settings of format 1 under the names that later formats gave them."""
+    return {
+        "rule": "contribution" if stored["tokens"] else "off",
+        "audits": stored["sample"] if stored["audit"] else 0,
+        "tokens": stored["tokens"],
+        "memory": stored["memory"],
+    }
+
+
+def convert_rounds(db: sqlite3.Connection, file: Path) -> None:
+    """Convert the ledger `file`, within a transaction on `db`. Raises RunDirectoryError if it is damaged."""
+    slots = dict(db.execute("SELECT hotkey, slot FROM miners"))
+    entries = _valid_entries(db)
+    for number, seq in enumerate(entries, 1):
+        ((attempt, body),) = db.execute("SELECT attempt, body FROM entries WHERE seq = ?", (seq,))
+        try:
+            record = _record(msgspec.json.decode(body), attempt, slots)
+        except (msgspec.DecodeError, KeyError, TypeError) as error:
+            raise RunDirectoryError(f"{file}: the record of round {number} is damaged: {error}") from error
+        db.execute("INSERT INTO conversions VALUES (?, ?)", (seq, pack(encode_record(record).decode())))
+
+    digest = conversions_digest(db.execute("SELECT seq, body FROM conversions ORDER BY seq"))
+    meta = {"conversions": digest, "ranking": _ranking(db, len(entries), file)}
+    db.executemany("INSERT INTO meta VALUES (?, ?)", [item for item in meta.items() if item[1]])
+    db.execute("INSERT INTO slots SELECT slot, hotkey, ? FROM miners", (len(entries),))
+    db.execute("DROP TABLE miners")
+    db.execute("DROP TABLE ratings")
+
+
+def _valid_entries(db: sqlite3.Connection) -> list[int]:
+    """Return the entries of the rounds that no resume has discarded, in order."""
+    valid: list[int] = []
+    for kind, number, seq in db.execute("SELECT kind, round, seq FROM entries ORDER BY seq"):
+        if kind == "resume":
+            del valid[number:]
+        elif kind == "round":
+            valid.append(seq)
+    return valid
+
+
+def _record(row: dict[str, Any], attempt: int, slots: Mapping[str, int]) -> RoundRecord:
+    """Return the record of the round whose entry has the JSON values `row`."""
+    evidence = row["evidence"]
+    orders = {order["hotkey"]: order for order in evidence["miners"]}  # has the tokens that were assigned
+    miners = []
+    for miner in row["miners"]:
+        hotkey = miner["hotkey"]
+        values = miner | orders[hotkey] | {"slot": slots[hotkey], "work_id": ""}
+        miners.append(_fields_of(MinerRecord, values))
+    converted = {
+        "attempt": attempt,
+        "miners": miners,
+        "evidence": _fields_of(Evidence, evidence | {"rule": first_ranking(evidence["rule"])}),
+    }
+    return msgspec.convert(_fields_of(RoundRecord, row | converted), RoundRecord)
+
+
+def _fields_of(record: type[msgspec.Struct], values: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in values.items() if name in record.__struct_fields__}
+
+
+def _ranking(db: sqlite3.Connection, number: int, file: Path) -> str | None:
+    """Return the stored ranking table after round `number` as JSON; None if it is that of a discarded round."""
+    rows = db.execute("SELECT body FROM ratings WHERE round = ?", (number,))
+    try:
+        lines = sorted((msgspec.json.decode(body, type=Rank) for (body,) in rows), key=lambda line: line.rank)
+    except msgspec.DecodeError as error:
+        raise RunDirectoryError(f"{file}: the stored ranking is damaged: {error}") from error
+    return msgspec.json.encode(lines).decode() if lines else None
+
+
+# --- Bring the invitations of an earlier release to today's `invitations.json`, so that its links stay valid.
+
+_KEY_FILE = "invitation.key"  # up to release 0.7, it had a secret that a miner could send as a part of its path
+_NOTE = f"from {_KEY_FILE}"
+_SECRET = re.compile(rb"[0-9a-f]{32}")
+
+
+def migrate_links(run_dir: Path, *, people: int, is_forwarded: bool) -> str | None:
+    """Store the secret of `invitation.key` as an ordinary link, and delete that file. Blocking.
+
+    `people`: how many miners may use that link.
+    `is_forwarded`: whether the run was last started with `--validator.address`.
+
+    Returns a line for the operator if miners may have joined with that secret. It can be repeated after a kill.
+    Raises RunDirectoryError or DiskFullError.
+    """
+    key_file = run_dir / _KEY_FILE
+    with disk_errors(key_file):
+        secret = key_file.read_bytes().strip() if key_file.exists() else b""
+        if not (secret or (run_dir / FILE).exists()):
+            return None
+
+    with changing(run_dir) as invitations:
+        _name_own_address(invitations, is_forwarded=is_forwarded)
+        link = _add_key(invitations, secret, people)
+    with disk_errors(key_file):
+        key_file.unlink(missing_ok=True)
+
+    if link is None or link.withdrawn or not (link.miners or invitations.links == [link]):
+        return None
+    listing = shell_command("fedgpt2 invite", {"--run.dir": run_dir, "--list": True})
+    return f"miners that joined with the secret of {_KEY_FILE} now need link 0, which this shows: {listing}"
+
+
+def _add_key(invitations: Invitations, secret: bytes, people: int) -> Invitation | None:
+    """Make the `secret` of the key file link 0, and return that; None if there is no such secret, or it was added."""
+    # Releases since 0.3 list the secret as link 0 already. It is void if the file is gone, or has another secret.
+    listed = next((each for each in invitations.links if each.number == 0), None)
+    if listed and listed.note == _NOTE:
+        return None
+    invitations.links = [each for each in invitations.links if each is not listed]
+    if not _SECRET.fullmatch(secret):
+        return None
+    link = Invitation(number=0, secret=secret.decode(), people=people, note=_NOTE)
+    if listed and listed.secret == link.secret:
+        link.miners = listed.miners
+        link.withdrawn = listed.withdrawn
+    invitations.links.append(link)  # last, so that a start goes on printing the same link
+    return link
+
+
+def _name_own_address(invitations: Invitations, *, is_forwarded: bool) -> None:
+    """Fill in where the run has listened. Releases before 0.5 stored only the place that the links name.
+
+    A private place counts as the run's own, unless `--validator.address` has named it: then it may lead anywhere.
+    """
+    host, _, port = invitations.place.rpartition(":")
+    if not invitations.listening and is_private(host) and port.isdecimal() and not is_forwarded:
+        invitations.listening = invitations.place
