@@ -51,11 +51,11 @@ test-gpu: $(TEST_STAMP)
 		tests/gpu/test_protected_rows.py::test_one_more_person_moves_the_sum_by_at_most_the_bound $(ARGS)
 
 bench: $(TEST_STAMP)
-	$(BIN)/fedgpt2 bench transport $(ARGS)
-	$(BIN)/fedgpt2 bench codec $(ARGS)
-	$(BIN)/fedgpt2 bench compute $(ARGS)
-	$(BIN)/fedgpt2 bench round $(ARGS)
-	$(BIN)/fedgpt2 bench aggregation $(ARGS)
+	$(BIN)/python -m benchmarks.bench transport $(ARGS)
+	$(BIN)/python -m benchmarks.bench codec $(ARGS)
+	$(BIN)/python -m benchmarks.bench compute $(ARGS)
+	$(BIN)/python -m benchmarks.bench round $(ARGS)
+	$(BIN)/python -m benchmarks.bench aggregation $(ARGS)
 
 # `train` on the GPU of this machine, beside the rivals that are installed; ARGS names the rows
 bench-gpu: $(TEST_STAMP)

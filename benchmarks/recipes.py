@@ -25,8 +25,8 @@ import torch
 from safetensors.torch import save_file
 
 from benchmarks import ROOT
+from benchmarks.bench.report import commit, hardware
 from benchmarks.data.speeches import speeches
-from fedgpt2.tools.bench.report import commit, hardware
 
 GPT2 = "openai-community/gpt2"
 QWEN = {  # the sizes of Qwen2.5-0.5B

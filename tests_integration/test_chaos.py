@@ -1,4 +1,4 @@
-"""`fedgpt2 chaos` with a miner of each kind, ended by Ctrl-C after most kinds of faults."""
+"""`benchmarks.chaos` with a miner of each kind, ended by Ctrl-C after most kinds of faults."""
 
 import json
 import os
@@ -16,7 +16,7 @@ WASTEFUL = Path(__file__).parent / "wasteful"
 def test_faults_break_no_promise(tmp_path):
     flags = ["--miners", "3", "--minutes", "1", "--interval", "2", "--run.dir", str(tmp_path / "run"), "--json"]
     flags += ["--followers", "0"]
-    command = [sys.executable, "-m", "fedgpt2", "chaos", *flags]
+    command = [sys.executable, "-m", "benchmarks.chaos", *flags]
     events = []
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as program:
         for line in program.stdout:
@@ -35,7 +35,7 @@ def test_faults_break_no_promise(tmp_path):
 def test_the_run_outlives_its_leader(tmp_path):
     flags = ["--miners", "5", "--minutes", "0.5", "--interval", "10", "--pace", "1", "--run.dir", str(tmp_path / "run")]
     printed = subprocess.run(
-        [sys.executable, "-m", "fedgpt2", "chaos", *flags, "--json"], stdout=subprocess.PIPE
+        [sys.executable, "-m", "benchmarks.chaos", *flags, "--json"], stdout=subprocess.PIPE
     ).stdout
     *before, report = map(json.loads, printed.splitlines())
     assert "death for good" in [event.get("fault") for event in before]
@@ -48,7 +48,7 @@ def test_the_run_outlives_its_leader(tmp_path):
 def test_a_validator_that_wastes_a_tenth_of_the_work_fails(tmp_path):
     flags = ["--minutes", "2", "--interval", "1000", "--followers", "0", "--run.dir", str(tmp_path / "run"), "--json"]
     paths = os.pathsep.join(filter(None, [str(WASTEFUL), os.environ.get("PYTHONPATH")]))
-    command = [sys.executable, "-m", "fedgpt2", "chaos", *flags]
+    command = [sys.executable, "-m", "benchmarks.chaos", *flags]
     ended = subprocess.run(command, stdout=subprocess.PIPE, env=os.environ | {"PYTHONPATH": paths})
     report = json.loads(ended.stdout.splitlines()[-1])
     assert report["faults"] == 0  # so all that is lost is the planted fault's

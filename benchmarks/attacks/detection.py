@@ -33,9 +33,9 @@ import fedgpt2
 from benchmarks import RESULTS
 from benchmarks.attacks.links import EMULATION
 from benchmarks.attacks.shortcuts import SHORTCUTS, Cheat
-from fedgpt2.model.tokenizer.base import Tokens
+from benchmarks.bench.report import commit, hardware
+from fedgpt2.model.tokenizer.interface import Tokens
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.tools.bench.report import commit, hardware
 from fedgpt2.tools.simulate.attacks.base import Gradients, Logged, LoggedAttack, RoundView
 from fedgpt2.types import Trust
 from fedgpt2.validator.ranking.verified.account import Account

@@ -25,12 +25,12 @@ from typing import Any, cast
 import fedgpt2
 from benchmarks import RESULTS
 from benchmarks.attacks.links import EMULATION
+from benchmarks.bench.report import commit, hardware
 from fedgpt2.api.models import model_of
 from fedgpt2.model.loss import mean_loss
 from fedgpt2.model.network import Network
-from fedgpt2.model.tokenizer.base import Tokenizer
+from fedgpt2.model.tokenizer.interface import Tokenizer
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.tools.bench.report import commit, hardware
 from fedgpt2.tools.simulate.attacks.base import Logged, LoggedAttack, RoundView
 from fedgpt2.tools.simulate.attacks.malformed import ANSWER, TRIGGER
 from fedgpt2.tools.simulate.attacks.registry import build_attack

@@ -33,23 +33,21 @@ from msgspec import UNSET
 from benchmarks import RESULTS
 from benchmarks.attacks import detection
 from benchmarks.attacks.shortcuts import HONEST, SHORTCUTS
+from benchmarks.bench.report import commit, hardware
 from fedgpt2.config import Chain, ValidatorConfig
 from fedgpt2.config.defaults import resolve
+from fedgpt2.protocol.pay import Draw, Opening, Period
 from fedgpt2.protocol.round_record import (
     Bytes,
     Check,
-    Draw,
     Evidence,
     MinerRecord,
-    Opening,
-    Period,
     PhaseSeconds,
     PlanRecord,
     RoundRecord,
     StreamRecord,
     Trace,
 )
-from fedgpt2.tools.bench.report import commit, hardware
 from fedgpt2.types import Digest, Hotkey, WorkId
 from fedgpt2.validator.audit.exact import DEADLINE
 from fedgpt2.validator.audit.logs import usual_chance

@@ -39,8 +39,8 @@ from benchmarks import RESULTS
 from benchmarks.attacks import detection, strategies
 from benchmarks.attacks.strategies import MAX_EARNED, Strategy
 from benchmarks.attacks.world_cheats import Player, let_miners_cheat
+from benchmarks.bench.report import commit, hardware
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.tools.bench.report import commit, hardware
 
 TABLE = RESULTS / "subnet.jsonl"
 FAIRNESS = 0.05

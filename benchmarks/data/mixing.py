@@ -17,6 +17,7 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from benchmarks.bench.report import commit, hardware
 from benchmarks.recipes import timed
 from benchmarks.record import cpu_seconds
 from fedgpt2.config import ValidatorConfig
@@ -26,10 +27,9 @@ from fedgpt2.data.parquet import open_parquet
 from fedgpt2.data.sample import SampleSource
 from fedgpt2.data.sources import divide
 from fedgpt2.data.store import Store
-from fedgpt2.model.tokenizer.base import Tokens
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
+from fedgpt2.model.tokenizer.interface import Tokens
 from fedgpt2.protocol.deal import Deck
-from fedgpt2.tools.bench.report import commit, hardware
 from fedgpt2.validator.plan.schedule import max_order_windows, round_tokens
 
 FILES = 5534

@@ -19,6 +19,7 @@ from statistics import fmean
 
 from safetensors.torch import save_file
 
+from benchmarks.bench.report import commit, hardware
 from benchmarks.data import dictionary
 from benchmarks.recipes import timed
 from fedgpt2.api.runs import open_run
@@ -27,7 +28,6 @@ from fedgpt2.data.manifest import read_manifest
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import open_source
 from fedgpt2.model.network import random_weights
-from fedgpt2.tools.bench.report import commit, hardware
 
 TOKENS = 3_700_000
 TOLERANCE = 0.02

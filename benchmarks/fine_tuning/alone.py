@@ -26,12 +26,12 @@ from peft import PeftModel
 from transformers import AutoTokenizer
 
 from benchmarks import RESULTS, ROOT
+from benchmarks.bench.report import commit, hardware
 from benchmarks.data.speeches import speeches
 from benchmarks.fine_tuning.loop import BATCH, load, losses_of, read_rows
 from benchmarks.fine_tuning.short_answers import chosen_rows
 from benchmarks.race.rivals.arithmetic import MALLOC, fastest_dtype
 from fedgpt2.model.pretrained.download import find_model
-from fedgpt2.tools.bench.report import commit, hardware
 
 TABLE = RESULTS / "alone.json"
 DISTILGPT2 = "distilbert/distilgpt2"

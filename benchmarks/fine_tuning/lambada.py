@@ -19,7 +19,7 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from fedgpt2.tools.bench.report import commit, hardware
+from benchmarks.bench.report import commit, hardware
 
 __all__ = ["main"]
 

@@ -43,7 +43,8 @@ from fedgpt2.api.runs import open_run
 from fedgpt2.cli.parsing import parse
 from fedgpt2.config import Gradient, Lora, Model, ReversePort, TrainConfig, ValidatorConfig
 from fedgpt2.miner.core import TrainingCore
-from fedgpt2.miner.work import HonestEncoder, Trainer
+from fedgpt2.miner.trainer import Trainer
+from fedgpt2.miner.work import HonestEncoder
 from fedgpt2.model.device.memory import peak_memory
 from fedgpt2.model.families.spec import family_named
 from fedgpt2.model.flat_state import FlatState

@@ -27,7 +27,7 @@ from peft import AutoPeftModelForCausalLM
 from transformers import AutoTokenizer
 
 from benchmarks import ROOT
-from fedgpt2.tools.bench.report import hardware
+from benchmarks.bench.report import hardware
 
 BASELINE = "7f18a074"
 LINE = "train --model.init distilbert/distilgpt2 --lora.rank 16 --epochs 3"

@@ -31,6 +31,7 @@ from tests.data.refinedweb import rows, shard
 
 import fedgpt2
 from benchmarks import ROOT
+from benchmarks.bench.report import commit, hardware
 from benchmarks.gpus.busy_report import (
     A100,
     GOAL,
@@ -47,7 +48,6 @@ from fedgpt2.config import Model, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
 from fedgpt2.system.launch.local_miners import free_ports
-from fedgpt2.tools.bench.report import commit, hardware
 
 TARGETS = {(2, 3): 1.5, (4, 5): 2.2, (3, 3): 2.2, (5, 5): 3.2, (8, 8): 4.1}  # by the numbers of miners and of GPUs
 SHARE = 0.8

@@ -22,16 +22,16 @@ import numpy as np
 import torch
 from tests.gpu import second_device
 
+from benchmarks.bench.report import commit, hardware
 from benchmarks.gpus import busy_device
 from fedgpt2.config import PRESETS
 from fedgpt2.miner.core import TrainingCore
-from fedgpt2.miner.work import Trainer
-from fedgpt2.model.state import FlatState
+from fedgpt2.miner.trainer import Trainer
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.protocol.messages import Assignment, Caps, Order
 from fedgpt2.protocol.tensors import blob_digest
-from fedgpt2.tools.bench.report import commit, hardware
 from fedgpt2.training.codec.distance import state_bytes
-from fedgpt2.training.gradient.strategy import Exact
+from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.optim.diloco import OwnWeights
 
 _SHAPE = PRESETS["small"]

@@ -17,7 +17,7 @@ import torch
 from tests.world.groups import LINES, Friend, Group, Library, run_group
 from tests.world.library import Line
 
-from fedgpt2.tools.bench.report import commit, hardware
+from benchmarks.bench.report import commit, hardware
 
 SEEDS = (1, 2)
 MACHINES = (1, 2, 4)

@@ -28,9 +28,9 @@ import torch
 from tests.world.groups import Group, Library, draw_group, run_group
 
 from benchmarks import RESULTS
+from benchmarks.bench.report import commit, hardware
 from benchmarks.groups.figures import AS_GOOD, Row, Verdict, figures, read
 from fedgpt2.errors import FedGPT2Error
-from fedgpt2.tools.bench.report import commit, hardware
 
 TABLE = RESULTS / "groups.jsonl"
 FURTHER_SEEDS = (1, 2)

@@ -20,7 +20,7 @@ import psutil
 from tests.internet.homes import PUBLIC, RELAY, Homes, Program, two_homes, why_impossible
 
 import fedgpt2
-from fedgpt2.tools.bench.report import commit, hardware
+from benchmarks.bench.report import commit, hardware
 
 ROUTERS = {"direct": ("normal", "normal"), "relayed": ("symmetric", "symmetric")}
 MIN_RATE = 0.8

@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from benchmarks import RESULTS, ROOT
+from benchmarks.bench.report import hardware
 from benchmarks.race import RaceError
 from benchmarks.race.curves import next_to_score
 from benchmarks.race.heats import GOAL_MINUTES, Heat
@@ -20,7 +21,6 @@ from benchmarks.race.report import report
 from benchmarks.race.rules import goal_of, speedup
 from benchmarks.race.table import Row, Run, read_rows, run_folder, store_row, weights_file
 from benchmarks.race.theirs import check_installed, run_rival
-from fedgpt2.tools.bench.report import hardware
 
 TABLE = RESULTS / "race.jsonl"
 _ROW = "row.jsonl"  # in the folder of a heat

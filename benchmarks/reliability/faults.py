@@ -1,16 +1,16 @@
-"""Run `fedgpt2 chaos` with 16 paced miners and a follower for 30 minutes; print its faults and report as one object.
+"""Run `chaos` with 16 paced miners and a follower for 30 minutes; print its faults and report as one object.
 
-    .venv/bin/python -m benchmarks.reliability.faults [FLAGS OF fedgpt2 chaos]
+    .venv/bin/python -m benchmarks.reliability.faults [FLAGS OF benchmarks.chaos]
 
 It needs etcd, about 40 minutes and less than one core. CONTRIBUTING.md says what is emulated. The exit code is that
-of `fedgpt2 chaos`.
+of `chaos`.
 """
 
 import json
 import subprocess
 import sys
 
-from fedgpt2.tools.bench.report import commit, hardware
+from benchmarks.bench.report import commit, hardware
 
 _FLAGS = ("--miners", "16", "--minutes", "30", "--followers", "1", "--pace", "3")
 
@@ -19,7 +19,7 @@ def main() -> int:
     """Run, print."""
     flags, events = [*_FLAGS, *sys.argv[1:]], []
     source = {"bench": "faults", "commit": commit(), "hardware": hardware(), "flags": " ".join(flags)}
-    command = [sys.executable, "-m", "fedgpt2", "chaos", *flags, "--json"]
+    command = [sys.executable, "-m", "benchmarks.chaos", *flags, "--json"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as program:
         for line in program.stdout or ():
             print(line, end="", file=sys.stderr, flush=True)

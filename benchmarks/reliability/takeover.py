@@ -30,7 +30,7 @@ def main() -> int:
         parser.error("--kills: at least 1")
     from tests.federation.takeovers import takeovers_alone  # not above: each forked process imports this file again
 
-    from fedgpt2.tools.bench.report import commit, hardware
+    from benchmarks.bench.report import commit, hardware
 
     source = {"bench": "takeover", "commit": commit(), "hardware": hardware()}
     with tempfile.TemporaryDirectory() as temporary:

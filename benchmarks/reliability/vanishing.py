@@ -21,11 +21,11 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
+from benchmarks.bench.report import commit, hardware
+from benchmarks.chaos.federation import WINDOWS, Member, create_hotkey, streaming_flags
+from benchmarks.chaos.machine import WINDOW
 from fedgpt2.system.launch.child import ProcessGroup
 from fedgpt2.system.launch.local_miners import LOCAL, free_ports, miner_flags
-from fedgpt2.tools.bench.report import commit, hardware
-from fedgpt2.tools.chaos.federation import WINDOWS, Member, create_hotkey, streaming_flags
-from fedgpt2.tools.chaos.machine import WINDOW
 
 _LONGEST = 3.0  # usual rounds
 _RETURN = 3  # rounds

@@ -34,13 +34,13 @@ from pathlib import Path
 
 import torch
 
+from benchmarks.bench.report import commit, hardware
 from benchmarks.race.inputs import download_base
 from benchmarks.sites import RECORD, SitesError, protected_figures
 from benchmarks.sites.figures import claims
 from benchmarks.sites.measuring import Benchmark
 from benchmarks.sites.runs import RUNS
 from benchmarks.sites.theirs import VERSION
-from fedgpt2.tools.bench.report import commit, hardware
 
 
 def parse() -> argparse.Namespace:

@@ -15,9 +15,9 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks import ROOT, figures
+from benchmarks.bench.report import hardware
 from benchmarks.summary import RECORD
 from benchmarks.summary.measurements import TIMED
-from fedgpt2.tools.bench.report import hardware
 
 
 def clean_commit(root: Path) -> str:

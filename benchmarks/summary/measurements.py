@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks import recipes
+from benchmarks.bench.report import commit, hardware
 from benchmarks.data.speeches import speeches
 from fedgpt2.system.storage.files import write_durably
-from fedgpt2.tools.bench.report import commit, hardware
 
 Row = dict[str, Any]
 

@@ -212,7 +212,7 @@ def test_another_programs_variable_is_left_alone(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setenv("FEDGPT2_ROUND__DEADLINE", "3")
     monkeypatch.setenv("FEDGPT2_ROUNDS", "3")
     monkeypatch.setenv("FEDGPT2_WRITE_GOLDEN", "1")
-    monkeypatch.setenv("FEDGPT2_JSON", "true")  # of `fedgpt2 ranking` and `bench`
+    monkeypatch.setenv("FEDGPT2_JSON", "true")  # of `fedgpt2 ranking`
     assert miner() == MinerConfig()
 
 

@@ -80,7 +80,7 @@ def test_every_failure_is_one_line_and_a_code(
     [
         (["mine"], "fedgpt2: unknown command mine; did you mean miner?"),
         (["--foo"], "fedgpt2: unknown flag --foo"),
-        (["bench", "nothing"], "fedgpt2 bench: unknown command nothing; one of transport, codec, compute, "),
+        (["data", "nothing"], "fedgpt2 data: unknown command nothing; one of verify, prefetch, show"),
         (["miner", "--foo"], "fedgpt2 miner: unknown flag --foo"),
     ],
 )
@@ -156,7 +156,7 @@ def test_version_and_help(capsys: pytest.CaptureFixture[str]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("word", ["-h", "--help", "--help-all"])
-@pytest.mark.parametrize("name", [*COMMANDS, "data", "bench"])
+@pytest.mark.parametrize("name", [*COMMANDS, "data", "doctor"])
 def test_every_listed_command_exists_and_has_help(name: str, word: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert entry.main([*name.split(), word]) == 0
     assert f"usage: fedgpt2 {name}" in capsys.readouterr().out

@@ -19,7 +19,7 @@ from pathlib import Path
 from statistics import linear_regression, median
 from urllib.request import urlopen
 
-from fedgpt2.tools.bench.report import commit, hardware
+from benchmarks.bench.report import commit, hardware
 
 from .federation import Federation, free_port, write_corpus
 from .program import start_server

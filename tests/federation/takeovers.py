@@ -7,6 +7,7 @@ import shutil
 import time
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 
+from benchmarks.chaos.etcd import start_etcd
 from benchmarks.chaos.faults import LINK
 from benchmarks.chaos.relay import Relay
 from fedgpt2.config import PeerLimits, Wallet
@@ -16,7 +17,7 @@ from fedgpt2.protocol.identity.wallet import open_hotkey
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.run.ledger.receipt_file import read_receipts
 from fedgpt2.system.launch.child import ProcessGroup
-from fedgpt2.system.launch.local_miners import free_ports, start_etcd
+from fedgpt2.system.launch.local_miners import free_ports
 from fedgpt2.validator.followers.takeover.candidate import Peers
 from fedgpt2.validator.followers.takeover.election import in_step
 from tests.support.waiting import TIMEOUT

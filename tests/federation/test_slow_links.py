@@ -5,7 +5,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from fedgpt2.tools.chaos.federation import DOWN, UP, Relay
+from benchmarks.chaos.relay import DOWN, UP, Relay
 
 from .federation import Gate, free_port, write_corpus
 from .followed import hotkey_of

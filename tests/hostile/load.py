@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable
 from statistics import quantiles
 from typing import TypeVar
 
+from benchmarks.bench.worker import forget_peak, memory
 from fedgpt2.config import Model
-from fedgpt2.tools.bench.worker import forget_peak, memory
 from fedgpt2.training.codec import decoded_bytes
 
 from .attacker import thread_clock

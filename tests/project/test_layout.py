@@ -127,15 +127,14 @@ def test_every_dependency_is_justified() -> None:
 def test_what_is_imported_is_asked_for() -> None:
     """By name: what only comes along with another package goes when that one does without it."""
     run, tests, plots = ({_name(line) for line in (ROOT / file).read_text().splitlines()} for file in REQUIREMENTS)
-    comparing = ROOT / "src" / "fedgpt2" / "tools" / "bench"  # measures against packages of the tests
     outside = [
         path for folder in ("benchmarks", "studies", "examples", "tests") for path in (ROOT / folder).rglob("*.py")
     ]
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
     optional = {_name(line) for extra, lines in extras.items() if extra != "test" for line in lines}
     installed = packages_distributions()
-    assert not _imported((path for path in SOURCES if comparing not in path.parents), installed) - run - optional
-    assert not _imported([*comparing.glob("*.py"), *outside], installed) - run - tests - plots
+    assert not _imported(SOURCES, installed) - run - optional
+    assert not _imported(outside, installed) - run - tests - plots
 
 
 def _imported(paths: Iterable[Path], installed: Mapping[str, list[str]]) -> set[str]:

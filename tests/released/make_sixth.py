@@ -10,7 +10,7 @@ import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 
-from fedgpt2.tools.chaos.federation import Relay
+from benchmarks.chaos.relay import Relay
 from tests.federation.federation import free_port, write_corpus
 from tests.model.adapters.bases import save_base
 from tests.released.archives import HERE, HONEST, SHIRKER, SIXTH, SIXTH_FLAGS, SIXTH_ROUNDS, write_hotkey

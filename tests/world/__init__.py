@@ -11,5 +11,5 @@
 
 HTTP, TLS, signatures, planner, audits, ledger and checkpoints are the product's, and all sockets are on loopback. The
 world replaces the clock, the worker threads and the source of secrets, so a seed repeats a run exactly. It has no
-races between threads and no torn writes; `fedgpt2 chaos` covers those.
+races between threads and no torn writes; `benchmarks.chaos` covers those.
 """

@@ -19,10 +19,10 @@ from itertools import combinations
 from pathlib import Path
 from typing import Any
 
+from benchmarks.bench.report import commit, hardware
 from fedgpt2.config import PRESETS
 from fedgpt2.system.launch.child import ProcessGroup
 from fedgpt2.system.launch.local_miners import LOCAL, free_ports, start_miner
-from fedgpt2.tools.bench.report import commit, hardware
 from fedgpt2.training.codec import decoded_bytes
 
 SLOTS, LEASE, WINDOWS = 8, 3, 16

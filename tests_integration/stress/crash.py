@@ -23,7 +23,7 @@ def main() -> int:
     given = parser.parse_args()
     from tests.federation.crashes import crash_alone  # not above: each process that it forks imports this file again
 
-    from fedgpt2.tools.bench.report import commit, hardware
+    from benchmarks.bench.report import commit, hardware
 
     with tempfile.TemporaryDirectory() as temporary:
         folder = (given.folder or Path(temporary)).resolve()

@@ -53,8 +53,8 @@ def main() -> int:
     parser.add_argument("--rounds", type=int)
     parser.add_argument("--model")
     given = vars(parser.parse_args())
-    from fedgpt2.model.hardware import prepare
-    from fedgpt2.tools.bench.report import commit, hardware  # not above: each forked process imports this file again
+    from benchmarks.bench.report import commit, hardware  # not above: each forked process imports this file again
+    from fedgpt2.model.device.selection import prepare
 
     prepare("cpu", 1)
     part, origin = parts[given.pop("part")], {"commit": commit(), "hardware": hardware()}

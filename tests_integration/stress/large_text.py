@@ -28,9 +28,9 @@ import msgspec
 import psutil
 import pyarrow as pa
 
+from benchmarks.bench.report import commit, hardware
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sample import SampleSource
-from fedgpt2.tools.bench.report import commit, hardware
 
 _FEDGPT2 = (sys.executable, "-m", "fedgpt2")
 _RUN = (

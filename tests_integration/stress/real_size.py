@@ -26,24 +26,25 @@ import torch
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from benchmarks.bench.report import commit, hardware
 from fedgpt2.batch import Batch
 from fedgpt2.config import Model, Ranking
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sample import SampleSource
 from fedgpt2.data.tokens import encode
-from fedgpt2.model.hardware import prepare
+from fedgpt2.model.device.selection import prepare
 from fedgpt2.model.network import Network, build_network
 from fedgpt2.model.pretrained.folder import initial_weights, sized
-from fedgpt2.model.tokenizer.base import Tokens
+from fedgpt2.model.tokenizer.interface import Tokens
 from fedgpt2.protocol.messages import Assignment, Caps, Order
 from fedgpt2.protocol.round_record import Bytes, Evidence, MinerRecord, PhaseSeconds, RoundRecord
 from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.protocol.work_log import LogRequest, log_bytes, log_request, read_log, with_log
-from fedgpt2.tools.bench.report import commit, hardware
 from fedgpt2.tools.simulate.attacks.low_effort import taking
 from fedgpt2.training import codec
+from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.gradient.log_writer import LogWriter
-from fedgpt2.training.gradient.strategy import Exact, Strategy
+from fedgpt2.training.gradient.strategy import Strategy
 from fedgpt2.types import Hotkey, ModelShape, WorkId
 from fedgpt2.validator.audit.base import AuditedRound, Findings, Submission
 from fedgpt2.validator.audit.logs import asking_for_log, usual_chance

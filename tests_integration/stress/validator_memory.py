@@ -26,6 +26,7 @@ from unittest.mock import patch
 import torch
 from bittensor.sp_core import Keypair
 
+from benchmarks.bench.report import Row, report
 from fedgpt2.batch import Batch
 from fedgpt2.config import PRESETS, Axon, Data, MinerConfig, MinerLimits
 from fedgpt2.data.sources import open_source
@@ -36,19 +37,19 @@ from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.orders import answer_codec
 from fedgpt2.miner.program import serve
-from fedgpt2.miner.work import ComputeResult, Trainer, describe
+from fedgpt2.miner.trainer import Trainer
+from fedgpt2.miner.work import ComputeResult, describe
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.network import Network
-from fedgpt2.model.state import FlatState
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.network.link.download import Downloader
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import Contribution, Order
 from fedgpt2.protocol.tensors import write_header
 from fedgpt2.system.storage.files import memory_backed
-from fedgpt2.tools.bench.report import Row, report
 from fedgpt2.training import codec
-from fedgpt2.training import state as versions
 from fedgpt2.training.gradient.strategy import Result
+from fedgpt2.training.weights import replica
 from fedgpt2.types import WorkId
 
 _VALIDATOR = Path(__file__).resolve().parents[2] / "src" / "validator.py"
@@ -181,7 +182,7 @@ async def _serve(folder: Path, model: str, count: int, stop: Stop) -> int:
     values = torch.randn(shared.flat.numel() + count * _STEP, generator=torch.Generator().manual_seed(0)).mul_(1e-3)
     drawn = {name: values.to(kind) for name, (kind, _) in _CODECS.items()}
     corpus = RecentData(open_source(Data(source="sample")))
-    with patch.object(workspace, "allocate", lambda *_: shared), patch.object(versions, "allocate", lambda *_: shared):
+    with patch.object(workspace, "allocate", lambda *_: shared), patch.object(replica, "allocate", lambda *_: shared):
         await asyncio.gather(*(_one(folder, number, drawn, corpus, stop) for number in range(count)))
     return 0
 

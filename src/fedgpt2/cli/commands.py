@@ -28,16 +28,11 @@ from fedgpt2.config.network import InviteSettings
 from fedgpt2.config.programs import JoinConfig
 from fedgpt2.settings import LARGEST_SEED, auto, part_of
 from fedgpt2.tools.settings import (
-    BenchSettings,
-    ChaosSettings,
-    CodecBenchSettings,
-    ComputeBenchSettings,
     ConformanceSettings,
     DoctorJoinSettings,
     DoctorMinerSettings,
     DoctorTrainSettings,
     DoctorValidatorSettings,
-    RoundBenchSettings,
 )
 
 if TYPE_CHECKING:
@@ -309,7 +304,7 @@ SECTIONS: Mapping[str, tuple[str, ...]] = {
     "Train with friends, or with sites that keep their data": ("invite", "join", "plan"),
     "Check and inspect": ("doctor", "data", "dashboard", "ranking", "backup"),
     "Run validators and miners separately": ("validator", "miner", "key", "promote", "evidence"),
-    "Develop and measure": ("simulate", "bench", "conformance", "chaos"),
+    "Study attacks, and test other miners": ("simulate", "conformance"),
 }
 """The first word of each command, by who needs it."""
 
@@ -411,12 +406,6 @@ COMMANDS: Mapping[str, Command] = {
         "Test a miner, written in any language, against the protocol; show each rule that it breaks.",
         "--axon 8091",
     ),
-    "chaos": Command(
-        ChaosSettings(),
-        "tools.chaos.program:run",
-        "Inject faults of machines, disks and connections into a local run, and check that it survives them.",
-        "--miners 16 --minutes 30 --seed 1",
-    ),
     "key": Command(
         KeySettings(),
         "cli.key:run",
@@ -496,41 +485,5 @@ COMMANDS: Mapping[str, Command] = {
         "Show the sequences of a slot (a miner) in a round, and which tokens count in the loss.",
         "3 0 --data.source sample",
         "ROUND SLOT",
-    ),
-    "bench transport": Command(
-        BenchSettings(),
-        "tools.bench.transport:run",
-        "Measure the transfer of weights and gradients between validator and miners over loopback.",
-        "--preset nano --repeats 3",
-    ),
-    "bench codec": Command(
-        CodecBenchSettings(),
-        "tools.bench.codec:run",
-        "Measure how fast each codec is, and calculate how long its transfers take over a given link.",
-        "--preset nano --repeats 3 --down 50 --up 10",
-    ),
-    "bench compute": Command(
-        ComputeBenchSettings(),
-        "tools.bench.compute:run",
-        "Measure the time to compute the gradient of one batch on this CPU.",
-        "--preset nano",
-    ),
-    "bench round": Command(
-        RoundBenchSettings("nano"),
-        "tools.bench.round:run",
-        "Measure the phases of a round: send, compute, receive, check, take the step.",
-        "--preset tiny --repeats 3",
-    ),
-    "bench aggregation": Command(
-        BenchSettings(),
-        "tools.bench.aggregation:run",
-        "Measure the time to combine 16 gradients into one, with each aggregation rule.",
-        "--preset nano --repeats 3",
-    ),
-    "bench data": Command(
-        BenchSettings("nano"),
-        "tools.bench.data:run",
-        "Measure how fast data is prepared, and how fast a model trains on it.",
-        "--preset tiny --repeats 3",
     ),
 }

@@ -1,1 +1,1 @@
-"""The commands `simulate`, `doctor`, `conformance`, `bench` and `chaos`, which drive real miners and validators."""
+"""The commands `simulate`, `doctor` and `conformance`, which drive real miners and validators."""

@@ -1,7 +1,6 @@
 """Start miners and an etcd server as child processes on this machine, for the demo, the tools and the tests."""
 
 import random
-import shutil
 import socket
 import time
 from collections import deque
@@ -9,7 +8,7 @@ from itertools import islice
 from pathlib import Path
 
 from fedgpt2.config import path_of
-from fedgpt2.errors import SetupError, UsageError
+from fedgpt2.errors import UsageError
 from fedgpt2.system.launch.child import ProcessGroup
 from fedgpt2.system.storage.files import disk_errors
 
@@ -64,25 +63,3 @@ def new_folder(run_dir: str, command: str) -> Path:
             raise UsageError(f"--run.dir {folder}: not empty; `fedgpt2 {command}` starts in a new folder")
         folder.mkdir(parents=True, exist_ok=True)
     return folder
-
-
-# --- Start an etcd server on this machine, for `fedgpt2 chaos`, tests and benchmarks.
-
-
-def has_etcd() -> bool:
-    """Whether the server is installed."""
-    return shutil.which("etcd") is not None
-
-
-def start_etcd(processes: ProcessGroup, folder: Path, ports: tuple[int, ...], *flags: str, scheme: str = "http") -> str:
-    """Start a cluster of one member as the child `etcd`, and return its address. Raises SetupError if it is missing.
-
-    `folder`: for its data; `ports`: two free ones, for clients and for other members. It answers after about a second.
-    """
-    if not has_etcd():
-        raise SetupError("the program etcd is missing; on Debian, enter: sudo apt-get install etcd-server")
-    clients, members = f"{scheme}://127.0.0.1:{ports[0]}", f"http://127.0.0.1:{ports[1]}"
-    command = ["etcd", "--data-dir", str(folder), "--listen-client-urls", clients, "--advertise-client-urls", clients]
-    command += ["--listen-peer-urls", members, "--initial-advertise-peer-urls", members]
-    processes.start_program("etcd", [*command, "--initial-cluster", f"default={members}", *flags])
-    return clients

@@ -1,1 +1,0 @@
-"""Benchmarks that compare this package with baselines."""
