@@ -18,13 +18,13 @@ from fedgpt2.batch import Batch
 from fedgpt2.config import Lora, Model
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sample import SampleSource
-from fedgpt2.model.loss import dtype_of
+from fedgpt2.model.device.precision import dtype_of
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.model.precision import measure_precision
 from fedgpt2.model.pretrained.folder import initial_tokenizer, initial_weights, sized, with_base
-from fedgpt2.protocol.work_log import folded
+from fedgpt2.protocol.step_log import folded
+from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.gradient.sketch import Sketcher
-from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.validator.audit.exact import _agreement
 from fedgpt2.validator.ranking.verified.log_checks import exact_share
 
@@ -46,7 +46,7 @@ def imitate_gpu(monkeypatch):
     def arithmetic(_device, precision):
         return torch.autocast("cpu", dtype_of(precision), enabled=precision != "fp32")
 
-    monkeypatch.setattr("fedgpt2.model.loss.arithmetic", arithmetic)
+    monkeypatch.setattr("fedgpt2.model.device.precision.arithmetic", arithmetic)
     monkeypatch.setattr("fedgpt2.model.precision._WITH_FP16", "cpu")
     monkeypatch.setattr("fedgpt2.model.lora.frozen.native_precision", lambda _: "bf16")
     monkeypatch.setattr("fedgpt2.model.lora.frozen._LOADED", {})

@@ -49,8 +49,8 @@ from fedgpt2.protocol.round_record import (
     Trace,
 )
 from fedgpt2.types import Digest, Hotkey, WorkId
-from fedgpt2.validator.audit.exact import DEADLINE
-from fedgpt2.validator.audit.logs import usual_chance
+from fedgpt2.validator.audit.open_checks import DEADLINE
+from fedgpt2.validator.audit.work_logs import usual_chance
 from fedgpt2.validator.plan.speed import GROWTH
 from fedgpt2.validator.ranking.verified.account import Account, covered_chance, period_by_rounds
 from fedgpt2.validator.ranking.verified.earnings import add_earnings

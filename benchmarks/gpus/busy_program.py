@@ -42,7 +42,7 @@ from fedgpt2.miner.work import HonestEncoder
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.network.link import blobs
-from fedgpt2.network.link.shared.channel import SharedAnswers
+from fedgpt2.network.link.shared.answers import SharedAnswers
 from fedgpt2.protocol import tensors
 from fedgpt2.run import checkpoints
 from fedgpt2.run.directory import RunDirectory
@@ -54,7 +54,7 @@ from fedgpt2.training.gradient.strategy import Result, check_stop
 from fedgpt2.training.optim.flat import FlatOptimizer
 from fedgpt2.validator import judging, leading, ordering, speculation
 from fedgpt2.validator.aggregation import gram, history, rules
-from fedgpt2.validator.audit import meters
+from fedgpt2.validator.audit import audit_round
 from fedgpt2.validator.plan import gradient_orders
 from fedgpt2.validator.plan.round_plan import Request, Supply
 from fedgpt2.validator.plan.schedule import Overheads
@@ -85,7 +85,9 @@ def main() -> int:
         watch_miner(setup, meter)
     else:
         pass_audits()
-        meters.covered_chance = lambda *_: 0.0  # it raises the chance of an audit only in the first 20 rounds of a run
+        audit_round.covered_chance = lambda *_: (
+            0.0
+        )  # it raises the chance of an audit only in the first 20 rounds of a run
         skip_through_schedule(setup.rounds)
         watch_validator(meter)
         if setup.is_sharing:

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from fedgpt2.errors import SetupError, UsageError
-from fedgpt2.model import hardware
+from fedgpt2.model.device import memory
 from tests.api.test_join import party, until  # noqa: F401  (a fixture)
 from tests.federation.federation import free_port
 
@@ -74,7 +74,7 @@ def test_a_second_machine_with_the_same_key_takes_another_and_works(run):
 def test_a_friend_with_too_little_memory_is_told_so_and_hears_of_the_end(run, monkeypatch):
     command = run.host(share=True, share_model=True)
     with monkeypatch.context() as patch:
-        patch.setattr(hardware, "usable_memory", lambda _device: 10**8)
+        patch.setattr(memory, "usable_memory", lambda _device: 10**8)
         run.join("Ada", command)
     until(lambda: run.friends["Ada"].said("of memory"))
     run.trains_with(run.join("Bob", command))
@@ -90,7 +90,9 @@ def test_a_friend_learns_at_the_start_that_the_model_cannot_be_kept(run, monkeyp
     (run.folder / "file").touch()
     with pytest.raises(UsageError, match="--keep"):
         run.join("Ada", command, keep=run.folder / "file" / "models")
-    monkeypatch.setattr("fedgpt2.miner.news.shutil", SimpleNamespace(disk_usage=lambda _: SimpleNamespace(free=1)))
+    monkeypatch.setattr(
+        "fedgpt2.miner.final_model.shutil", SimpleNamespace(disk_usage=lambda _: SimpleNamespace(free=1))
+    )
     run.join("Bob", command)
     until(lambda: run.friends["Bob"].said("make room"))
 

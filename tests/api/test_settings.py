@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from fedgpt2.api.settings import from_python
 from fedgpt2.cli.parsing import parse
 from fedgpt2.config import PRESETS, Codec, MinerConfig, Model, Round, SimulationConfig, TrainConfig, ValidatorConfig
-from fedgpt2.config.changes import decide_direct, with_typed_checks
 from fedgpt2.config.defaults import PROFILES, resolve, with_profile
+from fedgpt2.config.direct_rounds import decide_direct, with_typed_checks
 from fedgpt2.config.flags import flags_of, replace_values, variable
 from fedgpt2.errors import UsageError
 

@@ -13,7 +13,8 @@ import fedgpt2
 from fedgpt2.cli.parsing import parse
 from fedgpt2.config import SimulationConfig, ValidatorConfig
 from fedgpt2.config.changes import changed_defaults, describe_changes
-from fedgpt2.config.conditions import ALWAYS, is_open
+from fedgpt2.config.conditions import ALWAYS
+from fedgpt2.config.default_rows import is_open
 from fedgpt2.config.defaults import TABLE, peak_rate, resolve
 from fedgpt2.config.flags import flags_of, replace_values, values_of
 from fedgpt2.errors import UsageError

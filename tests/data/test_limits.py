@@ -9,7 +9,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from fedgpt2.config import DataSource
-from fedgpt2.config.sources import read_toml
+from fedgpt2.config.toml_file import read_toml
 from fedgpt2.data.formats import format_of, typed_tables
 from fedgpt2.data.sources import open_source
 from fedgpt2.errors import CorpusError, UnreadableTextError, UsageError

@@ -20,9 +20,10 @@ from fedgpt2.config import PRESETS, Data, Limits
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.errors import PeerError, Reason, Refused
-from fedgpt2.model.state import FlatState
+from fedgpt2.model.flat_state import FlatState
+from fedgpt2.network.link.axon_address import Address
 from fedgpt2.network.link.blobs import Blob, Incoming
-from fedgpt2.network.link.client import Address, AxonClient, open_session
+from fedgpt2.network.link.client import AxonClient, open_session
 from fedgpt2.protocol.identity.signing import Signer, open_envelope
 from fedgpt2.protocol.messages import (
     Assignment,

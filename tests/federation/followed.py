@@ -5,7 +5,7 @@ import json
 from contextlib import AsyncExitStack
 
 from fedgpt2.config import Wallet
-from fedgpt2.network.link.client import Address
+from fedgpt2.network.link.axon_address import Address
 from fedgpt2.protocol.identity.wallet import open_hotkey
 from tests.validator.followers.stage import VALIDATORS, follower, listening, settings
 

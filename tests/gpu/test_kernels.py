@@ -13,13 +13,14 @@ from transformers.utils.logging import disable_progress_bar
 
 from fedgpt2.config import Model
 from fedgpt2.errors import Refused
-from fedgpt2.miner.work import Trainer
+from fedgpt2.miner.trainer import Trainer
+from fedgpt2.model.device.precision import native_precision
+from fedgpt2.model.device.selection import prepare
 from fedgpt2.model.gpt2 import GPT2, causal_attention, initialise
-from fedgpt2.model.hardware import native_precision, prepare
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.model.pretrained.folder import sized
+from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.gradient.plugin import Plugin
-from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.types import ModelShape
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from fedgpt2.miner.work import Trainer
+from fedgpt2.miner.trainer import Trainer
 from fedgpt2.miner.workspace import Workspace
 from fedgpt2.model.device.selection import prepare
 from fedgpt2.run import checkpoints

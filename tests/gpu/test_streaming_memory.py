@@ -9,12 +9,13 @@ import torch
 from msgspec import structs
 
 from fedgpt2.miner.core import TrainingCore
-from fedgpt2.miner.work import HonestEncoder, Trainer
+from fedgpt2.miner.trainer import Trainer
+from fedgpt2.miner.work import HonestEncoder
 from fedgpt2.model.network import random_weights
 from fedgpt2.protocol.messages import Assignment, Caps, Order
-from fedgpt2.protocol.work_log import STATE
+from fedgpt2.protocol.step_log import STATE
 from fedgpt2.training.algorithms import algorithm_of_order
-from fedgpt2.training.gradient.strategy import Exact
+from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.optim.diloco import OwnWeights
 from fedgpt2.types import ModelShape
 from tests.gpu import second_device

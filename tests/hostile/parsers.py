@@ -25,27 +25,30 @@ from fedgpt2.data.parquet import TAIL_BYTES, decode_documents, footer_start, par
 from fedgpt2.errors import CorpusError, PeerError, UsageError
 from fedgpt2.miner.corpus import RecentData
 from fedgpt2.miner.orders import check_order, check_shape
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.lora.memory import least_bytes
 from fedgpt2.model.pretrained.tokenizer import read_tokenizer
-from fedgpt2.model.state import FlatState
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.custom import Limits as TokenizerLimits
+from fedgpt2.network.link.axon_address import Address
 from fedgpt2.network.link.base import check_contribution
 from fedgpt2.network.link.blobs import Incoming
-from fedgpt2.network.link.client import Address, AxonClient, open_session
+from fedgpt2.network.link.client import AxonClient, open_session
 from fedgpt2.protocol import following, messages
+from fedgpt2.protocol.base_model import BaseOffer, BaseStatus
 from fedgpt2.protocol.identity.certificate import voucher_of
 from fedgpt2.protocol.identity.signing import Authenticator
 from fedgpt2.protocol.messages import BlobRef, Contribution, Order, decode
-from fedgpt2.protocol.news import BaseOffer, BaseStatus, News
+from fedgpt2.protocol.news import News
 from fedgpt2.protocol.shared_memory import decode_note
 from fedgpt2.protocol.sites import Lengths, Losses, Size, site_request
+from fedgpt2.protocol.step_log import pieces_of, read_steps
 from fedgpt2.protocol.tensors import PREFIX, read_header, with_metadata, write_header
-from fedgpt2.protocol.work_log import log_request, pieces_of, read_log, read_steps
+from fedgpt2.protocol.work_log import log_request, read_log
 from fedgpt2.training import codec
 from fedgpt2.training.codec.distance import add_distance
 from fedgpt2.types import WorkId
-from fedgpt2.validator.audit.logs import cosine
+from fedgpt2.validator.audit.sketch_similarity import cosine
 from tests.network.link.orders import issue
 
 from .ports import OWN, PEER, PORTS

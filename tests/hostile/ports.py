@@ -21,12 +21,15 @@ from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.metrics import MinerMetrics
 from fedgpt2.miner.service import Miner
-from fedgpt2.miner.work import HonestEncoder, Trainer
-from fedgpt2.network.link.calling import ValidatorAddress, open_connection
-from fedgpt2.network.link.client import Address, AxonClient, open_session
+from fedgpt2.miner.trainer import Trainer
+from fedgpt2.miner.work import HonestEncoder
+from fedgpt2.network.link.axon_address import Address
+from fedgpt2.network.link.calling import open_connection
+from fedgpt2.network.link.client import AxonClient, open_session
 from fedgpt2.network.link.download import Downloader
 from fedgpt2.network.link.http_server import Server
 from fedgpt2.network.link.reverse import ReverseListener
+from fedgpt2.network.link.validator_address import ValidatorAddress
 from fedgpt2.protocol.identity.signing import Authenticator, Signer
 from fedgpt2.reporting.dashboard.live import LiveRun
 from fedgpt2.reporting.dashboard.server import serve

@@ -8,7 +8,8 @@ from dataclasses import replace
 import pytest
 
 from fedgpt2.config import Limits
-from fedgpt2.network.link.client import Address, AxonClient, open_session
+from fedgpt2.network.link.axon_address import Address
+from fedgpt2.network.link.client import AxonClient, open_session
 from tests.support.platforms import needs_loopback_range
 
 from .ports import OWN, PEER, PORTS, STRANGER

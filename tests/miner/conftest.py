@@ -14,15 +14,18 @@ from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.sample import SampleSource
 from fedgpt2.data.sources import build_manifest
 from fedgpt2.event_loop import Stop
-from fedgpt2.miner.corpus import PageCache, RecentData
+from fedgpt2.miner.corpus import RecentData
 from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal
+from fedgpt2.miner.page_cache import PageCache
 from fedgpt2.miner.program import serve
-from fedgpt2.miner.work import HonestEncoder, Trainer
+from fedgpt2.miner.trainer import Trainer
+from fedgpt2.miner.work import HonestEncoder
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.gpt2 import initialise
-from fedgpt2.model.state import FlatState
+from fedgpt2.network.link.axon_address import Address
 from fedgpt2.network.link.blobs import Blob, Incoming
-from fedgpt2.network.link.client import Address, AxonClient, open_session
+from fedgpt2.network.link.client import AxonClient, open_session
 from fedgpt2.network.link.download import Downloader
 from fedgpt2.protocol.deal import Range
 from fedgpt2.protocol.identity.signing import Signer, open_envelope
@@ -168,7 +171,7 @@ class Rig:
 def rig(tmp_path, source, corpus, signers, monkeypatch):
     """`async with rig(...) as running`: starts a miner; the same folder each time, so a second start is a restart."""
     # its validators are gone when it stops, so no receipt or upload is worth waiting for
-    monkeypatch.setattr("fedgpt2.miner.service.UnsentSteps.stall_seconds", 0.0)
+    monkeypatch.setattr("fedgpt2.miner.leaving.UnsentSteps.stall_seconds", 0.0)
 
     @asynccontextmanager
     async def start(strategy=EXACT, encoder=None, limits=None, validators=(), text=source, cache=None, trainer=None):

@@ -4,8 +4,9 @@ import pytest
 
 from fedgpt2.config import Limits
 from fedgpt2.network.link import dial
+from fedgpt2.network.link.axon_address import Address
 from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder
-from fedgpt2.network.link.client import Address, AxonClient
+from fedgpt2.network.link.client import AxonClient
 from fedgpt2.network.link.dial import DialLink
 from fedgpt2.protocol.tensors import work_id
 from fedgpt2.run.ledger.receipts import Outbox

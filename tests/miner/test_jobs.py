@@ -22,7 +22,8 @@ from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.metrics import MinerMetrics
 from fedgpt2.miner.service import Miner
-from fedgpt2.miner.work import HonestEncoder, Trainer
+from fedgpt2.miner.trainer import Trainer
+from fedgpt2.miner.work import HonestEncoder
 from fedgpt2.model.gpt2 import initialise
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.network.link.download import Downloader
@@ -582,7 +583,7 @@ async def test_no_memory_is_a_typed_refusal(rig, monkeypatch):
 
     async with rig() as miner:
         validator = miner.validator()
-        monkeypatch.setattr("fedgpt2.training.state.FlatState", no_memory)
+        monkeypatch.setattr("fedgpt2.training.weights.versions.FlatState", no_memory)
         await refused(validator.post(validator.order()), Reason.UNSUPPORTED_MODEL)
         monkeypatch.undo()
         await validator.answer(await validator.ask(validator.order()))

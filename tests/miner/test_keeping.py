@@ -4,7 +4,7 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from fedgpt2.miner.news import keeping_earlier_model
+from fedgpt2.miner.final_model import keeping_earlier_model
 
 
 @pytest.mark.parametrize(("value", "is_kept"), [(1.0, False), (2.0, True)])

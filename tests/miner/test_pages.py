@@ -20,7 +20,8 @@ from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.errors import PeerError, ProtocolError, Reason
-from fedgpt2.miner.corpus import PageCache, RecentData, default_source
+from fedgpt2.miner.corpus import RecentData, default_source
+from fedgpt2.miner.page_cache import PageCache
 from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.network.link.base import ConnectedMiner, Traffic
 from fedgpt2.network.link.blobs import Blob, Incoming

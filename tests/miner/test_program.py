@@ -21,8 +21,9 @@ from fedgpt2.event_loop import Stop
 from fedgpt2.miner import program
 from fedgpt2.miner.program import run_miner
 from fedgpt2.miner.work import HonestEncoder
-from fedgpt2.model import hardware
-from fedgpt2.network.link.client import AxonClient, open_session, parse
+from fedgpt2.model.device import selection
+from fedgpt2.network.link.axon_address import parse
+from fedgpt2.network.link.client import AxonClient, open_session
 from fedgpt2.protocol.streaming import STREAMING
 from tests.support.waiting import TIMEOUT
 
@@ -32,12 +33,12 @@ ROOT = Path(__file__).parents[2]
 @pytest.fixture
 def config(tmp_path, monkeypatch):
     """Settings that start, with a wallet folder of their own; the process's own arithmetic stays as it is."""
-    prepare = hardware.prepare
+    prepare = selection.prepare
 
     def prepare_others(device, threads):
         return torch.device("cpu") if device == "cpu" else prepare(device, threads)
 
-    monkeypatch.setattr(hardware, "prepare", prepare_others)
+    monkeypatch.setattr(selection, "prepare", prepare_others)
     return MinerConfig(
         wallet=Wallet(path=str(tmp_path / "wallets")),
         axon=Axon(port=0),
@@ -95,7 +96,7 @@ async def test_ctrl_c_while_a_plugin_is_loading(config, monkeypatch):
 
 @pytest.mark.parametrize(("precision", "told"), [("bf16", True), ("fp32", False), ("auto", False)])
 async def test_bf16_that_is_slower_is_told_of(config, precision, told, monkeypatch):
-    monkeypatch.setattr("fedgpt2.model.hardware.native_precision", lambda _device: "fp32")
+    monkeypatch.setattr("fedgpt2.model.device.precision.native_precision", lambda _device: "fp32")
     said, stop = [], Stop()
     stop.set()
     await run_miner(replace(config, device="cpu", gradient=Gradient(precision=precision)), stop, said.append)

@@ -6,14 +6,15 @@ from blake3 import blake3
 from fedgpt2.config import Limits
 from fedgpt2.errors import Reason
 from fedgpt2.miner.kept_states import KeptStates
-from fedgpt2.miner.work import Trainer
+from fedgpt2.miner.trainer import Trainer
 from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.network.link.blobs import Incoming
 from fedgpt2.network.link.dial import DialLink
 from fedgpt2.protocol.messages import Failure
+from fedgpt2.protocol.step_log import STATE_PIECE_BYTES, read_steps
 from fedgpt2.protocol.streaming import STREAMING
 from fedgpt2.protocol.tensors import PREFIX
-from fedgpt2.protocol.work_log import STATE_PIECE_BYTES, read_log, read_steps
+from fedgpt2.protocol.work_log import read_log
 from fedgpt2.training.codec.distance import state_bytes
 from tests.network.link.orders import issue
 

@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from fedgpt2.miner.corpus import Kept, surplus
+from fedgpt2.miner.eviction import Kept, surplus
 from fedgpt2.miner.turns import Turns
 
 TICK = 0.1

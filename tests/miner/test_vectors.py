@@ -22,8 +22,8 @@ from bittensor_core import Keypair
 
 from fedgpt2.data.tokens import encode as tokens_of
 from fedgpt2.errors import PeerError
+from fedgpt2.network.link.axon_address import Address
 from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, Receiver, Traffic
-from fedgpt2.network.link.client import Address
 from fedgpt2.protocol.identity.signing import Signer, open_envelope
 from fedgpt2.protocol.messages import Envelope, Info, Kind, Order, decode
 from fedgpt2.protocol.tensors import work_id

@@ -19,14 +19,16 @@ from fedgpt2.miner.site.consent import Consent
 from fedgpt2.miner.site.core import Site, SiteCore
 from fedgpt2.miner.site.corpus import SiteFiles
 from fedgpt2.miner.site.review import Review
-from fedgpt2.miner.work import HonestEncoder, Trainer
-from fedgpt2.model.chat.template import Chat, Message, plain_template
+from fedgpt2.miner.trainer import Trainer
+from fedgpt2.miner.work import HonestEncoder
+from fedgpt2.model.chat.messages import Chat, Message
+from fedgpt2.model.chat.template import plain_template
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.model.pretrained.folder import sized, with_base
 from fedgpt2.model.pretrained.writing import write_model
-from fedgpt2.model.state import FlatState
-from fedgpt2.model.tokenizer.base import END_OF_TEXT
 from fedgpt2.model.tokenizer.custom import CustomTokenizer, train_bpe
+from fedgpt2.model.tokenizer.interface import END_OF_TEXT
 from fedgpt2.protocol.deal import Range
 from fedgpt2.protocol.messages import MANIFEST_CODEC, Assignment, BlobRef, Caps, Order
 from fedgpt2.protocol.public_detail import public_detail

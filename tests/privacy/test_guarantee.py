@@ -12,7 +12,7 @@ import pytest
 import torch
 from opacus.accountants import PRVAccountant
 
-from fedgpt2.config.data import DELTA, Privacy
+from fedgpt2.config.privacy import DELTA, Privacy
 from fedgpt2.data.rows import Units
 from fedgpt2.errors import Refused
 from fedgpt2.miner.site import account, protected

@@ -6,8 +6,8 @@ import pytest
 from blake3 import blake3
 
 from fedgpt2.errors import ProtocolError
+from fedgpt2.protocol.base_model import BaseOffer
 from fedgpt2.protocol.messages import decode
-from fedgpt2.protocol.news import BaseOffer
 
 FILES = [{"name": f"{letter}.safetensors", "length": 5, "digest": letter * 64} for letter in "ab"]
 DIGEST = blake3(b"a" * 64 + b"b" * 64).hexdigest()

@@ -3,7 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from fedgpt2.protocol.round_record import MinerStatus, Period, Trace, Work
+from fedgpt2.protocol.miner_status import MinerStatus
+from fedgpt2.protocol.pay import Period
+from fedgpt2.protocol.round_record import Trace, Work
 from tests.support.records import miner_record
 
 WORK = Work(tokens=2048, verified=0.98, low=0.9, high=1.0, paid=1.0)

@@ -6,7 +6,7 @@ import unicodedata
 import pytest
 from rich.cells import cell_len
 
-from fedgpt2.protocol.news import NAME_COLUMNS, clean_name
+from fedgpt2.protocol.miner_name import NAME_COLUMNS, clean_name
 
 
 @pytest.mark.parametrize("name", ["Ada", "o'brien-2.gpu_0", "José María", "Юлия", "小明", "नमस्ते", "שרה", ""])

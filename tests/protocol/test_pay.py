@@ -8,7 +8,8 @@ import pytest
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.protocol.messages import BlobRef
-from fedgpt2.protocol.round_record import Draw, Evidence, Opening, Period
+from fedgpt2.protocol.pay import Draw, Opening, Period
+from fedgpt2.protocol.round_record import Evidence
 
 STATE = BlobRef(digest="5e" * 32, length=260, codec="fragment0of1x4")
 PLAIN = Evidence(rule=resolve(ValidatorConfig()).ranking)

@@ -16,13 +16,13 @@ from fedgpt2.data import page_source as splitting
 from fedgpt2.data.manifest import MANIFEST_BYTES
 from fedgpt2.errors import Culprit, ProtocolError, Reason
 from fedgpt2.miner.axon import Axon
-from fedgpt2.network.link.http_server import http_status
+from fedgpt2.network.link.http_bodies import http_status
 from fedgpt2.protocol import messages, news, sites
+from fedgpt2.protocol.step_log import STATE, STATE_PIECE_BYTES
 from fedgpt2.protocol.tensors import PREFIX
-from fedgpt2.protocol.work_log import STATE, STATE_PIECE_BYTES
 from fedgpt2.training import codec
 from fedgpt2.types import Adapters, ModelShape
-from fedgpt2.validator.audit.exact import DEADLINE
+from fedgpt2.validator.audit.open_checks import DEADLINE
 
 ROOT = Path(__file__).parents[2]
 OPTIONAL = ("connections", "weights", "adapters", "streaming", "checks", "sites")

@@ -3,7 +3,7 @@
 import pytest
 
 from fedgpt2.errors import Reason
-from fedgpt2.network.link.http_server import http_status
+from fedgpt2.network.link.http_bodies import http_status
 
 
 @pytest.mark.parametrize("reason", list(Reason))

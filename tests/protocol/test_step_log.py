@@ -15,21 +15,10 @@ from hypothesis import strategies as st
 from fedgpt2.config import Limits
 from fedgpt2.errors import Culprit, ProtocolError
 from fedgpt2.protocol.messages import Info
+from fedgpt2.protocol.step_log import NO_DISTANCE, LoggedStep, StepLog, folded, pieces_of, read_steps, upload_share
 from fedgpt2.protocol.streaming import FRAGMENTS, Fragment
 from fedgpt2.protocol.tensors import PREFIX, metadata, with_metadata
-from fedgpt2.protocol.work_log import (
-    NO_DISTANCE,
-    LoggedStep,
-    LogRequest,
-    StepLog,
-    folded,
-    log_request,
-    pieces_of,
-    read_log,
-    read_steps,
-    upload_share,
-    with_log,
-)
+from fedgpt2.protocol.work_log import LogRequest, log_request, read_log, with_log
 from fedgpt2.system.storage.files import MemoryPool
 from fedgpt2.validator.step.admission import admit
 from tests.network.link.orders import issue

@@ -6,14 +6,14 @@ import torch
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.miner.axon import Axon
 from fedgpt2.miner.kept_states import KeptStates
-from fedgpt2.miner.work import Trainer
-from fedgpt2.network.link.http_server import bytes_response
+from fedgpt2.miner.trainer import Trainer
+from fedgpt2.network.link.http_bodies import bytes_response
 from fedgpt2.protocol.messages import Info
-from fedgpt2.protocol.work_log import StepLog
+from fedgpt2.protocol.step_log import StepLog
 from fedgpt2.tools.conformance.exchange import MinerUnderTest, Report
 from fedgpt2.tools.conformance.states import check_states
+from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.gradient.log_writer import LogWriter
-from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.training.optim.diloco import OwnWeights
 from tests.federation.test_conformance import anchors
 from tests.miner.conftest import CPU, corpus, rig, signers, source  # noqa: F401

@@ -7,8 +7,8 @@ import pytest
 
 from fedgpt2.config import Axons, Codec, Limits
 from fedgpt2.errors import Culprit, DiskFullError, NetworkError, NoMinersError, Reason, Refused
+from fedgpt2.network.link.axon_address import parse
 from fedgpt2.network.link.base import SOFTWARE
-from fedgpt2.network.link.client import parse
 from fedgpt2.protocol.identity.trusted_keys import KeyBook
 from fedgpt2.protocol.messages import NO_RUN, Info, Receipt, decode
 from fedgpt2.run.ledger.receipts import Outbox

@@ -10,7 +10,7 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.flags import replace_values
 from fedgpt2.config.network import ReversePort
 from fedgpt2.errors import Reason, Refused
-from fedgpt2.network.link.ports import Interface
+from fedgpt2.network.link.own_addresses import Interface
 from fedgpt2.run.invitations import Invitations, Relay, changing
 from fedgpt2.settings import auto
 from fedgpt2.validator.miners.connections import RefusalLog, with_port_of_links

@@ -15,13 +15,16 @@ from fedgpt2.miner.corpus import RecentData
 from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.program import serve
-from fedgpt2.miner.work import ComputeResult, HonestEncoder, Trainer
+from fedgpt2.miner.trainer import Trainer
+from fedgpt2.miner.work import ComputeResult, HonestEncoder
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.gpt2 import GPT2
-from fedgpt2.model.state import FlatState
+from fedgpt2.network.link.axon_address import parse
 from fedgpt2.network.link.base import ConnectedMiner, Receiver
-from fedgpt2.network.link.client import open_session, parse
+from fedgpt2.network.link.client import open_session
 from fedgpt2.network.link.download import Downloader
-from fedgpt2.protocol.identity.signing import KeyBook, Signer, open_envelope
+from fedgpt2.protocol.identity.signing import Signer, open_envelope
+from fedgpt2.protocol.identity.trusted_keys import KeyBook
 from fedgpt2.protocol.messages import Order
 from fedgpt2.system.storage.files import MemoryPool
 from fedgpt2.training.gradient import registry

@@ -3,9 +3,9 @@
 import asyncio
 from unittest import mock
 
-from fedgpt2.protocol.round_record import Draw
+from fedgpt2.protocol.pay import Draw
 from fedgpt2.system.launch.local_miners import free_ports
-from fedgpt2.validator.audit.exact import Upload
+from fedgpt2.validator.audit.open_checks import Upload
 
 
 def steer_draws(world):

@@ -33,7 +33,7 @@ from fedgpt2.miner.kept_states import KeptStates
 from fedgpt2.miner.program import run_miner
 from fedgpt2.miner.site import core as site_core
 from fedgpt2.miner.site.consent import site_wallet
-from fedgpt2.network.link import client
+from fedgpt2.network.link import axon_address, client
 from fedgpt2.protocol.messages import MANIFEST_CODEC, PAGE_CODEC
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.view import RunView
@@ -81,7 +81,7 @@ def play(scene, folder, seed=0, log=None):
         (time, "monotonic", clock.monotonic),
         (connector, "monotonic", clock.monotonic),  # it has imported the real clock, to close idle connections
         (Threads, "run", run_blocking),
-        (client, "is_loopback", _is_here),
+        (axon_address, "is_loopback", _is_here),
         (conditions, "is_loopback", _is_here),
         (random.SystemRandom, "randbytes", secret),
         (directory, "_evaluation_key", inspect.unwrap(directory._evaluation_key)),  # the seed decides, not the folder

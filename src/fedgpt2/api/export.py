@@ -43,13 +43,13 @@ from fedgpt2.config.model import check_form
 from fedgpt2.config.privacy import DELTA
 from fedgpt2.data.manifest import read_manifest
 from fedgpt2.errors import ChatTemplateError, UsageError
-from fedgpt2.model.chat.stops import modelfile
+from fedgpt2.model.chat.ollama_modelfile import modelfile
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.pretrained.adapter_config import ADAPTER_CONFIG, ADAPTER_WEIGHTS, is_adapter
 from fedgpt2.model.pretrained.adapter_weights import adapter_form, trained_on
 from fedgpt2.model.pretrained.bases.keeping import KEPT
 from fedgpt2.model.pretrained.bases.origin import holds_base
-from fedgpt2.model.pretrained.config import DTYPES, SINGLE, model_config
+from fedgpt2.model.pretrained.config import model_config
 from fedgpt2.model.pretrained.download import REPOSITORY, local_model
 from fedgpt2.model.pretrained.extras import PROCESSOR_FILES, VARIABLES_FILE, Extras, Papers, Usage
 from fedgpt2.model.pretrained.folder import (
@@ -65,6 +65,7 @@ from fedgpt2.model.pretrained.json_files import read_json, to_json
 from fedgpt2.model.pretrained.original import Original, auto_class, find_original, is_wrapper, with_original_files
 from fedgpt2.model.pretrained.tokenizer import TEMPLATE_FILES
 from fedgpt2.model.pretrained.tokenizer_files import FILES, FOREIGN
+from fedgpt2.model.pretrained.weight_files import DTYPES, SINGLE
 from fedgpt2.model.pretrained.writing import check_exportable, with_end_of_turn, write_model
 from fedgpt2.model.scores.score import Score, add_scores, read_scores
 from fedgpt2.model.tokenizer.interface import Tokenizer

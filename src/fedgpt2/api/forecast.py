@@ -24,14 +24,16 @@ from fedgpt2.config.training import EXACT, positive_numbers
 from fedgpt2.errors import UsageError
 from fedgpt2.model.pretrained.folder import sized
 from fedgpt2.protocol.messages import ROUNDED_CODEC
+from fedgpt2.protocol.step_log import STATE, upload_share
 from fedgpt2.protocol.streaming import STREAMING
-from fedgpt2.protocol.work_log import STATE, upload_share
 from fedgpt2.settings import Auto
 from fedgpt2.training.algorithms import algorithm_of_strategy
 from fedgpt2.training.privacy.recipe import USUAL_STEPS
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.audit.budget import gate_tokens, mean_check_share
-from fedgpt2.validator.audit.logs import check_tokens, part_windows, usual_chance
+from fedgpt2.validator.audit.budget import gate_tokens
+from fedgpt2.validator.audit.friend_checks import mean_check_share
+from fedgpt2.validator.audit.log_request import part_windows
+from fedgpt2.validator.audit.work_logs import check_tokens, usual_chance
 from fedgpt2.validator.plan.candidates import body_bytes, run_of
 from fedgpt2.validator.plan.forecast import (
     Candidate,

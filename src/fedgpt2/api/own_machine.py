@@ -33,8 +33,8 @@ from fedgpt2.model.device.failures import why_dead
 from fedgpt2.model.device.memory import usable_memory
 from fedgpt2.model.device.selection import NO_GPU, resolve, why_no_gpu
 from fedgpt2.model.precision import UNCHECKED
+from fedgpt2.network.link.axon_address import parse
 from fedgpt2.network.link.base import ConnectedMiner
-from fedgpt2.network.link.client import parse
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.wallet import open_hotkey
 from fedgpt2.protocol.streaming import STREAMING

@@ -8,7 +8,7 @@ from pathlib import Path
 from fedgpt2.config import path_of
 from fedgpt2.config.network import InviteSettings
 from fedgpt2.errors import SetupError, UsageError
-from fedgpt2.network.link.calling import checked_place
+from fedgpt2.network.link.validator_address import checked_place
 from fedgpt2.reporting.observe.text import many
 from fedgpt2.run.invitations import FILE, Invitation, Invitations, changing, read_invitations
 from fedgpt2.run.ledger.ledger import Ledger

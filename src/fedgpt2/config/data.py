@@ -1,7 +1,5 @@
 """Settings of the training text, and of what a site's rows may give away."""
 
-import math
-import re
 from dataclasses import KW_ONLY, dataclass, fields
 from typing import Self
 
@@ -169,77 +167,3 @@ class Data(DataSource):
         super().__post_init__()
         if self.loss not in ("assistant", "all"):
             raise UsageError(f"--data.loss {self.loss}: one of assistant, all")
-
-
-# --- Settings of what a site's rows may give away, and of the terms that a host sets for its sites.
-
-DELTA = 1e-5
-EPSILON_RANGE = (0.01, 400.0)  # within which the accountant is exact
-TURN_OFF = "if all sites trust each other with their text, let each of them add --privacy.epsilon off"
-
-
-@dataclass(frozen=True)
-class Privacy(Settings):
-    """Differential privacy for the rows of sites."""
-
-    epsilon: str = setting(
-        "8",
-        "privacy budget of each row or person over all runs; off: the host can read the rows",
-        note="Only for runs with sites, with δ = 1e-5. The host's value is also that of the run. See privacy.md.",
-        numeric=True,
-    )
-
-    def __post_init__(self) -> None:
-        """Raise UsageError unless `epsilon` is off or a number in its range."""
-        super().__post_init__()
-        least, most = EPSILON_RANGE
-        try:
-            is_valid = not self.is_on or least <= float(self.epsilon) <= most
-        except ValueError:
-            is_valid = False
-        if not is_valid:
-            raise UsageError(f"--privacy.epsilon {self.epsilon}: a number from {least:g} to {most:g}, or {OFF}")
-
-    @property
-    def is_on(self) -> bool:
-        """Whether the rows are protected."""
-        return self.epsilon != OFF
-
-    @property
-    def limit(self) -> float:
-        """`epsilon` as a number; infinite if it is off."""
-        return float(self.epsilon) if self.is_on else math.inf
-
-
-@dataclass(frozen=True)
-class SiteTerms(Settings):
-    """The task on which a host's sites must agree."""
-
-    system: str = setting("", "with --data.sites: the system message of all conversations", note="See sites.md.")
-    answers: str = setting(
-        "", "with --data.sites: a text file with the allowed answers, one in each line", note="See sites.md."
-    )
-    task: str = setting("", "with --data.sites: a sentence that tells the sites what the model is to learn")
-    persons: bool = setting(False, "with --data.sites: demand that each site protects persons, by --data.person")
-
-
-@dataclass(frozen=True)
-class AgreedTerms(Settings):
-    """The terms to which a site's owner has agreed."""
-
-    code: str = setting(
-        "",
-        "as a site, work only under the terms with this code, which `fedgpt2 doctor join` prints",
-        note="With it, `join` does not ask. See sites.md.",
-    )
-
-    def __post_init__(self) -> None:
-        """Raise UsageError unless `code` has the form of one."""
-        super().__post_init__()
-        if self.code and not re.fullmatch("[0-9a-f]{16}", self.digits):
-            raise UsageError(f"--terms.code {self.code}: give all 16 digits, as in 1f0c-92ab-77d3-04e1")
-
-    @property
-    def digits(self) -> str:
-        """`code` without its hyphens."""
-        return self.code.lower().replace("-", "")

@@ -36,16 +36,10 @@ from fedgpt2.config.conditions import (
     TUNING,
     UNFOLLOWED,
     UNTUNED,
-    Condition,
-    Default,
-    Formula,
-    RunConfig,
-    Value,
     equals,
-    fill,
-    is_open,
     not_given,
 )
+from fedgpt2.config.default_rows import Condition, Default, Formula, RunConfig, Value, fill, is_open
 from fedgpt2.config.model import PRESETS
 from fedgpt2.config.programs import SimulationConfig, ValidatorConfig
 from fedgpt2.config.training import CHEAP, EXACT, Optimizer

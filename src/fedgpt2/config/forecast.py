@@ -2,8 +2,9 @@
 
 from dataclasses import dataclass
 
-from fedgpt2.config.data import Data, Privacy
+from fedgpt2.config.data import Data
 from fedgpt2.config.model import Lora, ModelSize
+from fedgpt2.config.privacy import Privacy
 from fedgpt2.config.training import Optimizer
 from fedgpt2.settings import Settings, auto, setting
 

@@ -1,7 +1,7 @@
 """Settings of keys, addresses, invitations and followers, and limits on what other machines may ask for."""
 
 import ipaddress
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import dataclass
 
 from fedgpt2.errors import UsageError
 from fedgpt2.settings import Settings, auto, setting
@@ -144,53 +144,6 @@ class MinerChain(Chain):
 
 
 @dataclass(frozen=True)
-class PeerLimits(Settings):
-    """Limits on the memory and time that another program can cost this one."""
-
-    message_bytes: int = setting(1 << 20, "maximum size of a JSON message, in bytes", least=4096)
-    header_bytes: int = setting(1 << 20, "maximum size of a safetensors header, in bytes", least=4096)
-    request_seconds: float = setting(10.0, "seconds allowed for a request without weights or gradients", least=0.1)
-    progress_seconds: float = setting(30.0, "seconds without progress after which a transfer ends", least=0.1)
-    _: KW_ONLY
-    encrypt: str = setting("remote", "where to use TLS: remote (not on loopback), always, or never")
-
-    def __post_init__(self) -> None:
-        """Raise UsageError for an unknown value of `encrypt`."""
-        super().__post_init__()
-        if self.encrypt not in ("remote", "always", "never"):
-            raise UsageError(f"--limits.encrypt {self.encrypt}: one of remote, always, never")
-
-    def encrypts(self, *, loopback: bool = False) -> bool:
-        """Whether to use TLS with a peer that can."""
-        return self.encrypt == "always" or (self.encrypt == "remote" and not loopback)
-
-
-@dataclass(frozen=True)
-class MinerLimits(PeerLimits):
-    """Limits on the memory and time that a validator can cost a miner."""
-
-    model_parameters: int = setting(2_000_000_000, "maximum number of parameters of a model to accept", least=1)
-    page_bytes: int = setting(
-        1 << 30, "maximum bytes of training data to accept from a validator per round; 0: accept none", least=0
-    )
-    mirror_hosts: tuple[str, ...] = setting(
-        (),
-        "hosts in your own network from which a validator may have you download weights",
-        note="Write each as the mirror's URL has it. Public addresses and the validator's own need no entry.",
-    )
-    turn_seconds: float = setting(
-        600.0, "seconds after which an order fails as late if another validator waits", least=0.1
-    )
-
-
-@dataclass(frozen=True)
-class Limits(PeerLimits):
-    """Limits on the memory and time that a miner can cost a validator, and on the gradients that are accepted."""
-
-    gradient_norm: float = setting(1e3, "maximum norm of a gradient; larger ones are refused", least=0, most=1e36)
-
-
-@dataclass(frozen=True)
 class InviteSettings:
     """Settings of `fedgpt2 invite`."""
 
@@ -203,52 +156,3 @@ class InviteSettings:
     list: bool = setting(False, "list the run's links and who has used them")
     withdraw: tuple[str, ...] = setting((), "numbers of the links to withdraw; their miners are removed from the run")
     relay: str = setting("", "make links work from any network: public (a third party's relays), a relay's URL, or off")
-
-
-# --- Settings of a run with several validators: how they follow its leader, and how they take over from it.
-
-
-@dataclass(frozen=True)
-class Followers(Settings):
-    """The other validators of a run, which check its leader."""
-
-    port: int = setting(
-        0, "port on which followers fetch the rounds; 0: none", note="See followers.md.", least=0, most=65535
-    )
-    host: str = setting("0.0.0.0", "address to bind")  # noqa: S104  (followers are on other machines)
-    hotkeys: tuple[str, ...] = setting(
-        (),
-        "validators that may use this port: HOTKEY or HOTKEY@HOST:PORT",
-        note="See followers.md.",
-    )
-    wait_seconds: float = setting(
-        60.0, "maximum seconds to delay the miners' receipts until all followers have the round", least=0
-    )
-    keep_gb: float = setting(16.0, "maximum GB of recent rounds that the leader keeps for slow followers", least=0)
-
-
-@dataclass(frozen=True)
-class Takeover(Settings):
-    """The validators of which one leads the run, and how that one is chosen."""
-
-    validators: tuple[str, ...] = setting(
-        (),
-        "all validators that may lead this run, this one included: HOTKEY@HOST:PORT",
-        note="Followers use the next port, unless `--followers.port` is set. See followers.md.",
-    )
-    etcd: tuple[str, ...] = setting((), "addresses of an etcd cluster that chooses the leader: http(s)://HOST:PORT")
-    etcd_tls: str = setting("", "folder with ca.crt for an https etcd, and tls.crt and tls.key if it checks clients")
-    name: str = setting("default", "name of the run in etcd or on the chain; runs that share an etcd need other names")
-    lease: int = setting(10, "seconds without a heartbeat after which the leader is replaced", least=2, most=3600)
-
-
-@dataclass(frozen=True)
-class PromoteSettings:
-    """Settings of `fedgpt2 promote`."""
-
-    validator: str = setting(
-        "", "the validator that is to lead: its PORT or HOST:PORT in --takeover.validators (required)", common=True
-    )
-    wallet: Wallet = Wallet()
-    term: int = setting(0, "minimum number of the new leader's term; 0: one more than the last", least=0, most=2**52)
-    force: bool = setting(False, "promote it even if it lacks rounds that another validator has", common=True)

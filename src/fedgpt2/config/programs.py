@@ -2,131 +2,21 @@
 
 from dataclasses import KW_ONLY, dataclass, replace
 
-from fedgpt2.config.data import AgreedTerms, Data, DataSource, MinerSource, Privacy, SiteTerms
+from fedgpt2.config.data import Data, DataSource, MinerSource
+from fedgpt2.config.followers import Followers, Takeover
+from fedgpt2.config.limits import Limits, MinerLimits
 from fedgpt2.config.model import BaseConsent, BaseSharing, Lora, MinerModel, Model, check_form
-from fedgpt2.config.network import (
-    Axon,
-    Axons,
-    Chain,
-    Followers,
-    Limits,
-    MinerChain,
-    MinerLimits,
-    MirrorStore,
-    ReversePort,
-    Takeover,
-    Wallet,
-)
+from fedgpt2.config.network import Axon, Axons, Chain, MinerChain, MirrorStore, ReversePort, Wallet
+from fedgpt2.config.output import Dashboard, Log, Metrics
+from fedgpt2.config.privacy import Privacy
+from fedgpt2.config.run import Checkpoint, MinerRun, Run
+from fedgpt2.config.site_terms import AgreedTerms, SiteTerms
 from fedgpt2.config.training import Aggregation, Codec, Emulation, Gradient, Optimizer, Ranking, Round
 from fedgpt2.errors import UsageError
 from fedgpt2.settings import Settings, auto, part_of, setting
 
-# --- Settings of files, live page, metrics and printed lines.
-
-
-@dataclass(frozen=True)
-class Checkpoint(Settings):
-    """Checkpoints on disk."""
-
-    every: int = setting(
-        auto(1),
-        "rounds between checkpoints; auto or 0: so that saving takes about 1 % of the time",
-        least=0,
-    )
-    keep: int = setting(2, "number of checkpoints to keep", least=1)
-
-
-@dataclass(frozen=True)
-class Run(Settings):
-    """One run and its folder."""
-
-    dir: str = setting(
-        "runs/default",
-        "run directory; an existing run in it is resumed",
-        common=True,
-        note="If this setting is empty, `fedgpt2 simulate` uses a temporary folder.",
-    )
-    seed: int = setting(
-        1337, "seed of the initial weights, the data order and other random choices", least=0, most=2**53 - 1
-    )
-    threads: int = setting(0, "CPU threads for computing; 0: one per core", least=0, most=1024)
-    eval_every: int = setting(
-        auto(10),
-        "rounds between evaluations of the validation loss; 0: scheduled by the tokens trained",
-        least=0,
-    )
-    eval_windows: int = setting(
-        auto(16),
-        "number of validation sequences per evaluation",
-        note="The default also follows the sizes of data and run. See data.md.",
-        least=1,
-    )
-    score_windows: int = setting(4, "held-out sequences on which each step is checked (--aggregation.gate)", least=1)
-    scratch: str = setting("", "folder for received gradients; empty: in the run directory")
-    give_up_seconds: float = setting(
-        0.0, "seconds without a step after which a run in progress ends; 0: never", least=0
-    )
-    scalars: str = setting("", "also write the losses for this library: tensorboard (in the run directory) or wandb")
-    patience: int = setting(
-        0,
-        "early stopping after this many evaluations without improvement; 0: off",
-        note="Above 0, the run also keeps the weights with the lowest validation loss. See fine-tune.md.",
-        least=0,
-    )
-    check_budget: float = setting(
-        auto(1.0),
-        "share of the host's time for the loss gate and audits; 1: check every step",
-        note="It applies while a miner of the operator works on the validator's machine, as in `fedgpt2 train`. Miners "
-        "under suspicion, and strangers on probation, are checked beyond it. Typing `--direct off`, or a setting of "
-        "the aggregation or the ranking, makes the default 1.",
-        least=0,
-        most=1,
-    )
-    full_length: bool = setting(
-        False,
-        "train to the end of --epochs, --tokens or --rounds, without early stopping",
-        note="`fedgpt2 train` does so unless you type `--run.patience`.",
-    )
-
-
-@dataclass(frozen=True)
-class MinerRun(Settings):
-    """A miner's folder and threads."""
-
-    dir: str = setting(
-        "~/.fedgpt2/miner",
-        "folder for receipts (results sent by validators) and the last accepted order of each run",
-        common=True,
-    )
-    threads: int = setting(0, "CPU threads for computing; 0: one per core", common=True, least=0, most=1024)
-
-
-@dataclass(frozen=True)
-class Dashboard(Settings):
-    """The live page of a run, which a validator serves for web browsers."""
-
-    port: int = setting(
-        8090, "port of the live page; 0: none; auto: 8090, or a free one if that is in use", least=0, most=65535
-    )
-    host: str = setting("127.0.0.1", "address to bind")
-
-
-@dataclass(frozen=True)
-class Metrics(Settings):
-    """A miner's metrics for Prometheus. Those of a validator are at the address of its live page."""
-
-    port: int = setting(0, "port on which Prometheus finds the miner's metrics; 0: none", least=0, most=65535)
-    host: str = setting("127.0.0.1", "address to bind", note="Whoever reaches it can read the metrics.")
-
-
-@dataclass(frozen=True)
-class Log(Settings):
-    """What the program prints while it runs."""
-
-    format: str = setting("auto", "what to print: lines, json, or auto (on a terminal, a live display of the run)")
-
-
 # --- programs ---
+
 
 # ruff: noqa: RUF009  (groups of settings are immutable, so they can be defaults)
 

@@ -5,10 +5,11 @@ from dataclasses import replace
 from typing import TypeVar
 
 from fedgpt2.config.conditions import is_protected
-from fedgpt2.config.data import DataSource, SiteTerms
+from fedgpt2.config.data import DataSource
 from fedgpt2.config.flags import replace_values
 from fedgpt2.config.network import is_loopback
 from fedgpt2.config.programs import MinerConfig, TrainConfig, ValidatorConfig
+from fedgpt2.config.site_terms import SiteTerms
 from fedgpt2.config.training import Aggregation
 from fedgpt2.errors import UsageError
 from fedgpt2.settings import Auto

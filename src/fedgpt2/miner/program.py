@@ -2,12 +2,10 @@
 
 import asyncio
 import signal
-import socket
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from ipaddress import ip_address
 from pathlib import Path
 
 import torch
@@ -18,42 +16,44 @@ from fedgpt2.config.sites import check_site
 from fedgpt2.data.own import read_own
 from fedgpt2.data.reading import reading_of
 from fedgpt2.data.sources import check_source, corpus_for
-from fedgpt2.errors import ChainError, CorpusError, SetupError, UsageError
+from fedgpt2.errors import CorpusError, SetupError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
-from fedgpt2.miner.axon import Axon, serve_shared
+from fedgpt2.miner.axon import Axon
 from fedgpt2.miner.bases import Bases
-from fedgpt2.miner.corpus import PageCache, RecentData, default_source
+from fedgpt2.miner.corpus import RecentData, default_source
+from fedgpt2.miner.final_model import check_kept
 from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.kept_states import KeptStates
 from fedgpt2.miner.metrics import MinerMetrics
-from fedgpt2.miner.news import NewsReader, check_kept
+from fedgpt2.miner.news import NewsReader
+from fedgpt2.miner.page_cache import PageCache
+from fedgpt2.miner.registration import Registration, public_address
 from fedgpt2.miner.service import Miner
+from fedgpt2.miner.shared_memory import serve_shared
 from fedgpt2.miner.site.account import discard_answers
-from fedgpt2.miner.site.consent import Consent, first_lines, last_lines, site_wallet
+from fedgpt2.miner.site.consent import Consent, site_wallet
 from fedgpt2.miner.site.core import Site
 from fedgpt2.miner.site.corpus import SiteFiles
-from fedgpt2.miner.turns import Turns
-from fedgpt2.miner.work import AnswerEncoder, HonestEncoder, Trainer
-from fedgpt2.model import hardware
+from fedgpt2.miner.site.notices import first_lines, last_lines
+from fedgpt2.miner.trainer import Trainer
+from fedgpt2.miner.work import AnswerEncoder, HonestEncoder
+from fedgpt2.model.device import memory as memory_module
+from fedgpt2.model.device import precision, selection
 from fedgpt2.model.pretrained.bases.fetching import check_consent
 from fedgpt2.network.chain.subnet import Subnet, open_subnet, poll
-from fedgpt2.network.chain.weights import BURNED, Neuron, above_floor, own_neuron, stake_shares
-from fedgpt2.network.link.calling import (
-    HotkeyInUseError,
-    ValidatorAddress,
-    keep_connected,
-    take_leave,
-    validator_addresses,
-)
-from fedgpt2.network.link.client import Address, parse
+from fedgpt2.network.link.calling import HotkeyInUseError, keep_connected, take_leave
 from fedgpt2.network.link.download import Downloader
 from fedgpt2.network.link.http_server import Server
-from fedgpt2.network.link.ports import host_and_port, reachable
+from fedgpt2.network.link.own_addresses import reachable
+from fedgpt2.network.link.ports import host_and_port
 from fedgpt2.network.link.relay import Dialler, disclosure, require_iroh
-from fedgpt2.network.link.shared.channel import SUPPORTED, SharedAnswers
+from fedgpt2.network.link.shared.answers import SharedAnswers
+from fedgpt2.network.link.shared.channel import SUPPORTED
 from fedgpt2.network.link.tls import server_context
-from fedgpt2.protocol.identity.signing import Authenticator, Signer, parse_hotkey, require_validators
+from fedgpt2.network.link.validator_address import ValidatorAddress, validator_addresses
+from fedgpt2.protocol.identity.signing import Authenticator, Signer, parse_hotkey
+from fedgpt2.protocol.identity.trusted_keys import require_validators
 from fedgpt2.protocol.identity.wallet import open_hotkey
 from fedgpt2.protocol.news import News
 from fedgpt2.reporting.observe.miner_screen import MinerScreen
@@ -94,7 +94,7 @@ async def run_miner(
     Raises, before the port opens: DeviceError, UsageError (validators, model, strategy or wallet), CorpusError,
     RunDirectoryError, PortInUseError; later DeviceError, DiskFullError or RunDirectoryError.
     """
-    device = hardware.prepare(config.device, config.run.threads)
+    device = selection.prepare(config.device, config.run.threads)
     mine = partial(_mine, device, encoder=encoder, strategy=strategy, processes=processes, subnet=subnet, ready=ready)
     check_network(config)
     await off_loop(check_kept, config.keep)
@@ -136,7 +136,7 @@ async def _mine(
     _ = config.model.shape  # raises UsageError for an unknown preset
     is_ordinary = encoder is None and config.own_data is None  # the others send nothing but gradients
     offers_log = writes_log(config.gradient, own_strategy=strategy is not None) and is_ordinary
-    if config.gradient.precision == "bf16" and hardware.native_precision(device) != "bf16":
+    if config.gradient.precision == "bf16" and precision.native_precision(device) != "bf16":
         say(f"{config.device} is slower in bf16: --gradient.precision fp32 or auto is faster")
     try:
         if strategy is None:
@@ -257,8 +257,8 @@ def assist(config: MinerConfig, processes: Processes) -> int:
     Raises DeviceError, UsageError (device or strategy), and SetupError if the connection to another process is lost.
     """
     signal.signal(signal.SIGINT, signal.SIG_DFL)  # there is nothing to save
-    device = hardware.prepare(config.device, config.run.threads)
-    with hardware.device_errors(device):
+    device = selection.prepare(config.device, config.run.threads)
+    with selection.device_errors(device):
         return compute_parts(processes, build(config.gradient, device), device)
 
 
@@ -276,9 +276,9 @@ async def serve(
     """Work until `stop` is set, then close `journal`. Raises PortInUseError, DiskFullError, RunDirectoryError."""
     screen = screen or MinerScreen(say)
     metrics = MinerMetrics()
-    with hardware.device_errors(context.trainer.device):
-        memory = await off_loop(hardware.usable_memory, context.trainer.device)
-    for_bases = max(0, memory - hardware.INTERPRETER_BYTES) if context.trainer.device.type == "cpu" else memory
+    with selection.device_errors(context.trainer.device):
+        memory = await off_loop(memory_module.usable_memory, context.trainer.device)
+    for_bases = max(0, memory - memory_module.INTERPRETER_BYTES) if context.trainer.device.type == "cpu" else memory
     miner = Miner(
         context,
         journal,
@@ -398,83 +398,3 @@ async def _open(config: MinerConfig, server: Server, hotkey: Hotkey, say: Callab
 def _fail(miner: Miner, ended: asyncio.Task[None]) -> None:
     if not ended.cancelled() and (error := ended.exception()) is not None:
         miner.fail(error)
-
-
-# --- Publish a miner's address on a subnet, and accept the orders of the subnet's validators.
-
-_LEAST_SHARE = 1e-3  # of the time, for a validator that is accepted without stake
-
-
-def public_address(config: MinerConfig, port: int) -> Address:
-    """Return the address that the miner publishes; `port`: the one it listens on. Raises UsageError."""
-    if config.chain.axon:
-        address = parse(config.chain.axon, "--chain.axon")
-        if address.connects_itself:
-            raise UsageError(f"--chain.axon {config.chain.axon}: not HOST:PORT")
-        return address
-    if is_loopback(config.axon.host):
-        raise UsageError(f"--axon.host {config.axon.host}: validators cannot reach it; use --axon.host 0.0.0.0")
-    return Address(reachable(config.axon.host), port)
-
-
-class Registration:
-    """Keeps the published address of a miner and its list of validators and stakes current."""
-
-    def __init__(
-        self,
-        config: MinerConfig,
-        subnet: Subnet,
-        signer: Signer,
-        authenticator: Authenticator,
-        turns: Turns,
-        port: int,
-        say: Callable[[str], None],
-    ) -> None:
-        """`port`: the one on which the miner listens."""
-        self._config = config
-        self._subnet = subnet
-        self._signer = signer
-        self._authenticator = authenticator
-        self._turns = turns
-        self._port = port
-        self._say = say
-        self._burned = False
-
-    async def update(self, neurons: Sequence[Neuron]) -> None:
-        """Accept the validators among `neurons`; publish the miner's address if it differs from the published one.
-
-        Raises ChainError, also if the miner is not registered.
-        """
-        self._accept(neurons)
-        own = own_neuron(neurons, self._signer.hotkey)
-        if own.burned and not self._burned:
-            self._say(f"{self._subnet}: this miner earns nothing: {BURNED}")
-        self._burned = own.burned
-        addresses = await self._addresses()
-        if own.axon not in [str(address) for address in addresses]:
-            await self._subnet.publish(self._signer, addresses[0].host, addresses[0].port)
-            public = ip_address(addresses[0].host).is_global
-            hint = "" if public else "; it is a private one: name the public one with --chain.axon"
-            self._say(f"{self._subnet}: published {addresses[0]} as the address of this miner{hint}")
-
-    def _accept(self, neurons: Sequence[Neuron]) -> None:
-        """Accept the named validators, or else all with enough stake; share the miner's time by their stakes."""
-        shares, least = stake_shares(neurons), self._config.chain.min_stake
-        named = [Hotkey(hotkey) for hotkey in self._config.axon.validators]
-        accepted = named or above_floor(shares, least)
-        self._authenticator.allowed = frozenset(accepted)
-        self._turns.stakes = {hotkey: max(shares.get(hotkey, 0.0), least, _LEAST_SHARE) for hotkey in accepted}
-
-    async def _addresses(self) -> Sequence[Address]:
-        """Return the addresses under which the miner can be reached, with IP addresses as hosts.
-
-        Raises ChainError if there is none.
-        """
-        address = public_address(self._config, self._port)
-        family = socket.AF_INET6 if ":" in self._config.axon.host else socket.AF_INET
-        loop = asyncio.get_running_loop()
-        try:
-            found = await loop.getaddrinfo(address.host, address.port, family=family, type=socket.SOCK_STREAM)
-        except OSError as error:
-            raise ChainError(f"cannot publish {address}: the host has no IP address") from error
-        return [Address(str(each[4][0]), address.port) for each in found]

@@ -7,12 +7,9 @@ the validator's receipt for it arrives, or until a newer order overwrites the gr
 
 import asyncio
 import time
-from collections import OrderedDict
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-
-from msgspec.structs import replace
 
 from fedgpt2.config import MinerLimits
 from fedgpt2.errors import DeviceError, Reason, Refused
@@ -21,60 +18,18 @@ from fedgpt2.miner.job import Job, JobResult, MinerContext
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.metrics import MinerMetrics
 from fedgpt2.miner.orders import Plan
+from fedgpt2.miner.testimonies import Testimonies
 from fedgpt2.miner.turns import Run, Turns
 from fedgpt2.miner.workspace import Workspace, Workspaces
 from fedgpt2.network.link.shared.bodies import SharedBody
-from fedgpt2.protocol.following import Testimony
-from fedgpt2.protocol.messages import Envelope, Order, Receipt, decode
+from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.public_detail import PublicDetail
-from fedgpt2.protocol.tensors import work_id
 from fedgpt2.reporting.observe.text import many
 from fedgpt2.types import Hotkey
 from fedgpt2.units import volume
 
-# --- Remember what happened to the last orders, so that a run's followers can ask. It costs the miner no computing.
-
-_REMEMBERED = 64  # orders, of all runs together
-
-
-class Testimonies:
-    """The testimonies of one miner, in memory; use it on the event loop only."""
-
-    def __init__(self) -> None:
-        self._orders: OrderedDict[str, tuple[float, Testimony]] = OrderedDict()  # work id -> since when; oldest first
-
-    def ordered(self, envelope: Envelope, order: Order) -> None:
-        """Note an order that has passed the checks."""
-        testimony = Testimony(run_id=order.run_id, round=order.round, sender=order.receiver, order=envelope)
-        self._orders.setdefault(work_id(envelope.payload), (time.monotonic(), testimony))
-        if len(self._orders) > _REMEMBERED:
-            self._orders.popitem(last=False)
-
-    def answered(self, work: str, answer: Envelope) -> None:
-        """Note that the answer to an order is ready."""
-        if found := self._orders.get(work):
-            self._orders[work] = found[0], replace(found[1], answer=answer, seconds=time.monotonic() - found[0])
-
-    def sent(self, work: str) -> None:
-        """Note that the validator has fetched the body of the answer to its end."""
-        if found := self._orders.get(work):
-            self._orders[work] = found[0], replace(found[1], sent=True)
-
-    def receipted(self, receipt: Envelope) -> None:
-        """Note a valid receipt."""
-        work = decode(receipt.payload, Receipt).work_id
-        if (found := self._orders.get(work)) and found[1].order.signer == receipt.signer:
-            self._orders[work] = found[0], replace(found[1], receipt=receipt)
-
-    def of(self, leader: str, run_id: str, number: int) -> Testimony:
-        """Return the testimony on the newest order of `leader` for this round. Raises Refused(unknown_work)."""
-        for _, testimony in reversed(self._orders.values()):
-            if (testimony.order.signer, testimony.run_id, testimony.round) == (leader, run_id, number):
-                return testimony
-        raise Refused(Reason.UNKNOWN_WORK, f"no recent order of round {number}")
-
-
 # --- scheduler ---
+
 
 _STOP_SECONDS = 3.0  # longest wait for a cancelled computation; while it still runs, new orders are refused
 

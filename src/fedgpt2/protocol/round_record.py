@@ -8,7 +8,6 @@ A field of the type `Retired` is in the stored rounds of some runs. It is kept, 
 
 import math
 from collections.abc import Iterable, Sequence
-from enum import StrEnum
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -16,101 +15,14 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from fedgpt2.config import Ranking
 from fedgpt2.protocol.deal import Deal
-from fedgpt2.protocol.messages import BlobRef, Hex64, Natural
+from fedgpt2.protocol.miner_status import MinerStatus
+from fedgpt2.protocol.pay import Draw, Opening, Period
 from fedgpt2.protocol.streaming import FRAGMENTS, Fragment
 from fedgpt2.settings import Auto, plain
 from fedgpt2.types import Digest, Hotkey, WorkId
 
-# --- A miner's status in a round, in the words of the record, the live page and the receipts.
-
-
-class MinerStatus(StrEnum):
-    """Whether a connected miner gets an order, whether the round waits for its answer, and how far it trusts that."""
-
-    # no order
-    LEFT_OUT = "left_out"
-    SUSPENDED = "suspended"
-    WAITING = "waiting"
-    # an order, but the round does not rely on the answer
-    JOINING = "joining"
-    ON_TRIAL = "on_trial"
-    UNSTEADY = "unsteady"
-    # an order on which the round relies
-    DISTRUSTED = "distrusted"
-    ON_PROBATION = "on_probation"
-    ACTIVE = "active"
-
-    @property
-    def words(self) -> str:
-        """The status as people read it."""
-        return self.replace("_", " ")
-
-    @property
-    def meaning(self) -> str:
-        """Why a miner has this status, and what follows from it."""
-        return _MEANINGS[self]
-
-
-_MEANINGS = {
-    MinerStatus.LEFT_OUT: "the run is faster without it, so it gets no work for a while",
-    MinerStatus.SUSPENDED: "it was often late or missing, so it gets no orders for some rounds",
-    MinerStatus.WAITING: "it gets no work until a slot with training data is free",
-    MinerStatus.JOINING: "it is getting the weights, and the others train meanwhile",
-    MinerStatus.ON_TRIAL: "it works beside the others for some rounds, and stays if it does good work",
-    MinerStatus.UNSTEADY: "it was often late or missing, so the round does not wait long for it",
-    MinerStatus.DISTRUSTED: "it failed its audits, so its gradient may be left out of the aggregate",
-    MinerStatus.ON_PROBATION: "it has passed few audits so far, so its gradient is dropped if it is an outlier",
-    MinerStatus.ACTIVE: "the round relies on it",
-}
-
-
-# --- What the record of a round says about pay: its period, and the exact checks that it opens and settles.
-
-MAX_UPLOADS = 4  # states that one round recomputes; further ones wait for the next
-NOT_AUDITED = "not audited yet"  # ends a record's reason for missing pay if the work only awaits its audit
-SEND_A_LOG = "to earn in full, compute exact gradients and send a work log with --gradient.log on"  # in a receipt
-
-
-class Period(Struct, frozen=True):
-    """Where a run stands in its pay periods. On a subnet, a period's number is the block at which its epoch began."""
-
-    number: Natural = 0  # of the period to which new credit belongs
-    paid_from: Natural = 0  # the present payout has the credit from this period on; earlier credit was paid before
-    paid_until: Natural = 0  # the credit of this period and of later ones is unpaid
-    # The miners whose checks were open when the present payout was made. A round that was under way then, or a crash,
-    # can change that in the accounts, but not on the chain. Unset: the accounts decide.
-    held_back: tuple[Hotkey, ...] | UnsetType = UNSET
-
-    def holds_back(self, miner: Hotkey) -> bool | None:
-        """Whether the present payout leaves out a `miner` for an open check; None if its account decides that."""
-        return None if self.held_back is UNSET else miner in self.held_back
-
-
-class Draw(Struct, frozen=True):
-    """A local step that a round has drawn for an exact check. Its miner must upload the state that it computed at."""
-
-    hotkey: Hotkey
-    step: Natural  # index in the miner's log of this round
-    state: Hex64  # the digest that the log names for it
-
-
-class Opening(Struct, frozen=True):
-    """How an exact check has ended.
-
-    `uploaded`: the state has arrived, and was recomputed; `missing`: it has not; `cancelled`: the validator could not
-    make the check, for example after a takeover.
-    """
-
-    hotkey: Hotkey
-    round: Natural  # of the `Draw`
-    outcome: Literal["uploaded", "missing", "cancelled"]
-    state: BlobRef | UnsetType = UNSET  # that was uploaded, unless the step had no distance; followers fetch it
-    cosine: Annotated[float, Meta(ge=-1, le=1)] | UnsetType = UNSET  # of the miner's sketches and the validator's
-    rise: float | UnsetType = UNSET  # of the loss from the broadcast weights to the miner's, in nats per token
-    short_answers: bool | UnsetType = UNSET  # as in `Check`
-
-
 # --- round record ---
+
 
 Status = Literal["admitted", "refused", "failed"]
 Limit = Literal["time", "growth", "batch", "share", "text", "deadline", "end", "fixed"]

@@ -57,7 +57,7 @@ from fedgpt2.system.storage.files import BufferPool, disk_errors, exclusive, fil
 from fedgpt2.training import codec
 from fedgpt2.training.weights.saved_blobs import read_blobs, remove_blobs, save_blobs
 from fedgpt2.types import Hotkey, WorkId
-from fedgpt2.validator.audit.exact import OpenChecks
+from fedgpt2.validator.audit.open_checks import OpenChecks
 from fedgpt2.validator.audit.stored_checks import CheckFiles
 from fedgpt2.validator.step.training import Training
 

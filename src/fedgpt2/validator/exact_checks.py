@@ -22,13 +22,15 @@ from msgspec.structs import replace
 from fedgpt2.errors import CorpusError, PeerError, ProtocolError, Refused
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.model.precision import forgetting
-from fedgpt2.protocol.round_record import Opening, RoundRecord
+from fedgpt2.protocol.pay import Opening
+from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.protocol.streaming import LEAVING_SECONDS
 from fedgpt2.protocol.work_log import log_request
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.audit.base import RoundSeed
-from fedgpt2.validator.audit.exact import DEADLINE, HeldCheck, draw_steps, loss_rise, recompute
+from fedgpt2.validator.audit.exact import draw_steps, loss_rise, recompute
+from fedgpt2.validator.audit.open_checks import DEADLINE, HeldCheck
+from fedgpt2.validator.audit.round_seed import RoundSeed
 from fedgpt2.validator.audit.sequences import draw_held_out
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.ranking.rule import Doubts

@@ -28,8 +28,9 @@ from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.types import Digest
 from fedgpt2.validator.admitted import AdmittedGradient
 from fedgpt2.validator.aggregation.base import Terms
-from fedgpt2.validator.audit.base import RoundSeed
-from fedgpt2.validator.audit.budget import Checks, are_friends, draw_checks, draw_friend_checks
+from fedgpt2.validator.audit.budget import Checks, draw_checks
+from fedgpt2.validator.audit.friend_checks import are_friends, draw_friend_checks
+from fedgpt2.validator.audit.round_seed import RoundSeed
 from fedgpt2.validator.audit.sequences import draw_scoring
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.exact_checks import choose_checks, end_uploads, finish_checks, pull_states, with_openings

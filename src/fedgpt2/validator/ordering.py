@@ -10,14 +10,15 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.conditions import may_stream
 from fedgpt2.data.corpus import local
 from fedgpt2.errors import CorpusError
+from fedgpt2.network.link.axon_address import parse
 from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder
-from fedgpt2.network.link.client import parse
 from fedgpt2.network.link.mirror import Mirror
 from fedgpt2.protocol.deal import Deal, Deck
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import Gain, Lengthening
 from fedgpt2.types import Hotkey, Trust
-from fedgpt2.validator.audit.budget import is_unaudited, mean_check_share, trusts_friends
+from fedgpt2.validator.audit.budget import is_unaudited
+from fedgpt2.validator.audit.friend_checks import mean_check_share, trusts_friends
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.judging import trust_of
 from fedgpt2.validator.miners.collector import Collector

@@ -3,16 +3,16 @@
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.defaults import with_profile
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.model.device.selection import device_errors, prepare
 from fedgpt2.model.pretrained.folder import with_size
-from fedgpt2.network.chain.subnet import Subnet, open_subnet
-from fedgpt2.network.link.client import Address
+from fedgpt2.network.link.axon_address import Address
 from fedgpt2.network.link.mirror import open_store
-from fedgpt2.network.link.ports import reachable
+from fedgpt2.network.link.own_addresses import reachable
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.wallet import open_hotkey
 from fedgpt2.reporting.observe.observer import Both, Observer
@@ -32,6 +32,9 @@ from fedgpt2.validator.sites.program import SitesStart
 from fedgpt2.validator.startup import open_run
 from fedgpt2.validator.training_loop import run_rounds
 
+if TYPE_CHECKING:
+    from fedgpt2.network.chain.subnet import Subnet
+
 # The first that suits a run is its mode. Sites bring their own, since they are gathered before the run is built.
 MODES: list[type[Mode]] = [
     DirectRounds,
@@ -45,7 +48,7 @@ async def lead(
     config: ValidatorConfig,
     stop: Stop,
     observer: Observer,
-    subnet: Subnet | None = None,
+    subnet: "Subnet | None" = None,
     leadership: Leadership = _ALONE,
 ) -> bool:
     """Train until the run is over or `stop` is set; returns whether the run is over.
@@ -59,7 +62,10 @@ async def lead(
     check_names(with_profile(config))
     if config.mirror.store:
         open_store(config.mirror, config.round.deadline)  # raises UsageError before the text is read
-    subnet = subnet or await off_loop(open_subnet, config.chain)
+    if config.chain.netuid and not subnet:
+        from fedgpt2.network.chain.subnet import open_subnet  # other runs load nothing of the chain
+
+        subnet = await off_loop(open_subnet, config.chain)
     kind = SitesStart if config.data.sites else LeaderStart
     view = RunView()
     shown = observer

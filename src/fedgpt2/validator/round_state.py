@@ -24,8 +24,8 @@ from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.types import Digest, WorkId
 from fedgpt2.validator.admitted import AdmittedGradient
 from fedgpt2.validator.aggregation.base import Dropped, Terms
-from fedgpt2.validator.audit.base import RoundSeed
 from fedgpt2.validator.audit.budget import Checks
+from fedgpt2.validator.audit.round_seed import RoundSeed
 from fedgpt2.validator.audit.sequences import Scoring
 from fedgpt2.validator.plan.schedule import Position
 from fedgpt2.validator.step.admission import AdmissionResult

@@ -12,8 +12,9 @@ from msgspec import structs
 from fedgpt2.config import BaseConsent
 from fedgpt2.errors import BaseModelError, ProtocolError, WrongBaseError
 from fedgpt2.model.pretrained.bases.fetching import BaseFetch
-from fedgpt2.model.pretrained.bases.origin import describe, read_piece
-from fedgpt2.protocol.news import BaseOffer
+from fedgpt2.model.pretrained.bases.origin import describe
+from fedgpt2.model.pretrained.bases.transfer import read_piece
+from fedgpt2.protocol.base_model import BaseOffer
 from fedgpt2.system.storage.bases import find, locate
 from tests.model.adapters.bases import adapted
 from tests.model.bases.hub import COMMIT, NAME

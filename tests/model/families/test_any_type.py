@@ -13,12 +13,12 @@ import fedgpt2
 from fedgpt2.api.models import open_any
 from fedgpt2.config import Model
 from fedgpt2.errors import Reason, Refused, SetupError, UsageError
-from fedgpt2.miner.work import Trainer
+from fedgpt2.miner.trainer import Trainer
 from fedgpt2.model.families.description import description_of
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.network import build_network
 from fedgpt2.model.pretrained.folder import sized
-from fedgpt2.model.state import FlatState
-from fedgpt2.training.gradient.strategy import Exact
+from fedgpt2.training.gradient.exact import Exact
 from tests.miner.test_orders import check, model
 from tests.model.families.any_type import (
     assert_same_logits,
@@ -160,7 +160,7 @@ def test_a_miner_refuses_a_malformed_description(options):
 
 
 def test_without_transformers_the_extra_is_named(random_model, monkeypatch):
-    monkeypatch.setattr("fedgpt2.model.families.spec._has_library", lambda: False)
+    monkeypatch.setattr("fedgpt2.model.families.optional_libraries._has_library", lambda: False)
     with pytest.raises(SetupError, match=r"\.\[transformers\]"):
         fedgpt2.sample(random_model("phi"))
 

@@ -9,8 +9,8 @@ from bittensor.result import RpcConnectionError
 
 from fedgpt2.config import Chain
 from fedgpt2.errors import ChainError, TooEarlyError, UsageError
+from fedgpt2.network.chain.neurons import Neuron, check_permit
 from fedgpt2.network.chain.subnet import Subnet, open_subnet, poll
-from fedgpt2.network.chain.weights import Neuron, check_permit
 
 from .fake_chain import NETUID
 

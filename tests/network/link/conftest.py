@@ -15,11 +15,11 @@ from msgspec import UNSET
 
 from fedgpt2.config import Limits
 from fedgpt2.errors import PeerError, Reason, Refused
+from fedgpt2.network.link.axon_address import Address
 from fedgpt2.network.link.blobs import Blob, Incoming
-from fedgpt2.network.link.client import Address, AxonClient, open_session
-from fedgpt2.network.link.http_server import (
+from fedgpt2.network.link.client import AxonClient, open_session
+from fedgpt2.network.link.http_bodies import (
     Handler,
-    Server,
     empty_response,
     hold_body,
     read_message,
@@ -27,6 +27,7 @@ from fedgpt2.network.link.http_server import (
     refusal_response,
     send_blob,
 )
+from fedgpt2.network.link.http_server import Server
 from fedgpt2.protocol.identity.signing import Authenticator, Signer, announced_digest
 from fedgpt2.protocol.messages import Accepted, Envelope, Info, Lack, WorkStatus, decode, encode
 from fedgpt2.protocol.tensors import write_header

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fedgpt2.errors import UsageError
-from fedgpt2.network.link.client import Address, parse, require_pins
+from fedgpt2.network.link.axon_address import Address, parse, require_pins
 
 KEY = "5DtDLm5rQHShDqojQpsvcN8tRXHVFaecfDoRet1SU6BFD9Fi"
 

@@ -8,10 +8,12 @@ from unittest.mock import Mock
 import pytest
 
 from fedgpt2.config import ReversePort
-from fedgpt2.network.link.aiohttp_internals import network_of
-from fedgpt2.network.link.calling import open_connection, validator_address
-from fedgpt2.network.link.ports import listen, wsl_advice
+from fedgpt2.network.link.calling import open_connection
+from fedgpt2.network.link.ports import listen
 from fedgpt2.network.link.reverse import ReverseListener, keep_alive
+from fedgpt2.network.link.unauthenticated import network_of
+from fedgpt2.network.link.validator_address import validator_address
+from fedgpt2.network.link.wsl import wsl_advice
 from tests.network.link.conftest import signer
 from tests.support.waiting import TIMEOUT
 

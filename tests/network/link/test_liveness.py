@@ -10,13 +10,15 @@ from aiohttp import web
 
 from fedgpt2.config import Limits
 from fedgpt2.errors import Culprit, Reason
-from fedgpt2.network.link import dial
+from fedgpt2.network.link import dial, liveness
 from fedgpt2.network.link.aiohttp_internals import has_hung_up
+from fedgpt2.network.link.axon_address import parse
 from fedgpt2.network.link.base import ConnectedMiner
-from fedgpt2.network.link.calling import ValidatorAddress, open_connection
-from fedgpt2.network.link.client import AxonClient, open_session, parse
+from fedgpt2.network.link.calling import open_connection
+from fedgpt2.network.link.client import AxonClient, open_session
 from fedgpt2.network.link.http_server import Server
 from fedgpt2.network.link.reverse import ReverseListener
+from fedgpt2.network.link.validator_address import ValidatorAddress
 from fedgpt2.protocol.messages import Accepted, WorkStatus, encode
 from fedgpt2.run.ledger.receipts import Outbox
 from fedgpt2.system.storage.files import MemoryPool
@@ -70,8 +72,8 @@ async def round_with(friend, deadline):
 
 @pytest.fixture
 def short_rounds(monkeypatch):
-    monkeypatch.setattr(dial, "_LONGEST_HEARTBEAT", 0.1)
-    monkeypatch.setattr(dial, "_SHORTEST_ROUND", 0.1)
+    monkeypatch.setattr(liveness, "_LONGEST_HEARTBEAT", 0.1)
+    monkeypatch.setattr(liveness, "_SHORTEST_ROUND", 0.1)
     monkeypatch.setattr(dial, "_POLL_INTERVAL", 0.1)
 
 

@@ -31,7 +31,7 @@ async def test_an_address_that_is_not_ours_is_said_in_one_line():
 
 
 async def test_a_caller_that_reads_no_answers_is_cut_off(axon, monkeypatch):
-    monkeypatch.setattr("fedgpt2.network.link.http_server._RESPONSE_SECONDS", 0.3)
+    monkeypatch.setattr("fedgpt2.network.link.http_bodies._RESPONSE_SECONDS", 0.3)
     with socket.socket() as caller:
         caller.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
         caller.setblocking(False)

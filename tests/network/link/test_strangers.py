@@ -99,7 +99,7 @@ async def test_a_stranger_that_reads_no_answer_makes_room_too(port, connect):
 
 async def test_what_strangers_send_is_limited_in_all(connect, monkeypatch):
     """Whoever sent most makes room, so that a short request gets through beside many bodies."""
-    monkeypatch.setattr("fedgpt2.network.link.aiohttp_internals._STRANGERS_BYTES", 1000)
+    monkeypatch.setattr("fedgpt2.network.link.unauthenticated._STRANGERS_BYTES", 1000)
     short, first, second = await connect(3)
     first[1].write(b"x" * 600)
     second[1].write(b"x" * 500)

@@ -4,7 +4,7 @@ import pytest
 
 from fedgpt2.config.network import is_loopback
 from fedgpt2.errors import Reason, Refused, UsageError
-from fedgpt2.protocol.identity.signing import KeyBook, require_validators
+from fedgpt2.protocol.identity.trusted_keys import KeyBook, require_validators
 
 A, B = "127.0.0.1:8091", "127.0.0.1:8092"
 

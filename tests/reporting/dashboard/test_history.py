@@ -3,7 +3,8 @@
 import gc
 import time
 
-from fedgpt2.protocol.round_record import MinerStatus, PhaseSeconds
+from fedgpt2.protocol.miner_status import MinerStatus
+from fedgpt2.protocol.round_record import PhaseSeconds
 from fedgpt2.reporting.dashboard.history import PHASES, History
 from fedgpt2.reporting.dashboard.server import exposition
 from tests.support.records import miner_record, round_record

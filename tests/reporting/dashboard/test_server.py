@@ -135,7 +135,7 @@ async def test_on_other_addresses_the_page_asks_for_its_token(client, port, tmp_
 
 async def test_strangers_neither_close_an_open_page_nor_cause_errors(client, port, tmp_path, monkeypatch, caplog):
     monkeypatch.setenv("HOME", str(tmp_path))
-    monkeypatch.setattr("fedgpt2.network.link.aiohttp_internals._MAX_STRANGERS", 2)
+    monkeypatch.setattr("fedgpt2.network.link.unauthenticated._MAX_STRANGERS", 2)
     run = LiveRun()
     async with serve(run, Dashboard(port, "0.0.0.0")) as address:
         token = {"Authorization": f"Bearer {address.partition('?token=')[2]}"}

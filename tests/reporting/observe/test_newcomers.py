@@ -2,7 +2,7 @@
 
 import pytest
 
-from fedgpt2.protocol.round_record import MinerStatus
+from fedgpt2.protocol.miner_status import MinerStatus
 from tests.reporting.observe.test_observe import written
 from tests.support.records import miner_record, round_record
 

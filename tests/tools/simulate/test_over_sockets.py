@@ -18,10 +18,12 @@ from fedgpt2.miner.corpus import RecentData
 from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.program import serve
-from fedgpt2.miner.speculation import WorkAhead
-from fedgpt2.miner.work import HonestEncoder, Trainer
+from fedgpt2.miner.trainer import Trainer
+from fedgpt2.miner.work import HonestEncoder
+from fedgpt2.miner.work_ahead import WorkAhead
+from fedgpt2.network.link.axon_address import Address
 from fedgpt2.network.link.base import Traffic
-from fedgpt2.network.link.client import Address, AxonClient, open_session
+from fedgpt2.network.link.client import AxonClient, open_session
 from fedgpt2.network.link.dial import DialLink
 from fedgpt2.network.link.download import Downloader
 from fedgpt2.protocol.identity.signing import Signer
@@ -30,7 +32,7 @@ from fedgpt2.system.storage.files import MemoryPool
 from fedgpt2.tools.simulate import miners, program
 from fedgpt2.tools.simulate.honest_miners import EmulatedLink, Timetable
 from fedgpt2.tools.simulate.result import Participants, validator_signer
-from fedgpt2.training.gradient.strategy import Exact
+from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.validator.plan.workload import Workload
 
 from .test_streaming import AUDITED, LINK, Told

@@ -11,15 +11,17 @@ from hypothesis import strategies as st
 from msgspec import structs
 
 from fedgpt2.miner.core import HeadStart, TrainingCore
-from fedgpt2.miner.work import HonestEncoder, Trainer
+from fedgpt2.miner.trainer import Trainer
+from fedgpt2.miner.work import HonestEncoder
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.protocol.messages import Assignment
+from fedgpt2.protocol.step_log import NO_DISTANCE, folded, pieces_of, read_steps
 from fedgpt2.protocol.tensors import blob_digest
-from fedgpt2.protocol.work_log import NO_DISTANCE, folded, log_request, pieces_of, read_log, read_steps
+from fedgpt2.protocol.work_log import log_request, read_log
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.training.codec.distance import add_distance, state_bytes
+from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.gradient.sketch import Sketcher
-from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.training.optim.diloco import OwnWeights
 from fedgpt2.types import ModelShape
 from tests.network.link.orders import issue

@@ -13,7 +13,8 @@ from fedgpt2.config import Model, Optimizer, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.errors import ProtocolError
 from fedgpt2.miner.core import HeadStart, TrainingCore
-from fedgpt2.miner.work import HonestEncoder, Trainer
+from fedgpt2.miner.trainer import Trainer
+from fedgpt2.miner.work import HonestEncoder
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.protocol.deal import Range
@@ -22,7 +23,7 @@ from fedgpt2.protocol.round_record import PlanRecord, StreamRecord
 from fedgpt2.protocol.work_log import log_request, read_log
 from fedgpt2.training.algorithms import algorithm_of, algorithm_of_order
 from fedgpt2.training.algorithms.steps import take_steps
-from fedgpt2.training.gradient.strategy import Exact
+from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.optim.diloco import OwnWeights
 from fedgpt2.training.optim.flat import FlatOptimizer
 from fedgpt2.types import ModelShape

@@ -12,9 +12,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fedgpt2.errors import ProtocolError
-from fedgpt2.model.state import FlatState
+from fedgpt2.model.flat_state import FlatState
+from fedgpt2.protocol.step_log import STATE
 from fedgpt2.protocol.tensors import PREFIX, write_header
-from fedgpt2.protocol.work_log import STATE
 from fedgpt2.training import codec
 from fedgpt2.training.codec.base import Scratch
 from fedgpt2.training.codec.distance import _on_host, add_distance, round_distance, state_bytes

@@ -11,8 +11,8 @@ from bittensor_core import Keypair
 from fedgpt2.config import Followers, SimulationConfig, ValidatorConfig
 from fedgpt2.config.flags import replace_values
 from fedgpt2.event_loop import Stop
+from fedgpt2.network.link.axon_address import Address
 from fedgpt2.network.link.base import ConnectedMiner
-from fedgpt2.network.link.client import Address
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import Envelope, Receipt, decode, encode
 from fedgpt2.protocol.terms import Term

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from fedgpt2.errors import PeerError, Refused
-from fedgpt2.miner.scheduler import Testimonies as Memory
+from fedgpt2.miner.testimonies import Testimonies as Memory
 from fedgpt2.protocol.following import RoundStatement
 from fedgpt2.protocol.messages import Order, decode
 from fedgpt2.protocol.tensors import work_id

@@ -13,7 +13,8 @@ from msgspec.structs import replace
 from fedgpt2.config import Followers, Limits
 from fedgpt2.errors import CorpusError, Reason, Refused, RunDirectoryError, SetupError, UsageError
 from fedgpt2.network.chain.neurons import Neuron
-from fedgpt2.network.link.client import Address, open_session
+from fedgpt2.network.link.axon_address import Address
+from fedgpt2.network.link.client import open_session
 from fedgpt2.protocol.following import FOLLOWER_PROTOCOL
 from fedgpt2.run.ledger.receipt_file import compare, of_other_ledgers
 from fedgpt2.validator.followers import client

@@ -5,7 +5,8 @@ import pytest
 from fedgpt2.config import Data, Round, ValidatorConfig
 from fedgpt2.errors import NetworkError, Reason
 from fedgpt2.network.link.base import ConnectedMiner, OrderResult
-from fedgpt2.protocol.round_record import ForecastRecord, MinerStatus, PlanRecord
+from fedgpt2.protocol.miner_status import MinerStatus
+from fedgpt2.protocol.round_record import ForecastRecord, PlanRecord
 from fedgpt2.validator.aggregation.registry import terms
 from fedgpt2.validator.plan.membership import TRANSITIONS, Membership, Rules
 from fedgpt2.validator.plan.roster import Known, select

@@ -5,7 +5,8 @@ from dataclasses import replace
 import msgspec
 import pytest
 
-from fedgpt2.protocol.round_record import Check, Opening
+from fedgpt2.protocol.pay import Opening
+from fedgpt2.protocol.round_record import Check
 from fedgpt2.validator.ranking.table import Table, advance, doubts_in, no_evidence, with_account_types
 from tests.support.records import miner_record, round_record
 

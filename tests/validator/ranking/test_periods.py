@@ -10,7 +10,8 @@ from hypothesis import strategies as st
 from fedgpt2.config import Axons, Chain, Ranking, ReversePort, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.errors import UsageError
-from fedgpt2.protocol.round_record import Check, Draw, Opening, Period, PlanRecord, StreamRecord, Trace
+from fedgpt2.protocol.pay import Draw, Opening, Period
+from fedgpt2.protocol.round_record import Check, PlanRecord, StreamRecord, Trace
 from fedgpt2.validator.ranking.table import (
     Table,
     advance,

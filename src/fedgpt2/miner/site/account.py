@@ -20,7 +20,7 @@ from typing import Any
 import blake3
 import msgspec
 
-from fedgpt2.config.data import EPSILON_RANGE, Privacy
+from fedgpt2.config.privacy import EPSILON_RANGE, Privacy
 from fedgpt2.data.rows import Unit, Units
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.miner.site import budget, migration

@@ -17,12 +17,14 @@ from fedgpt2.miner.site.account import statement
 from fedgpt2.miner.site.consent import check_terms
 from fedgpt2.miner.site.corpus import tokenizer_of
 from fedgpt2.miner.site.review import Review, terms_lines
-from fedgpt2.model.hardware import resolve
+from fedgpt2.model.device.selection import resolve
 from fedgpt2.model.lengths import longest_on
 from fedgpt2.model.tokenizer.ref import MOST_BYTES
-from fedgpt2.network.link.calling import ValidatorAddress, final_error, open_either, why_not_connected
+from fedgpt2.network.link.calling import final_error, open_either
+from fedgpt2.network.link.connection_advice import why_not_connected
 from fedgpt2.network.link.offer import receive_offer
 from fedgpt2.network.link.relay import Dialler, disclosure
+from fedgpt2.network.link.validator_address import ValidatorAddress
 from fedgpt2.protocol.identity.signing import Signer, open_envelope
 from fedgpt2.protocol.messages import Envelope, decode
 from fedgpt2.protocol.sites import Offer

@@ -4,12 +4,12 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from fedgpt2.config.data import DELTA
+from fedgpt2.config.privacy import DELTA
 from fedgpt2.data.formats.base import Document
 from fedgpt2.data.rows import Unit, Units
 from fedgpt2.data.terms import NO_LISTED, UNLISTED, Prepared, RunTerms, counted, prepare
 from fedgpt2.errors import printable
-from fedgpt2.model.chat.template import Chat
+from fedgpt2.model.chat.messages import Chat
 from fedgpt2.protocol.sites import Terms
 from fedgpt2.reporting.observe.text import count, many
 from fedgpt2.terminal import escaped

@@ -17,7 +17,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from fedgpt2.config import Chain
 from fedgpt2.errors import ChainError, TooEarlyError, UsageError, printable
 from fedgpt2.event_loop import off_loop
-from fedgpt2.network.chain.weights import LARGEST, ChainWeights, Neuron, neurons_of, own_neuron, weights_of
+from fedgpt2.network.chain.neurons import Neuron, neurons_of, own_neuron
+from fedgpt2.network.chain.weights import LARGEST, ChainWeights, weights_of
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.types import Hotkey
 

@@ -9,9 +9,8 @@ import re
 import secrets
 import socket
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager, suppress
-from dataclasses import dataclass
 from email.utils import parsedate_to_datetime
 from http import HTTPStatus
 
@@ -21,16 +20,16 @@ from aiohttp.payload import Payload
 from yarl import URL
 
 from fedgpt2.config import PeerLimits
-from fedgpt2.config.network import is_loopback
-from fedgpt2.errors import Culprit, NetworkError, PeerError, ProtocolError, Reason, Refused, UsageError
+from fedgpt2.errors import Culprit, NetworkError, PeerError, ProtocolError, Reason, Refused
 from fedgpt2.network.link.aiohttp_internals import Connector, Request
+from fedgpt2.network.link.axon_address import Address
 from fedgpt2.network.link.base import USER_AGENT
 from fedgpt2.network.link.blobs import Blob, Incoming, Progress, progress_timeout, pump
-from fedgpt2.network.link.http_server import READ_BUFFER, content_range
-from fedgpt2.network.link.ports import host_and_port
+from fedgpt2.network.link.http_bodies import READ_BUFFER, content_range
 from fedgpt2.network.link.reverse import ReverseListener
 from fedgpt2.network.link.tls import ForeignCertificateError, NoTlsError, Vouched
-from fedgpt2.protocol.identity.signing import Signer, is_hotkey, open_envelope, parse_hotkey
+from fedgpt2.protocol.base_model import BaseOffer, BaseStatus
+from fedgpt2.protocol.identity.signing import Signer, open_envelope
 from fedgpt2.protocol.identity.tickets import TICKET, TicketHolder
 from fedgpt2.protocol.messages import (
     PAGE_CODEC,
@@ -45,7 +44,6 @@ from fedgpt2.protocol.messages import (
     decode,
     encode,
 )
-from fedgpt2.protocol.news import BaseOffer, BaseStatus
 from fedgpt2.protocol.streaming import LEAVING
 from fedgpt2.types import Hotkey
 
@@ -53,68 +51,6 @@ _CONTINUE_SECONDS = 5.0  # time to wait for 100 Continue; some proxies and serve
 _REFUSAL_BYTES = 1 << 16
 _OWN_PROXY = "if the proxy is the miner's own, start the miner with --limits.encrypt never"
 _HEX64 = re.compile(r"[0-9a-f]{64}")
-_HOST = re.compile(r"[A-Za-z0-9_](?:[A-Za-z0-9_.-]*[A-Za-z0-9_.])?")
-_PORT = re.compile(r"[0-9]{1,5}")
-_IPV6 = re.compile(r"[0-9A-Fa-f:.]+(?:%[A-Za-z0-9_.-]+)?")
-
-
-@dataclass(frozen=True)
-class Address:
-    """One axon: host (IPv6 without brackets), port, and the only hotkey accepted there, if one is pinned.
-
-    A miner that connects itself (`link.reverse`) has only a hotkey, and no host.
-    """
-
-    host: str
-    port: int
-    hotkey: Hotkey | None = None
-
-    @property
-    def connects_itself(self) -> bool:
-        """Whether the miner opens the connections."""
-        return not self.host
-
-    @property
-    def loopback(self) -> bool:
-        """Whether the axon is on this machine."""
-        return is_loopback(self.host)
-
-    @property
-    def url(self) -> str:
-        """Base URL, without a trailing slash."""
-        return f"http://{self}"
-
-    def __str__(self) -> str:
-        if self.connects_itself:
-            return str(self.hotkey)
-        return host_and_port(self.host, self.port)
-
-
-def parse(text: str, flag: str = "--axons") -> Address:
-    """Parse `8091` (a port on this machine), `host:8091`, `[::1]:8091`, `HOTKEY@host:8091` or `HOTKEY`.
-
-    Raises UsageError; its message names `flag`.
-    """
-    if is_hotkey(text):
-        return Address("", 0, Hotkey(text))
-    key, at, place = text.rpartition("@")
-    host, colon, port = place.rpartition(":")
-    if not colon:
-        host = "127.0.0.1"
-    elif host.startswith("[") and host.endswith("]") and _IPV6.fullmatch(host[1:-1]):
-        host = host[1:-1]
-    elif not _HOST.fullmatch(host):
-        raise UsageError(f"{flag} {text[:100]!r}: not PORT, HOST:PORT or HOTKEY@HOST:PORT")
-    if not (_PORT.fullmatch(port) and 0 < int(port) < 1 << 16):
-        raise UsageError(f"{flag} {text[:100]!r}: no port between 1 and 65535")
-    return Address(host, int(port), parse_hotkey(key) if at else None)
-
-
-def require_pins(addresses: Iterable[Address]) -> None:
-    """Raise UsageError if an address on another machine does not name the miner's hotkey."""
-    for address in addresses:
-        if not address.loopback and address.hotkey is None:
-            raise UsageError(f"--axons {address}: not on this machine, so name the miner's key: HOTKEY@{address}")
 
 
 def open_session(

@@ -18,92 +18,26 @@ import asyncio
 import math
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager
 from functools import partial
 from itertools import chain, repeat
 from typing import TypeVar
 
 from fedgpt2.config import Limits
-from fedgpt2.errors import MinerFault, NetworkError, PeerError, ProtocolError, Reason, Refused
+from fedgpt2.errors import MinerFault, PeerError, ProtocolError, Reason, Refused
 from fedgpt2.event_loop import off_loop
 from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, Lease, ReceivedContribution, Receiver, Traffic
 from fedgpt2.network.link.blobs import Blob, Incoming
 from fedgpt2.network.link.client import AxonClient
+from fedgpt2.network.link.liveness import Liveness
 from fedgpt2.network.link.mirror import Mirror
 from fedgpt2.network.link.shared.client import SharedClient
 from fedgpt2.protocol.messages import MANIFEST_CODEC, Accepted, BlobRef, Envelope, Lack, Order
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.types import Digest, WorkId
 
-# --- The failure detector of a link: it tells a miner that is gone from one that is merely slow.
-# A slow miner still answers each poll with "pending", which serves as its heartbeat. A program that was killed has
-# closed its connections. A laptop that sleeps, or has lost its network, leaves them open and is silent.
-
-_LONGEST_HEARTBEAT = 30.0  # seconds
-_SHORTEST_ROUND = 1.5  # seconds; polls last whole seconds, so a shorter silence says nothing
-_REDIAL_SECONDS = 0.5  # in which a running miner replaces its connections, if the network has reset them all
-_LONGEST_TICK = 0.5  # seconds between two checks; if there are more, it was the validator that stood still
-
-
-class Liveness:
-    """Watches one miner while it has orders. Its silence adds up from one order to the next."""
-
-    def __init__(self, hung_up: Callable[[], bool]) -> None:
-        """`hung_up`: whether a miner that opens the connections itself has closed them all."""
-        self.refused: PeerError | None = None  # why the last attempt to connect has failed, if it has
-        self.gone: PeerError | None = None  # the result of the last `check`
-        self.answer_seconds = _LONGEST_HEARTBEAT  # of its last order; the first one may keep a miner busy for long
-        self._hung_up = hung_up
-        self._paused = False
-        self._moved = 0
-        self._silence = 0.0
-        self._closed = 0.0  # seconds without a connection
-        self._checked = time.monotonic()
-
-    @property
-    def heartbeat(self) -> int:
-        """Seconds after which the miner should respond to a poll, even without an answer."""
-        return max(1, int(min(self.answer_seconds / 2, _LONGEST_HEARTBEAT)))
-
-    def begin(self) -> None:
-        """Note a new order, which may be cancelled before its first `check`."""
-        self.refused = None
-        self.gone = None
-
-    @contextmanager
-    def paused(self) -> Iterator[None]:
-        """Count no silence in this context, in which the miner is asked nothing because it waits for an upload."""
-        self._paused = True
-        try:
-            yield
-        finally:
-            self._paused = False
-
-    def check(self, moved: int, usual: float, rounds: int) -> PeerError | None:
-        """Return why the miner counts as gone, or None. Call it several times a second.
-
-        `moved`: the bytes of the link so far, in both directions. `usual`: the seconds of a round.
-        `rounds`: for how many the miner may be silent.
-        """
-        now = time.monotonic()
-        tick = 0.0 if self._paused else min(now - self._checked, _LONGEST_TICK)
-        self._silence = self._silence + tick if moved == self._moved else 0.0
-        self._closed = self._closed + tick if self._hung_up() else 0.0
-        self._moved = moved
-        self._checked = now
-
-        # On a slow link, bytes may wait in buffers for as long as the miner's own orders take.
-        patience = rounds * max(usual, self.answer_seconds, _SHORTEST_ROUND)
-        if self._closed > _REDIAL_SECONDS:
-            self.gone = NetworkError(Reason.UNREACHABLE, "it has closed its connections")
-        elif self._silence > patience:
-            self.gone = NetworkError(Reason.UNREACHABLE, f"it has been silent for {self._silence:.0f} s")
-        else:
-            self.gone = self.refused
-        return self.gone
-
-
 # --- dial ---
+
 
 _BACK_OFF = (0.2, 0.4, 0.8, 1.6)  # seconds before each retry without progress; after the last one the offer fails
 _POLL_INTERVAL = 1.0  # minimum seconds from one poll to the next, even if the miner responds "pending" at once

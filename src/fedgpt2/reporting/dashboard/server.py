@@ -42,7 +42,8 @@ from fedgpt2.config.network import is_loopback
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.event_loop import off_loop
 from fedgpt2.network.link.http_server import Server, authenticated
-from fedgpt2.network.link.ports import host_and_port, reachable
+from fedgpt2.network.link.own_addresses import reachable
+from fedgpt2.network.link.ports import host_and_port
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import MinerRecord
 from fedgpt2.reporting.dashboard.history import PHASES, History, MinerRow, MinerSeries

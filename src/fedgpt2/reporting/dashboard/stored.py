@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from fedgpt2.config import Model
 from fedgpt2.errors import RunDirectoryError
-from fedgpt2.network.link.client import parse
+from fedgpt2.network.link.axon_address import parse
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.dashboard.history import History
 from fedgpt2.reporting.dashboard.presence import Presence, is_running, read_presence

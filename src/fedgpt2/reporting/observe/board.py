@@ -8,7 +8,8 @@ from pathlib import Path
 
 import msgspec
 
-from fedgpt2.protocol.round_record import MinerRecord, MinerStatus, RoundRecord, SiteRecord
+from fedgpt2.protocol.miner_status import MinerStatus
+from fedgpt2.protocol.round_record import MinerRecord, RoundRecord, SiteRecord
 from fedgpt2.reporting.observe.observer import Absence, RunStart
 from fedgpt2.reporting.observe.view import RunView
 from fedgpt2.types import Hotkey

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from typing import NamedTuple, TextIO
 
 from fedgpt2.errors import printable
-from fedgpt2.protocol.news import clean_name
+from fedgpt2.protocol.miner_name import clean_name
 from fedgpt2.protocol.round_record import MinerRecord
 from fedgpt2.reporting.observe.observer import Waiting
 from fedgpt2.types import Hotkey

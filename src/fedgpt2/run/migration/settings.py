@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.errors import CorpusError, RunDirectoryError
-from fedgpt2.network.link.ports import is_private
+from fedgpt2.network.link.own_addresses import is_private
 from fedgpt2.protocol.round_record import Evidence, MinerRecord, RoundRecord, encode_record
 from fedgpt2.run.invitations import FILE, Invitation, Invitations, changing
 from fedgpt2.run.ledger.hash_chain import FORMAT, conversions_digest, pack

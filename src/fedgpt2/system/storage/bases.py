@@ -21,7 +21,7 @@ import msgspec
 from blake3 import blake3
 
 from fedgpt2.errors import RunDirectoryError, SetupError
-from fedgpt2.protocol.news import base_digest
+from fedgpt2.protocol.base_model import base_digest
 from fedgpt2.system.storage.files import disk_errors
 from fedgpt2.types import Digest
 

@@ -18,11 +18,12 @@ from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.manifest import EPOCHS
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.errors import NetworkError, Reason, Refused, printable
-from fedgpt2.model.state import FlatState
-from fedgpt2.model.tokenizer.base import Tokens
+from fedgpt2.model.flat_state import FlatState
+from fedgpt2.model.tokenizer.interface import Tokens
+from fedgpt2.network.link.axon_address import Address
 from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, ReceivedContribution, Traffic
 from fedgpt2.network.link.blobs import Blob
-from fedgpt2.network.link.client import Address, AxonClient
+from fedgpt2.network.link.client import AxonClient
 from fedgpt2.network.link.dial import DialLink
 from fedgpt2.protocol.deal import Deal, Deck, Ranges
 from fedgpt2.protocol.identity.signing import Signer
@@ -40,7 +41,7 @@ from fedgpt2.protocol.messages import (
 from fedgpt2.reporting.observe.text import many
 from fedgpt2.training import codec as codecs
 from fedgpt2.training.algorithms.base import Instructions
-from fedgpt2.training.state import WeightVersions
+from fedgpt2.training.weights.versions import WeightVersions
 from fedgpt2.types import Digest, Hotkey
 from fedgpt2.validator.miners.orders import OrderBook
 

@@ -17,9 +17,10 @@ from fedgpt2.data.manifest import SCHEMES
 from fedgpt2.errors import PeerError, Reason, UsageError
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.model.network import random_weights
+from fedgpt2.network.link.axon_address import Address, parse
 from fedgpt2.network.link.base import ReceivedContribution
-from fedgpt2.network.link.client import Address, AxonClient, open_session, parse
-from fedgpt2.network.link.http_server import content_range
+from fedgpt2.network.link.client import AxonClient, open_session
+from fedgpt2.network.link.http_bodies import content_range
 from fedgpt2.protocol.identity.signing import Signer, open_envelope
 from fedgpt2.protocol.identity.wallet import open_hotkey
 from fedgpt2.protocol.messages import (

@@ -16,24 +16,15 @@ from fedgpt2.config import Gradient, Model
 from fedgpt2.data.manifest import EPOCHS
 from fedgpt2.errors import PeerError, ProtocolError, Reason
 from fedgpt2.event_loop import off_loop
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.gpt2 import uniform_weights
 from fedgpt2.model.network import build_network, random_weights
-from fedgpt2.model.state import FlatState
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
 from fedgpt2.protocol.deal import Range, Ranges
+from fedgpt2.protocol.step_log import NO_DISTANCE, STATE, LoggedStep, folded, pieces_of, read_steps
 from fedgpt2.protocol.streaming import STREAMING, StreamRequest
 from fedgpt2.protocol.tensors import blob_digest, write_header
-from fedgpt2.protocol.work_log import (
-    NO_DISTANCE,
-    STATE,
-    LoggedStep,
-    Sketches,
-    folded,
-    log_request,
-    pieces_of,
-    read_log,
-    read_steps,
-)
+from fedgpt2.protocol.work_log import Sketches, log_request, read_log
 from fedgpt2.tools.conformance.exchange import MinerUnderTest, Report, Work, reason_of
 from fedgpt2.training import codec as codecs
 from fedgpt2.training.algorithms.base import Instructions

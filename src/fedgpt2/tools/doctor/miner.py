@@ -26,9 +26,11 @@ from fedgpt2.model.pretrained.bases.fetching import check_consent
 from fedgpt2.model.pretrained.folder import sized
 from fedgpt2.network.chain.neurons import BURNED, Neuron, own_neuron
 from fedgpt2.network.chain.subnet import open_subnet
-from fedgpt2.network.link.calling import ValidatorAddress, open_connection, validator_addresses
+from fedgpt2.network.link.calling import open_connection
 from fedgpt2.network.link.http_server import Server
-from fedgpt2.network.link.ports import host_and_port, reachable
+from fedgpt2.network.link.own_addresses import reachable
+from fedgpt2.network.link.ports import host_and_port
+from fedgpt2.network.link.validator_address import ValidatorAddress, validator_addresses
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.reporting.observe.factory import lines_for
 from fedgpt2.reporting.observe.text import many

@@ -33,11 +33,12 @@ from fedgpt2.config import Emulation, Gradient
 from fedgpt2.errors import NetworkError, PeerError, Reason, Refused, SetupError, UsageError
 from fedgpt2.miner.core import HeadStart, TrainingCore
 from fedgpt2.miner.orders import answer_codec
-from fedgpt2.miner.work import ComputeResult, HonestEncoder, Trainer
-from fedgpt2.model.hardware import prepare
+from fedgpt2.miner.trainer import Trainer
+from fedgpt2.miner.work import ComputeResult, HonestEncoder
+from fedgpt2.model.device.selection import prepare
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.network import Network, build_network
-from fedgpt2.model.state import FlatState
-from fedgpt2.model.tokenizer.base import Tokens
+from fedgpt2.model.tokenizer.interface import Tokens
 from fedgpt2.network.link.base import IssuedOrder, Lease, Link, ReceivedContribution, Traffic
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.protocol.messages import NO_WEIGHTS_YET, Contribution, Envelope, Order

@@ -27,16 +27,17 @@ from fedgpt2.errors import MinerFault, PeerError, Reason, Refused
 from fedgpt2.event_loop import off_loop
 from fedgpt2.miner.kept_states import KeptStates
 from fedgpt2.miner.orders import answer_codec
-from fedgpt2.miner.work import ComputeResult, KeptModel, Trainer
+from fedgpt2.miner.trainer import KeptModel, Trainer
+from fedgpt2.miner.work import ComputeResult
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.network import Network, build_network
-from fedgpt2.model.state import FlatState
 from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, Lease, ReceivedContribution, Receiver, Traffic
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.protocol.identity.signing import Verify
 from fedgpt2.protocol.identity.signing import verify as verify_signature
 from fedgpt2.protocol.messages import Contribution, Envelope, Kind, Message, Order, Receipt, decode, encode
+from fedgpt2.protocol.step_log import StepLog
 from fedgpt2.protocol.tensors import PREFIX, work_id
-from fedgpt2.protocol.work_log import StepLog
 from fedgpt2.system.storage.files import MemoryPool
 from fedgpt2.tools.simulate.attacks.base import (
     Attack,
@@ -66,7 +67,7 @@ from fedgpt2.training.gradient import registry
 from fedgpt2.training.gradient.log_writer import writes_log
 from fedgpt2.training.gradient.strategy import Strategy, for_batches
 from fedgpt2.training.optim.diloco import OwnWeights
-from fedgpt2.training.state import round_weights, rounding_update
+from fedgpt2.training.weights.rounding import round_weights, rounding_update
 from fedgpt2.types import Digest, Hotkey, WorkId
 from fedgpt2.validator.aggregation.registry import pipeline, terms
 

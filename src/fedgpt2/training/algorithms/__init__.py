@@ -4,7 +4,7 @@
 file and one entry in `ALGORITHMS`, and a setting asks for it.
 """
 
-from fedgpt2.config.conditions import RunConfig
+from fedgpt2.config.default_rows import RunConfig
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.round_record import PlanRecord

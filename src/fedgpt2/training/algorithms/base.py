@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, ClassVar
 
-from fedgpt2.config.conditions import RunConfig
+from fedgpt2.config.default_rows import RunConfig
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.protocol.messages import STRATEGY, Order
 from fedgpt2.protocol.round_record import PlanRecord
@@ -20,8 +20,8 @@ from fedgpt2.types import Hotkey
 
 if TYPE_CHECKING:
     from fedgpt2.batch import Batch
+    from fedgpt2.model.flat_state import FlatState
     from fedgpt2.model.network import Network
-    from fedgpt2.model.state import FlatState
     from fedgpt2.training.gradient.strategy import Strategy
     from fedgpt2.training.optim.diloco import OwnWeights
     from fedgpt2.training.optim.server import ServerOptimizer

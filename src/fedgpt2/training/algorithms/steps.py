@@ -9,15 +9,15 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
 from fedgpt2.batch import Batch, BatchLike
-from fedgpt2.config.conditions import RunConfig
+from fedgpt2.config.default_rows import RunConfig
 from fedgpt2.errors import Culprit, Reason, Refused
 from fedgpt2.protocol.messages import STRATEGY, Order
 from fedgpt2.protocol.round_record import PlanRecord
 from fedgpt2.training.algorithms.base import Algorithm, Work
 
 if TYPE_CHECKING:
+    from fedgpt2.model.flat_state import FlatState
     from fedgpt2.model.network import Network
-    from fedgpt2.model.state import FlatState
     from fedgpt2.training.gradient.strategy import Queue, Strategy
     from fedgpt2.training.optim.flat import FlatOptimizer
 

@@ -9,7 +9,7 @@ https://arxiv.org/abs/2505.23725. Unlike the first, a miner keeps all steps that
 In the last round, the *closing* one, it sends all fragments. `optim.streaming_laws` has the rates and momenta.
 
 A miner's change of a fragment is its *pseudo-gradient*. It takes this path, whose arithmetic is in `optim/diloco.py`
-(steps 2, 5 and 6), `codec/fragments.py` (3) and `validator/aggregation/verified.py` (4). `validator/round.py` calls the
+(steps 2, 5 and 6), `codec/fragments.py` (3) and `validator/aggregation/verified_mean.py` (4). `validator/round.py` calls the
 validator's steps in their order.
 
     miner      1. `Streaming.compute` takes the inner steps (`take_steps`) on the miner's `OwnWeights`
@@ -42,7 +42,8 @@ import msgspec
 from msgspec import UNSET, Meta, Struct, structs, to_builtins
 
 from fedgpt2.config import Optimizer
-from fedgpt2.config.conditions import MOSTLY_EMBEDDING, RunConfig, may_stream, streaming_obstacle
+from fedgpt2.config.conditions import MOSTLY_EMBEDDING, may_stream, streaming_obstacle
+from fedgpt2.config.default_rows import RunConfig
 from fedgpt2.errors import ProtocolError, Reason, Refused, UsageError
 from fedgpt2.protocol.messages import Assignment, Order
 from fedgpt2.protocol.round_record import PlanRecord, StreamRecord
@@ -53,7 +54,7 @@ from fedgpt2.training.optim.streaming_laws import DECAYS, weight_decay_factor
 
 if TYPE_CHECKING:
     from fedgpt2.batch import Batch
-    from fedgpt2.model.state import FlatState
+    from fedgpt2.model.flat_state import FlatState
     from fedgpt2.training.optim.diloco import OwnWeights
     from fedgpt2.training.optim.server import ServerOptimizer
 

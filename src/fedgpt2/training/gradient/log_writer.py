@@ -21,21 +21,13 @@ from torch import Tensor
 from fedgpt2.batch import Batch, BatchLike, mean_over_targets
 from fedgpt2.config import Gradient
 from fedgpt2.errors import Reason, Refused, UsageError
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.network import Network
-from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.public_detail import PublicDetail
+from fedgpt2.protocol.step_log import NO_DISTANCE, LoggedStep, StepLog, folded, pieces_of
 from fedgpt2.protocol.tensors import blob_digest
-from fedgpt2.protocol.work_log import (
-    NO_DISTANCE,
-    LoggedStep,
-    LogRequest,
-    Sketches,
-    StepLog,
-    folded,
-    log_request,
-    pieces_of,
-)
+from fedgpt2.protocol.work_log import LogRequest, Sketches, log_request
 from fedgpt2.training.gradient.sketch import Sketcher
 from fedgpt2.training.gradient.strategy import Result, Strategy
 

@@ -10,7 +10,7 @@ import logging
 import math
 from functools import cache
 
-from fedgpt2.config.data import DELTA
+from fedgpt2.config.privacy import DELTA
 
 COUNT_SHARE = 0.01  # of a run's cost, for the number of a site's rows; its gradients have the rest
 

@@ -23,7 +23,8 @@ from fedgpt2.protocol.tensors import blob_digest
 from fedgpt2.protocol.work_log import LogRequest
 from fedgpt2.system.storage.files import disk_errors, replace_durably, write_durably
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.audit.exact import DrawnStep, HeldCheck, upload_for
+from fedgpt2.validator.audit.exact import DrawnStep
+from fedgpt2.validator.audit.open_checks import HeldCheck, upload_for
 
 _LOGGER = logging.getLogger(__name__)
 

@@ -13,9 +13,11 @@ import aiohttp
 from fedgpt2.config import PeerLimits, ValidatorConfig
 from fedgpt2.errors import BaseModelError, NetworkError, PeerError, ProtocolError, Reason, Refused, printable
 from fedgpt2.event_loop import off_loop
+from fedgpt2.network.link.axon_address import Address
 from fedgpt2.network.link.blobs import Blob, Incoming
-from fedgpt2.network.link.client import Address, AxonClient
+from fedgpt2.network.link.client import AxonClient
 from fedgpt2.network.link.tls import NoTlsError, Vouched
+from fedgpt2.protocol.base_model import BaseOffer
 from fedgpt2.protocol.following import (
     FOLLOWER_PROTOCOL,
     TLS_FAILED,
@@ -29,8 +31,7 @@ from fedgpt2.protocol.following import (
 )
 from fedgpt2.protocol.identity.signing import Signer, open_envelope
 from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef, Envelope, decode
-from fedgpt2.protocol.news import BaseOffer
-from fedgpt2.protocol.round_record import MAX_UPLOADS
+from fedgpt2.protocol.pay import MAX_UPLOADS
 from fedgpt2.training import codec
 from fedgpt2.validator.followers.handover import BlobFolder, blobs_of
 from fedgpt2.validator.followers.signed_round import SignedRound, read_round

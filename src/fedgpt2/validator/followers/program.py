@@ -22,7 +22,8 @@ from fedgpt2.model.pretrained.bases.fetching import BaseFetch, check_consent, si
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.ref import TokenizerRef
 from fedgpt2.network.chain.subnet import Subnet, repeat
-from fedgpt2.network.link.client import Address, open_session, parse
+from fedgpt2.network.link.axon_address import Address, parse
+from fedgpt2.network.link.client import open_session
 from fedgpt2.network.link.reverse import ReverseListener
 from fedgpt2.protocol.base_model import BaseRef
 from fedgpt2.protocol.following import Report, RunStatement

@@ -32,21 +32,13 @@ from fedgpt2.errors import (
     printable,
 )
 from fedgpt2.event_loop import off_loop
-from fedgpt2.model.pretrained.bases.origin import read_piece
+from fedgpt2.model.pretrained.bases.transfer import read_piece
 from fedgpt2.network.chain.neurons import Neuron
 from fedgpt2.network.chain.subnet import Subnet, poll
+from fedgpt2.network.link.axon_address import Address, parse
 from fedgpt2.network.link.blobs import Blob
-from fedgpt2.network.link.client import Address, parse
-from fedgpt2.network.link.http_server import (
-    Handler,
-    Server,
-    authenticated,
-    empty_response,
-    is_readable,
-    message_response,
-    refusal_response,
-    send_blob,
-)
+from fedgpt2.network.link.http_bodies import Handler, empty_response, message_response, refusal_response, send_blob
+from fedgpt2.network.link.http_server import Server, authenticated, is_readable
 from fedgpt2.network.link.tls import server_context
 from fedgpt2.protocol.following import FOLLOWER_PROTOCOL, TLS_FAILED, PastRound, PastRounds, Served
 from fedgpt2.protocol.identity.signing import Authenticator, Signer

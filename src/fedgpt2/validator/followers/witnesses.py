@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 from fedgpt2.errors import PeerError, Reason
 from fedgpt2.event_loop import off_loop
-from fedgpt2.network.link.client import Address
+from fedgpt2.network.link.axon_address import Address
 from fedgpt2.protocol.following import RoundStatement, Testimony
 from fedgpt2.protocol.identity.signing import open_envelope
 from fedgpt2.protocol.messages import Envelope

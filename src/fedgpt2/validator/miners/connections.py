@@ -12,11 +12,13 @@ from fedgpt2.config.conditions import may_share_memory
 from fedgpt2.config.network import is_loopback
 from fedgpt2.errors import Reason, Refused, SetupError, printable
 from fedgpt2.event_loop import off_loop
-from fedgpt2.network.link.client import Address, open_session, parse
-from fedgpt2.network.link.ports import interfaces, wsl_advice
+from fedgpt2.network.link.axon_address import Address, parse
+from fedgpt2.network.link.client import open_session
+from fedgpt2.network.link.own_addresses import interfaces
 from fedgpt2.network.link.relay import disclosure
 from fedgpt2.network.link.reverse import ReverseListener
 from fedgpt2.network.link.shared.client import SharedMemory
+from fedgpt2.network.link.wsl import wsl_advice
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.tickets import StaleRequestError
 from fedgpt2.protocol.identity.trusted_keys import KeyBook

@@ -16,10 +16,11 @@ from fedgpt2.config import Axons, Codec, Limits, ValidatorConfig
 from fedgpt2.data.manifest import EPOCHS, Manifest
 from fedgpt2.errors import BaseModelError, NetworkError, PeerError, SetupError, printable
 from fedgpt2.event_loop import off_loop
-from fedgpt2.model.pretrained.bases.origin import read_piece
+from fedgpt2.model.pretrained.bases.transfer import read_piece
 from fedgpt2.network.link.aiohttp_internals import has_hung_up
+from fedgpt2.network.link.axon_address import Address, parse
 from fedgpt2.network.link.base import ConnectedMiner
-from fedgpt2.network.link.client import Address, AxonClient, InterceptedError, parse
+from fedgpt2.network.link.client import AxonClient, InterceptedError
 from fedgpt2.network.link.dial import DialLink
 from fedgpt2.network.link.shared.client import SharedMemory
 from fedgpt2.protocol.base_model import BaseOffer, BaseStatus

@@ -16,7 +16,7 @@ from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.network.chain.neurons import Neuron, above_floor, check_permit, stake_shares
 from fedgpt2.network.chain.subnet import Standing, Subnet, repeat
 from fedgpt2.network.chain.weights import ChainWeights
-from fedgpt2.network.link.client import Address, parse
+from fedgpt2.network.link.axon_address import Address, parse
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.pay import Period
 from fedgpt2.reporting.observe.observer import Observer

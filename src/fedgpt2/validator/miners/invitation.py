@@ -16,10 +16,11 @@ from fedgpt2.config.flags import changed_flags
 from fedgpt2.config.network import ReversePort
 from fedgpt2.errors import Reason, Refused, SetupError
 from fedgpt2.event_loop import off_loop
-from fedgpt2.network.link.calling import checked_place
-from fedgpt2.network.link.client import Address
-from fedgpt2.network.link.ports import Interface, host_and_port, interfaces, is_private, reachable
+from fedgpt2.network.link.axon_address import Address
+from fedgpt2.network.link.own_addresses import Interface, interfaces, is_private, reachable
+from fedgpt2.network.link.ports import host_and_port
 from fedgpt2.network.link.reverse import Guest
+from fedgpt2.network.link.validator_address import checked_place
 from fedgpt2.protocol.identity.links import proof_of
 from fedgpt2.reporting.observe.text import some_of
 from fedgpt2.run.invitations import FILE, Invitation, Invitations, Relay, changing, read_invitations

@@ -16,9 +16,9 @@ from fedgpt2.data.dataset import DataSet
 from fedgpt2.data.sampler import EpochSampler, OrderData, SlotSampler
 from fedgpt2.errors import EmptyShareError
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
+from fedgpt2.network.link.axon_address import parse
 from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder
 from fedgpt2.network.link.blobs import Blob
-from fedgpt2.network.link.client import parse
 from fedgpt2.network.link.mirror import Mirror
 from fedgpt2.protocol.deal import Deal, Range
 from fedgpt2.protocol.identity.signing import Signer
@@ -36,8 +36,9 @@ from fedgpt2.training import codec
 from fedgpt2.training.algorithms.base import Instructions
 from fedgpt2.training.optim.streaming_laws import rate_factor
 from fedgpt2.types import Digest, Hotkey
-from fedgpt2.validator.audit.budget import is_unaudited, trusts_friends
-from fedgpt2.validator.audit.logs import asking_for_log
+from fedgpt2.validator.audit.budget import is_unaudited
+from fedgpt2.validator.audit.friend_checks import trusts_friends
+from fedgpt2.validator.audit.log_request import asking_for_log
 from fedgpt2.validator.ranking.table import checks_exactly
 from fedgpt2.validator.step.training import state_for
 

@@ -21,8 +21,9 @@ from collections.abc import Collection, Mapping, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from fedgpt2.network.chain.weights import LARGEST, ChainWeights, Neuron
-from fedgpt2.protocol.round_record import Period
+from fedgpt2.network.chain.neurons import Neuron
+from fedgpt2.network.chain.weights import LARGEST, ChainWeights
+from fedgpt2.protocol.pay import Period
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.ranking.rank import to_u16
 

@@ -7,8 +7,7 @@ from contextlib import asynccontextmanager
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import PortInUseError, SetupError, UsageError
-from fedgpt2.network.link.calling import checked_place
-from fedgpt2.network.link.client import Address, parse, require_pins
+from fedgpt2.network.link.axon_address import Address, parse, require_pins
 from fedgpt2.network.link.relay import (
     disclosure,
     endpoint_id,
@@ -17,6 +16,7 @@ from fedgpt2.network.link.relay import (
     serve_relayed,
 )
 from fedgpt2.network.link.reverse import ReverseListener
+from fedgpt2.network.link.validator_address import checked_place
 from fedgpt2.protocol.identity.links import relay_url
 from fedgpt2.run.invitations import Invitations, Relay
 from fedgpt2.settings import Auto

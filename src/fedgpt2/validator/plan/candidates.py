@@ -8,7 +8,7 @@ from statistics import median_high, median_low
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.protocol.messages import ROUNDED_CODEC
-from fedgpt2.protocol.round_record import MinerStatus
+from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.training import codec
 from fedgpt2.training.codec.base import Role
 from fedgpt2.types import Hotkey, ModelShape, Trust

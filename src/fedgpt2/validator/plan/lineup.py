@@ -13,7 +13,8 @@ from functools import partial
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.protocol.messages import MAX_UPDATES
-from fedgpt2.protocol.round_record import MinerStatus, StreamRecord
+from fedgpt2.protocol.miner_status import MinerStatus
+from fedgpt2.protocol.round_record import StreamRecord
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.plan.candidates import HOME_UPLINK, Group, candidates_of
 from fedgpt2.validator.plan.forecast import (

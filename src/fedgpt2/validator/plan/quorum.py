@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 
 from fedgpt2.config import Ranking
 from fedgpt2.network.link.base import ConnectedMiner
-from fedgpt2.protocol.round_record import MinerStatus
+from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.aggregation.base import Terms, byzantine
 from fedgpt2.validator.aggregation.registry import quorum, terms

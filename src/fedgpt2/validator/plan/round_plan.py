@@ -18,13 +18,14 @@ from fedgpt2.data.dataset import DataSet
 from fedgpt2.data.sampler import EpochSampler, SlotSampler
 from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.protocol.deal import Deal, Deck
-from fedgpt2.protocol.round_record import ForecastRecord, MinerStatus, PlanRecord
+from fedgpt2.protocol.miner_status import MinerStatus
+from fedgpt2.protocol.round_record import ForecastRecord, PlanRecord
 from fedgpt2.protocol.streaming import BITS, FRAGMENTS, LEAVING_SECONDS, Fragment
 from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.aggregation.registry import rule_of
-from fedgpt2.validator.audit.logs import has_short_answers
-from fedgpt2.validator.audit.traces import fair_tokens, manner_for
+from fedgpt2.validator.audit.short_answers import has_short_answers
+from fedgpt2.validator.audit.trace_statistics import fair_tokens, manner_for
 from fedgpt2.validator.plan.candidates import Group, as_believed, machines_of, run_of
 from fedgpt2.validator.plan.forecast import WORTH, Exchange, Run, gap, speculation_estimate
 from fedgpt2.validator.plan.gradient_orders import FIRST_WINDOWS, Plan, plan_round

@@ -8,7 +8,8 @@ from typing import Generic, TypeVar
 import msgspec
 
 from fedgpt2.config import Ranking
-from fedgpt2.protocol.round_record import MinerRanking, MinerRecord, Period, RoundRecord
+from fedgpt2.protocol.pay import Period
+from fedgpt2.protocol.round_record import MinerRanking, MinerRecord, RoundRecord
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.ranking.rank import Rank, lines_by_score, placed
 

@@ -18,7 +18,8 @@ import msgspec
 from fedgpt2.config import Ranking
 from fedgpt2.config.training import CHEAP, EXACT
 from fedgpt2.errors import SetupError, UsageError
-from fedgpt2.protocol.round_record import Evidence, Period, RoundRecord
+from fedgpt2.protocol.pay import Period
+from fedgpt2.protocol.round_record import Evidence, RoundRecord
 from fedgpt2.registry import Registry, plugin_errors
 from fedgpt2.settings import Auto
 from fedgpt2.types import Hotkey, Trust

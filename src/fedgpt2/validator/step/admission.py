@@ -23,11 +23,12 @@ from torch import Tensor
 
 from fedgpt2.config import Limits
 from fedgpt2.errors import MinerFault, PeerError, Reason
-from fedgpt2.model.state import FlatState
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.network.link.base import IssuedOrder, OrderResult, ReceivedContribution
 from fedgpt2.protocol.round_record import Status
+from fedgpt2.protocol.step_log import read_steps
 from fedgpt2.protocol.streaming import Fragment
-from fedgpt2.protocol.work_log import read_log, read_steps
+from fedgpt2.protocol.work_log import read_log
 from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.training import codec
 from fedgpt2.training.codec.fragments import FragmentCodec

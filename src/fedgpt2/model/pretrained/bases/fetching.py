@@ -28,13 +28,15 @@ from fedgpt2.errors import (
     UsageError,
     WrongBaseError,
 )
-from fedgpt2.model.pretrained.bases import origin
-from fedgpt2.model.pretrained.bases.origin import PartialBase, holds_base
-from fedgpt2.model.pretrained.config import INDEX, model_config
+from fedgpt2.model.pretrained.bases import hub_download
+from fedgpt2.model.pretrained.bases.origin import holds_base
+from fedgpt2.model.pretrained.bases.transfer import PartialBase
+from fedgpt2.model.pretrained.config import model_config
 from fedgpt2.model.pretrained.download import REPOSITORY
 from fedgpt2.model.pretrained.json_files import to_json
+from fedgpt2.model.pretrained.weight_files import INDEX
 from fedgpt2.model.stored import StoredTensors
-from fedgpt2.protocol.news import BaseOffer
+from fedgpt2.protocol.base_model import BaseOffer
 from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.system.storage.bases import base_folder, find, hashed, remember
 from fedgpt2.system.storage.files import disk_errors, existing
@@ -129,14 +131,16 @@ class BaseFetch:
         # A folder such as models/mine is no consent for a repository of that name.
         repositories = {name.lower() for name in self._consent.allow if not os.path.isdir(name)}
         is_allowed = base.repository.lower() in repositories
-        missing = origin.missing_bytes(base)
+        missing = hub_download.missing_bytes(base)
         if missing or not is_allowed:
-            origin.check(base, with_token=is_allowed)
+            hub_download.check(base, with_token=is_allowed)
         if missing:
-            _check_space(origin.cache_folder(), missing)
-            self._say(f"downloading the base model {base.repository}, {volume(missing)}, to {origin.cache_folder()}")
+            _check_space(hub_download.cache_folder(), missing)
+            self._say(
+                f"downloading the base model {base.repository}, {volume(missing)}, to {hub_download.cache_folder()}"
+            )
             progress(1 - missing / base.length)
-        paths = origin.download(base, with_token=is_allowed, progress=progress)
+        paths = hub_download.download(base, with_token=is_allowed, progress=progress)
         self._accept(paths, f"run `hf cache verify {base.repository}` on both machines, and start again")
         if not is_allowed:
             self._permit([_ANYBODY])

@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from fedgpt2.model.pretrained.adapter_config import is_adapter
-from fedgpt2.protocol.news import base_digest
+from fedgpt2.protocol.base_model import base_digest
 from fedgpt2.system.storage.bases import base_folder, copies, hashed, locate, register
 from fedgpt2.system.storage.files import disk_errors
 

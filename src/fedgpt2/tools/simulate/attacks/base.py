@@ -19,11 +19,12 @@ from fedgpt2.batch import Batch, BatchLike
 from fedgpt2.errors import PeerError
 from fedgpt2.miner.orders import answer_codec
 from fedgpt2.miner.work import ComputeResult, describe, step_entries
-from fedgpt2.model.tokenizer.base import Tokenizer, Tokens
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
+from fedgpt2.model.tokenizer.interface import Tokenizer, Tokens
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.protocol.messages import Contribution, Order
-from fedgpt2.protocol.work_log import NO_DISTANCE, LoggedStep, Sketches, StepLog, folded, log_request, with_log
+from fedgpt2.protocol.step_log import NO_DISTANCE, LoggedStep, StepLog, folded
+from fedgpt2.protocol.work_log import Sketches, log_request, with_log
 from fedgpt2.types import Digest, WorkId
 from fedgpt2.validator.aggregation.pipeline import Pipeline
 

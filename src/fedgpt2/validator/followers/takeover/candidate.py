@@ -22,8 +22,10 @@ from fedgpt2.config import PeerLimits, Takeover, Wallet
 from fedgpt2.errors import PeerError, ProtocolError, Reason, Refused, RunDirectoryError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.network.chain.subnet import Subnet
-from fedgpt2.network.link.client import Address, AxonClient, open_session, parse
-from fedgpt2.network.link.http_server import Server, message_response, refusal_response
+from fedgpt2.network.link.axon_address import Address, parse
+from fedgpt2.network.link.client import AxonClient, open_session
+from fedgpt2.network.link.http_bodies import message_response, refusal_response
+from fedgpt2.network.link.http_server import Server
 from fedgpt2.protocol.following import Mandate, Progress, Standing
 from fedgpt2.protocol.identity.signing import Authenticator, Signer, open_envelope
 from fedgpt2.protocol.identity.wallet import wallet_flags

@@ -11,8 +11,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from fedgpt2.errors import ChainError, SetupError
+from fedgpt2.network.chain.neurons import Neuron, check_permit
 from fedgpt2.network.chain.subnet import Subnet
-from fedgpt2.network.chain.weights import Neuron, check_permit
 from fedgpt2.protocol.following import Mandate, Progress, Standing
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.types import Hotkey

@@ -12,7 +12,8 @@ from functools import cached_property
 from itertools import takewhile
 from statistics import median
 
-from fedgpt2.protocol.round_record import NOT_AUDITED, Period, Trace
+from fedgpt2.protocol.pay import NOT_AUDITED, Period
+from fedgpt2.protocol.round_record import Trace
 from fedgpt2.types import Trust
 from fedgpt2.validator.ranking.verified.log_checks import CheapChecks, CheckHistory, after_penalty
 

@@ -18,7 +18,8 @@ from statistics import median_high
 from msgspec import UNSET
 
 from fedgpt2.config import Ranking
-from fedgpt2.protocol.round_record import Check, Opening, Period, RoundRecord
+from fedgpt2.protocol.pay import Opening, Period
+from fedgpt2.protocol.round_record import Check, RoundRecord
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.ranking.verified.account import Account, Loss, is_clear, period_by_rounds
 from fedgpt2.validator.ranking.verified.log_checks import NOISE, PENALTY, Suspicion, exact_share

@@ -7,7 +7,8 @@ import msgspec
 
 from fedgpt2.config import Ranking
 from fedgpt2.config.training import EXACT
-from fedgpt2.protocol.round_record import SEND_A_LOG, MinerRanking, MinerRecord, Period, RoundRecord
+from fedgpt2.protocol.pay import SEND_A_LOG, Period
+from fedgpt2.protocol.round_record import MinerRanking, MinerRecord, RoundRecord
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.ranking.rank import Rank, lines_by_score, placed
 from fedgpt2.validator.ranking.rule import Doubts, RankingRule
