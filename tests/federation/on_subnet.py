@@ -6,14 +6,13 @@ import time
 
 from fedgpt2.cli import main as command_line
 from fedgpt2.miner import program as miner
-from fedgpt2.network.chain.subnet import Subnet
-from fedgpt2.validator import program as validator
+from fedgpt2.network.chain import subnet
 from tests.network.chain.fake_chain import FakeChain, FakeNeuron
 
 
 def main(argv):
     chain = FakeChain(neurons=[FakeNeuron(**each) for each in json.loads(os.environ["NEURONS"])])
-    miner.open_subnet = validator.open_subnet = lambda config: Subnet(config, chain)
+    miner.open_subnet = subnet.open_subnet = lambda config: subnet.Subnet(config, chain)
     build = miner.build
     miner.build = lambda *arguments: _paced(build(*arguments))
     return command_line.main(argv)

@@ -39,7 +39,7 @@ _FORKS.set_forkserver_preload(
         "fedgpt2.cli.ranking",
         "fedgpt2.cli.validator",
         "fedgpt2.reporting.dashboard.program",
-        "fedgpt2.validator.followers.roles",
+        "fedgpt2.validator.followers.switching_roles",
         "fedgpt2.training.gradient.registry",
         "fedgpt2.model.gpt2",
         "hypothesis",

@@ -25,7 +25,8 @@ from fedgpt2.tools.simulate import program
 from fedgpt2.tools.simulate.attacks.base import Attack
 from fedgpt2.tools.simulate.honest_miners import Behaviour
 from fedgpt2.tools.simulate.result import Result
-from fedgpt2.validator.followers import evidence, roles
+from fedgpt2.validator import role_choice
+from fedgpt2.validator.followers import evidence
 from fedgpt2.validator.followers.evidence import CheckedEvidence
 from fedgpt2.validator.leader import Leadership
 from fedgpt2.validator.mode import OwnMachine
@@ -81,7 +82,7 @@ async def serve_validator(
         leadership = Leadership(
             machine=machine, export=export, keep_best=keep_best_export, papers=partial(papers_of, folder)
         )
-        await roles.run_validator(config, stop, observer, leadership=leadership)
+        await role_choice.run_validator(config, stop, observer, leadership=leadership)
     if not (stop.is_set() or config.follow):
         await off_loop(_check_learnt, folder, shown)
 

@@ -3,6 +3,7 @@
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, nullcontext
 from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING
 
 import torch
 from msgspec import structs
@@ -14,7 +15,6 @@ from fedgpt2.event_loop import Stop, off_loop, until_stopped
 from fedgpt2.model.device.memory import peak_memory
 from fedgpt2.model.device.selection import resolve
 from fedgpt2.model.pretrained.extras import Papers
-from fedgpt2.network.chain.subnet import Subnet, repeat
 from fedgpt2.network.link.mirror import Mirror, open_store
 from fedgpt2.network.link.reverse import ReverseListener
 from fedgpt2.reporting.observe.observer import Observer
@@ -34,7 +34,6 @@ from fedgpt2.validator.machine_requirements import check_direct, check_model
 from fedgpt2.validator.miners.collector import ALONE, Collector, Tenure
 from fedgpt2.validator.miners.connections import CheckSeat, connected_miners
 from fedgpt2.validator.miners.discovery import Discovery
-from fedgpt2.validator.miners.epoch_pay import EpochPay, Payment, open_epoch_pay
 from fedgpt2.validator.miners.ports import addresses_of, forwarding_line, open_listener
 from fedgpt2.validator.mode import Mode, OwnMachine
 from fedgpt2.validator.news import Newsroom
@@ -42,6 +41,10 @@ from fedgpt2.validator.notices.best_weights import best_notice
 from fedgpt2.validator.round_state import RoundListener
 from fedgpt2.validator.speculation import Speculator
 from fedgpt2.validator.startup import LoadedRun, Start, open_text, prepare_run
+
+if TYPE_CHECKING:
+    from fedgpt2.network.chain.subnet import Subnet
+    from fedgpt2.validator.miners.epoch_pay import EpochPay
 
 # --- Hand a leader's results to those who wait for them when its run ends: the operator, the miners and the chain.
 
@@ -56,7 +59,7 @@ class LeaderRecipients(Recipients):
     mode: Mode
     write_export: Callable[[], None] | None  # from the run's directory; blocking
     disconnect: Callable[[], Awaitable[None]]  # from miners and followers
-    by_epochs: EpochPay | None
+    by_epochs: "EpochPay | None"
     keeps_run: bool = field(default=True, kw_only=True)
 
     async def export(self, *, is_finished: bool) -> str:
@@ -95,7 +98,7 @@ class LeaderRecipients(Recipients):
 # --- leader ---
 
 
-def _unheard(_ctx: RunContext, _subnet: Subnet | None) -> AbstractAsyncContextManager[RoundListener]:
+def _unheard(_ctx: RunContext, _subnet: "Subnet | None") -> AbstractAsyncContextManager[RoundListener]:
     return nullcontext(RoundListener())
 
 
@@ -105,7 +108,7 @@ class Leadership:
 
     tenure: Tenure = ALONE
     miners_port: ReverseListener | None = None  # if the caller keeps it open between terms
-    listener: Callable[[RunContext, Subnet | None], AbstractAsyncContextManager[RoundListener]] = _unheard
+    listener: Callable[[RunContext, "Subnet | None"], AbstractAsyncContextManager[RoundListener]] = _unheard
     machine: OwnMachine | None = None  # for direct rounds, which no follower could check, or as one of the sites
     export: Callable[[], None] | None = None  # writes the model from the run's directory when the run ends; blocking
     keep_best: KeepBest | None = None  # see `prepare_run`
@@ -120,12 +123,12 @@ class LeaderStart(Start):
 
     typed: ValidatorConfig  # the settings before they were resolved
     leadership: Leadership
-    subnet: Subnet | None
+    subnet: "Subnet | None"
     view: RunView  # that `observer` keeps up to date
     connections: AsyncExitStack = field(default_factory=AsyncExitStack)  # to miners and followers
     offer: bytes = field(init=False, default=b"")  # see `ReverseListener`
     discovery: Discovery = field(init=False)
-    by_epochs: EpochPay | None = field(init=False, default=None)
+    by_epochs: "EpochPay | None" = field(init=False, default=None)
 
     @staticmethod
     async def open_data(config: ValidatorConfig, stop: Stop, observer: Observer, leadership: Leadership) -> DataSet:
@@ -179,7 +182,11 @@ class LeaderStart(Start):
         subnet = self.subnet
         notice = self.observer.notice
         ledger = ctx.directory.ledger
-        self.by_epochs = await open_epoch_pay(config, subnet, self.signer, ctx.ranking, ledger, self.observer)
+        if subnet:  # other runs load nothing of the chain
+            from fedgpt2.network.chain.subnet import repeat
+            from fedgpt2.validator.miners.epoch_pay import Payment, open_epoch_pay
+
+            self.by_epochs = await open_epoch_pay(config, subnet, self.signer, ctx.ranking, ledger, self.observer)
         listener = await self.connections.enter_async_context(self.leadership.listener(ctx, subnet))
         mirror = None
         if config.mirror.store:

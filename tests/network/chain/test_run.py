@@ -32,7 +32,7 @@ from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.system.launch.local_miners import free_ports
 from fedgpt2.training.gradient import registry
 from fedgpt2.validator import program as validator_program
-from fedgpt2.validator.followers import roles
+from fedgpt2.validator import role_choice
 from fedgpt2.validator.ranking.rank import to_u16
 from fedgpt2.validator.ranking.table import ranks, replay
 from tests.support.platforms import needs_loopback_range
@@ -194,7 +194,7 @@ async def test_miners_are_found_on_the_chain_and_their_pay_is_set_as_weights(cha
     working = {keys[name] for name in ("M0", "M1")}
     for name in ("M0", "M1"):
         miners.start(name)
-    running = asyncio.create_task(roles.run_validator(config, stop, seen, subnet=subnet))
+    running = asyncio.create_task(role_choice.run_validator(config, stop, seen, subnet=subnet))
     await seen.until(lambda: any(sent.keys() == working for _, _, sent in chain.weights))
     stop.set()
     assert await running == 0
@@ -210,7 +210,7 @@ async def test_miners_come_and_go_and_the_chain_hangs_in_the_middle_of_a_run(cha
     seen = Watcher(subnet)
     for name in keys:
         miners.start(name)
-    running = asyncio.create_task(roles.run_validator(config, stop, seen, subnet=subnet))
+    running = asyncio.create_task(role_choice.run_validator(config, stop, seen, subnet=subnet))
     await seen.until(lambda: seen.at_work().keys() == set(keys.values()))
 
     # two leave, and one changes its address
@@ -260,7 +260,7 @@ async def test_eight_miners_on_four_slots_all_get_work_and_pay(chain, keys, conf
     seen, config = Watcher(subnet), replace(config, data=replace(config.data, max_slots=4), codec=Codec(update="int4"))
     for name in keys:
         miners.start(name)
-    running = asyncio.create_task(roles.run_validator(config, stop, seen, subnet=subnet))
+    running = asyncio.create_task(role_choice.run_validator(config, stop, seen, subnet=subnet))
     await seen.until(lambda: {hotkey for _, _, row in chain.weights for hotkey in row} == set(keys.values()), 120)
     stop.set()
     assert await running == 0

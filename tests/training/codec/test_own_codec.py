@@ -38,7 +38,7 @@ from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.tools.simulate.program import simulate
 from fedgpt2.training import codec
 from fedgpt2.validator import program as validator_program
-from fedgpt2.validator.followers import roles
+from fedgpt2.validator import role_choice
 
 from . import deflate
 
@@ -121,7 +121,7 @@ async def test_it_carries_the_rounds_of_real_miners_over_sockets(
             device="cpu",
             rounds=3,
         )
-        assert await roles.run_validator(config, Stop(), Observer()) == 0
+        assert await role_choice.run_validator(config, Stop(), Observer()) == 0
     stop.set()
     assert await asyncio.gather(*tasks) == [0, 0]
     check(rows(tmp_path / "own"), rows(tmp_path / "plain"))

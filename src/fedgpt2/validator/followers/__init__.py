@@ -1,6 +1,7 @@
 """Several validators of one run: the leader publishes its rounds, followers repeat and check them, and one takes over.
 
-roles               starts a validator as leader, as follower, or as both in turn (`takeover`)
+roles               starts a leader with followers, or a follower
+switching_roles     starts a validator that does both in turn, as `takeover` decides
 publisher, server   the leader signs each round, keeps it for a while, and serves it
 client              a follower fetches the rounds
 following           it brings its ledger to the leader's, and plays its part of the validator's round
