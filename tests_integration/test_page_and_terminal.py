@@ -16,7 +16,7 @@ import fedgpt2
 from fedgpt2.api.running import Background
 from fedgpt2.api.settings import from_python
 from fedgpt2.config import Dashboard, ValidatorConfig
-from fedgpt2.config.sites import with_sites
+from fedgpt2.config.site_restrictions import with_sites
 from fedgpt2.event_loop import Stop
 from fedgpt2.reporting.dashboard.program import watched
 from fedgpt2.reporting.observe.console import Live

@@ -23,8 +23,8 @@ from fedgpt2.errors import FedGPT2Error
 from fedgpt2.event_loop import off_loop, run
 from fedgpt2.model.device.selection import prepare
 from fedgpt2.network.link.axon_address import parse
-from fedgpt2.network.link.base import OrderResult
-from fedgpt2.network.link.client import open_session
+from fedgpt2.network.link.axon_client import open_session
+from fedgpt2.network.link.interface import OrderResult
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.trusted_keys import KeyBook
 from fedgpt2.protocol.identity.wallet import open_hotkey

@@ -47,7 +47,7 @@ def disturb(numbers: "memoryview[float]") -> None:
 def pace(numbers: "memoryview[float]") -> None:
     """Let each gradient of this miner take as long as on a slower machine, unless it is cancelled."""
     from fedgpt2.batch import Batch
-    from fedgpt2.miner.core import TrainingCore
+    from fedgpt2.miner.training_core import TrainingCore
     from fedgpt2.protocol.messages import Order
     from fedgpt2.training.algorithms.base import Work
     from fedgpt2.training.gradient.strategy import Result, check_stop

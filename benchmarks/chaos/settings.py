@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from fedgpt2.config import ModelSize, Round
-from fedgpt2.settings import LARGEST_SEED, Auto, auto, plain, setting
+from fedgpt2.setting_fields import LARGEST_SEED, Auto, auto, plain, setting
 
 
 @dataclass(frozen=True)

@@ -42,16 +42,16 @@ from fedgpt2.api.own_machine import host_bytes, share_gpu
 from fedgpt2.api.runs import open_run
 from fedgpt2.cli.parsing import parse
 from fedgpt2.config import Gradient, Lora, Model, ReversePort, TrainConfig, ValidatorConfig
-from fedgpt2.miner.core import TrainingCore
+from fedgpt2.miner.answer_encoding import HonestEncoder
 from fedgpt2.miner.trainer import Trainer
-from fedgpt2.miner.work import HonestEncoder
+from fedgpt2.miner.training_core import TrainingCore
 from fedgpt2.model.device.memory import peak_memory
 from fedgpt2.model.families.spec import family_named
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.pretrained.config import model_config
 from fedgpt2.model.pretrained.folder import initial_tokenizer, sized, with_base
 from fedgpt2.model.pretrained.writing import write_model
-from fedgpt2.model.tokenizer.custom import train_bpe
+from fedgpt2.model.tokenizer.bpe_training import train_bpe
 from fedgpt2.model.tokenizer.interface import END_OF_TEXT
 from fedgpt2.protocol.tensors import write_header
 from fedgpt2.training.algorithms import algorithm_of_order

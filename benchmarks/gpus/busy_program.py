@@ -37,12 +37,12 @@ from fedgpt2.cli.main import main as fedgpt2
 from fedgpt2.config import Gradient, Model, Optimizer, ValidatorConfig
 from fedgpt2.data.corpus import Prefetcher
 from fedgpt2.event_loop import Threads
-from fedgpt2.miner import core
-from fedgpt2.miner.work import HonestEncoder
+from fedgpt2.miner import training_core as core
+from fedgpt2.miner.answer_encoding import HonestEncoder
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.network.link import blobs
-from fedgpt2.network.link.shared.answers import SharedAnswers
+from fedgpt2.network.link.shared_memory.answers import SharedAnswers
 from fedgpt2.protocol import tensors
 from fedgpt2.run import checkpoints
 from fedgpt2.run.directory import RunDirectory
@@ -52,11 +52,12 @@ from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.gradient.sketch import Sketcher
 from fedgpt2.training.gradient.strategy import Result, check_stop
 from fedgpt2.training.optim.flat import FlatOptimizer
-from fedgpt2.validator import judging, leading, ordering, speculation
+from fedgpt2.validator import candidate_weights, ordering, speculation, validation_loss
 from fedgpt2.validator.aggregation import gram, history, rules
 from fedgpt2.validator.audit import audit_round
 from fedgpt2.validator.plan import gradient_orders
-from fedgpt2.validator.plan.round_plan import Request, Supply
+from fedgpt2.validator.plan.data_supply import Supply
+from fedgpt2.validator.plan.round_plan import Request
 from fedgpt2.validator.plan.schedule import Overheads
 from fedgpt2.validator.plan.workload import Workload
 from fedgpt2.validator.round_state import RoundState
@@ -135,7 +136,7 @@ def hash_in_parallel(setup: Setup, meter: Meter) -> None:
 
 def share_gpu(meter: Meter) -> None:
     """Let the validator take turns with a miner on its GPU, except for the candidate, for which the miner waits."""
-    candidate = leading.candidate_weights
+    candidate = candidate_weights.candidate_weights
     ended = math.inf
 
     def alone(*args: object, **kwargs: object) -> object:
@@ -149,7 +150,7 @@ def share_gpu(meter: Meter) -> None:
         meter.is_sharing = True
         return weights
 
-    leading.candidate_weights = alone
+    candidate_weights.candidate_weights = alone
 
 
 def spare_the_emulator() -> None:
@@ -240,7 +241,7 @@ def skip_through_schedule(rounds: int) -> None:
         return plan_for(config, workload, supply, request)
 
     ordering.plan_for = at_stage
-    judging.evaluation_due = lambda _config, at, *_: at.round in _EVALUATED
+    validation_loss.evaluation_due = lambda _config, at, *_: at.round in _EVALUATED
     RunDirectory.checkpoint_due = lambda *_: False  # the one at the end is timed, and the report adds the others
 
 
@@ -273,7 +274,7 @@ def watch_validator(meter: Meter) -> None:
     FlatOptimizer.preview = previewed
     checkpoints.save = saved
     RoundState.work = worked
-    leading.candidate_weights = meter.timed(leading.candidate_weights, "candidate")
+    candidate_weights.candidate_weights = meter.timed(candidate_weights.candidate_weights, "candidate")
 
 
 def bare_loop(preset: str, meter: Meter) -> None:

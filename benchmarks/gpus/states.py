@@ -25,8 +25,8 @@ from tests.gpu import second_device
 from benchmarks.bench.report import commit, hardware
 from benchmarks.gpus import busy_device
 from fedgpt2.config import PRESETS
-from fedgpt2.miner.core import TrainingCore
 from fedgpt2.miner.trainer import Trainer
+from fedgpt2.miner.training_core import TrainingCore
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.protocol.messages import Assignment, Caps, Order
 from fedgpt2.protocol.tensors import blob_digest

@@ -17,8 +17,8 @@ from fedgpt2.cli.main import main
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.flags import replace_values
 from fedgpt2.errors import FedGPT2Error, PortInUseError, SetupError
-from fedgpt2.protocol.identity.links import split_link
-from fedgpt2.settings import auto
+from fedgpt2.protocol.identity.invitation_links import split_link
+from fedgpt2.setting_fields import auto
 from tests.federation.federation import free_port
 from tests.model.chat.templates import CHATML
 from tests.model.pretrained.folders import bare_model

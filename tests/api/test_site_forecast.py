@@ -11,7 +11,7 @@ from fedgpt2.cli.main import main
 from fedgpt2.config import DataSource
 from fedgpt2.data.rows import read_units
 from fedgpt2.errors import UsageError
-from fedgpt2.miner.site.account import Account, account_file
+from fedgpt2.miner.site.privacy_account import Account, account_file
 from fedgpt2.training.privacy.accounting import cost_of
 from tests.model.families.models import save_model
 

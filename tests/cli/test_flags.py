@@ -13,7 +13,7 @@ from fedgpt2.config import MinerConfig, SimulationConfig, ValidatorConfig
 from fedgpt2.config.defaults import PROFILES, with_profile
 from fedgpt2.config.flags import flags_of, variable
 from fedgpt2.errors import UsageError
-from fedgpt2.settings import plain
+from fedgpt2.setting_fields import plain
 
 
 @pytest.fixture(autouse=True)

@@ -12,7 +12,7 @@ import pytest
 import fedgpt2
 from fedgpt2.cli.parsing import parse
 from fedgpt2.config import SimulationConfig, ValidatorConfig
-from fedgpt2.config.changes import changed_defaults, describe_changes
+from fedgpt2.config.changed_defaults import changed_defaults, describe_changes
 from fedgpt2.config.conditions import ALWAYS
 from fedgpt2.config.default_rows import is_open
 from fedgpt2.config.defaults import TABLE, peak_rate, resolve

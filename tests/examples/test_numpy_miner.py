@@ -22,8 +22,8 @@ from fedgpt2.data.sources import open_corpus
 from fedgpt2.errors import PeerError, Reason, Refused
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.network.link.axon_address import Address
+from fedgpt2.network.link.axon_client import AxonClient, open_session
 from fedgpt2.network.link.blobs import Blob, Incoming
-from fedgpt2.network.link.client import AxonClient, open_session
 from fedgpt2.protocol.identity.signing import Signer, open_envelope
 from fedgpt2.protocol.messages import (
     Assignment,

@@ -9,13 +9,13 @@ import msgspec
 
 from fedgpt2.cli import main as command_line
 from fedgpt2.errors import MinerFault, NetworkError, Reason
-from fedgpt2.network.link.base import OrderResult
+from fedgpt2.network.link.interface import OrderResult
 from fedgpt2.protocol.following import RoundStatement, decode_details, statement_digest
 from fedgpt2.protocol.messages import decode, encode
 from fedgpt2.run.ledger.hash_chain import next_head
 from fedgpt2.training.optim.server import ServerOptimizer
 from fedgpt2.validator import leading
-from fedgpt2.validator.aggregation import verified
+from fedgpt2.validator.aggregation import verified_mean as verified
 from fedgpt2.validator.followers.handover import BlobFolder
 from fedgpt2.validator.followers.publisher import Publisher
 from fedgpt2.validator.miners.collector import Collector

@@ -5,8 +5,8 @@ import functools
 from fedgpt2.cli.parsing import parse
 from fedgpt2.config import MinerConfig
 from fedgpt2.event_loop import run
+from fedgpt2.miner.answer_encoding import HonestEncoder
 from fedgpt2.miner.program import run_miner
-from fedgpt2.miner.work import HonestEncoder
 from fedgpt2.network.link.blobs import Blob
 
 

@@ -17,7 +17,7 @@ from fedgpt2.config import conditions
 from fedgpt2.miner import axon
 from fedgpt2.miner.service import Miner
 from fedgpt2.miner.speculation import Speculation
-from fedgpt2.network.link.shared.answers import SharedAnswers
+from fedgpt2.network.link.shared_memory.answers import SharedAnswers
 from fedgpt2.system.storage import pinned
 from fedgpt2.validator import leading
 from fedgpt2.validator.step import evaluation

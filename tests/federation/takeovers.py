@@ -12,7 +12,7 @@ from benchmarks.chaos.faults import LINK
 from benchmarks.chaos.relay import Relay
 from fedgpt2.config import PeerLimits, Wallet
 from fedgpt2.network.link.axon_address import Address
-from fedgpt2.network.link.client import open_session
+from fedgpt2.network.link.axon_client import open_session
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.wallet import open_hotkey
 from fedgpt2.run.ledger.ledger import Ledger

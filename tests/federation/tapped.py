@@ -11,8 +11,8 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from fedgpt2.cli import main as cli
-from fedgpt2.miner.core import TrainingCore
-from fedgpt2.model.pretrained import tokenizer
+from fedgpt2.miner.training_core import TrainingCore
+from fedgpt2.model.pretrained import chat_template
 
 _NUMBERS = count()
 
@@ -45,5 +45,5 @@ def main(argv):
     TrainingCore.answer = failing
     if "TAP" in os.environ:
         ssl.SSLContext.sslobject_class = _Tapped
-    tokenizer.date = SimpleNamespace(today=lambda: date(2020, 2, 29))
+    chat_template.date = SimpleNamespace(today=lambda: date(2020, 2, 29))
     return cli.main(argv)

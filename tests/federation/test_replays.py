@@ -10,8 +10,8 @@ from fedgpt2.config import Data, Limits, Model, Run, ValidatorConfig
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.network.link.axon_address import Address
-from fedgpt2.network.link.base import ConnectedMiner
-from fedgpt2.network.link.client import AxonClient, open_session
+from fedgpt2.network.link.axon_client import AxonClient, open_session
+from fedgpt2.network.link.interface import ConnectedMiner
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.validator.miners.orders import OrderBook
 from fedgpt2.validator.step.training import Training

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from fedgpt2.network.link.shared.channel import connect
+from fedgpt2.network.link.shared_memory.channel import connect
 from fedgpt2.protocol.messages import encode
 from fedgpt2.protocol.shared_memory import Copied, Hello
 from tests.support.waiting import TIMEOUT

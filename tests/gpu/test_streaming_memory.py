@@ -8,9 +8,9 @@ import pytest
 import torch
 from msgspec import structs
 
-from fedgpt2.miner.core import TrainingCore
+from fedgpt2.miner.answer_encoding import HonestEncoder
 from fedgpt2.miner.trainer import Trainer
-from fedgpt2.miner.work import HonestEncoder
+from fedgpt2.miner.training_core import TrainingCore
 from fedgpt2.model.network import random_weights
 from fedgpt2.protocol.messages import Assignment, Caps, Order
 from fedgpt2.protocol.step_log import STATE

@@ -7,12 +7,12 @@ import pytest
 import torch
 
 from fedgpt2.errors import Reason, Refused
-from fedgpt2.miner.orders import Plan
-from fedgpt2.miner.work import ComputeResult, HonestEncoder
+from fedgpt2.miner.answer_encoding import ComputeResult, HonestEncoder
+from fedgpt2.miner.order_checks import Plan
 from fedgpt2.miner.workspace import Workspace
 from fedgpt2.model.gpt2 import initialise
 from fedgpt2.training import codec
-from fedgpt2.training.state import WeightVersions
+from fedgpt2.training.weights.versions import WeightVersions
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated
 from tests.miner.test_orders import ORDER, SCHEMA

@@ -24,16 +24,16 @@ from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.parquet import TAIL_BYTES, decode_documents, footer_start, parse_footer
 from fedgpt2.errors import CorpusError, PeerError, UsageError
 from fedgpt2.miner.corpus import RecentData
-from fedgpt2.miner.orders import check_order, check_shape
+from fedgpt2.miner.order_checks import check_order, check_shape
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.lora.memory import least_bytes
 from fedgpt2.model.pretrained.tokenizer import read_tokenizer
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.custom import Limits as TokenizerLimits
 from fedgpt2.network.link.axon_address import Address
-from fedgpt2.network.link.base import check_contribution
+from fedgpt2.network.link.axon_client import AxonClient, open_session
 from fedgpt2.network.link.blobs import Incoming
-from fedgpt2.network.link.client import AxonClient, open_session
+from fedgpt2.network.link.interface import check_contribution
 from fedgpt2.protocol import following, messages
 from fedgpt2.protocol.base_model import BaseOffer, BaseStatus
 from fedgpt2.protocol.identity.certificate import voucher_of

@@ -15,6 +15,7 @@ from bittensor_core import Keypair
 from fedgpt2.config import Dashboard, Gradient, Limits, Metrics, MinerLimits
 from fedgpt2.data.sample import SampleSource
 from fedgpt2.errors import Reason, Refused
+from fedgpt2.miner.answer_encoding import HonestEncoder
 from fedgpt2.miner.axon import Axon
 from fedgpt2.miner.corpus import RecentData
 from fedgpt2.miner.job import MinerContext
@@ -22,13 +23,12 @@ from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.metrics import MinerMetrics
 from fedgpt2.miner.service import Miner
 from fedgpt2.miner.trainer import Trainer
-from fedgpt2.miner.work import HonestEncoder
 from fedgpt2.network.link.axon_address import Address
-from fedgpt2.network.link.calling import open_connection
-from fedgpt2.network.link.client import AxonClient, open_session
-from fedgpt2.network.link.download import Downloader
+from fedgpt2.network.link.axon_client import AxonClient, open_session
 from fedgpt2.network.link.http_server import Server
-from fedgpt2.network.link.reverse import ReverseListener
+from fedgpt2.network.link.mirror_download import Downloader
+from fedgpt2.network.link.reverse_caller import open_connection
+from fedgpt2.network.link.reverse_listener import ReverseListener
 from fedgpt2.network.link.validator_address import ValidatorAddress
 from fedgpt2.protocol.identity.signing import Authenticator, Signer
 from fedgpt2.reporting.dashboard.live import LiveRun

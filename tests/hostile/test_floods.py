@@ -9,7 +9,7 @@ import pytest
 
 from fedgpt2.config import Limits
 from fedgpt2.network.link.axon_address import Address
-from fedgpt2.network.link.client import AxonClient, open_session
+from fedgpt2.network.link.axon_client import AxonClient, open_session
 from tests.support.platforms import needs_loopback_range
 
 from .ports import OWN, PEER, PORTS, STRANGER

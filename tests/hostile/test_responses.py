@@ -12,7 +12,7 @@ from benchmarks.bench.worker import forget_peak, memory
 from fedgpt2.config import Limits, Model
 from fedgpt2.errors import PeerError, ProtocolError
 from fedgpt2.network.link.axon_address import Address
-from fedgpt2.network.link.client import AxonClient, open_session
+from fedgpt2.network.link.axon_client import AxonClient, open_session
 from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.training import codec
 from tests.support.waiting import TIMEOUT

@@ -7,7 +7,7 @@ from contextlib import suppress
 import iroh
 
 from fedgpt2.network.link.relay import ALPN, open_endpoint
-from fedgpt2.protocol.identity.links import split_link, split_via
+from fedgpt2.protocol.identity.invitation_links import split_link, split_via
 
 ENDPOINTS = 4
 CALLS = 100  # of each, at a time

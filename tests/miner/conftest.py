@@ -11,22 +11,22 @@ from bittensor_core import Keypair
 
 from fedgpt2.config import Axon, Data, DataSource, Gradient, Limits, MinerConfig, MinerLimits
 from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.new_manifest import build_manifest
 from fedgpt2.data.sample import SampleSource
-from fedgpt2.data.sources import build_manifest
 from fedgpt2.event_loop import Stop
+from fedgpt2.miner.answer_encoding import HonestEncoder
 from fedgpt2.miner.corpus import RecentData
 from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.page_cache import PageCache
 from fedgpt2.miner.program import serve
 from fedgpt2.miner.trainer import Trainer
-from fedgpt2.miner.work import HonestEncoder
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.gpt2 import initialise
 from fedgpt2.network.link.axon_address import Address
+from fedgpt2.network.link.axon_client import AxonClient, open_session
 from fedgpt2.network.link.blobs import Blob, Incoming
-from fedgpt2.network.link.client import AxonClient, open_session
-from fedgpt2.network.link.download import Downloader
+from fedgpt2.network.link.mirror_download import Downloader
 from fedgpt2.protocol.deal import Range
 from fedgpt2.protocol.identity.signing import Signer, open_envelope
 from fedgpt2.protocol.messages import Assignment, Caps, Contribution, Failure, Order, Receipt

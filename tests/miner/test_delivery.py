@@ -3,12 +3,12 @@
 import msgspec
 import torch
 
-from fedgpt2.miner.orders import Plan
-from fedgpt2.miner.work import ComputeResult, HonestEncoder
+from fedgpt2.miner.answer_encoding import ComputeResult, HonestEncoder
+from fedgpt2.miner.order_checks import Plan
 from fedgpt2.miner.workspace import Workspace
-from fedgpt2.model.state import FlatState
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.training import codec
-from fedgpt2.training.state import WeightVersions
+from fedgpt2.training.weights.versions import WeightVersions
 
 from .test_orders import ORDER, SCHEMA
 

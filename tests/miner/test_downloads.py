@@ -13,12 +13,12 @@ from obstore.store import S3Store
 
 from fedgpt2.config import Limits, MinerLimits
 from fedgpt2.errors import Refused
-from fedgpt2.network.link import dial
-from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, Traffic
+from fedgpt2.network.link import http_link as dial
 from fedgpt2.network.link.blobs import Blob, Incoming
-from fedgpt2.network.link.dial import DialLink
-from fedgpt2.network.link.download import Downloader
+from fedgpt2.network.link.http_link import DialLink
+from fedgpt2.network.link.interface import ConnectedMiner, IssuedOrder, Traffic
 from fedgpt2.network.link.mirror import Mirror
+from fedgpt2.network.link.mirror_download import Downloader
 from fedgpt2.protocol.tensors import work_id
 from tests.support.waiting import FOREVER, TIMEOUT
 

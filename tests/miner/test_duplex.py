@@ -9,8 +9,8 @@ from msgspec import structs, to_builtins
 from fedgpt2.config import Limits
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.network.link.axon_address import Address
-from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, Traffic
-from fedgpt2.network.link.dial import DialLink
+from fedgpt2.network.link.http_link import DialLink
+from fedgpt2.network.link.interface import ConnectedMiner, IssuedOrder, Traffic
 from fedgpt2.protocol.messages import Contribution
 from fedgpt2.protocol.streaming import StreamRequest
 from fedgpt2.protocol.tensors import work_id

@@ -151,7 +151,7 @@ async def test_a_loss_that_is_no_number_is_no_contribution(rig):
 
 
 async def test_another_encoder_sends_what_it_likes(rig, corpus):
-    from fedgpt2.miner.work import HonestEncoder
+    from fedgpt2.miner.answer_encoding import HonestEncoder
 
     class Doubling(HonestEncoder):
         def encode(self, order, work_id, result, gradient):

@@ -3,11 +3,11 @@
 import pytest
 
 from fedgpt2.config import Limits
-from fedgpt2.network.link import dial
+from fedgpt2.network.link import http_link as dial
 from fedgpt2.network.link.axon_address import Address
-from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder
-from fedgpt2.network.link.client import AxonClient
-from fedgpt2.network.link.dial import DialLink
+from fedgpt2.network.link.axon_client import AxonClient
+from fedgpt2.network.link.http_link import DialLink
+from fedgpt2.network.link.interface import ConnectedMiner, IssuedOrder
 from fedgpt2.protocol.tensors import work_id
 from fedgpt2.run.ledger.receipts import Outbox
 from fedgpt2.system.storage.files import MemoryPool

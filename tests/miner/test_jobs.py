@@ -13,20 +13,20 @@ import torch
 
 from fedgpt2.config import Gradient, MinerLimits
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.sources import build_manifest
+from fedgpt2.data.new_manifest import build_manifest
 from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError, DiskFullError, PeerError, Reason, Refused
 from fedgpt2.miner import scheduler
+from fedgpt2.miner.answer_encoding import HonestEncoder
 from fedgpt2.miner.corpus import RecentData
 from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.metrics import MinerMetrics
 from fedgpt2.miner.service import Miner
 from fedgpt2.miner.trainer import Trainer
-from fedgpt2.miner.work import HonestEncoder
 from fedgpt2.model.gpt2 import initialise
 from fedgpt2.network.link.blobs import Blob
-from fedgpt2.network.link.download import Downloader
+from fedgpt2.network.link.mirror_download import Downloader
 from fedgpt2.protocol.messages import Caps, Contribution
 from fedgpt2.training.gradient import registry
 from fedgpt2.training.gradient.strategy import Result

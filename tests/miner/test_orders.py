@@ -6,7 +6,7 @@ import pytest
 from fedgpt2.config import PRESETS, MinerLimits, MinerModel
 from fedgpt2.data.manifest import MANIFEST_BYTES
 from fedgpt2.errors import Reason, Refused, UsageError
-from fedgpt2.miner.orders import answer_codec, check_order
+from fedgpt2.miner.order_checks import answer_codec, check_order
 from fedgpt2.protocol.messages import Assignment, BlobRef, Caps, Order
 from fedgpt2.protocol.tensors import write_header
 from fedgpt2.training import codec

@@ -7,7 +7,7 @@ import secrets
 import pytest
 from aiohttp import ClientSession
 
-from fedgpt2.network.link.base import USER_AGENT
+from fedgpt2.network.link.interface import USER_AGENT
 from fedgpt2.protocol.messages import Info, encode
 
 pytestmark = pytest.mark.usefixtures("virtual_clock")

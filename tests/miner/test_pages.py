@@ -23,14 +23,14 @@ from fedgpt2.errors import PeerError, ProtocolError, Reason
 from fedgpt2.miner.corpus import RecentData, default_source
 from fedgpt2.miner.page_cache import PageCache
 from fedgpt2.model.chat.template import ChatTemplate
-from fedgpt2.network.link.base import ConnectedMiner, Traffic
 from fedgpt2.network.link.blobs import Blob, Incoming
-from fedgpt2.network.link.dial import DialLink
+from fedgpt2.network.link.http_link import DialLink
+from fedgpt2.network.link.interface import ConnectedMiner, Traffic
 from fedgpt2.protocol.deal import Deal, Deck, Range
 from fedgpt2.protocol.identity.signing import open_envelope
 from fedgpt2.protocol.messages import NO_RUN, Accepted, BlobRef, Contribution, Envelope, Lack, Order, decode, encode
 from fedgpt2.protocol.tensors import PREFIX
-from fedgpt2.tools.simulate.miners import Answer, MemoryLink
+from fedgpt2.tools.simulate.memory_link import Answer, MemoryLink
 from fedgpt2.validator.miners.orders import OrderBook
 from tests.data.writers import config_of, lines, save
 
@@ -197,7 +197,7 @@ class Greedy:
 
 @pytest.mark.parametrize("pool", Pool)
 async def test_a_miner_gets_neither_held_out_text_nor_the_pages_of_others(signers, corpus, pool, monkeypatch):
-    monkeypatch.setattr("fedgpt2.network.link.dial._BACK_OFF", ())
+    monkeypatch.setattr("fedgpt2.network.link.http_link._BACK_OFF", ())
     validator = Validator(signers[1], signers[0], corpus, client=None)
     issued, other = issue(validator), issue(validator, slot=1)
     wanted = page(corpus.tokens(pool, other.order.assignment.pages[0] if pool is Pool.ASSIGN else 0))

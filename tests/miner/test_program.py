@@ -19,11 +19,11 @@ from fedgpt2.config import Axon, Gradient, Limits, MinerConfig, MinerRun, MinerS
 from fedgpt2.errors import CorpusError, DeviceError, PortInUseError, UsageError
 from fedgpt2.event_loop import Stop
 from fedgpt2.miner import program
+from fedgpt2.miner.answer_encoding import HonestEncoder
 from fedgpt2.miner.program import run_miner
-from fedgpt2.miner.work import HonestEncoder
 from fedgpt2.model.device import selection
 from fedgpt2.network.link.axon_address import parse
-from fedgpt2.network.link.client import AxonClient, open_session
+from fedgpt2.network.link.axon_client import AxonClient, open_session
 from fedgpt2.protocol.streaming import STREAMING
 from tests.support.waiting import TIMEOUT
 

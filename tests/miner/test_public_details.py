@@ -19,7 +19,7 @@ from fedgpt2.errors import (
     Refused,
 )
 from fedgpt2.miner.journal import OrderJournal
-from fedgpt2.network.link import client
+from fedgpt2.network.link import axon_client as client
 from fedgpt2.protocol.messages import RefusalBody, decode, encode
 from fedgpt2.protocol.public_detail import PublicDetail, public_detail
 from fedgpt2.training.gradient.plugin import Plugin

@@ -7,8 +7,8 @@ import pytest
 
 from fedgpt2.config import Limits, MinerLimits
 from fedgpt2.errors import Reason
-from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, Traffic
-from fedgpt2.network.link.dial import DialLink
+from fedgpt2.network.link.http_link import DialLink
+from fedgpt2.network.link.interface import ConnectedMiner, IssuedOrder, Traffic
 from fedgpt2.protocol.tensors import work_id
 from tests.support.waiting import TIMEOUT
 

@@ -17,8 +17,8 @@ from fedgpt2.miner.site.consent import Consent
 from fedgpt2.model.chat.template import plain_template
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
 from fedgpt2.network.link.axon_address import parse
+from fedgpt2.network.link.axon_client import AxonClient, open_session
 from fedgpt2.network.link.blobs import Incoming
-from fedgpt2.network.link.client import AxonClient, open_session
 from fedgpt2.protocol.deal import Range
 from fedgpt2.protocol.messages import MANIFEST_CODEC, STRATEGY, Contribution, Failure, decode
 from fedgpt2.protocol.sites import Size

@@ -10,24 +10,25 @@ import torch
 
 from fedgpt2.config import Gradient, Lora, MinerConfig, MinerSource, Model, Privacy, ValidatorConfig
 from fedgpt2.data.manifest import PROTECTED_SITES, SITES
-from fedgpt2.data.packed import Example
+from fedgpt2.data.packing.examples import Example
 from fedgpt2.data.reading import Reading
 from fedgpt2.data.rows import Row, Unit, Units
 from fedgpt2.data.terms import Prepared
 from fedgpt2.errors import PeerError
+from fedgpt2.miner.answer_encoding import HonestEncoder
+from fedgpt2.miner.site.answers import Site, SiteCore
 from fedgpt2.miner.site.consent import Consent
-from fedgpt2.miner.site.core import Site, SiteCore
 from fedgpt2.miner.site.corpus import SiteFiles
-from fedgpt2.miner.site.review import Review
+from fedgpt2.miner.site.terms_review import Review
 from fedgpt2.miner.trainer import Trainer
-from fedgpt2.miner.work import HonestEncoder
 from fedgpt2.model.chat.messages import Chat, Message
 from fedgpt2.model.chat.template import plain_template
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.model.pretrained.folder import sized, with_base
 from fedgpt2.model.pretrained.writing import write_model
-from fedgpt2.model.tokenizer.custom import CustomTokenizer, train_bpe
+from fedgpt2.model.tokenizer.bpe_training import train_bpe
+from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.interface import END_OF_TEXT
 from fedgpt2.protocol.deal import Range
 from fedgpt2.protocol.messages import MANIFEST_CODEC, Assignment, BlobRef, Caps, Order

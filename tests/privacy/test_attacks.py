@@ -6,9 +6,9 @@ import pytest
 import torch
 
 from fedgpt2.config import Model
-from fedgpt2.miner.site import account
+from fedgpt2.miner.site import privacy_account as account
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.pretrained.writing import write_model
-from fedgpt2.model.state import FlatState
 from tests.privacy.attacks import TOKENIZER, Recording, by_chosen_weights
 from tests.privacy.site import CONTEXT
 

@@ -8,7 +8,7 @@ from contextlib import closing
 import blake3
 import pytest
 
-from fedgpt2.miner.site.account import Account
+from fedgpt2.miner.site.privacy_account import Account
 from tests.privacy.test_persons import units_of
 
 NOTES = [

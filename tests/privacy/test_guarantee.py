@@ -15,13 +15,15 @@ from opacus.accountants import PRVAccountant
 from fedgpt2.config.privacy import DELTA, Privacy
 from fedgpt2.data.rows import Units
 from fedgpt2.errors import Refused
-from fedgpt2.miner.site import account, protected
-from fedgpt2.miner.site.account import Account, statement
+from fedgpt2.miner.site import privacy_account as account
+from fedgpt2.miner.site import protected
+from fedgpt2.miner.site.privacy_account import Account, statement
 from fedgpt2.miner.site.protected import ProtectedRun
 from fedgpt2.protocol.sites import Schedule, Terms
 from fedgpt2.training.privacy.accounting import cost_of, count_noise, epsilon_of
 from fedgpt2.training.privacy.clipping import Clipper, second_factors
-from fedgpt2.training.privacy.recipe import gaussian, mixing, shaped_schedule, spent_share, standard_deviation
+from fedgpt2.training.privacy.noise import gaussian, mixing, spent_share, standard_deviation
+from fedgpt2.training.privacy.recipe import shaped_schedule
 from tests.privacy.site import CONTEXT, adapted, flat, made_up, random_rows
 
 TERMS = Terms(epsilon=8.0, epochs=2.0)

@@ -7,7 +7,8 @@ import pytest
 import torch
 
 from fedgpt2.data.terms import Bulk, Prepared
-from fedgpt2.miner.site import account, protected
+from fedgpt2.miner.site import privacy_account as account
+from fedgpt2.miner.site import protected
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
 from fedgpt2.model.tokenizer.kinds import unknown_part
 from fedgpt2.protocol.sites import SiteRequest, Terms

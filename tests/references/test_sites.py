@@ -10,7 +10,7 @@ from peft import LoraConfig, PeftModel, get_peft_model
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import fedgpt2
-from fedgpt2.miner.site.core import SiteCore
+from fedgpt2.miner.site.answers import SiteCore
 from tests.references import plain
 from tests.support.platforms import needs_world
 from tests.world.machines import play

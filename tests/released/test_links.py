@@ -4,10 +4,10 @@ import json
 
 import pytest
 
-from fedgpt2.network.link.reverse import Guest
-from fedgpt2.protocol.identity.links import proof_of
+from fedgpt2.network.link.reverse_listener import Guest
+from fedgpt2.protocol.identity.invitation_links import proof_of
 from fedgpt2.run.invitations import FILE, changing, read_invitations
-from fedgpt2.run.migration.settings import migrate_links
+from fedgpt2.run.migration.invitations import migrate_links
 from fedgpt2.validator.miners.invitation import Door
 from tests.released.archives import unpack
 

@@ -22,7 +22,7 @@ from fedgpt2.cli.main import main
 from fedgpt2.config import DataSource, Privacy
 from fedgpt2.data.rows import read_units
 from fedgpt2.errors import SetupError, UsageError
-from fedgpt2.miner.site.account import account_file, statement
+from fedgpt2.miner.site.privacy_account import account_file, statement
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.run.migration.steps import upgrade
 from tests.federation.federation import Federation, free_port, write_corpus

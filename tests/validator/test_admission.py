@@ -10,8 +10,14 @@ from hypothesis import strategies as st
 
 from fedgpt2.config import Limits
 from fedgpt2.errors import Culprit, MinerFault, NetworkError, Reason, Refused
-from fedgpt2.model.state import FlatState
-from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, OrderResult, ReceivedContribution, check_contribution
+from fedgpt2.model.flat_state import FlatState
+from fedgpt2.network.link.interface import (
+    ConnectedMiner,
+    IssuedOrder,
+    OrderResult,
+    ReceivedContribution,
+    check_contribution,
+)
 from fedgpt2.protocol.messages import Assignment, BlobRef, Caps, Contribution, Envelope, Order
 from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.protocol.tensors import read_header, write_header

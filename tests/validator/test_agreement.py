@@ -8,11 +8,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fedgpt2.config import Codec, ValidatorConfig
-from fedgpt2.miner.orders import Plan
-from fedgpt2.miner.work import ComputeResult, describe
+from fedgpt2.miner.answer_encoding import ComputeResult, describe
+from fedgpt2.miner.order_checks import Plan
 from fedgpt2.miner.workspace import Workspace
-from fedgpt2.network.link.base import SOFTWARE, ConnectedMiner, Receiver, Substitutes
 from fedgpt2.network.link.blobs import Blob
+from fedgpt2.network.link.interface import SOFTWARE, ConnectedMiner, Receiver, Substitutes
 from fedgpt2.protocol.messages import Envelope, Info, encode
 from fedgpt2.training import codec
 from fedgpt2.validator.miners.agreement import differences, substitutes, unsupported

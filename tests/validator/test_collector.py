@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from fedgpt2.errors import Culprit, MinerFault, NetworkError, Reason, Refused, SetupError
-from fedgpt2.network.link.base import ConnectedMiner, OrderResult
+from fedgpt2.network.link.interface import ConnectedMiner, OrderResult
 from fedgpt2.protocol.messages import Receipt, decode
 from fedgpt2.run.ledger.receipts import MAX_WAITING, Outbox
 from fedgpt2.system.storage.files import MemoryPool

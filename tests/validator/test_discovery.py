@@ -8,7 +8,7 @@ import pytest
 from fedgpt2.config import Axons, Codec, Limits
 from fedgpt2.errors import Culprit, DiskFullError, NetworkError, NoMinersError, Reason, Refused
 from fedgpt2.network.link.axon_address import parse
-from fedgpt2.network.link.base import SOFTWARE
+from fedgpt2.network.link.interface import SOFTWARE
 from fedgpt2.protocol.identity.trusted_keys import KeyBook
 from fedgpt2.protocol.messages import NO_RUN, Info, Receipt, decode
 from fedgpt2.run.ledger.receipts import Outbox
@@ -78,7 +78,7 @@ class Found:
         self.made = iter(self.clients)
         monkeypatch.setattr(discovery, "AxonClient", lambda *_: next(self.made))
         monkeypatch.setattr(discovery, "_PROBE_SECONDS", 0.01)
-        monkeypatch.setattr("fedgpt2.network.link.dial._BACK_OFF", ())
+        monkeypatch.setattr("fedgpt2.network.link.http_link._BACK_OFF", ())
         self.notices, self.records = [], {}
         settings = Axons(**{"wait_seconds": 0.3, **axons})
         self.collector = Collector(

@@ -12,9 +12,11 @@ from fedgpt2.config.network import ReversePort
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.network.link.own_addresses import Interface
 from fedgpt2.run.invitations import Invitations, Relay, changing
-from fedgpt2.settings import auto
-from fedgpt2.validator.miners.connections import RefusalLog, with_port_of_links
-from fedgpt2.validator.miners.invitation import dead_links_line, has_moved, move_invitations, reach_line
+from fedgpt2.setting_fields import auto
+from fedgpt2.validator.miners.invitation import has_moved, move_invitations
+from fedgpt2.validator.miners.link_notices import dead_links_line, reach_line
+from fedgpt2.validator.miners.link_upkeep import with_port_of_links
+from fedgpt2.validator.miners.ports import RefusalLog
 from tests.network.link.test_interfaces import have_cards
 
 HERE = "192.168.1.2:8089"

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from fedgpt2.errors import CorpusError, EmptyShareError, NetworkError, NoMinersError, Reason, Refused
-from fedgpt2.network.link.base import OrderResult, Traffic
+from fedgpt2.network.link.interface import OrderResult, Traffic
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.validator import training_loop
 from fedgpt2.validator.audit.measuring import Meter

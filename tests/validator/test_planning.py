@@ -9,12 +9,12 @@ import pytest
 from fedgpt2.config import Checkpoint, Run
 from fedgpt2.config.defaults import resolve
 from fedgpt2.errors import NetworkError, Reason
-from fedgpt2.network.link.base import OrderResult
+from fedgpt2.network.link.interface import OrderResult
 from fedgpt2.reporting.observe.lines import Lines, plan_line
 from fedgpt2.run import checkpoints
-from fedgpt2.run.checkpoints import WriteBudget
-from fedgpt2.validator.context import run_start
+from fedgpt2.run.write_budget import WriteBudget
 from fedgpt2.validator.miner_knowledge import read_rounds
+from fedgpt2.validator.run_summary import run_start
 from fedgpt2.validator.training_loop import run_rounds
 
 from .conftest import MINERS, answer, with_settings
@@ -60,7 +60,7 @@ async def train(running, config, miners):
 def start_of(run, done):
     """The start of a run, without the time that fitting simple models takes."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("fedgpt2.validator.context._SMALL_PAGES", 0)
+        patch.setattr("fedgpt2.validator.run_summary._SMALL_PAGES", 0)
         return run_start(run, (), done)
 
 

@@ -4,7 +4,7 @@ import time
 
 import msgspec
 
-from fedgpt2.network.link.base import Traffic
+from fedgpt2.network.link.interface import Traffic
 from fedgpt2.validator.round_state import Clock
 
 

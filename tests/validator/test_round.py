@@ -10,7 +10,7 @@ import torch
 
 from fedgpt2.errors import CorpusError, Culprit, NoMinersError, ProtocolError, Reason, Refused, SetupError
 from fedgpt2.event_loop import Stopped
-from fedgpt2.network.link.base import OrderResult
+from fedgpt2.network.link.interface import OrderResult
 from fedgpt2.protocol.messages import Receipt, decode, encode
 from fedgpt2.protocol.round_record import decode_record
 from fedgpt2.protocol.tensors import read_header

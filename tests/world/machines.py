@@ -31,19 +31,21 @@ from fedgpt2.config.programs import JoinConfig
 from fedgpt2.event_loop import Stop, Threads
 from fedgpt2.miner.kept_states import KeptStates
 from fedgpt2.miner.program import run_miner
-from fedgpt2.miner.site import core as site_core
+from fedgpt2.miner.site import answers as site_core
 from fedgpt2.miner.site.consent import site_wallet
-from fedgpt2.network.link import axon_address, client
+from fedgpt2.network.link import axon_address
+from fedgpt2.network.link import axon_client as client
 from fedgpt2.protocol.messages import MANIFEST_CODEC, PAGE_CODEC
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.view import RunView
 from fedgpt2.run import directory
-from fedgpt2.settings import part_of
+from fedgpt2.setting_fields import part_of
 from fedgpt2.system import machine as identity
 from fedgpt2.system.launch.local_miners import free_ports
 from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.optim.flat import FlatOptimizer
-from fedgpt2.validator.step.evaluation import BestWeights, Evaluation
+from fedgpt2.validator.step.best_weights import BestWeights
+from fedgpt2.validator.step.evaluation import Evaluation
 from tests.support.precision import without_bf16
 from tests.world.clock import Clock, VirtualLoop, Workers, spend
 from tests.world.hardware import FORWARD, FORWARD_WITH_BASE, Network, Resource, Site

@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 
 import fedgpt2
-from fedgpt2.network.link.client import AxonClient
+from fedgpt2.network.link.axon_client import AxonClient
 from tests.support.platforms import needs_world
 from tests.world import invariants
 from tests.world.machines import kind_of

@@ -149,7 +149,7 @@ def test_an_honest_miner_whose_steps_began_before_a_crash_loses_nothing(run, str
         flags = streaming | {"checkpoint.every": 1}
         validator, miner, _, _ = start(world, flags)
         await rounds(validator, 6)
-        with mock.patch("fedgpt2.network.link.dial.DialLink.offer", never):
+        with mock.patch("fedgpt2.network.link.http_link.DialLink.offer", never):
             await validator.wait(5)  # the miner has worked ahead for an order that never leaves
             await validator.kill()
         wanted += [miner.hotkey] * 4

@@ -32,17 +32,17 @@ from fedgpt2.config import PRESETS, Axon, Data, MinerConfig, MinerLimits
 from fedgpt2.data.sources import open_source
 from fedgpt2.event_loop import Stop, run
 from fedgpt2.miner import workspace
+from fedgpt2.miner.answer_encoding import ComputeResult, describe
 from fedgpt2.miner.corpus import RecentData
 from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal
-from fedgpt2.miner.orders import answer_codec
+from fedgpt2.miner.order_checks import answer_codec
 from fedgpt2.miner.program import serve
 from fedgpt2.miner.trainer import Trainer
-from fedgpt2.miner.work import ComputeResult, describe
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.network import Network
 from fedgpt2.network.link.blobs import Blob
-from fedgpt2.network.link.download import Downloader
+from fedgpt2.network.link.mirror_download import Downloader
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import Contribution, Order
 from fedgpt2.protocol.tensors import write_header

@@ -19,22 +19,23 @@ from fedgpt2.api.runs import find_run, holds_run
 from fedgpt2.api.settings import warn
 from fedgpt2.config import DataSource
 from fedgpt2.config.data import NO_FILES, OFF
-from fedgpt2.data.files import Files
+from fedgpt2.data.preparation.user_files import Files
 from fedgpt2.data.prepared import PreparedSource
 from fedgpt2.data.sides import Seen, Sides, keys_of
 from fedgpt2.data.sources import open_source
 from fedgpt2.data.whole import read_chats
 from fedgpt2.errors import ChatTemplateError, CorpusError, UnreadableTextError, UsageError
+from fedgpt2.model.chat.messages import Chat, Message, Use
 from fedgpt2.model.chat.render import Rejection
 from fedgpt2.model.chat.stops import USUAL_THOUGHTS, Thought, opening_of, thoughts_of, until
-from fedgpt2.model.chat.template import Chat, ChatTemplate, Message, Use
+from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.chat.transcript import Transcript, transcribe
-from fedgpt2.model.hardware import release_memory
+from fedgpt2.model.device.memory import release_memory
 from fedgpt2.model.pretrained.adapter_base import base_of, named_base
 from fedgpt2.model.pretrained.adapter_config import is_adapter
 from fedgpt2.model.pretrained.download import find_model
 from fedgpt2.model.sample import Sampling, Written, write_each
-from fedgpt2.settings import Auto
+from fedgpt2.setting_fields import Auto
 from fedgpt2.system.storage.bases import folder_digest
 
 # --- The questions of `evaluate --answers`: those of a user's files, or those that a run held out.

@@ -36,10 +36,11 @@ from fedgpt2.model.network import Network
 from fedgpt2.model.pass_size import forward_tokens, in_large_passes
 from fedgpt2.model.precision import UNCHECKED, loss_precision, measure_precision
 from fedgpt2.model.pretrained.extras import Usage
-from fedgpt2.model.scores.score import Score, add_scores, check_harness, parse_tasks
-from fedgpt2.run.recipe import stored_tokenizer
+from fedgpt2.model.scores.score import Score, add_scores
+from fedgpt2.model.scores.task import check_harness, parse_tasks
 from fedgpt2.run.settings import stored_model
-from fedgpt2.settings import auto, part_of
+from fedgpt2.run.tokenizer import stored_tokenizer
+from fedgpt2.setting_fields import auto, part_of
 from fedgpt2.types import Digest
 
 _BATCH_TOKENS = 4096  # in one forward pass, unless one window is longer; more on CUDA
@@ -296,7 +297,8 @@ def score_tasks(
     chat = _knows_conversations(found) if chat is None else chat
     if system and not chat:
         raise UsageError("--system is the first message of a conversation; add --chat")
-    from fedgpt2.model.scores.harness import ChatPrompts, HarnessModel, load_tasks, run_task
+    from fedgpt2.model.scores.harness import load_tasks, run_task
+    from fedgpt2.model.scores.harness_model import ChatPrompts, HarnessModel
 
     loaded, weights, scores = load_tasks(named), found.digest(), []
     tokenizer = found.tokenizer.for_prompts()

@@ -15,12 +15,13 @@ from fedgpt2.config import Data, DataSource
 from fedgpt2.config.data import NO_FILES, OFF
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.dataset import batch_of
-from fedgpt2.data.files import Files
 from fedgpt2.data.formats.base import Document
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.ngrams import crossed_losses
-from fedgpt2.data.packed import pack, padded
+from fedgpt2.data.packed import pack
+from fedgpt2.data.packing.examples import padded
 from fedgpt2.data.page_source import CONVERSATIONS, DOCUMENTS, Pool
+from fedgpt2.data.preparation.user_files import Files
 from fedgpt2.data.prepared import RENDERED, PreparedSource
 from fedgpt2.data.sides import Seen
 from fedgpt2.data.sources import divide, open_source
@@ -32,8 +33,8 @@ from fedgpt2.model.chat.messages import Chat
 from fedgpt2.model.chat.template import PLAIN, ChatTemplate
 from fedgpt2.model.device.memory import total_memory
 from fedgpt2.model.lengths import longest_within
-from fedgpt2.run.recipe import with_end_token
-from fedgpt2.settings import plain
+from fedgpt2.run.chat_template import with_end_token
+from fedgpt2.setting_fields import plain
 
 _KEY = bytes(32)  # determines the held-out windows, so that every model gets the same ones
 _HELD_OUT_WINDOWS = 16

@@ -19,14 +19,14 @@ from fedgpt2.config.conditions import is_protected, may_share_memory
 from fedgpt2.config.data import OFF
 from fedgpt2.config.defaults import CHECK_BUDGET, resolve
 from fedgpt2.config.forecast import ForecastSettings, ValidatorLink
-from fedgpt2.config.sites import with_sites
+from fedgpt2.config.site_restrictions import with_sites
 from fedgpt2.config.training import EXACT, positive_numbers
 from fedgpt2.errors import UsageError
 from fedgpt2.model.pretrained.folder import sized
 from fedgpt2.protocol.messages import ROUNDED_CODEC
 from fedgpt2.protocol.step_log import STATE, upload_share
 from fedgpt2.protocol.streaming import STREAMING
-from fedgpt2.settings import Auto
+from fedgpt2.setting_fields import Auto
 from fedgpt2.training.algorithms import algorithm_of_strategy
 from fedgpt2.training.privacy.recipe import USUAL_STEPS
 from fedgpt2.types import Hotkey
@@ -34,23 +34,13 @@ from fedgpt2.validator.audit.budget import gate_tokens
 from fedgpt2.validator.audit.friend_checks import mean_check_share
 from fedgpt2.validator.audit.log_request import part_windows
 from fedgpt2.validator.audit.work_logs import check_tokens, usual_chance
-from fedgpt2.validator.plan.candidates import body_bytes, run_of
-from fedgpt2.validator.plan.forecast import (
-    Candidate,
-    Estimate,
-    Forecaster,
-    Machine,
-    Run,
-    best_group,
-    gap,
-    shared_link,
-    why_not,
-    without_stragglers,
-)
+from fedgpt2.validator.plan.best_group import best_group, why_not, without_stragglers
+from fedgpt2.validator.plan.forecast import Candidate, Estimate, Forecaster, Machine, Run, gap, shared_link
 from fedgpt2.validator.plan.lineup import Lineup
+from fedgpt2.validator.plan.link_speed import ROUND_TRIPS
 from fedgpt2.validator.plan.quorum import is_safe
+from fedgpt2.validator.plan.run_sizes import body_bytes, run_of
 from fedgpt2.validator.plan.schedule import Overheads, evaluation_tokens, fastest_batch, round_tokens, token_factor
-from fedgpt2.validator.plan.speed import ROUND_TRIPS
 from fedgpt2.validator.ranking.table import check_ranking
 from fedgpt2.validator.ranking.verified.account import PROBATION
 from fedgpt2.validator.sites.deck import batch_size

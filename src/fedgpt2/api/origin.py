@@ -28,13 +28,15 @@ from fedgpt2.model.pretrained.extras import SITES_FILE
 from fedgpt2.model.pretrained.json_files import read_bytes, read_json
 from fedgpt2.model.tokenizer.interface import Tokenizer
 from fedgpt2.model.tokenizer.ref import MOST_BYTES
+from fedgpt2.run.input_paths import located_data
 from fedgpt2.run.migration.manifest import export_has_todays_split, rules_differ
-from fedgpt2.run.migration.steps import run_info
-from fedgpt2.run.recipe import DRAW_FACT, data_as_read, published_draw, read_recipe, run_around
+from fedgpt2.run.migration.releases import run_info
+from fedgpt2.run.migration.rows import data_as_read
+from fedgpt2.run.recipe import read_recipe, run_around
 from fedgpt2.run.recipe_file import OwnFiles
 from fedgpt2.run.run_info import RunInfo
-from fedgpt2.run.settings import located_data
-from fedgpt2.settings import Auto
+from fedgpt2.run.trained_rows import DRAW_FACT, published_draw
+from fedgpt2.setting_fields import Auto
 from fedgpt2.system.storage.files import moved_to
 from fedgpt2.terminal import shell_command
 

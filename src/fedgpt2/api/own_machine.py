@@ -25,16 +25,16 @@ from fedgpt2.errors import DeviceError, Refused, SetupError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, entered_off_loop, off_loop, until_stopped
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.program import run_miner
-from fedgpt2.miner.site.account import statement
 from fedgpt2.miner.site.consent import check_terms
-from fedgpt2.miner.site.review import Review
+from fedgpt2.miner.site.privacy_account import statement
+from fedgpt2.miner.site.terms_review import Review
 from fedgpt2.model.device import nvidia
 from fedgpt2.model.device.failures import why_dead
 from fedgpt2.model.device.memory import usable_memory
 from fedgpt2.model.device.selection import NO_GPU, resolve, why_no_gpu
 from fedgpt2.model.precision import UNCHECKED
 from fedgpt2.network.link.axon_address import parse
-from fedgpt2.network.link.base import ConnectedMiner
+from fedgpt2.network.link.interface import ConnectedMiner
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.wallet import open_hotkey
 from fedgpt2.protocol.streaming import STREAMING

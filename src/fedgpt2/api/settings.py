@@ -15,10 +15,10 @@ from fedgpt2.config import MinerConfig, SimulationConfig, TrainConfig, Validator
 from fedgpt2.config.data import OFF
 from fedgpt2.config.direct_rounds import decide_direct, with_typed_checks
 from fedgpt2.config.flags import flags_of, replace_values, values_of
-from fedgpt2.config.sites import check_typed
+from fedgpt2.config.site_restrictions import check_typed
 from fedgpt2.config.sources import FILE_VARIABLE, from_environment, from_file, from_table
 from fedgpt2.errors import UsageError
-from fedgpt2.settings import Auto, Settings
+from fedgpt2.setting_fields import Auto, Settings
 from fedgpt2.terminal import escaped
 
 if TYPE_CHECKING:
@@ -58,7 +58,7 @@ def _with_direct(settings: S, typed: Mapping[str, Any]) -> S:
     path = path_of("--run.dir", settings.run.dir)
     was_checked = False
     if os.path.isfile(path / "config.json"):
-        from fedgpt2.run.migration.steps import run_info
+        from fedgpt2.run.migration.releases import run_info
         from fedgpt2.run.settings import has_checkpoint
 
         found = run_info(path)
@@ -87,7 +87,7 @@ def _with_kept(defaults: S, given: Mapping[str, Any]) -> S:
     path = path_of("--run.dir", settings.run.dir)
     if not os.path.isfile(path / "config.json"):
         return settings
-    from fedgpt2.run.migration.steps import run_info
+    from fedgpt2.run.migration.releases import run_info
     from fedgpt2.run.settings import kept_settings
 
     found = run_info(path)

@@ -32,20 +32,20 @@ from fedgpt2.config.conditions import is_protected
 from fedgpt2.config.data import OFF, MinerSource
 from fedgpt2.config.direct_rounds import one_step_flags, why_checked
 from fedgpt2.config.flags import changed_flags
-from fedgpt2.config.sites import with_sites
+from fedgpt2.config.site_restrictions import with_sites
 from fedgpt2.config.training import CHEAP
 from fedgpt2.errors import NothingLearntError, SetupError
 from fedgpt2.event_loop import Stop
-from fedgpt2.miner.site.account import discard_answers
+from fedgpt2.miner.site.privacy_account import discard_answers
 from fedgpt2.model.device.host_limits import usable_cores
 from fedgpt2.model.device.selection import resolve
 from fedgpt2.protocol.identity.wallet import has_hotkey
 from fedgpt2.reporting.observe.factory import lines_for
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.text import many
-from fedgpt2.run.migration.steps import run_info
+from fedgpt2.run.migration.releases import run_info
 from fedgpt2.run.recipe_file import KEPT_ROWS
-from fedgpt2.settings import Auto, part_of
+from fedgpt2.setting_fields import Auto, part_of
 from fedgpt2.system.launch.child import ProcessGroup
 from fedgpt2.system.launch.local_miners import free_ports, is_free
 from fedgpt2.system.storage.files import disk_errors, exclusive, make_private

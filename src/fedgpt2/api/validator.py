@@ -13,13 +13,14 @@ from fedgpt2.api.running import observing, run
 from fedgpt2.api.runs import StoredRun, holds_run, open_run
 from fedgpt2.api.settings import from_python, warn
 from fedgpt2.config import Aggregation, Optimizer, SimulationConfig, ValidatorConfig, path_of
-from fedgpt2.config.sites import with_sites
+from fedgpt2.config.site_restrictions import with_sites
 from fedgpt2.errors import NothingLearntError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.model.device.selection import device_errors, resolve
 from fedgpt2.reporting.dashboard.program import watched
 from fedgpt2.reporting.observe.observer import Observer
-from fedgpt2.reporting.observe.text import announced, loss
+from fedgpt2.reporting.observe.text import loss
+from fedgpt2.reporting.observe.waiting import announced
 from fedgpt2.run.settings import kept_notice
 from fedgpt2.tools.simulate import program
 from fedgpt2.tools.simulate.attacks.base import Attack

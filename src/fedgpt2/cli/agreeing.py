@@ -7,11 +7,11 @@ from functools import partial
 
 from fedgpt2 import event_loop
 from fedgpt2.config import DataSource, MinerConfig
+from fedgpt2.config.site_restrictions import check_site
 from fedgpt2.config.site_terms import AgreedTerms
-from fedgpt2.config.sites import check_site
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.miner.site.consent import site_wallet
-from fedgpt2.miner.site.preview import await_offer, offer_lines, own_units, preview
+from fedgpt2.miner.site.terms_preview import await_offer, offer_lines, own_units, preview
 from fedgpt2.network.link.relay import require_iroh
 from fedgpt2.network.link.validator_address import validator_address
 from fedgpt2.protocol.identity.signing import Signer

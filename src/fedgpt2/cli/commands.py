@@ -26,7 +26,7 @@ from fedgpt2.config import (
 from fedgpt2.config.forecast import ForecastSettings
 from fedgpt2.config.network import InviteSettings
 from fedgpt2.config.programs import JoinConfig
-from fedgpt2.settings import LARGEST_SEED, auto, part_of
+from fedgpt2.setting_fields import LARGEST_SEED, auto, part_of
 from fedgpt2.tools.settings import (
     ConformanceSettings,
     DoctorJoinSettings,

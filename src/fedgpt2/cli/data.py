@@ -31,10 +31,10 @@ from fedgpt2.config import DataSource, Run, SiteTerms, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.epochs import buffer_pages
-from fedgpt2.data.files import Files
 from fedgpt2.data.own import report_on
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.parquet import ParquetSource
+from fedgpt2.data.preparation.user_files import Files
 from fedgpt2.data.prepared import PreparedSource
 from fedgpt2.data.rows import read_units
 from fedgpt2.data.sample import SampleSource
@@ -47,13 +47,13 @@ from fedgpt2.model.device import selection
 from fedgpt2.model.tokenizer.interface import Tokenizer, Tokens
 from fedgpt2.protocol.deal import Deck, Range, Ranges
 from fedgpt2.reporting.observe.text import many
-from fedgpt2.run.recipe import new_template, new_tokenizer
+from fedgpt2.run.chat_template import new_template
 from fedgpt2.run.run_info import count_sites
-from fedgpt2.settings import part_of
+from fedgpt2.run.tokenizer import new_tokenizer
+from fedgpt2.setting_fields import part_of
 from fedgpt2.terminal import escaped
 from fedgpt2.units import volume
-from fedgpt2.validator.plan.gradient_orders import FIRST_WINDOWS
-from fedgpt2.validator.plan.schedule import max_order_windows
+from fedgpt2.validator.plan.schedule import FIRST_WINDOWS, max_order_windows
 from fedgpt2.validator.settings_from_data import longest_sequence, with_length
 
 _MOST_LABELS = 200
@@ -108,8 +108,8 @@ def _verify_own(settings: VerifySettings) -> int:
 
 def _print_protected(config: ValidatorConfig) -> None:
     """Print how a protected site reads its files under the host's terms, and what its rows have spent."""
-    from fedgpt2.miner.site.account import statement  # these import torch
-    from fedgpt2.miner.site.review import Review
+    from fedgpt2.miner.site.privacy_account import statement  # these import torch
+    from fedgpt2.miner.site.terms_review import Review
     from fedgpt2.training.privacy.recipe import min_rows
     from fedgpt2.validator.sites.program import first_corpus
     from fedgpt2.validator.sites.terms import terms_for

@@ -7,10 +7,10 @@ from pathlib import Path
 from fedgpt2.api.run_export import with_exported_init
 from fedgpt2.api.settings import warn
 from fedgpt2.api.train import devices_of, programs_of
-from fedgpt2.config.sites import with_sites
+from fedgpt2.config.site_restrictions import with_sites
 from fedgpt2.model.device import nvidia
-from fedgpt2.protocol.identity.links import split_link
-from fedgpt2.run.migration.steps import readable
+from fedgpt2.protocol.identity.invitation_links import split_link
+from fedgpt2.run.migration.view import readable
 from fedgpt2.tools.doctor import miner, validator
 from fedgpt2.tools.settings import DoctorJoinSettings, DoctorTrainSettings, DoctorValidatorSettings
 

@@ -12,7 +12,7 @@ from fedgpt2.config import PeerLimits, PromoteSettings
 from fedgpt2.errors import PeerError, Reason, SetupError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, until_stopped
 from fedgpt2.network.link.axon_address import Address, parse
-from fedgpt2.network.link.client import open_session
+from fedgpt2.network.link.axon_client import open_session
 from fedgpt2.protocol.following import Standing
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.wallet import open_hotkey

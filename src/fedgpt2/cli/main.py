@@ -11,7 +11,7 @@ from typing import NoReturn
 from fedgpt2.cli.commands import COMMANDS, HELP_ALL, HELP_FLAGS, SECTIONS
 from fedgpt2.config.flags import suggestion
 from fedgpt2.errors import FedGPT2Error, UsageError
-from fedgpt2.protocol.identity.links import SCHEME, without_secret
+from fedgpt2.protocol.identity.invitation_links import SCHEME, without_secret
 from fedgpt2.system.launch.process import exit_process, importing, limit_spinning, prepare_streams
 from fedgpt2.system.launch.system import check_system
 from fedgpt2.terminal import escaped, help_width, one_line

@@ -8,10 +8,10 @@ from fedgpt2.cli.agreeing import agreed, can_ask
 from fedgpt2.config import MinerConfig
 from fedgpt2.config.programs import JoinConfig
 from fedgpt2.errors import UsageError
-from fedgpt2.model.hardware import resolve, why_no_gpu
-from fedgpt2.protocol.identity.links import split_link
+from fedgpt2.model.device.selection import resolve, why_no_gpu
+from fedgpt2.protocol.identity.invitation_links import split_link
 from fedgpt2.reporting.observe.factory import miner_observer_for
-from fedgpt2.settings import part_of
+from fedgpt2.setting_fields import part_of
 
 
 def run(config: MinerConfig) -> int:

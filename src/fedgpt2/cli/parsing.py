@@ -15,13 +15,13 @@ from fedgpt2.cli.commands import COMMANDS, HELP_ALL, HELP_FLAGS
 from fedgpt2.config.flags import ENV_PREFIX, Flag, flags_of, suggestion, variable
 from fedgpt2.config.sources import FILE_VARIABLE
 from fedgpt2.errors import UsageError
-from fedgpt2.protocol.identity.links import without_secret
+from fedgpt2.protocol.identity.invitation_links import without_secret
 from fedgpt2.terminal import escaped, help_width
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
 
-    from fedgpt2.settings import Settings
+    from fedgpt2.setting_fields import Settings
 
 
 S = TypeVar("S", bound="DataclassInstance")

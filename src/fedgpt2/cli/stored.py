@@ -24,11 +24,12 @@ from fedgpt2.api.settings import warn
 from fedgpt2.cli.commands import BackupSettings, EvaluateSettings, ExportSettings, SampleSettings
 from fedgpt2.config import DataSource, path_of
 from fedgpt2.errors import UsageError
-from fedgpt2.model.chat.template import Chat, typed_variables
-from fedgpt2.model.hardware import device_errors, prepare, resolve
+from fedgpt2.model.chat.messages import Chat
+from fedgpt2.model.chat.template import typed_variables
+from fedgpt2.model.device.selection import device_errors, prepare, resolve
 from fedgpt2.model.sample import Sampling
 from fedgpt2.model.scores.score import Score
-from fedgpt2.settings import Auto
+from fedgpt2.setting_fields import Auto
 from fedgpt2.terminal import escaped
 
 _OPTIONAL = ("windows", "seq_len", "round", "tasks", "limit", "tokens", "out")  # of `evaluate`; 0 or "" leaves one out

@@ -19,9 +19,9 @@ from fedgpt2.config import SimulationConfig, path_of
 from fedgpt2.config.flags import Flag, flags_of, replace_values, suggestion
 from fedgpt2.errors import UsageError
 from fedgpt2.event_loop import Stop
-from fedgpt2.model.hardware import usable_cores
+from fedgpt2.model.device.host_limits import usable_cores
 from fedgpt2.reporting.observe.text import loss
-from fedgpt2.settings import Auto
+from fedgpt2.setting_fields import Auto
 from fedgpt2.system.launch.child import ProcessGroup
 from fedgpt2.system.storage.files import disk_errors
 

@@ -14,7 +14,7 @@ from fedgpt2.config.programs import MinerConfig, SimulationConfig, TrainConfig, 
 from fedgpt2.config.run import Checkpoint, MinerRun, Run
 from fedgpt2.config.site_terms import SiteTerms
 from fedgpt2.config.training import Aggregation, Codec, Emulation, Gradient, Optimizer, Ranking, Round
-from fedgpt2.settings import path_of, setting
+from fedgpt2.setting_fields import path_of, setting
 
 __all__ = [
     "PRESETS",

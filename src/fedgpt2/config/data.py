@@ -4,7 +4,7 @@ from dataclasses import KW_ONLY, dataclass, fields
 from typing import Self
 
 from fedgpt2.errors import UsageError
-from fedgpt2.settings import Settings, auto, part_of, setting
+from fedgpt2.setting_fields import Settings, auto, part_of, setting
 
 # values of `--data.held_out`
 NO_FILES = "none"

@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from fedgpt2.config.flags import replace_values
 from fedgpt2.config.programs import SimulationConfig, ValidatorConfig
-from fedgpt2.settings import Auto
+from fedgpt2.setting_fields import Auto
 
 RunConfig = ValidatorConfig | SimulationConfig
 Value = int | float | str

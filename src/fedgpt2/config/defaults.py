@@ -44,7 +44,7 @@ from fedgpt2.config.model import PRESETS
 from fedgpt2.config.programs import SimulationConfig, ValidatorConfig
 from fedgpt2.config.training import CHEAP, EXACT, Optimizer
 from fedgpt2.errors import UsageError
-from fedgpt2.settings import auto, plain
+from fedgpt2.setting_fields import auto, plain
 
 C = TypeVar("C", bound=RunConfig)
 

@@ -7,7 +7,7 @@ from typing import TypeVar
 from fedgpt2.config.flags import values_of
 from fedgpt2.config.programs import TrainConfig, ValidatorConfig
 from fedgpt2.errors import UsageError
-from fedgpt2.settings import Auto
+from fedgpt2.setting_fields import Auto
 
 V = TypeVar("V", bound=ValidatorConfig)
 

@@ -16,7 +16,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from fedgpt2.errors import UsageError
-from fedgpt2.settings import Auto, plain
+from fedgpt2.setting_fields import Auto, plain
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from fedgpt2.config.network import Wallet
-from fedgpt2.settings import Settings, setting
+from fedgpt2.setting_fields import Settings, setting
 
 
 @dataclass(frozen=True)

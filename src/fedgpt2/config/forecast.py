@@ -6,7 +6,7 @@ from fedgpt2.config.data import Data
 from fedgpt2.config.model import Lora, ModelSize
 from fedgpt2.config.privacy import Privacy
 from fedgpt2.config.training import Optimizer
-from fedgpt2.settings import Settings, auto, setting
+from fedgpt2.setting_fields import Settings, auto, setting
 
 
 @dataclass(frozen=True)

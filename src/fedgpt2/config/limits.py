@@ -3,7 +3,7 @@
 from dataclasses import KW_ONLY, dataclass
 
 from fedgpt2.errors import UsageError
-from fedgpt2.settings import Settings, setting
+from fedgpt2.setting_fields import Settings, setting
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,7 @@ import msgspec
 from msgspec import UNSET, structs
 
 from fedgpt2.errors import UsageError
-from fedgpt2.settings import Settings, auto, setting
+from fedgpt2.setting_fields import Settings, auto, setting
 from fedgpt2.types import ARCHITECTURES, MOST_RANK, Adapters, AddedToken, ModelShape
 
 PRESETS: Mapping[str, ModelShape] = {

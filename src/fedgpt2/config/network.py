@@ -4,7 +4,7 @@ import ipaddress
 from dataclasses import dataclass
 
 from fedgpt2.errors import UsageError
-from fedgpt2.settings import Settings, auto, setting
+from fedgpt2.setting_fields import Settings, auto, setting
 
 
 def is_loopback(host: str) -> bool:

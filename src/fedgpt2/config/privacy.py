@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from fedgpt2.config.data import OFF
 from fedgpt2.errors import UsageError
-from fedgpt2.settings import Settings, setting
+from fedgpt2.setting_fields import Settings, setting
 
 DELTA = 1e-5
 EPSILON_RANGE = (0.01, 400.0)  # within which the accountant is exact

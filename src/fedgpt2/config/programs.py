@@ -13,7 +13,7 @@ from fedgpt2.config.run import Checkpoint, MinerRun, Run
 from fedgpt2.config.site_terms import AgreedTerms, SiteTerms
 from fedgpt2.config.training import Aggregation, Codec, Emulation, Gradient, Optimizer, Ranking, Round
 from fedgpt2.errors import UsageError
-from fedgpt2.settings import Settings, auto, part_of, setting
+from fedgpt2.setting_fields import Settings, auto, part_of, setting
 
 # --- programs ---
 

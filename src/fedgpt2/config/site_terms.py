@@ -4,7 +4,7 @@ import re
 from dataclasses import dataclass
 
 from fedgpt2.errors import UsageError
-from fedgpt2.settings import Settings, setting
+from fedgpt2.setting_fields import Settings, setting
 
 
 @dataclass(frozen=True)

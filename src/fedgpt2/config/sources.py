@@ -13,7 +13,7 @@ from typing import Any
 from fedgpt2.config.flags import ENV_PREFIX, KINDS, Flag, suggestion, values_of, variable
 from fedgpt2.config.toml_file import read_toml
 from fedgpt2.errors import UsageError
-from fedgpt2.settings import Auto, path_of
+from fedgpt2.setting_fields import Auto, path_of
 
 FILE_VARIABLE = f"{ENV_PREFIX}_CONFIG"  # names a file as `--config` does
 _FREE_TEXT = ("prompt",)  # the settings that may have several lines

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass
 
 from fedgpt2.errors import UsageError
-from fedgpt2.settings import Settings, auto, setting
+from fedgpt2.setting_fields import Settings, auto, setting
 
 NO_UPDATES = "none"  # in place of a codec for updates: miners get the complete weights in every round
 EXACT = "exact"  # `Ranking.proof`: a streaming miner commits to its own weights, and shows them when it is checked

@@ -19,13 +19,13 @@ from fedgpt2.batch import Batch
 from fedgpt2.config import Data, DataSource, Privacy
 from fedgpt2.config.data import NO_FILES, OFF
 from fedgpt2.data.dataset import DataSet
-from fedgpt2.data.division import HELD_OUT_PART
 from fedgpt2.data.epochs import sequence_order
-from fedgpt2.data.files import Files
 from fedgpt2.data.lessons import lesson_of, note
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.packed import SequenceLengths, packed_for
 from fedgpt2.data.page_source import CONVERSATIONS, PageSource, Pool
+from fedgpt2.data.preparation.held_out_conversations import HELD_OUT_PART
+from fedgpt2.data.preparation.user_files import Files
 from fedgpt2.data.prepared import RENDERED, PreparedSource
 from fedgpt2.data.reading import CUT_AT_TURN, CUT_IN_TURN, NO_ROOM, NO_SPLIT, SPLIT_BY_DRAW, SPLIT_BY_QUESTION
 from fedgpt2.data.sides import SplitRule
@@ -35,10 +35,10 @@ from fedgpt2.data.tokens import TokenCache
 from fedgpt2.data.whole import PackedRows, Stream, read_whole
 from fedgpt2.errors import TooSmallError
 from fedgpt2.model.chat.template import ChatTemplate, plain_template
-from fedgpt2.model.tokenizer.base import Tokenizer, Tokens
+from fedgpt2.model.tokenizer.interface import Tokenizer, Tokens
 from fedgpt2.protocol.deal import Range
 from fedgpt2.protocol.sites import MOST_HELD_OUT, Size
-from fedgpt2.settings import auto
+from fedgpt2.setting_fields import auto
 
 _MIN_ROWS = 2 * HELD_OUT_PART  # of which the usual share is the two that a validation set needs
 

@@ -28,11 +28,10 @@ from aiohttp import web
 from fedgpt2.config import MinerLimits
 from fedgpt2.data.manifest import SCHEMES
 from fedgpt2.errors import PeerError, ProtocolError, Reason, Refused, SetupError, printable
-from fedgpt2.miner.bases import Bases
+from fedgpt2.miner.base_models import Bases
 from fedgpt2.miner.news import NewsReader
-from fedgpt2.miner.orders import architectures
+from fedgpt2.miner.order_checks import architectures
 from fedgpt2.miner.service import Miner
-from fedgpt2.network.link.base import SOFTWARE, USER_AGENT
 from fedgpt2.network.link.http_bodies import (
     READ_BUFFER,
     Handler,
@@ -47,6 +46,7 @@ from fedgpt2.network.link.http_bodies import (
     send_blob,
 )
 from fedgpt2.network.link.http_server import authenticated, is_readable
+from fedgpt2.network.link.interface import SOFTWARE, USER_AGENT
 from fedgpt2.protocol.base_model import BaseOffer
 from fedgpt2.protocol.identity.signing import Authenticator, Signer, announced_digest
 from fedgpt2.protocol.messages import PROTOCOL_VERSION, Download, Envelope, Info, decode

@@ -19,25 +19,25 @@ from msgspec.structs import replace
 from fedgpt2.batch import Batch
 from fedgpt2.errors import PeerError, Reason, Refused
 from fedgpt2.event_loop import off_loop
-from fedgpt2.miner.core import HeadStart, TrainingCore
+from fedgpt2.miner.answer_encoding import AnswerEncoder, ComputeResult
 from fedgpt2.miner.corpus import RecentData
+from fedgpt2.miner.order_checks import Plan
 from fedgpt2.miner.order_inputs import OrderInputs
-from fedgpt2.miner.orders import Plan
 from fedgpt2.miner.page_cache import OrderPages, PageCache
-from fedgpt2.miner.site.core import Site, SiteCore
+from fedgpt2.miner.site.answers import Site, SiteCore
 from fedgpt2.miner.site.corpus import SiteFiles
 from fedgpt2.miner.speculation import ReadWindows, Speculation, Speculations
 from fedgpt2.miner.threads import in_thread, read_error
 from fedgpt2.miner.trainer import Trainer
-from fedgpt2.miner.work import AnswerEncoder, ComputeResult
+from fedgpt2.miner.training_core import HeadStart, TrainingCore
 from fedgpt2.miner.work_ahead import OvertakenUpdate, WorkAhead
 from fedgpt2.miner.workspace import Workspace
 from fedgpt2.model.device.memory import trim_heap_if_due
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.network.link.blobs import Blob, Incoming
-from fedgpt2.network.link.download import Downloader
-from fedgpt2.network.link.shared.answers import SharedAnswers
-from fedgpt2.network.link.shared.bodies import SharedBody
+from fedgpt2.network.link.mirror_download import Downloader
+from fedgpt2.network.link.shared_memory.answers import SharedAnswers
+from fedgpt2.network.link.shared_memory.bodies import SharedBody
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import Accepted, Contribution, Envelope, Failure, Order
 from fedgpt2.protocol.public_detail import public_detail

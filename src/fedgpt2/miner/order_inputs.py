@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 
 from fedgpt2.miner.page_cache import OrderPages
 from fedgpt2.network.link.blobs import Incoming
-from fedgpt2.network.link.download import Downloader
+from fedgpt2.network.link.mirror_download import Downloader
 from fedgpt2.protocol.messages import MANIFEST_CODEC, Lack
 
 

@@ -12,14 +12,15 @@ import torch
 
 from fedgpt2.config import DataSource, MinerConfig, Wallet, path_of
 from fedgpt2.config.network import is_loopback
-from fedgpt2.config.sites import check_site
+from fedgpt2.config.site_restrictions import check_site
 from fedgpt2.data.own import read_own
 from fedgpt2.data.reading import reading_of
 from fedgpt2.data.sources import check_source, corpus_for
 from fedgpt2.errors import CorpusError, SetupError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
+from fedgpt2.miner.answer_encoding import AnswerEncoder, HonestEncoder
 from fedgpt2.miner.axon import Axon
-from fedgpt2.miner.bases import Bases
+from fedgpt2.miner.base_models import Bases
 from fedgpt2.miner.corpus import RecentData, default_source
 from fedgpt2.miner.final_model import check_kept
 from fedgpt2.miner.job import MinerContext
@@ -31,25 +32,24 @@ from fedgpt2.miner.page_cache import PageCache
 from fedgpt2.miner.registration import Registration, public_address
 from fedgpt2.miner.service import Miner
 from fedgpt2.miner.shared_memory import serve_shared
-from fedgpt2.miner.site.account import discard_answers
+from fedgpt2.miner.site.answers import Site
 from fedgpt2.miner.site.consent import Consent, site_wallet
-from fedgpt2.miner.site.core import Site
 from fedgpt2.miner.site.corpus import SiteFiles
 from fedgpt2.miner.site.notices import first_lines, last_lines
+from fedgpt2.miner.site.privacy_account import discard_answers
 from fedgpt2.miner.trainer import Trainer
-from fedgpt2.miner.work import AnswerEncoder, HonestEncoder
 from fedgpt2.model.device import memory as memory_module
 from fedgpt2.model.device import precision, selection
 from fedgpt2.model.pretrained.bases.fetching import check_consent
 from fedgpt2.network.chain.subnet import Subnet, open_subnet, poll
-from fedgpt2.network.link.calling import HotkeyInUseError, keep_connected, take_leave
-from fedgpt2.network.link.download import Downloader
 from fedgpt2.network.link.http_server import Server
+from fedgpt2.network.link.mirror_download import Downloader
 from fedgpt2.network.link.own_addresses import reachable
 from fedgpt2.network.link.ports import host_and_port
 from fedgpt2.network.link.relay import Dialler, disclosure, require_iroh
-from fedgpt2.network.link.shared.answers import SharedAnswers
-from fedgpt2.network.link.shared.channel import SUPPORTED
+from fedgpt2.network.link.reverse_caller import HotkeyInUseError, keep_connected, take_leave
+from fedgpt2.network.link.shared_memory.answers import SharedAnswers
+from fedgpt2.network.link.shared_memory.channel import SUPPORTED
 from fedgpt2.network.link.tls import server_context
 from fedgpt2.network.link.validator_address import ValidatorAddress, validator_addresses
 from fedgpt2.protocol.identity.signing import Authenticator, Signer, parse_hotkey
@@ -57,8 +57,8 @@ from fedgpt2.protocol.identity.trusted_keys import require_validators
 from fedgpt2.protocol.identity.wallet import open_hotkey
 from fedgpt2.protocol.news import News
 from fedgpt2.reporting.observe.miner_screen import MinerScreen
-from fedgpt2.reporting.observe.text import announced, report_progress
-from fedgpt2.settings import Auto
+from fedgpt2.reporting.observe.waiting import announced, report_progress
+from fedgpt2.setting_fields import Auto
 from fedgpt2.system.storage.files import exclusive
 from fedgpt2.terminal import shell_flags
 from fedgpt2.training.gradient.distributed import compute_parts

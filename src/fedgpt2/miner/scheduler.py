@@ -17,11 +17,11 @@ from fedgpt2.event_loop import off_loop
 from fedgpt2.miner.job import Job, JobResult, MinerContext
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.metrics import MinerMetrics
-from fedgpt2.miner.orders import Plan
+from fedgpt2.miner.order_checks import Plan
 from fedgpt2.miner.testimonies import Testimonies
 from fedgpt2.miner.turns import Run, Turns
 from fedgpt2.miner.workspace import Workspace, Workspaces
-from fedgpt2.network.link.shared.bodies import SharedBody
+from fedgpt2.network.link.shared_memory.bodies import SharedBody
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.reporting.observe.text import many

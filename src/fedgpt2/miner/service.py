@@ -8,17 +8,17 @@ from functools import partial
 from fedgpt2.config import MinerLimits
 from fedgpt2.errors import Reason, Refused, SetupError, printable
 from fedgpt2.event_loop import off_loop
-from fedgpt2.miner.bases import Bases
+from fedgpt2.miner.base_models import Bases
 from fedgpt2.miner.job import Job, MinerContext
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.leaving import OwedStates, UnsentSteps
 from fedgpt2.miner.metrics import MinerMetrics
-from fedgpt2.miner.orders import Plan, check_order, check_shape, largest_model
+from fedgpt2.miner.order_checks import Plan, check_order, check_shape, largest_model
 from fedgpt2.miner.scheduler import Scheduler
 from fedgpt2.miner.testimonies import Testimonies
 from fedgpt2.model.device.host_limits import physical_memory
 from fedgpt2.network.link.blobs import Blob, Incoming
-from fedgpt2.network.link.shared.bodies import SharedBody
+from fedgpt2.network.link.shared_memory.bodies import SharedBody
 from fedgpt2.protocol.identity.signing import open_envelope
 from fedgpt2.protocol.messages import NO_RUN, NO_WEIGHTS_YET, Accepted, Envelope, Order, Receipt, WorkStatus
 from fedgpt2.protocol.pay import SEND_A_LOG
@@ -26,9 +26,9 @@ from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.protocol.sites import RUN_REFUSED, site_request
 from fedgpt2.protocol.step_log import STATE_PIECE_BYTES
 from fedgpt2.protocol.tensors import work_id
+from fedgpt2.reporting.observe.exclusions import Exclusions
 from fedgpt2.reporting.observe.miner_screen import friendly_line
-from fedgpt2.reporting.observe.reasons import Exclusions
-from fedgpt2.reporting.observe.text import Phase
+from fedgpt2.reporting.observe.waiting import Phase
 from fedgpt2.training.algorithms import all_algorithms
 from fedgpt2.training.gradient.strategy import obeys_masks
 from fedgpt2.types import Hotkey, ModelShape, WorkId

@@ -9,9 +9,9 @@ from collections.abc import Callable
 from fedgpt2.errors import PeerError, ProtocolError
 from fedgpt2.miner.service import Miner
 from fedgpt2.network.link.ports import accept
-from fedgpt2.network.link.shared.answers import SharedAnswers
-from fedgpt2.network.link.shared.bodies import SharedBody, fallback_line
-from fedgpt2.network.link.shared.channel import Channel, listen
+from fedgpt2.network.link.shared_memory.answers import SharedAnswers
+from fedgpt2.network.link.shared_memory.bodies import SharedBody, fallback_line
+from fedgpt2.network.link.shared_memory.channel import Channel, listen
 from fedgpt2.protocol.identity.signing import Authenticator
 from fedgpt2.protocol.shared_memory import HELLO_REQUEST, Candidate, Copied, Draft, Hello, Note, Reply, Weights
 from fedgpt2.types import Hotkey

@@ -12,10 +12,10 @@ from msgspec.structs import replace
 
 from fedgpt2.batch import Batch
 from fedgpt2.event_loop import off_loop
-from fedgpt2.miner.core import TrainingCore
+from fedgpt2.miner.answer_encoding import ComputeResult
 from fedgpt2.miner.threads import in_thread, read_error
-from fedgpt2.miner.work import ComputeResult
-from fedgpt2.network.link.shared.bodies import SharedBody
+from fedgpt2.miner.training_core import TrainingCore
+from fedgpt2.network.link.shared_memory.bodies import SharedBody
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.work_log import log_request
 from fedgpt2.training import codec

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from fedgpt2.batch import Batch
 from fedgpt2.errors import PeerError
-from fedgpt2.miner.core import HeadStart
+from fedgpt2.miner.training_core import HeadStart
 from fedgpt2.network.link.blobs import Incoming
 from fedgpt2.protocol.messages import Order
 

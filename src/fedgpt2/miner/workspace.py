@@ -14,7 +14,7 @@ from dataclasses import dataclass
 import torch
 
 from fedgpt2.miner.eviction import Kept, surplus
-from fedgpt2.miner.orders import Plan, state_codec
+from fedgpt2.miner.order_checks import Plan, state_codec
 from fedgpt2.miner.turns import Run
 from fedgpt2.model.device.host_limits import physical_memory
 from fedgpt2.model.flat_state import FlatState

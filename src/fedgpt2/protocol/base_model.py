@@ -6,8 +6,8 @@ from typing import Annotated, Literal
 from blake3 import blake3
 from msgspec import Meta
 
+from fedgpt2.protocol.leader_terms import MOST_VALIDATORS
 from fedgpt2.protocol.messages import Hex64, Line, Message, Natural, Word
-from fedgpt2.protocol.terms import MOST_VALIDATORS
 from fedgpt2.types import Digest, ModelShape
 
 PIECE_BYTES = 1 << 18  # of a shared base in one request; few, so that the rounds still get their turn on a home link

@@ -18,7 +18,7 @@ from fedgpt2.protocol.deal import Deal
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.pay import Draw, Opening, Period
 from fedgpt2.protocol.streaming import FRAGMENTS, Fragment
-from fedgpt2.settings import Auto, plain
+from fedgpt2.setting_fields import Auto, plain
 from fedgpt2.types import Digest, Hotkey, WorkId
 
 # --- round record ---

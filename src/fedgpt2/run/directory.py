@@ -34,16 +34,19 @@ from fedgpt2.protocol.messages import ROUNDED_CODEC, Receipt
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.run import checkpoints
 from fedgpt2.run.checkpoint_state import read_state
-from fedgpt2.run.checkpoints import Checkpoint, WriteBudget
-from fedgpt2.run.ledger.hash_chain import FORMAT, Signed, next_head
+from fedgpt2.run.checkpoints import Checkpoint
+from fedgpt2.run.input_paths import calling_folder
+from fedgpt2.run.ledger.hash_chain import next_head
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.run.ledger.receipts import Outbox
-from fedgpt2.run.recipe import begun_run, full_path, new_recipe, read_recipe, store_tokenizer, with_place
+from fedgpt2.run.ledger.statements import Signed
+from fedgpt2.run.ledger.tables import FORMAT
+from fedgpt2.run.recipe import full_path, new_recipe, read_recipe, with_place
 from fedgpt2.run.recipe_file import write_recipe
 from fedgpt2.run.rounds_file import append_round, mend_lines
 from fedgpt2.run.run_info import Identity, RunInfo, package_versions, read_info, write_info
 from fedgpt2.run.settings import (
-    calling_folder,
+    begun_run,
     earlier_schedule,
     former_values,
     has_checkpoint,
@@ -51,7 +54,9 @@ from fedgpt2.run.settings import (
     settings_json,
     with_former_training,
 )
-from fedgpt2.settings import plain
+from fedgpt2.run.tokenizer import store_tokenizer
+from fedgpt2.run.write_budget import WriteBudget
+from fedgpt2.setting_fields import plain
 from fedgpt2.system.storage.bases import folder_digest
 from fedgpt2.system.storage.files import BufferPool, disk_errors, exclusive, file_system, make_private, write_durably
 from fedgpt2.training import codec

@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from fedgpt2.errors import RunDirectoryError
-from fedgpt2.protocol.identity.links import Via, link_of, new_secret
+from fedgpt2.protocol.identity.invitation_links import Via, link_of, new_secret
 from fedgpt2.system.storage.files import disk_errors, write_durably
 from fedgpt2.terminal import shell_command, shell_word
 from fedgpt2.types import Hotkey

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from fedgpt2.config import Lora, MinerConfig, MinerModel, TrainConfig, ValidatorConfig, Wallet
-from fedgpt2.settings import part_of, setting
+from fedgpt2.setting_fields import part_of, setting
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,7 @@ from itertools import accumulate
 
 from torch import Tensor
 
-from fedgpt2.network.link.base import IssuedOrder
+from fedgpt2.network.link.interface import IssuedOrder
 from fedgpt2.protocol.step_log import StepLog
 from fedgpt2.protocol.work_log import Sketches
 from fedgpt2.types import Digest, Hotkey, Schema

@@ -28,7 +28,7 @@ from fedgpt2.errors import CorpusError, Reason, Refused, SetupError
 from fedgpt2.event_loop import Stopped, off_loop, until_stopped
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.lora.frozen import load_base
-from fedgpt2.network.link.base import ConnectedMiner
+from fedgpt2.network.link.interface import ConnectedMiner
 from fedgpt2.protocol.deal import Deal, joined
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import PlanRecord, RoundRecord
@@ -40,16 +40,17 @@ from fedgpt2.training.algorithms.steps import TakenStep
 from fedgpt2.types import Digest
 from fedgpt2.validator.checked import CheckedRounds
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.judging import commit_round, initial_loss
+from fedgpt2.validator.judging import commit_round
 from fedgpt2.validator.miners.discovery import Discovery
 from fedgpt2.validator.mode import Judged, OwnDevice, OwnMachine, PendingRound, Turn, direct_record
 from fedgpt2.validator.plan.gradient_orders import Plan
-from fedgpt2.validator.plan.round_plan import encode_plan, step_windows, stored_plan
-from fedgpt2.validator.plan.schedule import Position, evaluation_due, learning_rate
+from fedgpt2.validator.plan.round_plan import encode_plan, stored_plan
+from fedgpt2.validator.plan.schedule import Position, evaluation_due, learning_rate, step_windows
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.step.checkpoint_copy import beside_the_steps, set_aside
 from fedgpt2.validator.step.evaluation import diverged
 from fedgpt2.validator.step.training import Training
+from fedgpt2.validator.validation_loss import initial_loss
 
 _SECONDS = 5.0  # of steps in a round: the screen moves, a friend gets in soon, and the record costs under 1 % on a GPU
 

@@ -1,98 +1,49 @@
 """The start of a validator that leads its run: its data set, its ports, its miners, and those who get its model."""
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, nullcontext
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
-import torch
 from msgspec import structs
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.corpus import Tokenised, local
 from fedgpt2.data.dataset import DataSet
 from fedgpt2.event_loop import Stop, off_loop, until_stopped
-from fedgpt2.model.device.memory import peak_memory
 from fedgpt2.model.device.selection import resolve
 from fedgpt2.model.pretrained.extras import Papers
 from fedgpt2.network.link.mirror import Mirror, open_store
-from fedgpt2.network.link.reverse import ReverseListener
+from fedgpt2.network.link.reverse_listener import ReverseListener
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.protection import with_protection
-from fedgpt2.reporting.observe.text import Phase, announced, report_progress
 from fedgpt2.reporting.observe.view import DETAILS_FILE, RunView
+from fedgpt2.reporting.observe.waiting import Phase, announced, report_progress
 from fedgpt2.run.directory import RunDirectory
 from fedgpt2.run.ledger.stop_losses import read_stop_losses
-from fedgpt2.run.ledger.stored_end import EndCause, RunEnd, end_at_rest, store_interruption
+from fedgpt2.run.ledger.stored_end import EndCause, end_at_rest, store_interruption
 from fedgpt2.run.migration.manifest import KeepBest
 from fedgpt2.run.settings import settings_json
 from fedgpt2.system.storage.files import write_durably
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.context import RunContext, run_start
-from fedgpt2.validator.ending import Recipients
+from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.leader_end import LeaderRecipients
 from fedgpt2.validator.machine_requirements import check_direct, check_model
-from fedgpt2.validator.miners.collector import ALONE, Collector, Tenure
+from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.connections import CheckSeat, connected_miners
 from fedgpt2.validator.miners.discovery import Discovery
 from fedgpt2.validator.miners.ports import addresses_of, forwarding_line, open_listener
+from fedgpt2.validator.miners.tenure import ALONE, Tenure
 from fedgpt2.validator.mode import Mode, OwnMachine
 from fedgpt2.validator.news import Newsroom
-from fedgpt2.validator.notices.best_weights import best_notice
-from fedgpt2.validator.round_state import RoundListener
+from fedgpt2.validator.round_roles import RoundListener
+from fedgpt2.validator.run_summary import run_start
 from fedgpt2.validator.speculation import Speculator
 from fedgpt2.validator.startup import LoadedRun, Start, open_text, prepare_run
 
 if TYPE_CHECKING:
     from fedgpt2.network.chain.subnet import Subnet
     from fedgpt2.validator.miners.epoch_pay import EpochPay
-
-# --- Hand a leader's results to those who wait for them when its run ends: the operator, the miners and the chain.
-
-
-@dataclass
-class LeaderRecipients(Recipients):
-    """The `Recipients` of `fedgpt2 validator` and `fedgpt2 train`."""
-
-    ctx: RunContext
-    observer: Observer
-    newsroom: Newsroom
-    mode: Mode
-    write_export: Callable[[], None] | None  # from the run's directory; blocking
-    disconnect: Callable[[], Awaitable[None]]  # from miners and followers
-    by_epochs: "EpochPay | None"
-    keeps_run: bool = field(default=True, kw_only=True)
-
-    async def export(self, *, is_finished: bool) -> str:
-        """Say where the run stands and which weights it keeps, and export these if that is asked for."""
-        ctx = self.ctx
-        if not is_finished:
-            following = await off_loop(ctx.directory.ledger.last_round) + 1
-            self.observer.notice(f"stopped before the end of round {following}; start again to go on from there")
-        if ctx.training.best and ctx.training.best.state:
-            self.observer.announce(best_notice(ctx.training.best.state))
-        await self.newsroom.keep_model()
-        if self.write_export is None:
-            return ""
-
-        # beside the buffers of the training, the export would set the peak of memory
-        await self.mode.release()
-        await off_loop(ctx.buffers.free, torch.device("cpu"))
-        await off_loop(self.write_export)
-        folder = ctx.directory.path / "export"
-        return str(folder) if await off_loop(folder.exists) else ""
-
-    async def deliver(self, *, is_finished: bool) -> None:
-        """See `Recipients`."""
-        await self.newsroom.close("ended" if is_finished else "stopped", self.observer.announce)
-
-    async def pay(self, outcome: RunEnd, *, is_finished: bool) -> None:
-        """See `Recipients`. After a signal, it says what is left unpaid."""
-        await self.disconnect()
-        if outcome.is_finished and not is_finished:
-            self.observer.announce("no round was added, so the run keeps its earlier end")
-        self.observer.finished(structs.replace(outcome, peak_mb=peak_memory() / 1e6))
-        if self.by_epochs:
-            await self.by_epochs.finish(self.ctx.stop, is_over=is_finished)
 
 
 # --- leader ---

@@ -13,40 +13,35 @@ from statistics import fmean
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from fedgpt2.errors import PeerError
 from fedgpt2.event_loop import beside
-from fedgpt2.model.flat_state import FlatState
-from fedgpt2.network.link.base import IssuedOrder, OrderResult
-from fedgpt2.network.link.shared.bodies import SharedBody, SharedScratch
+from fedgpt2.network.link.interface import OrderResult
 from fedgpt2.protocol.messages import Receipt
 from fedgpt2.protocol.miner_status import MinerStatus
-from fedgpt2.protocol.round_record import Bytes, PlanRecord, RoundRecord
+from fedgpt2.protocol.round_record import Bytes, RoundRecord
 from fedgpt2.run.ledger.ledger import Admission
 from fedgpt2.run.ledger.stored_end import EndCause
-from fedgpt2.training import codec
-from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.types import Digest
-from fedgpt2.validator.admitted import AdmittedGradient
 from fedgpt2.validator.aggregation.base import Terms
 from fedgpt2.validator.audit.budget import Checks, draw_checks
 from fedgpt2.validator.audit.friend_checks import are_friends, draw_friend_checks
-from fedgpt2.validator.audit.round_seed import RoundSeed
 from fedgpt2.validator.audit.sequences import draw_scoring
+from fedgpt2.validator.candidate_weights import candidate_weights, is_predictable
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.exact_checks import choose_checks, end_uploads, finish_checks, pull_states, with_openings
-from fedgpt2.validator.judging import initial_loss, table_before, trust_of
 from fedgpt2.validator.miners.time_limit import NoGradientError, order_stretches, wait_limit
 from fedgpt2.validator.mode import Judged
-from fedgpt2.validator.notices.fallbacks import speculation_obstacle
 from fedgpt2.validator.ordering import PreparedRound
-from fedgpt2.validator.plan.quorum import Quorum
 from fedgpt2.validator.plan.schedule import Position, is_over, server_rate
 from fedgpt2.validator.ranking.table import distrusted, doubts_in, no_evidence
 from fedgpt2.validator.ranking.verified.account import PROBATION
-from fedgpt2.validator.round_state import Aggregated, Decided, RoundState, Stated, Stepped, admitted_in
+from fedgpt2.validator.round_roles import Stated
+from fedgpt2.validator.round_state import Aggregated, Decided, RoundState, Stepped, admitted_in
 from fedgpt2.validator.speculation import Speculator
-from fedgpt2.validator.step.admission import AdmissionResult, admit, check_values
-from fedgpt2.validator.step.update import Step, aggregate, choose_rule, prepare_step, try_step
+from fedgpt2.validator.step.admission import AdmissionResult, admit
+from fedgpt2.validator.step.loss_gate import try_step
+from fedgpt2.validator.step.update import Step, choose_rule, prepare_step
+from fedgpt2.validator.trust import table_before, trust_of
+from fedgpt2.validator.validation_loss import initial_loss
 
 
 class Leading:
@@ -274,75 +269,3 @@ def _speculator_of(ctx: RunContext, prepared: PreparedRound) -> Speculator | Non
     if speculator and all_have_orders and is_predictable(ctx, prepared.plan.record, n_orders):
         return speculator
     return None
-
-
-# --- Predict the weights after a round from its unchecked gradients, for `validator.speculation`. Blocking.
-# This repeats the arithmetic of admission, aggregation and step. It writes only to buffers that those fill anew.
-
-
-def is_predictable(ctx: RunContext, plan: PlanRecord, miners: int) -> bool:
-    """Whether the weights after a round with this `plan` can be predicted, and a second step is cheap enough."""
-    config = ctx.config
-    on_gpu = ctx.training.weights.device.type == "cuda" and miners <= ctx.training.contributions.room
-    return on_gpu and algorithm_of(config, plan).stateless and speculation_obstacle(config) is None
-
-
-def candidate_weights(
-    ctx: RunContext,
-    answers: Sequence[SharedBody],
-    out: SharedScratch,
-    *,
-    orders: Sequence[IssuedOrder],
-    plan: PlanRecord,
-    quorum: Quorum,
-    lr: float,
-) -> SharedBody | None:
-    """Encode into `out` the weights that follow if all `answers` to the `orders` are admitted and the gate allows `lr`.
-
-    Returns None if it is plain already that they will not, or if memory is short.
-    """
-    training = ctx.training
-    rule = ctx.config.aggregation.rule
-    gradients = _decoded(ctx, orders, answers)
-    if gradients is None:
-        return None
-    results = [AdmissionResult(OrderResult(each.issued), gradient=each) for each in gradients]
-    combined = aggregate(
-        rule,
-        choose_rule(quorum, results),
-        gradients,
-        training.history,
-        RoundSeed(ctx.directory.key, orders[0].order.round, digests=()),
-        out=training.aggregate.flat,
-        corpus=ctx.corpus,
-        trust=trust_of(ctx, [each.issued.miner for each in gradients]),
-        optimizer=ctx.config.optimizer.name,
-    )
-    training.follow(plan)
-    if prepare_step(training, combined).reason:
-        return None
-    weights = training.evaluation.scratch
-    training.optimizer.preview(lr, weights)
-    body = training.versions.codec.encode(weights.schema, weights.flat, scratch=out)
-    return out.share(training.versions.codec.name, body.header, body.data)
-
-
-def _decoded(
-    ctx: RunContext, orders: Sequence[IssuedOrder], answers: Sequence[SharedBody]
-) -> list[AdmittedGradient] | None:
-    """Copy the answers from their segments to the device; None if one is invalid, or has no room there."""
-    schema = ctx.training.weights.schema
-    dense = codec.get(ctx.config.codec.gradient, "gradient")
-    gradients = []
-    for index, (issued, answer) in enumerate(zip(orders, answers, strict=True)):
-        row = ctx.training.contributions.row(index)
-        if row is None:
-            return None
-        answer.segment.pin(row.device)
-        try:
-            dense.decode_into(answer.layout(dense, schema), answer.data, row)
-            norm = check_values(FlatState(schema, row), ctx.config.limits.gradient_norm)
-        except PeerError:  # admission blames the miner, if that is what it signs
-            return None
-        gradients.append(AdmittedGradient(issued, Digest(""), row, norm))
-    return gradients

@@ -20,15 +20,19 @@ from fedgpt2.errors import RunDirectoryError
 from fedgpt2.protocol.pay import Period
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
 from fedgpt2.run.ledger.ledger import Ledger
-from fedgpt2.settings import plain
+from fedgpt2.setting_fields import plain
 from fedgpt2.types import Hotkey
+from fedgpt2.validator.ranking.off import Attendance
 from fedgpt2.validator.ranking.rank import Rank, lines_by_score
-from fedgpt2.validator.ranking.rule import Attendance
+from fedgpt2.validator.ranking.registry import RULES
 from fedgpt2.validator.ranking.stored_ranking import OpeningRanking, stored_ranking
-from fedgpt2.validator.ranking.table import RULES, Table, advance, ranks, with_account_types
-from fedgpt2.validator.ranking.verified.account import Account, Credit, OpenCheck
+from fedgpt2.validator.ranking.table import Table, advance, ranks, with_account_types
+from fedgpt2.validator.ranking.verified.account import Account
+from fedgpt2.validator.ranking.verified.cheap_checks import CheapChecks
+from fedgpt2.validator.ranking.verified.credit import Credit, OpenCheck
 from fedgpt2.validator.ranking.verified.earnings import accounts_at, discount_of
-from fedgpt2.validator.ranking.verified.log_checks import CONVICTED, MISSES, CheapChecks, CheckHistory, Suspicion
+from fedgpt2.validator.ranking.verified.log_checks import MISSES, CheckHistory
+from fedgpt2.validator.ranking.verified.suspicion import CONVICTED, Suspicion
 
 _VERIFIED = "verified"
 _PLACES = "contribution"

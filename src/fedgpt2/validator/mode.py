@@ -22,7 +22,7 @@ from fedgpt2.data.sampler import EpochSampler
 from fedgpt2.data.terms import RunTerms
 from fedgpt2.errors import SetupError
 from fedgpt2.event_loop import Stop, off_loop
-from fedgpt2.network.link.base import ConnectedMiner
+from fedgpt2.network.link.interface import ConnectedMiner
 from fedgpt2.protocol.messages import Envelope
 from fedgpt2.protocol.round_record import Bytes, MinerRecord, RoundRecord
 from fedgpt2.reporting.observe.observer import Observer
@@ -31,14 +31,14 @@ from fedgpt2.run.ledger.stored_end import EndCause, StoredEnd, read_end
 from fedgpt2.training.gradient.strategy import Strategy
 from fedgpt2.types import Digest, Hotkey, WorkId
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.judging import commit_round, evaluate_round, initial_loss, note_round
+from fedgpt2.validator.judging import commit_round, note_round
 from fedgpt2.validator.miners.discovery import Discovery
-from fedgpt2.validator.plan.round_plan import step_windows
-from fedgpt2.validator.plan.schedule import Position, is_over, learning_rate, stops_early
+from fedgpt2.validator.plan.schedule import Position, is_over, learning_rate, step_windows, stops_early
 from fedgpt2.validator.ranking.table import no_evidence
 from fedgpt2.validator.round_state import RoundState
-from fedgpt2.validator.step.evaluation import has_stalled
+from fedgpt2.validator.step.best_weights import has_stalled
 from fedgpt2.validator.step.training import Training
+from fedgpt2.validator.validation_loss import evaluate_round, initial_loss
 
 Judged = Future[RoundRecord]
 """The rest of a round while it runs; its result is the record of the round."""

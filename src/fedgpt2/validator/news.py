@@ -11,20 +11,20 @@ import msgspec
 from fedgpt2.errors import PeerError, RunDirectoryError, printable
 from fedgpt2.event_loop import Stopped, off_loop, until_stopped
 from fedgpt2.model.pretrained.extras import Papers
-from fedgpt2.model.pretrained.writing import with_end_of_turn
+from fedgpt2.network.link.axon_client import AxonClient
 from fedgpt2.network.link.blobs import Blob
-from fedgpt2.network.link.client import AxonClient
-from fedgpt2.protocol.messages import MANIFEST_CODEC, Envelope
+from fedgpt2.protocol.messages import Envelope
 from fedgpt2.protocol.news import NEWS_SECONDS, FinalModel, News, RunState
 from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.reporting.observe.audience import concerns, is_among_friends
 from fedgpt2.reporting.observe.lines import stall_line
-from fedgpt2.reporting.observe.reasons import concerns, is_among_friends
-from fedgpt2.reporting.observe.text import Names, some_of
+from fedgpt2.reporting.observe.miner_names import Names
+from fedgpt2.reporting.observe.text import some_of
 from fedgpt2.reporting.observe.view import RunView
 from fedgpt2.run.invitations import read_invitations
-from fedgpt2.run.recipe import stored_usage
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.final_model import RESEND, final_model, send_model
 from fedgpt2.validator.plan.roster import DOWNLOADS
 from fedgpt2.validator.ranking.rank import by_place
 from fedgpt2.validator.ranking.table import Table, ranks
@@ -34,7 +34,6 @@ _LAST_SECONDS = 2.0  # for the last news, without a model
 _RETURN_SECONDS = 10.0  # after a restart, for waiting miners to connect; they try every 4 seconds
 _BASE_SECONDS = 60.0  # for miners to load the base model, without which they cannot write an adapter
 _STOP_SECONDS = 600.0  # for sending the model after a stop, so that no miner can keep the program from ending
-_RESEND = "start this command again while their `fedgpt2 join` waits"
 
 Readers = Callable[[], Mapping[Hotkey, AxonClient]]
 
@@ -95,11 +94,11 @@ class Newsroom:
                 async with asyncio.timeout(_STOP_SECONDS if is_stopped else None):
                     await until_stopped(ctx.stop.repeated if is_stopped else ctx.stop, self._share(state, guests, say))
             except (Stopped, TimeoutError):
-                say(f"some miners may lack the model, because sending it was cut short; to send it, {_RESEND}")
+                say(f"some miners may lack the model, because sending it was cut short; to send it, {RESEND}")
             else:
                 return
         elif guests and self._view.round:
-            say(f"your friends got no copy of the model; to send them one, add --validator.share_model and {_RESEND}")
+            say(f"your friends got no copy of the model; to send them one, add --validator.share_model and {RESEND}")
         with suppress(TimeoutError):
             async with asyncio.timeout(_LAST_SECONDS):
                 await self._tell_all(state)
@@ -163,7 +162,7 @@ class Newsroom:
             if miner not in own:
                 by_failure.setdefault(failure, []).append(names.label(miner))
         if absent := sorted(guests - readers.keys()):
-            by_failure[f"not connected; to send it, {_RESEND}"] = [names.label(miner) for miner in absent]
+            by_failure[f"not connected; to send it, {RESEND}"] = [names.label(miner) for miner in absent]
         for failure, miners in by_failure.items():
             say(
                 f"{some_of(miners)} did not get the model: {failure}" if failure else f"{some_of(miners)} got the model"
@@ -266,53 +265,3 @@ async def _tell(client: AxonClient, news: Envelope, pause: float = 0.0) -> None:
     with suppress(PeerError):  # the orders show whether the miner is there
         await client.post_news(news)
     await asyncio.sleep(pause)
-
-
-_ATTEMPTS = 5  # each goes on where the one before has stopped; a miner that has had no order needs three
-
-
-def final_model(ctx: RunContext, papers: Papers | None = None) -> tuple[FinalModel, dict[str, Blob]]:
-    """Return the model that an export of the run has, and its blobs by digest. Blocking."""
-    training = ctx.training
-    tokenizer = ctx.orders.tokenizer
-    best = training.best.result if training.best and training.best.state else None
-    chosen = best or training.average or training.versions.on_device()
-    weights = Blob.of(MANIFEST_CODEC, b"", chosen.to("cpu").memory())
-    stated = msgspec.structs.asdict(with_end_of_turn(stored_usage(ctx.directory.path), ctx.corpus.tokenizer))
-    stated["papers"] = papers
-    stated["shape"] = ctx.config.model.shape  # for miners that have had no order
-    usage = Blob.of(MANIFEST_CODEC, b"", memoryview(msgspec.json.encode(stated)))
-    model = FinalModel(
-        weights=weights.ref,
-        tokenizer=tokenizer.ref if tokenizer else None,
-        end_of_text=ctx.corpus.tokenizer.end_of_text,
-        added_tokens=tuple(ctx.corpus.tokenizer.added),
-        token_roles=ctx.config.model.token_roles,
-        usage=usage.ref,
-    )
-    return model, {blob.ref.digest: blob for blob in (weights, tokenizer, usage) if blob}
-
-
-async def send_model(
-    client: AxonClient, news: Envelope, blobs: Mapping[str, Blob], *, is_patient: bool = True
-) -> str | None:
-    """Send a miner the `news` that name a model, and the `blobs` that it asks for, until it asks for none.
-
-    Returns None if the miner has taken the model, and otherwise the reason why it has not.
-    `is_patient`: whether a miner that does not answer at all is tried again.
-    """
-    failure = "it keeps asking for what it was sent"
-    has_asked = False
-    for _ in range(_ATTEMPTS):
-        try:
-            lacks = [lack for lack in (await client.post_news(news)).lacks if lack.digest in blobs]
-            if not lacks:
-                return None if has_asked else "it has this one already, or has no --keep folder"
-            has_asked = True
-            for lack in lacks[: len(blobs)]:
-                await client.put_blob(blobs[lack.digest], lack.have)
-        except PeerError as error:
-            failure = str(error)
-            if not (is_patient or has_asked):
-                break
-    return f"{failure}; to send it, {_RESEND}"

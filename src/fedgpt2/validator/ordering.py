@@ -11,7 +11,7 @@ from fedgpt2.config.conditions import may_stream
 from fedgpt2.data.corpus import local
 from fedgpt2.errors import CorpusError
 from fedgpt2.network.link.axon_address import parse
-from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder
+from fedgpt2.network.link.interface import ConnectedMiner, IssuedOrder
 from fedgpt2.network.link.mirror import Mirror
 from fedgpt2.protocol.deal import Deal, Deck
 from fedgpt2.protocol.miner_status import MinerStatus
@@ -19,30 +19,24 @@ from fedgpt2.protocol.round_record import Gain, Lengthening
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.audit.budget import is_unaudited
 from fedgpt2.validator.audit.friend_checks import mean_check_share, trusts_friends
+from fedgpt2.validator.audit.trace_statistics import fair_orders
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.judging import trust_of
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.notices.run_length import is_news, length_notice, needed_length
 from fedgpt2.validator.plan.candidates import Group
+from fedgpt2.validator.plan.cannot_stream import may_wait, reasons_to_wait, verified_work
+from fedgpt2.validator.plan.data_supply import Supply
 from fedgpt2.validator.plan.gradient_orders import Plan
-from fedgpt2.validator.plan.quorum import may_wait, reasons_to_wait, verified_work
 from fedgpt2.validator.plan.roster import Known, Roster, is_on_retrial, queued, select
-from fedgpt2.validator.plan.round_plan import (
-    Request,
-    Supply,
-    encode_plan,
-    fair_orders,
-    plan_for,
-    planned_miners,
-    run_for,
-    stored_plan,
-)
+from fedgpt2.validator.plan.round_plan import Request, encode_plan, plan_for, planned_miners, stored_plan
+from fedgpt2.validator.plan.run_sizes import run_for
 from fedgpt2.validator.plan.schedule import Position, decays, instructions, is_over, lengthened, revised
 from fedgpt2.validator.plan.speed import Lead
 from fedgpt2.validator.ranking.table import doubts_in
 from fedgpt2.validator.round_state import Clock, RoundState
 from fedgpt2.validator.speculation import NextRound, Speculator
-from fedgpt2.validator.step.training import Snapshot
+from fedgpt2.validator.step.weights_snapshot import Snapshot
+from fedgpt2.validator.trust import trust_of
 
 
 @dataclass(frozen=True)

@@ -8,22 +8,19 @@ Stepped       the weights are new; audits, evaluation and ranking are still to c
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import ParamSpec, Protocol, TypeVar
+from typing import ParamSpec, TypeVar
 
 from msgspec import UNSET
 from msgspec.structs import asdict, replace
-from torch import Tensor
 
 from fedgpt2.event_loop import Threads
-from fedgpt2.network.link.base import OrderResult, Traffic
-from fedgpt2.protocol.messages import Receipt
+from fedgpt2.network.link.interface import Traffic
 from fedgpt2.protocol.pay import Draw, Opening, Period
 from fedgpt2.protocol.round_record import Evidence, MinerRecord, PhaseSeconds, RoundRecord
-from fedgpt2.run.ledger.hash_chain import Signed
 from fedgpt2.training.algorithms import algorithm_of_order
-from fedgpt2.types import Digest, WorkId
+from fedgpt2.types import Digest
 from fedgpt2.validator.admitted import AdmittedGradient
-from fedgpt2.validator.aggregation.base import Dropped, Terms
+from fedgpt2.validator.aggregation.base import Dropped
 from fedgpt2.validator.audit.budget import Checks
 from fedgpt2.validator.audit.round_seed import RoundSeed
 from fedgpt2.validator.audit.sequences import Scoring
@@ -229,63 +226,3 @@ def _miner_record(result: AdmissionResult, combined: Combined, step: Step, *, sp
         cluster=combined.clusters.get(issued.miner.hotkey),
         weight=weight,
     )
-
-
-# --- The two ways in which others take part in a round: as the `Role` that decides, or as a `RoundListener`.
-
-Stated = tuple[Signed, Sequence[WorkId]]
-"""What a leader has signed of a round, and the earlier orders whose receipts it has delivered."""
-
-
-class Role(Protocol):
-    """What a leader and a follower do differently in one round. `round` calls the methods in this order."""
-
-    now: RoundState
-    aggregate: Tensor  # gets the aggregate that this validator forms, fp32 [d]
-    must_save: bool  # whether the round needs a checkpoint, even if none is due
-    stated: Stated | None  # by the leader; None if this validator leads
-
-    async def collect(self) -> list[OrderResult]:
-        """Return the result of each order of the round."""
-
-    async def admit(self, received: Sequence[OrderResult]) -> list[AdmissionResult]:
-        """Check the contributions."""
-
-    def terms(self, results: Sequence[AdmissionResult]) -> Terms:
-        """Return the aggregation rule of the round, and how many hostile contributions it must tolerate."""
-
-    async def choose_step(self, aggregated: Aggregated) -> Decided:
-        """Decide whether the round has a step, and its learning rate. The weights stay as they are."""
-
-    async def take_step(self, decided: Decided) -> Stepped:
-        """Change the weights, and write the first part of the round's record."""
-
-    async def conclude(self, decided: Decided, record: RoundRecord) -> RoundRecord:
-        """Do what must precede the checkpoint; return the audited `record` with what only this role knows."""
-
-    def deliver(self, receipts: Sequence[Receipt]) -> None:
-        """Send the receipts of the committed round, if that is this role's task."""
-
-
-class RoundListener:
-    """Is told of the rounds that a validator leads, in the order of these methods. This one does nothing."""
-
-    def received(self, results: Sequence[OrderResult]) -> None:
-        """The answers are in; admission will decode their bodies in place. Called in a thread."""
-
-    async def before_step(self) -> None:
-        """The step is chosen, and waits for this."""
-
-    def stepped(self) -> None:
-        """The weights are new; the next round waits for this. Called in a thread."""
-
-    async def publish(self, stepped: Stepped, delivered: Sequence[WorkId]) -> Signed | None:
-        """The round has its record, before any audit; return what was signed of it. See `Stated` for `delivered`."""
-        return None
-
-    def committed(self, number: int, deliver: Callable[[], None]) -> None:
-        """Round `number` is in the ledger; call `deliver` as soon as its receipts may leave."""
-        deliver()
-
-    async def finish(self) -> None:
-        """The run is over."""

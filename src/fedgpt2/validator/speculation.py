@@ -19,9 +19,9 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
 from fedgpt2.event_loop import Threads, off_loop
-from fedgpt2.network.link.base import IssuedOrder
-from fedgpt2.network.link.shared.bodies import SharedBody, SharedScratch
-from fedgpt2.network.link.shared.client import SharedMemory
+from fedgpt2.network.link.interface import IssuedOrder
+from fedgpt2.network.link.shared_memory.bodies import SharedBody, SharedScratch
+from fedgpt2.network.link.shared_memory.client import SharedMemory
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.protocol.shared_memory import Candidate, Draft
 from fedgpt2.types import Hotkey

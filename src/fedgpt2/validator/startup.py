@@ -10,50 +10,46 @@ Each returns a value, and raises a FedGPT2Error with a one-line message. The las
 """
 
 import os
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
-from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
-import numpy as np
 import torch
 
-from fedgpt2.batch import Batch
-from fedgpt2.config import Model, ValidatorConfig, path_of
+from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.config.defaults import with_profile
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.dataset import DataSet
-from fedgpt2.data.page_source import has_row_groups
 from fedgpt2.data.sources import divide, notices, open_source, split_notice
 from fedgpt2.data.spool import Progress
 from fedgpt2.errors import CheckpointError, FedGPT2Error, SetupError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, entered_off_loop, off_loop, until_stopped
-from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.flat_state import FlatState
-from fedgpt2.model.pretrained.bases.fetching import check_consent
-from fedgpt2.model.pretrained.bases.origin import restore_base
-from fedgpt2.model.pretrained.folder import initial_weights, with_base, with_size, with_untrained_tokens
-from fedgpt2.model.pretrained.tokenizer import added_ids
-from fedgpt2.model.tokenizer.interface import Tokenizer
+from fedgpt2.model.pretrained.folder import with_size
 from fedgpt2.protocol.identity.signing import Signer
-from fedgpt2.protocol.terms import NO_TERM, Term
+from fedgpt2.protocol.leader_terms import NO_TERM, Term
+from fedgpt2.reporting.observe.audience import is_among_friends
 from fedgpt2.reporting.observe.observer import Observer, RunStart
 from fedgpt2.reporting.observe.protection import with_protection
-from fedgpt2.reporting.observe.reasons import is_among_friends
-from fedgpt2.reporting.observe.text import announced
+from fedgpt2.reporting.observe.waiting import announced
+from fedgpt2.run.chat_template import run_template
 from fedgpt2.run.directory import RunDirectory, begun_manifest, open_run_directory
 from fedgpt2.run.ledger.stored_end import EndCause, forget_discarded_end, infer_end, store_interruption
 from fedgpt2.run.migration.manifest import KeepBest, adopt_reading, replaced_manifest, with_split
-from fedgpt2.run.recipe import data_as_read, earlier_rows, first_split, run_template, run_tokenizer
+from fedgpt2.run.migration.rows import data_as_read
 from fedgpt2.run.run_info import read_info
 from fedgpt2.run.settings import resolve_for_run, settings_json
-from fedgpt2.validator.context import Buffers, RunContext, build_context, check_names, most_miners
+from fedgpt2.run.tokenizer import run_tokenizer
+from fedgpt2.run.trained_rows import earlier_rows, first_split
+from fedgpt2.validator.context import RunContext, build_context
+from fedgpt2.validator.initial_weights import fetch_base, fetch_initial_weights
 from fedgpt2.validator.machine_requirements import check_machine
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.plan.schedule import max_order_windows
+from fedgpt2.validator.settings_check import check_names, most_miners
 from fedgpt2.validator.settings_from_data import longest_sequence, steps_notice, with_epochs, with_length, with_steps
-from fedgpt2.validator.step.training import Training
+from fedgpt2.validator.step.training import Buffers, Training
 from fedgpt2.validator.validation_set import data_of, overlap_notice, with_validation
 
 
@@ -282,63 +278,3 @@ async def _load(config: ValidatorConfig, data: DataSet, directory: RunDirectory,
             done = await off_loop(directory.resume, config, training, observer.notice)
         await off_loop(forget_discarded_end, directory.ledger)
         return LoadedRun(config, data, directory, Buffers(training), done)
-
-
-# --- Fetch the weights with which a new run begins, with a progress bar, and so that Ctrl-C ends the download.
-
-T = TypeVar("T")
-
-
-async def fetch_initial_weights(model: Model, stop: Stop, observer: Observer) -> FlatState | None:
-    """Return the weights that `--model.init` names, if any. Raises Stopped, and what `initial_weights` raises."""
-    return await _fetch(initial_weights, model, stop, observer)
-
-
-async def fetch_base(config: ValidatorConfig, corpus: DataSet, stop: Stop, observer: Observer) -> Model:
-    """Fetch the adapters' base, if any; return the model with its digest, and with the new tokens of `corpus`.
-
-    Raises Stopped, UsageError or SetupError.
-    """
-    adapters = config.model.shape.lora
-    if not adapters:
-        return config.model
-    check_consent(config.base)
-    run = path_of("--run.dir", config.run.dir)
-
-    def fetched(model: Model, progress: Callable[[float], None]) -> Model:
-        if not adapters.base:
-            data = partial(_local_data, corpus)
-            return with_untrained_tokens(with_base(model, progress), corpus.tokenizer, data, corpus.manifest.template)
-        begun = read_info(run)
-        former = begun.identity.init if begun else None
-        restore_base(adapters.base, run, (*config.base.allow, model.init, former or ""), progress)
-        return model
-
-    return await _fetch(fetched, config.model, stop, observer)
-
-
-def _local_data(corpus: DataSet) -> list[Batch]:
-    """Return the beginning of the training data; none of a data set that would have to be downloaded."""
-    if not isinstance(corpus, Corpus):  # no site's file may decide for the others
-        return [Batch.of(np.array([[0, 0, *_written_by(corpus.manifest.template, corpus.tokenizer)]]))]
-    return [] if has_row_groups(corpus.manifest.source) else list(corpus.counted_pages())
-
-
-def _written_by(template: ChatTemplate | None, tokenizer: Tokenizer) -> list[int]:
-    """Return the added tokens that a template can write."""
-    texts = [template.source, *(text for name, text in template.tokens if name in template.source)] if template else []
-    return [token for text, token in added_ids(tokenizer).items() if any(text in each for each in texts)]
-
-
-async def _fetch(
-    fetch: Callable[[Model, Callable[[float], None]], T], model: Model, stop: Stop, observer: Observer
-) -> T:
-    async with announced(f"fetching the weights of {model.init or 'the base model'}", observer.waiting) as show:
-
-        def progress(share: float) -> None:
-            # Python waits for the hub's threads when it exits, so they must end too.
-            if stop.is_set():
-                raise Stopped
-            show(share)
-
-        return await until_stopped(stop, off_loop(fetch, model, progress))

@@ -14,7 +14,7 @@ from fedgpt2.api.validator import serve_validator
 from fedgpt2.config import Model, ValidatorConfig
 from fedgpt2.config.model import preset_of
 from fedgpt2.errors import BaseModelError
-from fedgpt2.network.link.base import SOFTWARE
+from fedgpt2.network.link.interface import SOFTWARE
 from fedgpt2.protocol.messages import Info
 from fedgpt2.validator.miners.agreement import why_left_out
 from tests.api.test_join import Seen, until
@@ -77,10 +77,10 @@ def test_a_friend_gets_a_shared_base_and_at_the_end_the_adapter(group, base, tmp
 
 @pytest.mark.slow
 def test_both_sides_say_once_why_a_base_cannot_be_used(group, base, monkeypatch):
-    monkeypatch.setattr("fedgpt2.miner.bases._RETRY_SECONDS", 0.0)
+    monkeypatch.setattr("fedgpt2.miner.base_models._RETRY_SECONDS", 0.0)
     miners = {"--base.share": group.miner("plain"), "--base.max_gb": group.miner("strict", base={"max_gb": 1e-6})}
     with monkeypatch.context() as patch:
-        patch.setattr("fedgpt2.model.hardware.usable_memory", lambda _device: 100_000)
+        patch.setattr("fedgpt2.model.device.memory.usable_memory", lambda _device: 100_000)
         miners["--lora.bits 4"] = group.miner("small")
     host = group.host(base, *miners.values())
     until(lambda: all(map(host.said, miners)))
@@ -93,7 +93,7 @@ def test_only_the_miner_sees_the_text_of_a_failure_with_the_base(group, base, mo
     def begin(*_arguments):
         raise BaseModelError("/home/marker-5e1f is not readable")
 
-    monkeypatch.setattr("fedgpt2.miner.bases.BaseFetch.begin", begin)
+    monkeypatch.setattr("fedgpt2.miner.base_models.BaseFetch.begin", begin)
     miner = group.miner("friend")
     host = group.host(base, miner)
     until(lambda: host.said("cannot use the base model"))
@@ -108,7 +108,7 @@ def test_an_order_without_an_accepted_offer_is_refused(group, base, monkeypatch)
 
     miner = group.miner("owner", base={"allow": [str(base)]})
     with monkeypatch.context() as patch:
-        patch.setattr("fedgpt2.validator.miners.discovery.BaseSupply.provide", skip)
+        patch.setattr("fedgpt2.validator.miners.base_supply.BaseSupply.provide", skip)
         host = group.host(base, miner, rounds=3)
         until(lambda: host.said("no_base"))
         assert not host.rounds

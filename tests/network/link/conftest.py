@@ -16,8 +16,8 @@ from msgspec import UNSET
 from fedgpt2.config import Limits
 from fedgpt2.errors import PeerError, Reason, Refused
 from fedgpt2.network.link.axon_address import Address
+from fedgpt2.network.link.axon_client import AxonClient, open_session
 from fedgpt2.network.link.blobs import Blob, Incoming
-from fedgpt2.network.link.client import AxonClient, open_session
 from fedgpt2.network.link.http_bodies import (
     Handler,
     empty_response,

@@ -31,7 +31,7 @@ from benchmarks.bench.worker import forget_peak, memory
 from fedgpt2.config import Limits
 from fedgpt2.errors import NetworkError, Reason, Refused
 from fedgpt2.network.link.axon_address import Address
-from fedgpt2.network.link.client import AxonClient, open_session
+from fedgpt2.network.link.axon_client import AxonClient, open_session
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.system.launch.child import ProcessGroup
 from fedgpt2.system.launch.local_miners import free_ports, start_miner

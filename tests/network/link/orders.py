@@ -4,8 +4,8 @@ import torch
 from bittensor_core import Keypair
 
 from fedgpt2.config import Limits
-from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, OrderResult
 from fedgpt2.network.link.blobs import Blob
+from fedgpt2.network.link.interface import ConnectedMiner, IssuedOrder, OrderResult
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import Assignment, BlobRef, Caps, Contribution, Order
 from fedgpt2.protocol.tensors import work_id, write_header

@@ -11,12 +11,12 @@ from aiohttp.test_utils import TestServer
 
 from fedgpt2.errors import NetworkError
 from fedgpt2.network.link import relay as endpoint
-from fedgpt2.network.link.calling import keep_connected, take_leave
 from fedgpt2.network.link.http_server import Server, is_readable
 from fedgpt2.network.link.relay import Dialler, endpoint_id
-from fedgpt2.network.link.reverse import ReverseListener
+from fedgpt2.network.link.reverse_caller import keep_connected, take_leave
+from fedgpt2.network.link.reverse_listener import ReverseListener
 from fedgpt2.network.link.validator_address import ValidatorAddress
-from fedgpt2.protocol.identity.links import Via
+from fedgpt2.protocol.identity.invitation_links import Via
 from tests.api.test_join import party, until  # noqa: F401  (a fixture)
 from tests.federation.federation import free_port
 from tests.internet import relay as stand_in

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from fedgpt2.errors import Refused
-from fedgpt2.network.link.calling import open_connection, take_leave
-from fedgpt2.network.link.reverse import ReverseListener
+from fedgpt2.network.link.reverse_caller import open_connection, take_leave
+from fedgpt2.network.link.reverse_listener import ReverseListener
 from fedgpt2.network.link.validator_address import ValidatorAddress
 from fedgpt2.protocol.identity import signing
 from fedgpt2.protocol.identity.signing import Authenticator

@@ -7,9 +7,10 @@ import msgspec
 import pytest
 
 from fedgpt2.errors import Culprit, NetworkError, ProtocolError, Reason, Refused
-from fedgpt2.network.link import base, dial
-from fedgpt2.network.link.base import Traffic
-from fedgpt2.network.link.dial import DialLink
+from fedgpt2.network.link import http_link as dial
+from fedgpt2.network.link import interface as base
+from fedgpt2.network.link.http_link import DialLink
+from fedgpt2.network.link.interface import Traffic
 from fedgpt2.protocol.messages import Accepted, Failure, Lack, WorkStatus
 from tests.protocol.test_streaming import REQUEST
 

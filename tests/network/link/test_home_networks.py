@@ -8,9 +8,9 @@ from unittest.mock import Mock
 import pytest
 
 from fedgpt2.config import ReversePort
-from fedgpt2.network.link.calling import open_connection
 from fedgpt2.network.link.ports import listen
-from fedgpt2.network.link.reverse import ReverseListener, keep_alive
+from fedgpt2.network.link.reverse_caller import open_connection
+from fedgpt2.network.link.reverse_listener import ReverseListener, keep_alive
 from fedgpt2.network.link.unauthenticated import network_of
 from fedgpt2.network.link.validator_address import validator_address
 from fedgpt2.network.link.wsl import wsl_advice

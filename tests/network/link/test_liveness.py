@@ -10,14 +10,15 @@ from aiohttp import web
 
 from fedgpt2.config import Limits
 from fedgpt2.errors import Culprit, Reason
-from fedgpt2.network.link import dial, liveness
+from fedgpt2.network.link import http_link as dial
+from fedgpt2.network.link import liveness
 from fedgpt2.network.link.aiohttp_internals import has_hung_up
 from fedgpt2.network.link.axon_address import parse
-from fedgpt2.network.link.base import ConnectedMiner
-from fedgpt2.network.link.calling import open_connection
-from fedgpt2.network.link.client import AxonClient, open_session
+from fedgpt2.network.link.axon_client import AxonClient, open_session
 from fedgpt2.network.link.http_server import Server
-from fedgpt2.network.link.reverse import ReverseListener
+from fedgpt2.network.link.interface import ConnectedMiner
+from fedgpt2.network.link.reverse_caller import open_connection
+from fedgpt2.network.link.reverse_listener import ReverseListener
 from fedgpt2.network.link.validator_address import ValidatorAddress
 from fedgpt2.protocol.messages import Accepted, WorkStatus, encode
 from fedgpt2.run.ledger.receipts import Outbox

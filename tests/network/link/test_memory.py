@@ -16,14 +16,15 @@ from hypothesis import strategies as st
 
 from fedgpt2.config import Limits
 from fedgpt2.errors import Culprit, NetworkError, Reason
-from fedgpt2.network.link import base, dial
-from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, OrderResult, Traffic, check_contribution
+from fedgpt2.network.link import http_link as dial
+from fedgpt2.network.link import interface as base
 from fedgpt2.network.link.blobs import Blob
-from fedgpt2.network.link.dial import DialLink
+from fedgpt2.network.link.http_link import DialLink
+from fedgpt2.network.link.interface import ConnectedMiner, IssuedOrder, OrderResult, Traffic, check_contribution
 from fedgpt2.protocol.messages import Accepted, Caps, Envelope, Order, WorkStatus, decode, encode
 from fedgpt2.protocol.tensors import PREFIX, write_header
 from fedgpt2.system.storage.files import MemoryPool
-from fedgpt2.tools.simulate.miners import Answer, MemoryLink, seal_unsigned, unsigned
+from fedgpt2.tools.simulate.memory_link import Answer, MemoryLink, seal_unsigned, unsigned
 from fedgpt2.training import codec
 from fedgpt2.types import Hotkey, ModelShape
 from fedgpt2.validator.step.admission import admit

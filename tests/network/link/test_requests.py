@@ -13,10 +13,10 @@ from types import SimpleNamespace
 import pytest
 
 from fedgpt2.errors import Culprit, NetworkError, PeerError, ProtocolError, Reason, Refused
-from fedgpt2.network.link import client as client_module
+from fedgpt2.network.link import axon_client as client_module
 from fedgpt2.network.link.axon_address import Address
+from fedgpt2.network.link.axon_client import AxonClient, open_session
 from fedgpt2.network.link.blobs import Blob
-from fedgpt2.network.link.client import AxonClient, open_session
 from fedgpt2.network.link.http_server import _Connection
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import Accepted, Info, RefusalBody, encode

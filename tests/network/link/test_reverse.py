@@ -12,11 +12,11 @@ from aiohttp import web
 from bittensor_core import Keypair
 
 from fedgpt2.errors import PeerError, PortInUseError, Reason, Refused, UsageError
-from fedgpt2.network.link.calling import open_connection, take_leave
 from fedgpt2.network.link.http_server import Server
-from fedgpt2.network.link.reverse import ReverseListener
+from fedgpt2.network.link.reverse_caller import open_connection, take_leave
+from fedgpt2.network.link.reverse_listener import ReverseListener
 from fedgpt2.network.link.validator_address import ValidatorAddress, validator_address
-from fedgpt2.protocol.identity.links import proof_of
+from fedgpt2.protocol.identity.invitation_links import proof_of
 from fedgpt2.protocol.identity.signing import Signer
 from tests.support.waiting import TIMEOUT
 

@@ -11,8 +11,8 @@ import pytest
 
 from fedgpt2.errors import NetworkError, ProtocolError
 from fedgpt2.network.link.blobs import LONGEST_SLICE, Blob, Incoming
-from fedgpt2.network.link.shared.bodies import SharedBody, SharedScratch
-from fedgpt2.network.link.shared.channel import Channel
+from fedgpt2.network.link.shared_memory.bodies import SharedBody, SharedScratch
+from fedgpt2.network.link.shared_memory.channel import Channel
 from fedgpt2.protocol.messages import encode
 from fedgpt2.protocol.shared_memory import Body, Gradient
 from fedgpt2.protocol.tensors import write_header

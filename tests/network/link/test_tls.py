@@ -11,11 +11,11 @@ import trustme
 
 from fedgpt2.errors import PeerError
 from fedgpt2.network.link.axon_address import Address
+from fedgpt2.network.link.axon_client import AxonClient, InterceptedError, open_session
 from fedgpt2.network.link.blobs import DIRECT_BYTES
-from fedgpt2.network.link.calling import keep_connected
-from fedgpt2.network.link.client import AxonClient, InterceptedError, open_session
 from fedgpt2.network.link.http_server import Server
-from fedgpt2.network.link.reverse import ReverseListener
+from fedgpt2.network.link.reverse_caller import keep_connected
+from fedgpt2.network.link.reverse_listener import ReverseListener
 from fedgpt2.network.link.tls import begins_tls, server_context
 from fedgpt2.network.link.validator_address import ValidatorAddress
 from fedgpt2.protocol.following import FOLLOWER_PROTOCOL

@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 from aiohttp import web
 
-from fedgpt2.network.link.calling import HotkeyInUseError, keep_connected, open_connection, take_leave
 from fedgpt2.network.link.http_server import Server
-from fedgpt2.network.link.reverse import CONNECTIONS, ReverseListener
+from fedgpt2.network.link.reverse_caller import HotkeyInUseError, keep_connected, open_connection, take_leave
+from fedgpt2.network.link.reverse_listener import CONNECTIONS, ReverseListener
 from fedgpt2.network.link.validator_address import ValidatorAddress
 from tests.network.link.test_reverse import MINER, VALIDATOR
 

@@ -3,7 +3,7 @@
 import pytest
 
 from fedgpt2.errors import UsageError
-from fedgpt2.protocol.identity.links import (
+from fedgpt2.protocol.identity.invitation_links import (
     Via,
     link_of,
     new_secret,

@@ -22,7 +22,7 @@ from fedgpt2.reporting.observe.observer import Observer, RunStart
 from fedgpt2.run.invitations import changing, join_command
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.run.own_losses import store_own_loss
-from fedgpt2.settings import auto
+from fedgpt2.setting_fields import auto
 from fedgpt2.system.launch.local_miners import free_ports
 from fedgpt2.types import Hotkey
 from tests.support.hostile_names import ADA, NAMES, RIVAL, is_harmless

@@ -6,18 +6,18 @@ import pytest
 from msgspec.structs import replace
 
 from fedgpt2.config import Data, Model, ValidatorConfig
-from fedgpt2.config.changes import changed_defaults
+from fedgpt2.config.changed_defaults import changed_defaults
 from fedgpt2.config.defaults import resolve
-from fedgpt2.config.sites import fixed_by_sites, with_sites
+from fedgpt2.config.site_restrictions import fixed_by_sites, with_sites
 from fedgpt2.protocol.round_record import encode_record
 from fedgpt2.protocol.sites import Size
+from fedgpt2.reporting.observe.audience import is_among_friends, was_among_friends
 from fedgpt2.reporting.observe.board import read_losses
 from fedgpt2.reporting.observe.console import Live
 from fedgpt2.reporting.observe.lines import Lines
 from fedgpt2.reporting.observe.miner_display import MinerDisplay
 from fedgpt2.reporting.observe.miner_screen import MinerScreen, news_line
 from fedgpt2.reporting.observe.observer import Waiting
-from fedgpt2.reporting.observe.reasons import is_among_friends, was_among_friends
 from fedgpt2.reporting.observe.view import RunView, SiteRows
 from fedgpt2.run.ledger.site_groups import Group, Site
 from fedgpt2.validator.sites.notices import CODE, Seats, WaitNotices, gain_lines, group_lines, hold_up_line

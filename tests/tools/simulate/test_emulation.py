@@ -4,7 +4,7 @@ import pytest
 
 from fedgpt2.errors import UsageError
 from fedgpt2.reporting.observe.observer import Observer
-from fedgpt2.settings import auto
+from fedgpt2.setting_fields import auto
 from fedgpt2.tools.simulate.program import simulate
 
 MUON = {"name": "muon", "batch": 512}

@@ -8,16 +8,16 @@ import torch
 
 from fedgpt2.config import Gradient, Limits
 from fedgpt2.errors import PeerError, Reason, Refused, UsageError
-from fedgpt2.miner.work import ComputeResult
+from fedgpt2.miner.answer_encoding import ComputeResult
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.gpt2 import GPT2, initialise
-from fedgpt2.model.state import FlatState
-from fedgpt2.network.link.base import check_contribution
 from fedgpt2.network.link.blobs import Blob
+from fedgpt2.network.link.interface import check_contribution
 from fedgpt2.protocol.messages import Assignment, BlobRef, Caps, Contribution, Order
 from fedgpt2.protocol.tensors import PREFIX, read_header
 from fedgpt2.system.launch.local_miners import ADMISSIBLE, CYCLE
 from fedgpt2.tools.simulate.attacks.registry import ALONE, NAMES
-from fedgpt2.tools.simulate.hostile import Hostile
+from fedgpt2.tools.simulate.hostile_process import Hostile
 from fedgpt2.training.gradient.registry import build
 from fedgpt2.types import ModelShape, WorkId
 from fedgpt2.validator.aggregation.registry import RULES

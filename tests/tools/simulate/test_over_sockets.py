@@ -14,24 +14,24 @@ from bittensor_core import Keypair
 
 from fedgpt2.config import Axon, Limits, MinerConfig, MinerLimits
 from fedgpt2.event_loop import Stop
+from fedgpt2.miner.answer_encoding import HonestEncoder
 from fedgpt2.miner.corpus import RecentData
 from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.program import serve
 from fedgpt2.miner.trainer import Trainer
-from fedgpt2.miner.work import HonestEncoder
 from fedgpt2.miner.work_ahead import WorkAhead
 from fedgpt2.network.link.axon_address import Address
-from fedgpt2.network.link.base import Traffic
-from fedgpt2.network.link.client import AxonClient, open_session
-from fedgpt2.network.link.dial import DialLink
-from fedgpt2.network.link.download import Downloader
+from fedgpt2.network.link.axon_client import AxonClient, open_session
+from fedgpt2.network.link.http_link import DialLink
+from fedgpt2.network.link.interface import Traffic
+from fedgpt2.network.link.mirror_download import Downloader
 from fedgpt2.protocol.identity.signing import Signer
-from fedgpt2.settings import auto
+from fedgpt2.setting_fields import auto
 from fedgpt2.system.storage.files import MemoryPool
 from fedgpt2.tools.simulate import miners, program
 from fedgpt2.tools.simulate.honest_miners import EmulatedLink, Timetable
-from fedgpt2.tools.simulate.result import Participants, validator_signer
+from fedgpt2.tools.simulate.participants import Participants, validator_signer
 from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.validator.plan.workload import Workload
 

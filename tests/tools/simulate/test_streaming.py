@@ -7,7 +7,7 @@ import pytest
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.errors import UsageError
 from fedgpt2.reporting.observe.observer import Observer
-from fedgpt2.settings import auto
+from fedgpt2.setting_fields import auto
 from fedgpt2.tools.simulate.program import simulate
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.plan.forecast import Exchange

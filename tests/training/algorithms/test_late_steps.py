@@ -10,8 +10,8 @@ from msgspec import structs
 
 from fedgpt2.data.dealing import deal
 from fedgpt2.data.sampler import within
-from fedgpt2.miner.core import HeadStart
-from fedgpt2.miner.work import HonestEncoder
+from fedgpt2.miner.answer_encoding import HonestEncoder
+from fedgpt2.miner.training_core import HeadStart
 from fedgpt2.protocol.deal import Deck, Range
 from fedgpt2.protocol.round_record import PlanRecord, decode_record, encode_record
 from fedgpt2.training.codec.fragments import blocks_of, rounded

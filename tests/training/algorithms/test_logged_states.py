@@ -10,9 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec import structs
 
-from fedgpt2.miner.core import HeadStart, TrainingCore
+from fedgpt2.miner.answer_encoding import HonestEncoder
 from fedgpt2.miner.trainer import Trainer
-from fedgpt2.miner.work import HonestEncoder
+from fedgpt2.miner.training_core import HeadStart, TrainingCore
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.protocol.messages import Assignment
 from fedgpt2.protocol.step_log import NO_DISTANCE, folded, pieces_of, read_steps

@@ -12,11 +12,11 @@ from msgspec import structs
 from fedgpt2.config import Model, Optimizer, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.errors import ProtocolError
-from fedgpt2.miner.core import HeadStart, TrainingCore
+from fedgpt2.miner.answer_encoding import HonestEncoder
 from fedgpt2.miner.trainer import Trainer
-from fedgpt2.miner.work import HonestEncoder
+from fedgpt2.miner.training_core import HeadStart, TrainingCore
 from fedgpt2.model.network import build_network, random_weights
-from fedgpt2.network.link.base import ConnectedMiner
+from fedgpt2.network.link.interface import ConnectedMiner
 from fedgpt2.protocol.deal import Range
 from fedgpt2.protocol.messages import BlobRef
 from fedgpt2.protocol.round_record import PlanRecord, StreamRecord

@@ -7,10 +7,10 @@ import torch
 from msgspec import structs
 
 from fedgpt2.config import Limits, Optimizer
-from fedgpt2.miner.work import ComputeResult, describe
+from fedgpt2.miner.answer_encoding import ComputeResult, describe
 from fedgpt2.model.network import random_weights
-from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, OrderResult, ReceivedContribution, Traffic
 from fedgpt2.network.link.blobs import Blob
+from fedgpt2.network.link.interface import ConnectedMiner, IssuedOrder, OrderResult, ReceivedContribution, Traffic
 from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.training import codec
@@ -18,7 +18,7 @@ from fedgpt2.training.optim.server import ServerOptimizer
 from fedgpt2.types import Trust
 from fedgpt2.validator.aggregation.base import Admitted
 from fedgpt2.validator.aggregation.registry import combine, terms
-from fedgpt2.validator.audit.base import RoundSeed
+from fedgpt2.validator.audit.round_seed import RoundSeed
 from fedgpt2.validator.step.admission import admit
 from fedgpt2.validator.step.update import aggregate
 from tests.miner.conftest import corpus, signers, source  # noqa: F401

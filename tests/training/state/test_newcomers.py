@@ -4,12 +4,13 @@ import msgspec
 import pytest
 import torch
 
-from fedgpt2.miner.orders import Plan
+from fedgpt2.miner.order_checks import Plan
 from fedgpt2.miner.workspace import Workspace
-from fedgpt2.model.state import FlatState
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.training import codec
-from fedgpt2.training import state as module
-from fedgpt2.training.state import WeightVersions, round_weights
+from fedgpt2.training.weights import versions as module
+from fedgpt2.training.weights.rounding import round_weights
+from fedgpt2.training.weights.versions import WeightVersions
 from tests.miner.test_orders import ORDER
 
 SCHEMA = {"w": (128, 256)}

@@ -12,25 +12,26 @@ from fedgpt2.config import Followers, SimulationConfig, ValidatorConfig
 from fedgpt2.config.flags import replace_values
 from fedgpt2.event_loop import Stop
 from fedgpt2.network.link.axon_address import Address
-from fedgpt2.network.link.base import ConnectedMiner
+from fedgpt2.network.link.interface import ConnectedMiner
 from fedgpt2.protocol.identity.signing import Signer
+from fedgpt2.protocol.leader_terms import Term
 from fedgpt2.protocol.messages import Envelope, Receipt, decode, encode
-from fedgpt2.protocol.terms import Term
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.run.directory import open_run_directory
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.run.settings import resolve_for_run
 from fedgpt2.system.storage.files import MemoryPool
-from fedgpt2.tools.simulate.miners import Answer, MemoryLink, SimulatedMiners
-from fedgpt2.tools.simulate.result import Participants
-from fedgpt2.validator.context import Buffers, build_context
+from fedgpt2.tools.simulate.memory_link import Answer, MemoryLink
+from fedgpt2.tools.simulate.miners import SimulatedMiners
+from fedgpt2.tools.simulate.participants import Participants
+from fedgpt2.validator.context import build_context
 from fedgpt2.validator.followers.program import follow
 from fedgpt2.validator.followers.roles import publishing
 from fedgpt2.validator.followers.server import FollowerPort, serving
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.orders import OrderBook
 from fedgpt2.validator.startup import open_text
-from fedgpt2.validator.step.training import Training
+from fedgpt2.validator.step.training import Buffers, Training
 from tests.validator.rounds import run_whole_round
 
 CPU = torch.device("cpu")

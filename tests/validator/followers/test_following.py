@@ -14,14 +14,14 @@ from fedgpt2.config import Followers, Limits
 from fedgpt2.errors import CorpusError, Reason, Refused, RunDirectoryError, SetupError, UsageError
 from fedgpt2.network.chain.neurons import Neuron
 from fedgpt2.network.link.axon_address import Address
-from fedgpt2.network.link.client import open_session
+from fedgpt2.network.link.axon_client import open_session
 from fedgpt2.protocol.following import FOLLOWER_PROTOCOL
 from fedgpt2.run.ledger.receipt_file import compare, of_other_ledgers
 from fedgpt2.validator.followers import client
 from fedgpt2.validator.followers.program import leader_of
 from fedgpt2.validator.followers.server import FollowerPort, named_validators, serving
 from fedgpt2.validator.followers.signed_round import settings_for
-from fedgpt2.validator.ranking.table import differences, replay
+from fedgpt2.validator.ranking.replay import differences, replay
 
 from .stage import MINERS, SMALL, VALIDATORS, follower, leader, ledger_of, models_of, settings
 

@@ -8,14 +8,16 @@ import pytest
 from fedgpt2.config import Axons, Codec, Data, Model, Optimizer, Ranking, Round, ValidatorConfig
 from fedgpt2.config.conditions import downloads_outlast_rounds, may_stream
 from fedgpt2.config.defaults import resolve
-from fedgpt2.network.link.base import ConnectedMiner, Substitutes
+from fedgpt2.network.link.interface import ConnectedMiner, Substitutes
+from fedgpt2.validator.audit.trace_statistics import fair_orders
 from fedgpt2.validator.plan.candidates import Group
-from fedgpt2.validator.plan.forecast import GainMeter
+from fedgpt2.validator.plan.cannot_stream import may_wait, reasons_to_wait, verified_work
+from fedgpt2.validator.plan.data_supply import Supply
+from fedgpt2.validator.plan.gain import GainMeter
 from fedgpt2.validator.plan.lineup import time_outside
 from fedgpt2.validator.plan.membership import Membership, Rules
-from fedgpt2.validator.plan.quorum import may_wait, reasons_to_wait, verified_work
 from fedgpt2.validator.plan.roster import Known, select
-from fedgpt2.validator.plan.round_plan import Request, Supply, fair_orders, plan_for
+from fedgpt2.validator.plan.round_plan import Request, plan_for
 from fedgpt2.validator.plan.workload import Workload
 from fedgpt2.validator.ranking.table import Table
 from tests.support.records import miner_record, round_record

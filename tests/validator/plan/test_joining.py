@@ -6,14 +6,15 @@ import pytest
 
 from fedgpt2.config import Codec, MirrorStore, ValidatorConfig
 from fedgpt2.config.defaults import resolve
-from fedgpt2.network.link.base import ConnectedMiner
+from fedgpt2.network.link.interface import ConnectedMiner
 from fedgpt2.protocol.messages import MAX_UPDATES
 from fedgpt2.protocol.round_record import PhaseSeconds
 from fedgpt2.validator.plan.candidates import Group as Miners
-from fedgpt2.validator.plan.candidates import run_of
 from fedgpt2.validator.plan.lineup import lineup_for
+from fedgpt2.validator.plan.link_speed import Link
 from fedgpt2.validator.plan.roster import Known, select
-from fedgpt2.validator.plan.speed import Link, Speed
+from fedgpt2.validator.plan.run_sizes import run_of
+from fedgpt2.validator.plan.speed import Speed
 from fedgpt2.validator.plan.workload import Workload
 from tests.support.records import membership_after, miner_record, round_record
 from tests.validator.plan.plans import streaming_plan

@@ -9,12 +9,12 @@ from hypothesis import strategies as st
 
 from fedgpt2.config import Aggregation, Codec, Data, Model, Optimizer, Round, ValidatorConfig
 from fedgpt2.config.defaults import resolve
-from fedgpt2.network.link.base import ConnectedMiner
+from fedgpt2.network.link.interface import ConnectedMiner
 from fedgpt2.protocol.round_record import PhaseSeconds
 from fedgpt2.types import Trust
 from fedgpt2.validator.aggregation.registry import rule_of
+from fedgpt2.validator.audit.trace_statistics import fair_orders
 from fedgpt2.validator.plan.gradient_orders import plan_round
-from fedgpt2.validator.plan.round_plan import fair_orders
 from fedgpt2.validator.plan.workload import Workload
 from tests.support.records import miner_record
 

@@ -2,9 +2,10 @@
 
 import pytest
 
-from fedgpt2.network.link.base import ConnectedMiner
-from fedgpt2.validator.plan.membership import Member, Membership, Stay
-from fedgpt2.validator.plan.quorum import TRIED, may_wait, reasons_to_wait
+from fedgpt2.network.link.interface import ConnectedMiner
+from fedgpt2.validator.plan.cannot_stream import TRIED, may_wait, reasons_to_wait
+from fedgpt2.validator.plan.membership import Member, Membership
+from fedgpt2.validator.plan.rotation import Stay
 
 
 def decision(able, weak, *, answers=TRIED, is_streaming=False, min_miners=1, local=()):

@@ -7,18 +7,17 @@ import pytest
 from fedgpt2.config import Ranking, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.errors import SetupError, UsageError
-from fedgpt2.settings import plain
-from fedgpt2.validator.ranking.rule import Off
+from fedgpt2.setting_fields import plain
+from fedgpt2.validator.ranking.off import Off
+from fedgpt2.validator.ranking.replay import differences, replay
 from fedgpt2.validator.ranking.table import (
     Table,
     advance,
     check_ranking,
     confirmed,
-    differences,
     distrusted,
     no_evidence,
     ranks,
-    replay,
     trust_in,
 )
 from fedgpt2.validator.ranking.verified.rule import Verified

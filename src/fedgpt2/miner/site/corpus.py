@@ -23,15 +23,15 @@ from fedgpt2.data.rows import Units, read_units
 from fedgpt2.data.terms import RunTerms, conform, counted
 from fedgpt2.errors import CorpusError, Reason, Refused, SetupError, UsageError
 from fedgpt2.miner.corpus import within_vocabulary
-from fedgpt2.miner.site.account import Account, account_file, statement
 from fedgpt2.miner.site.consent import Consent, check_terms
+from fedgpt2.miner.site.privacy_account import Account, account_file, statement
 from fedgpt2.miner.site.protected import ProtectedRun
-from fedgpt2.miner.site.review import Review, members_line, terms_lines
-from fedgpt2.model.chat.template import Chat
+from fedgpt2.miner.site.terms_review import Review, members_line, terms_lines
+from fedgpt2.model.chat.messages import Chat
 from fedgpt2.model.lengths import longest_on
-from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
+from fedgpt2.model.tokenizer.interface import Tokenizer
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.protocol.sites import SiteRequest, Size, Terms, site_request

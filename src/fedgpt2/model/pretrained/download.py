@@ -11,14 +11,14 @@ from pathlib import Path
 from typing import Any
 
 from fedgpt2.errors import UsageError
-from fedgpt2.model.pretrained import config as weights
+from fedgpt2.model.pretrained import weight_files
 from fedgpt2.model.pretrained.adapter_config import ADAPTER_CONFIG, ADAPTER_WEIGHTS, is_adapter
+from fedgpt2.model.pretrained.chat_template import TEMPLATE_FILES
 from fedgpt2.model.pretrained.config import read_config
 from fedgpt2.model.pretrained.extras import PROCESSOR_FILES, SYSTEM_FILE, VARIABLES_FILE
 from fedgpt2.model.pretrained.json_files import read_json
-from fedgpt2.model.pretrained.tokenizer import TEMPLATE_FILES
 from fedgpt2.model.pretrained.tokenizer_files import FILES, FOREIGN
-from fedgpt2.settings import path_of
+from fedgpt2.setting_fields import path_of
 from fedgpt2.units import volume
 
 _LOGGER = logging.getLogger(__name__)
@@ -59,11 +59,13 @@ def find_model(
     if progress is None and not sys.stderr.isatty():
         progress = _unshown
     # the hub would draw its bars for cached files, too
-    is_cached = any((folder / file).is_file() for file in (weights.SINGLE, weights.INDEX))
-    folder = _download(name, [weights.SINGLE, weights.INDEX], progress or (_unshown if is_cached else None), revision)
+    is_cached = any((folder / file).is_file() for file in (weight_files.SINGLE, weight_files.INDEX))
+    folder = _download(
+        name, [weight_files.SINGLE, weight_files.INDEX], progress or (_unshown if is_cached else None), revision
+    )
     if not any(folder.glob("*.safetensors*")) and "transformers_weights" not in config:
-        raise weights.only_pickles(name, "FOLDER")
-    missing = [file for file in weights.weight_files(folder, config) if not (folder / file).is_file()]
+        raise weight_files.only_pickles(name, "FOLDER")
+    missing = [file for file in weight_files.weight_files(folder, config) if not (folder / file).is_file()]
     if not missing:
         return folder
     _check_space(name, folder)
@@ -72,7 +74,7 @@ def find_model(
 
 def _check_space(name: str, folder: Path) -> None:
     """Raise UsageError if the disk lacks room for the missing shards of the snapshot in `folder`."""
-    match read_json(folder / weights.INDEX, dict[str, Any]):
+    match read_json(folder / weight_files.INDEX, dict[str, Any]):
         case {"metadata": {"total_size": int(total)}}:
             needed = total - sum(file.stat().st_size for file in folder.glob("*.safetensors"))
             free = shutil.disk_usage(folder).free
@@ -91,7 +93,7 @@ def _has_whole_model(name: str, folder: Path) -> bool:
     if is_adapter(folder):
         return False
     try:
-        return bool({weights.SINGLE, weights.INDEX} & {*HfApi().list_repo_files(name, revision=folder.name)})
+        return bool({weight_files.SINGLE, weight_files.INDEX} & {*HfApi().list_repo_files(name, revision=folder.name)})
     except (HTTPError, OSError):  # the cache has no adapter either, and the download reports the cause
         return True
 

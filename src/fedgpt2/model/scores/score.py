@@ -1,15 +1,12 @@
 """The tasks that `--tasks` names, their scores, and scores.json, which keeps these."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass
-from importlib.util import find_spec
 from pathlib import Path
-from typing import NamedTuple
 
 import msgspec
 
-from fedgpt2.errors import RunDirectoryError, UsageError
-from fedgpt2.settings import path_of
+from fedgpt2.errors import RunDirectoryError
 from fedgpt2.system.storage.files import write_durably
 from fedgpt2.types import Digest
 
@@ -79,40 +76,3 @@ def _read(file: Path) -> dict[str, list[Score]]:
         return {}
     except (OSError, msgspec.DecodeError, UnicodeError) as error:
         raise RunDirectoryError(f"{file} cannot be read ({error}); remove it to go on without its scores") from error
-
-
-# --- The tasks that `--tasks` names.
-
-
-class Task(NamedTuple):
-    """A task of the harness, and where its examples are."""
-
-    name: str  # of a task, group or tag; or the path of a single task's YAML file
-    file: Path | None = None  # None: the task's own data set
-
-
-def parse_tasks(tasks: str | Sequence[str]) -> list[Task]:
-    """Parse `NAME` or `NAME=FILE` for each task; in one text, commas separate them. Raises UsageError."""
-    words = [word.strip() for word in (tasks.split(",") if isinstance(tasks, str) else tasks)]
-    found = [_task(word) for word in dict.fromkeys(words) if word]
-    if not found:
-        raise UsageError("--tasks is empty: name tasks such as lambada_openai,hellaswag")
-    if len({task.name for task in found}) < len(found):
-        raise UsageError("--tasks names a task twice: evaluate its files one after the other")
-    return found
-
-
-def _task(word: str) -> Task:
-    name, equals, place = word.partition("=")
-    file = path_of(f"the file in --tasks {word}", place) if equals else None
-    if file and not file.is_file():
-        raise UsageError(f"--tasks {word}: {'a folder, not a file' if file.is_dir() else 'no such file'}")
-    return Task(name, file)
-
-
-def check_harness() -> None:
-    """Raise UsageError unless lm-evaluation-harness is installed."""
-    if find_spec("lm_eval") is None:
-        raise UsageError(
-            '--tasks needs lm-evaluation-harness; install it with: python -m pip install "lm_eval~=0.4.13"'
-        )

@@ -15,8 +15,8 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 from fedgpt2.errors import NetworkError, Reason, SetupError
-from fedgpt2.network.link.reverse import CONNECTIONS, SECONDS, ReverseListener
-from fedgpt2.protocol.identity.links import Via
+from fedgpt2.network.link.reverse_listener import CONNECTIONS, SECONDS, ReverseListener
+from fedgpt2.protocol.identity.invitation_links import Via
 from fedgpt2.types import Hotkey
 
 if TYPE_CHECKING:

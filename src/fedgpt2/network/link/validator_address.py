@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from fedgpt2.errors import UsageError
 from fedgpt2.network.link.axon_address import Address, parse
 from fedgpt2.network.link.ports import host_and_port
-from fedgpt2.protocol.identity.links import SCHEME, Via, split_link, split_via, without_secret
+from fedgpt2.protocol.identity.invitation_links import SCHEME, Via, split_link, split_via, without_secret
 from fedgpt2.protocol.identity.signing import parse_hotkey
 from fedgpt2.protocol.identity.tickets import TicketHolder
 from fedgpt2.types import Hotkey

@@ -19,12 +19,12 @@ from fedgpt2.reporting.dashboard.live import LiveRun, PageData
 from fedgpt2.reporting.dashboard.presence import Presence, Wait, is_running, keeping_presence
 from fedgpt2.reporting.dashboard.server import LAST_ROUNDS, POLICY, PUBLIC_TEXTS, assets, explanations, serve
 from fedgpt2.reporting.dashboard.stored import Stored, read_rounds, read_stored
+from fedgpt2.reporting.observe.miner_names import Names
 from fedgpt2.reporting.observe.observer import Both, Observer, RunStart
-from fedgpt2.reporting.observe.text import Names
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.run.ledger.stop_losses import records_with_stop_losses
 from fedgpt2.run.ledger.stored_end import end_at_rest
-from fedgpt2.settings import Auto
+from fedgpt2.setting_fields import Auto
 from fedgpt2.system.storage.files import disk_errors, write_durably
 
 _POLL_SECONDS = 1.0  # between two looks at a run on disk

@@ -1,63 +1,23 @@
 """Choose how a run is shown (`--log.format`): by a live display on the terminal, by lines of text, or as JSON."""
 
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING, TextIO, cast
 
-import msgspec
-
 from fedgpt2.errors import UsageError
-from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.reporting.observe.json_lines import JsonLines
 from fedgpt2.reporting.observe.lines import Lines
-from fedgpt2.reporting.observe.observer import Both, Observer, Waiting
+from fedgpt2.reporting.observe.observer import Both, Observer
+from fedgpt2.reporting.observe.safe_stream import SafeStream
 from fedgpt2.reporting.observe.scalars import scalars_to
-from fedgpt2.reporting.observe.text import SafeStream
-from fedgpt2.settings import plain
-from fedgpt2.types import Hotkey
 
 if TYPE_CHECKING:
     from rich.console import Console
 
 
-# --- Write a JSON object for each event of a run, for programs that collect logs.
-
-_LEFT_OUT = ("miners", "evidence")  # long; rounds.jsonl has them
-
-
-class JsonLines(Observer):
-    """Writes one line per event: an object with `time`, `event` (a method of `Observer`) and the data of the event."""
-
-    def __init__(self, write: Callable[[str], None]) -> None:
-        self._write = write
-
-    def round_done(self, record: RoundRecord) -> None:
-        """Write the record of a round without its miners, but with the number of admitted ones."""
-        data = {
-            name: value for name, value in msgspec.to_builtins(record, enc_hook=plain).items() if name not in _LEFT_OUT
-        }
-        admitted = sum(miner.admitted for miner in record.miners)
-        self.event("round_done", data | {"miners": len(record.miners), "admitted": admitted})
-
-    def waiting(self, message: str) -> None:
-        """Write the line, and the miners that are awaited."""
-        wait = message if isinstance(message, Waiting) else Waiting(message)
-        self.event("waiting", {"text": str(wait), "awaited": list(wait.awaited), "held_up": wait.is_held_up})
-
-    def named(self, hotkey: Hotkey, name: str) -> None:
-        """Write a miner's name, if it has one."""
-        if name:
-            self.event("named", {"hotkey": hotkey, "name": name})
-
-    def event(self, name: str, value: object) -> None:
-        """Write an event."""
-        now = datetime.now(UTC).isoformat(timespec="milliseconds")
-        data = {"text": str(value)} if isinstance(value, str) else msgspec.to_builtins(value)
-        self._write(msgspec.json.encode({"time": now, "event": name, **data}).decode())
-
-
 # --- factory ---
+
 
 _FORMATS = {"auto": Lines, "lines": Lines, "json": JsonLines}
 

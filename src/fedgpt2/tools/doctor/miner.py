@@ -11,7 +11,7 @@ from fedgpt2 import event_loop
 from fedgpt2.config import Chain, DataSource, Lora, MinerConfig, Model, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.config.network import is_loopback
-from fedgpt2.config.sites import check_site
+from fedgpt2.config.site_restrictions import check_site
 from fedgpt2.data.own import exposure, read_own
 from fedgpt2.data.page_source import PageSource, Pool
 from fedgpt2.data.rows import Units, read_units
@@ -21,23 +21,24 @@ from fedgpt2.event_loop import off_loop
 from fedgpt2.miner.metrics import MinerMetrics
 from fedgpt2.miner.program import assist, check_network, needs_own_text
 from fedgpt2.miner.site.consent import site_wallet
-from fedgpt2.miner.site.preview import Preview, fetch_offer, offer_lines, preview
+from fedgpt2.miner.site.terms_preview import Preview, fetch_offer, offer_lines, preview
 from fedgpt2.model.pretrained.bases.fetching import check_consent
 from fedgpt2.model.pretrained.folder import sized
 from fedgpt2.network.chain.neurons import BURNED, Neuron, own_neuron
 from fedgpt2.network.chain.subnet import open_subnet
-from fedgpt2.network.link.calling import open_connection
 from fedgpt2.network.link.http_server import Server
 from fedgpt2.network.link.own_addresses import reachable
 from fedgpt2.network.link.ports import host_and_port
+from fedgpt2.network.link.reverse_caller import open_connection
 from fedgpt2.network.link.validator_address import ValidatorAddress, validator_addresses
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.reporting.observe.factory import lines_for
 from fedgpt2.reporting.observe.text import many
-from fedgpt2.run.recipe import new_template
-from fedgpt2.settings import Auto
+from fedgpt2.run.chat_template import new_template
+from fedgpt2.setting_fields import Auto
 from fedgpt2.terminal import shell_command
-from fedgpt2.tools.doctor.machine import check_device, check_folder, check_gradient, check_pretrained, check_wallet
+from fedgpt2.tools.doctor.gradient import check_gradient, check_pretrained
+from fedgpt2.tools.doctor.machine import check_device, check_folder, check_wallet
 from fedgpt2.tools.doctor.report import Report, Severity, run_checks
 from fedgpt2.tools.settings import DoctorJoinSettings, DoctorMinerSettings
 from fedgpt2.training.gradient.processes import Processes, connected

@@ -21,31 +21,32 @@ from fedgpt2.model.pretrained.folder import sized
 from fedgpt2.network.chain.neurons import BURNED, Neuron, check_permit
 from fedgpt2.network.chain.subnet import open_subnet
 from fedgpt2.network.link.axon_address import Address
-from fedgpt2.network.link.client import AxonClient, open_session
+from fedgpt2.network.link.axon_client import AxonClient, open_session
 from fedgpt2.network.link.mirror import open_store
 from fedgpt2.protocol.identity.signing import MAX_AGE, MAX_AHEAD, Signer
 from fedgpt2.protocol.identity.trusted_keys import KeyBook
 from fedgpt2.protocol.round_record import MinerRecord
 from fedgpt2.reporting.observe.board import Board
 from fedgpt2.reporting.observe.factory import lines_for
-from fedgpt2.reporting.observe.reasons import EXPLANATIONS
+from fedgpt2.reporting.observe.failure_reasons import EXPLANATIONS
 from fedgpt2.reporting.observe.scalars import check_library
 from fedgpt2.reporting.observe.text import count, many
 from fedgpt2.run.directory import check_same_run
 from fedgpt2.run.migration.manifest import manifest_to_check
 from fedgpt2.run.settings import has_checkpoint, resolve_for_run
 from fedgpt2.system.storage.files import existing
-from fedgpt2.tools.doctor.machine import check_device, check_folder, check_pretrained, check_wallet
+from fedgpt2.tools.doctor.gradient import check_pretrained
+from fedgpt2.tools.doctor.machine import check_device, check_folder, check_wallet
 from fedgpt2.tools.doctor.report import Report, Severity, run_checks
 from fedgpt2.tools.settings import DoctorValidatorSettings
 from fedgpt2.types import Hotkey
 from fedgpt2.units import volume
-from fedgpt2.validator.context import check_names, check_sequence, most_miners
 from fedgpt2.validator.machine_requirements import check_direct, check_machine
 from fedgpt2.validator.miners.agreement import differences, overlap, why_left_out
 from fedgpt2.validator.miners.epoch_pay import miners_on, too_little_stake
 from fedgpt2.validator.miners.ports import addresses_of, open_listener
 from fedgpt2.validator.role_choice import run_validator
+from fedgpt2.validator.settings_check import check_names, check_sequence, most_miners
 from fedgpt2.validator.settings_from_data import with_length
 from fedgpt2.validator.sites.program import check_kind, first_corpus, with_pooled_data
 from fedgpt2.validator.sites.terms import check_protectable

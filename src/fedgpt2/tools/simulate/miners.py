@@ -7,231 +7,53 @@ for only a part of them (`--round.quorum` below 1), the seed alone decides which
 
 import asyncio
 import threading
-from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from dataclasses import dataclass, replace
-from typing import Protocol
+from contextlib import AbstractAsyncContextManager
+from dataclasses import replace
 
 import numpy as np
 import torch
 from jaxtyping import Float32
-from msgspec import structs
 from torch import Tensor
 
-from fedgpt2.batch import Batch, BatchLike
+from fedgpt2.batch import Batch
 from fedgpt2.config import SimulationConfig
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.errors import MinerFault, PeerError, Reason, Refused
 from fedgpt2.event_loop import off_loop
+from fedgpt2.miner.answer_encoding import ComputeResult
 from fedgpt2.miner.kept_states import KeptStates
-from fedgpt2.miner.orders import answer_codec
 from fedgpt2.miner.trainer import KeptModel, Trainer
-from fedgpt2.miner.work import ComputeResult
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.network import Network, build_network
-from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, Lease, ReceivedContribution, Receiver, Traffic
 from fedgpt2.network.link.blobs import Blob
-from fedgpt2.protocol.identity.signing import Verify
-from fedgpt2.protocol.identity.signing import verify as verify_signature
-from fedgpt2.protocol.messages import Contribution, Envelope, Kind, Message, Order, Receipt, decode, encode
-from fedgpt2.protocol.step_log import StepLog
+from fedgpt2.network.link.interface import ConnectedMiner
+from fedgpt2.protocol.messages import Envelope, Order, Receipt, decode
 from fedgpt2.protocol.tensors import PREFIX, work_id
 from fedgpt2.system.storage.files import MemoryPool
-from fedgpt2.tools.simulate.attacks.base import (
-    Attack,
-    Logged,
-    LoggedAttack,
-    NoisePool,
-    RoundView,
-    Shortcut,
-    answer,
-    submissions,
-    with_marks,
-)
-from fedgpt2.tools.simulate.attacks.low_effort import taking
-from fedgpt2.tools.simulate.honest_miners import (
-    Behaviour,
-    EmulatedLink,
-    HonestMiners,
-    RayEngine,
-    Timetable,
-    as_asked,
-    computed,
-)
-from fedgpt2.tools.simulate.result import Participants, derive_seed
+from fedgpt2.tools.simulate.attacks.base import Attack, LoggedAttack, RoundView, answer, submissions
+from fedgpt2.tools.simulate.attacks.noise import NoisePool
+from fedgpt2.tools.simulate.honest_miners import Behaviour, EmulatedLink, HonestMiners, Timetable, as_asked
+from fedgpt2.tools.simulate.hostile_work import HostileWork
+from fedgpt2.tools.simulate.memory_link import Answer, MemoryLink, unsigned
+from fedgpt2.tools.simulate.participants import Participants, derive_seed
+from fedgpt2.tools.simulate.pending_orders import Outcome, PendingOrder, RoundOrders
+from fedgpt2.tools.simulate.ray_engine import RayEngine
 from fedgpt2.training import codec
-from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.training.gradient import registry
 from fedgpt2.training.gradient.log_writer import writes_log
-from fedgpt2.training.gradient.strategy import Strategy, for_batches
-from fedgpt2.training.optim.diloco import OwnWeights
+from fedgpt2.training.gradient.strategy import Strategy
 from fedgpt2.training.weights.rounding import round_weights, rounding_update
-from fedgpt2.types import Digest, Hotkey, WorkId
+from fedgpt2.types import Digest, Hotkey
 from fedgpt2.validator.aggregation.registry import pipeline, terms
 
-# --- A link to a miner in the same process, with the same messages and bytes as over HTTP.
-# The miner gets the order as JSON, and returns its answer as JSON and then the bytes of the body. Both are checked as
-# over HTTP, except that `verify` can accept answers without a signature, because simulated miners have no keys.
-
-_NO_SIGNATURE = "0" * 128
-
-
-@dataclass(frozen=True)
-class Answer:
-    """A miner's answer: its signed envelope as JSON, and a function that returns the body."""
-
-    envelope: bytes
-    body: Callable[[], Awaitable[Blob]]
-
-
-class MemoryMiner(Protocol):
-    """A miner in this process."""
-
-    def work(self, order: bytes, blobs: Mapping[Digest, Blob]) -> AbstractAsyncContextManager[Answer]:
-        """Return a context manager that yields the answer; the caller exits it when the body is received or refused.
-
-        `order`: signed envelope as JSON; `blobs`: the weights and other data that the order names. Raises
-        PeerError if the miner or the network fails.
-        """
-        ...
-
-    def take_receipt(self, receipt: bytes) -> None:
-        """Accept a message with the outcome of an order. `receipt`: its signed envelope as JSON."""
-        ...
-
-    def read_state(self, hotkey: Hotkey, digest: str, start: int, length: int) -> bytes:
-        """Return up to `length` bytes of a state of the miner `hotkey`, if that `logs_states`. Raises PeerError."""
-        ...
-
-
-class MemoryLink:
-    """Implements `link.base.Link` for a miner in this process."""
-
-    def __init__(
-        self, worker: MemoryMiner, miner: ConnectedMiner, header_limit: int, verify: Verify = verify_signature
-    ) -> None:
-        """`header_limit`: maximum size of a body's JSON header in bytes; `verify` checks the miner's signatures."""
-        self.miner = miner
-        self._worker = worker
-        self._header_limit = header_limit
-        self._verify = verify
-        self._held: str | None = None  # digest of the weights that the miner has
-        self._pages: set[Digest] = set()  # of text that it has
-
-    async def offer(
-        self, issued: IssuedOrder, blobs: Mapping[Digest, Blob], traffic: Traffic, lease: Lease
-    ) -> ReceivedContribution:
-        """Send the order; return the miner's contribution. `traffic` counts the blobs, but no messages."""
-        receiver = Receiver(issued, self._header_limit, traffic, lease, self._verify)
-        traffic.bytes_down += sum(ref.length for ref in issued.order.needed_state(self._held))
-        self._held = issued.order.parent
-        pages = {digest: await off_loop(read) for digest, read in issued.pages.items()}
-        traffic.bytes_down += sum(pages[digest].ref.length for digest in pages.keys() - self._pages)
-        self._pages.update(pages)
-        async with self._worker.work(encode(issued.envelope), {**blobs, **pages}) as answer:
-            incoming = receiver.answer(decode(answer.envelope, Envelope))
-            body = await answer.body()
-            for part in body.slices():
-                incoming.feed(part)
-            whole = await incoming.finish()
-            traffic.bytes_up += whole.ref.length
-            return receiver.contribution(whole)
-
-    async def cancel(self, work_id: WorkId) -> None:
-        """Do nothing, because the miner's work ends when the call of `offer` ends."""
-
-    async def deliver(self, receipt: Envelope) -> None:
-        """Give the miner a signed receipt: the outcome of its order."""
-        self._worker.take_receipt(encode(receipt))
-
-    async def read_state(self, digest: str, start: int, length: int) -> bytes:
-        """Return up to `length` bytes of the state of a local step."""
-        return self._worker.read_state(self.miner.hotkey, digest, start, length)
-
-
-def unsigned(hotkey: str, message: bytes, signature: bytes) -> bool:
-    """Accept any signature; used instead of `identity.signing.verify` for miners without keys."""
-    return True
-
-
-def seal_unsigned(kind: Kind, message: Message, hotkey: Hotkey) -> bytes:
-    """Return a message in an envelope with a signature of zeros, as JSON."""
-    payload = encode(message).decode()
-    return encode(Envelope(kind=kind, payload=payload, signer=hotkey, signature=_NO_SIGNATURE))
-
-
 # --- miners ---
 
-# --- Hold the orders of one round for simulated miners, and send their answers, one body at a time.
-
-Outcome = tuple[Contribution, Blob] | PeerError
 """A miner's answer to an order: its message and the body with the gradient, or an error if it sends none."""
 
-
-class PendingOrder:
-    """One miner's order. The link to the miner awaits first the message (`envelope`), then the gradient (`body`)."""
-
-    def __init__(self, order: Order, name: WorkId) -> None:
-        loop = asyncio.get_running_loop()
-        self.order = order
-        self.work_id = name
-        self.envelope: asyncio.Future[bytes] = loop.create_future()
-        self.body: asyncio.Future[Blob] = loop.create_future()
-        self.over = asyncio.Event()  # set when the link no longer awaits the answer
-
-    def send_envelope(self, outcome: Outcome) -> None:
-        """Send the envelope, unless the outcome is an error."""
-        if not isinstance(outcome, PeerError) and not self.envelope.done():  # done: the order was cancelled
-            self.envelope.set_result(seal_unsigned("contribution", outcome[0], Hotkey(self.order.receiver)))
-
-    async def send_body(self, outcome: Outcome) -> None:
-        """Send the body or the error; return when the link has received it or given up."""
-        if isinstance(outcome, PeerError):
-            self.fail(outcome)
-        elif not self.body.done():
-            self.body.set_result(outcome[1])
-        await self.over.wait()
-        await asyncio.sleep(0)  # lets the collector count this answer before the next body is sent
-
-    def fail(self, error: BaseException) -> None:
-        """Make the link raise `error`."""
-        awaited = self.body if self.envelope.done() else self.envelope
-        if not awaited.done():
-            awaited.set_exception(error)
-
-
-class RoundOrders:
-    """All orders of one round. `halt` is set when no link awaits an answer any more."""
-
-    def __init__(self, blobs: Mapping[Digest, Blob]) -> None:
-        """`blobs`: the data that the orders name by digest, such as the weights."""
-        self.blobs = blobs
-        self.orders: list[PendingOrder] = []
-        self.halt = threading.Event()
-
-    @asynccontextmanager
-    async def answer(self, order: Order, name: WorkId) -> AsyncIterator[Answer]:
-        """Add an order; yields its answer, as `tools.simulate.miners.MemoryMiner.work` does."""
-        pending = PendingOrder(order, name)
-        self.orders.append(pending)
-        try:
-            yield Answer(await pending.envelope, lambda: pending.body)
-        finally:
-            pending.body.cancel()
-            pending.over.set()
-            if all(each.over.is_set() for each in self.orders):
-                self.halt.set()
-
-    def finished(self, task: asyncio.Task[None]) -> None:
-        """If `task`, which computed the answers of the round, has failed, make all links raise its error."""
-        if not task.cancelled() and (error := task.exception()) is not None:
-            for pending in self.orders:
-                pending.fail(error)
-
-
 # --- miners ---
+
 
 _AXON = "miner-"  # followed by the miner's index
 
@@ -460,84 +282,3 @@ def _strategy(config: SimulationConfig, model: Network) -> Strategy:
     if config.engine == "ray":
         return RayEngine(config.model.shape, config.gradient, torch.get_num_threads())
     return registry.build(config.gradient, model.device, waits=True)
-
-
-# --- What the hostile miners of a simulation compute for their attack: ordered work, with or without a shortcut.
-
-
-class HostileWork:
-    """Gives `RoundView.work` and `RoundView.gradient`. The miners share one `trainer`, and compute nothing ahead."""
-
-    # of the round, set by `begin`
-    _orders: Sequence[Order]
-    _weights: Tensor
-    _halt: threading.Event
-
-    def __init__(self, trainer: Trainer, read: Callable[[Order], Batch], states: Mapping[Hotkey, KeptStates]) -> None:
-        """`read` returns the windows of an order. `states`: those that each miner keeps for exact checks."""
-        self._states = states
-        self._steps: dict[str, StepLog | None] = {}  # of the miners that have worked in this round
-        self._trainer = trainer
-        self._read = read
-        self._cheating_model = KeptModel()  # a shortcut binds the trainer's model to other weights
-        self._own: defaultdict[str, OwnWeights] = defaultdict(OwnWeights)
-        self._fragments: dict[int, Logged] = {}
-
-    def begin(self, orders: Sequence[Order], weights: Tensor, halt: threading.Event) -> None:
-        """Begin a round with one order for each hostile miner."""
-        self._orders = orders
-        self._weights = weights
-        self._halt = halt
-        self._fragments = {}
-        self._steps = {}
-        for order in orders:
-            if not algorithm_of_order(order).unsent_steps(order):
-                self._own[order.receiver].forget()  # also if the attack computes nothing in this round
-
-    def work(self, i: int, shortcut: Shortcut | None) -> Logged:
-        """See `RoundView.work`. A fragment can be handed in only once, so later calls get a copy of it."""
-        order = self._orders[i]
-        if not algorithm_of_order(order).fragment(order):
-            return self._work(order, shortcut)
-        if i not in self._fragments:
-            self._fragments[i] = self._work(order, shortcut)
-        return Logged(self._fragments[i].row.clone(), self._fragments[i].log)
-
-    def steps(self, i: int) -> StepLog | None:
-        """See `RoundView.steps`."""
-        return self._steps.get(self._orders[i].receiver)
-
-    def gradient(self, weights: Tensor, windows: BatchLike) -> Tensor:
-        """See `RoundView.gradient`.
-
-        If answers are fragments, a miner's own text gives its answer, and other text that fragment of its gradient.
-        """
-        order = self._orders[0]
-        assigned = [self._read(each) for each in self._orders]
-        windows = with_marks(windows, assigned)
-        if not algorithm_of_order(order).fragment(order):
-            unlogged = structs.replace(order, ext={**(order.ext or {}), "log": None})
-            return computed(self._trainer, unlogged, weights, windows, self._halt)[0]
-        for i, each in enumerate(assigned):
-            if np.array_equal(windows.tokens, each.tokens):
-                return self.work(i, None).row
-        schema = order.model.schema()
-        row = self._plain_gradient(weights, windows)
-        codec.round_trip(answer_codec(order, schema), schema, row)
-        return row
-
-    def _work(self, order: Order, shortcut: Shortcut | None) -> Logged:
-        trainer = replace(self._trainer, states=self._states[Hotkey(order.receiver)])
-        if shortcut:
-            trainer = replace(trainer, strategy=taking(shortcut, self._plain_gradient), model=self._cheating_model)
-        own = self._own[order.receiver]
-        row, result = computed(trainer, order, self._weights, self._read(order), self._halt, own=own)
-        self._steps[order.receiver] = result.steps
-        return Logged(row, result.log)
-
-    def _plain_gradient(self, weights: Tensor, windows: Batch) -> Tensor:
-        shape = self._orders[0].model
-        out = FlatState(shape.schema())
-        model = self._trainer.model_with(shape, FlatState(out.schema, weights))
-        for_batches(self._trainer.strategy)(model, windows, out=out, stop=self._halt)
-        return out.flat

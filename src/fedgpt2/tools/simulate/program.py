@@ -25,25 +25,27 @@ from fedgpt2.model.device.selection import device_errors, prepare
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.pretrained.folder import with_size
 from fedgpt2.reporting.observe.observer import Observer, RunStart
+from fedgpt2.run.chat_template import run_template
 from fedgpt2.run.directory import RunDirectory, open_run_directory
 from fedgpt2.run.ledger.stored_end import read_outcome
 from fedgpt2.run.migration.manifest import KeepBest
-from fedgpt2.run.migration.steps import run_info
-from fedgpt2.run.recipe import run_template
+from fedgpt2.run.migration.releases import run_info
 from fedgpt2.run.settings import change_notices, kept_settings, resolve_for_run
-from fedgpt2.settings import Auto, plain
+from fedgpt2.setting_fields import Auto, plain
 from fedgpt2.system.storage.files import disk_errors, make_private
 from fedgpt2.tools.simulate.attacks.base import Attack
 from fedgpt2.tools.simulate.attacks.registry import ATTACKS, FLAG
 from fedgpt2.tools.simulate.honest_miners import Behaviour
 from fedgpt2.tools.simulate.miners import SimulatedMiners
-from fedgpt2.tools.simulate.result import Result, draw_participants, seeded_bytes, summarise, validator_signer
+from fedgpt2.tools.simulate.participants import draw_participants, seeded_bytes, validator_signer
+from fedgpt2.tools.simulate.result import Result, summarise
 from fedgpt2.training.gradient.registry import takes_masks
-from fedgpt2.validator.context import check_names, check_sequence, run_start
 from fedgpt2.validator.ending import Recipients
 from fedgpt2.validator.machine_requirements import check_model
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.ranking.table import ranks
+from fedgpt2.validator.run_summary import run_start
+from fedgpt2.validator.settings_check import check_names, check_sequence
 from fedgpt2.validator.startup import LoadedRun, Start, open_run, open_text, prepare_run
 from fedgpt2.validator.step.training import Training
 from fedgpt2.validator.training_loop import run_rounds

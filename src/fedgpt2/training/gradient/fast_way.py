@@ -20,12 +20,14 @@ from torch import Tensor
 from fedgpt2.batch import Batch
 from fedgpt2.config import Gradient
 from fedgpt2.errors import UsageError
-from fedgpt2.model.hardware import first_line, held_memory, out_of_memory, release_after, supports_bf16, usable_memory
+from fedgpt2.model.device.failures import first_line, out_of_memory
+from fedgpt2.model.device.memory import held_memory, release_after, usable_memory
+from fedgpt2.model.device.precision import supports_bf16
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.head import CHUNK
 from fedgpt2.model.network import Kernels, Network, run_block
 from fedgpt2.model.packing import Census, Layout
-from fedgpt2.model.state import FlatState
-from fedgpt2.settings import Auto
+from fedgpt2.setting_fields import Auto
 from fedgpt2.training.gradient.fast_passes import FastPasses
 from fedgpt2.training.gradient.trial import Request, Stage, Trial
 from fedgpt2.types import ModelShape

@@ -13,12 +13,13 @@ import numpy as np
 from fedgpt2.batch import Batch
 from fedgpt2.data.dataset import DataSet
 from fedgpt2.errors import CorpusError, Refused
-from fedgpt2.model.tokenizer.base import Tokens
-from fedgpt2.network.link.base import IssuedOrder
+from fedgpt2.model.tokenizer.interface import Tokens
+from fedgpt2.network.link.interface import IssuedOrder
 from fedgpt2.protocol.messages import Order
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.audit.base import Picks, RoundSeed
+from fedgpt2.validator.audit.base import Picks
 from fedgpt2.validator.audit.budget import GATE_TARGETS
+from fedgpt2.validator.audit.round_seed import RoundSeed
 
 _LOGGER = logging.getLogger(__name__)
 

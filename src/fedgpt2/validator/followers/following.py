@@ -12,13 +12,13 @@ from fedgpt2.data.corpus import Corpus, local
 from fedgpt2.data.dealing import deal
 from fedgpt2.errors import CorpusError, PeerError
 from fedgpt2.event_loop import off_loop
-from fedgpt2.network.link.base import OrderResult
+from fedgpt2.network.link.interface import OrderResult
 from fedgpt2.protocol.deal import Deal, Deck, count_sequences
 from fedgpt2.protocol.following import PastRound, statement_digest
 from fedgpt2.protocol.messages import Envelope, Receipt, decode
 from fedgpt2.protocol.round_record import RoundRecord, decode_record
-from fedgpt2.run.ledger.hash_chain import Signed
 from fedgpt2.run.ledger.ledger import Ledger
+from fedgpt2.run.ledger.statements import Signed
 from fedgpt2.types import Hotkey, Trust, WorkId
 from fedgpt2.validator.aggregation.base import Terms
 from fedgpt2.validator.audit.sequences import assigned_targets
@@ -31,7 +31,8 @@ from fedgpt2.validator.followers.signed_round import Finding, SignedRound
 from fedgpt2.validator.judging import commit_round, note_round
 from fedgpt2.validator.plan.schedule import Position, is_over
 from fedgpt2.validator.ranking.table import no_evidence, trust_in
-from fedgpt2.validator.round_state import Aggregated, Decided, ExactChecks, RoundState, Stated, Stepped
+from fedgpt2.validator.round_roles import Stated
+from fedgpt2.validator.round_state import Aggregated, Decided, ExactChecks, RoundState, Stepped
 from fedgpt2.validator.step.admission import AdmissionResult
 from fedgpt2.validator.step.update import Step
 

@@ -23,22 +23,22 @@ from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.ref import TokenizerRef
 from fedgpt2.network.chain.subnet import Subnet, repeat
 from fedgpt2.network.link.axon_address import Address, parse
-from fedgpt2.network.link.client import open_session
-from fedgpt2.network.link.reverse import ReverseListener
+from fedgpt2.network.link.axon_client import open_session
+from fedgpt2.network.link.reverse_listener import ReverseListener
 from fedgpt2.protocol.base_model import BaseRef
 from fedgpt2.protocol.following import Report, RunStatement
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef, Envelope
 from fedgpt2.reporting.observe.observer import Observer
-from fedgpt2.reporting.observe.text import announced
+from fedgpt2.reporting.observe.waiting import announced
 from fedgpt2.run.directory import RunDirectory, open_run_directory
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.run.ledger.stored_end import EndCause, infer_end, read_end, store_outcome
 from fedgpt2.run.migration.manifest import adopt_leaders_reading
-from fedgpt2.run.recipe import data_as_read
+from fedgpt2.run.migration.rows import data_as_read
 from fedgpt2.run.run_info import read_info
 from fedgpt2.system.storage.files import MemoryPool
-from fedgpt2.validator.context import RunContext, check_names, check_sequence, run_end, run_start
+from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.followers.client import DOCUMENT_BYTES, Leader, OutOfStepError, ValidatorClient
 from fedgpt2.validator.followers.follower import Follower
 from fedgpt2.validator.followers.handover import BlobFolder
@@ -48,6 +48,8 @@ from fedgpt2.validator.followers.signed_round import settings_for
 from fedgpt2.validator.followers.witnesses import Witnesses
 from fedgpt2.validator.machine_requirements import check_model
 from fedgpt2.validator.miners.epoch_pay import EpochPay, PayWeights, miners_on, open_epoch_pay, pay_stored_run
+from fedgpt2.validator.run_summary import run_end, run_start
+from fedgpt2.validator.settings_check import check_names, check_sequence
 from fedgpt2.validator.startup import Start, open_run
 
 _PAUSES = (0.0, 0.5, 2.0, 10.0)  # seconds before the follower joins again without progress; the last one is repeated

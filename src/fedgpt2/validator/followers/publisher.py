@@ -20,8 +20,8 @@ from msgspec import UNSET
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import DiskFullError
 from fedgpt2.event_loop import off_loop
-from fedgpt2.network.link.base import OrderResult
 from fedgpt2.network.link.blobs import Blob
+from fedgpt2.network.link.interface import OrderResult
 from fedgpt2.protocol.following import (
     CheckpointStatement,
     Exchange,
@@ -33,14 +33,16 @@ from fedgpt2.protocol.following import (
 from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef, Envelope, encode
 from fedgpt2.protocol.round_record import encode_record
 from fedgpt2.run.directory import RunDirectory
-from fedgpt2.run.ledger.hash_chain import Signed, next_head
+from fedgpt2.run.ledger.hash_chain import next_head
+from fedgpt2.run.ledger.statements import Signed
 from fedgpt2.training.weights.versions import StateBlob
 from fedgpt2.types import Digest, Hotkey, WorkId
 from fedgpt2.validator.followers.handover import BlobFolder, blobs_of, is_due, write_state
 from fedgpt2.validator.followers.signed_round import describe_run
-from fedgpt2.validator.miners.discovery import offer_of
+from fedgpt2.validator.miners.base_supply import offer_of
 from fedgpt2.validator.miners.orders import OrderBook
-from fedgpt2.validator.round_state import RoundListener, Stepped
+from fedgpt2.validator.round_roles import RoundListener
+from fedgpt2.validator.round_state import Stepped
 from fedgpt2.validator.step.training import Training
 
 _LOGGER = logging.getLogger(__name__)

@@ -26,10 +26,10 @@ from torch import Tensor
 from fedgpt2.config import Optimizer
 from fedgpt2.config.defaults import MUONS
 from fedgpt2.errors import PeerError, Reason, Refused
-from fedgpt2.model.state import FlatState
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model_spec import ModelSpec
-from fedgpt2.network.link.base import OrderResult
 from fedgpt2.network.link.blobs import Blob
+from fedgpt2.network.link.interface import OrderResult
 from fedgpt2.protocol.following import CheckpointStatement, Exchange, RunStatement
 from fedgpt2.protocol.messages import BlobRef
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
@@ -37,7 +37,7 @@ from fedgpt2.training import codec
 from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.training.optim.server import ServerOptimizer
 from fedgpt2.training.optim.streaming_laws import is_moderate
-from fedgpt2.training.state import may_round, round_weights
+from fedgpt2.training.weights.rounding import may_round, round_weights
 from fedgpt2.validator.admitted import AdmittedGradient
 from fedgpt2.validator.aggregation.base import SMALLEST, Admitted, Terms
 from fedgpt2.validator.aggregation.registry import combine, is_plugin, rule_of, terms
@@ -54,8 +54,9 @@ from fedgpt2.validator.followers.signed_round import Finding, InvalidRoundError,
 from fedgpt2.validator.plan.schedule import Position, server_rate
 from fedgpt2.validator.step.admission import AdmissionResult, admit
 from fedgpt2.validator.step.device_memory import Lease
+from fedgpt2.validator.step.loss_gate import SHARES
 from fedgpt2.validator.step.training import Training
-from fedgpt2.validator.step.update import SHARES, common_fragment
+from fedgpt2.validator.step.update import common_fragment
 
 # --- By how much the leader's weights may differ from those that a follower computes, tensor by tensor.
 # Sums round differently on other hardware or with other threads, and three things amplify that. Adam divides by the

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from fedgpt2.errors import LINE_LENGTH, MinerFault, PeerError, Reason
 from fedgpt2.event_loop import off_loop
-from fedgpt2.network.link.base import check_contribution
+from fedgpt2.network.link.interface import check_contribution
 from fedgpt2.protocol.following import Report, RoundStatement, RunStatement, Testimony
 from fedgpt2.protocol.identity.signing import Signer, open_envelope
 from fedgpt2.protocol.messages import BlobRef, Contribution, Envelope, Failure, Order, Receipt, encode

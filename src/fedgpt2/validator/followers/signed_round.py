@@ -10,7 +10,7 @@ from fedgpt2.config import Model, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.config.flags import flags_of, replace_values, values_of
 from fedgpt2.errors import PeerError, Reason, SetupError, UsageError, printable
-from fedgpt2.network.link.base import (
+from fedgpt2.network.link.interface import (
     ConnectedMiner,
     IssuedOrder,
     OrderResult,
@@ -35,7 +35,7 @@ from fedgpt2.protocol.work_log import without_log
 from fedgpt2.run.directory import RunDirectory
 from fedgpt2.run.ledger.hash_chain import next_head
 from fedgpt2.run.settings import is_kept
-from fedgpt2.settings import plain
+from fedgpt2.setting_fields import plain
 from fedgpt2.training import codec
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.followers.handover import BlobFolder

@@ -14,17 +14,17 @@ from fedgpt2.event_loop import Stop, off_loop
 from fedgpt2.model.device.selection import device_errors, prepare
 from fedgpt2.network.chain.subnet import Subnet, open_subnet
 from fedgpt2.network.link.axon_address import Address
-from fedgpt2.network.link.reverse import ReverseListener
+from fedgpt2.network.link.reverse_listener import ReverseListener
 from fedgpt2.protocol.following import Progress
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.wallet import open_hotkey
+from fedgpt2.protocol.leader_terms import Term
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.protocol.terms import Term
 from fedgpt2.reporting.observe.observer import Both, Observer
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.run.migration.manifest import KeepBest
 from fedgpt2.run.settings import has_checkpoint
-from fedgpt2.validator.context import RunContext, check_names
+from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.followers.program import follow
 from fedgpt2.validator.followers.roles import open_port, publishing
 from fedgpt2.validator.followers.server import FollowerPort
@@ -38,10 +38,11 @@ from fedgpt2.validator.followers.takeover.candidate import (
     play_roles,
 )
 from fedgpt2.validator.leader import Leadership
-from fedgpt2.validator.miners.collector import Tenure
 from fedgpt2.validator.miners.ports import addresses_of, open_listener
+from fedgpt2.validator.miners.tenure import Tenure
 from fedgpt2.validator.program import lead
-from fedgpt2.validator.round_state import RoundListener
+from fedgpt2.validator.round_roles import RoundListener
+from fedgpt2.validator.settings_check import check_names
 
 
 async def switch_roles(

@@ -15,9 +15,9 @@ from fedgpt2.data.manifest import ANY_READER, EPOCHS, PROTECTED_SITES, SITES, Ma
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.reading import SPLIT_BY_DRAW
 from fedgpt2.errors import printable
-from fedgpt2.model.families.spec import INSTALL
+from fedgpt2.model.families.optional_libraries import INSTALL
 from fedgpt2.model.lora import spec as lora
-from fedgpt2.network.link.base import SOFTWARE, Substitutes
+from fedgpt2.network.link.interface import SOFTWARE, Substitutes
 from fedgpt2.protocol.messages import (
     PROTOCOL_VERSION,
     REQUIRED_CODEC,

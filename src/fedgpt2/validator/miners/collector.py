@@ -10,46 +10,28 @@ import math
 import time
 from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
 from fedgpt2.errors import Culprit, NetworkError, NoMinersError, PeerError, Reason, Refused
 from fedgpt2.event_loop import cancel_all
-from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, Link, OrderResult, Traffic, culprit
 from fedgpt2.network.link.blobs import Blob
-from fedgpt2.network.link.dial import DialLink
+from fedgpt2.network.link.http_link import DialLink
+from fedgpt2.network.link.interface import ConnectedMiner, IssuedOrder, Link, OrderResult, Traffic, culprit
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import NO_WEIGHTS_YET, Envelope
-from fedgpt2.protocol.terms import NO_TERM, Term
 from fedgpt2.reporting.observe.observer import Absence
-from fedgpt2.reporting.observe.text import Phase, some_of
+from fedgpt2.reporting.observe.text import some_of
+from fedgpt2.reporting.observe.waiting import Phase
 from fedgpt2.run.ledger.receipts import Outbox
 from fedgpt2.types import Digest, Hotkey
 from fedgpt2.validator.miners.receipts import CalledOff, Courier, Downloads, left_out_receipt
+from fedgpt2.validator.miners.tenure import ALONE, Tenure
 from fedgpt2.validator.miners.time_limit import Awaited, QuorumWait, WaitLimit
 
-# --- A validator's right to lead its run.
-
-
-@dataclass(frozen=True)
-class Tenure:
-    """The term in which a validator leads.
-
-    `valid` tells whether the term still lasts. `give_way` gets a problem that another validator may not have, and ends
-    the term if one can take over.
-    """
-
-    term: Term
-    valid: Callable[[], bool]
-    give_way: Callable[[str], None]
-
-
-ALONE = Tenure(NO_TERM, lambda: True, lambda _why: None)
-"""The tenure of a run's only validator."""
-
-
 # --- collector ---
+
 
 _LAST_WORD_SECONDS = 5.0  # for sites to hear why a run does not start
 _CLOSING_SECONDS = 1.0  # longest time to deliver the remaining receipts when the program ends

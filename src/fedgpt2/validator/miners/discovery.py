@@ -3,7 +3,6 @@
 import asyncio
 import copy
 import time
-from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -14,27 +13,22 @@ from msgspec import UNSET
 
 from fedgpt2.config import Axons, Codec, Limits, ValidatorConfig
 from fedgpt2.data.manifest import EPOCHS, Manifest
-from fedgpt2.errors import BaseModelError, NetworkError, PeerError, SetupError, printable
+from fedgpt2.errors import BaseModelError, NetworkError, PeerError
 from fedgpt2.event_loop import off_loop
-from fedgpt2.model.pretrained.bases.transfer import read_piece
 from fedgpt2.network.link.aiohttp_internals import has_hung_up
 from fedgpt2.network.link.axon_address import Address, parse
-from fedgpt2.network.link.base import ConnectedMiner
-from fedgpt2.network.link.client import AxonClient, InterceptedError
-from fedgpt2.network.link.dial import DialLink
-from fedgpt2.network.link.shared.client import SharedMemory
-from fedgpt2.protocol.base_model import BaseOffer, BaseStatus
+from fedgpt2.network.link.axon_client import AxonClient, InterceptedError
+from fedgpt2.network.link.http_link import DialLink
+from fedgpt2.network.link.interface import ConnectedMiner
+from fedgpt2.network.link.shared_memory.client import SharedMemory
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.trusted_keys import KeyBook
 from fedgpt2.protocol.messages import ROUNDED_CODEC, Info
 from fedgpt2.protocol.miner_name import clean_name
-from fedgpt2.protocol.terms import Term
 from fedgpt2.protocol.work_log import MOST_PARTS, log_bytes
-from fedgpt2.run.directory import RunDirectory
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.system.machine import machine_proof
 from fedgpt2.types import Hotkey
-from fedgpt2.units import volume
 from fedgpt2.validator.miners.agreement import (
     can_log_states,
     can_stream,
@@ -45,75 +39,12 @@ from fedgpt2.validator.miners.agreement import (
     weaker_proof,
     why_left_out,
 )
+from fedgpt2.validator.miners.base_supply import BaseSupply
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.receipts import CalledOff, left_out_receipt
 
-# --- Offer the base of a LoRA run to a miner, and wait until it is loaded there; if the host shares it, send it.
-
-_POLL_SECONDS = 1.0
-_MOST_COPIES = 3  # that one miner is sent, should it lose or discard them
-
-
-def offer_of(config: ValidatorConfig, directory: RunDirectory, term: Term) -> BaseOffer | None:
-    """Return what miners and followers are told of the base; None for a run without adapters."""
-    if directory.base is None:
-        return None
-    return BaseOffer(
-        model=config.model.shape,
-        seq_len=directory.manifest.widest,
-        base=directory.base,
-        shared=config.base.share,
-        successors=term.validators,
-    )
-
-
-class BaseSupply:
-    """Prepares each miner before it is connected, so that no round waits for a download."""
-
-    def __init__(self, offer: BaseOffer, notice: Callable[[str], None]) -> None:
-        self._offer = offer
-        self._notice = notice
-        self._sent: Counter[str | None] = Counter()  # bytes, by hotkey
-
-    async def provide(self, client: AxonClient, waiting: Callable[[], None]) -> None:
-        """Return when the miner is ready; `waiting` is called if that takes time.
-
-        Raises BaseModelError if it cannot get the base, and PeerError. Another call goes on where this one stopped.
-        """
-        announced = False
-        asked = time.monotonic()
-        status = await client.offer_base(self._offer)
-        while status.state != "ready":
-            if status.state == "failed":
-                raise BaseModelError(f"it cannot use the base model: {printable(status.detail)}")
-            waiting()
-            if status.state != "pending" and not announced:
-                announced = True
-                source = "this machine" if status.state == "wanted" else "the hub"
-                size = volume(self._offer.base.length)
-                self._notice(f"{client.address}: fetches the base model ({size}) from {source}, and then takes part")
-            if status.state == "wanted":
-                status = await self._send(client, status.have)
-            else:
-                await asyncio.sleep(asked + _POLL_SECONDS - time.monotonic())
-                asked = time.monotonic()
-                status = await client.offer_base(self._offer)
-
-    async def _send(self, client: AxonClient, offset: int) -> BaseStatus:
-        base = self._offer.base
-        if not self._offer.shared:
-            raise BaseModelError("it asks for the base model, which only --base.share would send")
-        if self._sent[client.receiver] >= _MOST_COPIES * base.length:
-            raise BaseModelError(f"it was sent the base model {_MOST_COPIES} times, and still asks for it")
-        try:
-            piece = await off_loop(read_piece, base, offset)
-        except SetupError as error:  # the run itself has the base in memory
-            raise BaseModelError(f"the base model cannot be sent: {error}") from error
-        self._sent[client.receiver] += len(piece)
-        return await client.put_base(base.digest, offset, piece)
-
-
 # --- discovery ---
+
 
 _HEADER_WITH_LOG = 2 * log_bytes(MOST_PARTS)  # least --limits.header_bytes; half of it is left for the tensors
 _PROBE_SECONDS = 1.0  # first pause between two attempts to connect to the same miner

@@ -17,11 +17,12 @@ from fedgpt2.data.sampler import EpochSampler, OrderData, SlotSampler
 from fedgpt2.errors import EmptyShareError
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.network.link.axon_address import parse
-from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder
 from fedgpt2.network.link.blobs import Blob
+from fedgpt2.network.link.interface import ConnectedMiner, IssuedOrder
 from fedgpt2.network.link.mirror import Mirror
 from fedgpt2.protocol.deal import Deal, Range
 from fedgpt2.protocol.identity.signing import Signer
+from fedgpt2.protocol.leader_terms import NO_TERM, Term
 from fedgpt2.protocol.messages import (
     MANIFEST_CODEC,
     PAGE_CODEC,
@@ -31,7 +32,6 @@ from fedgpt2.protocol.messages import (
     Order,
 )
 from fedgpt2.protocol.tensors import work_id
-from fedgpt2.protocol.terms import NO_TERM, Term
 from fedgpt2.training import codec
 from fedgpt2.training.algorithms.base import Instructions
 from fedgpt2.training.optim.streaming_laws import rate_factor
@@ -40,7 +40,7 @@ from fedgpt2.validator.audit.budget import is_unaudited
 from fedgpt2.validator.audit.friend_checks import trusts_friends
 from fedgpt2.validator.audit.log_request import asking_for_log
 from fedgpt2.validator.ranking.table import checks_exactly
-from fedgpt2.validator.step.training import state_for
+from fedgpt2.validator.step.weights_snapshot import state_for
 
 _ONE_GRADIENT = Instructions()
 

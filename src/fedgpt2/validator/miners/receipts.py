@@ -7,13 +7,13 @@ from dataclasses import dataclass, field
 
 from fedgpt2.errors import Culprit, PeerError, Reason, Refused, printable
 from fedgpt2.event_loop import cancel_all
-from fedgpt2.network.link.base import IssuedOrder, Link, OrderResult, Traffic
+from fedgpt2.network.link.interface import IssuedOrder, Link, OrderResult, Traffic
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import NO_RUN, Envelope, Receipt
 from fedgpt2.protocol.sites import RUN_REFUSED
 from fedgpt2.run.ledger.receipts import MAX_WAITING, Outbox
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.plan.speed import Download
+from fedgpt2.validator.plan.link_speed import Download
 
 # --- Let a newcomer's download of the weights go on while the rounds do.
 # Cancelling it with each round would lose the connection and all bytes on their way. So its order counts as missed, but

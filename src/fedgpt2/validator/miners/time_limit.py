@@ -27,7 +27,7 @@ from statistics import median_low
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.dataset import DataSet
 from fedgpt2.errors import Culprit, EmptyShareError, MinerFault, NoMinersError, Reason, SetupError
-from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, OrderResult, Traffic
+from fedgpt2.network.link.interface import ConnectedMiner, IssuedOrder, OrderResult, Traffic
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import PlanRecord, RoundRecord
 from fedgpt2.reporting.observe.text import many

@@ -1,22 +1,21 @@
 """Which speed and link is each miner believed to have? That is what the rounds have measured, and audits confirm."""
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cache
 from statistics import median_high, median_low
 
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.network.link.base import ConnectedMiner
+from fedgpt2.network.link.interface import ConnectedMiner
 from fedgpt2.protocol.messages import ROUNDED_CODEC
 from fedgpt2.protocol.miner_status import MinerStatus
-from fedgpt2.training import codec
-from fedgpt2.training.codec.base import Role
-from fedgpt2.types import Hotkey, ModelShape, Trust
-from fedgpt2.validator.plan.forecast import Candidate, GainMeter, Machine, Run
+from fedgpt2.types import Hotkey, Trust
+from fedgpt2.validator.plan.forecast import Candidate, Machine
+from fedgpt2.validator.plan.gain import GainMeter
+from fedgpt2.validator.plan.link_speed import ROUND_TRIPS
 from fedgpt2.validator.plan.membership import Membership, Weights
 from fedgpt2.validator.plan.roster import Roster
-from fedgpt2.validator.plan.schedule import round_tokens
-from fedgpt2.validator.plan.speed import GROWTH, ROUND_TRIPS, Speed
+from fedgpt2.validator.plan.run_sizes import body_bytes
+from fedgpt2.validator.plan.speed import GROWTH, Speed
 from fedgpt2.validator.plan.workload import Workload
 
 _FASTEST = 1e-9  # seconds per token of a miner that answered at once
@@ -136,46 +135,3 @@ def machines_of(workload: Workload, hotkeys: Sequence[Hotkey], local: Collection
             extra_up=median_high(link.extra_ups or [0]),
         )
     return machines
-
-
-# --- How long is a run, and how large are its transfers?
-
-_TOKENS_PER_PARAMETER = 20  # of pretraining (Hoffmann et al., 2022, https://arxiv.org/abs/2203.15556)
-_EPOCHS = 10  # of fine-tuning, until early stopping ends it
-
-
-def run_of(
-    config: ValidatorConfig, pause: float, text_tokens: Callable[[], int] | None = None, trained: int = 0
-) -> Run:
-    """Return the sizes of a run that forecasts need.
-
-    A run without a length is taken to last at least as long again as it has so far, and as long as such runs usually
-    do: ten epochs of fine-tuning, or 20 tokens a parameter of pretraining.
-    `config`: the resolved settings.
-    `pause`: the validator's seconds between two rounds.
-    `text_tokens`: returns the tokens of one pass over the data, if the run fine-tunes.
-    `trained`: the tokens so far.
-    """
-    shape = config.model.shape
-    codecs = config.codec
-    parameters = shape.spec().parameters
-    usual = _EPOCHS * text_tokens() if text_tokens and not config.tokens else _TOKENS_PER_PARAMETER * parameters
-    tokens = config.tokens or max(usual, 2 * trained)
-    sent: tuple[str, Role] = (codecs.update, "update") if codecs.sends_updates else (codecs.state, "state")
-    return Run(
-        parameters=parameters,
-        tokens=tokens,
-        batch=round_tokens(config, tokens // 2),
-        pause=pause,
-        weights_bytes=body_bytes(shape, *sent),
-        gradient_bytes=body_bytes(shape, codecs.gradient, "gradient"),
-        seq_len=config.data.seq_len or shape.window,
-        is_pretrained=bool(config.model.init),
-        has_adapters=bool(shape.lora),
-    )
-
-
-@cache
-def body_bytes(shape: ModelShape, name: str, role: Role = "gradient") -> int:
-    """Return the most bytes of a model's weights, update or gradient in the codec `name`."""
-    return codec.get(name, role).longest_body(shape.schema())

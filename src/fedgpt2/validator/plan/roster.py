@@ -10,21 +10,14 @@ from itertools import takewhile
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import NoMinersError
-from fedgpt2.network.link.base import ConnectedMiner
+from fedgpt2.network.link.interface import ConnectedMiner
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.run.ledger.hash_chain import Lease, give_slots
+from fedgpt2.run.ledger.slots import Lease, give_slots
 from fedgpt2.types import Hotkey, Trust
-from fedgpt2.validator.plan.membership import (
-    NEWCOMERS,
-    Member,
-    Membership,
-    Weights,
-    choose_seats,
-    choose_trials,
-    slots_for,
-)
+from fedgpt2.validator.plan.membership import NEWCOMERS, Member, Membership, Weights
 from fedgpt2.validator.plan.quorum import Quorum, is_safe
+from fedgpt2.validator.plan.rotation import choose_seats, choose_trials, slots_for
 from fedgpt2.validator.ranking.table import Table, distrusted, doubts_in, ranks
 
 _RELIED_ON = (MinerStatus.ACTIVE, MinerStatus.ON_PROBATION, MinerStatus.DISTRUSTED)

@@ -4,7 +4,7 @@ A plan depends on measured times. A restarted validator repeats the rounds after
 other times. So it follows the stored plans, as long as the same miners take part, and trains on the same text again.
 """
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from statistics import median_low
@@ -13,72 +13,26 @@ import msgspec
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.conditions import may_stream
-from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.dataset import DataSet
-from fedgpt2.data.sampler import EpochSampler, SlotSampler
-from fedgpt2.network.link.base import ConnectedMiner
-from fedgpt2.protocol.deal import Deal, Deck
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import ForecastRecord, PlanRecord
-from fedgpt2.protocol.streaming import BITS, FRAGMENTS, LEAVING_SECONDS, Fragment
-from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.aggregation.registry import rule_of
 from fedgpt2.validator.audit.short_answers import has_short_answers
-from fedgpt2.validator.audit.trace_statistics import fair_tokens, manner_for
-from fedgpt2.validator.plan.candidates import Group, as_believed, machines_of, run_of
-from fedgpt2.validator.plan.forecast import WORTH, Exchange, Run, gap, speculation_estimate
-from fedgpt2.validator.plan.gradient_orders import FIRST_WINDOWS, Plan, plan_round
-from fedgpt2.validator.plan.lineup import UNCONFIRMED, Lineup, lineup_for, time_outside
+from fedgpt2.validator.plan.candidates import Group, as_believed
+from fedgpt2.validator.plan.cannot_stream import TRIED, reasons_to_wait
+from fedgpt2.validator.plan.data_supply import Supply
+from fedgpt2.validator.plan.forecast import WORTH, Run, speculation_estimate
+from fedgpt2.validator.plan.gradient_orders import Plan, plan_round
+from fedgpt2.validator.plan.lineup import Lineup, closing_lineup, lineup_for, time_outside
 from fedgpt2.validator.plan.membership import Weights
-from fedgpt2.validator.plan.quorum import TRIED, reasons_to_wait
-from fedgpt2.validator.plan.schedule import Overheads, round_tokens
+from fedgpt2.validator.plan.run_sizes import run_for
+from fedgpt2.validator.plan.schedule import Overheads
 from fedgpt2.validator.plan.speed import Speed
 from fedgpt2.validator.plan.streaming_orders import StreamTerms, plan_streaming
 from fedgpt2.validator.plan.workload import Workload
 
-# --- The training data that the miners of a round can get. Blocking; the methods raise CorpusError if it cannot be
-# read.
-# Miners that can read epochs share the sequences of the epoch. A minimal miner has only the pages of its slot, which
-# may repeat sequences of the others.
-
-
-@dataclass(frozen=True)
-class Supply:
-    """The data of the miners with these `slots`. Amounts are numbers of sequences."""
-
-    corpus: Corpus
-    slots: Mapping[Hotkey, int]
-    dealt_to: Collection[Hotkey] = ()  # the miners that get sequences of the epoch
-    failed: Sequence[Hotkey] = ()  # see `Workload.failed`
-
-    def available(self, number: int, wanted: Mapping[Hotkey, int], left: int | None = None) -> dict[Hotkey, int]:
-        """Return the number of its `wanted` sequences that each miner can get in round `number`.
-
-        `left`: the sequences until the end of the run's last epoch; None if epochs do not end the run.
-        """
-        # If there are fewer sequences than miners, one that fails must not get them again and again.
-        places = {hotkey: place for place, hotkey in enumerate(self.failed)}
-        queue = sorted(wanted, key=lambda hotkey: (places.get(hotkey, -1), self.slots[hotkey]))
-        by_slot = {self.slots[hotkey]: count for hotkey, count in wanted.items() if hotkey not in self.dealt_to}
-        by_epoch = {self.slots[hotkey]: wanted[hotkey] for hotkey in queue if hotkey in self.dealt_to}
-        found = SlotSampler(self.corpus).available(number, by_slot)
-        found |= EpochSampler(self.corpus).available(by_epoch, left)
-        return {hotkey: found[self.slots[hotkey]] for hotkey in wanted}
-
-    def deal(self, deck: Deck, windows: Mapping[Hotkey, int], ahead: Mapping[Hotkey, int]) -> Deal | None:
-        """Draw the next sequences of the epoch for a round's orders; None if no miner gets any.
-
-        `deck`: the sequences that are not yet given out.
-        `windows`: how many each miner gets now.
-        `ahead`: how many are reserved for its next order.
-        """
-        wanted = {self.slots[hotkey]: count for hotkey, count in windows.items() if count and hotkey in self.dealt_to}
-        named = {self.slots[hotkey]: count for hotkey, count in ahead.items()}
-        return self.corpus.deal(deck, wanted, named) if wanted else None
-
-
 # --- round plan ---
+
 
 _SETTLED = TRIED + 2  # rounds after which the miners that can stream have had their chance to
 _UPLINK = (
@@ -213,14 +167,6 @@ def _within_text(
         room |= {hotkey: windows for hotkey, windows in found.items() if windows < plan.windows[hotkey]}
 
 
-def run_for(config: ValidatorConfig, workload: Workload, corpus: DataSet) -> Run:
-    """Return what forecasts need of a run on `corpus`: its parameters, tokens, batch size, and bytes."""
-    epoch = corpus.training_tokens if config.model.init else None
-    run = replace(run_of(config, workload.pause, epoch, workload.tokens), seq_len=corpus.manifest.seq_len)
-    # A run without a length may be stopped at any time, long before its batch has grown enough to hide transfers.
-    return run if config.tokens else replace(run, batch=round_tokens(config, workload.tokens))
-
-
 def _forecast(config: ValidatorConfig, run: Run, request: Request, group: Group, lineup: Lineup) -> ForecastRecord:
     """Return the expected duration of the run with `lineup`, and all miners that are left out, for the record."""
     estimate = lineup.estimate
@@ -251,16 +197,6 @@ def _with_obstacle(forecast: ForecastRecord, group: Group, plan: Plan, *, audite
     if not reasons_to_wait(working, audited=audited):
         return forecast
     return msgspec.structs.replace(forecast, advice=_CANNOT_STREAM)
-
-
-def fair_orders(config: ValidatorConfig, miners: Collection[ConnectedMiner]) -> dict[Hotkey, int]:
-    """Return for each miner without a work log the most tokens of an order that can be audited."""
-    shape = config.model.shape
-    return {
-        miner.hotkey: fair_tokens(shape, manner_for(algorithm_of(config), config.codec.gradient))
-        for miner in miners
-        if not miner.writes_log
-    }
 
 
 def encode_plan(plan: Plan) -> str:
@@ -324,59 +260,3 @@ class Outlook:
         streams_on = plan.record.streaming and not plan.record.stops_streaming
         self.token_factor = max(1.0, plan.token_factor) if streams_on else 1.0
         return sorted(self.waiting.keys() - before.keys())
-
-
-def step_windows(config: ValidatorConfig, seq_len: int, step: int, before: int) -> int:
-    """Return the number of sequences in `step`, counted from 1, after `before` tokens."""
-    left = -((before - config.tokens) // seq_len)
-    if config.data.windows:
-        return min(config.data.windows, left) if config.epochs else config.data.windows
-    windows = max(1, round_tokens(config, before) // seq_len)
-    if step <= windows.bit_length():  # it doubles as a new miner's orders do, so a slow device shows a first step soon
-        windows = min(windows, FIRST_WINDOWS << (step - 1))
-    if config.tokens:
-        windows = min(windows, left)
-    return windows
-
-
-# --- When do streaming miners hand in all of their steps? In a *closing* round, which exchanges all fragments.
-# A run has one before it stops, before it returns to gradients, and before a miner with unsent steps leaves or is left
-# out. The last round of a run's length is one anyway (`streaming_orders`).
-
-
-def closing_lineup(lineup: Lineup, workload: Workload, run: Run, group: Group, *, stops: bool) -> Lineup | None:
-    """Return the lineup of a closing round if one must come before the next round's `lineup`; else None.
-
-    Only miners that hold unsent steps take part, unless audits confirm none of their work. The round does not wait for
-    a miner that would need over a minute, and there is none if hostile miners could be the majority in it.
-    `workload`: knows who holds unsent steps.
-    `run`: the sizes of the run.
-    `group`: the miners with a slot.
-    `stops`: whether the validator is about to end.
-    """
-    stream = workload.stream
-    if not stream or stream.is_closing:
-        return None
-    local = [each.hotkey for each in group.miners if each.loopback]
-    current = group.having(Weights.CURRENT)
-    present = [each.hotkey for each in group.miners if each.streams and each.hotkey in current]
-    credible = [hotkey for hotkey in present if lineup.left_out.get(hotkey) != UNCONFIRMED]
-    measured = machines_of(workload, credible, local)
-    least_bytes = Fragment(0, 1, min(BITS)).data_bytes(run.parameters)
-    holders = {
-        hotkey: lineup.machines.get(hotkey, machine)
-        for hotkey, machine in measured.items()
-        if hotkey in workload.unsent
-        and run.seq_len / machine.speed + gap(run, machine, 0, least_bytes) < LEAVING_SECONDS
-    }
-    departs = any(hotkey in group.leaving or hotkey in lineup.left_out for hotkey in holders)
-    if not ((stops or departs or not lineup.estimate.exchange) and holders and group.roster.is_safe(holders)):
-        return None
-    period = stream.seconds
-    for hotkey, machine in holders.items():
-        # A miner that has not finished its last order may never do so. It gets the time that its unsent steps took.
-        patience = FRAGMENTS / 2 * stream.seconds if workload.speed(hotkey).is_guess else LEAVING_SECONDS
-        period = max(period, min(run.seq_len / machine.speed, patience))
-    estimate = replace(lineup.estimate, exchange=Exchange.of(stream), period=period)
-    left_out = {hotkey: why for hotkey, why in lineup.left_out.items() if hotkey not in holders}
-    return Lineup(estimate, holders, left_out=left_out)

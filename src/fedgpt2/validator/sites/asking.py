@@ -18,14 +18,14 @@ from fedgpt2.data.dataset import DataSet
 from fedgpt2.data.packed import SequenceLengths
 from fedgpt2.errors import MinerFault, PeerError, Reason
 from fedgpt2.event_loop import cancel_all, off_loop
-from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, OrderResult, ReceivedContribution
+from fedgpt2.network.link.interface import ConnectedMiner, IssuedOrder, OrderResult, ReceivedContribution
 from fedgpt2.protocol.deal import Ranges, count_sequences
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import MANIFEST_CODEC, Assignment, Caps, Order
 from fedgpt2.protocol.sites import DOCUMENT_BYTES, SiteRequest, Size, Terms
 from fedgpt2.protocol.tensors import work_id
 from fedgpt2.reporting.observe.observer import Observer
-from fedgpt2.reporting.observe.text import Phase
+from fedgpt2.reporting.observe.waiting import Phase
 from fedgpt2.training import codec
 from fedgpt2.types import Digest, Hotkey
 from fedgpt2.validator.miners.collector import Collector
@@ -35,7 +35,7 @@ from fedgpt2.validator.mode import store_attempt
 from fedgpt2.validator.round_state import Clock
 from fedgpt2.validator.sites.notices import WaitNotices, hold_up_line
 from fedgpt2.validator.startup import LoadedRun
-from fedgpt2.validator.step.training import Snapshot, state_for
+from fedgpt2.validator.step.weights_snapshot import Snapshot, state_for
 
 T = TypeVar("T")
 

@@ -28,12 +28,12 @@ from fedgpt2.event_loop import cancel_all, off_loop
 from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
 from fedgpt2.model.tokenizer.interface import Tokenizer
-from fedgpt2.network.link.base import OrderResult
+from fedgpt2.network.link.interface import OrderResult
 from fedgpt2.protocol.sites import Count, Lengths, SiteRequest, Size
+from fedgpt2.reporting.observe.miner_names import Names
 from fedgpt2.reporting.observe.observer import Observer, Waiting
-from fedgpt2.reporting.observe.text import Names
 from fedgpt2.run.ledger.site_groups import Group, Site
-from fedgpt2.settings import Auto, plain
+from fedgpt2.setting_fields import Auto, plain
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.plan.schedule import affordable_sequences
 from fedgpt2.validator.settings_from_data import Answers, longest_sequence, with_batches, with_epochs, with_length

@@ -20,9 +20,10 @@ from fedgpt2.model.pretrained.adapter_config import is_adapter
 from fedgpt2.model.pretrained.bases.keeping import INITIAL, KEPT
 from fedgpt2.model.pretrained.json_files import read_json
 from fedgpt2.reporting.observe.observer import Observer, Waiting
+from fedgpt2.run.input_paths import located_data
 from fedgpt2.run.recipe import read_recipe, run_around
-from fedgpt2.run.settings import has_checkpoint, located_data
-from fedgpt2.settings import part_of
+from fedgpt2.run.settings import has_checkpoint
+from fedgpt2.setting_fields import part_of
 from fedgpt2.validator.miners.receipts import CalledOff
 from fedgpt2.validator.sites.asking import POLL_SECONDS
 

@@ -12,7 +12,7 @@ from fedgpt2.batch import mean_over_targets
 from fedgpt2.config import Limits, ValidatorConfig
 from fedgpt2.errors import MinerFault, Reason
 from fedgpt2.event_loop import off_loop
-from fedgpt2.network.link.base import OrderResult
+from fedgpt2.network.link.interface import OrderResult
 from fedgpt2.protocol.deal import Range
 from fedgpt2.protocol.messages import Receipt
 from fedgpt2.protocol.round_record import Bytes, RoundRecord, SiteRecord
@@ -26,11 +26,12 @@ from fedgpt2.validator.aggregation.base import Terms
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.plan.schedule import Position, evaluation_tokens, is_over, server_rate
 from fedgpt2.validator.ranking.table import no_evidence
-from fedgpt2.validator.round_state import Aggregated, Decided, RoundState, Stated, Stepped, admitted_in
+from fedgpt2.validator.round_roles import Stated
+from fedgpt2.validator.round_state import Aggregated, Decided, RoundState, Stepped, admitted_in
 from fedgpt2.validator.sites.asking import Asker, Task, document_of, received_in
 from fedgpt2.validator.sites.deck import batch_size, ranges_of, shares
 from fedgpt2.validator.step.admission import AdmissionResult, admit
-from fedgpt2.validator.step.evaluation import contest
+from fedgpt2.validator.step.best_weights import contest
 from fedgpt2.validator.step.update import Step, prepare_step
 
 # --- Have the sites measure the validation loss at home, and let their sums decide on the best weights.

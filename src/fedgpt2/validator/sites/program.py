@@ -17,7 +17,7 @@ from fedgpt2.config.privacy import TURN_OFF
 from fedgpt2.data.dataset import NO_PAGES, DataSet, RemoteData
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.own import count_held_out, exposure, needed_lengths, open_own, read_own, report_on, size_of
-from fedgpt2.data.packed import Example
+from fedgpt2.data.packing.examples import Example
 from fedgpt2.data.reading import reading_of
 from fedgpt2.data.rows import read_units
 from fedgpt2.data.terms import RunTerms, usable_examples
@@ -28,23 +28,29 @@ from fedgpt2.model.flat_state import FlatState
 from fedgpt2.protocol.messages import Info
 from fedgpt2.protocol.sites import Terms
 from fedgpt2.reporting.observe.observer import Observer
-from fedgpt2.reporting.observe.text import announced, report_progress
 from fedgpt2.reporting.observe.view import Status
+from fedgpt2.reporting.observe.waiting import announced, report_progress
+from fedgpt2.run.chat_template import run_template
 from fedgpt2.run.directory import RunDirectory, begun_manifest, check_same_run
 from fedgpt2.run.ledger.site_groups import Group, Site, read_groups, store_group
-from fedgpt2.run.recipe import read_recipe, run_template, run_tokenizer
+from fedgpt2.run.recipe import read_recipe
 from fedgpt2.run.recipe_file import OwnFiles, write_recipe
 from fedgpt2.run.settings import new_run_advice
-from fedgpt2.settings import Auto, part_of
+from fedgpt2.run.tokenizer import run_tokenizer
+from fedgpt2.setting_fields import Auto, part_of
 from fedgpt2.training.privacy.recipe import recipe_for
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.context import RunContext, check_sequence, recall_names
-from fedgpt2.validator.leader import LeaderRecipients, Leadership, LeaderStart
+from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.initial_weights import fetch_base
+from fedgpt2.validator.leader import Leadership, LeaderStart
+from fedgpt2.validator.leader_end import LeaderRecipients
 from fedgpt2.validator.machine_requirements import check_machine, check_model
 from fedgpt2.validator.miner_knowledge import read_rounds
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.connections import CheckSeat
 from fedgpt2.validator.mode import Mode
+from fedgpt2.validator.run_summary import recall_names
+from fedgpt2.validator.settings_check import check_sequence
 from fedgpt2.validator.settings_from_data import steps_notice, with_length
 from fedgpt2.validator.sites.asking import Asker
 from fedgpt2.validator.sites.gathering import (
@@ -67,7 +73,7 @@ from fedgpt2.validator.sites.terms import (
     terms_for,
     with_schedule,
 )
-from fedgpt2.validator.startup import LoadedRun, fetch_base
+from fedgpt2.validator.startup import LoadedRun
 from fedgpt2.validator.step.training import Training
 
 _PROBE_SECONDS = 10.0

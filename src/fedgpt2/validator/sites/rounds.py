@@ -14,19 +14,19 @@ from msgspec.structs import replace
 
 from fedgpt2.event_loop import Stopped, off_loop, until_stopped
 from fedgpt2.model.pretrained.extras import Papers
-from fedgpt2.network.link.client import AxonClient
+from fedgpt2.network.link.axon_client import AxonClient
 from fedgpt2.protocol.news import News
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.protocol.sites import Done, SiteRequest
+from fedgpt2.reporting.observe.miner_names import Names
 from fedgpt2.reporting.observe.observer import Observer
-from fedgpt2.reporting.observe.text import Names
 from fedgpt2.reporting.observe.view import RunView
 from fedgpt2.run.ledger.site_groups import Cooling, read_site_losses, store_group
 from fedgpt2.run.ledger.stop_losses import read_stop_losses, store_stop_loss
 from fedgpt2.run.ledger.stored_end import EndCause, StoredEnd
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.leader import LeaderRecipients
+from fedgpt2.validator.leader_end import LeaderRecipients
 from fedgpt2.validator.miners.discovery import Discovery
 from fedgpt2.validator.mode import Finish, Mode, PendingRound, Turn
 from fedgpt2.validator.news import Newsroom
@@ -36,7 +36,7 @@ from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.sites.asking import Asker, Task, document_of
 from fedgpt2.validator.sites.leading import LeadingProtectedSites, LeadingSites, Sites
 from fedgpt2.validator.sites.notices import Seats, gain_lines
-from fedgpt2.validator.step.evaluation import has_stalled
+from fedgpt2.validator.step.best_weights import has_stalled
 
 _COOLING = 1.25  # a run without a length ends at this multiple of the tokens at which it has stalled
 

@@ -24,7 +24,7 @@ from torch import Tensor
 from fedgpt2.config import Limits
 from fedgpt2.errors import MinerFault, PeerError, Reason
 from fedgpt2.model.flat_state import FlatState
-from fedgpt2.network.link.base import IssuedOrder, OrderResult, ReceivedContribution
+from fedgpt2.network.link.interface import IssuedOrder, OrderResult, ReceivedContribution
 from fedgpt2.protocol.round_record import Status
 from fedgpt2.protocol.step_log import read_steps
 from fedgpt2.protocol.streaming import Fragment

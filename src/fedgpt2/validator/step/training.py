@@ -12,32 +12,26 @@ A checkpoint has up to eight files:
     state.json             counters, and the digest of the weights that miners have, see `checkpoint_state`
 """
 
+import gc
 import math
 import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import dataclass
-from itertools import takewhile
 
 import msgspec
 import torch
 from torch import Tensor
 
 from fedgpt2.batch import BatchLike
-from fedgpt2.config import Gradient, ValidatorConfig
+from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.conditions import may_stream, streams_after_updates
 from fedgpt2.errors import CheckpointError
-from fedgpt2.model.device.memory import usable_memory
+from fedgpt2.model.device.memory import release_memory
 from fedgpt2.model.device.precision import supports_bf16
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.network import random_weights
 from fedgpt2.model.precision import CHECKED, UNCHECKED, loss_precision
-from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.network.link.blobs import Blob
-from fedgpt2.protocol.messages import (
-    REQUIRED_CODEC,
-    BlobRef,
-)
+from fedgpt2.network.link.interface import ConnectedMiner
 from fedgpt2.protocol.round_record import PlanRecord
 from fedgpt2.protocol.streaming import BITS, Fragment
 from fedgpt2.protocol.tensors import model_digest
@@ -47,60 +41,20 @@ from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.training import codec
 from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.training.algorithms.steps import TakenStep, take_steps
-from fedgpt2.training.codec import decoded_bytes
 from fedgpt2.training.gradient.strategy import Strategy
-from fedgpt2.training.optim.server import ServerOptimizer, add_weights
+from fedgpt2.training.optim.server import ServerOptimizer
+from fedgpt2.training.optim.weight_average import add_weights
 from fedgpt2.training.weights.rounding import round_weights
 from fedgpt2.training.weights.versions import StateBlob, WeightVersions
 from fedgpt2.types import Digest, Hotkey, Schema
 from fedgpt2.validator.aggregation.history import History
 from fedgpt2.validator.audit.measuring import Meter
 from fedgpt2.validator.audit.meters import meter_of
-from fedgpt2.validator.step.device_memory import Contributions, free_bytes, working_bytes
-from fedgpt2.validator.step.device_needs import fitting_buffers, miner_bytes
-from fedgpt2.validator.step.evaluation import BestWeights, Evaluation
-
-# --- The encoded weights of a round, and the blobs of them that each miner can read.
-
-
-@dataclass(frozen=True)
-class Snapshot:
-    """The weights that miners receive this round: their digest, and the blobs that encode them."""
-
-    model: Digest
-    blobs: tuple[Blob, ...]
-    substitutes: tuple[Blob, ...] = ()  # the complete weights for miners that lack a codec of `blobs`
-    brief: tuple[Blob, ...] = ()  # for miners that have the weights of the last round; see `WeightVersions.brief`
-
-    @property
-    def every_blob(self) -> tuple[Blob, ...]:
-        """All blobs that an order may name as its state."""
-        return *self.blobs, *self.substitutes, *self.brief
-
-    @property
-    def refs(self) -> tuple[BlobRef, ...]:
-        """The references to the blobs, as orders contain them."""
-        return tuple(blob.ref for blob in self.blobs)
-
-
-def substitute_for(miner: ConnectedMiner, state: Sequence[BlobRef]) -> str | None:
-    """Return the codec in which a miner needs the current weights, if it cannot get them from `state`."""
-    whole = any(ref.base is None for ref in _readable(miner, state))
-    return miner.substitutes.state or (None if whole else REQUIRED_CODEC)
-
-
-def state_for(miner: ConnectedMiner, state: Sequence[BlobRef], others: Sequence[BlobRef]) -> list[BlobRef]:
-    """Return the `state` of a miner's order; `others`: the current weights in the codecs of `substitute_for`."""
-    name = substitute_for(miner, state)
-    return [*_readable(miner, state), *(ref for ref in others if ref.codec == name)]
-
-
-def _readable(miner: ConnectedMiner, state: Sequence[BlobRef]) -> list[BlobRef]:
-    """Return the blobs after the last one that the miner cannot decode."""
-    if miner.substitutes.state:
-        return []
-    return [*takewhile(lambda ref: miner.reads(ref.codec), reversed(state))][::-1]
-
+from fedgpt2.validator.step.best_weights import BestWeights
+from fedgpt2.validator.step.device_memory import Contributions, free_bytes
+from fedgpt2.validator.step.device_needs import fitting_buffers
+from fedgpt2.validator.step.evaluation import Evaluation
+from fedgpt2.validator.step.weights_snapshot import Snapshot, substitute_for
 
 # --- training ---
 
@@ -367,23 +321,15 @@ def _filled(state: FlatState, tensors: Mapping[str, Tensor]) -> FlatState:
 # A miner halves its micro-batch only when the GPU is full, which would leave no memory for the validator's next step.
 # So the validator takes its share before the first order. `train` divides its GPU by `api.own_machine` instead.
 
-_DRIVER = 500_000_000  # bytes for the kernels and libraries that CUDA loads later, which cannot use torch's cache
 
+class Buffers:
+    """Holds the `Training`, whose memory is freed for another kind of round, and for the export."""
 
-def reserve_memory(training: Training, miners: int) -> None:
-    """Allocate the contributions of so many `miners`, and leave a round's temporary memory in torch's cache."""
-    config = training.config
-    device = training.weights.device
-    for index in range(miners):
-        training.contributions.row(index)
-    size = min(working_bytes(config.model.shape, config.data.widest), max(0, free_bytes(device) - _DRIVER))
-    with suppress(torch.OutOfMemoryError):  # what is free need not be in one piece, and a round needs no such piece
-        torch.empty(size, dtype=torch.uint8, device=device)
+    def __init__(self, training: Training) -> None:
+        self.training = training
 
-
-def has_room_for_miner(config: ValidatorConfig, device: torch.device) -> bool:
-    """Whether the GPU of a running validator has no miner yet, and would hold one with the usual micro-batch."""
-    free, total = torch.cuda.mem_get_info(device)
-    of_others = total - usable_memory(device)
-    spare = free - decoded_bytes(config.model.shape.schema())  # its contribution
-    return of_others < miner_bytes(config, 1) and spare >= miner_bytes(config, Gradient().micro_batch)
+    def free(self, device: torch.device) -> None:
+        """Drop the training, and return its memory on `device`. Blocking. Nobody else may refer to it."""
+        del self.training
+        gc.collect()
+        release_memory(device)

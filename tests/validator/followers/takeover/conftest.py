@@ -9,7 +9,7 @@ from bittensor_core import Keypair
 from fedgpt2.config import PeerLimits, Takeover, Wallet
 from fedgpt2.event_loop import Stop
 from fedgpt2.network.link.axon_address import Address
-from fedgpt2.network.link.client import open_session
+from fedgpt2.network.link.axon_client import open_session
 from fedgpt2.protocol.following import Progress
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.system.launch.local_miners import free_ports

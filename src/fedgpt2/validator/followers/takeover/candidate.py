@@ -23,14 +23,14 @@ from fedgpt2.errors import PeerError, ProtocolError, Reason, Refused, RunDirecto
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.network.chain.subnet import Subnet
 from fedgpt2.network.link.axon_address import Address, parse
-from fedgpt2.network.link.client import AxonClient, open_session
+from fedgpt2.network.link.axon_client import AxonClient, open_session
 from fedgpt2.network.link.http_bodies import message_response, refusal_response
 from fedgpt2.network.link.http_server import Server
 from fedgpt2.protocol.following import Mandate, Progress, Standing
 from fedgpt2.protocol.identity.signing import Authenticator, Signer, open_envelope
 from fedgpt2.protocol.identity.wallet import wallet_flags
+from fedgpt2.protocol.leader_terms import MOST_VALIDATORS
 from fedgpt2.protocol.messages import Envelope, decode
-from fedgpt2.protocol.terms import MOST_VALIDATORS
 from fedgpt2.system.storage.files import disk_errors, write_durably
 from fedgpt2.terminal import shell_command
 from fedgpt2.validator.followers.takeover.election import (

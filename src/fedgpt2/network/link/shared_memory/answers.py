@@ -2,8 +2,8 @@
 
 from collections.abc import Callable
 
-from fedgpt2.network.link.shared.bodies import SharedScratch
-from fedgpt2.network.link.shared.channel import Channel
+from fedgpt2.network.link.shared_memory.bodies import SharedScratch
+from fedgpt2.network.link.shared_memory.channel import Channel
 from fedgpt2.protocol.shared_memory import Gradient
 from fedgpt2.types import WorkId
 

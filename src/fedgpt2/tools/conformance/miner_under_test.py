@@ -1,14 +1,9 @@
 """Send complete orders to the tested miner and receive its gradients, with the code of the validator."""
 
 import asyncio
-import json
 import secrets
-import socket
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from dataclasses import asdict, dataclass, replace
-from email.message import Message
-from http.client import HTTPException, HTTPResponse
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 
 from msgspec import UNSET, UnsetType
 
@@ -17,28 +12,22 @@ from fedgpt2.config.training import EXACT
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.manifest import EPOCHS
 from fedgpt2.data.sources import open_corpus
-from fedgpt2.errors import NetworkError, Reason, Refused, printable
+from fedgpt2.errors import Reason, Refused
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.tokenizer.interface import Tokens
-from fedgpt2.network.link.axon_address import Address
-from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, ReceivedContribution, Traffic
+from fedgpt2.network.link.axon_client import AxonClient
 from fedgpt2.network.link.blobs import Blob
-from fedgpt2.network.link.client import AxonClient
-from fedgpt2.network.link.dial import DialLink
+from fedgpt2.network.link.http_link import DialLink
+from fedgpt2.network.link.interface import ConnectedMiner, IssuedOrder, ReceivedContribution, Traffic
 from fedgpt2.protocol.deal import Deal, Deck, Ranges
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import (
     MANIFEST_CODEC,
     BlobRef,
     Envelope,
-    Failure,
     Info,
     Receipt,
-    RefusalBody,
-    WorkStatus,
-    decode,
 )
-from fedgpt2.reporting.observe.text import many
 from fedgpt2.training import codec as codecs
 from fedgpt2.training.algorithms.base import Instructions
 from fedgpt2.training.weights.versions import WeightVersions
@@ -152,6 +141,7 @@ class MinerUnderTest:
 
 # --- Write the orders (requests for a gradient) that test a miner, with the code of the validator.
 
+
 _TEXT = Data(source="sample", max_slots=4, max_pages=2)
 _SEQ_LEN = 16  # tokens that the model reads per window
 _SEED = 7
@@ -219,128 +209,3 @@ class Orders:
             deal=Deal({0: sequences}, Deck()) if sequences else None,
         )
         return issued
-
-
-# --- Send requests exactly as they are written, and read the responses. `AxonClient` would not send wrong requests.
-
-_SECONDS = 15.0  # time limit for connecting, and for each part of a response
-
-
-@dataclass(frozen=True)
-class Response:
-    """A response, with as much of its body as was asked for."""
-
-    status: int
-    headers: Message
-    body: bytes
-
-
-def send(address: Address, request: bytes, *, limit: int | None = None) -> Response:
-    """Send `request` over a new connection, and return the response. Blocks. Raises NetworkError if there is none.
-
-    `limit`: close the connection after so many bytes of the body.
-    """
-    with _connection(address) as connection:
-        connection.sendall(request)
-        response = HTTPResponse(connection, method=request.split(b" ", 1)[0].decode())
-        response.begin()
-        return Response(response.status, response.headers, response.read(limit))
-
-
-def send_part(address: Address, part: bytes) -> None:
-    """Send the first part of a request, then close the connection. Blocks. Raises NetworkError."""
-    with _connection(address) as connection:
-        connection.sendall(part)
-
-
-@contextmanager
-def _connection(address: Address) -> Iterator[socket.socket]:
-    try:
-        with socket.create_connection((address.host, address.port), timeout=_SECONDS) as connection:
-            yield connection
-    except (OSError, HTTPException) as error:
-        raise NetworkError(Reason.CUT_OFF, f"no response ({str(error) or type(error).__name__})") from error
-
-
-def reason_of(address: Address, request: str) -> str | None:
-    """Send `request`, and return the reason of the refusal, or of the failure in the response; None if it has neither.
-
-    The response to HEAD has no body, so any refusal of it counts as bad_message. Raises NetworkError, and ProtocolError
-    if the response is not as docs/protocol.md says.
-    """
-    response = send(address, request.encode())
-    if response.status >= 400:
-        return Reason.BAD_MESSAGE if request.startswith("HEAD") else decode(response.body, RefusalBody).reason
-    if request.startswith("GET /v1/work/"):
-        answer = decode(response.body, WorkStatus).answer
-        return decode(answer.payload, Failure).reason if answer and answer.kind == "failure" else None
-    return None
-
-
-# --- Print the result of each check of `fedgpt2 conformance`, and sum them up at the end.
-
-
-@dataclass(frozen=True)
-class Check:
-    """A rule, and whether the miner keeps it."""
-
-    rule: str
-    passed: bool
-    expected: str
-    got: str
-    section: str  # of the document that has the rule
-    required: bool = True  # False: the protocol only recommends what was expected
-
-
-class Report:
-    """The checks so far. Prints each at once, unless the result is printed as JSON."""
-
-    def __init__(self, *, as_json: bool) -> None:
-        self.checks: list[Check] = []
-        self._as_json = as_json
-        self._package: str | None = None
-        self._offers: Mapping[str, bool] = {}
-
-    def describe(self, package: str, offers: Mapping[str, bool]) -> None:
-        """Note the miner's software, and for each optional part of the protocol whether the miner announces it."""
-        self._package, self._offers = package, offers
-        has, lacks = (", ".join(name for name in offers if offers[name] == wanted) for wanted in (True, False))
-        self._print(f"info  Optional parts of {printable(package)}: has {has or 'none'}; lacks {lacks or 'none'}")
-
-    def remark(self, text: str) -> None:
-        """Print a line that is no check. JSON leaves it out."""
-        self._print(f"info  {text}")
-
-    def add(
-        self, rule: str, section: str, expected: str, got: str, *, passed: bool | None = None, required: bool = True
-    ) -> bool:
-        """Add a check, and return whether it has passed.
-
-        `passed`: by default, whether `got` is `expected`. Only a `required` check can fail the miner.
-        """
-        check = Check(rule, expected == got if passed is None else passed, expected, got, section, required)
-        self.checks.append(check)
-        result = "pass" if check.passed else "FAIL" if required else "note"
-        self._print(f"{result}  {rule}{'' if required else ' (optional)'}: expected {expected}, got {got} ({section})")
-        return check.passed
-
-    def close(self) -> int:
-        """Print the summary, or everything as JSON; return the exit code: 1 if a required check failed, else 0."""
-        failed = sum(check.required and not check.passed for check in self.checks)
-        noted = sum(not check.passed for check in self.checks) - failed
-        if self._as_json:
-            checks = [asdict(check) for check in self.checks]
-            print(
-                json.dumps({"passed": not failed, "package": self._package, "offers": self._offers, "checks": checks})
-            )
-        elif failed:
-            print(f"{many(failed, 'check')} of {len(self.checks)} failed")
-        else:
-            print(
-                f"all required checks passed; {many(noted, 'optional one')} did not" if noted else "all checks passed"
-            )
-        return 1 if failed else 0
-
-    def _print(self, line: str) -> None:
-        if not self._as_json:
-            print(line, flush=True)

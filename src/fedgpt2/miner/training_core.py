@@ -25,8 +25,8 @@ from dataclasses import dataclass, replace
 
 from fedgpt2.batch import Batch, BatchLike, mean_over_targets
 from fedgpt2.errors import Reason, Refused
+from fedgpt2.miner.answer_encoding import AnswerEncoder, ComputeResult
 from fedgpt2.miner.trainer import Trainer
-from fedgpt2.miner.work import AnswerEncoder, ComputeResult
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.protocol.messages import Contribution, Order

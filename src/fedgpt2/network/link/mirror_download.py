@@ -21,8 +21,8 @@ from yarl import URL
 
 from fedgpt2.config import MinerLimits
 from fedgpt2.errors import NetworkError, PeerError, ProtocolError, Reason, printable
+from fedgpt2.network.link.axon_client import open_session
 from fedgpt2.network.link.blobs import Incoming, progress_timeout, pump
-from fedgpt2.network.link.client import open_session
 from fedgpt2.protocol.messages import DownloadStatus
 from fedgpt2.protocol.public_detail import PublicDetail, public_detail
 

@@ -12,18 +12,18 @@ from fedgpt2.data.rows import Units, read_units
 from fedgpt2.data.terms import RunTerms
 from fedgpt2.errors import PeerError, ProtocolError, Reason, Refused, SetupError
 from fedgpt2.event_loop import off_loop
-from fedgpt2.miner.orders import check_shape
-from fedgpt2.miner.site.account import statement
+from fedgpt2.miner.order_checks import check_shape
 from fedgpt2.miner.site.consent import check_terms
 from fedgpt2.miner.site.corpus import tokenizer_of
-from fedgpt2.miner.site.review import Review, terms_lines
+from fedgpt2.miner.site.privacy_account import statement
+from fedgpt2.miner.site.terms_review import Review, terms_lines
 from fedgpt2.model.device.selection import resolve
 from fedgpt2.model.lengths import longest_on
 from fedgpt2.model.tokenizer.ref import MOST_BYTES
-from fedgpt2.network.link.calling import final_error, open_either
 from fedgpt2.network.link.connection_advice import why_not_connected
-from fedgpt2.network.link.offer import receive_offer
 from fedgpt2.network.link.relay import Dialler, disclosure
+from fedgpt2.network.link.reverse_caller import final_error, open_either
+from fedgpt2.network.link.terms_offer import receive_offer
 from fedgpt2.network.link.validator_address import ValidatorAddress
 from fedgpt2.protocol.identity.signing import Signer, open_envelope
 from fedgpt2.protocol.messages import Envelope, decode

@@ -5,10 +5,10 @@ from typing import Protocol
 
 import torch
 
-from fedgpt2.miner.orders import answer_codec
+from fedgpt2.miner.order_checks import answer_codec
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.network.link.blobs import Blob
-from fedgpt2.network.link.shared.answers import SharedAnswers
+from fedgpt2.network.link.shared_memory.answers import SharedAnswers
 from fedgpt2.protocol.messages import BlobRef, Contribution, Order
 from fedgpt2.protocol.step_log import StepLog
 from fedgpt2.protocol.work_log import Sketches, log_request, with_log

@@ -12,7 +12,7 @@ from fedgpt2.config.programs import MinerConfig, TrainConfig, ValidatorConfig
 from fedgpt2.config.site_terms import SiteTerms
 from fedgpt2.config.training import Aggregation
 from fedgpt2.errors import UsageError
-from fedgpt2.settings import Auto
+from fedgpt2.setting_fields import Auto
 
 V = TypeVar("V", bound=ValidatorConfig)
 

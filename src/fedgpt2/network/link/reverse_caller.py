@@ -8,13 +8,22 @@ from contextlib import ExitStack, suppress
 from fedgpt2.errors import NetworkError, PeerError, ProtocolError, Reason, Refused, SetupError, printable
 from fedgpt2.network.link.connection_advice import NotAValidatorError, why_not_connected, why_not_relayed
 from fedgpt2.network.link.http_server import OpenConnection, Server
-from fedgpt2.network.link.offer import OFFER
 from fedgpt2.network.link.own_addresses import is_private
 from fedgpt2.network.link.ports import connect
 from fedgpt2.network.link.relay import PATH_SECONDS, Dialler
-from fedgpt2.network.link.reverse import CONNECTIONS, HEAD_BYTES, INSTANCE, PATH, PROOF, SECONDS, UPGRADE, keep_alive
+from fedgpt2.network.link.reverse_listener import (
+    CONNECTIONS,
+    HEAD_BYTES,
+    INSTANCE,
+    PATH,
+    PROOF,
+    SECONDS,
+    UPGRADE,
+    keep_alive,
+)
+from fedgpt2.network.link.terms_offer import OFFER
 from fedgpt2.network.link.validator_address import ValidatorAddress
-from fedgpt2.protocol.identity.links import proof_of
+from fedgpt2.protocol.identity.invitation_links import proof_of
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.tickets import TICKET, StaleRequestError
 from fedgpt2.protocol.messages import RefusalBody, decode

@@ -26,12 +26,12 @@ from typing import TypeVar
 from fedgpt2.config import Limits
 from fedgpt2.errors import MinerFault, PeerError, ProtocolError, Reason, Refused
 from fedgpt2.event_loop import off_loop
-from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, Lease, ReceivedContribution, Receiver, Traffic
+from fedgpt2.network.link.axon_client import AxonClient
 from fedgpt2.network.link.blobs import Blob, Incoming
-from fedgpt2.network.link.client import AxonClient
+from fedgpt2.network.link.interface import ConnectedMiner, IssuedOrder, Lease, ReceivedContribution, Receiver, Traffic
 from fedgpt2.network.link.liveness import Liveness
 from fedgpt2.network.link.mirror import Mirror
-from fedgpt2.network.link.shared.client import SharedClient
+from fedgpt2.network.link.shared_memory.client import SharedClient
 from fedgpt2.protocol.messages import MANIFEST_CODEC, Accepted, BlobRef, Envelope, Lack, Order
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.types import Digest, WorkId

@@ -8,8 +8,8 @@ from functools import cache
 from fedgpt2.errors import PeerError, ProtocolError
 from fedgpt2.event_loop import off_loop
 from fedgpt2.network.link.blobs import Blob, Incoming
-from fedgpt2.network.link.shared.bodies import SharedBody, SharedScratch, fallback_line
-from fedgpt2.network.link.shared.channel import Channel, connect
+from fedgpt2.network.link.shared_memory.bodies import SharedBody, SharedScratch, fallback_line
+from fedgpt2.network.link.shared_memory.channel import Channel, connect
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.shared_memory import HELLO_REQUEST, Copied, Gradient, Hello, Note, Reply, Weights
 from fedgpt2.types import Hotkey, WorkId

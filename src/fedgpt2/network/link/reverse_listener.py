@@ -26,8 +26,8 @@ from weakref import WeakSet
 
 from fedgpt2.errors import PeerError, ProtocolError, Reason, Refused
 from fedgpt2.network.link.http_bodies import http_status
-from fedgpt2.network.link.offer import OFFER, send_offer
 from fedgpt2.network.link.ports import accept, listen
+from fedgpt2.network.link.terms_offer import OFFER, send_offer
 from fedgpt2.network.link.unauthenticated import connection_to_close, max_strangers, network_of
 from fedgpt2.protocol.identity.signing import Authenticator
 from fedgpt2.protocol.identity.tickets import TICKET, StaleRequestError

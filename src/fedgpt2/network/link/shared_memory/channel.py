@@ -15,7 +15,7 @@ import sys
 from collections.abc import Callable
 
 from fedgpt2.errors import PeerError, ProtocolError
-from fedgpt2.network.link.shared.bodies import SharedBody
+from fedgpt2.network.link.shared_memory.bodies import SharedBody
 from fedgpt2.protocol.messages import encode
 from fedgpt2.protocol.shared_memory import Candidate, Gradient, Note, Weights, decode_note
 from fedgpt2.system.storage.pinned import Segment

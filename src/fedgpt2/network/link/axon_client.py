@@ -23,10 +23,10 @@ from fedgpt2.config import PeerLimits
 from fedgpt2.errors import Culprit, NetworkError, PeerError, ProtocolError, Reason, Refused
 from fedgpt2.network.link.aiohttp_internals import Connector, Request
 from fedgpt2.network.link.axon_address import Address
-from fedgpt2.network.link.base import USER_AGENT
 from fedgpt2.network.link.blobs import Blob, Incoming, Progress, progress_timeout, pump
 from fedgpt2.network.link.http_bodies import READ_BUFFER, content_range
-from fedgpt2.network.link.reverse import ReverseListener
+from fedgpt2.network.link.interface import USER_AGENT
+from fedgpt2.network.link.reverse_listener import ReverseListener
 from fedgpt2.network.link.tls import ForeignCertificateError, NoTlsError, Vouched
 from fedgpt2.protocol.base_model import BaseOffer, BaseStatus
 from fedgpt2.protocol.identity.signing import Signer, open_envelope

@@ -8,9 +8,9 @@ from fedgpt2.config.default_rows import Default, RunConfig, fill
 from fedgpt2.config.defaults import TABLE
 from fedgpt2.config.flags import Flag, flags_of, replace_values, values_of
 from fedgpt2.config.programs import ValidatorConfig
-from fedgpt2.config.sites import fixed_by_sites
+from fedgpt2.config.site_restrictions import fixed_by_sites
 from fedgpt2.errors import UsageError
-from fedgpt2.settings import Auto
+from fedgpt2.setting_fields import Auto
 
 _SIZE = "model.preset"  # each size has defaults of its own; changes are counted from those
 

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from fedgpt2.config import MinerConfig
 from fedgpt2.errors import BaseModelError, DeviceError, FedGPT2Error, Reason, Refused, WrongBaseError, printable
 from fedgpt2.event_loop import Stopped, off_loop
-from fedgpt2.miner.orders import check_shape
+from fedgpt2.miner.order_checks import check_shape
 from fedgpt2.miner.trainer import KeptModel, Trainer
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.lora.frozen import base_dtype
@@ -21,10 +21,10 @@ from fedgpt2.model.lora.memory import least_bytes
 from fedgpt2.model.network import build_network
 from fedgpt2.model.pretrained.bases.fetching import BaseFetch, size_limit
 from fedgpt2.protocol.base_model import BaseOffer, BaseStatus
-from fedgpt2.protocol.identity.links import SCHEME
+from fedgpt2.protocol.identity.invitation_links import SCHEME
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.public_detail import PublicDetail, public_detail
-from fedgpt2.reporting.observe.text import Phase
+from fedgpt2.reporting.observe.waiting import Phase
 from fedgpt2.types import Hotkey, ModelShape
 from fedgpt2.units import volume
 
