@@ -14,7 +14,7 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from benchmarks.bench.aggregation_worker import VERSION, byzfl_rules
+from benchmarks.bench.byzfl_baseline import VERSION, byzfl_rules
 from fedgpt2.validator.aggregation.registry import RULES
 
 CASES = ((4, 1), (5, 0), (5, 1), (7, 2), (10, 3), (13, 3), (13, 4))  # n rows, f hostile

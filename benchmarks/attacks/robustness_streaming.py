@@ -32,7 +32,7 @@ from fedgpt2.model.network import Network
 from fedgpt2.model.tokenizer.interface import Tokenizer
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.tools.simulate.attacks.base import Logged, LoggedAttack, RoundView
-from fedgpt2.tools.simulate.attacks.malformed import ANSWER, TRIGGER
+from fedgpt2.tools.simulate.attacks.poisoning import ANSWER, TRIGGER
 from fedgpt2.tools.simulate.attacks.registry import build_attack
 
 TABLE = RESULTS / "robustness-streaming.jsonl"

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import numpy as np
 
-from benchmarks.bench.aggregation_worker import VERSION, installed
+from benchmarks.bench.byzfl_baseline import VERSION, installed
 from benchmarks.bench.report import Row, available_memory, interleave, ratios, report
 from benchmarks.bench.settings import BenchSettings
 from benchmarks.bench.worker import Worker

@@ -23,7 +23,8 @@ from fedgpt2.config import SimulationConfig
 from fedgpt2.config.flags import flags_of
 from fedgpt2.protocol.round_record import PhaseSeconds
 from fedgpt2.reporting.observe.observer import RunStart
-from fedgpt2.tools.simulate.result import Participants, Result, summarise
+from fedgpt2.tools.simulate.participants import Participants
+from fedgpt2.tools.simulate.result import Result, summarise
 from fedgpt2.types import Hotkey
 from tests.support.records import miner_record, round_record
 from tests.support.waiting import TIMEOUT

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from fedgpt2.tools.conformance.exchange import Report
-from fedgpt2.tools.conformance.requests import Case
+from fedgpt2.tools.conformance.report import Report
+from fedgpt2.tools.conformance.request_writer import Case
 
 
 @pytest.mark.parametrize(("required", "word", "code"), [(True, "FAIL", 1), (False, "note", 0)])

@@ -40,15 +40,16 @@ from fedgpt2.protocol.messages import Assignment, Caps, Order
 from fedgpt2.protocol.round_record import Bytes, Evidence, MinerRecord, PhaseSeconds, RoundRecord
 from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.protocol.work_log import LogRequest, log_bytes, log_request, read_log, with_log
-from fedgpt2.tools.simulate.attacks.low_effort import taking
+from fedgpt2.tools.simulate.attacks.false_logs import taking
 from fedgpt2.training import codec
 from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.gradient.log_writer import LogWriter
 from fedgpt2.training.gradient.strategy import Strategy
 from fedgpt2.types import Hotkey, ModelShape, WorkId
+from fedgpt2.validator.audit.audit_round import audit_round
 from fedgpt2.validator.audit.base import AuditedRound, Findings, Submission
-from fedgpt2.validator.audit.logs import asking_for_log, usual_chance
-from fedgpt2.validator.audit.meters import audit_round
+from fedgpt2.validator.audit.log_request import asking_for_log
+from fedgpt2.validator.audit.work_logs import usual_chance
 from fedgpt2.validator.ranking.table import Table, advance, doubts_in, ranks
 
 CODEC = "int4"

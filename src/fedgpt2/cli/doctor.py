@@ -11,7 +11,7 @@ from fedgpt2.config.site_restrictions import with_sites
 from fedgpt2.model.device import nvidia
 from fedgpt2.protocol.identity.invitation_links import split_link
 from fedgpt2.run.migration.view import readable
-from fedgpt2.tools.doctor import miner, validator
+from fedgpt2.tools.doctor import miner, train, validator
 from fedgpt2.tools.settings import DoctorJoinSettings, DoctorTrainSettings, DoctorValidatorSettings
 
 
@@ -36,7 +36,7 @@ def run_train(settings: DoctorTrainSettings) -> int:
     with readable(Path(expanduser(settings.run.dir)), warn) as stored:
         config = replace(config, run=replace(config.run, dir=str(stored)))
         is_direct = settings.direct == "on" and not settings.data.sites
-        return validator.run_train(config, settings.gradient, direct=is_direct, as_json=settings.json)
+        return train.run_train(config, settings.gradient, direct=is_direct, as_json=settings.json)
 
 
 def run_join(settings: DoctorJoinSettings, link: str = "") -> int:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from fedgpt2.cli.main import reported
 from fedgpt2.cli.parsing import parse
 from fedgpt2.config import MinerConfig, setting
+from fedgpt2.model.device import selection
 from fedgpt2.system.launch.local_miners import CYCLE
 from fedgpt2.system.launch.process import exit_process
 
@@ -25,12 +26,11 @@ def main(argv: Sequence[str]) -> int:
     config = parse(HostileConfig(), argv, prog="fedgpt2 miner", about="Send attacks instead of gradients.")
     from fedgpt2.event_loop import run
     from fedgpt2.miner.program import run_miner
-    from fedgpt2.model import hardware
     from fedgpt2.reporting.observe.factory import lines_for
-    from fedgpt2.tools.simulate.hostile import Hostile
+    from fedgpt2.tools.simulate.hostile_process import Hostile
     from fedgpt2.training.gradient.registry import build
 
-    device = hardware.prepare(config.device, config.run.threads)
+    device = selection.prepare(config.device, config.run.threads)
     hostile = Hostile(config.attack, build(config.gradient, device))
     say = lines_for(sys.stdout, config.log.format).notice
     return run(lambda stop: run_miner(config, stop, say, encoder=hostile, strategy=hostile))

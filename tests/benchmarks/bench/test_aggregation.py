@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from benchmarks.bench import aggregation, aggregation_worker
-from benchmarks.bench.aggregation_worker import byzfl_rules, installed
+from benchmarks.bench.byzfl_baseline import byzfl_rules, installed
 from benchmarks.bench.report import Row, ratios
 from benchmarks.bench.settings import BenchSettings
 from benchmarks.bench.worker import Worker

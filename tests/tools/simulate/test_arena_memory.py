@@ -5,7 +5,7 @@ import pytest
 import torch
 
 from fedgpt2.config import Limits
-from fedgpt2.tools.simulate.attacks.from_gradients import ScoreAware
+from fedgpt2.tools.simulate.attacks.multi_round import ScoreAware
 from fedgpt2.tools.simulate.attacks.registry import build_attack
 from tests.tools.simulate.stage import SHAPE, Stage, cosine, moved, play, rows
 

@@ -4,12 +4,12 @@ import numpy as np
 import pytest
 import torch
 
-from fedgpt2.tools.simulate.attacks import from_gradients as probing
 from fedgpt2.tools.simulate.attacks import from_gradients as vectors
-from fedgpt2.tools.simulate.attacks.base import NoisePool
-from fedgpt2.tools.simulate.attacks.formulas import moments
-from fedgpt2.tools.simulate.attacks.from_gradients import probe
+from fedgpt2.tools.simulate.attacks import rule_probe
+from fedgpt2.tools.simulate.attacks.gradient_moments import moments
+from fedgpt2.tools.simulate.attacks.noise import NoisePool
 from fedgpt2.tools.simulate.attacks.registry import build_attack
+from fedgpt2.tools.simulate.attacks.rule_probe import probe
 from fedgpt2.validator.aggregation.pipeline import Pipeline
 from fedgpt2.validator.aggregation.registry import RULES, pipeline
 from fedgpt2.validator.aggregation.rules import Mean
@@ -70,10 +70,10 @@ def test_the_search_sends_what_a_dense_one_would(name, attack):
 def test_nothing_is_aggregated_to_find_the_strength(attack, name, monkeypatch):
     """One pass over the honest gradients; twenty trials on a few numbers; no dense aggregate at all."""
     passes, trials, widest = [], [], []
-    real_moments, real_damage = probing.moments, probing.Probe.damage
-    monkeypatch.setattr(probing, "moments", lambda *given: passes.append(1) or real_moments(*given))
-    monkeypatch.setattr(probing.Probe, "damage", lambda self, *at: trials.append(1) or real_damage(self, *at))
-    monkeypatch.setattr(probing, "_SAMPLED", 100)
+    real_moments, real_damage = rule_probe.moments, rule_probe.Probe.damage
+    monkeypatch.setattr(rule_probe, "moments", lambda *given: passes.append(1) or real_moments(*given))
+    monkeypatch.setattr(rule_probe.Probe, "damage", lambda self, *at: trials.append(1) or real_damage(self, *at))
+    monkeypatch.setattr(rule_probe, "_SAMPLED", 100)
     monkeypatch.setattr(Pipeline, "__call__", lambda *given: pytest.fail("a dense aggregate"))
     reduce = torch.Tensor.__matmul__
     monkeypatch.setattr(torch.Tensor, "__matmul__", lambda a, b: widest.append(b.shape[-1]) or reduce(a, b))
@@ -85,7 +85,7 @@ def test_nothing_is_aggregated_to_find_the_strength(attack, name, monkeypatch):
 def test_a_sample_of_coordinates_tells_a_coordinatewise_rules_damage(monkeypatch):
     honest, noise = Stage().honest(1), [Stage._drawn(i) for i in range(3)]
     whole = probe(honest, noise, PIPELINES["median"], torch.Generator()).damage(-1.0, 0.0)
-    monkeypatch.setattr(probing, "_SAMPLED", 400)
+    monkeypatch.setattr(rule_probe, "_SAMPLED", 400)
     sampled = probe(honest, noise, PIPELINES["median"], torch.Generator().manual_seed(0)).damage(-1.0, 0.0)
     assert D > 1000
     assert sampled == pytest.approx(whole, rel=0.15)

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from fedgpt2.tools.simulate.attacks.malformed import Bias
+from fedgpt2.tools.simulate.attacks.poisoning import Bias
 from tests.tools.simulate.test_streaming import AUDITED, run  # noqa: F401
 
 

@@ -8,7 +8,8 @@ from dataclasses import dataclass
 
 import torch
 
-from fedgpt2.tools.simulate.attacks.formulas import moments, search
+from fedgpt2.tools.simulate.attacks.formulas import search
+from fedgpt2.tools.simulate.attacks.gradient_moments import moments
 
 Tensor = torch.Tensor
 Attack = Callable[[Tensor, int, torch.Generator], Tensor]  # honest, f, rng -> rows

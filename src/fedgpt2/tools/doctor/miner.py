@@ -33,7 +33,7 @@ from fedgpt2.network.link.reverse_caller import open_connection
 from fedgpt2.network.link.validator_address import ValidatorAddress, validator_addresses
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.reporting.observe.factory import lines_for
-from fedgpt2.reporting.observe.text import many
+from fedgpt2.reporting.observe.formatting import many
 from fedgpt2.run.chat_template import new_template
 from fedgpt2.setting_fields import Auto
 from fedgpt2.terminal import shell_command

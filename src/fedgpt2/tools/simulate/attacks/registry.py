@@ -14,21 +14,21 @@ from torch import Tensor
 
 from fedgpt2.errors import SetupError
 from fedgpt2.registry import Registry, plugin_errors
-from fedgpt2.tools.simulate.attacks import formulas, low_effort, malformed
+from fedgpt2.tools.simulate.attacks import false_logs, formulas, low_effort, malformed, poisoning
 from fedgpt2.tools.simulate.attacks import low_effort as effort
-from fedgpt2.tools.simulate.attacks.base import Attack, LoggedAttack, RoundView, near_copies
+from fedgpt2.tools.simulate.attacks.base import Attack, LoggedAttack, RoundView
 from fedgpt2.tools.simulate.attacks.from_gradients import (
-    ScoreAware,
-    TimeCoupled,
     copied,
     copied_with_noise,
     gaussian,
     opt_alie,
     opt_ipm,
-    replays,
     same_row,
 )
 from fedgpt2.tools.simulate.attacks.low_effort import each
+from fedgpt2.tools.simulate.attacks.multi_round import ScoreAware, TimeCoupled
+from fedgpt2.tools.simulate.attacks.noise import near_copies
+from fedgpt2.tools.simulate.attacks.replayed_steps import replays
 
 FLAG = "--attack"
 
@@ -137,12 +137,12 @@ _add("early_stop", each(low_effort.early_stop), "a backward pass through the upp
 _add("small_model", each(low_effort.small_model), "the gradient of a model with every second block")
 _add("forged_embeddings", each(low_effort.forged_embeddings), "the last aggregate, with embeddings from token counts")
 # all of the work, and something more
-_add("backdoor", malformed.backdoor, "its gradient plus as much of one that teaches a phrase", _BACKDOOR)
-_add("backdoor_quiet", partial(malformed.backdoor, size=0.1), "backdoor with a tenth of the length", _BACKDOOR)
-_add_stateful("bias", malformed.Bias, "its gradient plus as much of one fixed direction", colluding=True)
-_add("flip_blocks", malformed.flip_blocks, "its gradient, with minus the honest mean in the blocks", colluding=True)
-_add("frame", malformed.frame, "its gradient plus that of a rival's text", colluding=True)
-_add("shared_indices", malformed.shared_indices, "its gradient plus harm at shared indices", _SPARSE, colluding=True)
+_add("backdoor", poisoning.backdoor, "its gradient plus as much of one that teaches a phrase", _BACKDOOR)
+_add("backdoor_quiet", partial(poisoning.backdoor, size=0.1), "backdoor with a tenth of the length", _BACKDOOR)
+_add_stateful("bias", poisoning.Bias, "its gradient plus as much of one fixed direction", colluding=True)
+_add("flip_blocks", poisoning.flip_blocks, "its gradient, with minus the honest mean in the blocks", colluding=True)
+_add("frame", poisoning.frame, "its gradient plus that of a rival's text", colluding=True)
+_add("shared_indices", poisoning.shared_indices, "its gradient plus harm at shared indices", _SPARSE, colluding=True)
 # plans over many rounds
 _add_stateful("time_coupled", TimeCoupled, "the honest mean plus the same bias every round", _HISTORY, adaptive=True)
 _add_stateful(
@@ -156,11 +156,11 @@ _add("wrong_names", malformed.changed_header(malformed.wrong_names), "a tensor u
 _add("wrong_shapes", malformed.changed_header(malformed.wrong_shapes), "a transposed tensor")
 _add("wrong_dtypes", malformed.changed_header(malformed.wrong_dtypes), "integers of the same size")
 # a false work log
-for _name, _send, _about in low_effort.CHEATS:
+for _name, _send, _about in false_logs.CHEATS:
     _add(_name, LoggedAttack(_send), _about, logged=True)
 # an honest work log beside another answer
 for _name in ("opt_ipm", "alie", "sign_flip", "flip_blocks", "backdoor", "bias", "gaussian", "replay_aggregate"):
-    _logged = partial(low_effort.with_honest_log, ATTACKS[_name].build)
+    _logged = partial(false_logs.with_honest_log, ATTACKS[_name].build)
     _add_stateful(f"{_name}_logged", _logged, f"{_name} with an honest work log", logged=True)
 
 NAMES = ATTACKS.names
