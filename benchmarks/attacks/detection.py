@@ -95,8 +95,8 @@ def measure(proof: str, rounds: int) -> Row:
         ):
             patches.enter_context(mock.patch.object(owner, name, value))
         patches.enter_context(mock.patch("fedgpt2.validator.audit.exact.covered_chance", return_value=1.0))
-        patches.enter_context(mock.patch("fedgpt2.validator.audit.exact.upload_share", return_value=1 << 30))
-        patches.enter_context(mock.patch("fedgpt2.validator.audit.exact.MAX_UPLOADS", 8))
+        patches.enter_context(mock.patch("fedgpt2.validator.audit.open_checks.upload_share", return_value=1 << 30))
+        patches.enter_context(mock.patch("fedgpt2.validator.audit.open_checks.MAX_UPLOADS", 8))
         settings = _USUAL | PROOFS[proof] | {"rounds": rounds, "run.dir": f"{folder}/run"}
         settings["attack"] = (lambda: attack.__call__) if proof == "unlogged" else (lambda: attack)
         fedgpt2.run_simulation(observer=fedgpt2.Observer(), **settings)

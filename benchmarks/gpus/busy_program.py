@@ -35,9 +35,9 @@ from benchmarks.gpus.paced import pass_audits
 from fedgpt2.batch import Batch
 from fedgpt2.cli.main import main as fedgpt2
 from fedgpt2.config import Gradient, Model, Optimizer, ValidatorConfig
-from fedgpt2.data.corpus import Prefetcher
+from fedgpt2.data.prefetcher import Prefetcher
 from fedgpt2.event_loop import Threads
-from fedgpt2.miner import training_core as core
+from fedgpt2.miner import training_core
 from fedgpt2.miner.answer_encoding import HonestEncoder
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.network import build_network, random_weights
@@ -220,7 +220,7 @@ def watch_miner(setup: Setup, meter: Meter) -> None:
     HonestEncoder.encode = encoded
     Exact.sketched = sketched
     # the miner reports the seconds that it would need on that server
-    core.time = SimpleNamespace(monotonic=lambda: meter.clocks()["thread"] + paused)
+    training_core.time = SimpleNamespace(monotonic=lambda: meter.clocks()["thread"] + paused)
     SharedAnswers.announce = meter.timed(SharedAnswers.announce, "announcement")
 
 

@@ -14,9 +14,9 @@ from fedgpt2.protocol.following import RoundStatement, decode_details, statement
 from fedgpt2.protocol.messages import decode, encode
 from fedgpt2.run.ledger.hash_chain import next_head
 from fedgpt2.training.optim.server import ServerOptimizer
-from fedgpt2.validator import leading
+from fedgpt2.validator import leader_role as leading
 from fedgpt2.validator.aggregation import verified_mean as verified
-from fedgpt2.validator.followers.handover import BlobFolder
+from fedgpt2.validator.followers.blob_folder import BlobFolder
 from fedgpt2.validator.followers.publisher import Publisher
 from fedgpt2.validator.miners.collector import Collector
 

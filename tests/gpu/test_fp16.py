@@ -11,15 +11,15 @@ from fedgpt2.config import Gradient
 from fedgpt2.errors import UsageError
 from fedgpt2.model import compiling
 from fedgpt2.model.gpt2 import GPT2, initialise
-from fedgpt2.model.head import softmax_gradient
 from fedgpt2.model.network import Kernels, run_block
+from fedgpt2.model.output_head import softmax_gradient
+from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.gradient.fast_way import FastWay
 from fedgpt2.training.gradient.loss_scale import LossScale
 from fedgpt2.training.gradient.sketch import Sketcher
-from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.training.gradient.trial import difference
 from fedgpt2.types import ModelShape
-from fedgpt2.validator.audit.logs import cosine
+from fedgpt2.validator.audit.sketch_similarity import cosine
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated
 

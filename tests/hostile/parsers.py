@@ -21,7 +21,7 @@ import torch
 
 from fedgpt2.config import Limits, MinerLimits
 from fedgpt2.data.manifest import Manifest
-from fedgpt2.data.parquet import TAIL_BYTES, decode_documents, footer_start, parse_footer
+from fedgpt2.data.row_groups.decoding import TAIL_BYTES, decode_documents, footer_start, parse_footer
 from fedgpt2.errors import CorpusError, PeerError, UsageError
 from fedgpt2.miner.corpus import RecentData
 from fedgpt2.miner.order_checks import check_order, check_shape

@@ -12,12 +12,12 @@ import torch
 from msgspec import inspect
 
 from fedgpt2 import config
-from fedgpt2.data import page_source as splitting
+from fedgpt2.data.formats import running_text
 from fedgpt2.data.manifest import MANIFEST_BYTES
 from fedgpt2.errors import Culprit, ProtocolError, Reason
 from fedgpt2.miner.axon import Axon
 from fedgpt2.network.link.http_bodies import http_status
-from fedgpt2.protocol import messages, news, sites
+from fedgpt2.protocol import base_model, messages, news, sites
 from fedgpt2.protocol.step_log import STATE, STATE_PIECE_BYTES
 from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.training import codec
@@ -30,7 +30,7 @@ PAGES = [ROOT / "docs" / "protocol.md", *(ROOT / "spec" / f"{name}.md" for name 
 TEXT = "".join(page.read_text(encoding="utf-8") for page in PAGES)
 STRUCTS = [
     value
-    for value in (vars(messages) | vars(news) | vars(sites)).values()
+    for value in (vars(messages) | vars(news) | vars(base_model) | vars(sites)).values()
     if isinstance(value, type) and issubclass(value, messages.Message) and value is not messages.Message
 ]
 PARTS = [ModelShape, Adapters, sites.SiteRequest, sites.Terms, sites.Offer, sites.Schedule]
@@ -240,7 +240,7 @@ def test_data_document_names_what_to_fetch() -> None:
 def test_data_document_states_the_patterns_that_divide_text() -> None:
     data = (ROOT / "spec" / "data.md").read_text(encoding="utf-8")
     stated = re.sub(r"\s+", "", data[data.index("blank line   ") : data.index("## Row groups")])
-    for pattern in splitting._BREAKS:
+    for pattern in running_text._BREAKS:
         assert re.sub(r'\s+|\\(?=")', "", pattern.pattern.decode()) in stated
 
 

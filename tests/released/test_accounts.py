@@ -13,8 +13,9 @@ from fedgpt2.cli.main import main
 from fedgpt2.protocol.pay import Period
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.run.migration.steps import upgrade
+from fedgpt2.validator.ranking.replay import differences, replay
 from fedgpt2.validator.ranking.stored_ranking import opening_table
-from fedgpt2.validator.ranking.table import differences, distrusted, doubts_in, payout, ranks, replay, trust_in
+from fedgpt2.validator.ranking.table import distrusted, doubts_in, payout, ranks, trust_in
 from tests.released import archives, make_ninth
 from tests.released.archives import unpack
 from tests.support.platforms import needs_world

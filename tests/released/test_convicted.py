@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from fedgpt2.cli.main import main
-from fedgpt2.validator.ranking.table import distrusted, replay
+from fedgpt2.validator.ranking.replay import replay
+from fedgpt2.validator.ranking.table import distrusted
 from tests.released.make_convicted import ARCHIVE, CONVICTED, FLAGS, HONEST, STRANGER
 from tests.released.test_accounts import opening_of
 from tests.support.platforms import TAR_FILTER, needs_world

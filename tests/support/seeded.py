@@ -19,7 +19,7 @@ from bittensor.wallet import Wallet
 
 from fedgpt2.run import directory
 from fedgpt2.validator.followers import witnesses
-from fedgpt2.validator.plan import membership
+from fedgpt2.validator.plan import rotation
 
 _SESSION_FOLDER = re.compile(r".*/pytest-\d+/(popen-gw\d+/)?")
 _drawn = Counter()  # by place; a key that is lost must be followed by another
@@ -51,7 +51,7 @@ def seed_secrets():
 
     directory._evaluation_key = seeded_key
     Wallet.create_new_hotkey = seeded_hotkey
-    membership.random = witnesses.random = SimpleNamespace(SystemRandom=lambda: _lots)
+    rotation.random = witnesses.random = SimpleNamespace(SystemRandom=lambda: _lots)
 
 
 def _seed_of(path, more=b""):

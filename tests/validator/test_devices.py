@@ -10,10 +10,10 @@ import torch
 from fedgpt2.config import Codec, Model, Ranking, ValidatorConfig
 from fedgpt2.errors import DeviceError
 from fedgpt2.model.device.selection import device_errors
-from fedgpt2.model.factors import token_factors
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.gpt2 import GPT2, initialise
-from fedgpt2.model.precision import Finding
+from fedgpt2.model.gradient_factors import token_factors
+from fedgpt2.model.precision_check import Finding
 from fedgpt2.system.storage.files import MemoryPool
 from fedgpt2.validator import machine_requirements as requirements
 from fedgpt2.validator.aggregation import history
@@ -23,7 +23,8 @@ from fedgpt2.validator.aggregation.pipeline import Pipeline
 from fedgpt2.validator.aggregation.registry import RULES
 from fedgpt2.validator.aggregation.rules import PlainFunction
 from fedgpt2.validator.aggregation.sparse import matrix
-from fedgpt2.validator.audit.traces import EXACT, Query, plan_audit, token_matches, whiten
+from fedgpt2.validator.audit.trace_matching import Query, token_matches, whiten
+from fedgpt2.validator.audit.trace_statistics import EXACT, plan_audit
 from fedgpt2.validator.step import device_memory, evaluation
 from fedgpt2.validator.step.device_memory import PINNED_BODIES, Contributions, working_bytes
 from fedgpt2.validator.step.device_needs import checked_buffers

@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import numpy as np
 
-from fedgpt2.data.assignment import Pick
+from fedgpt2.data.held_out_windows import Pick
 from fedgpt2.errors import CorpusError
-from fedgpt2.validator.audit.base import RoundSeed
+from fedgpt2.validator.audit.round_seed import RoundSeed
 from fedgpt2.validator.audit.sequences import draw_scoring
 from fedgpt2.validator.round import judge_round, lead_round, take_step
 from fedgpt2.validator.round_state import RoundState

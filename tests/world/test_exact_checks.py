@@ -12,9 +12,10 @@ import fedgpt2
 from fedgpt2.batch import Batch
 from fedgpt2.system.launch.local_miners import free_ports
 from fedgpt2.training.codec.distance import round_distance
-from fedgpt2.training.gradient.strategy import Exact, Result
+from fedgpt2.training.gradient.exact import Exact
+from fedgpt2.training.gradient.strategy import Result
 from fedgpt2.training.optim.diloco import OwnWeights
-from fedgpt2.validator.audit.exact import Upload
+from fedgpt2.validator.audit.open_checks import Upload
 from tests.support.platforms import needs_world
 from tests.world import invariants
 from tests.world.checked import slow_uploads
@@ -151,7 +152,7 @@ def test_a_miner_that_is_stopped_or_killed_after_its_draw_uploads_when_it_return
 
 @pytest.mark.slow
 def test_a_miner_gains_nothing_by_withholding_its_upload_until_a_restart(run, streaming, monkeypatch):
-    monkeypatch.setattr("fedgpt2.validator.audit.exact.DEADLINE", 12)
+    monkeypatch.setattr("fedgpt2.validator.audit.open_checks.DEADLINE", 12)
 
     async def scene(world):
         flags = streaming | {"round.min_miners": 1}

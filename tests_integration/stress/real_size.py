@@ -34,7 +34,7 @@ from fedgpt2.data.sample import SampleSource
 from fedgpt2.data.tokens import encode
 from fedgpt2.model.device.selection import prepare
 from fedgpt2.model.network import Network, build_network
-from fedgpt2.model.pretrained.folder import initial_weights, sized
+from fedgpt2.model.pretrained.initial_model import initial_weights, sized
 from fedgpt2.model.tokenizer.interface import Tokens
 from fedgpt2.protocol.messages import Assignment, Caps, Order
 from fedgpt2.protocol.round_record import Bytes, Evidence, MinerRecord, PhaseSeconds, RoundRecord

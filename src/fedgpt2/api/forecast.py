@@ -1,30 +1,29 @@
 """Estimate, before a run, how long a group of machines would take, by the laws with which a validator plans."""
 
-import math
 import os
 import tempfile
-from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
 from functools import partial
 from statistics import fmean
-from typing import Any, NamedTuple
+from typing import Any
 
+from fedgpt2.api.automatic_export import exported_init
+from fedgpt2.api.forecasting.check_costs import audited_tokens, exact_check_seconds, local_estimate
+from fedgpt2.api.forecasting.site_rounds import PlannedSite, SiteRounds
 from fedgpt2.api.own_machine import host_bytes
-from fedgpt2.api.run_export import exported_init
 from fedgpt2.api.settings import from_python, warn
 from fedgpt2.config import Codec, Data, Emulation, Model, Privacy, Ranking, ReversePort, Round, ValidatorConfig
 from fedgpt2.config import Run as RunSettings
-from fedgpt2.config.conditions import is_protected, may_share_memory
+from fedgpt2.config.conditions import may_share_memory
 from fedgpt2.config.data import OFF
 from fedgpt2.config.defaults import CHECK_BUDGET, resolve
 from fedgpt2.config.forecast import ForecastSettings, ValidatorLink
 from fedgpt2.config.site_restrictions import with_sites
 from fedgpt2.config.training import EXACT, positive_numbers
 from fedgpt2.errors import UsageError
-from fedgpt2.model.pretrained.folder import sized
+from fedgpt2.model.pretrained.initial_model import sized
 from fedgpt2.protocol.messages import ROUNDED_CODEC
-from fedgpt2.protocol.step_log import STATE, upload_share
 from fedgpt2.protocol.streaming import STREAMING
 from fedgpt2.setting_fields import Auto
 from fedgpt2.training.algorithms import algorithm_of_strategy
@@ -32,20 +31,16 @@ from fedgpt2.training.privacy.recipe import USUAL_STEPS
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.audit.budget import gate_tokens
 from fedgpt2.validator.audit.friend_checks import mean_check_share
-from fedgpt2.validator.audit.log_request import part_windows
-from fedgpt2.validator.audit.work_logs import check_tokens, usual_chance
 from fedgpt2.validator.plan.best_group import best_group, why_not, without_stragglers
-from fedgpt2.validator.plan.forecast import Candidate, Estimate, Forecaster, Machine, Run, gap, shared_link
+from fedgpt2.validator.plan.forecast import Candidate, Forecaster, Machine, Run, shared_link
 from fedgpt2.validator.plan.lineup import Lineup
 from fedgpt2.validator.plan.link_speed import ROUND_TRIPS
 from fedgpt2.validator.plan.quorum import is_safe
 from fedgpt2.validator.plan.run_sizes import body_bytes, run_of
-from fedgpt2.validator.plan.schedule import Overheads, evaluation_tokens, fastest_batch, round_tokens, token_factor
+from fedgpt2.validator.plan.schedule import evaluation_tokens
 from fedgpt2.validator.ranking.table import check_ranking
 from fedgpt2.validator.ranking.verified.account import PROBATION
-from fedgpt2.validator.sites.deck import batch_size
-from fedgpt2.validator.sites.leading import WORK_SHARE
-from fedgpt2.validator.sites.program import with_pooled_data
+from fedgpt2.validator.sites.estimates import with_pooled_data
 from fedgpt2.validator.startup import fit_to_data, open_text
 from fedgpt2.validator.step.device_needs import miner_bytes
 
@@ -395,157 +390,3 @@ def gpu_bytes(run: ValidatorConfig) -> dict[str, int]:
     """Return the least memory on the GPU of the "host" of a resolved run, and on that of each other "miner"."""
     with_friends = replace(run, validator=ReversePort(invite=True))
     return {"host": host_bytes(with_friends), "miner": miner_bytes(run, 1, algorithm_of_strategy(STREAMING))}
-
-
-# --- Estimate the rounds of a run with sites, for `fedgpt2 plan`.
-# Each round is one gradient. A site's share of it follows the size of its data, and not its speed, so the round lasts
-# as long as its slowest site takes to compute, upload and download.
-
-_GROWTH = 200  # rounds are counted together while they add at most this part to the tokens
-
-
-class PlannedSite(NamedTuple):
-    """A site's machine, and its share of all data, from 0 to 1."""
-
-    machine: Machine
-    share: float
-
-
-@dataclass(frozen=True)
-class SiteRounds:
-    """The rounds of a run with sites."""
-
-    config: ValidatorConfig  # resolved
-    run: Run
-    step_seconds: float  # of the validator's optimizer
-    batches: tuple[tuple[int, int], ...]  # the tokens of a round, and how many rounds have so many
-
-    @classmethod
-    def of(cls, config: ValidatorConfig, run: Run, step_seconds: float) -> "SiteRounds":
-        """Count the rounds in which the sites of a resolved run train on the tokens of `run`."""
-        config = replace(config, tokens=run.tokens)
-        if is_protected(config):
-            return cls(config, run, step_seconds, ((run.tokens // config.rounds, config.rounds),))
-        sizes = [run.tokens] * config.data.sites  # large enough to limit no batch
-        batches = []
-        done = 0
-        trained = 0
-        while trained < run.tokens:
-            tokens = run.seq_len * batch_size(config, run.seq_len, done + 1, trained, sizes)
-            count = max(1, min(trained // _GROWTH, run.tokens - trained) // tokens)
-            batches.append((tokens, count))
-            done += count
-            trained += count * tokens
-        return cls(config, run, step_seconds, tuple(batches))
-
-    @property
-    def count(self) -> int:
-        """The number of rounds."""
-        return sum(count for _, count in self.batches)
-
-    def seconds(self, sites: Sequence[PlannedSite]) -> float:
-        """Return the time of all rounds and evaluations of these `sites`."""
-        return sum(count * self._period(tokens, sites) for tokens, count in self.batches)
-
-    def handing_seconds(self, sites: Sequence[PlannedSite]) -> float:
-        """Return the time in which the `sites` get the first weights, and in the end the model."""
-        shape = self.config.model.shape
-        size = body_bytes(shape, self.config.codec.state, "state") + 4 * shape.spec().parameters
-        return size * max(site.machine.down for site in sites)
-
-    def _period(self, tokens: int, sites: Sequence[PlannedSite]) -> float:
-        run = self.run
-        work = (1 + WORK_SHARE) * tokens
-        return self.step_seconds + max(
-            share * work / machine.speed + gap(run, machine, run.weights_bytes, run.gradient_bytes)
-            for machine, share in sites
-        )
-
-
-# --- Estimate what the validator's own work costs a run, for `fedgpt2 plan`.
-# A running validator measures its times. Those here are from the projection for A100s (benchmarks/gpus/busy.py).
-
-# Seconds of a round with speculation, for a billion parameters: a fixed part, and one for each miner.
-_PAUSE = (0.4, 0.2)
-_CYCLE = (1.6, 0.6)  # without audits
-_BESIDE = (0.5, 0.13)  # the validator's work on its GPU while the miners compute, without audits
-_AUDIT = 2.5  # the time of an audited token, in tokens of training
-_COMPUTING = 0.93  # the share of a miner's speed that its work log and the evaluations leave
-_STAGES = 50  # of the run, each with one batch size
-
-
-def audited_tokens(run: Run, tokens: float, estimate: Estimate | None = None) -> float:
-    """Return how many `tokens` of a stranger's order the validator recomputes on average.
-
-    `estimate`: has the algorithm; None means gradients.
-    """
-    windows = math.ceil(tokens / run.seq_len)
-    step = windows
-    answer_bytes = run.gradient_bytes
-    if estimate and estimate.exchange:
-        step = math.ceil(windows / estimate.steps)
-        _, answer_bytes = estimate.exchange.bytes(run.parameters)
-    parts = math.ceil(windows / part_windows(windows, run.seq_len, step=step, answer_bytes=answer_bytes))
-    return min(1.0, usual_chance(parts)) * check_tokens(round(tokens), parts)
-
-
-def local_estimate(config: ValidatorConfig, run: Run, speeds: Sequence[float], *, is_sharing: bool) -> Estimate:
-    """Return the estimate of a resolved run that speculates on GPUs with these `speeds`, in tokens a second.
-
-    The first GPU has the validator. `is_sharing`: whether it also has a miner, as each of the others does.
-    """
-    miners = speeds if is_sharing else speeds[1:]
-    speed = _COMPUTING * sum(miners)
-    pause, cycle, beside = (
-        (fixed + each * len(miners)) * run.parameters / 1e9 for fixed, each in (_PAUSE, _CYCLE, _BESIDE)
-    )
-    seconds = 0.0
-    rounds = 0.0
-    tokens = 0.0
-    for stage in range(_STAGES):
-        scheduled = round_tokens(config, int((stage + 0.5) / _STAGES * run.tokens))
-        audited = sum(audited_tokens(run, scheduled * each / sum(miners)) for each in miners)
-        audits = _AUDIT * audited / speeds[0]
-        shared = beside + audits if is_sharing else 0.0  # seconds for which miner and validator delay each other
-        overheads = Overheads(pause, cycle + audits + shared)
-        batch = fastest_batch(scheduled, speed, overheads, config.optimizer.batch_stretch)
-        lost = shared * speeds[0]  # tokens
-        count = run.tokens / _STAGES * token_factor(batch / scheduled) / batch
-        seconds += count * max((batch + lost) / speed + pause, overheads.cycle)
-        rounds += count
-        tokens += count * batch
-    factor = tokens / run.tokens
-    return Estimate(seconds / factor, seconds / rounds, token_factor=factor)
-
-
-# --- Estimate the time that exact checks add to a streaming run, for `fedgpt2 plan`.
-
-_ROUNDING_TOKENS = 2700  # take as long as rounding and hashing the weights of a step (benchmarks/gpus/states.py)
-
-
-def exact_check_seconds(run: Run, choice: Lineup, period_rounds: int, *, has_base: bool) -> float:
-    """Return the seconds in which miners round their weights, or wait for an upload that their links cannot hide.
-
-    `run`: its sizes.
-    `choice`: its machines and algorithm; with gradients, the result is 0.
-    `period_rounds`: the length of a pay period.
-    `has_base`: whether it trains adapters, which are rounded in next to no time.
-    """
-    estimate = choice.estimate
-    if estimate.exchange is None:
-        return 0.0
-    machines = choice.machines.values()
-    rounds = estimate.seconds / estimate.period
-    rounding = 0.0 if has_base else rounds * estimate.steps * _ROUNDING_TOKENS / fmean(each.speed for each in machines)
-
-    _, answer_bytes = estimate.exchange.bytes(run.parameters)
-    byte_seconds = max(each.up for each in machines)
-    idle = max(0.0, estimate.period - answer_bytes * byte_seconds)
-    # An upload takes the link's idle time. Only if that is too short for its least share, the round gets longer.
-    busy = max(idle, upload_share(answer_bytes) * byte_seconds)
-    wait = busy - idle
-    # A miner's n-th order is drawn with the chance 1 / n, and n falls back to half a period after each payout.
-    upload_rounds = max(1.0, STATE.data_bytes(run.parameters) * byte_seconds / busy)
-    first = min(rounds, 1.5 * period_rounds)
-    uploads = 1 + math.log(max(1.0, first / upload_rounds)) + math.log(3) * (rounds - first) / period_rounds
-    return rounding + wait * min(rounds, len(machines) * uploads * upload_rounds)

@@ -23,7 +23,7 @@ from rich.progress import (
 from rich.table import Table
 from rich.text import Text
 
-from fedgpt2.api.run_export import exported_init
+from fedgpt2.api.automatic_export import exported_init
 from fedgpt2.api.settings import warn
 from fedgpt2.batch import Batch
 from fedgpt2.cli.commands import DataSettings, PrefetchSettings, ShowSettings, VerifySettings
@@ -31,22 +31,21 @@ from fedgpt2.config import DataSource, Run, SiteTerms, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.epochs import buffer_pages
-from fedgpt2.data.own import report_on
 from fedgpt2.data.page_source import Pool
-from fedgpt2.data.parquet import ParquetSource
-from fedgpt2.data.preparation.user_files import Files
-from fedgpt2.data.prepared import PreparedSource
+from fedgpt2.data.preparation.prepared_file import PreparedSource
+from fedgpt2.data.preparation.user_files import Files, read_chats
+from fedgpt2.data.row_groups.source import ParquetSource
 from fedgpt2.data.rows import read_units
 from fedgpt2.data.sample import SampleSource
+from fedgpt2.data.sites.own_data import report_on
 from fedgpt2.data.sources import divide, notices, open_source, split_notice
 from fedgpt2.data.terms import RunTerms
-from fedgpt2.data.whole import read_chats
 from fedgpt2.errors import UsageError
 from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.device import selection
 from fedgpt2.model.tokenizer.interface import Tokenizer, Tokens
 from fedgpt2.protocol.deal import Deck, Range, Ranges
-from fedgpt2.reporting.observe.text import many
+from fedgpt2.reporting.observe.formatting import many
 from fedgpt2.run.chat_template import new_template
 from fedgpt2.run.run_info import count_sites
 from fedgpt2.run.tokenizer import new_tokenizer
@@ -88,7 +87,7 @@ def verify(settings: VerifySettings) -> int:
 
 def _verify_own(settings: VerifySettings) -> int:
     """Describe the data set as a site reads it, which trains on all of a small one."""
-    from fedgpt2.validator.sites.program import first_corpus, open_as_host  # imports torch
+    from fedgpt2.validator.sites.estimates import first_corpus, open_as_host  # imports torch
 
     with tempfile.TemporaryDirectory() as empty:  # as for a new run
         config = replace(_resolved(settings), run=Run(dir=empty, seed=settings.seed), terms=settings.terms)
@@ -111,7 +110,7 @@ def _print_protected(config: ValidatorConfig) -> None:
     from fedgpt2.miner.site.privacy_account import statement  # these import torch
     from fedgpt2.miner.site.terms_review import Review
     from fedgpt2.training.privacy.recipe import min_rows
-    from fedgpt2.validator.sites.program import first_corpus
+    from fedgpt2.validator.sites.estimates import first_corpus
     from fedgpt2.validator.sites.terms import terms_for
 
     corpus = first_corpus(config)
@@ -184,7 +183,7 @@ def _resolved(settings: DataSettings) -> ValidatorConfig:
     model = settings.model
     device = settings.device.split(",")[0]
     if model.origin:  # only then does the device decide the sequence length
-        from fedgpt2.model.pretrained.folder import sized
+        from fedgpt2.model.pretrained.initial_model import sized
 
         model = sized(exported_init(model, warn))
         device = str(selection.resolve(device))
@@ -349,7 +348,7 @@ def show(settings: ShowSettings, *numbers: str) -> int:
 
 def _recorded(run_dir: str, number: int, slot: int) -> tuple[Corpus, Ranges]:
     """Open the data of a run, and look up an order in its records."""
-    from fedgpt2.api.evaluate import corpus_of  # these import torch
+    from fedgpt2.api.run_data import corpus_of  # these import torch
     from fedgpt2.api.runs import open_run
 
     run = open_run(run_dir)

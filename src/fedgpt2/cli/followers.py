@@ -6,7 +6,7 @@ from dataclasses import asdict, replace
 from functools import partial
 
 from fedgpt2 import event_loop
-from fedgpt2.api.validator import check_evidence
+from fedgpt2.api.evidence import check_evidence
 from fedgpt2.cli.commands import EvidenceSettings
 from fedgpt2.config import PeerLimits, PromoteSettings
 from fedgpt2.errors import PeerError, Reason, SetupError, UsageError
@@ -17,7 +17,7 @@ from fedgpt2.protocol.following import Standing
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.wallet import open_hotkey
 from fedgpt2.validator.followers.reports import CHARGES
-from fedgpt2.validator.followers.takeover.candidate import ValidatorClient
+from fedgpt2.validator.followers.takeover.peers import ValidatorClient
 
 _INTERRUPTED = 130
 

@@ -16,15 +16,17 @@ from fedgpt2.config.flags import flags_of, suggestion
 from fedgpt2.errors import RunDirectoryError, UsageError
 from fedgpt2.protocol.miner_name import columns as name_columns
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
-from fedgpt2.reporting.observe.text import Names, many, short_key
+from fedgpt2.reporting.observe.formatting import many
+from fedgpt2.reporting.observe.miner_names import Names, short_key
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.run.ledger.receipt_file import compare, of_other_ledgers, read_receipts
 from fedgpt2.run.ledger.receipts import ranked
 from fedgpt2.terminal import escaped
 from fedgpt2.validator.ranking.rank import Rank, by_place
+from fedgpt2.validator.ranking.registry import RULES, rule_named
+from fedgpt2.validator.ranking.replay import TOLERANCE, Difference, differences, stored_differences
 from fedgpt2.validator.ranking.rule import RankingRule, columns
 from fedgpt2.validator.ranking.stored_ranking import RankedAgain, last_ranking, stored_ranking
-from fedgpt2.validator.ranking.table import RULES, TOLERANCE, Difference, differences, rule_named, stored_differences
 
 _MEASURED = ("rule", "tokens", "audits", "proof")  # they decide what a round measures
 

@@ -20,15 +20,15 @@ import msgspec
 
 from fedgpt2.config import Model, ValidatorConfig, path_of
 from fedgpt2.config.model import preset_of
-from fedgpt2.data.assignment import key_digest
 from fedgpt2.data.dataset import DataSet
+from fedgpt2.data.held_out_windows import key_digest
 from fedgpt2.data.manifest import Manifest, read_manifest, write_manifest
 from fedgpt2.data.reading import Reading, reading_of
 from fedgpt2.errors import CheckpointError, DiskFullError, OtherOptimizerError, RunDirectoryError
 from fedgpt2.model.chat.template import ChatTemplate
-from fedgpt2.model.pretrained.bases.keeping import keep_in_run, keep_initial
 from fedgpt2.model.pretrained.bases.origin import describe, read_origin, write_origin
-from fedgpt2.model.pretrained.original import untrained_digest
+from fedgpt2.model.pretrained.bases.safekeeping import keep_in_run, keep_initial
+from fedgpt2.model.pretrained.published_form import untrained_digest
 from fedgpt2.protocol.base_model import BaseRef
 from fedgpt2.protocol.messages import ROUNDED_CODEC, Receipt
 from fedgpt2.protocol.round_record import RoundRecord

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from fedgpt2.errors import CorpusError, PeerError, ProtocolError, Refused
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
-from fedgpt2.model.precision import forgetting
+from fedgpt2.model.precision_check import forgetting
 from fedgpt2.protocol.pay import Opening
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.protocol.streaming import LEAVING_SECONDS

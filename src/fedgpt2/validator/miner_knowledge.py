@@ -16,11 +16,12 @@ from fedgpt2.config.conditions import downloads_outlast_rounds, may_stream
 from fedgpt2.protocol.pay import Period
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.run.ledger.ledger import Ledger
-from fedgpt2.validator.plan.forecast import GainMeter
+from fedgpt2.validator.plan.gain import GainMeter
 from fedgpt2.validator.plan.membership import Membership, Rules
 from fedgpt2.validator.plan.workload import Workload
+from fedgpt2.validator.ranking.replay import replay
 from fedgpt2.validator.ranking.stored_ranking import opening_table
-from fedgpt2.validator.ranking.table import Table, replay, with_account_types
+from fedgpt2.validator.ranking.table import Table, with_account_types
 
 _EVERY = 100  # rounds between summaries
 _VERSION = 21  # raise it if the same rounds give another summary

@@ -16,15 +16,19 @@ from msgspec.structs import replace
 
 from fedgpt2.event_loop import off_loop
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.validator.audit.base import RoundSeed
+from fedgpt2.validator.audit.round_seed import RoundSeed
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.judging import commit_round, evaluate_round, measure_round, note_chores, note_round, trust_of
-from fedgpt2.validator.leading import Leading
+from fedgpt2.validator.judging import commit_round, note_chores, note_round
+from fedgpt2.validator.leader_role import Leading
 from fedgpt2.validator.mode import Judged, PendingRound
 from fedgpt2.validator.ordering import prepare_round
 from fedgpt2.validator.plan.schedule import Position
-from fedgpt2.validator.round_state import Aggregated, Decided, Role, RoundState, Stepped, admitted_in
+from fedgpt2.validator.round_audit import measure_round
+from fedgpt2.validator.round_roles import Role
+from fedgpt2.validator.round_state import Aggregated, Decided, RoundState, Stepped, admitted_in
 from fedgpt2.validator.step.update import aggregate
+from fedgpt2.validator.trust import trust_of
+from fedgpt2.validator.validation_loss import evaluate_round
 
 
 async def lead_round(

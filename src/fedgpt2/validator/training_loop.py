@@ -17,26 +17,21 @@ from fedgpt2.protocol.streaming import LEAVING_SECONDS
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.run.checkpoint_state import Best
 from fedgpt2.run.ledger.stored_end import EndCause, StoredEnd
-from fedgpt2.validator.audit.logs import has_short_answers
+from fedgpt2.validator.audit.short_answers import has_short_answers
 from fedgpt2.validator.checked import CheckedRounds, suggest_sharing
-from fedgpt2.validator.context import RunContext, recall_names
+from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.ending import Recipients, end_run
-from fedgpt2.validator.judging import is_evaluated
-from fedgpt2.validator.miners.time_limit import (
-    FIRST_PAUSE,
-    NoGradientError,
-    NoQuorumError,
-    Outage,
-    attempt_after_refusal,
-)
+from fedgpt2.validator.miners.outage import FIRST_PAUSE, NoGradientError, NoQuorumError, Outage, attempt_after_refusal
 from fedgpt2.validator.mode import Judged, Mode, PendingRound, Turn, store_attempt
 from fedgpt2.validator.notices.best_weights import stalled_notice
 from fedgpt2.validator.notices.changed_settings import effect_notices, unused_notice
 from fedgpt2.validator.notices.rounds import Watch
 from fedgpt2.validator.plan.schedule import Position, is_over, stops_early
 from fedgpt2.validator.ranking.verified.account import PROBATION
-from fedgpt2.validator.step.evaluation import has_stalled
+from fedgpt2.validator.run_summary import recall_names
+from fedgpt2.validator.step.best_weights import has_stalled
 from fedgpt2.validator.step.update import SkipReason
+from fedgpt2.validator.validation_loss import is_evaluated
 
 _MISSING = (CorpusError, NoGradientError, NoMinersError)  # a round lacks data, miners or gradients, and may be retried
 _POLL_SECONDS = 0.25

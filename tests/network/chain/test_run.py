@@ -34,7 +34,8 @@ from fedgpt2.training.gradient import registry
 from fedgpt2.validator import program as validator_program
 from fedgpt2.validator import role_choice
 from fedgpt2.validator.ranking.rank import to_u16
-from fedgpt2.validator.ranking.table import ranks, replay
+from fedgpt2.validator.ranking.replay import replay
+from fedgpt2.validator.ranking.table import ranks
 from tests.support.platforms import needs_loopback_range
 from tests.support.waiting import TIMEOUT
 

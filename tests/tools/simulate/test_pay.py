@@ -12,7 +12,7 @@ from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.run.ledger.receipts import receipts_of
 from fedgpt2.tools.simulate.program import simulate
-from fedgpt2.validator.ranking.table import differences, replay
+from fedgpt2.validator.ranking.replay import differences, replay
 
 pytestmark = pytest.mark.gpt2_vocabulary
 
@@ -134,7 +134,7 @@ def test_training_on_a_rivals_text_does_not_lower_its_pay(run):
 
 @pytest.mark.slow
 def test_a_miners_trace_does_not_depend_on_what_others_send(run, monkeypatch):
-    monkeypatch.setattr("fedgpt2.validator.audit.base.RoundSeed.for_audits", lambda seed: 5)
+    monkeypatch.setattr("fedgpt2.validator.audit.round_seed.RoundSeed.for_audits", lambda seed: 5)
     picks = Corpus.score_picks
     monkeypatch.setattr(Corpus, "score_picks", lambda self, key, number, _, count: picks(self, key, number, (), count))
     traces = []

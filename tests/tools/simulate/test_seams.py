@@ -12,8 +12,9 @@ from fedgpt2.errors import SetupError, UsageError
 from fedgpt2.tools.simulate.attacks.registry import ATTACKS, Entry
 from fedgpt2.tools.simulate.program import simulate
 from fedgpt2.training.optim.optimizers import OPTIMIZERS
-from fedgpt2.validator.aggregation.pipeline import NormClip, Pipeline
+from fedgpt2.validator.aggregation.pipeline import Pipeline
 from fedgpt2.validator.aggregation.registry import RULES
+from fedgpt2.validator.aggregation.stages import NormClip
 
 ROOT = Path(__file__).parents[3]
 SEEN: dict[str, list[int]] = {"rule": [], "optimizer": [], "attack": []}

@@ -15,7 +15,7 @@ from fedgpt2.miner.training_core import HeadStart
 from fedgpt2.protocol.deal import Deck, Range
 from fedgpt2.protocol.round_record import PlanRecord, decode_record, encode_record
 from fedgpt2.training.codec.fragments import blocks_of, rounded
-from fedgpt2.validator.followers.following import check_deal
+from fedgpt2.validator.followers.deal_check import check_deal
 from fedgpt2.validator.plan.workload import Workload
 from tests.miner.conftest import corpus, signers, source  # noqa: F401
 from tests.support.records import miner_record, round_record

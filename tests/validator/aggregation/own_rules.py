@@ -5,8 +5,9 @@ import sys
 import numpy as np
 import torch
 
-from fedgpt2.validator.aggregation.pipeline import NormClip, Pipeline
+from fedgpt2.validator.aggregation.pipeline import Pipeline
 from fedgpt2.validator.aggregation.rules import Mean
+from fedgpt2.validator.aggregation.stages import NormClip
 
 
 def mean(rows, f):

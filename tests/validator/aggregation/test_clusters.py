@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 import torch
 
+from fedgpt2.validator.aggregation.clusters import clusters, one_vote
 from fedgpt2.validator.aggregation.gram import gram, norm
-from fedgpt2.validator.aggregation.pipeline import clusters, one_vote
 
 D = 400
 

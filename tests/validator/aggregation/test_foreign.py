@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 
-from fedgpt2.validator.aggregation.base import excesses, foreign
+from fedgpt2.validator.aggregation.backdoor_in_gradients import excesses, foreign
 
 VOCABULARY, WIDTH, RARE = 2048, 32, 2047
 

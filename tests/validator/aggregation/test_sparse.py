@@ -8,14 +8,14 @@ from hypothesis import strategies as st
 
 from fedgpt2.types import Trust
 from fedgpt2.validator.aggregation import sparse
-from fedgpt2.validator.aggregation.base import excesses
+from fedgpt2.validator.aggregation.backdoor_in_gradients import excesses
 from fedgpt2.validator.aggregation.gram import gram, inner, norm
 from fedgpt2.validator.aggregation.history import project
 from fedgpt2.validator.aggregation.pipeline import Pipeline
 from fedgpt2.validator.aggregation.registry import RULES
 from fedgpt2.validator.aggregation.rules import PlainFunction
 from fedgpt2.validator.aggregation.sparse import Sparse, matrix, parts
-from fedgpt2.validator.aggregation.verified import verified_mean
+from fedgpt2.validator.aggregation.verified_mean import verified_mean
 
 WIDTH, TOKENS = 24, 417
 D, KEY = WIDTH * TOKENS, b"k" * 32

@@ -11,10 +11,10 @@ from fedgpt2.config import Optimizer
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.training.codec.fragments import add_blocks, blocks_of, rounded
-from fedgpt2.training.gradient.strategy import Exact
+from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.optim.diloco import OwnWeights
 from fedgpt2.types import ModelShape
-from fedgpt2.validator.aggregation.default import uneven, unevenness
+from fedgpt2.validator.aggregation.backdoor_in_fragments import uneven, unevenness
 from fedgpt2.validator.aggregation.history import quarantined
 from tests.support.packed_conversations import gradient_of
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from fedgpt2.types import Trust
 from fedgpt2.validator.aggregation.base import Dropped
 from fedgpt2.validator.aggregation.gram import norm
-from fedgpt2.validator.aggregation.verified import verified_mean
+from fedgpt2.validator.aggregation.verified_mean import verified_mean
 
 D = 2000
 NEW, PROVEN, NONE = Trust(), Trust(1.0, proven=True, history=1.0), Trust(share=0.0)

@@ -8,7 +8,10 @@ from hypothesis import strategies as st
 from fedgpt2.config import PRESETS
 from fedgpt2.protocol.work_log import MOST_PARTS, log_bytes
 from fedgpt2.training import codec
-from fedgpt2.validator.audit.logs import cosine, coverage, part_windows, usual_chance
+from fedgpt2.validator.audit.drift import coverage
+from fedgpt2.validator.audit.log_request import part_windows
+from fedgpt2.validator.audit.sketch_similarity import cosine
+from fedgpt2.validator.audit.work_logs import usual_chance
 
 
 @given(windows=st.integers(1, 1 << 16), length=st.integers(1, 2048), steps=st.integers(1, 500), bits=st.integers(0, 30))

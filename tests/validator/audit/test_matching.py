@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from fedgpt2.validator.audit.traces import Query, token_matches, whiten
+from fedgpt2.validator.audit.trace_matching import Query, token_matches, whiten
 
 
 def matches(sizes, shape, *, muted):

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from fedgpt2.config import PRESETS
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.audit.traces import COMPRESSED, EXACT, LOCAL, Audit, plan_audit, read_trace
+from fedgpt2.validator.audit.trace_statistics import COMPRESSED, EXACT, LOCAL, Audit, plan_audit, read_trace
 
 MANNERS = {"exact": EXACT, "compressed": COMPRESSED, "local": LOCAL}
 AUDIT = Audit(windows=32, spans=128, span=4, least=2.0)

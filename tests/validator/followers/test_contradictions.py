@@ -8,7 +8,7 @@ from fedgpt2.miner.testimonies import Testimonies as Memory
 from fedgpt2.protocol.following import RoundStatement
 from fedgpt2.protocol.messages import Order, decode
 from fedgpt2.protocol.tensors import work_id
-from fedgpt2.validator.followers.reports import is_plain, omission, other_receipt, two_records
+from fedgpt2.validator.followers.contradictions import is_plain, omission, other_receipt, two_records
 from fedgpt2.validator.followers.signed_round import SignedRound, read_round
 
 from .stage import SMALL, VALIDATORS, leader, settings

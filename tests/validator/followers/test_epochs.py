@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 import fedgpt2
 from fedgpt2.protocol.deal import Deal, Deck, Range, joined
-from fedgpt2.validator.followers.following import check_deal
+from fedgpt2.validator.followers.deal_check import check_deal
 from tests.support.sum_conversations import write_conversations
 
 from .stage import SMALL, VALIDATORS, follower, leader, ledger_of, settings

@@ -20,7 +20,7 @@ from fedgpt2.run.ledger.receipt_file import compare, of_other_ledgers
 from fedgpt2.validator.followers import client
 from fedgpt2.validator.followers.program import leader_of
 from fedgpt2.validator.followers.server import FollowerPort, named_validators, serving
-from fedgpt2.validator.followers.signed_round import settings_for
+from fedgpt2.validator.followers.shared_settings import settings_for
 from fedgpt2.validator.ranking.replay import differences, replay
 
 from .stage import MINERS, SMALL, VALIDATORS, follower, leader, ledger_of, models_of, settings

@@ -4,15 +4,15 @@ import pytest
 import torch
 
 from fedgpt2.config import Optimizer
-from fedgpt2.model.state import FlatState
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model_spec import ModelSpec, TensorSpec
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.training import codec
 from fedgpt2.training.optim.server import ServerOptimizer
 from fedgpt2.types import Trust
-from fedgpt2.validator.followers.following import ROUNDS, Fairness
-from fedgpt2.validator.followers.replay import added, allowance_of, distances, sent_distances, worst
+from fedgpt2.validator.followers.fairness import ROUNDS, Fairness
+from fedgpt2.validator.followers.tolerance import added, allowance_of, distances, sent_distances, worst
 
 TENSORS = {
     "h.0.attn.c_attn.weight": TensorSpec((16, 48), "matrix", parts=3),

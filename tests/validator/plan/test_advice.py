@@ -6,8 +6,10 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.protocol.round_record import Evidence, PlanRecord, Trace
 from fedgpt2.reporting.observe.lines import Lines
 from fedgpt2.validator.notices.rounds import Watch
+from fedgpt2.validator.plan.data_supply import Supply
 from fedgpt2.validator.plan.gradient_orders import Plan
-from fedgpt2.validator.plan.round_plan import Request, Supply, plan_for, run_for
+from fedgpt2.validator.plan.round_plan import Request, plan_for
+from fedgpt2.validator.plan.run_sizes import run_for
 from fedgpt2.validator.plan.schedule import round_tokens
 from fedgpt2.validator.plan.workload import Workload
 from fedgpt2.validator.startup import open_text

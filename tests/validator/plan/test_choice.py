@@ -11,18 +11,11 @@ from fedgpt2.cli.main import main
 from fedgpt2.config import Codec, Model, Optimizer, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.errors import UsageError
-from fedgpt2.validator.plan.candidates import run_of
-from fedgpt2.validator.plan.forecast import (
-    Candidate,
-    Forecaster,
-    Machine,
-    best_group,
-    speculation_estimate,
-    why_not,
-    without_stragglers,
-)
+from fedgpt2.validator.plan.best_group import best_group, why_not, without_stragglers
+from fedgpt2.validator.plan.forecast import Candidate, Forecaster, Machine, speculation_estimate
 from fedgpt2.validator.plan.lineup import Lineup
 from fedgpt2.validator.plan.round_plan import forecast_of
+from fedgpt2.validator.plan.run_sizes import run_of
 from fedgpt2.validator.plan.schedule import Overheads, round_tokens
 from fedgpt2.validator.plan.workload import max_outliers
 

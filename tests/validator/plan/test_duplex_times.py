@@ -3,7 +3,8 @@
 import pytest
 
 from fedgpt2.protocol.round_record import MinerRecord
-from fedgpt2.validator.plan.speed import Lead, Link, Speed
+from fedgpt2.validator.plan.link_speed import Link
+from fedgpt2.validator.plan.speed import Lead, Speed
 
 
 def record(sent=10.0):

@@ -3,7 +3,7 @@
 import pytest
 
 from fedgpt2.protocol.round_record import MinerRecord
-from fedgpt2.validator.plan.speed import Link
+from fedgpt2.validator.plan.link_speed import Link
 
 
 def link_after(**traffic):

@@ -8,8 +8,9 @@ from fedgpt2.config import Data, ValidatorConfig
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.run.ledger.receipts import receipts_of
 from fedgpt2.types import Trust
-from fedgpt2.validator.plan.membership import TRANSITIONS, Member, Membership, Stay
+from fedgpt2.validator.plan.membership import TRANSITIONS, Member, Membership
 from fedgpt2.validator.plan.roster import Known, select
+from fedgpt2.validator.plan.rotation import Stay
 from tests.support.records import miner_record, round_record
 
 CONFIG = ValidatorConfig(data=Data(max_slots=7))

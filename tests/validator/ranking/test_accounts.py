@@ -12,7 +12,8 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.protocol.round_record import Evidence, Trace, decode_record, encode_record
 from fedgpt2.types import Trust
-from fedgpt2.validator.ranking.table import Table, advance, differences, ranks, replay, trust_in, with_account_types
+from fedgpt2.validator.ranking.replay import differences, replay
+from fedgpt2.validator.ranking.table import Table, advance, ranks, trust_in, with_account_types
 from tests.support.records import miner_record, round_record
 
 RULE = resolve(ValidatorConfig()).ranking

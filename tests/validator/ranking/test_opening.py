@@ -7,9 +7,10 @@ import pytest
 from fedgpt2.errors import RunDirectoryError, UsageError
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.validator.migrated_accounts import opening_accounts
-from fedgpt2.validator.ranking.rule import Off
+from fedgpt2.validator.ranking.off import Off
+from fedgpt2.validator.ranking.replay import differences, replay
 from fedgpt2.validator.ranking.stored_ranking import RankedAgain, last_ranking, opening_table
-from fedgpt2.validator.ranking.table import differences, ranks, replay
+from fedgpt2.validator.ranking.table import ranks
 from tests.validator.ranking.runs import SENDER, write_run
 from tests.validator.ranking.worlds import checked_rounds, fold, rule
 

@@ -23,7 +23,7 @@ from fedgpt2.validator.ranking.table import (
     trust_in,
     with_account_types,
 )
-from fedgpt2.validator.ranking.verified.account import Credit, covered_chance, period_by_rounds
+from fedgpt2.validator.ranking.verified.credit import Credit, covered_chance, period_by_rounds
 from tests.support.records import miner_record, round_record
 
 RULE = resolve(ValidatorConfig()).ranking

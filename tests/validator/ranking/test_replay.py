@@ -11,7 +11,8 @@ from fedgpt2.cli.ranking import Replayed, difference_lines
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.validator.ranking.rank import Rank
-from fedgpt2.validator.ranking.table import Difference, differences, ranks, replay, stored_differences
+from fedgpt2.validator.ranking.replay import Difference, differences, replay, stored_differences
+from fedgpt2.validator.ranking.table import ranks
 from tests.validator.ranking.runs import write_run
 from tests.validator.ranking.worlds import changed, checked_rounds, fold, refused, rule
 

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from fedgpt2.protocol.round_record import Check, PlanRecord, StreamRecord
 from fedgpt2.types import Trust
 from fedgpt2.validator.ranking.table import Table, advance, doubts_in, no_evidence, with_account_types
-from fedgpt2.validator.ranking.verified.log_checks import Finding, Suspicion
+from fedgpt2.validator.ranking.verified.suspicion import Finding, Suspicion
 
 from .test_accounts import RULE, after, audited, lines, trust
 from .test_checks import TOKENS, checked

@@ -9,7 +9,8 @@ import msgspec
 from fedgpt2.config import Ranking, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.protocol.round_record import Check, Evidence, MinerRecord, RoundRecord
-from fedgpt2.validator.ranking.table import Table, replay
+from fedgpt2.validator.ranking.replay import replay
+from fedgpt2.validator.ranking.table import Table
 from tests.support.records import miner_record, round_record
 
 

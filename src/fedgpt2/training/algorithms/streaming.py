@@ -32,23 +32,23 @@ If the order asks for the states of the steps, each gradient is taken at rounded
 
 import math
 import struct
-from collections.abc import Hashable, Iterable, Iterator
+from collections.abc import Hashable, Iterator
 from dataclasses import replace
 from functools import lru_cache
 from itertools import takewhile
-from typing import TYPE_CHECKING, Annotated, Literal, cast
+from typing import TYPE_CHECKING, cast
 
-import msgspec
-from msgspec import UNSET, Meta, Struct, structs, to_builtins
+from msgspec import UNSET, structs, to_builtins
 
 from fedgpt2.config import Optimizer
 from fedgpt2.config.conditions import MOSTLY_EMBEDDING, may_stream, streaming_obstacle
 from fedgpt2.config.default_rows import RunConfig
-from fedgpt2.errors import ProtocolError, Reason, Refused, UsageError
+from fedgpt2.errors import Reason, Refused, UsageError
 from fedgpt2.protocol.messages import Assignment, Order
 from fedgpt2.protocol.round_record import PlanRecord, StreamRecord
 from fedgpt2.protocol.streaming import FRAGMENTS, STREAMING, Fragment, OptimizerName, StreamRequest, stream_request
 from fedgpt2.training.algorithms.base import Algorithm, Instructions, Work
+from fedgpt2.training.algorithms.inner_optimizer import changed_settings, stated_optimizer
 from fedgpt2.training.algorithms.steps import take_steps
 from fedgpt2.training.optim.streaming_laws import DECAYS, weight_decay_factor
 
@@ -336,38 +336,3 @@ def _request(optimizer: Optimizer, stream: StreamRecord, rate: float) -> StreamR
         weight_decay=optimizer.weight_decay * weight_decay_factor(stream),
         patience=stream.patience,
     )
-
-
-# --- The settings of the run's optimizer, on their way to the miners that take steps: `optimizer` in an order's `ext`.
-# The entry has only the settings that differ from the defaults of the protocol, and only miners that announce it get
-# it.
-
-_Name = Literal["muon", "muon_whitened", "adamw", "sgd"]  # no plugins: an order must not name code to import
-_Decay = Annotated[float, Meta(ge=0, lt=1)]
-_Size = Annotated[float, Meta(ge=0, le=3e38)]  # finite in fp32
-
-
-class _Entry(Struct, frozen=True):
-    """The value of `ext.optimizer`. Miners that cannot read it use these defaults, so they must never change."""
-
-    name: _Name = "muon"
-    momentum: _Decay = 0.8
-    beta2: _Decay = 0.99
-    eps: _Size = 1e-8
-    weight_decay: _Size = 0.1
-    clip: _Size = 1.0
-
-
-def changed_settings(settings: Optimizer, names: Iterable[str]) -> dict[str, object]:
-    """Return those `settings` among `names` that differ from the protocol's defaults, for an order's `ext`."""
-    usual = _Entry()
-    return {name: getattr(settings, name) for name in names if getattr(settings, name) != getattr(usual, name)}
-
-
-def stated_optimizer(order: Order) -> Optimizer | None:
-    """Return the optimizer's settings in `order`; None if it states none. Raises ProtocolError."""
-    try:
-        entry = msgspec.convert((order.ext or {}).get("optimizer"), _Entry | None)
-    except msgspec.ValidationError as error:
-        raise ProtocolError(f"ext.optimizer: {error}") from error
-    return None if entry is None else Optimizer(**msgspec.structs.asdict(entry))

@@ -11,7 +11,7 @@ from fedgpt2.registry import Registry, plugin_errors
 from fedgpt2.validator.aggregation.base import Admitted, Aggregate, Rule, Terms
 from fedgpt2.validator.aggregation.default import VerifiedPipeline
 from fedgpt2.validator.aggregation.history import History
-from fedgpt2.validator.aggregation.pipeline import ARC, NNM, Bucketing, NormClip, Pipeline, TokenMean
+from fedgpt2.validator.aggregation.pipeline import Pipeline
 from fedgpt2.validator.aggregation.rules import (
     CenteredClipping,
     CoordinatewiseRule,
@@ -25,6 +25,8 @@ from fedgpt2.validator.aggregation.rules import (
     WeightingRule,
 )
 from fedgpt2.validator.aggregation.sparse import by_form
+from fedgpt2.validator.aggregation.stages import ARC, NNM, Bucketing, NormClip
+from fedgpt2.validator.aggregation.token_mean import TokenMean
 
 _FLAG = "--aggregation.rule"
 

@@ -3,7 +3,6 @@
 Letters: n windows of t tokens, d parameters.
 """
 
-import hmac
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
@@ -13,11 +12,11 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedgpt2.batch import Batch
-from fedgpt2.model.factors import Factors
+from fedgpt2.model.gradient_factors import Factors
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.round_record import Check, Trace
 from fedgpt2.protocol.work_log import Sketches
-from fedgpt2.types import Digest, Hotkey
+from fedgpt2.types import Hotkey
 from fedgpt2.validator.aggregation.sparse import Row
 
 Chosen = NDArray[np.bool_]  # [n, t]: the tokens of some windows that are audited
@@ -92,41 +91,3 @@ class AuditKind(Protocol):
 
     def check(self) -> Findings:
         """Check all added contributions; one whose check has no result is left out. Raises CorpusError."""
-
-
-# --- The secret from which a round draws its random choices: held-out text, audits, and those of the aggregation rule.
-
-
-@dataclass(frozen=True)
-class RoundSeed:
-    """The secret source of a round's random draws.
-
-    Miners cannot predict the draws. Anybody can check them after the run, when `key` is no longer secret.
-    """
-
-    key: bytes = field(repr=False)  # the evaluation key, which is secret until the run is over
-    round: int
-    digests: tuple[Digest, ...]  # of the admitted contributions, in any order
-
-    def for_rule(self) -> int:
-        """Return the seed of the aggregation rule's random draws, 64 bits."""
-        return int.from_bytes(self._derive(b"aggregate", "".join(sorted(self.digests)).encode("ascii"))[:8], "big")
-
-    def for_audits(self) -> int:
-        """Return the seed that decides which miners are audited, and on which parts of their data, 256 bits."""
-        return int.from_bytes(self._derive(b"audit"), "big")
-
-    def for_steps(self) -> int:
-        """Return the seed that decides which local steps are checked exactly, and on which of their data, 256 bits."""
-        return int.from_bytes(self._derive(b"steps"), "big")
-
-    def for_gate(self) -> float:
-        """Return a number in [0, 1); the loss gate tests the step if it is below the chance of a test."""
-        return int.from_bytes(self._derive(b"gate")[:6], "big") / 2**48
-
-    def for_log(self, name: str) -> float:
-        """Return a number in [0, 1) for each `name`; a host checks a work log if it is below the chance of that."""
-        return int.from_bytes(self._derive(b"log", name.encode())[:6], "big") / 2**48
-
-    def _derive(self, purpose: bytes, more: bytes = b"") -> bytes:
-        return hmac.digest(self.key, purpose + self.round.to_bytes(8, "big") + more, "sha256")

@@ -1,4 +1,4 @@
-"""Check a streaming miner at its own weights, which it has named in its log (`protocol.work_log`).
+"""Check a streaming miner at its own weights, which it has named in its log (`protocol.step_log`).
 
 A step is drawn, its state is fetched beside the later rounds, and its gradients are compared with the log. Until then,
 the validator keeps the step and the last broadcast weights; `validator.run.check_files` does so across a restart.
@@ -27,7 +27,7 @@ from fedgpt2.types import Hotkey
 from fedgpt2.validator.admitted import AdmittedGradient
 from fedgpt2.validator.audit.short_answers import varied_rows
 from fedgpt2.validator.audit.sketch_similarity import cosine, without
-from fedgpt2.validator.ranking.verified.account import covered_chance
+from fedgpt2.validator.ranking.verified.credit import covered_chance
 
 # --- Recompute two pieces of a local step at the miner's own weights, and compare them with the sketches in its log.
 # The gradients of all text have a direction in common, which a miner could guess without the work. So each piece is

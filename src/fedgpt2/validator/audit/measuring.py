@@ -8,8 +8,8 @@ from torch import Tensor
 from fedgpt2.batch import BatchLike
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.dataset import DataSet
-from fedgpt2.model.factors import Factors
 from fedgpt2.model.flat_state import FlatState
+from fedgpt2.model.gradient_factors import Factors
 from fedgpt2.network.link.interface import ConnectedMiner
 from fedgpt2.protocol.round_record import Evidence
 from fedgpt2.training.optim.server import ServerOptimizer

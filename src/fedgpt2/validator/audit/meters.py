@@ -8,7 +8,7 @@ from fedgpt2.protocol.round_record import Evidence
 from fedgpt2.registry import Registry, plugin_errors
 from fedgpt2.validator.audit.audit_round import AuditMeter
 from fedgpt2.validator.audit.measuring import MeasuredRound, Meter
-from fedgpt2.validator.ranking.table import FLAG, RULES, rule_named
+from fedgpt2.validator.ranking.registry import FLAG, RULES, rule_named
 
 
 def _adapt(_name: str, loaded: object) -> type[Meter]:

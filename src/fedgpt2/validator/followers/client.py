@@ -27,7 +27,7 @@ from fedgpt2.protocol.following import (
 )
 from fedgpt2.protocol.identity.signing import Signer, open_envelope
 from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef, Envelope, decode
-from fedgpt2.validator.followers.handover import BlobFolder
+from fedgpt2.validator.followers.blob_folder import BlobFolder
 from fedgpt2.validator.step.device_memory import Lease
 from fedgpt2.version import __version__
 

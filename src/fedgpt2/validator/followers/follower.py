@@ -14,11 +14,15 @@ from fedgpt2.protocol.following import RunStatement, statement_digest
 from fedgpt2.protocol.messages import Envelope
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.followers.client import Fetched, Fetcher, Leader, OutOfStepError, Progress, SignedCheckpoint
-from fedgpt2.validator.followers.following import Fairness, Following, add_past, common_round
-from fedgpt2.validator.followers.handover import BlobFolder, Trail, blobs_of
+from fedgpt2.validator.followers.blob_folder import BlobFolder
+from fedgpt2.validator.followers.catch_up import add_past, common_round
+from fedgpt2.validator.followers.checkpoints import blobs_of
+from fedgpt2.validator.followers.client import Leader, OutOfStepError, Progress
+from fedgpt2.validator.followers.fairness import Fairness
+from fedgpt2.validator.followers.fetcher import Fetched, Fetcher, SignedCheckpoint
+from fedgpt2.validator.followers.follower_round import Following
 from fedgpt2.validator.followers.replay import Replay
-from fedgpt2.validator.followers.reports import Reporter
+from fedgpt2.validator.followers.reports import Reporter, Trail
 from fedgpt2.validator.followers.signed_round import Finding, InvalidRoundError, SignedRound
 from fedgpt2.validator.followers.witnesses import Witnesses
 from fedgpt2.validator.miner_knowledge import read_rounds

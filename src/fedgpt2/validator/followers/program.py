@@ -15,10 +15,8 @@ from fedgpt2.data.dataset import DataSet
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.page_source import has_row_groups
 from fedgpt2.data.sources import corpus_for
-from fedgpt2.errors import BaseModelError, CorpusError, PeerError, Refused, SetupError, UsageError, printable
+from fedgpt2.errors import CorpusError, Refused, SetupError, UsageError, printable
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
-from fedgpt2.model.device.memory import total_memory
-from fedgpt2.model.pretrained.bases.fetching import BaseFetch, check_consent, size_limit
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.ref import TokenizerRef
 from fedgpt2.network.chain.subnet import Subnet, repeat
@@ -30,7 +28,6 @@ from fedgpt2.protocol.following import Report, RunStatement
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef, Envelope
 from fedgpt2.reporting.observe.observer import Observer
-from fedgpt2.reporting.observe.waiting import announced
 from fedgpt2.run.directory import RunDirectory, open_run_directory
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.run.ledger.stored_end import EndCause, infer_end, read_end, store_outcome
@@ -39,18 +36,19 @@ from fedgpt2.run.migration.rows import data_as_read
 from fedgpt2.run.run_info import read_info
 from fedgpt2.system.storage.files import MemoryPool
 from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.followers.blob_folder import BlobFolder
 from fedgpt2.validator.followers.client import DOCUMENT_BYTES, Leader, OutOfStepError, ValidatorClient
 from fedgpt2.validator.followers.follower import Follower
-from fedgpt2.validator.followers.handover import BlobFolder
+from fedgpt2.validator.followers.lora_base import fetch_leaders_base
 from fedgpt2.validator.followers.reports import Reporter
 from fedgpt2.validator.followers.server import FollowerPort, named_validators
-from fedgpt2.validator.followers.signed_round import settings_for
+from fedgpt2.validator.followers.shared_settings import settings_for
 from fedgpt2.validator.followers.witnesses import Witnesses
-from fedgpt2.validator.machine_requirements import check_model
-from fedgpt2.validator.miners.epoch_pay import EpochPay, PayWeights, miners_on, open_epoch_pay, pay_stored_run
 from fedgpt2.validator.run_summary import run_end, run_start
 from fedgpt2.validator.settings_check import check_names, check_sequence
 from fedgpt2.validator.startup import Start, open_run
+from fedgpt2.validator.subnet.epoch_pay import EpochPay, open_epoch_pay, pay_stored_run
+from fedgpt2.validator.subnet.polling import PayWeights, miners_on
 
 _PAUSES = (0.0, 0.5, 2.0, 10.0)  # seconds before the follower joins again without progress; the last one is repeated
 
@@ -310,43 +308,3 @@ async def _with(endless: Sequence[Coroutine[None, None, None]], work: Coroutine[
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-
-
-# --- Get the base of a leader's LoRA run, by the same rules as a miner.
-
-
-async def fetch_leaders_base(
-    config: ValidatorConfig, own_init: str, leader: Leader, device: torch.device, stop: Stop, observer: Observer
-) -> BaseRef:
-    """Fetch the base of `config`, the leader's settings. Raises SetupError, of which the leader is told too.
-
-    The operator's own `--model.init`, `own_init`, counts as consent, and so does the run that it has here.
-    """
-    check_consent(config.base)
-    own_run = str(path_of("--run.dir", config.run.dir).absolute())
-    consent = replace(config.base, allow=(own_run, own_init, *config.base.allow))
-    try:
-        await off_loop(check_model, config, device)
-        offer = await leader.base()
-        if offer.model != config.model.shape:
-            raise BaseModelError("the leader offers another one than its settings name")
-        fetch = BaseFetch(offer, leader.hotkey, consent, observer.notice)
-        async with announced("fetching the base model", observer.waiting) as show:
-
-            def progress(share: float) -> None:
-                if stop.is_set():
-                    raise Stopped
-                show(share)
-
-            limit = size_limit(consent, await off_loop(total_memory, device))
-            have = await off_loop(fetch.begin, limit, progress)
-            if have is None:
-                return offer.base
-            while have < offer.base.length:
-                have = await off_loop(fetch.receive, have, await leader.base_piece(have))
-                show(have / offer.base.length)
-            await off_loop(fetch.finish)
-    except (SetupError, PeerError) as error:
-        await leader.report_base(str(error))
-        raise SetupError(f"cannot use the leader's base model: {error}") from error
-    return offer.base

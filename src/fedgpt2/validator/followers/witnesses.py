@@ -19,7 +19,8 @@ from fedgpt2.protocol.messages import Envelope
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.followers.client import ValidatorClient
-from fedgpt2.validator.followers.reports import Reporter, is_plain, omission, other_receipt, two_records
+from fedgpt2.validator.followers.contradictions import is_plain, omission, other_receipt, two_records
+from fedgpt2.validator.followers.reports import Reporter
 from fedgpt2.validator.followers.signed_round import SignedRound
 from fedgpt2.validator.ranking.table import confirmed
 

@@ -12,21 +12,20 @@ the scale model (studies/streaming.md).
 """
 
 import math
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from itertools import product
 from statistics import median
 
 from msgspec import UNSET
 
 from fedgpt2.config import Emulation
-from fedgpt2.protocol.round_record import Gain, RoundRecord, StreamRecord
+from fedgpt2.protocol.round_record import StreamRecord
 from fedgpt2.protocol.streaming import BITS, FRAGMENTS, Fragment
 from fedgpt2.training.optim.streaming_laws import equal_miners
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.plan.schedule import Overheads, fastest_batch, token_factor
-from fedgpt2.validator.plan.speed import GROWTH, remembered
-from fedgpt2.validator.plan.workload import Workload, upper_quartile
+from fedgpt2.validator.plan.workload import upper_quartile
 
 _DRIFT = 13.0  # c
 _TUNING_DRIFT = 6.0  # c for a pretrained model, whose copies stay closer to each other
@@ -260,6 +259,7 @@ def _min_step(orders: Sequence[float], batch: float) -> float:
 
 # --- Gradients or streaming? The forecast for a group's speeds and links decides, and nothing else.
 
+
 WORTH = 0.95  # the algorithm or the group changes only if the run then takes at most this share of the time
 
 
@@ -337,221 +337,3 @@ class Forecaster:
     def without(self, gone: Collection[Hotkey]) -> "Forecaster":
         """Return a copy that lacks some candidates."""
         return replace(self, candidates={key: each for key, each in self.candidates.items() if key not in gone})
-
-
-# --- Which miners help a run, and why do the others not? The forecast says so.
-
-_SIZES = 16  # of the smaller groups that are tried, at most
-
-
-def best_group(
-    forecaster: Forecaster, judged: Collection[Hotkey], allows: Callable[[Collection[Hotkey]], bool]
-) -> list[Hotkey]:
-    """Return the candidates with which the run would reach a loss soonest.
-
-    These are all, unless a smaller group saves a twentieth of the time.
-    `judged`: the miners that the group may lack.
-    `allows`: tells whether the run may go on with only a given group.
-    """
-    everyone = [*forecaster.candidates]
-    if not judged:
-        return everyone
-    allowed = [group for group in _smaller_groups(forecaster, judged) if allows(group)]
-    if allows(everyone) or not allowed:
-        allowed.insert(0, everyone)
-    return min(allowed, key=lambda group: forecaster.estimate(group).cost * (WORTH if group is everyone else 1.0))
-
-
-def _smaller_groups(forecaster: Forecaster, judged: Collection[Hotkey]) -> Iterator[list[Hotkey]]:
-    """Yield all candidates less the 1, 2, 3, ... worst `judged` ones: by link, by device, and by both."""
-    machines = {hotkey: forecaster.candidates[hotkey].machine for hotkey in judged}
-    orders = (
-        sorted(machines, key=lambda key: (-_link_seconds(machines[key]), machines[key].speed)),
-        sorted(machines, key=lambda key: (machines[key].speed, -_link_seconds(machines[key]))),
-        sorted(machines, key=lambda key: -_link_seconds(machines[key]) / machines[key].speed),
-    )
-    counts = range(len(judged), 0, -math.ceil(len(judged) / _SIZES))
-    for gone in dict.fromkeys(frozenset(order[:count]) for count in reversed(counts) for order in orders):
-        if group := [hotkey for hotkey in forecaster.candidates if hotkey not in gone]:
-            yield group
-
-
-def without_stragglers(
-    forecaster: Forecaster,
-    group: list[Hotkey],
-    judged: Collection[Hotkey],
-    allows: Callable[[Collection[Hotkey]], bool],
-) -> list[Hotkey]:
-    """Return `group` without the miners that add under a twentieth, and need longer for a sequence than a round takes.
-
-    `judged`, `allows`: as for `best_group`.
-    """
-    speeds = {hotkey: forecaster.candidates[hotkey].machine.speed for hotkey in group}
-    known = [hotkey for hotkey in group if not forecaster.candidates[hotkey].joining] or group
-    minor = [hotkey for hotkey in known if hotkey in judged and _share(forecaster, hotkey, known) < 1 - WORTH]
-    major = [hotkey for hotkey in known if hotkey not in minor]
-    period = forecaster.estimate(major).period if minor and major else math.inf
-    for hotkey in sorted(minor, key=speeds.__getitem__):
-        others = [each for each in group if each != hotkey]
-        if speeds[hotkey] * period < forecaster.run.seq_len and allows(others):
-            group = others
-    return group
-
-
-def why_not(forecaster: Forecaster, hotkey: Hotkey, group: Sequence[Hotkey]) -> str:
-    """Say what keeps a miner from helping `group`, and what would change that."""
-    candidate = forecaster.candidates[hotkey]
-    machine = candidate.machine
-    larger = [*group, hotkey]
-    to_beat = WORTH * forecaster.estimate(group).cost
-
-    def helps_with_instant_links(of: Sequence[Hotkey]) -> bool:
-        instant = forecaster.changing({each: Machine(forecaster.candidates[each].machine.speed) for each in of})
-        return instant.estimate(larger).cost < to_beat
-
-    share = _share(forecaster, hotkey, larger)
-    too_slow = f"it adds {share:.1%} to the group's speed, which is less than it costs; a faster device would help"
-    remedy = f"{'a larger --optimizer.batch' if forecaster.streaming == 'off' else 'a longer run'} would help"
-    speed_of_others = min(forecaster.candidates[each].machine.speed for each in group)
-    if candidate.has_answered and share < 1 - WORTH and machine.speed < WORTH * speed_of_others:
-        return too_slow
-    is_uplink_shared = candidate.sharers > 1 and WORTH * machine.down > machine.up
-    if not is_uplink_shared and helps_with_instant_links([hotkey]):
-        rates = f"at most {_mbits(machine.down)} Mbit/s down"
-        if candidate.has_answered:
-            rates = f"{_mbits(machine.down)} Mbit/s down and {_mbits(machine.up)} up"
-        return f"its connection to the host, with {rates}, is too slow for this run; a faster one or {remedy}"
-    if is_uplink_shared and helps_with_instant_links(larger):
-        return f"the host's uplink is too slow for more machines; --mirror.store, a faster uplink or {remedy}"
-    if machine.speed < speed_of_others / len(larger):
-        return too_slow
-    return f"this run is too short, or its steps too small, to gain from a further machine; {remedy}"
-
-
-def _share(forecaster: Forecaster, hotkey: Hotkey, group: Sequence[Hotkey]) -> float:
-    speeds = {each: forecaster.candidates[each].machine.speed for each in group}
-    return speeds[hotkey] / sum(speeds.values())
-
-
-def _link_seconds(machine: Machine) -> float:
-    return machine.down + machine.up
-
-
-def _mbits(seconds_per_byte: float) -> str:
-    mbits = 8e-6 / seconds_per_byte if seconds_per_byte else math.inf
-    return f"{float(f'{mbits:.3g}'):,g}"
-
-
-# --- What has a group gained against one machine?
-# Its throughput is measured, in verified tokens a second. The factor of further tokens that it needs for the same loss
-# is not: the forecast's law gives it for the measured speeds and rounds.
-
-_WARM_UP = 8  # rounds in which orders grow and newcomers are on probation; they are not measured
-_MEMORY = 48  # rounds; each counts less than the next by one part in so many
-# At a constant learning rate, a group's need for further tokens does not shrink as the run goes on. It stays about that
-# of a run of so many rounds (studies/streaming.md).
-_OPEN_ROUNDS = 400
-_LOST_ROUNDS = 2.5  # that bad luck may cost a measurement, about one check of all miners
-
-
-@dataclass
-class _Stretch:
-    """Successive rounds with the same miners and the same algorithm. The sums are weighted."""
-
-    miners: tuple[Hotkey, ...] = ()  # sorted
-    exchange: Exchange | None = None  # of its last round; None: gradients
-    age: int = 0  # rounds, with those of the warm-up
-    rounds: float = 0.0  # the measured ones
-    seconds: float = 0.0
-    tokens: dict[Hotkey, float] = field(default_factory=dict)  # of each miner in their steps
-    tokens_alone: float = 0.0  # that one machine would have trained meanwhile
-
-    def add(self, record: RoundRecord, seconds: float, alone: float) -> None:
-        """Count a round of `seconds`; after the warm-up also its tokens, beside one machine of `alone` a second."""
-        self.age += 1
-        if self.age <= _WARM_UP:
-            return
-        kept = 1 - 1 / _MEMORY
-        self.rounds = kept * self.rounds + 1
-        self.seconds = kept * self.seconds + seconds
-        self.tokens_alone = kept * self.tokens_alone + alone * seconds
-        for miner in record.miners:
-            used = miner.tokens if miner.admitted and record.applied else 0
-            self.tokens[miner.hotkey] = kept * self.tokens.get(miner.hotkey, 0.0) + used
-
-
-@dataclass
-class GainMeter:
-    """Compares the present group with the host alone, or else with its fastest miner. It follows from the records."""
-
-    present: _Stretch = field(default_factory=_Stretch)
-    host: Hotkey | None = None  # the miner of the direct rounds
-    directs: tuple[float, ...] = ()  # its tokens a second in the last of them
-    recent: tuple[float, ...] = ()  # the same in its last rounds of any kind
-    alone: float = 0.0  # those that it would have now; 0 in a run without direct rounds
-
-    @property
-    def direct(self) -> float:
-        """The host's tokens a second in the best of its last direct rounds; 0 if it has had none."""
-        return max(self.directs, default=0.0)
-
-    def add(self, record: RoundRecord, workload: Workload, *, has_newcomers: bool) -> None:
-        """Count a round that the `workload` has noted. One that `has_newcomers` is distorted by their downloads."""
-        if record.is_direct:
-            self.host = record.miners[0].hotkey
-            self.directs = remembered(self.directs, record.tokens / max(workload.seconds, 1e-9))
-        if self.host and (now := _speed(workload, self.host)):
-            self.recent = (*self.recent, now)[-FRAGMENTS:]
-            # Checks slow the host's miner, but in its best rounds by less than half. So more is due to other programs.
-            self.alone = self.direct if record.is_direct else min(max(self.direct, now), GROWTH * max(self.recent))
-
-        stream = record.plan.streaming if record.plan else None
-        if record.is_direct:
-            self.present = _Stretch()
-        elif not (has_newcomers or (stream and stream.is_closing)):
-            miners = tuple(sorted(miner.hotkey for miner in record.miners))
-            if miners != self.present.miners or bool(stream) != bool(self.present.exchange):
-                self.present = _Stretch(miners)
-            self.present.exchange = Exchange.of(stream) if stream else None
-            fastest = max(_speed(workload, hotkey) for hotkey in miners)
-            self.present.add(record, workload.seconds, self.alone or fastest)
-
-    def gain(self, run: Run, verified: Mapping[Hotkey, float], *, has_length: bool = True) -> Gain | None:
-        """Return the group's throughput and token factor; None for one miner, and until six rounds are measured.
-
-        `run`: the sizes of the run.
-        `verified`: the share of each miner's work that the audits confirm, by default all; only that share counts.
-        `has_length`: if false, the factor is for a stop at any time, and not for the end of `run`.
-        """
-        stretch = self.present
-        if len(stretch.miners) <= 1 or stretch.age < _WARM_UP + FRAGMENTS or not stretch.tokens_alone:
-            return None
-        tokens = [count * verified.get(hotkey, 1.0) for hotkey, count in stretch.tokens.items()]
-        if not any(tokens):
-            return Gain(throughput=0.0)
-        if stretch.exchange:
-            speeds = [count / stretch.seconds for count in tokens]
-            period = stretch.seconds / stretch.rounds
-            if not has_length:
-                run = replace(run, tokens=min(run.tokens, round(_OPEN_ROUNDS * period * sum(speeds))))
-            factor = streaming_factor(run, speeds, stretch.exchange, stretch.exchange.lag(period), period)
-        else:
-            factor = token_factor(max(1.0, sum(stretch.tokens.values()) / stretch.rounds / run.batch))
-        return Gain(throughput=round(sum(tokens) / stretch.tokens_alone, 3), token_factor=round(factor, 3))
-
-    def is_loss(self, gain: Gain) -> bool:
-        """Whether a `gain` shows that the host alone would be faster, even if the rounds had bad luck with checks.
-
-        That takes two passes over the fragments, in which a host that has become slower shows it.
-        """
-        stretch = self.present
-        if not self.alone or stretch.age < _WARM_UP + 2 * FRAGMENTS:
-            return False
-        present = min([self.alone, *(GROWTH * speed for speed in self.recent[-1:])])  # the verdict is final
-        slowing = max(1.0, stretch.tokens_alone / stretch.seconds / present)
-        return gain.speedup * slowing * (1 + _LOST_ROUNDS / stretch.rounds) < 1
-
-
-def _speed(workload: Workload, hotkey: Hotkey) -> float:
-    pace = workload.speed(hotkey).pace
-    return 1 / pace if pace else 0.0

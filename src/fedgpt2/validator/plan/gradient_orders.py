@@ -28,12 +28,11 @@ from msgspec import Struct
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.protocol.round_record import Limit, PlanRecord
 from fedgpt2.types import Hotkey, Trust
-from fedgpt2.validator.plan.schedule import Overheads, fastest_batch, largest_round, round_tokens
+from fedgpt2.validator.plan.schedule import FIRST_WINDOWS, Overheads, fastest_batch, largest_round, round_tokens
 from fedgpt2.validator.plan.speed import Speed
 from fedgpt2.validator.plan.workload import Workload, late_after, upper_quartile
 
 _COMPUTING = 0.9  # share of a round in which miners should compute
-FIRST_WINDOWS = 8  # of a miner whose speed is not known
 DEADLINE_SHARE = 0.5  # share of the deadline for which orders are planned
 _MAX_WINDOWS = 1 << 16  # an order lists its windows, and must fit into a message
 _FASTEST = 1e-9  # seconds per token of a miner that answered at once

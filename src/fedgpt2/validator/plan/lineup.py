@@ -15,8 +15,10 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.protocol.messages import MAX_UPDATES
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import StreamRecord
+from fedgpt2.protocol.streaming import BITS, FRAGMENTS, LEAVING_SECONDS, Fragment
 from fedgpt2.types import Hotkey, Trust
-from fedgpt2.validator.plan.candidates import HOME_UPLINK, Group, candidates_of
+from fedgpt2.validator.plan.best_group import best_group, why_not, without_stragglers
+from fedgpt2.validator.plan.candidates import HOME_UPLINK, Group, candidates_of, machines_of
 from fedgpt2.validator.plan.forecast import (
     Candidate,
     Estimate,
@@ -24,10 +26,8 @@ from fedgpt2.validator.plan.forecast import (
     Forecaster,
     Machine,
     Run,
-    best_group,
+    gap,
     streaming_estimate,
-    why_not,
-    without_stragglers,
 )
 from fedgpt2.validator.plan.membership import NEWCOMERS, TRIAL_ROUNDS, TRIAL_SECONDS, Member, Membership, Weights
 from fedgpt2.validator.plan.speed import GROWTH
@@ -352,3 +352,41 @@ def _why_failing(member: Member, membership: Membership) -> str:
         f"it has finished none of its last {member.missed} orders in {seconds:.0f} s, and rounds cannot wait that long "
         "for one sequence; a faster device would help"
     )
+
+
+def closing_lineup(lineup: Lineup, workload: Workload, run: Run, group: Group, *, stops: bool) -> Lineup | None:
+    """Return the lineup of a closing round if one must come before the next round's `lineup`; else None.
+
+    Only miners that hold unsent steps take part, unless audits confirm none of their work. The round does not wait for
+    a miner that would need over a minute, and there is none if hostile miners could be the majority in it.
+    `workload`: knows who holds unsent steps.
+    `run`: the sizes of the run.
+    `group`: the miners with a slot.
+    `stops`: whether the validator is about to end.
+    """
+    stream = workload.stream
+    if not stream or stream.is_closing:
+        return None
+    local = [each.hotkey for each in group.miners if each.loopback]
+    current = group.having(Weights.CURRENT)
+    present = [each.hotkey for each in group.miners if each.streams and each.hotkey in current]
+    credible = [hotkey for hotkey in present if lineup.left_out.get(hotkey) != UNCONFIRMED]
+    measured = machines_of(workload, credible, local)
+    least_bytes = Fragment(0, 1, min(BITS)).data_bytes(run.parameters)
+    holders = {
+        hotkey: lineup.machines.get(hotkey, machine)
+        for hotkey, machine in measured.items()
+        if hotkey in workload.unsent
+        and run.seq_len / machine.speed + gap(run, machine, 0, least_bytes) < LEAVING_SECONDS
+    }
+    departs = any(hotkey in group.leaving or hotkey in lineup.left_out for hotkey in holders)
+    if not ((stops or departs or not lineup.estimate.exchange) and holders and group.roster.is_safe(holders)):
+        return None
+    period = stream.seconds
+    for hotkey, machine in holders.items():
+        # A miner that has not finished its last order may never do so. It gets the time that its unsent steps took.
+        patience = FRAGMENTS / 2 * stream.seconds if workload.speed(hotkey).is_guess else LEAVING_SECONDS
+        period = max(period, min(run.seq_len / machine.speed, patience))
+    estimate = replace(lineup.estimate, exchange=Exchange.of(stream), period=period)
+    left_out = {hotkey: why for hotkey, why in lineup.left_out.items() if hotkey not in holders}
+    return Lineup(estimate, holders, left_out=left_out)

@@ -20,6 +20,8 @@ from fedgpt2.training.algorithms.base import Instructions
 from fedgpt2.training.optim.streaming_laws import DECAYS, level_decay
 from fedgpt2.validator.plan.workload import upper_quartile
 
+FIRST_WINDOWS = 8  # of a miner whose speed is not known
+
 _MIN_RATE = 1e-12  # a smaller learning rate counts as 0
 _MAX_WARMUP = 0.25  # share of a run to which streaming may lengthen the warm-up
 _RAMP = 100  # the batch grows by this part of the tokens trained
@@ -309,3 +311,16 @@ def fastest_batch(scheduled: int, speed: float, overheads: Overheads, most: floa
     # tokens that fit into the validator's cycle cost no time
     free = speed * (overheads.cycle - overheads.pause)
     return int(min(most * scheduled, max(scheduled, balanced, free)))
+
+
+def step_windows(config: ValidatorConfig, seq_len: int, step: int, before: int) -> int:
+    """Return the number of sequences in `step`, counted from 1, after `before` tokens."""
+    left = -((before - config.tokens) // seq_len)
+    if config.data.windows:
+        return min(config.data.windows, left) if config.epochs else config.data.windows
+    windows = max(1, round_tokens(config, before) // seq_len)
+    if step <= windows.bit_length():  # it doubles as a new miner's orders do, so a slow device shows a first step soon
+        windows = min(windows, FIRST_WINDOWS << (step - 1))
+    if config.tokens:
+        windows = min(windows, left)
+    return windows

@@ -19,9 +19,16 @@ from fedgpt2.protocol.streaming import BITS, LEAVING_SECONDS, Fragment
 from fedgpt2.training.optim.streaming_laws import equal_miners, outer_momentum
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.plan.forecast import Machine, Run, gap, local_steps, min_period, patience
-from fedgpt2.validator.plan.gradient_orders import DEADLINE_SHARE, FIRST_WINDOWS, Plan, bounded
+from fedgpt2.validator.plan.gradient_orders import DEADLINE_SHARE, Plan, bounded
 from fedgpt2.validator.plan.lineup import Lineup
-from fedgpt2.validator.plan.schedule import Position, exchanges_left, is_over, round_tokens, streaming_rate
+from fedgpt2.validator.plan.schedule import (
+    FIRST_WINDOWS,
+    Position,
+    exchanges_left,
+    is_over,
+    round_tokens,
+    streaming_rate,
+)
 from fedgpt2.validator.plan.speed import GROWTH, Lead, Speed
 from fedgpt2.validator.plan.workload import Workload
 

@@ -9,7 +9,8 @@ from fedgpt2.protocol.deal import Deck
 from fedgpt2.protocol.messages import MAX_UPDATES
 from fedgpt2.protocol.round_record import Lengthening, MinerRecord, PhaseSeconds, PlanRecord, RoundRecord, StreamRecord
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.plan.speed import Download, Lead, Speed, remembered, with_even_rates, with_even_shares
+from fedgpt2.validator.plan.link_speed import Download, with_even_rates, with_even_shares
+from fedgpt2.validator.plan.speed import Lead, Speed, remembered
 
 OVERTIME = 1.25  # periods after which a streaming miner's answer keeps the others from computing
 _SHRINK = 4  # if no miner answered in time, their orders are divided by this

@@ -16,7 +16,9 @@ from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.terminal import shell_flags
 from fedgpt2.validator.ranking.rank import Rank
-from fedgpt2.validator.ranking.table import FLAG, RULES, Table, is_plugin, ranks, replay, with_account_types
+from fedgpt2.validator.ranking.registry import FLAG, RULES, is_plugin
+from fedgpt2.validator.ranking.replay import replay
+from fedgpt2.validator.ranking.table import Table, ranks, with_account_types
 
 
 @dataclass(frozen=True)

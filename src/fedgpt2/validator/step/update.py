@@ -4,8 +4,7 @@
 raise the loss in spite of that, the loss gate finds it: it tests steps on text that nobody knows in advance.
 """
 
-import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from functools import partial
@@ -13,7 +12,6 @@ from functools import partial
 from torch import Tensor
 
 from fedgpt2.batch import Batch
-from fedgpt2.config import Aggregation
 from fedgpt2.config.defaults import MUONS
 from fedgpt2.data.dataset import DataSet
 from fedgpt2.errors import MinerFault, Reason, Refused
@@ -26,13 +24,11 @@ from fedgpt2.validator.aggregation.base import Admitted, Dropped, Terms
 from fedgpt2.validator.aggregation.history import History
 from fedgpt2.validator.aggregation.registry import combine
 from fedgpt2.validator.aggregation.sparse import Matrix
-from fedgpt2.validator.audit.base import RoundSeed
+from fedgpt2.validator.audit.round_seed import RoundSeed
 from fedgpt2.validator.audit.sequences import assigned_batches, assigned_targets
 from fedgpt2.validator.plan.quorum import Quorum
 from fedgpt2.validator.step.admission import AdmissionResult
 from fedgpt2.validator.step.training import Training
-
-SHARES = (1.0, 0.5, 0.25, 0.125)  # fractions of the learning rate that the loss gate (`try_step`) tries in turn
 
 
 class SkipReason(StrEnum):
@@ -156,21 +152,3 @@ def prepare_step(training: Training, combined: Combined) -> Combined:
         return replace(combined, norm=training.prepare())
     except Refused:
         return Combined(combined.by, combined.history, SkipReason.NON_FINITE)
-
-
-def try_step(settings: Aggregation, trial: Callable[[float], float], *, lr: float, before: float) -> Step:
-    """The loss gate: return the step with the largest share of `lr` that raises the loss by at most the tolerance.
-
-    `trial` computes the loss after a step with a given learning rate; `before`: the loss on the same text before it.
-    If none of `SHARES` passes, there is no step. If the gate is off, the full step is returned without a trial.
-    """
-    if not settings.gate:
-        return Step(applied=True, lr=lr)
-    after = math.nan
-    for share in SHARES:
-        after = trial(share * lr)
-        if after <= before + settings.tolerance:
-            gate = GateRecord(before=before, after=after, share=share)
-            return Step(applied=True, reason=SkipReason.HALVED if share < 1.0 else None, lr=share * lr, gate=gate)
-    gate = GateRecord(before=before, after=after if math.isfinite(after) else None, share=0.0)
-    return Step(applied=False, reason=SkipReason.LOSS_GATE, gate=gate)

@@ -5,7 +5,7 @@ import pytest
 from fedgpt2.config import Chain
 from fedgpt2.network.chain.subnet import Subnet
 from fedgpt2.protocol.following import Mandate
-from fedgpt2.validator.followers.takeover.election import ChainElection
+from fedgpt2.validator.followers.takeover.chain import ChainElection
 from tests.network.chain.fake_chain import NETUID, FakeChain
 
 from .conftest import Node, at_round, until

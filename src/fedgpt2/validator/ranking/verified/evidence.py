@@ -11,18 +11,12 @@ from fedgpt2.config import Ranking
 from fedgpt2.config.training import CHEAP
 from fedgpt2.protocol.round_record import Check, MinerRecord, RoundRecord, Trace
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.ranking.verified.account import PROBATION, Account, Entry, is_clear
-from fedgpt2.validator.ranking.verified.earnings import estimated_share
-from fedgpt2.validator.ranking.verified.log_checks import (
-    ALIGNMENT,
-    CONVICTED,
-    CheckHistory,
-    Finding,
-    Judged,
-    exact_share,
-    is_plainly_blank,
-    judge,
-)
+from fedgpt2.validator.ranking.verified.account import PROBATION, Account, Entry
+from fedgpt2.validator.ranking.verified.cheap_checks import is_plainly_blank, judge
+from fedgpt2.validator.ranking.verified.drift import estimated_share
+from fedgpt2.validator.ranking.verified.log_checks import ALIGNMENT, CheckHistory, Judged, exact_share
+from fedgpt2.validator.ranking.verified.suspicion import CONVICTED, Finding
+from fedgpt2.validator.ranking.verified.trace_history import is_clear
 
 Accounts = Mapping[Hotkey, Account]
 

@@ -12,32 +12,29 @@ Under a loss mask, a part may have a few targets, such as the word "no", and opp
 Letters: d parameters, k values of a sketch, m sketches that add up to the difference.
 """
 
-import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import cache, cached_property
 from statistics import median_low
-from typing import Any, cast
+from typing import cast
 
 import numpy as np
-from msgspec import UNSET, structs, to_builtins
-from msgspec.structs import replace
-from numpy.typing import NDArray
+from msgspec import UNSET
 from torch import Tensor
 
 from fedgpt2.batch import Batch
 from fedgpt2.config import Ranking
-from fedgpt2.data.dataset import DataSet
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.round_record import Check
-from fedgpt2.protocol.work_log import MOST_PARTS, SECTIONS, LogRequest, Sketches, log_bytes, log_request
-from fedgpt2.training import codec
+from fedgpt2.protocol.work_log import Sketches, log_request
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.training.gradient.sketch import Sketcher
 from fedgpt2.validator.admitted import AdmittedGradient
 from fedgpt2.validator.aggregation.gram import norm
 from fedgpt2.validator.audit.base import AuditedRound, Findings, Submission
-from fedgpt2.validator.audit.traces import cosines
+from fedgpt2.validator.audit.loss_effects import cosines
+from fedgpt2.validator.audit.short_answers import varied_rows
+from fedgpt2.validator.audit.sketch_similarity import cosine, most_typical, without
 from fedgpt2.validator.ranking.verified.evidence import trusts_streaming
 
 _COST = 0.01  # share of a miner's tokens that checks recompute
@@ -238,208 +235,3 @@ def _steps_away(order: Order, part: slice) -> int:
     """Return how many optimizer steps may lie between the order's weights and those at which a part was computed."""
     algorithm = algorithm_of_order(order)
     return algorithm.unsent_steps(order) + int(part.stop - 1) // algorithm.step_windows(order)
-
-
-# --- Compare a miner's sketch with the validator's own.
-# A gradient is a sum of nearly orthogonal terms, one for each token. So with a share s of the tokens, its cosine with
-# the true one is about sqrt(s). A miner whose weights have moved has a lower cosine too.
-# Letters: k values of a sketch, m sketches.
-
-Float64 = NDArray[np.float64]
-
-_TINY = 1e-150
-
-
-def cosine(claimed: Float64, true: Float64) -> float:
-    """Return the cosine of a `claimed` and a `true` sketch [k], after scaling each of their sections to the norm 1.
-
-    A sketch is a random projection of a gradient, in sections of equal length. Sections in which `true` has only zeros
-    are ignored.
-    """
-    ours = true * section_scales(true)
-    theirs = claimed * section_scales(claimed)
-    return float(theirs @ ours / max(float(ours @ ours), _TINY))
-
-
-def most_typical(sketches: Float64, weights: Float64) -> int:
-    """Return the index of the row of `sketches` [m, k] that has the largest cosine with `weights @ sketches`."""
-    lengths = np.linalg.norm(sketches, axis=1).clip(min=_TINY)
-    return int(np.argmax(sketches @ (weights @ sketches) / lengths))
-
-
-def without(sketches: Float64, others: Float64) -> Float64:
-    """Return `sketches` [m, k], each less its least-squares projection on the rows of `others`.
-
-    For the fit, the values are scaled so that each section of the last row of `sketches` has the norm 1.
-    """
-    units = section_scales(sketches[-1])
-    coefficients, *_ = np.linalg.lstsq((others * units).T, (sketches * units).T)
-    rest: Float64 = (sketches - coefficients.T @ others) * (units > 0)
-    return rest
-
-
-def section_scales(sketch: Float64) -> Float64:
-    """Return the factors [k] that scale each equal section of a `sketch` [k] to the norm 1; 0 for one of zeros."""
-    sections = sketch.reshape(SECTIONS, -1)
-    norms = np.linalg.norm(sections, axis=1)
-    factors: Float64 = np.divide(1.0, norms, out=np.zeros_like(norms), where=norms > _TINY)
-    return factors.repeat(sections.shape[1])
-
-
-# --- The check of a streaming miner's work log that tells skipped text from drift, for miners that keep no states.
-# Drift lowers a cosine alike for all tokens, and skipping does not; `coverage` tells the two apart.
-# Letters: d parameters, k values of a sketch, m spans of text.
-
-_MAX_GROUPS = 32  # of windows in a part that are sketched apart; each takes two of the k dimensions
-
-
-class DriftAudit(LogAudit):
-    """The `AuditKind` that also measures `Check.coverage`, which makes a check half as costly again."""
-
-    def _recompute(self, sample: Sample) -> tuple[Sketches, Tensor]:
-        """Recompute a sample's two parts; return sketches [m, k] of them, and the plain sum of their gradients [d].
-
-        Each sketch covers one span of text. Those of the second part are negated and scaled, so that the sketches add
-        up to the difference of the parts. All sequences are cut in two at one secret place.
-        """
-        share = self._rng.uniform(3 / 8, 5 / 8)
-        spans: list[np.ndarray] = []
-        total: Tensor | None = None
-        for factor, windows in _groups(sample):
-            gradient = self._audited.gradient(windows)
-            total = gradient.clone() if total is None else total.add_(gradient)
-            whole = factor * sample.sketch(gradient)
-            cut = round(share * windows.n_targets / len(windows))
-            first = windows.prefix_with(cut * len(windows))
-            if cut and first.n_targets < windows.n_targets:
-                gradient = self._audited.gradient(first)
-                beginning = factor * first.n_targets / windows.n_targets * sample.sketch(gradient)
-                spans += [beginning, whole - beginning]
-            else:
-                spans.append(whole)
-        return np.stack(spans), cast("Tensor", total)
-
-    def _compare(self, sample: Sample, sketches: Sketches, gradient: Tensor) -> Check:
-        check = super()._compare(sample, sketches, gradient)
-        return replace(check, coverage=round(coverage(*sample.beside(sketches)), 3))
-
-
-def _groups(sample: Sample) -> Iterator[tuple[float, Batch]]:
-    """Split a sample's two parts into batches, and yield (factor, batch) for each.
-
-    The sum of factor times gradient is the first part's mean gradient less 0.9 times the second's.
-    """
-    for factor, text in zip(FACTORS, sample.texts, strict=False):
-        for windows in text.split(min(len(text), _MAX_GROUPS)):
-            yield factor * windows.n_targets / max(1, text.n_targets), windows
-
-
-def coverage(claimed: Sketches, spans: Sketches) -> float:
-    """Estimate the share of the text that went into a sketch [k], from the true sketches of all its `spans` [m, k].
-
-    It is the variance of `claimed` that the sum of the spans explains, divided by what their best combination explains
-    (the adjusted R² of a least-squares fit). Whatever no span explains, such as the drift of weights, cancels.
-    """
-    units = section_scales(spans.sum(0))
-    ours = spans * units
-    theirs = claimed * section_scales(claimed) * (units > 0)
-    by_sum = _explained(theirs, ours.sum(0, keepdims=True))
-    by_spans = _explained(theirs, ours)
-    by_chance = (float(theirs @ theirs) - by_spans) * (len(spans) - 1) / (len(claimed) - len(spans))
-    return float(by_sum / max(by_spans - by_chance, by_sum, _TINY))
-
-
-def _explained(vector: Sketches, rows: Sketches) -> float:
-    """Return the squared norm of the projection of `vector` [k] on the span of `rows` [m, k]."""
-    coefficients, *_ = np.linalg.lstsq(rows.T, vector)
-    return float(np.square(coefficients @ rows).sum())
-
-
-# --- Divide an order into the parts of its work log.
-# A check recomputes two parts, so small parts save the validator's time. But a miner must end a micro-batch and sketch
-# its gradient after each part, so large parts save the miner's.
-
-_PARTS = 8  # of an order whose parts would then have between `_TOKENS`
-_TOKENS = (128, 8192)  # Below the first, a pass is mostly overhead. The second is the usual micro-batch of a GPU.
-_FRIEND_TOKENS = 1024  # Shorter passes cost a CPU a tenth to a fifth more for each token.
-_UPLOAD = 0.05  # most bytes of a log with more than `_PARTS`, as a share of the answer's
-
-
-def asking_for_log(
-    order: Order, seq_len: int, early_tokens: int = 0, *, states: bool = False, host_windows: tuple[int, int] = (0, 0)
-) -> Order:
-    """Return `order` with a request for a work log, also for the next round's sequences that it announces.
-
-    `seq_len`: the tokens of a sequence.
-    `early_tokens`: its first tokens, which a streaming miner may have computed before the order arrives.
-    `states`: whether the log must name the weights of each step, if the order is for streaming.
-    `host_windows`: among friends, the sequences of the host's order and of its next one; see `part_windows`.
-    """
-    of_host, next_of_host = host_windows
-    states = states and bool(algorithm_of_order(order).unsent_steps(order))
-    ext: dict[str, Any] = {**(order.ext or {}), "log": _request(order, seq_len, early_tokens, of_host, states=states)}
-    if ahead := algorithm_of_order(order).following(order):
-        ext["ahead"] = {**ext["ahead"], "log": _request(ahead, seq_len, 0, next_of_host, states=states)}
-    return structs.replace(order, ext=ext)
-
-
-def _request(order: Order, seq_len: int, early_tokens: int, of_host: int, *, states: bool) -> object:
-    _, answer_bytes = codec.get(order.answer_codecs[0], "gradient").size_bounds(order.model.schema())
-    step = algorithm_of_order(order).step_windows(order)
-    windows = part_windows(order.n_windows, seq_len, step=step, answer_bytes=answer_bytes, of_host=of_host)
-    # the seed need not be secret, and this one survives a restart and a takeover
-    return to_builtins(LogRequest(order.assignment.manifest, windows, early_tokens // seq_len, states or UNSET))
-
-
-def part_windows(windows: int, seq_len: int, *, step: int, answer_bytes: int, of_host: int = 0) -> int:
-    """Return the number of sequences in each part of a work log.
-
-    `windows`: the sequences of the order.
-    `seq_len`: the tokens of a sequence.
-    `step`: the sequences of one optimizer step.
-    `answer_bytes`: the size of the answer, beside which the log must stay small.
-    `of_host`: among friends, the sequences of the host's order. Their checks are rare, so parts may be larger, as long
-    as the host recomputes two of them in about a round.
-
-    It is a power of two, so that micro-batches divide it, as do the parts that were computed ahead for a smaller order.
-    """
-    least, most = (tokens / seq_len for tokens in _TOKENS)
-    least = max(least, min(of_host / 2, _FRIEND_TOKENS / seq_len))
-    wanted = _power_of_two(min(max(windows / _PARTS, least), most))
-    half_step = _power_of_two((step + 1) / 4)  # two parts at the same weights cancel what all text shares
-    affordable = int(_UPLOAD * answer_bytes / log_bytes(1))
-    most_parts = min(max(affordable, _PARTS, 2 * math.ceil(windows / step)), MOST_PARTS)
-    return max(min(wanted, half_step), _power_of_two(windows / most_parts))
-
-
-def _power_of_two(least: float) -> int:
-    return 1 << (math.ceil(least) - 1).bit_length()
-
-
-# --- Find data whose work logs can be checked only at the very weights that the miner had.
-# The gradient of running text sums many different targets, and keeps its direction for some optimizer steps. That of
-# answers such as "yes" and "no" has a few directions, whose sizes and signs change with every step. At other weights,
-# honest work then looks like none (studies/work-logs.md).
-
-_DIFFERENT = 16  # fewest different targets of a varied sequence
-_MIN_SHARE = 0.75  # of varied sequences; checks at other weights may overlook a quarter of plain text too
-
-
-def varied_rows(batch: Batch) -> NDArray[np.bool_]:
-    """Return for each sequence whether it is plain text or has at least 16 different target tokens, [n].
-
-    Only then can an audit check it at other weights than the miner's.
-    """
-    if not batch.is_masked:
-        return np.ones(len(batch), np.bool_)
-    targets = np.sort(np.where(batch.loss_mask, batch.tokens[:, 1:].astype(np.int64), -1))
-    varied: NDArray[np.bool_] = np.count_nonzero(np.diff(targets, prepend=-1), axis=1) >= _DIFFERENT
-    return varied
-
-
-def has_short_answers(data: DataSet) -> bool:
-    """Whether over a quarter of a sample of the sequences have under 16 different targets.
-
-    Always False for a data set that is not packed. Blocking.
-    """
-    return data.manifest.packed and bool(varied_rows(data.sample()).mean() < _MIN_SHARE)

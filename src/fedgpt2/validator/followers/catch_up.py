@@ -1,0 +1,84 @@
+"""Bring a follower's ledger to the leader's: keep the rounds that both have, discard the others, and add the
+missing.
+The added rounds are the leader's word. Their audits are left out, so that a follower pays only by its own.
+"""
+
+from collections.abc import Awaitable, Callable
+
+import msgspec
+
+from fedgpt2.errors import PeerError
+from fedgpt2.event_loop import off_loop
+from fedgpt2.protocol.following import PastRound, statement_digest
+from fedgpt2.protocol.messages import Envelope, decode
+from fedgpt2.protocol.round_record import RoundRecord, decode_record
+from fedgpt2.run.ledger.ledger import Ledger
+from fedgpt2.run.ledger.statements import Signed
+from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.followers.client import Leader, OutOfStepError
+from fedgpt2.validator.judging import commit_round, note_round
+from fedgpt2.validator.ranking.table import no_evidence
+
+
+async def common_round(leader: Leader, ledger: Ledger, compare: Callable[[Envelope], Awaitable[None]]) -> int:
+    """Return the last round that both ledgers have alike; `compare` gets the leader's statement of each that is tried.
+
+    Raises OutOfStepError if the leader's history is invalid.
+    """
+    alike, most = 0, min(await off_loop(ledger.last_round), (await leader.history(0, 0)).last)
+    number = most
+    while alike < most:
+        found = (await leader.history(number - 1, 1)).rounds
+        if not found:
+            raise OutOfStepError(f"it no longer has round {number}")
+        _, signed = _read(found[0], number)
+        if signed.statement:
+            await compare(signed.statement)
+        ours = await off_loop(ledger.statements.of, number)
+        same = ours.head == signed.head and _digest(ours) == _digest(signed)
+        alike, most = (number, most) if same else (alike, number - 1)
+        number = (alike + most + 1) // 2
+    return alike
+
+
+def _digest(signed: Signed) -> str | None:
+    return statement_digest(signed.statement) if signed.statement else None
+
+
+def add_past(ctx: RunContext, rounds: tuple[PastRound, ...]) -> None:
+    """Commit the next rounds of the leader's history. Blocking. Raises OutOfStepError if they are not the next."""
+    ledger = ctx.directory.ledger
+    if not rounds:
+        raise OutOfStepError("its history ends before its checkpoint")
+    for past in rounds:
+        last = ledger.last_round()
+        record, signed = _read(past, last + 1)
+        if last and record.parent != ledger.model_after(last):
+            raise OutOfStepError("its history has changed")
+        unaudited = msgspec.structs.replace(no_evidence(ctx.config.ranking), period=record.evidence.period)
+        _drop_ended_checks(ctx, record)
+        note_round(ctx, record)
+        take_slots(ledger, record)
+        commit_round(ctx, msgspec.structs.replace(record, evidence=unaudited), signed, with_receipts=False)
+
+
+def _drop_ended_checks(ctx: RunContext, record: RoundRecord) -> None:
+    """Forget the exact checks that a missed round has settled or replaced; the next round cancels them."""
+    ended = {opening.hotkey for opening in record.evidence.openings or ()}
+    ended |= {draw.hotkey for draw in record.evidence.draws or ()}
+    ctx.checks.held = {hotkey: check for hotkey, check in ctx.checks.held.items() if hotkey not in ended}
+
+
+def take_slots(ledger: Ledger, record: RoundRecord) -> None:
+    """Give the miners the slots that they had in the leader's round. Blocking."""
+    ledger.renew_leases({miner.hotkey: miner.slot for miner in record.miners}, record.round)
+
+
+def _read(past: PastRound, number: int) -> tuple[RoundRecord, Signed]:
+    try:
+        record, statement = decode_record(past.record), decode(past.statement, Envelope) if past.statement else None
+    except (PeerError, msgspec.DecodeError, UnicodeError) as error:
+        raise OutOfStepError(f"its round {number} cannot be read: {error}") from error
+    if record.round != number:
+        raise OutOfStepError(f"it sends round {record.round} for round {number}")
+    return record, Signed(record.term or 0, past.ledger_head, statement)
