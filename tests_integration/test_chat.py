@@ -9,7 +9,7 @@ from itertools import product
 import numpy as np
 import pytest
 
-from fedgpt2.api.models import open_any
+from fedgpt2.api.language_model import open_any
 from fedgpt2.batch import Batch
 from fedgpt2.cli.main import main
 from fedgpt2.config import DataSource

@@ -13,16 +13,16 @@ from tests.reporting.observe.test_screens import shown, terminal
 from tests.support.waiting import TIMEOUT
 
 import fedgpt2
-from fedgpt2.api.running import Background
+from fedgpt2.api.background_loop import Background
 from fedgpt2.api.settings import from_python
 from fedgpt2.config import Dashboard, ValidatorConfig
 from fedgpt2.config.site_restrictions import with_sites
 from fedgpt2.event_loop import Stop
-from fedgpt2.reporting.dashboard.program import watched
+from fedgpt2.reporting.dashboard.show_run import watched
 from fedgpt2.reporting.observe.console import Live
 from fedgpt2.reporting.observe.lines import Lines
 from fedgpt2.reporting.observe.observer import Both
-from fedgpt2.system.launch.local_miners import free_ports
+from fedgpt2.system.free_ports import free_ports
 from fedgpt2.validator.program import lead
 
 OFF = {"epsilon": "off"}

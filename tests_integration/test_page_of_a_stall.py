@@ -8,12 +8,12 @@ from playwright.sync_api import expect
 from tests.support.records import miner_record, round_record
 from tests.support.waiting import TIMEOUT
 
-from fedgpt2.api.running import Background
+from fedgpt2.api.background_loop import Background
 from fedgpt2.config import Dashboard
-from fedgpt2.reporting.dashboard.live import LiveRun
+from fedgpt2.reporting.dashboard.live_run import LiveRun
 from fedgpt2.reporting.dashboard.server import serve
 from fedgpt2.reporting.observe.observer import RunStart, Waiting
-from fedgpt2.system.launch.local_miners import free_ports
+from fedgpt2.system.free_ports import free_ports
 
 ADA = miner_record("a")
 

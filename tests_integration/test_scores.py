@@ -16,11 +16,12 @@ from tests.gpu.test_large_batches import noting_passes, on
 from tests.model.families.chat_model import save_chat_model
 
 import fedgpt2
-from fedgpt2.api.models import open_any
+from fedgpt2.api.language_model import open_any
 from fedgpt2.cli.main import main
 from fedgpt2.errors import CorpusError, UsageError
-from fedgpt2.model.tokenizer.base import END_OF_TEXT
-from fedgpt2.model.tokenizer.custom import CustomTokenizer, train_bpe
+from fedgpt2.model.tokenizer.bpe_training import train_bpe
+from fedgpt2.model.tokenizer.custom import CustomTokenizer
+from fedgpt2.model.tokenizer.interface import END_OF_TEXT
 
 lm_eval = pytest.importorskip("lm_eval")
 pytestmark = pytest.mark.filterwarnings("ignore:::(?!fedgpt2)")
@@ -64,7 +65,7 @@ def test_every_kind_of_request_is_answered_as_by_the_model_of_the_harness(home, 
     from lm_eval.api.instance import Instance
     from lm_eval.models.huggingface import HFLM
 
-    from fedgpt2.model.scores.harness import HarnessModel
+    from fedgpt2.model.scores.harness_model import HarnessModel
 
     folder = save_chat_model(tmp_path) if adds_bos else home / "export"
     model = open_any(folder)
@@ -89,7 +90,7 @@ def test_every_kind_of_request_is_answered_as_by_the_model_of_the_harness(home, 
 def answers(home, options, prompts=("the people of",)):
     from lm_eval.api.instance import Instance
 
-    from fedgpt2.model.scores.harness import HarnessModel
+    from fedgpt2.model.scores.harness_model import HarnessModel
 
     model = open_any(home / "export")
     ours = HarnessModel(model.network, model.tokenizer.for_prompts(), lambda _: None)
@@ -232,8 +233,9 @@ def test_a_group_counts_the_examples_of_its_tasks(home):
     from lm_eval.config.group import GroupConfig
     from lm_eval.tasks import TaskManager
 
-    from fedgpt2.model.scores.harness import HarnessModel, read_examples, run_task
-    from fedgpt2.model.scores.score import Task
+    from fedgpt2.model.scores.harness import read_examples, run_task
+    from fedgpt2.model.scores.harness_model import HarnessModel
+    from fedgpt2.model.scores.task import Task
 
     source = {"custom_dataset": lambda **_: {"test": read_examples(home / "lambada.jsonl")}, "num_fewshot": 0}
     group = Group.from_config(GroupConfig(group="both", aggregate_metric_list=[{"metric": "bits_per_byte"}]))
@@ -280,7 +282,7 @@ def test_chat_asks_as_the_harness_does_and_the_card_says_so(home, tmp_path):
 def test_a_card_answers_the_greedy_requests_of_a_task_together_and_as_a_cpu_does():
     from lm_eval.api.instance import Instance
 
-    from fedgpt2.model.scores.harness import HarnessModel
+    from fedgpt2.model.scores.harness_model import HarnessModel
 
     second_device.install()
     rows = noting_passes()

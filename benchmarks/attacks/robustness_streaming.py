@@ -26,7 +26,7 @@ import fedgpt2
 from benchmarks import RESULTS
 from benchmarks.attacks.links import EMULATION
 from benchmarks.bench.report import commit, hardware
-from fedgpt2.api.models import model_of
+from fedgpt2.api.language_model import model_of
 from fedgpt2.model.loss import mean_loss
 from fedgpt2.model.network import Network
 from fedgpt2.model.tokenizer.interface import Tokenizer

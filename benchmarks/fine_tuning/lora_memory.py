@@ -38,7 +38,7 @@ from benchmarks.data.speeches import speeches
 from benchmarks.fine_tuning.recipes_gpu import CONTEXT
 from benchmarks.gpus import busy_device
 from benchmarks.recipes import timed
-from fedgpt2.api.own_machine import host_bytes, share_gpu
+from fedgpt2.api.gpu_share import host_bytes, share_gpu
 from fedgpt2.api.runs import open_run
 from fedgpt2.cli.parsing import parse
 from fedgpt2.config import Gradient, Lora, Model, ReversePort, TrainConfig, ValidatorConfig
@@ -49,8 +49,8 @@ from fedgpt2.model.device.memory import peak_memory
 from fedgpt2.model.families.spec import family_named
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.pretrained.config import model_config
-from fedgpt2.model.pretrained.folder import initial_tokenizer, sized, with_base
-from fedgpt2.model.pretrained.writing import write_model
+from fedgpt2.model.pretrained.export import write_model
+from fedgpt2.model.pretrained.initial_model import initial_tokenizer, sized, with_base
 from fedgpt2.model.tokenizer.bpe_training import train_bpe
 from fedgpt2.model.tokenizer.interface import END_OF_TEXT
 from fedgpt2.protocol.tensors import write_header
@@ -62,7 +62,7 @@ from fedgpt2.validator.machine_requirements import check_device, host_memory
 from fedgpt2.validator.startup import resolved
 from fedgpt2.validator.step.device_memory import leaving
 from fedgpt2.validator.step.device_needs import miner_bytes
-from fedgpt2.validator.step.training import Training
+from fedgpt2.validator.step.training_state import Training
 
 MODELS = {
     "tiny": "llama:2x2x64x1024x512",

@@ -6,19 +6,22 @@ Each is imported when it is first used, so `import fedgpt2` loads neither torch 
 import importlib
 from typing import TYPE_CHECKING
 
-from fedgpt2.system.launch.system import check_system
+from fedgpt2.system.launch.supported_os import check_system
 from fedgpt2.version import __version__
 
 if TYPE_CHECKING:
-    from fedgpt2.api.answers import Answer, Answers
+    from fedgpt2.api.backup import backup
     from fedgpt2.api.evaluate import Evaluation, evaluate
+    from fedgpt2.api.evaluation.answers import Answer, Answers
+    from fedgpt2.api.evidence import check_evidence
     from fedgpt2.api.export import Export, export
     from fedgpt2.api.forecast import Forecast, forecast
     from fedgpt2.api.miner import RunningMiner, run_miner, start_miner
-    from fedgpt2.api.runs import StoredRun, backup, open_run
+    from fedgpt2.api.runs import StoredRun, open_run
     from fedgpt2.api.sample import sample
+    from fedgpt2.api.simulation import run_simulation
     from fedgpt2.api.train import train
-    from fedgpt2.api.validator import check_evidence, run_simulation, run_validator
+    from fedgpt2.api.validator import run_validator
     from fedgpt2.errors import FedGPT2Error
     from fedgpt2.model.scores.score import Score
     from fedgpt2.reporting.observe.observer import Observer

@@ -16,10 +16,10 @@ import pytest
 from transformers import AutoTokenizer
 
 import fedgpt2
-from fedgpt2.api.answers import Answer, Answers
+from fedgpt2.api.evaluation.answers import Answer, Answers
 from fedgpt2.cli.main import main
 from fedgpt2.errors import UsageError
-from fedgpt2.model.sample import Written
+from fedgpt2.model.generation import Written
 from fedgpt2.reporting.observe.lines import Lines
 from tests.model.families.models import save_model
 from tests.support.pasting import pasted
@@ -83,7 +83,7 @@ def asked(monkeypatch):
         return [Written(found.replies[i % len(found.replies)], is_cut=False) for i in range(len(prompts))]
 
     found = Prompts()
-    monkeypatch.setattr("fedgpt2.api.answering.write_each", write_each)
+    monkeypatch.setattr("fedgpt2.api.evaluation.answering.write_each", write_each)
     return found
 
 
@@ -176,7 +176,7 @@ def test_the_shared_system_message_is_used_exported_and_can_be_replaced(project,
         assert main(["evaluate", "--answers", "--model", str(export), "--data.source", str(file), *flags]) == 0
     assert [system_of(prompt) for prompt in asked] == [SYSTEM, "Own.", None, None, "Typed.", "Typed."]
 
-    monkeypatch.setattr("fedgpt2.api.models.write", repeat_prompt)
+    monkeypatch.setattr("fedgpt2.api.chat_prompts.write", repeat_prompt)
     prompts = [fedgpt2.sample(export, "3b", chat=True, system=system) for system in (None, "Typed.", "")]
     assert [system_of(prompt) for prompt in prompts] == [SYSTEM, "Typed.", None]
 
@@ -340,7 +340,7 @@ def test_an_answer_that_is_right_up_to_its_cut_must_end_there(project, monkeypat
         """Write a character for each token, and then the end token."""
         return [Written(says[: sampling.tokens], is_cut=len(says) >= sampling.tokens)] * len(prompts)
 
-    monkeypatch.setattr("fedgpt2.api.answering.write_each", write_each)
+    monkeypatch.setattr("fedgpt2.api.evaluation.answering.write_each", write_each)
     file = write_records(tmp_path / "a.jsonl", FRESH[:1])
     (row,) = fedgpt2.evaluate("my run", file, answers=True, baseline=None, tokens=3).rows
     assert row.right is is_right

@@ -13,7 +13,7 @@ import pytest
 import torch
 
 import fedgpt2
-from fedgpt2.api.models import open_any
+from fedgpt2.api.language_model import open_any
 from fedgpt2.api.settings import from_python
 from fedgpt2.api.train import programs_of
 from fedgpt2.cli.main import main
@@ -25,8 +25,8 @@ from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.reporting.observe.lines import Lines
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.run.ledger.ledger import Ledger
-from fedgpt2.system.launch.local_miners import free_ports
-from fedgpt2.validator.step.training import Training
+from fedgpt2.system.free_ports import free_ports
+from fedgpt2.validator.step.training_state import Training
 
 
 class Seen(Observer):
@@ -106,7 +106,7 @@ def test_it_trains_as_a_loop_with_torchs_adamw_does(train, monkeypatch):
 @pytest.mark.slow
 def test_the_length_of_the_rounds_does_not_change_the_weights(train, monkeypatch):
     fast = train("fast")
-    monkeypatch.setattr("fedgpt2.validator.direct._SECONDS", 0.0)
+    monkeypatch.setattr("fedgpt2.validator.direct_rounds._SECONDS", 0.0)
     slow = train("slow")
     assert max(slow.checkpoints) > max(fast.checkpoints)
     assert torch.equal(last_weights(slow), last_weights(fast))
@@ -192,7 +192,7 @@ def with_a_friend(train, tmp_path, leaves_after, ends_after, seen=None, **change
 @pytest.mark.federation
 @pytest.mark.parametrize("device", ["cpu", pytest.param("cpu,cpu", marks=pytest.mark.slow(ci=False))])
 def test_rounds_are_checked_for_as_long_as_a_friend_takes_part(train, tmp_path, monkeypatch, device):
-    monkeypatch.setattr("fedgpt2.validator.direct._RETURN_SECONDS", 0.0)
+    monkeypatch.setattr("fedgpt2.validator.direct_rounds._RETURN_SECONDS", 0.0)
     monkeypatch.setattr("fedgpt2.validator.plan.lineup.TRIAL_SECONDS", 1e9)  # the friend stays, however slow
     shared = []
     states = []
@@ -229,7 +229,7 @@ def test_a_machine_without_room_for_checks_goes_on_alone(train, tmp_path, monkey
         refused.append(True)
         raise SetupError("this run needs more memory")
 
-    monkeypatch.setattr("fedgpt2.api.own_machine.check_machine", too_small)
+    monkeypatch.setattr("fedgpt2.api.own_miner.check_machine", too_small)
     run = with_a_friend(train, tmp_path, lambda _record: False, lambda _record: bool(refused))
     assert all(map(is_direct, run.records()))
     assert refused == [True]

@@ -10,12 +10,12 @@ import torch
 import torch.nn.functional as F
 
 import fedgpt2
-from fedgpt2.api.models import open_any
+from fedgpt2.api.language_model import open_any
 from fedgpt2.cli.main import main
 from fedgpt2.config import DataSource
-from fedgpt2.data.files import Files
+from fedgpt2.data.evaluation_stream import Stream, read_whole
+from fedgpt2.data.preparation.user_files import Files
 from fedgpt2.data.tokens import TokenCache, pack
-from fedgpt2.data.whole import Stream, read_whole
 from fedgpt2.errors import CorpusError
 from fedgpt2.model.chat.template import PLAIN
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER

@@ -5,8 +5,8 @@ import json
 import pytest
 
 import fedgpt2
-from fedgpt2.api.card import show_scores
-from fedgpt2.api.export import line_digests, with_edits
+from fedgpt2.api.exporting.model_card import show_scores
+from fedgpt2.api.exporting.user_edits import line_digests, with_edits
 from fedgpt2.model.scores.score import Score
 from tests.released.archives import unpack
 

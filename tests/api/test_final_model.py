@@ -7,19 +7,19 @@ import msgspec
 import pytest
 
 import fedgpt2
-from fedgpt2.api.running import Background
+from fedgpt2.api.background_loop import Background
 from fedgpt2.api.settings import from_python
 from fedgpt2.api.validator import serve_validator
 from fedgpt2.cli.main import main
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import SetupError
 from fedgpt2.network.link.blobs import Blob
-from fedgpt2.reporting.dashboard.program import read_rounds
+from fedgpt2.reporting.dashboard.show_run import read_rounds
 from fedgpt2.reporting.observe.board import Board
 from fedgpt2.reporting.observe.observer import Both
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.run.ledger.stop_losses import read_stop_losses
-from fedgpt2.validator.news import final_model
+from fedgpt2.validator.final_model import final_model
 from tests.api.test_join import Seen, party, until  # noqa: F401
 from tests.support.waiting import TIMEOUT
 
@@ -135,7 +135,7 @@ def test_a_friend_without_an_order_checks_the_shape_that_the_host_states(group, 
         usage = Blob.of(model.usage.codec, b"", memoryview(msgspec.json.encode(stated)))
         return msgspec.structs.replace(model, usage=usage.ref), blobs | {usage.ref.digest: usage}
 
-    monkeypatch.setattr("fedgpt2.validator.news.final_model", misstated)
+    monkeypatch.setattr("fedgpt2.validator.final_model.final_model", misstated)
     ada = group.join("Ada", host(group, rounds=1))
     group.running.wait()
     ada.stop()

@@ -10,7 +10,7 @@ from contextlib import ExitStack, closing, suppress
 import pytest
 
 import fedgpt2
-from fedgpt2.api.running import Background
+from fedgpt2.api.background_loop import Background
 from fedgpt2.api.settings import from_python
 from fedgpt2.api.validator import serve_validator
 from fedgpt2.cli.main import main

@@ -9,8 +9,8 @@ import pytest
 import torch
 
 import fedgpt2
-from fedgpt2.api.card import show_scores
-from fedgpt2.api.models import open_any
+from fedgpt2.api.exporting.model_card import show_scores
+from fedgpt2.api.language_model import open_any
 from fedgpt2.cli.main import main
 from fedgpt2.model.scores.score import Score, add_scores
 from fedgpt2.run.ledger.ledger import Ledger

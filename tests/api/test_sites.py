@@ -8,12 +8,12 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import fedgpt2
-from fedgpt2.api.models import open_any
+from fedgpt2.api.language_model import open_any
 from fedgpt2.cli.main import main
 from fedgpt2.config import DataSource, Wallet
 from fedgpt2.errors import UsageError
 from fedgpt2.protocol.identity.wallet import open_hotkey
-from fedgpt2.system.launch.local_miners import free_ports
+from fedgpt2.system.free_ports import free_ports
 from tests.api.test_join import Seen, until
 from tests.support.pasting import pasted
 

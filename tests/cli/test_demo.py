@@ -19,7 +19,7 @@ import pytest
 import torch
 from msgspec import structs
 
-from fedgpt2.api.models import open_any
+from fedgpt2.api.language_model import open_any
 from fedgpt2.api.runs import open_run
 from fedgpt2.cli import main as entry
 from fedgpt2.cli.demo import EXPECTED_REFUSALS, _Watch, faults, report, unseen
@@ -28,7 +28,7 @@ from fedgpt2.errors import CheckpointError, RunDirectoryError
 from fedgpt2.event_loop import Stop
 from fedgpt2.protocol.round_record import RoundRecord, decode_record
 from fedgpt2.reporting.dashboard.history import History
-from fedgpt2.reporting.dashboard.stored import read_stored
+from fedgpt2.reporting.dashboard.stored_run import read_stored
 from fedgpt2.reporting.observe.board import Board
 from fedgpt2.reporting.observe.lines import Lines
 from fedgpt2.reporting.observe.observer import RunStart

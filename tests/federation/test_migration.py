@@ -11,12 +11,13 @@ from contextlib import closing
 
 import pytest
 
-from fedgpt2.api.runs import backup
+from fedgpt2.api.backup import backup
 from fedgpt2.errors import DiskFullError, RunDirectoryError
 from fedgpt2.run import checkpoints
 from fedgpt2.run.ledger.hash_chain import conversions_digest, pack, unpack
 from fedgpt2.run.ledger.ledger import Ledger
-from fedgpt2.run.migration.steps import readable, upgrade
+from fedgpt2.run.migration.steps import upgrade
+from fedgpt2.run.migration.view import readable
 from fedgpt2.run.run_info import read_info
 from tests.cli.test_stored_runs import read_only  # noqa: F401  (a fixture)
 from tests.released.archives import unpack as unpack_archive

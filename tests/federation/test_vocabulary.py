@@ -9,7 +9,7 @@ import pytest
 import transformers
 
 import fedgpt2
-from fedgpt2.api.models import open_any
+from fedgpt2.api.language_model import open_any
 from fedgpt2.config import DataSource
 from fedgpt2.data.manifest import read_manifest
 from fedgpt2.data.sources import corpus_for

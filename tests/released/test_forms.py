@@ -9,7 +9,7 @@ import torch
 from safetensors.torch import load_file, save_file
 
 import fedgpt2
-from fedgpt2.api.models import open_any
+from fedgpt2.api.language_model import open_any
 from fedgpt2.cli.main import main
 from fedgpt2.errors import UsageError
 from tests.model.families.any_type import assert_same_logits

@@ -8,13 +8,14 @@ import openpyxl
 import pytest
 
 import fedgpt2
-from fedgpt2.api.origin import answers_advice
+from fedgpt2.api.provenance import answers_advice
 from fedgpt2.config import DataSource
 from fedgpt2.data.manifest import read_manifest
 from fedgpt2.data.sources import corpus_for
 from fedgpt2.errors import CorpusError, FedGPT2Error, RunDirectoryError
 from fedgpt2.run.migration.steps import upgrade
-from fedgpt2.run.recipe import read_recipe, stored_tokenizer
+from fedgpt2.run.recipe import read_recipe
+from fedgpt2.run.tokenizer import stored_tokenizer
 from tests.api.test_validation import trained
 from tests.released.archives import TABLE_RUNS, unpack
 from tests.released.make_tables import ROWS, question

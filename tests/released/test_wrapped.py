@@ -5,7 +5,7 @@ import torch
 from safetensors.torch import load_file
 
 import fedgpt2
-from fedgpt2.api.models import open_any
+from fedgpt2.api.language_model import open_any
 from fedgpt2.cli.main import main
 from fedgpt2.data.manifest import read_manifest
 from fedgpt2.errors import UsageError

@@ -19,8 +19,8 @@ import torch
 from aiohttp import connector, web
 
 from fedgpt2 import event_loop
-from fedgpt2.api.own_machine import LocalMachine
-from fedgpt2.api.run_export import export_at_end
+from fedgpt2.api.automatic_export import export_at_end
+from fedgpt2.api.own_miner import LocalMachine
 from fedgpt2.api.settings import from_python
 from fedgpt2.api.train import programs_of
 from fedgpt2.api.validator import serve_validator
@@ -31,19 +31,18 @@ from fedgpt2.config.programs import JoinConfig
 from fedgpt2.event_loop import Stop, Threads
 from fedgpt2.miner.kept_states import KeptStates
 from fedgpt2.miner.program import run_miner
-from fedgpt2.miner.site import answers as site_core
+from fedgpt2.miner.site import answers as site_answers
 from fedgpt2.miner.site.consent import site_wallet
-from fedgpt2.network.link import axon_address
-from fedgpt2.network.link import axon_client as client
+from fedgpt2.network.link import axon_address, axon_client
 from fedgpt2.protocol.messages import MANIFEST_CODEC, PAGE_CODEC
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.view import RunView
 from fedgpt2.run import directory
 from fedgpt2.setting_fields import part_of
-from fedgpt2.system import machine as identity
-from fedgpt2.system.launch.local_miners import free_ports
+from fedgpt2.system import machine_identity as identity
+from fedgpt2.system.free_ports import free_ports
 from fedgpt2.training.gradient.exact import Exact
-from fedgpt2.training.optim.flat import FlatOptimizer
+from fedgpt2.training.optim.flat_optimizer import FlatOptimizer
 from fedgpt2.validator.step.best_weights import BestWeights
 from fedgpt2.validator.step.evaluation import Evaluation
 from tests.support.precision import without_bf16
@@ -93,14 +92,14 @@ def play(scene, folder, seed=0, log=None):
         (FlatOptimizer, "update", partialmethod(_timed_step, FlatOptimizer.update)),
         (FlatOptimizer, "step", partialmethod(_timed_step, FlatOptimizer.step)),
         (directory.RunDirectory, "save", partialmethod(_timed_save, directory.RunDirectory.save)),
-        (client.AxonClient, "put_blob", partialmethod(_announced_put, client.AxonClient.put_blob)),
-        (client._Upload, "write", partialmethod(_paced_write, client._Upload.write)),
-        (client.AxonClient, "get_blob", partialmethod(_announced_get, client.AxonClient.get_blob)),
+        (axon_client.AxonClient, "put_blob", partialmethod(_announced_put, axon_client.AxonClient.put_blob)),
+        (axon_client._Upload, "write", partialmethod(_paced_write, axon_client._Upload.write)),
+        (axon_client.AxonClient, "get_blob", partialmethod(_announced_get, axon_client.AxonClient.get_blob)),
         (Exact, "_compute", partialmethod(_timed_gradient, Exact._compute)),
         (Evaluation, "loss_of", partialmethod(_timed_loss, Evaluation.loss_of)),
         (Evaluation, "parts_of", partialmethod(_timed_loss, Evaluation.parts_of)),
         (Evaluation, "factors", partialmethod(_timed_loss, Evaluation.factors)),
-        (site_core, "part_losses", partial(_timed_site_loss, site_core.part_losses)),
+        (site_answers, "part_losses", partial(_timed_site_loss, site_answers.part_losses)),
     ]
     with world.patches as stack:
         for owner, name, value in replaced:

@@ -141,7 +141,7 @@ async def cheats(folder: Path) -> Figures:
     """Let one leader cheat in five ways, one after the other, and check all evidence without the run."""
     from tests.federation.followed import followed_run, reported
 
-    from fedgpt2.api.validator import check_evidence
+    from fedgpt2.api.evidence import check_evidence
 
     with _federation(folder) as federation:
         miners, flags = [federation.miner(f"M{i}") for i in range(3)], "--codec.profile lan --followers.wait_seconds 5"

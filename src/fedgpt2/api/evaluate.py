@@ -4,44 +4,31 @@ import math
 import os
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import closing
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import groupby, islice
 from pathlib import Path
 from typing import Literal, overload
 
-from msgspec import structs
-
-from fedgpt2.api.answering import BASE, count_answers
-from fedgpt2.api.answers import COLUMNS, Answers, table_path
-from fedgpt2.api.card import is_export, show_scores
-from fedgpt2.api.evaluated_text import EvaluatedText, evaluated_text, has_both_sides
-from fedgpt2.api.models import LanguageModel, Prompter, open_any, progress_bar
-from fedgpt2.api.origin import origin_of
-from fedgpt2.api.records import store_records
-from fedgpt2.api.runs import StoredRun, find_run, holds_run
+from fedgpt2.api.evaluation.answering import BASE, count_answers
+from fedgpt2.api.evaluation.answers import COLUMNS, Answers
+from fedgpt2.api.evaluation.harness_tasks import score_tasks
+from fedgpt2.api.evaluation.loss_sequences import EvaluatedText, evaluated_text, has_both_sides
+from fedgpt2.api.in_memory_data import store_records
+from fedgpt2.api.language_model import LanguageModel, open_any
+from fedgpt2.api.progress_bar import progress_bar
+from fedgpt2.api.result_tables import table_path
 from fedgpt2.api.settings import warn
 from fedgpt2.batch import Batch
-from fedgpt2.config import Data, DataSource
-from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.manifest import read_manifest
-from fedgpt2.data.sources import open_corpus
-from fedgpt2.errors import CorpusError, FedGPT2Error, UsageError
-from fedgpt2.model.chat.messages import Chat, SystemMessage, system_of
-from fedgpt2.model.chat.render import Rejection, Worker
+from fedgpt2.config import DataSource
+from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.model.device.selection import device_errors, resolve
+from fedgpt2.model.inference_pass_size import forward_tokens, in_large_passes
 from fedgpt2.model.loss import mean_loss, without_overflow
 from fedgpt2.model.network import Network
-from fedgpt2.model.pass_size import forward_tokens, in_large_passes
-from fedgpt2.model.precision import UNCHECKED, loss_precision, measure_precision
-from fedgpt2.model.pretrained.extras import Usage
-from fedgpt2.model.scores.score import Score, add_scores
-from fedgpt2.model.scores.task import check_harness, parse_tasks
-from fedgpt2.run.settings import stored_model
-from fedgpt2.run.tokenizer import stored_tokenizer
+from fedgpt2.model.precision_check import UNCHECKED, loss_precision, measure_precision
+from fedgpt2.model.scores.score import Score
 from fedgpt2.setting_fields import auto, part_of
-from fedgpt2.types import Digest
 
 _BATCH_TOKENS = 4096  # in one forward pass, unless one window is longer; more on CUDA
 
@@ -249,116 +236,3 @@ def _batches(windows: Iterable[Batch], most: int) -> Iterator[Batch]:
     for _, equal in groupby(windows, lambda window: window.seq_len):
         while batch := list(islice(equal, most)):
             yield Batch.join(batch)
-
-
-def simple_models(run: StoredRun) -> tuple[float, float]:
-    """Return the losses of a unigram and a bigram model on a run's held-out windows, in nats per token.
-
-    Raises CorpusError if the text cannot be read, or has changed since the run.
-    """
-    corpus = corpus_of(run)
-    windows = corpus.validation(run.facts["settings"]["run"]["eval_windows"])
-    return corpus.simple_losses(windows)
-
-
-def corpus_of(run: StoredRun) -> Corpus:
-    """Open the data of a run. Raises CorpusError if it cannot be read, or has changed since the run."""
-    settings = run.facts["settings"]
-    chosen = {name: run.facts[name] for name in ("max_pages", "span") if run.facts.get(name)}  # as in the manifest
-    stored = {name: tuple(value) if isinstance(value, list) else value for name, value in settings["data"].items()}
-    config = Data(**stored | chosen)
-    begun = read_manifest(run.path)
-    tokenizer = stored_tokenizer(run.path, stored_model(settings, run.shape))
-    corpus = open_corpus(config, run.shape.window, run.facts["seed"], tokenizer=tokenizer, begun=begun)
-    if corpus.manifest.digest() != run.facts["manifest_digest"]:
-        raise CorpusError("the data set has changed since the run")
-    return corpus
-
-
-# --- Score a model on tasks of lm-evaluation-harness, and keep the scores for its model card.
-
-
-def score_tasks(
-    model: str | os.PathLike[str],
-    tasks: str | Sequence[str],
-    limit: int | None,
-    round_: int | None,
-    device: str,
-    *,
-    chat: bool | None = None,
-    system: str | None = None,
-) -> list[Score]:
-    """Do what `evaluate` does with `tasks`. Raises UsageError, or CorpusError if a task's examples cannot be read."""
-    if limit is not None and limit < 1:
-        raise UsageError(f"--limit {limit}: at least 1")
-    place, named, name = resolve(device), parse_tasks(tasks), find_run(model)
-    check_harness()
-    found = open_any(name, round_, place)
-    chat = _knows_conversations(found) if chat is None else chat
-    if system and not chat:
-        raise UsageError("--system is the first message of a conversation; add --chat")
-    from fedgpt2.model.scores.harness import load_tasks, run_task
-    from fedgpt2.model.scores.harness_model import ChatPrompts, HarnessModel
-
-    loaded, weights, scores = load_tasks(named), found.digest(), []
-    tokenizer = found.tokenizer.for_prompts()
-    prompter = Prompter(replace(found, usage=_without_system(found.usage))) if chat else None
-    if chat and (notice := found.system_notice(system)):
-        warn(notice)
-    for task in named:
-        with progress_bar(task.name) as progress, closing(Worker()) as worker:
-            prompts = (
-                None
-                if prompter is None
-                else ChatPrompts(
-                    text=partial(_prompt, prompter, worker, found.system_message(system).text),
-                    encode=prompter.encode,
-                    stops=prompter.stops,
-                    gap=" " if prompter.template.built_in else "",
-                )
-            )
-            adapter = HarnessModel(
-                found.network,
-                tokenizer,
-                progress,
-                found.first_token,
-                found.end_tokens,
-                prompts,
-                found.generation.repetition_penalty or 1.0,
-            )
-            new = run_task(task, loaded[task], adapter, limit)
-        _keep(Path(os.path.expanduser(name)), weights, new)  # the next task may fail
-        scores += new
-    return scores
-
-
-def _knows_conversations(model: LanguageModel) -> bool:
-    """Whether a model was trained in its chat template. Every export has one, but a published model only then."""
-    return origin_of(model.name).had_conversations or not (model.template is None or model.template.built_in)
-
-
-def _without_system(usage: Usage) -> Usage:
-    return structs.replace(usage, extras=structs.replace(usage.extras, system=""))
-
-
-def _prompt(prompter: Prompter, worker: Worker, system: str, asked: Chat) -> str:
-    """Return the prompt as the harness's own model makes it. Raises ChatTemplateError.
-
-    The `system` message stands before the task's description, and both are left out if the template rejects them.
-    """
-    joined = "\n\n".join(filter(None, (system, system_of(asked))))
-    (text,) = prompter.texts([SystemMessage(joined, replaces=True).added_to(asked)], worker)
-    if isinstance(text, Rejection):
-        (text,) = prompter.accepted_texts([SystemMessage(replaces=True).added_to(asked)], worker)
-    return text
-
-
-def _keep(folder: Path, weights: Digest, scores: Sequence[Score]) -> None:
-    """Store the scores in a run or an export; other people's models stay as they are. A failure is only a notice."""
-    try:
-        if holds_run(folder):
-            add_scores(folder, weights, scores)
-        elif is_export(folder):
-            show_scores(folder, add_scores(folder, weights, scores))
-    except (FedGPT2Error, OSError, UnicodeError) as error:
-        warn(f"the scores are not saved for the model card: {error}")

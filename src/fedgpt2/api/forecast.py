@@ -11,7 +11,7 @@ from typing import Any
 from fedgpt2.api.automatic_export import exported_init
 from fedgpt2.api.forecasting.check_costs import audited_tokens, exact_check_seconds, local_estimate
 from fedgpt2.api.forecasting.site_rounds import PlannedSite, SiteRounds
-from fedgpt2.api.own_machine import host_bytes
+from fedgpt2.api.gpu_share import host_bytes
 from fedgpt2.api.settings import from_python, warn
 from fedgpt2.config import Codec, Data, Emulation, Model, Privacy, Ranking, ReversePort, Round, ValidatorConfig
 from fedgpt2.config import Run as RunSettings

@@ -6,7 +6,7 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Any, Self
 
-from fedgpt2.api.running import Background, run
+from fedgpt2.api.background_loop import Background, run
 from fedgpt2.api.settings import from_python
 from fedgpt2.config import MinerConfig
 from fedgpt2.miner import program
@@ -14,7 +14,7 @@ from fedgpt2.protocol.identity.invitation_links import SCHEME
 from fedgpt2.reporting.observe.factory import lines_for
 from fedgpt2.reporting.observe.miner_screen import MinerScreen
 from fedgpt2.reporting.observe.observer import Observer
-from fedgpt2.training.gradient.processes import connected
+from fedgpt2.training.gradient.process_group import connected
 
 
 def run_miner(

@@ -7,15 +7,17 @@ from typing import Any, overload
 
 import torch
 
-from fedgpt2.api.models import Dialogue, LanguageModel, Prompter, open_any, progress_bar
+from fedgpt2.api.chat_prompts import Dialogue, Prompter
+from fedgpt2.api.language_model import LanguageModel, open_any
+from fedgpt2.api.progress_bar import progress_bar
 from fedgpt2.api.settings import warn
 from fedgpt2.config import DataSource, path_of
-from fedgpt2.data.whole import as_chat, read_prompts
+from fedgpt2.data.files.prompts import as_chat, read_prompts
 from fedgpt2.errors import UsageError
+from fedgpt2.model.chat.messages import Chat
 from fedgpt2.model.chat.stops import until
-from fedgpt2.model.chat.template import Chat
-from fedgpt2.model.hardware import device_errors, resolve
-from fedgpt2.model.sample import Sampling, write, write_each
+from fedgpt2.model.device.selection import device_errors, resolve
+from fedgpt2.model.generation import Sampling, write, write_each
 
 _MAX_BYTES = 64 << 20  # of a file of prompts
 

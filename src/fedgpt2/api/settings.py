@@ -101,7 +101,10 @@ def from_python(defaults: S, config: "S | str | os.PathLike[str] | None", keywor
     `data.source`, `data.held_out` and `data.own` may be records in memory, which are stored in the run directory.
     """
 
-    from fedgpt2.api.records import is_in_memory, store_records  # Windows cannot import it, and gets a refusal first
+    from fedgpt2.api.in_memory_data import (  # Windows cannot import it, and gets a refusal first
+        is_in_memory,
+        store_records,
+    )
 
     keywords = dict(keywords)
     data = keywords.get("data")

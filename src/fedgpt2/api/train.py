@@ -10,12 +10,22 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from fedgpt2.api.export import misreading
-from fedgpt2.api.origin import answers_advice
-from fedgpt2.api.own_machine import Devices, LocalMachine, MinerThread, choose_devices, share_gpu
-from fedgpt2.api.run_export import current_export, export_at_end, has_current_export, last_export, with_exported_init
-from fedgpt2.api.running import observing, run
-from fedgpt2.api.runs import OWN_WALLET, StoredRun, holds_run, open_run
+from fedgpt2.api.automatic_export import (
+    current_export,
+    export_at_end,
+    has_current_export,
+    last_export,
+    with_exported_init,
+)
+from fedgpt2.api.background_loop import observing, run
+from fedgpt2.api.backup import OWN_WALLET
+from fedgpt2.api.device_choice import Devices, choose_devices
+from fedgpt2.api.exporting.multimodal_form import misreading
+from fedgpt2.api.gpu_share import share_gpu
+from fedgpt2.api.miner_thread import MinerThread
+from fedgpt2.api.own_miner import LocalMachine
+from fedgpt2.api.provenance import answers_advice
+from fedgpt2.api.runs import StoredRun, holds_run, open_run
 from fedgpt2.api.settings import from_python
 from fedgpt2.api.validator import serve_validator, trained_run
 from fedgpt2.config import (
@@ -41,14 +51,15 @@ from fedgpt2.model.device.host_limits import usable_cores
 from fedgpt2.model.device.selection import resolve
 from fedgpt2.protocol.identity.wallet import has_hotkey
 from fedgpt2.reporting.observe.factory import lines_for
+from fedgpt2.reporting.observe.formatting import many
 from fedgpt2.reporting.observe.observer import Observer
-from fedgpt2.reporting.observe.text import many
 from fedgpt2.run.migration.releases import run_info
 from fedgpt2.run.recipe_file import KEPT_ROWS
 from fedgpt2.setting_fields import Auto, part_of
-from fedgpt2.system.launch.child import ProcessGroup
-from fedgpt2.system.launch.local_miners import free_ports, is_free
-from fedgpt2.system.storage.files import disk_errors, exclusive, make_private
+from fedgpt2.system.free_ports import free_ports, is_free
+from fedgpt2.system.launch.process_group import ProcessGroup
+from fedgpt2.system.storage.files import disk_errors, make_private
+from fedgpt2.system.storage.locks import exclusive
 from fedgpt2.terminal import shell_command
 from fedgpt2.validator.settings_from_data import longest_sequence, with_length
 from fedgpt2.validator.startup import open_text, resolved

@@ -2,37 +2,30 @@
 
 import os
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+from fedgpt2.api.automatic_export import keep_best_export, with_exported_init
+from fedgpt2.api.background_loop import observing, run
 from fedgpt2.api.export import papers_of
-from fedgpt2.api.run_export import keep_best_export, with_exported_init
-from fedgpt2.api.running import observing, run
 from fedgpt2.api.runs import StoredRun, holds_run, open_run
-from fedgpt2.api.settings import from_python, warn
-from fedgpt2.config import Aggregation, Optimizer, SimulationConfig, ValidatorConfig, path_of
+from fedgpt2.api.settings import from_python
+from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.config.site_restrictions import with_sites
-from fedgpt2.errors import NothingLearntError, UsageError
+from fedgpt2.errors import NothingLearntError
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
-from fedgpt2.model.device.selection import device_errors, resolve
-from fedgpt2.reporting.dashboard.program import watched
+from fedgpt2.reporting.dashboard.show_run import watched
+from fedgpt2.reporting.observe.formatting import loss
 from fedgpt2.reporting.observe.observer import Observer
-from fedgpt2.reporting.observe.text import loss
 from fedgpt2.reporting.observe.waiting import announced
 from fedgpt2.run.settings import kept_notice
-from fedgpt2.tools.simulate import program
-from fedgpt2.tools.simulate.attacks.base import Attack
-from fedgpt2.tools.simulate.honest_miners import Behaviour
-from fedgpt2.tools.simulate.result import Result
 from fedgpt2.validator import role_choice
-from fedgpt2.validator.followers import evidence
-from fedgpt2.validator.followers.evidence import CheckedEvidence
-from fedgpt2.validator.leader import Leadership
+from fedgpt2.validator.leader_start import Leadership
 from fedgpt2.validator.mode import OwnMachine
 from fedgpt2.validator.notices.nothing_learnt import fallen_training_loss, why_nothing_learnt
-from fedgpt2.validator.sites.program import check_kind
+from fedgpt2.validator.sites.settings_check import check_kind
 from fedgpt2.validator.upgrade import check_run, migrate_run, needs_upgrade
 
 
@@ -111,57 +104,3 @@ def trained_run(config: ValidatorConfig) -> StoredRun:
     if not holds_run(folder):
         raise Stopped
     return open_run(folder)
-
-
-# --- Run a simulation from Python.
-
-MOST_MINERS = 24  # more are not shown with a row each
-
-
-def run_simulation(
-    config: SimulationConfig | str | os.PathLike[str] | None = None,
-    *,
-    behaviours: Mapping[int, Behaviour] | None = None,
-    attack: str | Callable[[], Attack] | None = None,
-    observer: Observer | None = None,
-    handle_signals: bool = False,
-    **settings: Any,  # noqa: ANN401  (each has the type of its setting)
-) -> Result:
-    """Train with simulated miners in this process, as `fedgpt2 simulate` does.
-
-    `behaviours`: miner index -> function that replaces what this honest miner computes. `attack`: the name of an
-    attack, or a function that builds one.
-    """
-    name, build = ({"attack": attack}, None) if isinstance(attack, str) else ({}, attack)
-    chosen = from_python(SimulationConfig(), config, settings | name)
-    if chosen.run.scalars and not chosen.run.dir:
-        raise UsageError(f"--run.scalars {chosen.run.scalars}: name a folder with --run.dir")
-    chosen = with_exported_init(chosen, warn)
-    format_ = "lines" if chosen.miners > MOST_MINERS and chosen.log.format == "auto" else chosen.log.format
-
-    async def simulate(stop: Stop) -> Result:
-        with observing(observer, sys.stderr, format_, chosen.run.scalars) as shown:
-            result = await program.run_simulation(
-                chosen, stop, shown, behaviours=behaviours or {}, attack=build, keep_best=keep_best_export
-            )
-            if not result.finished:
-                planned = f" of {result.config.rounds}" if result.config.rounds else ""
-                shown.notice(f"stopped after {len(result.rounds)}{planned} rounds")
-        return result
-
-    return run(simulate, handle_signals=handle_signals)
-
-
-# --- Check a follower's evidence against a leader.
-
-
-def check_evidence(
-    folder: str | os.PathLike[str], *, device: str = "cpu", optimizer: str = "", rule: str = ""
-) -> CheckedEvidence:
-    """Check a folder that a follower has written, offline, as `fedgpt2 evidence` does.
-
-    `optimizer`, `rule`: `package.module:object`, if the run has code of its own, which may then be imported.
-    """
-    own, chosen = ValidatorConfig(optimizer=Optimizer(name=optimizer), aggregation=Aggregation(rule)), resolve(device)
-    with device_errors(chosen):
-        return evidence.check_evidence(path_of("FOLDER", os.fspath(folder)), own, chosen)

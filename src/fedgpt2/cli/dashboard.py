@@ -7,17 +7,18 @@ from pathlib import Path
 import msgspec
 
 from fedgpt2 import event_loop
-from fedgpt2.api.evaluate import simple_models
+from fedgpt2.api.run_data import simple_models
 from fedgpt2.api.runs import StoredRun, open_run
 from fedgpt2.api.settings import warn
 from fedgpt2.cli.commands import DashboardSettings
 from fedgpt2.config import path_of
 from fedgpt2.errors import CorpusError, RunDirectoryError
 from fedgpt2.event_loop import Stop
-from fedgpt2.reporting.dashboard.program import show_run, write_page
-from fedgpt2.reporting.dashboard.stored import read_stored
+from fedgpt2.reporting.dashboard.show_run import show_run
+from fedgpt2.reporting.dashboard.static_page import write_page
+from fedgpt2.reporting.dashboard.stored_run import read_stored
 from fedgpt2.run.run_info import count_sites
-from fedgpt2.system.machine import browse
+from fedgpt2.system.launch.browser import browse
 from fedgpt2.terminal import escaped, shell_command
 
 

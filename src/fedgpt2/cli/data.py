@@ -30,16 +30,16 @@ from fedgpt2.cli.commands import DataSettings, PrefetchSettings, ShowSettings, V
 from fedgpt2.config import DataSource, Run, SiteTerms, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.embedded_corpus import SampleSource
 from fedgpt2.data.epochs import buffer_pages
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.preparation.prepared_file import PreparedSource
 from fedgpt2.data.preparation.user_files import Files, read_chats
 from fedgpt2.data.row_groups.source import ParquetSource
-from fedgpt2.data.rows import read_units
-from fedgpt2.data.sample import SampleSource
 from fedgpt2.data.sites.own_data import report_on
+from fedgpt2.data.sites.protected_rows import read_units
+from fedgpt2.data.sites.terms import RunTerms
 from fedgpt2.data.sources import divide, notices, open_source, split_notice
-from fedgpt2.data.terms import RunTerms
 from fedgpt2.errors import UsageError
 from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.device import selection

@@ -2,11 +2,11 @@
 
 import torch
 
-from fedgpt2.api.models import LanguageModel, model_of
+from fedgpt2.api.language_model import LanguageModel, model_of
 from fedgpt2.api.runs import open_model, open_run
 from fedgpt2.api.sample import continuation
+from fedgpt2.model.generation import Sampling
 from fedgpt2.model.network import build_network, random_weights
-from fedgpt2.model.sample import Sampling
 
 _PROMPTS = ("The people of the United States", "I recommend to the Congress", "Our country")
 

@@ -4,7 +4,7 @@ from dataclasses import replace
 from os.path import expanduser
 from pathlib import Path
 
-from fedgpt2.api.run_export import with_exported_init
+from fedgpt2.api.automatic_export import with_exported_init
 from fedgpt2.api.settings import warn
 from fedgpt2.api.train import devices_of, programs_of
 from fedgpt2.config.site_restrictions import with_sites

@@ -11,12 +11,13 @@ from rich.console import Console
 from rich.table import Table
 
 from fedgpt2 import event_loop
-from fedgpt2.api.run_export import with_exported_init
+from fedgpt2.api.automatic_export import with_exported_init
 from fedgpt2.api.settings import warn
-from fedgpt2.api.validator import MOST_MINERS, run_simulation
+from fedgpt2.api.simulation import MOST_MINERS, run_simulation
 from fedgpt2.cli.commands import SimulateSettings
 from fedgpt2.cli.sweep import Labelled, check_files, run_sweep, write_files
-from fedgpt2.reporting.observe.text import loss, many, short_key
+from fedgpt2.reporting.observe.formatting import loss, many
+from fedgpt2.reporting.observe.miner_names import short_key
 from fedgpt2.tools.simulate.result import Miner, Result, RoundResult
 
 _INTERRUPTED = 130

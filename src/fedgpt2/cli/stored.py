@@ -14,11 +14,14 @@ from typing import Any
 
 import torch
 
-from fedgpt2.api.answers import table_path, write_table
+from fedgpt2.api.backup import backup
+from fedgpt2.api.chat_prompts import Dialogue, Prompter
 from fedgpt2.api.evaluate import Evaluation, evaluate
-from fedgpt2.api.export import export, misreading, serving_advice
-from fedgpt2.api.models import Dialogue, LanguageModel, Prompter, open_any
-from fedgpt2.api.runs import backup, find_run, open_run, run_folder
+from fedgpt2.api.export import export
+from fedgpt2.api.exporting.multimodal_form import misreading, serving_advice
+from fedgpt2.api.language_model import LanguageModel, open_any
+from fedgpt2.api.result_tables import table_path, write_table
+from fedgpt2.api.runs import find_run, open_run, run_folder
 from fedgpt2.api.sample import check_chat, continuation, prompts_in, sample_each, sampling_of
 from fedgpt2.api.settings import warn
 from fedgpt2.cli.commands import BackupSettings, EvaluateSettings, ExportSettings, SampleSettings
@@ -27,7 +30,7 @@ from fedgpt2.errors import UsageError
 from fedgpt2.model.chat.messages import Chat
 from fedgpt2.model.chat.template import typed_variables
 from fedgpt2.model.device.selection import device_errors, prepare, resolve
-from fedgpt2.model.sample import Sampling
+from fedgpt2.model.generation import Sampling
 from fedgpt2.model.scores.score import Score
 from fedgpt2.setting_fields import Auto
 from fedgpt2.terminal import escaped

@@ -4,11 +4,11 @@ import numpy as np
 import pytest
 import torch
 
-from fedgpt2.api.own_machine import host_bytes
+from fedgpt2.api.gpu_share import host_bytes
 from fedgpt2.config import Model, ReversePort, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.errors import SetupError
-from fedgpt2.model.factors import token_factors
+from fedgpt2.model.gradient_factors import token_factors
 from fedgpt2.model.network import build_network
 from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.validator.machine_requirements import check_model

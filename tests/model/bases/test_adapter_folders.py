@@ -11,14 +11,14 @@ from peft import AutoPeftModelForCausalLM, IA3Config, LoHaConfig, LoraConfig, Pr
 from transformers import AutoConfig, AutoTokenizer, Gemma3Config, Gemma3ForConditionalGeneration
 
 import fedgpt2
-from fedgpt2.api.models import open_any
+from fedgpt2.api.language_model import open_any
 from fedgpt2.cli.main import main
 from fedgpt2.config import Lora, Model
 from fedgpt2.config.model import preset_of
 from fedgpt2.errors import SetupError, UsageError
 from fedgpt2.model.network import build_network
-from fedgpt2.model.pretrained.folder import initial_tokenizer, initial_weights, sized, with_base
-from fedgpt2.model.pretrained.writing import write_model
+from fedgpt2.model.pretrained.export import write_model
+from fedgpt2.model.pretrained.initial_model import initial_tokenizer, initial_weights, sized, with_base
 from tests.model.adapters.bases import adapted, save_base, trained_weights
 from tests.model.bases.hub import COMMIT, NAME
 from tests.model.bases.test_fetching import flip_a_bit

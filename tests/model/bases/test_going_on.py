@@ -11,10 +11,10 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoTokenizer
 
 import fedgpt2
-from fedgpt2.api.models import open_any
+from fedgpt2.api.language_model import open_any
 from fedgpt2.config import Lora, Model
 from fedgpt2.errors import RunDirectoryError, UsageError
-from fedgpt2.model.pretrained.folder import sized
+from fedgpt2.model.pretrained.initial_model import sized
 from tests.api.test_validation import trained
 from tests.model.bases.test_adapter_folders import assert_same, exported, in_peft, ours, theirs
 from tests.model.bases.test_fetching import flip_a_bit
@@ -104,8 +104,8 @@ def test_tokens_in_spare_rows_are_trained_if_the_data_has_them(base, train):
 
 @pytest.mark.slow
 def test_a_base_is_quantised_only_once_and_again_if_its_cache_is_damaged(base, tmp_path, monkeypatch):
-    monkeypatch.setattr("fedgpt2.model.lora.frozen._MIN_CACHED", 0)
-    monkeypatch.setattr("fedgpt2.model.lora.frozen._SPARE_DISK", 0)
+    monkeypatch.setattr("fedgpt2.model.lora.frozen_base._MIN_CACHED", 0)
+    monkeypatch.setattr("fedgpt2.model.lora.frozen_base._SPARE_DISK", 0)
     expected = exported(base, bits=4)
     next(tmp_path.glob("host/assets/**/nf4*/*")).write_bytes(b"cut")
     exported(base, bits=4)

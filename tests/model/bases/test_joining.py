@@ -7,8 +7,8 @@ import torch
 from peft import AutoPeftModelForCausalLM
 
 import fedgpt2
-from fedgpt2.api.models import open_any
-from fedgpt2.api.running import Background
+from fedgpt2.api.background_loop import Background
+from fedgpt2.api.language_model import open_any
 from fedgpt2.api.settings import from_python
 from fedgpt2.api.validator import serve_validator
 from fedgpt2.config import Model, ValidatorConfig
@@ -16,7 +16,7 @@ from fedgpt2.config.model import preset_of
 from fedgpt2.errors import BaseModelError
 from fedgpt2.network.link.interface import SOFTWARE
 from fedgpt2.protocol.messages import Info
-from fedgpt2.validator.miners.agreement import why_left_out
+from fedgpt2.validator.miners.compatibility import why_left_out
 from tests.api.test_join import Seen, until
 from tests.model.adapters.bases import adapted
 from tests.model.families.any_type import assert_same_logits

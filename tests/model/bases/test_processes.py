@@ -13,10 +13,10 @@ import pytest
 
 import fedgpt2
 from benchmarks.chaos.relay import DOWN, Relay
-from fedgpt2.api.running import Background
+from fedgpt2.api.background_loop import Background
 from fedgpt2.config import Wallet
 from fedgpt2.protocol.identity.wallet import open_hotkey
-from fedgpt2.system.launch.local_miners import free_ports
+from fedgpt2.system.free_ports import free_ports
 from tests.federation.federation import Federation, write_corpus
 from tests.federation.program import MAIN, SRC, Spawned, wait_until
 from tests.model.adapters.bases import save_base

@@ -5,12 +5,12 @@ import json
 import pytest
 
 import fedgpt2
-from fedgpt2.api.models import open_any
+from fedgpt2.api.language_model import open_any
 from fedgpt2.cli.main import main
+from fedgpt2.model.chat.messages import Chat, Message
 from fedgpt2.model.chat.render import render_chats
-from fedgpt2.model.chat.template import Chat, Message
-from fedgpt2.model.pretrained.tokenizer import read_sources, read_template, write_sources
-from fedgpt2.model.pretrained.writing import write_model
+from fedgpt2.model.pretrained.chat_template import read_sources, read_template, write_sources
+from fedgpt2.model.pretrained.export import write_model
 from tests.model.families.chat_model import save_chat_model
 
 MOODY = (
@@ -61,7 +61,7 @@ def test_sample_and_the_modelfile_have_the_usual_variables_unless_a_flag_overrid
     def echo(_network, tokenizer, prompt, _sampling):
         yield tokenizer.decode(prompt).decode()
 
-    monkeypatch.setattr("fedgpt2.api.models.write", echo)
+    monkeypatch.setattr("fedgpt2.api.chat_prompts.write", echo)
     assert fedgpt2.sample(out, "Q", chat=True) == fedgpt2.sample(tmp_path / "run", "Q", chat=True) == "uGLAD:Q"
     command = ["sample", "--model", str(out), "--chat", "--prompt", "Q", "--chat_template_kwargs"]
     assert main([*command, '{"mood": "SAD"}']) == 0

@@ -9,11 +9,11 @@ import pytest
 import torch
 
 import fedgpt2
-from fedgpt2.api.models import open_any
+from fedgpt2.api.language_model import open_any
 from fedgpt2.cli.main import main
 from fedgpt2.config import Data, ValidatorConfig
 from fedgpt2.data.manifest import read_manifest
-from fedgpt2.data.reading import Reading
+from fedgpt2.data.reading_rules import Reading
 from fedgpt2.data.sources import corpus_for, open_corpus
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.model.chat.template import ChatTemplate, plain_template

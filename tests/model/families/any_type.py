@@ -9,17 +9,17 @@ from peft import AutoPeftModelForCausalLM
 from torch.nn.functional import cross_entropy
 from transformers import AutoConfig, AutoModelForCausalLM
 
-from fedgpt2.api.models import open_any
+from fedgpt2.api.language_model import open_any
 from fedgpt2.batch import Batch
 from fedgpt2.config import Model
 from fedgpt2.config.model import Lora
-from fedgpt2.model.factors import token_factors
+from fedgpt2.model.flat_state import FlatState
+from fedgpt2.model.generation import generate
+from fedgpt2.model.gradient_factors import token_factors
 from fedgpt2.model.network import Kernels, build_network, random_weights
-from fedgpt2.model.pretrained.folder import initial_tokenizer, initial_weights, sized, with_base
-from fedgpt2.model.pretrained.writing import write_model
-from fedgpt2.model.sample import generate
-from fedgpt2.model.state import FlatState
-from fedgpt2.training.gradient.strategy import Exact
+from fedgpt2.model.pretrained.export import write_model
+from fedgpt2.model.pretrained.initial_model import initial_tokenizer, initial_weights, sized, with_base
+from fedgpt2.training.gradient.exact import Exact
 from tests.model.families.models import CONTEXT, in_transformers, save_tokenizer
 from tests.model.families.test_masks import with_kernels
 from tests.support.packed_conversations import conversations, error, gradient_of, unequal

@@ -10,12 +10,12 @@ import torch
 import transformers
 from safetensors.torch import load_file
 
-from fedgpt2.api.models import open_any
+from fedgpt2.api.language_model import open_any
 from fedgpt2.config import Model
 from fedgpt2.errors import SetupError, UsageError
 from fedgpt2.model.chat.template import MOST_BYTES
-from fedgpt2.model.families.spec import INSTALL
-from fedgpt2.model.pretrained.folder import initial_tokenizer, sized
+from fedgpt2.model.families.optional_libraries import INSTALL
+from fedgpt2.model.pretrained.initial_model import initial_tokenizer, sized
 from tests.model.families.models import copy_of, in_transformers
 from tests.model.families.test_refusals import CODE
 from tests.model.pretrained.folders import change_json

@@ -10,14 +10,14 @@ from peft import LoraConfig, get_peft_model
 from transformers import AutoModelForImageTextToText
 
 import fedgpt2
-from fedgpt2.api.models import open_any
+from fedgpt2.api.language_model import open_any
 from fedgpt2.config import Model
 from fedgpt2.errors import Reason, Refused, SetupError, UsageError
 from fedgpt2.miner.trainer import Trainer
 from fedgpt2.model.families.description import description_of
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.network import build_network
-from fedgpt2.model.pretrained.folder import sized
+from fedgpt2.model.pretrained.initial_model import sized
 from fedgpt2.training.gradient.exact import Exact
 from tests.miner.test_orders import check, model
 from tests.model.families.any_type import (
@@ -65,7 +65,7 @@ def test_all_weights_and_adapters_train_as_in_the_library(random_model, kind, tm
 @pytest.mark.usefixtures("short_samples")
 @pytest.mark.parametrize("lora", [{}, {"rank": 4, "bits": 4}], ids=["all weights", "4 bits"])
 def test_a_run_learns_passes_its_audits_and_is_exported(random_model, words, tmp_path, monkeypatch, lora):
-    monkeypatch.setattr("fedgpt2.validator.context._SMALL_PAGES", 0)
+    monkeypatch.setattr("fedgpt2.validator.run_summary._SMALL_PAGES", 0)
     text = tmp_path / "words.txt"
     text.write_text(words.read_text()[:100_000])
     records = Records()

@@ -10,11 +10,11 @@ from tokenizers import Tokenizer, processors
 from transformers import AutoTokenizer
 
 import fedgpt2
-from fedgpt2.api.evaluated_text import evaluated_text
-from fedgpt2.api.models import open_any
+from fedgpt2.api.evaluation.loss_sequences import evaluated_text
+from fedgpt2.api.language_model import open_any
 from fedgpt2.config import Data, DataSource
+from fedgpt2.data.embedded_corpus import SampleSource
 from fedgpt2.data.page_source import Pool
-from fedgpt2.data.sample import SampleSource
 from fedgpt2.data.sources import divide, open_source
 from fedgpt2.data.tokens import TokenCache, pack
 from fedgpt2.model.pretrained.tokenizer import read_tokenizer

@@ -6,16 +6,16 @@ import numpy as np
 import pytest
 import torch
 
-from fedgpt2.api.models import open_any
+from fedgpt2.api.language_model import open_any
 from fedgpt2.config import Model
 from fedgpt2.config.model import preset_of
 from fedgpt2.errors import Refused
-from fedgpt2.model.factors import token_factors
 from fedgpt2.model.families.known.options import FAMILIES
+from fedgpt2.model.generation import generate
+from fedgpt2.model.gradient_factors import token_factors
 from fedgpt2.model.network import build_network, random_weights
-from fedgpt2.model.pretrained.writing import write_model
-from fedgpt2.model.sample import generate
-from fedgpt2.training.gradient.strategy import Exact
+from fedgpt2.model.pretrained.export import write_model
+from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.types import ARCHITECTURES
 from tests.model.families.models import CONTEXT, MODELS, in_transformers
 

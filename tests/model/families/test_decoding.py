@@ -5,10 +5,11 @@ from dataclasses import replace
 import pytest
 import torch
 
-from fedgpt2.api.models import open_any
+from fedgpt2.api.language_model import open_any
+from fedgpt2.model.batch_decoding import batches_of
+from fedgpt2.model.generation import Sampling, write, write_each
 from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.model.network import Network
-from fedgpt2.model.sample import Sampling, batches_of, write, write_each
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
 from fedgpt2.types import ModelShape
 from tests.model.families.any_type import save_random, small_config

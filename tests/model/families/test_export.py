@@ -11,15 +11,15 @@ from safetensors.torch import load_file
 from transformers import AutoTokenizer
 
 import fedgpt2
-from fedgpt2.api.models import open_any
+from fedgpt2.api.language_model import open_any
 from fedgpt2.cli.main import main
 from fedgpt2.config import Model
 from fedgpt2.model.chat.stops import end_of_turn
 from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.families.known.options import library_config
+from fedgpt2.model.pretrained.export import with_end_of_turn, write_model
 from fedgpt2.model.pretrained.extras import Extras
-from fedgpt2.model.pretrained.folder import sized
-from fedgpt2.model.pretrained.writing import with_end_of_turn, write_model
+from fedgpt2.model.pretrained.initial_model import sized
 from fedgpt2.run.recipe import read_recipe
 from fedgpt2.run.recipe_file import write_recipe
 from tests.model.families.chat_model import END, OVER, save_chat_model, write_conversations

@@ -10,15 +10,15 @@ from torch.func import functional_call
 from torch.nn.functional import cross_entropy
 from transformers import AutoModelForCausalLM
 
-from fedgpt2.api.models import open_any
+from fedgpt2.api.language_model import open_any
 from fedgpt2.batch import Batch
 from fedgpt2.model.compiling import compiled_kernels
 from fedgpt2.model.lora.adapters import factor_names
-from fedgpt2.model.lora.frozen import Quantised
+from fedgpt2.model.lora.frozen_base import Quantised
 from fedgpt2.model.lora.layers import AdaptedLinear
 from fedgpt2.model.network import build_network
+from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.gradient.fast_way import FastWay
-from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.types import Adapters
 from tests.model.adapters.bases import adapted, save_base, trained_weights
 from tests.model.adapters.conftest import _own_index  # noqa: F401  (a fixture)

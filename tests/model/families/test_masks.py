@@ -4,12 +4,13 @@ import pytest
 import torch
 from torch.nn.functional import cross_entropy
 
-from fedgpt2.api.models import open_any
-from fedgpt2.model.factors import token_factors
+from fedgpt2.api.language_model import open_any
+from fedgpt2.model.device_batch import DeviceBatch
 from fedgpt2.model.gpt2 import GPT2, initialise
-from fedgpt2.model.loss import DeviceBatch, add_gradient, mean_loss
+from fedgpt2.model.gradient_factors import token_factors
+from fedgpt2.model.loss import add_gradient, mean_loss
 from fedgpt2.model.network import Kernels, Network
-from fedgpt2.training.gradient.strategy import Exact
+from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.types import ModelShape
 from tests.model.families.models import CONTEXT, MODELS, in_transformers
 from tests.support.packed_conversations import conversations, error, gradient_of, unequal

@@ -16,11 +16,11 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, AutoModelForImageTextToText, AutoTokenizer
 
 import fedgpt2
-from fedgpt2.api.models import open_any
+from fedgpt2.api.language_model import open_any
 from fedgpt2.cli.main import main
 from fedgpt2.errors import UsageError
-from fedgpt2.model.pretrained.original import find_original
-from fedgpt2.model.pretrained.writing import write_model
+from fedgpt2.model.pretrained.export import write_model
+from fedgpt2.model.pretrained.published_form import find_original
 from fedgpt2.run.recipe import read_recipe
 from fedgpt2.run.recipe_file import write_recipe
 from tests.model.families.any_type import assert_same_logits, save_random, small_config

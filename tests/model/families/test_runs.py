@@ -8,10 +8,10 @@ import torch
 from transformers import AutoTokenizer, pipeline
 
 import fedgpt2
-from fedgpt2.api.models import open_any
+from fedgpt2.api.language_model import open_any
 from fedgpt2.config import Model
 from fedgpt2.config.flags import replace_values
-from fedgpt2.model.pretrained.folder import sized
+from fedgpt2.model.pretrained.initial_model import sized
 from tests.model.families.models import copy_of, in_transformers, save_model, save_tokenizer
 from tests.validator.followers.stage import SMALL, VALIDATORS, follower, leader, models_of, settings
 
@@ -26,7 +26,7 @@ class Records(fedgpt2.Observer):
 
 @pytest.fixture(autouse=True)
 def _quick_start(monkeypatch, short_samples):
-    monkeypatch.setattr("fedgpt2.validator.context._SMALL_PAGES", 0)  # no simple models of the text
+    monkeypatch.setattr("fedgpt2.validator.run_summary._SMALL_PAGES", 0)  # no simple models of the text
 
 
 @pytest.fixture(scope="module")

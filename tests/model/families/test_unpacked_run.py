@@ -8,7 +8,7 @@ from torch.nn.functional import cross_entropy
 from transformers import AutoTokenizer
 
 import fedgpt2
-from fedgpt2.api.models import open_any
+from fedgpt2.api.language_model import open_any
 from fedgpt2.model.families.spec import ARCHITECTURE
 from tests.api.test_validation import trained
 from tests.model.families.any_type import assert_same_logits, save_random, small_config

@@ -12,14 +12,14 @@ import torch
 from huggingface_hub import HfApi, constants
 from safetensors.torch import save_file
 
-from fedgpt2.api.models import open_any
+from fedgpt2.api.language_model import open_any
 from fedgpt2.config import Model
 from fedgpt2.errors import UsageError
 from fedgpt2.event_loop import Stop, Stopped
 from fedgpt2.model.pretrained.download import find_model
-from fedgpt2.model.pretrained.folder import sized
+from fedgpt2.model.pretrained.initial_model import sized
 from fedgpt2.reporting.observe.observer import Observer
-from fedgpt2.validator.startup import fetch_initial_weights
+from fedgpt2.validator.initial_weights import fetch_initial_weights
 from tests.model.pretrained.folders import bare_model, change_json
 from tests.support.waiting import TIMEOUT
 

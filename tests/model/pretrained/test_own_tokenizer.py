@@ -10,7 +10,7 @@ import transformers
 from tokenizers import decoders, models, normalizers, pre_tokenizers, trainers
 
 import fedgpt2
-from fedgpt2.api.models import open_any
+from fedgpt2.api.language_model import open_any
 from fedgpt2.config import Data, Model, Run, SimulationConfig
 from fedgpt2.data.tokens import pack, page_windows
 from fedgpt2.errors import UsageError

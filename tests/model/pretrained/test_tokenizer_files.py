@@ -9,10 +9,10 @@ import torch
 import transformers
 from tokenizers import AddedToken as TheirToken
 
-from fedgpt2.api.models import open_any
+from fedgpt2.api.language_model import open_any
 from fedgpt2.errors import UsageError
+from fedgpt2.model.pretrained.export import write_model
 from fedgpt2.model.pretrained.tokenizer import read_tokenizer, tokenizer_files
-from fedgpt2.model.pretrained.writing import write_model
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
 from fedgpt2.model.tokenizer.ref import MOST_BYTES
 from fedgpt2.types import AddedToken

@@ -8,11 +8,11 @@ import torch
 import transformers
 from safetensors.torch import load_file
 
-from fedgpt2.api.models import open_any
+from fedgpt2.api.language_model import open_any
 from fedgpt2.config import Model
 from fedgpt2.errors import UsageError
 from fedgpt2.model.pretrained.download import find_model
-from fedgpt2.model.pretrained.folder import sized
+from fedgpt2.model.pretrained.initial_model import sized
 from tests.model.pretrained.folders import SIZE, bare_model, change_json, change_tensors
 
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from fedgpt2.api.models import open_any
+from fedgpt2.api.language_model import open_any
 from fedgpt2.config import Data, Model, Run, SimulationConfig
 from fedgpt2.data.manifest import read_manifest
 from fedgpt2.data.sources import corpus_for

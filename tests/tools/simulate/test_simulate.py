@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 import torch
 
-from fedgpt2.api.models import open_any
+from fedgpt2.api.language_model import open_any
 from fedgpt2.config import Data
 from fedgpt2.data.sources import divide, open_source
 from fedgpt2.errors import NoMinersError, Reason, Refused, SetupError, UsageError
@@ -27,9 +27,10 @@ from fedgpt2.tools.simulate import honest_miners, program
 from fedgpt2.tools.simulate.attacks.base import Submission, encode
 from fedgpt2.tools.simulate.program import run_simulation, simulate
 from fedgpt2.training.gradient.exact import Exact
-from fedgpt2.validator import checked, training_loop
+from fedgpt2.validator import checked_rounds as checked
 from fedgpt2.validator import program as validator_program
 from fedgpt2.validator import round as validator_round
+from fedgpt2.validator import training_loop
 from fedgpt2.validator.aggregation.pipeline import Pipeline
 from fedgpt2.validator.aggregation.rules import Mean, Median
 from tests.support.waiting import FOREVER, TIMEOUT

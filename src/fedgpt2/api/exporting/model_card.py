@@ -9,11 +9,11 @@ import msgspec
 
 from fedgpt2.config.data import OFF
 from fedgpt2.config.model import ModelSize
-from fedgpt2.data.rows import PIECE_BYTES
+from fedgpt2.data.sites.protected_rows import PIECE_BYTES
 from fedgpt2.model.chat.template import PLAIN, ChatTemplate
 from fedgpt2.model.pretrained.config import model_config
 from fedgpt2.model.pretrained.extras import NO_TEXT, OWN_TEXT, OWN_TEXT_FACT
-from fedgpt2.model.pretrained.original import auto_class
+from fedgpt2.model.pretrained.published_form import auto_class
 from fedgpt2.model.scores.score import Score
 from fedgpt2.run.run_info import count_sites
 from fedgpt2.system.storage.files import write_durably

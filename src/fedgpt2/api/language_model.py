@@ -1,41 +1,31 @@
 """Open a model wherever it is: in a run, in a folder that transformers reads, or on the Hugging Face hub."""
 
 import os
-import sys
-import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import torch
-from msgspec import structs
-from rich.console import Console
-from rich.markup import escape
-from rich.progress import Progress
 
 from fedgpt2.api.runs import StoredRun, find_run, open_run, open_weights
 from fedgpt2.api.settings import warn
 from fedgpt2.config import Lora, Model
 from fedgpt2.data.manifest import Manifest, read_manifest
-from fedgpt2.errors import ChatTemplateError, DeviceError, UsageError
-from fedgpt2.model.chat.messages import Chat, Message, SystemMessage
-from fedgpt2.model.chat.render import OTHER_TEMPLATE, Failure, Rejection, Worker, render_chats
-from fedgpt2.model.chat.stops import stops_of, until
-from fedgpt2.model.chat.template import PLAIN, ChatTemplate
+from fedgpt2.errors import DeviceError, UsageError
+from fedgpt2.model.chat.messages import SystemMessage
+from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.device.host_limits import physical_memory
 from fedgpt2.model.device.memory import usable_memory
 from fedgpt2.model.device.selection import device_errors
 from fedgpt2.model.flat_state import FlatState
-from fedgpt2.model.lora.frozen import base_dtype
+from fedgpt2.model.lora.frozen_base import base_dtype
 from fedgpt2.model.lora.memory import base_bytes
 from fedgpt2.model.lora.spec import UNQUANTISED
 from fedgpt2.model.network import Network, build_network
 from fedgpt2.model.pretrained.download import local_model
-from fedgpt2.model.pretrained.extras import Generation, Usage, end_tokens, known_settings
-from fedgpt2.model.pretrained.folder import (
+from fedgpt2.model.pretrained.extras import Usage
+from fedgpt2.model.pretrained.generation_config import Generation, end_tokens, known_settings
+from fedgpt2.model.pretrained.initial_model import (
     initial_extras,
     initial_template,
     initial_tokenizer,
@@ -44,13 +34,12 @@ from fedgpt2.model.pretrained.folder import (
     stated_lora,
     with_base,
 )
-from fedgpt2.model.pretrained.tokenizer import added_ids, role_ids
-from fedgpt2.model.sample import Sampling, write
+from fedgpt2.model.pretrained.tokenizer import role_ids
 from fedgpt2.model.tokenizer.interface import Tokenizer
 from fedgpt2.protocol.tensors import model_digest
-from fedgpt2.run.recipe import read_recipe, stored_tokenizer, stored_usage
+from fedgpt2.run.recipe import read_recipe, stored_usage
 from fedgpt2.run.settings import stored_model
-from fedgpt2.terminal import escaped
+from fedgpt2.run.tokenizer import stored_tokenizer
 from fedgpt2.types import Digest, ModelShape
 from fedgpt2.units import volume
 
@@ -178,118 +167,3 @@ def text_parts(run: StoredRun, *, at_home: bool = False) -> tuple[Model, Tokeniz
         except UsageError as error:
             warn(f"going on without the generation settings of the initial model: {error}")
     return settings, tokenizer, usage
-
-
-# --- Ask a model in its chat template, as it was trained.
-
-
-class Prompter:
-    """Makes the prompts of conversations, in the model's chat template or in the plain one. All methods block."""
-
-    def __init__(
-        self, model: LanguageModel, system: str | None = None, variables: Mapping[str, Any] | None = None
-    ) -> None:
-        """Raises ChatTemplateError.
-
-        `system`: see `LanguageModel.system_message`.
-        `variables` of the template override those of a conversation, and those with which the model was trained.
-        """
-        self.tokenizer = model.tokenizer.for_prompts()
-        self.template = model.template or PLAIN
-        self.turn_ends = stops_of(self.template, added_ids(model.tokenizer))
-        self.stops = [*self.turn_ends, *model.generation.stops]
-        self._system = model.system_message(system)
-        self._trained = model.usage.extras.variables
-        self._typed = {**(variables or {}), "add_generation_prompt": True}
-
-    def texts(self, chats: Iterable[Chat], worker: Worker | None = None) -> Iterator[str | Rejection]:
-        """Yield the text after which the model answers each conversation. Raises ChatTemplateError."""
-        asked = (
-            structs.replace(self._system.added_to(chat), variables=self._trained | chat.variables | self._typed)
-            for chat in chats
-        )
-        for reply in render_chats(self.template, asked, worker):
-            if isinstance(reply, Failure):
-                raise ChatTemplateError(f"the chat template fails: {reply.reason}; {OTHER_TEMPLATE}")
-            yield reply if isinstance(reply, Rejection) else reply.text
-
-    def encode(self, text: str) -> list[int]:
-        """Return the tokens of `apply_chat_template`, which adds no BOS token: that is the template's task."""
-        tokens: list[int] = self.tokenizer.encode(text).tolist()
-        if not tokens:
-            raise ChatTemplateError(f"the model's chat template makes no text of the conversation; {OTHER_TEMPLATE}")
-        if self.template != PLAIN:
-            return tokens
-        begin = self.tokenizer.begin  # this template has no special token, and its text is trained on as a document
-        return [self.tokenizer.end_of_text if begin is None else begin, *tokens]
-
-    def prompts(self, chats: Iterable[Chat]) -> Iterator[list[int] | Rejection]:
-        """Yield the tokens of each of the `texts`. Raises ChatTemplateError."""
-        for text in self.texts(chats):
-            yield text if isinstance(text, Rejection) else self.encode(text)
-
-    def accepted_texts(self, chats: Iterable[Chat], worker: Worker | None = None) -> Iterator[str]:
-        """Do as `texts`, but raise ChatTemplateError for a rejection too."""
-        for text in self.texts(chats, worker):
-            if isinstance(text, Rejection):
-                raise ChatTemplateError(f"the chat template rejects the conversation: {text.reason}")
-            yield text
-
-
-class Dialogue:
-    """A conversation with a model, which keeps its turns."""
-
-    def __init__(
-        self,
-        model: LanguageModel,
-        sampling: Sampling,
-        system: str | None = None,
-        variables: Mapping[str, Any] | None = None,
-    ) -> None:
-        """`system` and `variables`: see `Prompter`. Blocking. Raises ChatTemplateError."""
-        self._network = model.network
-        self._prompter = Prompter(model, system, variables)
-        self._sampling = sampling
-        self._messages: list[Message] = []
-
-    def forget(self) -> None:
-        """Begin a new conversation."""
-        self._messages = []
-
-    def answer(self, question: str) -> Iterator[str]:
-        """Yield the answer in pieces; the conversation keeps it once it is whole. Raises ChatTemplateError."""
-        prompter = self._prompter
-        asked = [*self._messages, Message("user", question)]
-        (text,) = prompter.accepted_texts([Chat(asked)])
-        written = write(self._network, prompter.tokenizer, prompter.encode(text), self._sampling)
-        answer = ""
-        for piece in until(written, prompter.stops):
-            shown = piece if answer else piece.lstrip()
-            answer += shown
-            yield shown
-        self._messages = [*asked, Message("assistant", answer)]
-
-
-# --- Show how far a long measurement has come, on stderr.
-
-_LINE_SECONDS = 15.0
-
-
-@contextmanager
-def progress_bar(title: str) -> Iterator[Callable[[float], None]]:
-    """Yield a function that takes the share of the work done. A log or a notebook gets a line from time to time."""
-    if sys.stderr.isatty():
-        with Progress(console=Console(file=sys.stderr), transient=True) as bar:
-            task = bar.add_task(escape(escaped(title)), total=1.0)
-            yield lambda share: bar.update(task, completed=share)
-        return
-
-    last = time.monotonic()
-
-    def show(share: float) -> None:
-        nonlocal last
-        if share < 1 and time.monotonic() - last >= _LINE_SECONDS:
-            last = time.monotonic()
-            warn(f"{title}: {100 * share:.0f} %")
-
-    yield show

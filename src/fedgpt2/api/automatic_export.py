@@ -80,10 +80,8 @@ def has_current_export(folder: Path) -> bool:
 
 
 def _exported(folder: Path, out: Path, round_: int | None, form: str = "auto") -> Path:
-    from fedgpt2.api.export import (
-        export,  # imports torch, which `fedgpt2 data` seldom needs
-        has_form,
-    )
+    from fedgpt2.api.export import export
+    from fedgpt2.api.exporting.multimodal_form import has_form
     from fedgpt2.api.runs import open_run
 
     stored = open_run(folder)

@@ -7,32 +7,32 @@ from itertools import accumulate
 
 import numpy as np
 
-from fedgpt2.api.models import LanguageModel
-from fedgpt2.api.origin import Origin, origin_of
+from fedgpt2.api.language_model import LanguageModel
+from fedgpt2.api.provenance import Origin, origin_of
 from fedgpt2.api.settings import warn
 from fedgpt2.batch import Batch
 from fedgpt2.config import Data, DataSource
 from fedgpt2.config.data import NO_FILES, OFF
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.dataset import batch_of
+from fedgpt2.data.evaluation_stream import PackedRows, Stream, read_whole
 from fedgpt2.data.formats.base import Document
+from fedgpt2.data.held_out_rows import Seen
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.ngrams import crossed_losses
-from fedgpt2.data.packed import pack
 from fedgpt2.data.packing.examples import padded
+from fedgpt2.data.packing.packed_pages import pack
 from fedgpt2.data.page_source import CONVERSATIONS, DOCUMENTS, Pool
-from fedgpt2.data.preparation.user_files import Files
-from fedgpt2.data.prepared import RENDERED, PreparedSource
-from fedgpt2.data.sides import Seen
+from fedgpt2.data.preparation.prepared_file import RENDERED, PreparedSource
+from fedgpt2.data.preparation.user_files import Files, read_chats
+from fedgpt2.data.sites.terms import usable_examples
 from fedgpt2.data.sources import divide, open_source
-from fedgpt2.data.terms import usable_examples
 from fedgpt2.data.tokens import TokenCache
-from fedgpt2.data.whole import PackedRows, Stream, read_chats, read_whole
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.model.chat.messages import Chat
 from fedgpt2.model.chat.template import PLAIN, ChatTemplate
 from fedgpt2.model.device.memory import total_memory
-from fedgpt2.model.lengths import longest_within
+from fedgpt2.model.max_seq_len import longest_within
 from fedgpt2.run.chat_template import with_end_token
 from fedgpt2.setting_fields import plain
 

@@ -6,23 +6,23 @@ from dataclasses import dataclass, replace
 from pathlib import Path, PurePath
 from typing import Any, NamedTuple
 
-from fedgpt2.api.card import is_export
+from fedgpt2.api.exporting.model_card import is_export
 from fedgpt2.api.runs import holds_run
 from fedgpt2.config import DataSource
 from fedgpt2.config.data import OFF, READING
 from fedgpt2.data.formats.base import Document
+from fedgpt2.data.held_out_rows import Seen, Sides, SplitRule
 from fedgpt2.data.manifest import Manifest, has_same_held_out, read_manifest
-from fedgpt2.data.own import count_held_out, open_own, split_rule
-from fedgpt2.data.packed import packed_for
+from fedgpt2.data.packing.packed_pages import packed_for
 from fedgpt2.data.page_source import PageSource
-from fedgpt2.data.prepared import RENDERED, PreparedSource
-from fedgpt2.data.reading import NO_SPLIT
-from fedgpt2.data.rows import read_units
-from fedgpt2.data.sides import Seen, Sides, SplitRule
+from fedgpt2.data.preparation.prepared_file import RENDERED, PreparedSource
+from fedgpt2.data.reading_rules import NO_SPLIT
+from fedgpt2.data.sites.own_data import count_held_out, open_own, split_rule
+from fedgpt2.data.sites.protected_rows import read_units
 from fedgpt2.data.sources import open_source
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.model.chat.template import ChatTemplate
-from fedgpt2.model.pretrained.bases.keeping import INITIAL
+from fedgpt2.model.pretrained.bases.safekeeping import INITIAL
 from fedgpt2.model.pretrained.download import REPOSITORY
 from fedgpt2.model.pretrained.extras import SITES_FILE
 from fedgpt2.model.pretrained.json_files import read_bytes, read_json
@@ -37,7 +37,7 @@ from fedgpt2.run.recipe_file import OwnFiles
 from fedgpt2.run.run_info import RunInfo
 from fedgpt2.run.trained_rows import DRAW_FACT, published_draw
 from fedgpt2.setting_fields import Auto
-from fedgpt2.system.storage.files import moved_to
+from fedgpt2.system.storage.moved_paths import moved_to
 from fedgpt2.terminal import shell_command
 
 CHAT_FACT = "trained_on_conversations"  # in run.json
