@@ -17,8 +17,8 @@ from tests.model.families.models import save_model
 from tests.support.documents import ROOT, Block, blocks
 
 import fedgpt2
+from fedgpt2.data.embedded_corpus import SampleSource
 from fedgpt2.data.page_source import Pool
-from fedgpt2.data.sample import SampleSource
 
 PAGES = ("../README", "run-a-validator", "run-a-miner", "simulation", "extend", "followers", "pay", "conversations")
 COMPLETE = ("index", "write-a-miner")  # pages whose commands have all their settings

@@ -16,12 +16,12 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from fedgpt2.batch import Batch
 from fedgpt2.config import Lora, Model
+from fedgpt2.data.embedded_corpus import SampleSource
 from fedgpt2.data.page_source import Pool
-from fedgpt2.data.sample import SampleSource
 from fedgpt2.model.device.precision import dtype_of
 from fedgpt2.model.network import build_network, random_weights
-from fedgpt2.model.precision import measure_precision
-from fedgpt2.model.pretrained.folder import initial_tokenizer, initial_weights, sized, with_base
+from fedgpt2.model.precision_check import measure_precision
+from fedgpt2.model.pretrained.initial_model import initial_tokenizer, initial_weights, sized, with_base
 from fedgpt2.protocol.step_log import folded
 from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.gradient.sketch import Sketcher
@@ -47,15 +47,15 @@ def imitate_gpu(monkeypatch):
         return torch.autocast("cpu", dtype_of(precision), enabled=precision != "fp32")
 
     monkeypatch.setattr("fedgpt2.model.device.precision.arithmetic", arithmetic)
-    monkeypatch.setattr("fedgpt2.model.precision._WITH_FP16", "cpu")
-    monkeypatch.setattr("fedgpt2.model.lora.frozen.native_precision", lambda _: "bf16")
-    monkeypatch.setattr("fedgpt2.model.lora.frozen._LOADED", {})
+    monkeypatch.setattr("fedgpt2.model.precision_check._WITH_FP16", "cpu")
+    monkeypatch.setattr("fedgpt2.model.lora.frozen_base.native_precision", lambda _: "bf16")
+    monkeypatch.setattr("fedgpt2.model.lora.frozen_base._LOADED", {})
 
 
 @pytest.mark.parametrize("lora", [Lora(), Lora(16)], ids=["all weights", "adapters"])
 @pytest.mark.parametrize("name", NEEDS_FP32)
 def test_the_default_precision_is_exact_enough(name, lora, monkeypatch):
-    monkeypatch.setattr("fedgpt2.model.lora.frozen.native_precision", lambda _: "fp32")
+    monkeypatch.setattr("fedgpt2.model.lora.frozen_base.native_precision", lambda _: "fp32")
     settings = with_base(sized(Model(init=name), lora))
     weights = initial_weights(settings) or random_weights(settings.shape, 0)
     tokenizer = initial_tokenizer(settings)

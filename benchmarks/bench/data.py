@@ -21,12 +21,12 @@ from benchmarks.bench.report import Row, interleave, report
 from benchmarks.bench.settings import BenchSettings
 from benchmarks.bench.worker import memory
 from fedgpt2.config import Data, Model
-from fedgpt2.data.assignment import assigned_page
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.files import Files
+from fedgpt2.data.embedded_corpus import SampleSource
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.page_source import Pool
-from fedgpt2.data.sample import SampleSource
+from fedgpt2.data.preparation.user_files import Files
+from fedgpt2.data.slot_assignment import assigned_page
 from fedgpt2.data.sources import divide
 from fedgpt2.model.tokenizer.interface import Tokens
 

@@ -22,11 +22,12 @@ from benchmarks.recipes import timed
 from benchmarks.record import cpu_seconds
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.defaults import resolve
-from fedgpt2.data.page_source import Pool, Shards, SourceFile, read_range
-from fedgpt2.data.parquet import open_parquet
-from fedgpt2.data.sample import SampleSource
+from fedgpt2.data.disk_cache import Store
+from fedgpt2.data.embedded_corpus import SampleSource
+from fedgpt2.data.files.shards import Shards, read_range
+from fedgpt2.data.page_source import Pool, SourceFile
+from fedgpt2.data.row_groups.source import open_parquet
 from fedgpt2.data.sources import divide
-from fedgpt2.data.store import Store
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
 from fedgpt2.model.tokenizer.interface import Tokens
 from fedgpt2.protocol.deal import Deck

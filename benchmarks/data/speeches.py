@@ -1,7 +1,7 @@
 """The text on which the benchmarks of the README's commands fine-tune, unless they are given a file."""
 
+from fedgpt2.data.embedded_corpus import SampleSource
 from fedgpt2.data.page_source import Pool
-from fedgpt2.data.sample import SampleSource
 
 
 def speeches(characters: int | None = 1_100_000) -> str:

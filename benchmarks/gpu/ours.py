@@ -14,8 +14,8 @@ from benchmarks.gpu.bench import Bench
 from benchmarks.gpu.programs import PeakMemory, Program, empty_folder, search_path
 from benchmarks.gpu.results import OURS, Result, Speed
 from benchmarks.gpu.rows import SEQUENCE, Row
-from fedgpt2.data.prepared import PreparedSource
-from fedgpt2.data.store import Store
+from fedgpt2.data.disk_cache import Store
+from fedgpt2.data.preparation.prepared_file import PreparedSource
 
 Record: TypeAlias = dict[str, Any]  # a line of rounds.jsonl
 

@@ -46,13 +46,14 @@ from fedgpt2.network.link.shared_memory.answers import SharedAnswers
 from fedgpt2.protocol import tensors
 from fedgpt2.run import checkpoints
 from fedgpt2.run.directory import RunDirectory
-from fedgpt2.system.launch.process import exit_process
+from fedgpt2.system.launch.start_and_exit import exit_process
 from fedgpt2.training.gradient import exact as exact_module
 from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.gradient.sketch import Sketcher
 from fedgpt2.training.gradient.strategy import Result, check_stop
-from fedgpt2.training.optim.flat import FlatOptimizer
-from fedgpt2.validator import candidate_weights, ordering, speculation, validation_loss
+from fedgpt2.training.optim.flat_optimizer import FlatOptimizer
+from fedgpt2.validator import candidate_weights, speculation, validation_loss
+from fedgpt2.validator import round_orders as ordering
 from fedgpt2.validator.aggregation import gram, history, rules
 from fedgpt2.validator.audit import audit_round
 from fedgpt2.validator.plan import gradient_orders

@@ -9,7 +9,7 @@ import pytest
 import fedgpt2
 from fedgpt2.cli.main import main
 from fedgpt2.config import DataSource
-from fedgpt2.data.rows import read_units
+from fedgpt2.data.sites.protected_rows import read_units
 from fedgpt2.errors import UsageError
 from fedgpt2.miner.site.privacy_account import Account, account_file
 from fedgpt2.training.privacy.accounting import cost_of

@@ -9,9 +9,9 @@ import pytest
 
 from fedgpt2.config import Data
 from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.embedded_corpus import SampleSource
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.page_source import Pool, SourceFile
-from fedgpt2.data.sample import SampleSource
 from fedgpt2.data.sources import open_corpus, open_source
 from fedgpt2.model.tokenizer.gpt2 import VOCAB_SHA256
 

@@ -11,8 +11,8 @@ import signal
 import sys
 from pathlib import Path
 
+from fedgpt2.data.disk_cache import Store
 from fedgpt2.data.page_source import Pool, SourceFile
-from fedgpt2.data.store import Store
 from fedgpt2.data.tokens import TokenCache
 from fedgpt2.system.storage import files
 

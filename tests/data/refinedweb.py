@@ -8,9 +8,9 @@ from functools import cache
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from fedgpt2.data.embedded_corpus import SampleSource
 from fedgpt2.data.page_source import Pool
-from fedgpt2.data.parquet import REFINEDWEB, REFINEDWEB_COMMIT
-from fedgpt2.data.sample import SampleSource
+from fedgpt2.data.row_groups.source import REFINEDWEB, REFINEDWEB_COMMIT
 
 from .hub import LoopbackHub
 

@@ -9,17 +9,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fedgpt2.data.assignment import (
-    Assignment,
-    Permutation,
-    assign,
-    assigned_page,
-    gather_windows,
-    slice_windows,
-    verify,
-)
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.page_source import Pool
+from fedgpt2.data.permutation import Permutation
+from fedgpt2.data.slot_assignment import Assignment, assign, assigned_page, gather_windows, slice_windows, verify
 from fedgpt2.errors import CorpusError, Reason, Refused, UsageError
 
 

@@ -8,10 +8,9 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from fedgpt2.data.files import Files
 from fedgpt2.data.manifest import Manifest
+from fedgpt2.data.preparation.user_files import Files, read_chats
 from fedgpt2.data.sources import check_source, corpus_for, notices, open_corpus
-from fedgpt2.data.whole import read_chats
 from fedgpt2.errors import CorpusError
 from fedgpt2.model.chat.template import ChatTemplate
 

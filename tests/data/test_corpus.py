@@ -8,10 +8,10 @@ import pytest
 
 from fedgpt2.batch import Batch
 from fedgpt2.config import Data
-from fedgpt2.data.assignment import verify
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.ngrams import BigramModel, unigram_model
 from fedgpt2.data.page_source import Pool
+from fedgpt2.data.slot_assignment import verify
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.data.tokens import page_windows
 from fedgpt2.errors import Reason, Refused

@@ -11,7 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedgpt2.data.formats.base import LONGEST, decode
+from fedgpt2.data.formats.encodings import decode
+from fedgpt2.data.formats.open_file import LONGEST
 from fedgpt2.data.page_source import Pool
 from fedgpt2.errors import CorpusError, UsageError
 
@@ -42,7 +43,7 @@ PLAIN = documents_of(0, odd=["café"])
 def test_one_corpus_gives_the_same_tokens_in_every_format_and_variant(tmp_path, monkeypatch, seed):
     draw, documents = random.Random(seed), [*documents_of(seed), *documents_of(~seed, 2, (1500, 3000))]  # noqa: S311
     draw.shuffle(documents)
-    monkeypatch.setattr("fedgpt2.data.formats.base._BLOCK_BYTES", draw.randrange(500, 5000))  # more ends of blocks
+    monkeypatch.setattr("fedgpt2.data.formats.open_file._BLOCK_BYTES", draw.randrange(500, 5000))  # more ends of blocks
     clean = opened(save(tmp_path / "clean.jsonl", json_lines(documents)), tmp_path)
     assert has_tokens_of(clean, documents)
     for name, write in FORMATS.items():

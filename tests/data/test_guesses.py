@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from fedgpt2.cli.main import main
-from fedgpt2.data.listing import Split, splits_of
+from fedgpt2.data.files.held_out_names import Split, splits_of
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import notices
 from fedgpt2.errors import CorpusError, UnreadableTextError
@@ -26,8 +26,8 @@ def told(corpus):
 @pytest.mark.slow
 @pytest.mark.parametrize("longest", [16_000_000, 5000])
 def test_a_book_goes_on_across_pages_and_gives_its_end_as_held_out_text(tmp_path, monkeypatch, longest):
-    monkeypatch.setattr("fedgpt2.data.formats.plain.LONGEST", longest)  # a longer one is never in memory
-    monkeypatch.setattr("fedgpt2.data.formats.base._BLOCK_BYTES", 3001)
+    monkeypatch.setattr("fedgpt2.data.formats.plain_text.LONGEST", longest)  # a longer one is never in memory
+    monkeypatch.setattr("fedgpt2.data.formats.open_file._BLOCK_BYTES", 3001)
     corpus = opened(save(tmp_path / "a.txt", f"\n{BOOK}\n", "\r\n"), tmp_path, seq_len=1024)
     tokens = tokens_of(corpus)
     assert tokens[tokens != EOT].tolist() == load().encode_ordinary(BOOK)
@@ -41,8 +41,8 @@ def test_documents_longer_than_the_memory_holds_end_at_their_separators(tmp_path
     path = save(tmp_path / "a.txt", " \n<|endoftext|>\n".join(documents))
     save(tmp_path / "a" / "test.jsonl", json_lines(held_out := documents_of(1, 60)))
     path.rename(tmp_path / "a" / "train.txt")
-    monkeypatch.setattr("fedgpt2.data.formats.plain.LONGEST", 5000)
-    monkeypatch.setattr("fedgpt2.data.formats.base._BLOCK_BYTES", 1009)
+    monkeypatch.setattr("fedgpt2.data.formats.plain_text.LONGEST", 5000)
+    monkeypatch.setattr("fedgpt2.data.formats.open_file._BLOCK_BYTES", 1009)
     assert has_tokens_of(opened(tmp_path / "a", tmp_path), documents + held_out)
 
 

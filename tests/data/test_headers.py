@@ -6,8 +6,8 @@ import io
 import pytest
 
 from fedgpt2.config import Data
+from fedgpt2.data.preparation.spool import Spool
 from fedgpt2.data.sources import corpus_for, divide, open_source
-from fedgpt2.data.spool import Spool
 
 from .test_records import documents, file_of
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedgpt2.data.assignment import Pick, key_digest, report_windows, score_windows
+from fedgpt2.data.held_out_windows import Pick, key_digest, report_windows, score_windows
 from fedgpt2.errors import CorpusError
 from fedgpt2.types import Digest
 

@@ -8,9 +8,10 @@ from pathlib import Path, PurePosixPath
 
 import pytest
 
-from fedgpt2.data.hub import ADVICE, Hub, hub_shards
-from fedgpt2.data.page_source import SourceFile, fixed_folder
-from fedgpt2.data.store import Store
+from fedgpt2.data.disk_cache import Store
+from fedgpt2.data.files.hub import ADVICE, Hub, hub_shards
+from fedgpt2.data.files.shards import fixed_folder
+from fedgpt2.data.page_source import SourceFile
 from fedgpt2.errors import CorpusError
 from tests.support.waiting import TIMEOUT
 
@@ -32,7 +33,7 @@ FILE = SourceFile(NAME, len(BODY), hashlib.sha256(BODY).hexdigest())
 def waits(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     """Seconds slept between tries; nothing really sleeps."""
     seconds: list[float] = []
-    monkeypatch.setattr("fedgpt2.data.hub.sleep", seconds.append)
+    monkeypatch.setattr("fedgpt2.data.files.hub.sleep", seconds.append)
     return seconds
 
 
@@ -166,7 +167,7 @@ def test_a_last_piece_after_the_deadline_is_no_reason_to_ask_again(
     client: Hub, hub: LoopbackHub, waits: list[float], monkeypatch: pytest.MonkeyPatch
 ):
     clock = iter([0.0])
-    monkeypatch.setattr("fedgpt2.data.hub.monotonic", lambda: next(clock, 1e9))
+    monkeypatch.setattr("fedgpt2.data.files.hub.monotonic", lambda: next(clock, 1e9))
     assert client.read(FILE, 7, 8) == BODY[7:8]
     assert hub.ranges() == [(NAME, 7, 8)]
     assert waits == []
@@ -258,8 +259,8 @@ def test_a_listing_without_end_ends(
     client: Hub, hub: LoopbackHub, monkeypatch: pytest.MonkeyPatch, piece: bytes, seconds: float, said: str
 ):
     clock = count()  # a second passes between two pieces
-    monkeypatch.setattr("fedgpt2.data.hub.monotonic", lambda: next(clock))
-    monkeypatch.setattr("fedgpt2.data.hub._LISTING_BYTES", 1_000_000)
+    monkeypatch.setattr("fedgpt2.data.files.hub.monotonic", lambda: next(clock))
+    monkeypatch.setattr("fedgpt2.data.files.hub._LISTING_BYTES", 1_000_000)
     monkeypatch.setattr("tests.data.hub._Handler._tree", lambda handler, *_: endless(handler, piece, seconds))
     with pytest.raises(CorpusError, match=said):
         client.listing("data/*.parquet")
@@ -280,16 +281,16 @@ def test_a_slow_link_is_slow_and_works(client: Hub, hub: LoopbackHub, waits: lis
 
 
 def test_a_silent_link_is_tried_again(client: Hub, hub: LoopbackHub, waits: list[float], monkeypatch):
-    monkeypatch.setattr("fedgpt2.data.hub._SILENCE_SECONDS", 0.2)
+    monkeypatch.setattr("fedgpt2.data.files.hub._SILENCE_SECONDS", 0.2)
     hub.faults.append(Fault("/storage/", stall=0.6))
     assert client.read(FILE, 0, 60_000) == BODY[:60_000]
     assert waits == [0.5]
 
 
 def test_a_link_that_only_trickles_is_given_up(client: Hub, hub: LoopbackHub, waits: list[float], monkeypatch):
-    monkeypatch.setattr("fedgpt2.data.hub._SILENCE_SECONDS", 0.3)
-    monkeypatch.setattr("fedgpt2.data.hub._SLOWEST", 10_000_000)
-    monkeypatch.setattr("fedgpt2.data.hub._TRIES", 2)
+    monkeypatch.setattr("fedgpt2.data.files.hub._SILENCE_SECONDS", 0.3)
+    monkeypatch.setattr("fedgpt2.data.files.hub._SLOWEST", 10_000_000)
+    monkeypatch.setattr("fedgpt2.data.files.hub._TRIES", 2)
     hub.bytes_per_second = 100_000
     with pytest.raises(CorpusError, match="slower than 10000000 bytes a second"):
         client.read(FILE, 0, 100_000)

@@ -6,7 +6,7 @@ import random
 import pytest
 
 from fedgpt2.config import DataSource
-from fedgpt2.data.lessons import Lesson, count_learnt, lesson_of, note, noted
+from fedgpt2.data.sites.learnt_rows import Lesson, count_learnt, lesson_of, note, noted
 from fedgpt2.data.sources import open_source
 from fedgpt2.errors import RunDirectoryError
 

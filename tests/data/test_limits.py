@@ -10,7 +10,7 @@ import pytest
 
 from fedgpt2.config import DataSource
 from fedgpt2.config.toml_file import read_toml
-from fedgpt2.data.formats import format_of, typed_tables
+from fedgpt2.data.formats import arrow_batches, format_of
 from fedgpt2.data.sources import open_source
 from fedgpt2.errors import CorpusError, UnreadableTextError, UsageError
 from fedgpt2.model.chat import render
@@ -78,13 +78,13 @@ TEXTS = pa.array(["", None, "x" * 1000, "y" * 5000])
     ids=lambda column: str(column.type),
 )
 def test_the_limit_of_a_row_counts_its_decoded_text_in_any_type(column, monkeypatch):
-    monkeypatch.setattr(typed_tables, "_MAX_ROW", 2000)
+    monkeypatch.setattr(arrow_batches, "_MAX_ROW", 2000)
     batch = pa.record_batch({"text": column})
     file = file_of("", "a.arrow")
 
-    assert sum(map(len, typed_tables.small_parts(file, [batch.slice(1, 2)]))) == 2
+    assert sum(map(len, arrow_batches.small_parts(file, [batch.slice(1, 2)]))) == 2
     with pytest.raises(UnreadableTextError, match="limit"):
-        list(typed_tables.small_parts(file, [batch.slice(3)]))
+        list(arrow_batches.small_parts(file, [batch.slice(3)]))
 
 
 @pytest.mark.parametrize("options", [{}, {"use_legacy_format": True}, {"compression": "lz4"}])
@@ -128,7 +128,7 @@ def test_a_value_that_exhausts_the_stack_after_parsing_is_refused_with_its_file(
         return endless(*arguments)
 
     # Which depths the parser manages and later code does not depends on the version of Python.
-    monkeypatch.setattr("fedgpt2.data.conversations.transcribe", endless)
+    monkeypatch.setattr("fedgpt2.data.preparation.rendering.transcribe", endless)
     with pytest.raises(UnreadableTextError, match=r"a\.jsonl: .*nested"):
         open_source(with_deep_call(tmp_path, 3))
 

@@ -57,7 +57,7 @@ def test_a_batch_is_as_wide_as_its_longest_sequence_and_counts_all_alike():
 
 @pytest.mark.parametrize("page_tokens", [100, 1 << 14])
 def test_an_epoch_has_each_conversation_once_and_whole(config, monkeypatch, page_tokens):
-    monkeypatch.setattr("fedgpt2.data.packed._PAGE_TOKENS", page_tokens)
+    monkeypatch.setattr("fedgpt2.data.packing.packed_pages._PAGE_TOKENS", page_tokens)
     corpus = opened(config)
     size = corpus.size(0)
     steps = [corpus.sequences([Range(0, start, min(start + 3, size))]) for start in range(0, size, 3)]

@@ -10,10 +10,10 @@ from hypothesis import strategies as st
 
 from fedgpt2.config import Data
 from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.embedded_corpus import SampleSource
 from fedgpt2.data.manifest import Manifest, check_manifest
+from fedgpt2.data.new_manifest import build_manifest
 from fedgpt2.data.page_source import Pool, SourceFile
-from fedgpt2.data.sample import SampleSource
-from fedgpt2.data.sources import build_manifest
 from fedgpt2.errors import CorpusError, Reason, Refused
 
 

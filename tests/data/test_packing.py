@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from fedgpt2.data.packed import best_fit, packed_length, sequence_lengths, shuffled_rows
+from fedgpt2.data.packing.packed_pages import best_fit, packed_length, sequence_lengths, shuffled_rows
 
 
 def padding(lengths, seq_len):

@@ -17,13 +17,14 @@ import pytest
 
 from fedgpt2.config import Data
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.files import Files
-from fedgpt2.data.hub import ADVICE
+from fedgpt2.data.disk_cache import Store
+from fedgpt2.data.files.hub import ADVICE
 from fedgpt2.data.manifest import Manifest
+from fedgpt2.data.new_manifest import build_manifest
 from fedgpt2.data.page_source import Pool
-from fedgpt2.data.parquet import REFINEDWEB_COMMIT, ParquetSource, Place
-from fedgpt2.data.sources import build_manifest, check_source, divide, open_corpus, open_source
-from fedgpt2.data.store import Store
+from fedgpt2.data.preparation.user_files import Files
+from fedgpt2.data.row_groups.source import REFINEDWEB_COMMIT, ParquetSource, Place
+from fedgpt2.data.sources import check_source, divide, open_corpus, open_source
 from fedgpt2.errors import CorpusError, EmptyShareError, Reason, Refused, UsageError
 from tests.support.waiting import TIMEOUT
 
@@ -51,7 +52,7 @@ def written(folder: Path, shape: object) -> LoopbackHub:
 
 @pytest.fixture(autouse=True)
 def _no_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fedgpt2.data.hub.sleep", lambda _: None)
+    monkeypatch.setattr("fedgpt2.data.files.hub.sleep", lambda _: None)
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedgpt2.data.assignment import Permutation
+from fedgpt2.data.permutation import Permutation
 
 
 def by_the_book(label: bytes, size: int, value: int) -> int:

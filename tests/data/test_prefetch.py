@@ -7,9 +7,10 @@ from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
 
-from fedgpt2.data.corpus import Corpus, Prefetcher
+from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.disk_cache import Store
+from fedgpt2.data.prefetcher import Prefetcher
 from fedgpt2.data.sources import divide, open_corpus, open_source
-from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError
 from fedgpt2.protocol.deal import Range
 from tests.support.waiting import FOREVER, TIMEOUT

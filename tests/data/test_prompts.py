@@ -5,7 +5,7 @@ import gzip
 import pytest
 
 from fedgpt2.config import DataSource
-from fedgpt2.data.whole import read_prompts
+from fedgpt2.data.files.prompts import read_prompts
 from fedgpt2.errors import UnreadableTextError
 
 PROMPTS = ["Hello, world", "Naïve, no", "Yes, sir"]

@@ -11,10 +11,9 @@ import pyarrow.parquet
 import pytest
 
 from fedgpt2.config import Data, DataSource
-from fedgpt2.data.files import Files
-from fedgpt2.data.reading import Rules
+from fedgpt2.data.preparation.user_files import Files, read_chats
+from fedgpt2.data.reading_rules import Rules
 from fedgpt2.data.sources import open_corpus, open_source
-from fedgpt2.data.whole import read_chats
 from fedgpt2.errors import UnreadableTextError
 from fedgpt2.model.chat.template import plain_template
 

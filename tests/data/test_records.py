@@ -6,11 +6,11 @@ import json
 import pytest
 
 from fedgpt2.config import DataSource
-from fedgpt2.data.conversations import Renderer
+from fedgpt2.data.files.refusal_advice import with_advice
 from fedgpt2.data.formats import format_of
-from fedgpt2.data.formats.base import OpenFile
-from fedgpt2.data.reading import Rules
-from fedgpt2.data.spool import with_advice
+from fedgpt2.data.formats.open_file import OpenFile
+from fedgpt2.data.preparation.rendering import Renderer
+from fedgpt2.data.reading_rules import Rules
 from fedgpt2.errors import UnreadableTextError
 from fedgpt2.model.chat.template import ChatTemplate, plain_template
 

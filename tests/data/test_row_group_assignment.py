@@ -5,9 +5,9 @@ import time
 
 import pytest
 
-from fedgpt2.data.assignment import assign, assigned_page, page_of, slice_windows, verify
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.page_source import Pool
+from fedgpt2.data.slot_assignment import assign, assigned_page, page_of, slice_windows, verify
 
 from .test_permutation import by_the_book
 

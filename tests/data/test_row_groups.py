@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fedgpt2.data import parquet
-from fedgpt2.data.parquet import TAIL_BYTES, Footer, decode_documents, footer_start, parse_footer
+from fedgpt2.data.row_groups import decoding
+from fedgpt2.data.row_groups.decoding import TAIL_BYTES, Footer, decode_documents, footer_start, parse_footer
 from fedgpt2.errors import CorpusError
 
 DOCUMENTS = [f"document {i}: " + "hello world, ünïcode " * (i % 40) for i in range(900)]
@@ -128,7 +128,7 @@ def test_checksums_in_the_file_are_verified():
 
 
 def test_a_row_group_beyond_memory_is_refused(plain: bytes, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(parquet, "_MOST_TEXT", 1000)
+    monkeypatch.setattr(decoding, "_MOST_TEXT", 1000)
     with pytest.raises(CorpusError, match="write the file again with smaller row groups"):
         footer_of(plain)
 
@@ -139,7 +139,7 @@ def test_a_document_that_a_dictionary_names_often_counts_as_often(monkeypatch: p
     footer = footer_of(raw)
     group = footer.groups[0]
     assert group.text_bytes < 200_000
-    monkeypatch.setattr(parquet, "_MOST_TEXT", 1 << 20)
+    monkeypatch.setattr(decoding, "_MOST_TEXT", 1 << 20)
     with pytest.raises(CorpusError, match="1 MiB of text or more, the limit is 1"):
         decode_documents(footer, 0, raw[group.start : group.stop])
 

@@ -7,9 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from fedgpt2.data import sample as sample_module
-from fedgpt2.data.page_source import DOCUMENT_BYTES, Pool
-from fedgpt2.data.sample import SAMPLE_FILE, SampleSource
+from fedgpt2.data import embedded_corpus as sample_module
+from fedgpt2.data.embedded_corpus import SAMPLE_FILE, SampleSource
+from fedgpt2.data.formats.running_text import DOCUMENT_BYTES
+from fedgpt2.data.page_source import Pool
 from fedgpt2.errors import CorpusError
 
 ASSET = Path(sample_module.__file__).parent / "assets" / "sotu.xz"

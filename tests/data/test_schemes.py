@@ -13,11 +13,12 @@ import numpy as np
 import pytest
 
 from fedgpt2.config import DataSource
-from fedgpt2.data.assignment import verify
-from fedgpt2.data.listing import Split, splits_of
+from fedgpt2.data.document_counts import COPIES
+from fedgpt2.data.files.held_out_names import Split, splits_of
+from fedgpt2.data.formats.running_text import document_spans
 from fedgpt2.data.manifest import Manifest
-from fedgpt2.data.page_source import Pool, document_spans, pool_of
-from fedgpt2.data.reading import COPIES
+from fedgpt2.data.page_source import Pool, pool_of
+from fedgpt2.data.slot_assignment import verify
 from fedgpt2.data.sources import check_source, corpus_for, open_corpus, open_source
 from fedgpt2.errors import CorpusError, Refused
 from fedgpt2.model.tokenizer.gpt2 import EOT, GPT2Tokenizer, load
@@ -53,7 +54,7 @@ def in_scheme_1(path):
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow(ci=False)) for seed in range(1, 20))])
 def test_text_that_is_cut_on_request_keeps_scheme_1_and_its_variants_have_its_manifest(tmp_path, monkeypatch, seed):
     draw = random.Random(seed)  # noqa: S311
-    monkeypatch.setattr("fedgpt2.data.formats.base._BLOCK_BYTES", draw.randrange(500, 20_000))
+    monkeypatch.setattr("fedgpt2.data.formats.open_file._BLOCK_BYTES", draw.randrange(500, 20_000))
     text = draw.choice(["\n\n", " ", " \n" * 9]).join(documents_of(seed, 1100)) + " \n" * draw.randrange(3000)
     entry, expected = in_scheme_1(path := save(tmp_path / "a.txt", text))
     manifest = in_pieces(path, tmp_path).manifest
@@ -99,7 +100,7 @@ def test_parquet_keeps_scheme_1_only_if_that_reads_it_rightly(tmp_path):
 
 @pytest.mark.parametrize(("end", "scheme"), [("\n", 1), ("\r\n", 2), ("<|endoftext|>", 2)])
 def test_large_parquet_files_are_judged_by_their_first_row_group(tmp_path, monkeypatch, end, scheme):
-    monkeypatch.setattr("fedgpt2.data.files._MOST_CHECKED", 0)
+    monkeypatch.setattr("fedgpt2.data.preparation.user_files._MOST_CHECKED", 0)
     rows = [f"Line {i}.{end}{text}" for i, text in enumerate(documents_of(4, 600))]
     assert opened(save(tmp_path / "a.parquet", parquet(rows, row_group_size=30)), tmp_path).manifest.scheme == scheme
 
@@ -148,7 +149,7 @@ def test_neither_test_files_nor_copies_of_their_documents_are_trained_on(tmp_pat
 @pytest.mark.parametrize("entries", [1 << 17, 37])
 def test_copies_of_held_out_documents_are_left_out_and_change_nothing_else(tmp_path, monkeypatch, entries):
     once = opened(save(tmp_path / "once.jsonl", json_lines(DOCUMENTS)), tmp_path).source
-    monkeypatch.setattr("fedgpt2.data.spool._ENTRIES", entries)
+    monkeypatch.setattr("fedgpt2.data.preparation.spool._ENTRIES", entries)
     thrice = opened(save(tmp_path / "thrice.jsonl", json_lines(DOCUMENTS * 3)), tmp_path).source
     held_out, account = texts(once, *HELD_OUT), thrice.header.account
     assert (texts(thrice, Pool.ASSIGN), texts(thrice, *HELD_OUT)) == (texts(once, Pool.ASSIGN) * 3, held_out)

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from fedgpt2.config import Data, Run, ValidatorConfig
-from fedgpt2.data.assignment import key_digest
+from fedgpt2.data.held_out_windows import key_digest
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.protocol.messages import Receipt, encode

@@ -11,16 +11,16 @@ import pyarrow.parquet as pq
 import pytest
 
 from fedgpt2.config import DataSource, Privacy, ValidatorConfig
-from fedgpt2.data.own import count_held_out, open_own, read_epoch, read_own, report_on, size_of
+from fedgpt2.data.held_out_rows import draw_of, text_key
 from fedgpt2.data.page_source import Pool, mark
-from fedgpt2.data.reading import SPLIT_BY_QUESTION
-from fedgpt2.data.sides import draw_of, text_key
+from fedgpt2.data.reading_rules import SPLIT_BY_QUESTION
+from fedgpt2.data.sites.own_data import count_held_out, open_own, read_epoch, read_own, report_on, size_of
 from fedgpt2.data.sources import open_source
 from fedgpt2.errors import TooSmallError
 from fedgpt2.model.chat.template import plain_template
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
 from fedgpt2.protocol.deal import Range
-from fedgpt2.validator.sites.gathering import manifest_for
+from fedgpt2.validator.sites.manifest import manifest_for
 
 
 def story(number, words=12):

@@ -6,13 +6,12 @@ import random
 import pytest
 
 from fedgpt2.config import Data, DataSource
-from fedgpt2.data.files import Files
-from fedgpt2.data.own import read_own
+from fedgpt2.data.held_out_rows import Seen, Sides
 from fedgpt2.data.page_source import Pool
-from fedgpt2.data.reading import Rules
-from fedgpt2.data.sides import Seen, Sides
+from fedgpt2.data.preparation.user_files import Files, read_chats
+from fedgpt2.data.reading_rules import Rules
+from fedgpt2.data.sites.own_data import read_own
 from fedgpt2.data.sources import open_corpus, open_source
-from fedgpt2.data.whole import read_chats
 from fedgpt2.model.chat.template import plain_template
 
 

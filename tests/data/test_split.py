@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fedgpt2.data.page_source import document_spans
+from fedgpt2.data.formats.running_text import document_spans
 
 
 def documents(text: str, target: int) -> list[str]:

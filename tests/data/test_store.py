@@ -16,14 +16,14 @@ import numpy as np
 import pytest
 
 from fedgpt2.config import Data
-from fedgpt2.data import store as store_module
+from fedgpt2.data import disk_cache as store_module
 from fedgpt2.data import tokens as tokens_module
+from fedgpt2.data.disk_cache import Store
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import open_corpus
-from fedgpt2.data.store import Store
 from fedgpt2.data.tokens import TokenCache, identity
 from fedgpt2.errors import CorpusError, Reason, Refused
-from fedgpt2.model.tokenizer.base import Tokens
+from fedgpt2.model.tokenizer.interface import Tokens
 from tests.support.waiting import TIMEOUT
 
 from .test_text_source import write_corpus
@@ -115,7 +115,7 @@ def test_a_full_disk_costs_only_the_cache(store: Store, monkeypatch: pytest.Monk
             path.write_bytes(b"half")
             raise OSError(code, text)
 
-        monkeypatch.setattr("fedgpt2.data.store.write_parts", write)
+        monkeypatch.setattr("fedgpt2.data.disk_cache.write_parts", write)
 
     refuse(errno.ENOSPC, "No space left on device")
     cache = TokenCache(CountingSource(store))

@@ -84,7 +84,7 @@ def pages_of(documents, *, new):
 @pytest.mark.parametrize("new", [False, True], ids=["scheme 2", "scheme 3"])
 def test_pages_are_those_of_the_document(tmp_path, monkeypatch, seed, new):
     draw = random.Random(seed)  # noqa: S311
-    monkeypatch.setattr("fedgpt2.data.spool._ENTRIES", draw.randint(5, 500))
+    monkeypatch.setattr("fedgpt2.data.preparation.spool._ENTRIES", draw.randint(5, 500))
     every = (
         documents_of(seed, draw.randint(60 if new else 400, 900)) if seed % 3 else documents_of(seed, 9, (7000, 9000))
     )

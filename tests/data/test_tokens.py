@@ -9,8 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedgpt2.data.page_source import Pool, SourceFile, document_spans
-from fedgpt2.data.store import Store
+from fedgpt2.data.disk_cache import Store
+from fedgpt2.data.formats.running_text import document_spans
+from fedgpt2.data.page_source import Pool, SourceFile
 from fedgpt2.data.tokens import TOKENS_VERSION, TokenCache, encode, pack, page_windows, window_count
 from fedgpt2.model.tokenizer.gpt2 import EOT
 

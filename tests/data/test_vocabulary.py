@@ -6,13 +6,13 @@ import pytest
 
 from fedgpt2.config import Data, Model
 from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.disk_cache import Store
+from fedgpt2.data.embedded_corpus import SampleSource
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.page_source import Pool
-from fedgpt2.data.sample import SampleSource
 from fedgpt2.data.sources import divide
-from fedgpt2.data.store import Store
 from fedgpt2.errors import Refused, UsageError
-from fedgpt2.run.recipe import trained_tokenizer, training_sample
+from fedgpt2.run.tokenizer import trained_tokenizer, training_sample
 from tests.model.tokenizer_files import paragraphs
 
 

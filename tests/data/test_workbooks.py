@@ -15,7 +15,7 @@ import pytest
 
 from fedgpt2.data.formats.sheets.number_formats import NumberFormat
 from fedgpt2.data.page_source import Pool
-from fedgpt2.data.rows import read_units
+from fedgpt2.data.sites.protected_rows import read_units
 from fedgpt2.data.sources import notices, open_source
 from fedgpt2.errors import UnreadableTextError, UsageError
 

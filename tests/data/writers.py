@@ -15,11 +15,10 @@ import pyarrow.parquet as pq
 
 from fedgpt2.batch import Batch
 from fedgpt2.config import Data
-from fedgpt2.data.files import Files
 from fedgpt2.data.page_source import Pool
-from fedgpt2.data.reading import Rules
+from fedgpt2.data.preparation.user_files import Files, read_chats
+from fedgpt2.data.reading_rules import Rules
 from fedgpt2.data.sources import divide, open_source
-from fedgpt2.data.whole import read_chats
 from fedgpt2.model.chat.template import PLAIN
 from fedgpt2.model.tokenizer.gpt2 import EOT, load
 

@@ -5,7 +5,7 @@ from itertools import chain
 
 import torch
 
-from fedgpt2.data.sample import SampleSource
+from fedgpt2.data.embedded_corpus import SampleSource
 from fedgpt2.model.device.precision import native_precision, route_fp32
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
 from fedgpt2.run.run_info import package_versions

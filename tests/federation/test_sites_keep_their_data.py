@@ -22,13 +22,14 @@ import pytest
 
 from fedgpt2.config import DataSource, Model
 from fedgpt2.data.manifest import read_manifest
-from fedgpt2.data.own import content_of, count_held_out, open_own
+from fedgpt2.data.sites.own_data import content_of, count_held_out, open_own
 from fedgpt2.model.chat.template import ChatTemplate
+from fedgpt2.model.flat_state import FlatState
+from fedgpt2.model.pretrained.export import write_model
 from fedgpt2.model.pretrained.extras import Extras, Usage
-from fedgpt2.model.pretrained.writing import write_model
-from fedgpt2.model.state import FlatState
-from fedgpt2.model.tokenizer.base import END_OF_TEXT
-from fedgpt2.model.tokenizer.custom import CustomTokenizer, train_bpe
+from fedgpt2.model.tokenizer.bpe_training import train_bpe
+from fedgpt2.model.tokenizer.custom import CustomTokenizer
+from fedgpt2.model.tokenizer.interface import END_OF_TEXT
 from tests.support.pasting import pasted
 from tests.support.waiting import TIMEOUT
 

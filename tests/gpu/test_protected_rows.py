@@ -8,7 +8,7 @@ import torch
 import torch.nn.functional as F
 import transformers
 
-from fedgpt2.data.packed import padded
+from fedgpt2.data.packing.examples import padded
 from fedgpt2.model.network import build_network
 from fedgpt2.training.privacy import clipping
 from fedgpt2.training.privacy.clipping import Clipper, row_gradients

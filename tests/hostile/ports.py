@@ -13,7 +13,7 @@ import torch
 from bittensor_core import Keypair
 
 from fedgpt2.config import Dashboard, Gradient, Limits, Metrics, MinerLimits
-from fedgpt2.data.sample import SampleSource
+from fedgpt2.data.embedded_corpus import SampleSource
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.miner.answer_encoding import HonestEncoder
 from fedgpt2.miner.axon import Axon
@@ -31,7 +31,7 @@ from fedgpt2.network.link.reverse_caller import open_connection
 from fedgpt2.network.link.reverse_listener import ReverseListener
 from fedgpt2.network.link.validator_address import ValidatorAddress
 from fedgpt2.protocol.identity.signing import Authenticator, Signer
-from fedgpt2.reporting.dashboard.live import LiveRun
+from fedgpt2.reporting.dashboard.live_run import LiveRun
 from fedgpt2.reporting.dashboard.server import serve
 from fedgpt2.reporting.observe.observer import RunStart
 from fedgpt2.training.gradient.registry import build

@@ -11,8 +11,8 @@ from bittensor_core import Keypair
 
 from fedgpt2.config import Axon, Data, DataSource, Gradient, Limits, MinerConfig, MinerLimits
 from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.embedded_corpus import SampleSource
 from fedgpt2.data.new_manifest import build_manifest
-from fedgpt2.data.sample import SampleSource
 from fedgpt2.event_loop import Stop
 from fedgpt2.miner.answer_encoding import HonestEncoder
 from fedgpt2.miner.corpus import RecentData

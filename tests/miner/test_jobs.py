@@ -13,8 +13,8 @@ import torch
 
 from fedgpt2.config import Gradient, MinerLimits
 from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.disk_cache import Store
 from fedgpt2.data.new_manifest import build_manifest
-from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError, DiskFullError, PeerError, Reason, Refused
 from fedgpt2.miner import scheduler
 from fedgpt2.miner.answer_encoding import HonestEncoder
@@ -560,7 +560,7 @@ async def test_text_that_cannot_be_read_is_a_typed_failure(rig, monkeypatch):
         validator = miner.validator()
         order = validator.order()
         with monkeypatch.context() as outage:
-            outage.setattr("fedgpt2.data.sample.SampleSource.documents", unreadable)
+            outage.setattr("fedgpt2.data.embedded_corpus.SampleSource.documents", unreadable)
             failure = await failure_of(validator, order)
         assert failure.reason == "data_unavailable"
         await validator.answer(await validator.ask(order))  # the same order, when the text can be read again

@@ -8,7 +8,8 @@ import pytest
 
 from fedgpt2.config import Data, DataSource
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.sources import build_manifest, corpus_for
+from fedgpt2.data.new_manifest import build_manifest
+from fedgpt2.data.sources import corpus_for
 from fedgpt2.data.tokens import pack
 from fedgpt2.errors import PeerError, Reason
 from fedgpt2.model.gpt2 import uniform_weights

@@ -19,17 +19,19 @@ import torch
 import torch.nn.functional as F
 
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.data.packed import padded
-from fedgpt2.data.terms import usable_examples
-from fedgpt2.model.chat.template import Chat, Message, plain_template
+from fedgpt2.data.packing.examples import padded
+from fedgpt2.data.sites.terms import usable_examples
+from fedgpt2.model.chat.messages import Chat, Message
+from fedgpt2.model.chat.template import plain_template
+from fedgpt2.model.device_batch import to_tokens
 from fedgpt2.model.lora.adapters import factor_names
-from fedgpt2.model.loss import to_tokens
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
 from fedgpt2.protocol.deal import Range
 from fedgpt2.protocol.sites import Schedule, SiteRequest, Size, Terms
 from fedgpt2.training.privacy.clipping import row_gradients, second_factors
-from fedgpt2.training.privacy.recipe import mixing, shaped_schedule
-from fedgpt2.validator.sites.gathering import manifest_for
+from fedgpt2.training.privacy.hyperparameters import shaped_schedule
+from fedgpt2.training.privacy.noise import mixing
+from fedgpt2.validator.sites.manifest import manifest_for
 from tests.privacy.site import CONTEXT, Served, adapted, flat
 
 CHOICES = 50

@@ -11,9 +11,9 @@ import torch
 from fedgpt2.config import Gradient, Lora, MinerConfig, MinerSource, Model, Privacy, ValidatorConfig
 from fedgpt2.data.manifest import PROTECTED_SITES, SITES
 from fedgpt2.data.packing.examples import Example
-from fedgpt2.data.reading import Reading
-from fedgpt2.data.rows import Row, Unit, Units
-from fedgpt2.data.terms import Prepared
+from fedgpt2.data.reading_rules import Reading
+from fedgpt2.data.sites.protected_rows import Row, Unit, Units
+from fedgpt2.data.sites.terms import Prepared
 from fedgpt2.errors import PeerError
 from fedgpt2.miner.answer_encoding import HonestEncoder
 from fedgpt2.miner.site.answers import Site, SiteCore
@@ -25,8 +25,8 @@ from fedgpt2.model.chat.messages import Chat, Message
 from fedgpt2.model.chat.template import plain_template
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.network import build_network, random_weights
-from fedgpt2.model.pretrained.folder import sized, with_base
-from fedgpt2.model.pretrained.writing import write_model
+from fedgpt2.model.pretrained.export import write_model
+from fedgpt2.model.pretrained.initial_model import sized, with_base
 from fedgpt2.model.tokenizer.bpe_training import train_bpe
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.interface import END_OF_TEXT
@@ -36,7 +36,7 @@ from fedgpt2.protocol.public_detail import public_detail
 from fedgpt2.protocol.sites import SiteRequest
 from fedgpt2.training.gradient.registry import build
 from fedgpt2.training.optim.diloco import OwnWeights
-from fedgpt2.validator.sites.gathering import manifest_for
+from fedgpt2.validator.sites.manifest import manifest_for
 from tests.model.families.models import save_model
 
 CPU = torch.device("cpu")

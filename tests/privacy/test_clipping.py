@@ -7,7 +7,7 @@ import torch.nn.functional as F
 from peft import PeftModel
 from transformers import AutoModelForCausalLM
 
-from fedgpt2.data.packed import Example, padded
+from fedgpt2.data.packing.examples import Example, padded
 from fedgpt2.model.pretrained.adapter_weights import adapter_files
 from fedgpt2.training.privacy import clipping
 from fedgpt2.training.privacy.clipping import SMALLEST_NORM, Clipper, row_gradients, second_factors

@@ -13,17 +13,16 @@ import torch
 from opacus.accountants import PRVAccountant
 
 from fedgpt2.config.privacy import DELTA, Privacy
-from fedgpt2.data.rows import Units
+from fedgpt2.data.sites.protected_rows import Units
 from fedgpt2.errors import Refused
-from fedgpt2.miner.site import privacy_account as account
-from fedgpt2.miner.site import protected
+from fedgpt2.miner.site import privacy_account, protected
 from fedgpt2.miner.site.privacy_account import Account, statement
 from fedgpt2.miner.site.protected import ProtectedRun
 from fedgpt2.protocol.sites import Schedule, Terms
 from fedgpt2.training.privacy.accounting import cost_of, count_noise, epsilon_of
 from fedgpt2.training.privacy.clipping import Clipper, second_factors
+from fedgpt2.training.privacy.hyperparameters import shaped_schedule
 from fedgpt2.training.privacy.noise import gaussian, mixing, spent_share, standard_deviation
-from fedgpt2.training.privacy.recipe import shaped_schedule
 from tests.privacy.site import CONTEXT, adapted, flat, made_up, random_rows
 
 TERMS = Terms(epsilon=8.0, epochs=2.0)
@@ -200,7 +199,7 @@ def estimated_mu(home, trials, planted):
 
 @pytest.fixture
 def _seeded_keys(monkeypatch):
-    monkeypatch.setattr(account.secrets, "token_bytes", random.Random(0).randbytes)  # noqa: S311
+    monkeypatch.setattr(privacy_account.secrets, "token_bytes", random.Random(0).randbytes)  # noqa: S311
 
 
 @pytest.mark.usefixtures("_seeded_keys")
@@ -290,7 +289,7 @@ def killed_at(line, work):
     lines = itertools.count()
 
     def trace(frame, event, _argument):
-        if frame.f_code.co_filename not in (account.__file__, protected.__file__):
+        if frame.f_code.co_filename not in (privacy_account.__file__, protected.__file__):
             return None
         if event == "line" and next(lines) == line:
             raise Killed

@@ -6,11 +6,12 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from fedgpt2.config import Model
-from fedgpt2.data.packed import Example, padded
-from fedgpt2.model.pretrained.writing import write_model
-from fedgpt2.model.state import FlatState
-from fedgpt2.model.tokenizer.base import END_OF_TEXT
-from fedgpt2.model.tokenizer.custom import CustomTokenizer, train_bpe
+from fedgpt2.data.packing.examples import Example, padded
+from fedgpt2.model.flat_state import FlatState
+from fedgpt2.model.pretrained.export import write_model
+from fedgpt2.model.tokenizer.bpe_training import train_bpe
+from fedgpt2.model.tokenizer.custom import CustomTokenizer
+from fedgpt2.model.tokenizer.interface import END_OF_TEXT
 from fedgpt2.training.privacy import isolation
 from fedgpt2.training.privacy.clipping import Clipper, row_gradients
 from fedgpt2.training.privacy.isolation import NotApart, RowsApart

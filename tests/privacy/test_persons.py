@@ -9,7 +9,7 @@ import pyarrow.parquet
 import pytest
 
 from fedgpt2.config import DataSource
-from fedgpt2.data.rows import read_units
+from fedgpt2.data.sites.protected_rows import read_units
 from fedgpt2.errors import CorpusError
 
 VISITS = [

@@ -7,15 +7,17 @@ import msgspec
 import pytest
 
 from fedgpt2.config import DataSource, ValidatorConfig
-from fedgpt2.data.rows import PIECE_BYTES, Row, read_units
-from fedgpt2.data.terms import prepare
+from fedgpt2.data.sites.protected_rows import PIECE_BYTES, Row, read_units
+from fedgpt2.data.sites.terms import prepare
 from fedgpt2.errors import CorpusError
-from fedgpt2.model.chat.template import Chat, ChatTemplate, Message, plain_template
-from fedgpt2.model.tokenizer.base import END_OF_TEXT
-from fedgpt2.model.tokenizer.custom import CustomTokenizer, train_bpe
+from fedgpt2.model.chat.messages import Chat, Message
+from fedgpt2.model.chat.template import ChatTemplate, plain_template
+from fedgpt2.model.tokenizer.bpe_training import train_bpe
+from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
+from fedgpt2.model.tokenizer.interface import END_OF_TEXT
 from fedgpt2.protocol.sites import Count, Schedule, SiteRequest, Terms
-from fedgpt2.validator.sites.gathering import manifest_for
+from fedgpt2.validator.sites.manifest import manifest_for
 from tests.privacy.site import Served, adapted
 
 PAIRS = [(f"Is {number} odd?", "yes" if number % 2 else "no") for number in range(200)]

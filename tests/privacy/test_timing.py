@@ -6,11 +6,10 @@ import numpy as np
 import pytest
 import torch
 
-from fedgpt2.data.terms import Bulk, Prepared
-from fedgpt2.miner.site import privacy_account as account
-from fedgpt2.miner.site import protected
+from fedgpt2.data.sites.terms import Bulk, Prepared
+from fedgpt2.miner.site import privacy_account, protected
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
-from fedgpt2.model.tokenizer.kinds import unknown_part
+from fedgpt2.model.tokenizer.safe_kinds import unknown_part
 from fedgpt2.protocol.sites import SiteRequest, Terms
 from fedgpt2.training.privacy import clipping
 from fedgpt2.training.privacy.decoys import decoys
@@ -44,7 +43,7 @@ def work(monkeypatch):
         return batch
 
     monkeypatch.setattr(clipping, "padded", counting)
-    monkeypatch.setattr(account.secrets, "token_bytes", random.Random(0).randbytes)  # noqa: S311
+    monkeypatch.setattr(privacy_account.secrets, "token_bytes", random.Random(0).randbytes)  # noqa: S311
     return lambda: sum(tokens)
 
 

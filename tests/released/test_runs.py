@@ -20,7 +20,7 @@ from safetensors.torch import load_file
 import fedgpt2
 from fedgpt2.cli.main import main
 from fedgpt2.config import DataSource, Privacy
-from fedgpt2.data.rows import read_units
+from fedgpt2.data.sites.protected_rows import read_units
 from fedgpt2.errors import SetupError, UsageError
 from fedgpt2.miner.site.privacy_account import account_file, statement
 from fedgpt2.run.ledger.ledger import Ledger

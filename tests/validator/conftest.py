@@ -12,26 +12,27 @@ from fedgpt2.config import Aggregation, Checkpoint, Data, Model, Ranking, Valida
 from fedgpt2.config import Run as RunConfig
 from fedgpt2.config.conditions import may_stream
 from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.embedded_corpus import SampleSource
 from fedgpt2.data.page_source import Pool
-from fedgpt2.data.sample import SampleSource
 from fedgpt2.data.sources import divide
 from fedgpt2.errors import MinerFault, NetworkError, Reason
 from fedgpt2.model.tokenizer.bpe_training import train_bpe
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.interface import END_OF_TEXT
-from fedgpt2.network.link.interface import ConnectedMiner, OrderResult, ReceivedContribution, Traffic
+from fedgpt2.network.link.connected_miner import ConnectedMiner
+from fedgpt2.network.link.interface import OrderResult, ReceivedContribution, Traffic
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import BlobRef, Contribution, Receipt, decode
 from fedgpt2.protocol.tensors import blob_digest, read_header, write_header
 from fedgpt2.run.directory import open_run_directory
-from fedgpt2.system.storage.files import MemoryPool
+from fedgpt2.system.storage.buffer_pools import MemoryPool
 from fedgpt2.training import codec
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.orders import OrderBook
 from fedgpt2.validator.plan.membership import Membership, Rules
-from fedgpt2.validator.step.training import Buffers, Training
+from fedgpt2.validator.step.training_state import Buffers, Training
 from tests.validator.rounds import run_whole_round
 
 SIGNER = Signer(Keypair.create_from_uri("//Validator"))

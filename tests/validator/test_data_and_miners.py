@@ -10,10 +10,10 @@ from msgspec.structs import replace
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.flags import replace_values
 from fedgpt2.data.page_source import mark
-from fedgpt2.data.reading import SPLIT_BY_QUESTION
+from fedgpt2.data.reading_rules import SPLIT_BY_QUESTION
 from fedgpt2.run.settings import resolve_for_run
-from fedgpt2.validator.miners.agreement import why_left_out
-from fedgpt2.validator.sites.program import first_data
+from fedgpt2.validator.miners.compatibility import why_left_out
+from fedgpt2.validator.sites.manifest import first_data
 from fedgpt2.validator.startup import open_text
 from tests.support.sum_conversations import write_conversations
 

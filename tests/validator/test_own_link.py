@@ -9,7 +9,7 @@ import torch
 from bittensor_core import Keypair
 
 from fedgpt2.config import Axon, Axons, Gradient, MinerConfig, MinerLimits
-from fedgpt2.data.assignment import Assignment
+from fedgpt2.data.slot_assignment import Assignment
 from fedgpt2.event_loop import Stop
 from fedgpt2.miner.answer_encoding import ComputeResult, HonestEncoder
 from fedgpt2.miner.corpus import RecentData
@@ -21,18 +21,19 @@ from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.gpt2 import GPT2
 from fedgpt2.network.link.axon_address import parse
 from fedgpt2.network.link.axon_client import open_session
-from fedgpt2.network.link.interface import ConnectedMiner, Receiver
+from fedgpt2.network.link.connected_miner import ConnectedMiner
+from fedgpt2.network.link.interface import Receiver
 from fedgpt2.network.link.mirror_download import Downloader
 from fedgpt2.protocol.identity.signing import Signer, open_envelope
 from fedgpt2.protocol.identity.trusted_keys import KeyBook
 from fedgpt2.protocol.messages import Order
-from fedgpt2.system.storage.files import MemoryPool
+from fedgpt2.system.storage.buffer_pools import MemoryPool
 from fedgpt2.training.gradient import registry
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.discovery import Discovery
-from fedgpt2.validator.step.training import Buffers
+from fedgpt2.validator.step.training_state import Buffers
 from tests.validator.rounds import run_whole_round
 
 from .conftest import SIGNER, order_book, with_settings

@@ -7,8 +7,8 @@ from pydoc_data.topics import topics
 
 import fedgpt2
 from fedgpt2.config import Model
+from fedgpt2.data.embedded_corpus import SampleSource
 from fedgpt2.data.page_source import Pool
-from fedgpt2.data.sample import SampleSource
 from tests.world.machines import play
 
 PRESET = "1x2x64x64x512"  # of the base, and of pretraining

@@ -29,8 +29,8 @@ import psutil
 import pyarrow as pa
 
 from benchmarks.bench.report import commit, hardware
+from fedgpt2.data.embedded_corpus import SampleSource
 from fedgpt2.data.page_source import Pool
-from fedgpt2.data.sample import SampleSource
 
 _FEDGPT2 = (sys.executable, "-m", "fedgpt2")
 _RUN = (

@@ -29,8 +29,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from benchmarks.bench.report import commit, hardware
 from fedgpt2.batch import Batch
 from fedgpt2.config import Model, Ranking
+from fedgpt2.data.embedded_corpus import SampleSource
 from fedgpt2.data.page_source import Pool
-from fedgpt2.data.sample import SampleSource
 from fedgpt2.data.tokens import encode
 from fedgpt2.model.device.selection import prepare
 from fedgpt2.model.network import Network, build_network
@@ -43,8 +43,8 @@ from fedgpt2.protocol.work_log import LogRequest, log_bytes, log_request, read_l
 from fedgpt2.tools.simulate.attacks.false_logs import taking
 from fedgpt2.training import codec
 from fedgpt2.training.gradient.exact import Exact
-from fedgpt2.training.gradient.log_writer import LogWriter
 from fedgpt2.training.gradient.strategy import Strategy
+from fedgpt2.training.gradient.work_log_writer import LogWriter
 from fedgpt2.types import Hotkey, ModelShape, WorkId
 from fedgpt2.validator.audit.audit_round import audit_round
 from fedgpt2.validator.audit.base import AuditedRound, Findings, Submission

@@ -10,7 +10,7 @@ from fedgpt2.api.exporting.model_card import is_export
 from fedgpt2.api.runs import holds_run
 from fedgpt2.config import DataSource
 from fedgpt2.config.data import OFF, READING
-from fedgpt2.data.formats.base import Document
+from fedgpt2.data.formats.open_file import Document
 from fedgpt2.data.held_out_rows import Seen, Sides, SplitRule
 from fedgpt2.data.manifest import Manifest, has_same_held_out, read_manifest
 from fedgpt2.data.packing.packed_pages import packed_for

@@ -1,15 +1,11 @@
 """`fedgpt2 data verify | prefetch`: inspect the text of a run, and fill its cache."""
 
-import re
 import tempfile
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import replace
-from itertools import groupby, pairwise
-from pathlib import Path
 
-import numpy as np
 from rich.console import Console
 from rich.progress import (
     BarColumn,
@@ -20,13 +16,11 @@ from rich.progress import (
     TextColumn,
     TimeRemainingColumn,
 )
-from rich.table import Table
-from rich.text import Text
 
 from fedgpt2.api.automatic_export import exported_init
 from fedgpt2.api.settings import warn
 from fedgpt2.batch import Batch
-from fedgpt2.cli.commands import DataSettings, PrefetchSettings, ShowSettings, VerifySettings
+from fedgpt2.cli.commands import DataSettings, PrefetchSettings, VerifySettings
 from fedgpt2.config import DataSource, Run, SiteTerms, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.data.corpus import Corpus
@@ -43,16 +37,15 @@ from fedgpt2.data.sources import divide, notices, open_source, split_notice
 from fedgpt2.errors import UsageError
 from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.device import selection
-from fedgpt2.model.tokenizer.interface import Tokenizer, Tokens
-from fedgpt2.protocol.deal import Deck, Range, Ranges
+from fedgpt2.model.tokenizer.interface import Tokens
+from fedgpt2.protocol.deal import Deck
 from fedgpt2.reporting.observe.formatting import many
 from fedgpt2.run.chat_template import new_template
-from fedgpt2.run.run_info import count_sites
 from fedgpt2.run.tokenizer import new_tokenizer
 from fedgpt2.setting_fields import part_of
 from fedgpt2.terminal import escaped
 from fedgpt2.units import volume
-from fedgpt2.validator.plan.schedule import FIRST_WINDOWS, max_order_windows
+from fedgpt2.validator.plan.schedule import max_order_windows
 from fedgpt2.validator.settings_from_data import longest_sequence, with_length
 
 _MOST_LABELS = 200
@@ -109,7 +102,7 @@ def _print_protected(config: ValidatorConfig) -> None:
     """Print how a protected site reads its files under the host's terms, and what its rows have spent."""
     from fedgpt2.miner.site.privacy_account import statement  # these import torch
     from fedgpt2.miner.site.terms_review import Review
-    from fedgpt2.training.privacy.recipe import min_rows
+    from fedgpt2.training.privacy.hyperparameters import min_rows
     from fedgpt2.validator.sites.estimates import first_corpus
     from fedgpt2.validator.sites.terms import terms_for
 
@@ -314,125 +307,3 @@ def _progress(done: ProgressColumn | None = None) -> Progress:
     columns = (TextColumn("{task.description}"), BarColumn(), done or MofNCompleteColumn(), TimeRemainingColumn())
     console = Console(stderr=True)
     return Progress(*columns, console=console, transient=True, disable=not console.is_terminal)
-
-
-# --- `fedgpt2 data show`: print the sequences of an order, and mark the tokens that are learnt.
-
-_EXCERPT = 160  # characters that are shown of plain text, and of each end of a long question or answer
-_MOST_ROWS = 16  # of the table of pages
-
-
-def show(settings: ShowSettings, *numbers: str) -> int:
-    """Print which sequences a slot (miner) gets in a round, from which pages, and the text of the first ones."""
-    if len(numbers) != 2 or not all(word.isascii() and word.isdecimal() for word in numbers):
-        raise UsageError("give two whole numbers, the round and the slot")
-    number, slot = map(int, numbers)
-    if settings.run_dir:
-        corpus, ranges = _recorded(settings.run_dir, number, slot)
-    else:
-        config, corpus = open_new(settings)
-        ranges = _expected(corpus, number, slot, config.data.windows or FIRST_WINDOWS)
-
-    with closing(corpus):
-        describe(corpus)
-        print_notices(corpus)
-        batch = corpus.sequences(ranges)
-        console = Console(highlight=False)
-        console.print(f"round {number}, slot {slot}: {len(batch)} sequences of {batch.usual_len} tokens")
-        console.print(_pages(corpus, ranges))
-        for line in _lines(batch[: settings.text], corpus.tokenizer):
-            console.print(line, soft_wrap=True)
-        console.print(f"the loss is on {batch.n_targets:,} of these {int(batch.lengths.sum()):,} tokens")
-    return 0
-
-
-def _recorded(run_dir: str, number: int, slot: int) -> tuple[Corpus, Ranges]:
-    """Open the data of a run, and look up an order in its records."""
-    from fedgpt2.api.run_data import corpus_of  # these import torch
-    from fedgpt2.api.runs import open_run
-
-    run = open_run(run_dir)
-    if count_sites(run.facts["settings"]):
-        raise UsageError(
-            f"{run.path} has sites, which keep their sequences; to see how a file of yours is read, "
-            "name it with --data.source, and leave out --run.dir"
-        )
-    record = next((each for each in run.records() if each.round == number), None)
-    if record is None:
-        raise UsageError(f"{run.path} has no round {number}")
-    if not record.deal:
-        raise UsageError(f"round {number} of {run.path} gave out no shuffled sequences, so its record names none")
-    if slot not in record.deal.orders:
-        slots = ", ".join(map(str, record.deal.orders))
-        raise UsageError(f"round {number} gave no sequences of the epoch to slot {slot}; give one of these: {slots}")
-    return corpus_of(run), record.deal.orders[slot]
-
-
-def _expected(corpus: Corpus, number: int, slot: int, windows: int) -> Ranges:
-    """Return the order of a slot if all slots get so many `windows` in every round, and none fails.
-
-    After a slot's first buffer, this assumes that all are equally large, so that the others need not be downloaded.
-    """
-    slots = corpus.manifest.max_slots
-    if slot >= slots:
-        raise UsageError(f"slot {slot}: --data.max_slots is {slots}; raise it for more miners")
-    open_buffers = min(slots, corpus.manifest.buffers)
-    place, first = divmod(slot, open_buffers)
-    sharing = len(range(first, slots, open_buffers))
-    size = max(1, corpus.size(first))
-    windows = min(windows, size)
-    finished, start = divmod((max(0, number - 1) * sharing + place) * windows, size)
-    buffer = first + finished * open_buffers
-    deck = Deck(next_buffer=buffer + 1, free=(Range(buffer, start, max(start, corpus.size(buffer))),))
-    return corpus.deal(deck, {slot: windows}).orders[slot]
-
-
-def _pages(corpus: Corpus, ranges: Ranges) -> Table:
-    counts = Counter(page for each in ranges for page, _ in corpus.epochs.locate(each))
-    hidden = len(counts) - _MOST_ROWS
-    table = Table(caption=f"and {hidden:,} more shards" if hidden > 0 else None)
-    for column in ("shard", "file", "row group", "sequences"):
-        table.add_column(column, justify="left" if column == "file" else "right", overflow="fold")
-    for page, count in list(counts.items())[:_MOST_ROWS]:
-        table.add_row(str(page), *_place(corpus, page), str(count))
-    return table
-
-
-def _place(corpus: Corpus, page: int) -> tuple[Text, str]:
-    """Return file name and row group of a page, as far as it has them."""
-    source = corpus.source
-    if isinstance(source, PreparedSource):
-        return Text(escaped(source.file_of(page))), ""
-    if not isinstance(source, ParquetSource):
-        return Text(), ""
-    place = source.place(Pool.ASSIGN, page)
-    return Text(escaped(Path(source.shards.entries[place.file].path).name)), str(place.group)
-
-
-def _lines(batch: Batch, tokenizer: Tokenizer) -> Iterator[Text]:
-    """Yield the beginning of each sequence of plain text, or each conversation and what is learnt of it."""
-    for row, tokens in enumerate(batch.tokens.tolist()):
-        if batch.learnt is None or batch.starts is None:
-            yield Text(f"window {row}: {_words(tokens, tokenizer).strip()[:_EXCERPT]}…")
-            continue
-        for start, stop in pairwise([*np.flatnonzero(batch.starts[row]), len(tokens)]):
-            line = Text(f"window {row}: ")
-            answers = []
-            for is_learnt, places in groupby(range(start, stop), key=batch.learnt[row].tolist().__getitem__):
-                words = _shortened(_words([tokens[place] for place in places], tokenizer))
-                line.append(words, style="green underline" if is_learnt else "")
-                if is_learnt:
-                    answers.append(f"«{words.strip()}»")
-            if answers:  # else it is padding
-                yield line
-                yield Text(f"  learnt: {' '.join(answers)}", style="green")
-
-
-def _words(tokens: list[int], tokenizer: Tokenizer) -> str:
-    """Decode tokens for one line of a terminal: white space and control characters become single spaces."""
-    text = tokenizer.decode(tokens).decode(errors="replace")
-    return escaped(re.sub(r"[\s\x00-\x1f\x7f-\x9f]+", " ", text))
-
-
-def _shortened(text: str) -> str:
-    return text if len(text) <= 3 * _EXCERPT else f"{text[:_EXCERPT]} … {text[-_EXCERPT:]}"

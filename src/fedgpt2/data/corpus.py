@@ -4,106 +4,39 @@ A page is a group of documents. The manifest states which text a run uses, and h
 miners: in shuffled epochs or, for minimal miners, by slots that keep their pages for a span of rounds.
 """
 
-import threading
 import time
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sized
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from functools import cached_property, partial
-from heapq import heappop, heappush
-from itertools import chain, count
+from itertools import chain
 from threading import Event
 from typing import NamedTuple
 
 import numpy as np
 
 from fedgpt2.batch import Batch, sequence_bounds
-from fedgpt2.data.assignment import (
-    Assignment,
-    Permutation,
-    Pick,
-    assign,
-    report_windows,
-    score_windows,
-)
 from fedgpt2.data.dataset import DataSet, batch_of
 from fedgpt2.data.dealing import deal
+from fedgpt2.data.disk_cache import Store
 from fedgpt2.data.epochs import Epochs
+from fedgpt2.data.held_out_rows import Keys, text_key
+from fedgpt2.data.held_out_windows import Pick, report_windows, score_windows
 from fedgpt2.data.manifest import EPOCHS, Manifest, check_manifest
 from fedgpt2.data.ngrams import simple_losses
-from fedgpt2.data.packed import packed_batch
+from fedgpt2.data.packing.packed_pages import packed_batch
 from fedgpt2.data.page_source import CONVERSATIONS, DOCUMENTS, PageSource, Pool, has_row_groups, usual_page_tokens
-from fedgpt2.data.prepared import PreparedSource
-from fedgpt2.data.reading import NO_SPLIT
-from fedgpt2.data.sides import Keys, text_key
-from fedgpt2.data.store import Store
+from fedgpt2.data.permutation import Permutation
+from fedgpt2.data.prefetcher import Prefetcher
+from fedgpt2.data.preparation.prepared_file import PreparedSource
+from fedgpt2.data.reading_rules import NO_SPLIT
+from fedgpt2.data.slot_assignment import Assignment, assign
 from fedgpt2.data.tokens import TokenCache, page_windows
 from fedgpt2.data.validation import WHOLE_SET, repeated_share, spread
-from fedgpt2.errors import CorpusError, Refused, UsageError
-from fedgpt2.model.tokenizer.base import Tokenizer, Tokens
+from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
+from fedgpt2.model.tokenizer.interface import Tokenizer, Tokens
 from fedgpt2.protocol.deal import Deal, Deck, Range
 from fedgpt2.protocol.messages import Order
 from fedgpt2.types import Digest
-
-_THREADS = 4  # simultaneous requests; the Hugging Face hub allows hundreds per minute
-_MOST_JOBS = 4096  # maximum number of jobs waiting or running
-
-Job = Callable[[], object]
-
-
-class Prefetcher:
-    """Runs jobs in daemon threads, urgent ones first; a thread ends when no job is waiting."""
-
-    def __init__(self, threads: int = _THREADS) -> None:
-        self._unused = threads  # threads that may still be started
-        self._waiting: list[tuple[bool, int, Hashable, Job]] = []  # a heap of (not urgent, number, key, job)
-        self._numbers = count()
-        self._keys: set[Hashable] = set()  # of jobs waiting or running
-        self._changed = threading.Condition()
-        self._closed = False
-
-    def submit(self, key: Hashable, job: Job, *, urgent: bool = True) -> None:
-        """Queue `job`; do nothing if 4,096 jobs, or one with the same key, are already waiting or running."""
-        with self._changed:
-            if self._closed or key in self._keys or len(self._keys) >= _MOST_JOBS:
-                return
-            self._keys.add(key)
-            heappush(self._waiting, (not urgent, next(self._numbers), key, job))
-            if self._unused:
-                self._unused -= 1
-                threading.Thread(target=self._work, name="prefetch", daemon=True).start()
-
-    def wait(self, timeout: float) -> bool:
-        """Wait until all jobs have ended; returns False if that takes longer than `timeout` seconds."""
-        with self._changed:
-            return self._changed.wait_for(lambda: not self._keys, timeout)
-
-    def close(self, timeout: float = 2.0) -> None:
-        """Drop the waiting jobs, refuse new ones, and wait up to `timeout` seconds for the running ones."""
-        with self._changed:
-            self._closed = True
-            self._keys -= {key for _, _, key, _ in self._waiting}
-            self._waiting.clear()
-        self.wait(timeout)
-
-    def _work(self) -> None:
-        while (taken := self._take()) is not None:
-            key, job = taken
-            try:
-                with suppress(CorpusError, Refused, UsageError):  # the same error is raised when the page is needed
-                    job()
-            finally:
-                with self._changed:
-                    self._keys.discard(key)
-                    self._changed.notify_all()
-
-    def _take(self) -> tuple[Hashable, Job] | None:
-        with self._changed:
-            if self._waiting:
-                return heappop(self._waiting)[2:]
-            self._unused += 1
-            return None
-
 
 _AHEAD = 8  # the pages of a span are fetched an eighth of a span before it begins
 _LEAST_AHEAD = 16  # rounds, or a whole span if it is shorter: large orders have short spans and many pages
@@ -232,7 +165,7 @@ class Corpus(DataSet):
         return self.cache if self.manifest.begin is None else self._without_begin
 
     def assign(self, round: int, slot: int, n: int, stop: Event | None = None) -> Assignment:
-        """Assign up to `n` windows of text to miner number `slot` in a round; see `fedgpt2.data.assignment.assign`."""
+        """Assign up to `n` windows of text to miner number `slot` in a round; see `fedgpt2.data.slot_assignment.assign`."""
 
         def length(page: int) -> Sized:
             return range(self._slot_cache.length(Pool.ASSIGN, page, stop))

@@ -18,13 +18,14 @@ from threading import Event
 import numpy as np
 
 from fedgpt2.batch import Batch, sequence_bounds
-from fedgpt2.data.assignment import Assignment, Pick, gather_windows
+from fedgpt2.data.held_out_rows import Seen
+from fedgpt2.data.held_out_windows import Pick
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.page_source import PageSource, Pool, SourceFile
-from fedgpt2.data.sides import Seen
+from fedgpt2.data.slot_assignment import Assignment, gather_windows
 from fedgpt2.data.tokens import with_begin
 from fedgpt2.errors import CorpusError, Reason, Refused
-from fedgpt2.model.tokenizer.base import Tokenizer, Tokens
+from fedgpt2.model.tokenizer.interface import Tokenizer, Tokens
 from fedgpt2.protocol import messages
 from fedgpt2.protocol.deal import Range, count_sequences
 from fedgpt2.protocol.messages import Order

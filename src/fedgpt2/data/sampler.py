@@ -12,13 +12,13 @@ from typing import NamedTuple, TypeVar
 from msgspec.structs import replace
 
 from fedgpt2.batch import Batch
-from fedgpt2.data.assignment import Assignment as SlotAssignment
-from fedgpt2.data.assignment import verify
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.dataset import DataSet
 from fedgpt2.data.manifest import Manifest
+from fedgpt2.data.slot_assignment import Assignment as SlotAssignment
+from fedgpt2.data.slot_assignment import verify
 from fedgpt2.errors import EmptyShareError, Reason, Refused
-from fedgpt2.model.tokenizer.base import Tokens
+from fedgpt2.model.tokenizer.interface import Tokens
 from fedgpt2.protocol.deal import Deal, Deck, Ranges
 from fedgpt2.protocol.messages import Assignment, Order
 from fedgpt2.types import Digest

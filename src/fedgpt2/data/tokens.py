@@ -11,12 +11,12 @@ import blake3
 import numpy as np
 
 from fedgpt2.batch import MARKED
+from fedgpt2.data.disk_cache import Store
 from fedgpt2.data.page_source import CONVERSATIONS, DOCUMENTS, PageSource, Pool, has_row_groups, usual_page_tokens
-from fedgpt2.data.prepared import PreparedSource
-from fedgpt2.data.reading import reading_of
-from fedgpt2.data.store import Store
-from fedgpt2.model.tokenizer.base import Tokenizer, Tokens
+from fedgpt2.data.preparation.prepared_file import PreparedSource
+from fedgpt2.data.reading_rules import reading_of
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
+from fedgpt2.model.tokenizer.interface import Tokenizer, Tokens
 from fedgpt2.model.tokenizer.ref import TokenizerRef
 
 TOKENS_VERSION = 1  # of the rules by which a page becomes tokens; it is part of the keys in the cache

@@ -1,4 +1,8 @@
-"""Receive a run's final model, and write its folder."""
+"""Receive a run's final model, and write its folder without losing an earlier model.
+
+The miner writes the model's folder itself, and takes only settings and files with known names; so nothing that could
+name code comes from the validator. The miner stores the chat template, but does not run it.
+"""
 
 import hashlib
 import shutil
@@ -12,16 +16,17 @@ import msgspec
 
 from fedgpt2.config import Model, path_of
 from fedgpt2.config.model import preset_of
-from fedgpt2.data.reading import Reading
+from fedgpt2.data.reading_rules import Reading
 from fedgpt2.errors import Reason, Refused, UsageError
 from fedgpt2.model.families.description import harmless
 from fedgpt2.model.flat_state import FlatState
-from fedgpt2.model.pretrained.bases.keeping import KEPT, copy_model, keep_beside
 from fedgpt2.model.pretrained.bases.origin import describe
-from fedgpt2.model.pretrained.extras import Usage, known_settings
+from fedgpt2.model.pretrained.bases.safekeeping import KEPT, copy_model, keep_beside
+from fedgpt2.model.pretrained.export import write_model
+from fedgpt2.model.pretrained.extras import Usage
+from fedgpt2.model.pretrained.generation_config import known_settings
 from fedgpt2.model.pretrained.json_files import to_json
-from fedgpt2.model.pretrained.original import is_wrapper
-from fedgpt2.model.pretrained.writing import write_model
+from fedgpt2.model.pretrained.published_form import is_wrapper
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
 from fedgpt2.model.tokenizer.interface import Tokenizer
@@ -29,16 +34,12 @@ from fedgpt2.model.tokenizer.ref import MOST_BYTES
 from fedgpt2.network.link.blobs import Incoming
 from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef, Lack
 from fedgpt2.protocol.news import FinalModel, News
-from fedgpt2.system.storage.files import disk_errors, existing, in_turn, write_durably
+from fedgpt2.system.storage.file_systems import existing
+from fedgpt2.system.storage.files import disk_errors, write_durably
+from fedgpt2.system.storage.locks import in_turn
 from fedgpt2.terminal import shell_command
 from fedgpt2.types import ModelShape
 from fedgpt2.units import volume
-
-
-class _Stated(msgspec.Struct):
-    """The part of the blob `FinalModel.usage` that a miner needs only if it has had no order."""
-
-    shape: ModelShape | None = None
 
 
 class ModelDownload:
@@ -128,6 +129,12 @@ class ModelDownload:
         return CustomTokenizer(bytes(self._file), self.model.end_of_text)
 
 
+class _Stated(msgspec.Struct):
+    """The part of the blob `FinalModel.usage` that a miner needs only if it has had no order."""
+
+    shape: ModelShape | None = None
+
+
 def _receiving(ref: BlobRef, buffer: memoryview) -> Incoming:
     headless = BlobRef(digest=ref.digest, length=ref.length, codec=MANIFEST_CODEC)
     return Incoming(headless, header_limit=0, open_data=lambda _header: buffer)
@@ -137,7 +144,7 @@ _VALUE_BYTES = 4
 
 
 def check_kept(keep: str) -> None:
-    """Raise UsageError unless the folder `--keep` can be written, or is not wanted. Nothing is left behind."""
+    """Raise UsageError unless the folder `--keep` can be written, or is not wanted. It leaves no file. Blocking."""
     if not keep:
         return
     folder = path_of("--keep", keep)
@@ -151,7 +158,7 @@ def check_kept(keep: str) -> None:
 
 
 def lack_of_space(folder: Path, parameters: int) -> str | None:
-    """Return a warning if `folder` has no room for a model of so many `parameters`."""
+    """Return a warning if `folder` has no room for a model of so many `parameters`. Blocking."""
     needed = _VALUE_BYTES * parameters
     free = shutil.disk_usage(existing(folder)).free
     if free >= needed:

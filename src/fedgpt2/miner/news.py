@@ -1,8 +1,4 @@
-"""Show the news of a run, and keep its final model.
-
-The miner writes the model's folder itself, and takes only settings and files with known names; so nothing that could
-name code comes from the validator. The miner stores the chat template, but does not run it.
-"""
+"""Show the news of a run, and take the final model that they offer; `final_model` writes it."""
 
 import asyncio
 from collections.abc import Callable
@@ -10,7 +6,7 @@ from pathlib import Path
 
 import msgspec
 
-from fedgpt2.data.reading import Reading
+from fedgpt2.data.reading_rules import Reading
 from fedgpt2.errors import FedGPT2Error, Reason, Refused, printable
 from fedgpt2.event_loop import off_loop
 from fedgpt2.miner.final_model import ModelDownload, lack_of_space
@@ -20,7 +16,7 @@ from fedgpt2.protocol.identity.signing import open_envelope
 from fedgpt2.protocol.messages import Accepted, Envelope, Lack
 from fedgpt2.protocol.news import FinalModel, News
 from fedgpt2.protocol.public_detail import PublicDetail
-from fedgpt2.reporting.observe.miner_screen import MinerScreen
+from fedgpt2.reporting.observe.miner_lines import MinerScreen
 from fedgpt2.types import Hotkey, ModelShape
 from fedgpt2.units import volume
 

@@ -2,6 +2,7 @@
 
 The pages of the latest order are in memory, all others in the cache on disk. A page serves only the validator that
 has sent it: another one could otherwise name its digest, and learn about the text from the gradient.
+
 An order with dealt sequences brings exactly these. No later one needs them, so they never reach the disk.
 """
 
@@ -12,7 +13,7 @@ from functools import cached_property
 import numpy as np
 
 from fedgpt2.config import DataSource
-from fedgpt2.data.store import Store
+from fedgpt2.data.disk_cache import Store
 from fedgpt2.errors import CorpusError
 from fedgpt2.event_loop import off_loop
 from fedgpt2.network.link.blobs import Incoming

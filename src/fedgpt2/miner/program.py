@@ -7,14 +7,15 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import torch
 
 from fedgpt2.config import DataSource, MinerConfig, Wallet, path_of
 from fedgpt2.config.network import is_loopback
 from fedgpt2.config.site_restrictions import check_site
-from fedgpt2.data.own import read_own
-from fedgpt2.data.reading import reading_of
+from fedgpt2.data.reading_rules import reading_of
+from fedgpt2.data.sites.own_data import read_own
 from fedgpt2.data.sources import check_source, corpus_for
 from fedgpt2.errors import CorpusError, SetupError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
@@ -29,7 +30,6 @@ from fedgpt2.miner.kept_states import KeptStates
 from fedgpt2.miner.metrics import MinerMetrics
 from fedgpt2.miner.news import NewsReader
 from fedgpt2.miner.page_cache import PageCache
-from fedgpt2.miner.registration import Registration, public_address
 from fedgpt2.miner.service import Miner
 from fedgpt2.miner.shared_memory import serve_shared
 from fedgpt2.miner.site.answers import Site
@@ -41,7 +41,6 @@ from fedgpt2.miner.trainer import Trainer
 from fedgpt2.model.device import memory as memory_module
 from fedgpt2.model.device import precision, selection
 from fedgpt2.model.pretrained.bases.fetching import check_consent
-from fedgpt2.network.chain.subnet import Subnet, open_subnet, poll
 from fedgpt2.network.link.http_server import Server
 from fedgpt2.network.link.mirror_download import Downloader
 from fedgpt2.network.link.own_addresses import reachable
@@ -56,17 +55,20 @@ from fedgpt2.protocol.identity.signing import Authenticator, Signer, parse_hotke
 from fedgpt2.protocol.identity.trusted_keys import require_validators
 from fedgpt2.protocol.identity.wallet import open_hotkey
 from fedgpt2.protocol.news import News
-from fedgpt2.reporting.observe.miner_screen import MinerScreen
+from fedgpt2.reporting.observe.miner_lines import MinerScreen
 from fedgpt2.reporting.observe.waiting import announced, report_progress
 from fedgpt2.setting_fields import Auto
-from fedgpt2.system.storage.files import exclusive
+from fedgpt2.system.storage.locks import exclusive
 from fedgpt2.terminal import shell_flags
 from fedgpt2.training.gradient.distributed import compute_parts
-from fedgpt2.training.gradient.log_writer import writes_log
-from fedgpt2.training.gradient.processes import Processes
+from fedgpt2.training.gradient.process_group import Processes
 from fedgpt2.training.gradient.registry import build
 from fedgpt2.training.gradient.strategy import Strategy
+from fedgpt2.training.gradient.work_log_writer import writes_log
 from fedgpt2.types import Hotkey
+
+if TYPE_CHECKING:  # the chain is imported only on a subnet
+    from fedgpt2.network.chain.subnet import Subnet
 
 _LAST_RECEIPT_SECONDS = 2.0  # for which a miner stays after the end of its run
 
@@ -79,7 +81,7 @@ async def run_miner(
     encoder: AnswerEncoder | None = None,
     strategy: Strategy | None = None,
     processes: Processes | None = None,
-    subnet: Subnet | None = None,
+    subnet: "Subnet | None" = None,
     ready: Callable[[str], None] | None = None,
     screen: MinerScreen | None = None,
     at_home: Callable[[str], object] | None = None,
@@ -125,14 +127,17 @@ async def _mine(
     encoder: AnswerEncoder | None,
     strategy: Strategy | None,
     processes: Processes | None,
-    subnet: Subnet | None,
+    subnet: "Subnet | None",
     ready: Callable[[str], None] | None,
     screen: MinerScreen | None,
     at_home: Callable[[str], object] | None,
 ) -> int:
     """Build the parts of a miner with the hotkey of `config.wallet`, and `serve`."""
     await off_loop(check_consent, config.base)
-    subnet = subnet or await off_loop(open_subnet, config.chain)
+    if subnet is None and config.chain.netuid:
+        from fedgpt2.network.chain.subnet import open_subnet
+
+        subnet = await off_loop(open_subnet, config.chain)
     _ = config.model.shape  # raises UsageError for an unknown preset
     is_ordinary = encoder is None and config.own_data is None  # the others send nothing but gradients
     offers_log = writes_log(config.gradient, own_strategy=strategy is not None) and is_ordinary
@@ -244,6 +249,8 @@ def check_network(config: MinerConfig) -> None:
         if config.chain.netuid:
             raise UsageError("--validator: a miner that publishes its address with --chain.netuid cannot use it")
     elif config.chain.netuid:
+        from fedgpt2.miner.registration import public_address
+
         _ = public_address(config, config.axon.port)
     else:
         require_validators(config.axon.host, config.axon.validators)
@@ -268,7 +275,7 @@ async def serve(
     journal: OrderJournal,
     stop: Stop,
     say: Callable[[str], None],
-    subnet: Subnet | None = None,
+    subnet: "Subnet | None" = None,
     ready: Callable[[str], None] | None = None,
     *,
     screen: MinerScreen | None = None,
@@ -322,6 +329,9 @@ async def serve(
                 say(f"{disclosure(relay.via.url)}; to refuse that, press Ctrl-C and add --use_relay false")
             spawn(keep_connected(server, context.signer, validator, say, news.closing, relay=relay))
         if subnet:
+            from fedgpt2.miner.registration import Registration
+            from fedgpt2.network.chain.subnet import poll
+
             registration = Registration(config, subnet, context.signer, authenticator, miner.turns, server.port, say)
             spawn(poll(subnet, registration.update, say))
         async with metrics.served(config.metrics):

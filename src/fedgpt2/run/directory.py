@@ -23,7 +23,7 @@ from fedgpt2.config.model import preset_of
 from fedgpt2.data.dataset import DataSet
 from fedgpt2.data.held_out_windows import key_digest
 from fedgpt2.data.manifest import Manifest, read_manifest, write_manifest
-from fedgpt2.data.reading import Reading, reading_of
+from fedgpt2.data.reading_rules import Reading, reading_of
 from fedgpt2.errors import CheckpointError, DiskFullError, OtherOptimizerError, RunDirectoryError
 from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.pretrained.bases.origin import describe, read_origin, write_origin
@@ -58,13 +58,16 @@ from fedgpt2.run.tokenizer import store_tokenizer
 from fedgpt2.run.write_budget import WriteBudget
 from fedgpt2.setting_fields import plain
 from fedgpt2.system.storage.bases import folder_digest
-from fedgpt2.system.storage.files import BufferPool, disk_errors, exclusive, file_system, make_private, write_durably
+from fedgpt2.system.storage.buffer_pools import BufferPool
+from fedgpt2.system.storage.file_systems import file_system
+from fedgpt2.system.storage.files import disk_errors, make_private, write_durably
+from fedgpt2.system.storage.locks import exclusive
 from fedgpt2.training import codec
 from fedgpt2.training.weights.saved_blobs import read_blobs, remove_blobs, save_blobs
 from fedgpt2.types import Hotkey, WorkId
 from fedgpt2.validator.audit.open_checks import OpenChecks
 from fedgpt2.validator.audit.stored_checks import CheckFiles
-from fedgpt2.validator.step.training import Training
+from fedgpt2.validator.step.training_state import Training
 
 _KEY = re.compile(rb"[0-9a-f]{64}")
 

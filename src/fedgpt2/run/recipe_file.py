@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
-from fedgpt2.data.sides import Sides
+from fedgpt2.data.held_out_rows import Sides
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.pretrained.extras import Extras

@@ -19,10 +19,10 @@ from fedgpt2.batch import Batch
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.corpus import local
 from fedgpt2.data.sampler import EpochSampler
-from fedgpt2.data.terms import RunTerms
+from fedgpt2.data.sites.terms import RunTerms
 from fedgpt2.errors import SetupError
 from fedgpt2.event_loop import Stop, off_loop
-from fedgpt2.network.link.interface import ConnectedMiner
+from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.protocol.messages import Envelope
 from fedgpt2.protocol.round_record import Bytes, MinerRecord, RoundRecord
 from fedgpt2.reporting.observe.observer import Observer
@@ -31,13 +31,13 @@ from fedgpt2.run.ledger.stored_end import EndCause, StoredEnd, read_end
 from fedgpt2.training.gradient.strategy import Strategy
 from fedgpt2.types import Digest, Hotkey, WorkId
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.judging import commit_round, note_round
 from fedgpt2.validator.miners.discovery import Discovery
 from fedgpt2.validator.plan.schedule import Position, is_over, learning_rate, step_windows, stops_early
 from fedgpt2.validator.ranking.table import no_evidence
+from fedgpt2.validator.round_commit import commit_round, note_round
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.step.best_weights import has_stalled
-from fedgpt2.validator.step.training import Training
+from fedgpt2.validator.step.training_state import Training
 from fedgpt2.validator.validation_loss import evaluate_round, initial_loss
 
 Judged = Future[RoundRecord]

@@ -13,8 +13,8 @@ from fedgpt2.config import Optimizer, ValidatorConfig
 from fedgpt2.config.default_rows import is_open
 from fedgpt2.data.dataset import DataSet
 from fedgpt2.data.manifest import Manifest
-from fedgpt2.data.spool import Progress
-from fedgpt2.model.lengths import longest_on
+from fedgpt2.data.preparation.spool import Progress
+from fedgpt2.model.max_seq_len import longest_on
 
 _LEAST_STEPS = 8  # of an epoch; transformers' Trainer takes about as many for fifty examples
 _SHORT_ANSWER = 16  # short answers have fewer tokens on average, with their end token

@@ -21,17 +21,17 @@ from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.config.defaults import with_profile
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.dataset import DataSet
+from fedgpt2.data.preparation.spool import Progress
 from fedgpt2.data.sources import divide, notices, open_source, split_notice
-from fedgpt2.data.spool import Progress
 from fedgpt2.errors import CheckpointError, FedGPT2Error, SetupError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, entered_off_loop, off_loop, until_stopped
 from fedgpt2.model.flat_state import FlatState
-from fedgpt2.model.pretrained.folder import with_size
+from fedgpt2.model.pretrained.initial_model import with_size
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.leader_terms import NO_TERM, Term
 from fedgpt2.reporting.observe.audience import is_among_friends
 from fedgpt2.reporting.observe.observer import Observer, RunStart
-from fedgpt2.reporting.observe.protection import with_protection
+from fedgpt2.reporting.observe.protected_run import with_protection
 from fedgpt2.reporting.observe.waiting import announced
 from fedgpt2.run.chat_template import run_template
 from fedgpt2.run.directory import RunDirectory, begun_manifest, open_run_directory
@@ -49,7 +49,7 @@ from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.plan.schedule import max_order_windows
 from fedgpt2.validator.settings_check import check_names, most_miners
 from fedgpt2.validator.settings_from_data import longest_sequence, steps_notice, with_epochs, with_length, with_steps
-from fedgpt2.validator.step.training import Buffers, Training
+from fedgpt2.validator.step.training_state import Buffers, Training
 from fedgpt2.validator.validation_set import data_of, overlap_notice, with_validation
 
 

@@ -9,17 +9,21 @@ from msgspec import structs
 
 from fedgpt2.config import DataSource, ValidatorConfig, path_of
 from fedgpt2.data.manifest import read_manifest
-from fedgpt2.data.spool import Progress
-from fedgpt2.model.pretrained.folder import with_size
+from fedgpt2.data.preparation.spool import Progress
+from fedgpt2.model.pretrained.initial_model import with_size
 from fedgpt2.run.directory import check_same_run
 from fedgpt2.run.migration.manifest import manifest_to_check
-from fedgpt2.run.migration.steps import Say, is_earlier, readable, run_info, upgrade
-from fedgpt2.run.recipe import data_as_read, read_recipe, sides_in_todays_reading
+from fedgpt2.run.migration.releases import is_earlier, run_info
+from fedgpt2.run.migration.rows import data_as_read, sides_in_todays_reading
+from fedgpt2.run.migration.steps import upgrade
+from fedgpt2.run.migration.view import Say, readable
+from fedgpt2.run.recipe import read_recipe
 from fedgpt2.run.recipe_file import KEPT_ROWS, write_recipe
 from fedgpt2.run.settings import has_checkpoint, new_run_advice, resolve_for_run
-from fedgpt2.system.storage.files import disk_errors, exclusive, fsync_folder
+from fedgpt2.system.storage.files import disk_errors, fsync_folder
+from fedgpt2.system.storage.locks import exclusive
 from fedgpt2.terminal import shell_flags
-from fedgpt2.validator.context import check_sequence
+from fedgpt2.validator.settings_check import check_sequence
 from fedgpt2.validator.startup import open_text
 
 

@@ -8,9 +8,9 @@ from fedgpt2.config.data import NO_FILES, OFF
 from fedgpt2.config.default_rows import is_open
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.manifest import Manifest
-from fedgpt2.data.reading import NO_SPLIT
+from fedgpt2.data.reading_rules import NO_SPLIT
 from fedgpt2.errors import UsageError
-from fedgpt2.reporting.observe.text import many
+from fedgpt2.reporting.observe.formatting import many
 from fedgpt2.run.run_info import RunInfo, read_info
 from fedgpt2.run.settings import has_checkpoint, new_run_advice
 from fedgpt2.system.storage.files import disk_errors

@@ -8,8 +8,8 @@ import pytest
 import fedgpt2
 from fedgpt2.batch import Batch
 from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.embedded_corpus import SampleSource
 from fedgpt2.data.page_source import Pool
-from fedgpt2.data.sample import SampleSource
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.run import checkpoints
 from fedgpt2.tools.simulate.attacks.base import with_marks

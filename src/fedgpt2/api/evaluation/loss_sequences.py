@@ -16,7 +16,7 @@ from fedgpt2.config.data import NO_FILES, OFF
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.dataset import batch_of
 from fedgpt2.data.evaluation_stream import PackedRows, Stream, read_whole
-from fedgpt2.data.formats.base import Document
+from fedgpt2.data.formats.open_file import Document
 from fedgpt2.data.held_out_rows import Seen
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.ngrams import crossed_losses

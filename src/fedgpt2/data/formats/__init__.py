@@ -1,18 +1,20 @@
 """Read documents from files as people have them. A format is a module of this package and a line in `FORMATS`."""
 
-from fedgpt2.data.formats import arrow, delimited, json_values, kept, plain, typed_tables, workbook
-from fedgpt2.data.formats.base import Format, OpenFile
-from fedgpt2.data.formats.plain import refuse_other_file
+from fedgpt2.data.formats import arrow, delimited, json_lines, json_values, parquet, token_files, workbook
+from fedgpt2.data.formats import kept_rows as kept
+from fedgpt2.data.formats import plain_text as plain
+from fedgpt2.data.formats.open_file import Format, OpenFile
+from fedgpt2.data.formats.unsuitable_files import refuse_other_file
 from fedgpt2.registry import Registry
 
 __all__ = ["FORMATS", "format_of"]
 
 FORMATS: Registry[Format] = Registry("format")  # a file has the first format that recognises it
-FORMATS.register("parquet", typed_tables.FORMAT)
+FORMATS.register("parquet", parquet.FORMAT)
 FORMATS.register("arrow", arrow.FORMAT)
 FORMATS.register("xlsx", workbook.FORMAT)
-FORMATS.register("tokens", plain.TOKENS)
-FORMATS.register("jsonl", json_values.LINES)
+FORMATS.register("tokens", token_files.TOKENS)
+FORMATS.register("jsonl", json_lines.LINES)
 FORMATS.register("json", json_values.FORMAT)
 FORMATS.register("tsv", delimited.TSV)
 FORMATS.register("csv", delimited.CSV)

@@ -8,7 +8,7 @@ import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from fedgpt2.data.formats.messages import Record
+from fedgpt2.data.formats.record_values import Record
 
 _UNLABELLED = -1  # as in the test files of benchmarks
 

@@ -5,8 +5,8 @@ from collections.abc import Iterable, Sequence
 from statistics import fmean
 
 from fedgpt2.data.formats import layouts
-from fedgpt2.data.formats.base import AS_TEXT, OpenFile
-from fedgpt2.data.formats.messages import Columns, first_named, is_missing
+from fedgpt2.data.formats.open_file import AS_TEXT, OpenFile
+from fedgpt2.data.formats.record_values import Columns, first_named, is_missing
 from fedgpt2.errors import Remedy, UnreadableTextError
 
 SAMPLE_ROWS = 200  # records by which the column is chosen

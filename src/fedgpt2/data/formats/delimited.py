@@ -12,18 +12,11 @@ from statistics import fmean
 from typing import NamedTuple
 
 from fedgpt2.config import DataSource
-from fedgpt2.data.formats.base import (
-    AS_TEXT,
-    LONGEST,
-    Document,
-    Format,
-    OpenFile,
-    too_long,
-    without_compression,
-)
 from fedgpt2.data.formats.columns import SAMPLE_ROWS, USUAL_NAMES
+from fedgpt2.data.formats.compression import without_compression
 from fedgpt2.data.formats.headers import Row, below_wide_title, first_row, has_text, is_header
-from fedgpt2.data.formats.messages import named_columns
+from fedgpt2.data.formats.open_file import AS_TEXT, LONGEST, Document, Format, OpenFile, too_long
+from fedgpt2.data.formats.record_values import named_columns
 from fedgpt2.data.formats.text_tables import column_names, documents_of_rows
 from fedgpt2.errors import UnreadableTextError
 

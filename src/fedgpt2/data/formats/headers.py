@@ -5,7 +5,8 @@ from collections.abc import Iterable, Sequence
 
 from fedgpt2.data.formats import layouts
 from fedgpt2.data.formats.columns import USUAL_NAMES
-from fedgpt2.data.formats.messages import CONTENTS, SPEAKERS, named_columns
+from fedgpt2.data.formats.messages import CONTENTS, SPEAKERS
+from fedgpt2.data.formats.record_values import named_columns
 
 _NAME = re.compile(r"(?![\d\s.,+-]+$|.*\x22)(\S{1,40}( \S{1,20}){0,3}(?<![.!?]))?")
 _DATE = re.compile(r"\b(19|20)\d\d\b|\b\d\d?[./]\d\d?[./]\d\d\b")

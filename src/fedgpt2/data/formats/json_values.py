@@ -6,12 +6,10 @@ from collections.abc import Container, Iterator, Sequence
 from itertools import chain, islice
 from typing import Any
 
-import msgspec
-
 from fedgpt2.data.formats import layouts
-from fedgpt2.data.formats.base import AS_TEXT, LONGEST, Document, Format, Numbered, OpenFile, is_too_long
 from fedgpt2.data.formats.columns import SAMPLE_ROWS, USUAL_NAMES
 from fedgpt2.data.formats.messages import as_turns
+from fedgpt2.data.formats.open_file import AS_TEXT, LONGEST, Document, Format, Numbered, OpenFile, is_too_long
 from fedgpt2.data.formats.records import documents_of
 from fedgpt2.errors import UnreadableTextError
 
@@ -206,50 +204,3 @@ def _holds(values: object, kind: type) -> bool:
 
 
 FORMAT = Format("JSON", _recognises, _read)
-
-
-# --- JSON Lines: each line is an object, a string, or a list of messages.
-
-_LINES_SUFFIXES = (".jsonl", ".ndjson", ".jsonlines")
-_TWO_OBJECTS = re.compile(r'\s*\{\s*".*\}[ \t]*\n\s*\{\s*"')
-_ONE_VALUE = re.compile(r"\s*(\[|\{[ \t]*\n)")  # a list, or an object on many lines
-_TWO_CONVERSATIONS = re.compile(r'\s*\[\s*\{.*"(role|from)" *:.*\}\s*\][ \t]*\n\s*\[')
-
-
-def _recognises_lines(file: OpenFile) -> bool:
-    if _TWO_CONVERSATIONS.match(file.start):
-        file.needs_scheme_3 = True
-        return True
-    return bool(_TWO_OBJECTS.match(file.start)) or (file.suffix in _LINES_SUFFIXES and not _ONE_VALUE.match(file.start))
-
-
-def _read_lines(file: OpenFile) -> Iterator[list[Document]]:
-    return documents_of(file, (_numbered_lines(file, first, text) for first, text in file.whole_lines()))
-
-
-def _numbered_lines(file: OpenFile, first: int, text: str) -> list[object]:
-    records = _line_records(file, first, text)
-    if len(records) == text.count("\n"):
-        return Numbered(records, range(first, first + len(records)))
-    lines = [number for number, line in enumerate(text.split("\n"), first) if line.strip()]
-    return Numbered(records, lines) if len(lines) == len(records) else records
-
-
-def _line_records(file: OpenFile, first: int, text: str) -> list[object]:
-    """Parse whole lines; `first`: the number of the first."""
-    try:
-        return msgspec.json.Decoder().decode_lines(text)
-    except (msgspec.DecodeError, RecursionError):  # Python's parser also takes NaN, raw tabs and lone surrogates
-        return [_record(file, number, line) for number, line in enumerate(text.split("\n"), first) if line.strip()]
-
-
-def _record(file: OpenFile, number: int, line: str) -> object:
-    try:
-        return json.loads(line, strict=False)
-    except (ValueError, RecursionError) as error:
-        why = f"{error.msg}, column {error.colno}" if isinstance(error, json.JSONDecodeError) else error
-        message = f"{file.name}: line {number} is not JSON ({why}); mend or remove it"
-        raise UnreadableTextError(message, remedies=[AS_TEXT] if number == 1 else []) from error
-
-
-LINES = Format("JSON Lines", _recognises_lines, _read_lines)

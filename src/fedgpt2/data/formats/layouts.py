@@ -12,23 +12,26 @@ from fedgpt2.data.formats.messages import (
     CONTENTS,
     MARKS,
     SPEAKERS,
+    as_turns,
+    in_transcript,
+    joined,
+    messages_of,
+    role_of,
+)
+from fedgpt2.data.formats.record_values import (
     Columns,
     Record,
     as_json,
     as_text,
-    as_turns,
     first_named,
-    in_transcript,
     is_missing,
-    joined,
-    messages_of,
     named_columns,
     parsed,
-    role_of,
-    tools_of,
     truth,
 )
-from fedgpt2.model.chat.template import Chat, ChatTemplate, Message, Use
+from fedgpt2.data.formats.tool_calls import tools_of
+from fedgpt2.model.chat.messages import Chat, Message, Use
+from fedgpt2.model.chat.template import ChatTemplate
 
 # Names of columns, in any case; of several, the first counts.
 LISTS = ("messages", "conversations", "conversation", "chat", "dialogue", "dialog", "turns", "contents")

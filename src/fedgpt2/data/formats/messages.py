@@ -3,114 +3,19 @@
 The functions add to `changes` what the user should know, each as the words after a number of conversations.
 """
 
-import ast
-import json
-import math
 import re
-import warnings
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from datetime import datetime
 from typing import Any
 
-import msgspec
 from msgspec.structs import replace
 
-from fedgpt2.model.chat.template import Message, Use
-
-# --- The values of a record, which a table may have as strings: lists, objects, and marks such as `false`. No I/O.
-
-Columns = Mapping[str, Sequence[object]]  # name -> its first values
-Record = Mapping[str, Any]
-
-_EXACT = 1 << 53  # up to here, a float holds every whole number
-_TRUTHS = {
-    **dict.fromkeys(("true", "1", "1.0", "yes", "good", "chosen", "desirable", "correct"), True),
-    **dict.fromkeys(("false", "0", "0.0", "-1", "-1.0", "no", "bad", "rejected", "undesirable", "incorrect"), False),
-    **dict.fromkeys(("wahr", "vrai", "verdadero"), True),  # spreadsheets write them in their user's language
-    **dict.fromkeys(("falsch", "faux", "falso"), False),  # codespell:ignore falso
-}
-
-
-def first_named(names: Iterable[str], usual: Sequence[str]) -> str:
-    """Return the name that comes first in `usual`, in any case; "" if there is none."""
-    found = (name for name in names if name.lower() in usual)
-    return min(found, key=lambda name: usual.index(name.lower()), default="")
-
-
-def named_columns(wanted: str, names: Container[str]) -> list[str]:
-    """Return the `names` that `wanted` lists between commas; none if it lists another.
-
-    A name may itself contain commas, or have spaces at its ends.
-
-    >>> named_columns("Well, then?, answer", ["id", "Well, then?", "answer"])
-    ['Well, then?', 'answer']
-    """
-    found = []
-    parts: list[str] = []
-    for part in wanted.split(","):
-        parts.append(part)
-        typed = ",".join(parts)
-        name = typed.strip() if typed.strip() in names else typed
-        if name in names:
-            found.append(name)
-            parts = []
-    return [] if parts else found
-
-
-def is_missing(value: object) -> bool:
-    """Whether a value is null, empty, or NaN, which pandas writes for these."""
-    return value is None or value == "" or (isinstance(value, float) and math.isnan(value))
-
-
-def truth(value: object) -> bool | None:
-    """Return what a mark such as false, 0 or "no" says; None for any other value."""
-    return _TRUTHS.get(str(value).strip().lower())
-
-
-def parsed(value: object) -> object:
-    """Return the list or object that a string spells in JSON, or as pandas prints it; else the value itself."""
-    if not isinstance(value, str) or not value.lstrip().startswith(("[", "{")):
-        return value
-    try:
-        return json.loads(value, strict=False)
-    except (ValueError, RecursionError):
-        try:
-            with warnings.catch_warnings(action="ignore"):  # of unknown escapes
-                return ast.literal_eval(value)
-        except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
-            return value
-
-
-def as_json(value: object) -> Any:  # noqa: ANN401
-    """Return a value with strings for what JSON lacks, such as the dates of a table. Raises ValueError."""
-    try:
-        return msgspec.to_builtins(value, enc_hook=str, str_keys=True)
-    except TypeError as error:
-        raise ValueError(f"an object has a key that is no string: {value!r:.40}") from error
-
-
-def as_text(value: object) -> str:
-    """Return a string as it is, "" for a missing value, and any other as JSON. Raises ValueError.
-
-    Tables store whole numbers as floats if a cell is empty, and dates as times, which must not change their text.
-
-    >>> as_text(2.0), as_text(2.5), as_text(datetime(2024, 1, 5))
-    ('2', '2.5', '2024-01-05')
-    """
-    if type(value) is str:
-        return value
-    if is_missing(value):
-        return ""
-    if isinstance(value, float) and value.is_integer() and abs(value) <= _EXACT:
-        return str(int(value))
-    if isinstance(value, datetime):
-        return str(value).removesuffix(" 00:00:00")
-    plain = value.decode() if isinstance(value, bytes) else as_json(value)
-    return plain if isinstance(plain, str) else json.dumps(plain, ensure_ascii=False)
-
+from fedgpt2.data.formats.record_values import Record, as_json, as_text, is_missing, parsed, truth
+from fedgpt2.data.formats.tool_calls import calls_of
+from fedgpt2.model.chat.messages import Message, Use
 
 # --- messages ---
+
 
 SPEAKERS = ("role", "from", "speaker")
 CONTENTS = ("content", "value", "text", "message", "parts")
@@ -305,60 +210,3 @@ def _use(keys: dict[str, Any], changes: set[str]) -> Use:
             use = Use.UNWANTED
             changes.add(f"conversations have an answer that is not learnt, as its key {key} asks")
     return use
-
-
-# --- Bring tools and tool calls into the form that the chat templates of transformers expect. No I/O.
-
-_ARGUMENTS = ("arguments", "parameters", "args", "input")
-_PARSED = "conversations have the arguments of a call as a string, which is parsed"
-_UNPARSED = "conversations have a call whose arguments are no JSON, and stay a string"
-
-
-def tools_of(value: object) -> list[dict[str, Any]]:
-    """Return each function as {"type": "function", "function": {"name": ..., ...}}. Raises ValueError."""
-    tools = []
-    for tool in _objects(value, "a tool"):
-        function = parsed(tool.get("function", tool))
-        if not isinstance(function, dict) or not function.get("name"):
-            if "function" in tool or "type" not in tool:
-                raise ValueError(f"a tool has no name: {tool!r:.40}")
-            tools.append(tool)  # no function, such as {"type": "code_interpreter"}
-            continue
-        function = {"parameters" if key == "input_schema" else key: each for key, each in function.items()}
-        if "parameters" in function:
-            function["parameters"] = parsed(function["parameters"])
-        wrapper = tool if "function" in tool else {"type": "function"}
-        tools.append(wrapper | {"function": as_json(function)})
-    return tools
-
-
-def calls_of(value: object, changes: set[str]) -> list[dict[str, Any]]:
-    """Return each call as {"type": "function", "function": {"name": ..., "arguments": {...}}}, with its id if any.
-
-    Adds to `changes` what the user should know. Raises ValueError.
-    """
-    calls = []
-    for call in _objects(value, "a tool call"):
-        function = parsed(call.get("function") or call)
-        if not isinstance(function, dict) or not isinstance(function.get("name"), str) or not function["name"].strip():
-            raise ValueError(f"a tool call has no name: {call!r:.40}")
-        given: object = next((function[key] for key in _ARGUMENTS if not is_missing(function.get(key))), {})
-        arguments = as_json(parsed(given))  # a template would put OpenAI's string into quotes once more
-        if isinstance(given, str):
-            changes.add(_UNPARSED if isinstance(arguments, str) else _PARSED)
-        usual = {"type": "function", "function": {"name": function["name"], "arguments": arguments}}
-        its_id = call.get("call_id") or call.get("id")
-        calls.append({"id": its_id, **usual} if its_id else usual)
-    return calls
-
-
-def _objects(value: object, what: str) -> list[dict[str, Any]]:
-    """Return one object or a list of them, any of which may be spelt as JSON, as a list. Raises ValueError."""
-    if is_missing(value) or value == "null":
-        return []
-    listed = parsed(value)
-    objects = [as_json(parsed(each)) for each in (listed if isinstance(listed, list) else [listed])]
-    for each in objects:
-        if not isinstance(each, dict):
-            raise ValueError(f"{what} is no JSON object, but {each!r:.40}")
-    return objects

@@ -1,19 +1,21 @@
 """Make a document of each record of a file: a text, or a conversation. What a record has beside it is counted."""
 
 import tempfile
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, count, islice, repeat, starmap
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from msgspec.structs import replace
 
-from fedgpt2.data.formats.base import Document, Numbered, OpenFile
+from fedgpt2.data.formats.chat_exports import with_messages
 from fedgpt2.data.formats.columns import SAMPLE_ROWS, USUAL_NAMES, choose_column, find_layout
 from fedgpt2.data.formats.layouts import Layout, Turns
-from fedgpt2.data.formats.messages import Columns, Record, as_text, is_missing, joined, role_of
+from fedgpt2.data.formats.messages import joined, role_of
+from fedgpt2.data.formats.open_file import Document, Numbered, OpenFile
+from fedgpt2.data.formats.record_values import Columns, Record, as_text, is_missing
 from fedgpt2.data.formats.turns import Conversations, Turn, position_of
 from fedgpt2.errors import UnreadableTextError
-from fedgpt2.model.chat.template import ROLES, Chat, Conversation, Message
+from fedgpt2.model.chat.messages import ROLES, Chat, Conversation, Message
 from fedgpt2.terminal import shell_flags
 
 _BARE = "lists of messages"  # as the column of a record that is such a list
@@ -305,51 +307,3 @@ def _begins(file: OpenFile, current: Conversation, message: Message) -> bool:
         return False
     file.changes[_BY_EXCHANGE] += 1
     return True
-
-
-# --- Turn a record of a chat service's export into one with a list of messages. No I/O.
-
-
-def with_messages(record: object) -> object:
-    """Return `{"messages": [...]}` for a conversation that ChatGPT or Claude has exported; any other record as it is.
-
-    Only the texts that the user saw are kept: no attachments, no calls of tools, and no abandoned branches.
-    """
-    if not isinstance(record, dict) or "text" in record:
-        return record
-    match record:
-        case {"mapping": dict(nodes)} if nodes and all(isinstance(n, dict) and "parent" in n for n in nodes.values()):
-            last = record.get("current_node") or next(reversed(nodes))
-            said = [_said(node.get("message")) for node in _ancestors(nodes, last)][::-1]
-        case {"chat_messages": list(messages), "uuid": _}:
-            said = [_said(message) for message in messages]
-        case _:
-            return record
-    turns: list[dict[str, str]] = []
-    for role, text in said:
-        if role not in ("system", "user", "human", "assistant") or not text.strip():
-            continue
-        if turns and turns[-1]["role"] == role:  # a tool was called in between
-            turns[-1]["content"] += f"\n\n{text}"
-        else:
-            turns.append({"role": role, "content": text})
-    return {"messages": turns}
-
-
-def _ancestors(nodes: Mapping[str, Any], name: object) -> Iterator[Mapping[str, Any]]:
-    """Yield the node `name` and those before it, up to the root."""
-    unseen = dict(nodes)
-    while node := unseen.pop(str(name), None):
-        yield node
-        name = node["parent"]
-
-
-def _said(message: Any) -> tuple[str, str]:  # noqa: ANN401  (any JSON value)
-    """Return the role and the visible text of a message; both are empty if it has none."""
-    match message:
-        case {"author": {"role": str(role)}, "content": {"parts": list(parts)}}:
-            is_visible = message.get("recipient") in (None, "all")
-            return role, "\n".join(part for part in parts if is_visible and isinstance(part, str))
-        case {"sender": str(role), "text": str(text)}:
-            return role, text
-    return "", ""

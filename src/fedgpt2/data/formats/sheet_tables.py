@@ -7,10 +7,11 @@ from itertools import chain, islice
 
 from fedgpt2.config.data import NO_PERSON
 from fedgpt2.data.formats import layouts
-from fedgpt2.data.formats.base import Document, OpenFile, with_line_feeds
 from fedgpt2.data.formats.columns import SAMPLE_ROWS, USUAL_NAMES
+from fedgpt2.data.formats.encodings import with_line_feeds
 from fedgpt2.data.formats.headers import Row, below_wide_title, first_row, has_text, is_header
-from fedgpt2.data.formats.messages import Columns, first_named, named_columns
+from fedgpt2.data.formats.open_file import Document, OpenFile
+from fedgpt2.data.formats.record_values import Columns, first_named, named_columns
 from fedgpt2.data.formats.sheets.cells import UNCOMPUTED, Line, ShownTime, Unusable, column_name
 from fedgpt2.data.formats.text_tables import Rows, column_names, documents_of_rows
 from fedgpt2.errors import UnreadableTextError

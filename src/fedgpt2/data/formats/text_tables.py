@@ -5,9 +5,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
 from operator import itemgetter
 
-from fedgpt2.data.formats.base import Document, Numbered, OpenFile
 from fedgpt2.data.formats.columns import SAMPLE_ROWS, choose_column, find_layout
 from fedgpt2.data.formats.headers import Row
+from fedgpt2.data.formats.open_file import Document, Numbered, OpenFile
 from fedgpt2.data.formats.records import conversations_of
 
 _BATCH_CHARACTERS = 1 << 20

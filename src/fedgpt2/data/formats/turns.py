@@ -16,8 +16,8 @@ from typing import IO
 
 import msgspec
 
-from fedgpt2.data.formats.messages import as_text
-from fedgpt2.model.chat.template import Message
+from fedgpt2.data.formats.record_values import as_text
+from fedgpt2.model.chat.messages import Message
 
 _APART = "conversations have rows that are apart, and are joined by their id"
 _SORTED = "conversations have their rows in another order, and are sorted by the column {}"

@@ -12,7 +12,8 @@ from xml.etree.ElementTree import ParseError
 from zipfile import BadZipFile, ZipFile
 
 from fedgpt2.config import DataSource
-from fedgpt2.data.formats.base import AS_TEXT, Batch, Format, OpenFile, without_compression
+from fedgpt2.data.formats.compression import without_compression
+from fedgpt2.data.formats.open_file import AS_TEXT, Batch, Format, OpenFile
 from fedgpt2.data.formats.sheet_tables import SheetTable, first_table, read_sheet
 from fedgpt2.data.formats.sheets import ods, xlsx
 from fedgpt2.data.formats.sheets.cells import ChosenSheet, Grid, Line, Sheet

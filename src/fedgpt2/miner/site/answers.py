@@ -12,7 +12,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from fedgpt2.batch import Batch, BatchLike
-from fedgpt2.data.reading import Reading
+from fedgpt2.data.reading_rules import Reading
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.miner.answer_encoding import AnswerEncoder, ComputeResult, describe
 from fedgpt2.miner.site.consent import Consent
@@ -20,14 +20,14 @@ from fedgpt2.miner.site.corpus import SiteFiles
 from fedgpt2.miner.training_core import HeadStart, TrainingCore
 from fedgpt2.model.device.precision import gradient_precision
 from fedgpt2.model.flat_state import FlatState
-from fedgpt2.model.lengths import longest_on
+from fedgpt2.model.inference_pass_size import in_large_passes
 from fedgpt2.model.loss import part_losses, part_sizes, without_overflow
-from fedgpt2.model.pass_size import in_large_passes
-from fedgpt2.model.precision import measure_precision
+from fedgpt2.model.max_seq_len import longest_on
+from fedgpt2.model.precision_check import measure_precision
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.protocol.messages import MANIFEST_CODEC, Contribution, Message, Order, encode
 from fedgpt2.protocol.sites import Done, Lengths, Losses, SiteRequest, site_request
-from fedgpt2.reporting.observe.text import loss, many
+from fedgpt2.reporting.observe.formatting import loss, many
 from fedgpt2.system.storage.files import append_line, disk_errors
 from fedgpt2.training.gradient.strategy import check_stop
 from fedgpt2.types import WorkId

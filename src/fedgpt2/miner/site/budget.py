@@ -16,7 +16,7 @@ from collections.abc import Iterable
 
 import blake3
 
-from fedgpt2.data.rows import Unit
+from fedgpt2.data.sites.protected_rows import Unit
 
 TABLES = (
     "CREATE TABLE IF NOT EXISTS spent (row BLOB PRIMARY KEY, cost REAL NOT NULL) WITHOUT ROWID",  # by entry

@@ -1,4 +1,4 @@
-"""A site's consent to work for one run of one validator, and what its owner is told.
+"""A site's consent to work for one run of one validator.
 
 The first order binds the consent, and a file keeps it across restarts. Each link has a file of its own, because a new
 link is a new consent.
@@ -16,9 +16,9 @@ from msgspec import Meta, Struct
 
 from fedgpt2.config import MinerConfig, Wallet
 from fedgpt2.data.manifest import PROTECTED_SITES, SITES
-from fedgpt2.data.terms import RunTerms
+from fedgpt2.data.sites.terms import RunTerms
 from fedgpt2.errors import Reason, Refused, RunDirectoryError
-from fedgpt2.model.tokenizer.kinds import unknown_part
+from fedgpt2.model.tokenizer.safe_kinds import unknown_part
 from fedgpt2.protocol.messages import STRATEGY, Order
 from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.protocol.sites import site_request

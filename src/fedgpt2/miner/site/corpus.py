@@ -17,10 +17,10 @@ from fedgpt2.config import DataSource, MinerConfig
 from fedgpt2.config.data import NO_PERSON
 from fedgpt2.data.dataset import DataSet, Received
 from fedgpt2.data.manifest import Manifest
-from fedgpt2.data.own import needed_lengths, note_rows, open_own, read_epoch, report_on, size_of
-from fedgpt2.data.packed import SequenceLengths
-from fedgpt2.data.rows import Units, read_units
-from fedgpt2.data.terms import RunTerms, conform, counted
+from fedgpt2.data.packing.packed_pages import SequenceLengths
+from fedgpt2.data.sites.own_data import needed_lengths, note_rows, open_own, read_epoch, report_on, size_of
+from fedgpt2.data.sites.protected_rows import Units, read_units
+from fedgpt2.data.sites.terms import RunTerms, conform, counted
 from fedgpt2.errors import CorpusError, Reason, Refused, SetupError, UsageError
 from fedgpt2.miner.corpus import within_vocabulary
 from fedgpt2.miner.site.consent import Consent, check_terms
@@ -28,14 +28,14 @@ from fedgpt2.miner.site.privacy_account import Account, account_file, statement
 from fedgpt2.miner.site.protected import ProtectedRun
 from fedgpt2.miner.site.terms_review import Review, members_line, terms_lines
 from fedgpt2.model.chat.messages import Chat
-from fedgpt2.model.lengths import longest_on
+from fedgpt2.model.max_seq_len import longest_on
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
 from fedgpt2.model.tokenizer.interface import Tokenizer
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.protocol.sites import SiteRequest, Size, Terms, site_request
-from fedgpt2.reporting.observe.text import many
+from fedgpt2.reporting.observe.formatting import many
 from fedgpt2.training.privacy.accounting import cost_of
 from fedgpt2.training.privacy.clipping import Clipper
 from fedgpt2.training.privacy.decoys import pause_after_tokenising

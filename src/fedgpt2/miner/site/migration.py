@@ -12,10 +12,10 @@ from decimal import Decimal
 
 from msgspec.structs import replace
 
-from fedgpt2.data.formats.messages import as_text
-from fedgpt2.data.rows import Row, Unit, pieces_of
+from fedgpt2.data.formats.record_values import as_text
+from fedgpt2.data.sites.protected_rows import Row, Unit, pieces_of
 from fedgpt2.miner.site.budget import link
-from fedgpt2.model.chat.template import Chat, Message, Use
+from fedgpt2.model.chat.messages import Chat, Message, Use
 
 _ITS_RUNS = "0.8.0"  # counts as one run
 _MOST_CLASSES = 200

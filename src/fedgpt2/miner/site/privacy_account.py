@@ -21,12 +21,12 @@ import blake3
 import msgspec
 
 from fedgpt2.config.privacy import EPSILON_RANGE, Privacy
-from fedgpt2.data.rows import Unit, Units
+from fedgpt2.data.sites.protected_rows import Unit, Units
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.miner.site import budget, migration
 from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.protocol.sites import Schedule
-from fedgpt2.reporting.observe.text import many
+from fedgpt2.reporting.observe.formatting import many
 from fedgpt2.system.storage.database import Database
 from fedgpt2.system.storage.files import disk_errors, fsync_folder, make_private, state_folder, write_durably
 from fedgpt2.terminal import shell_command

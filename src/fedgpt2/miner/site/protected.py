@@ -16,22 +16,22 @@ import msgspec
 import torch
 
 from fedgpt2.data.packing.examples import Example
-from fedgpt2.data.rows import Unit
+from fedgpt2.data.sites.protected_rows import Unit
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.miner.site.privacy_account import RunRecord
 from fedgpt2.miner.site.terms_review import Review
 from fedgpt2.model.chat.messages import Chat
 from fedgpt2.model.flat_state import FlatState
-from fedgpt2.model.head import Check
 from fedgpt2.model.network import Network
+from fedgpt2.model.output_head import Check
 from fedgpt2.protocol.sites import Count, Schedule, Terms
+from fedgpt2.reporting.observe.formatting import loss, many
 from fedgpt2.reporting.observe.observer import OwnLoss
-from fedgpt2.reporting.observe.text import loss, many
 from fedgpt2.training.privacy.accounting import COUNT_SHARE, cost_of, count_noise
 from fedgpt2.training.privacy.clipping import ClippedSum, Clipper, second_factors
 from fedgpt2.training.privacy.decoys import decoys
+from fedgpt2.training.privacy.hyperparameters import is_next_to_none
 from fedgpt2.training.privacy.noise import gaussian, noised, spent_share, standard_deviation
-from fedgpt2.training.privacy.recipe import is_next_to_none
 
 
 @dataclass

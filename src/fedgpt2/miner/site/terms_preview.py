@@ -8,8 +8,8 @@ from typing import NamedTuple
 from fedgpt2.config import DataSource, MinerConfig
 from fedgpt2.config.data import NO_PERSON
 from fedgpt2.data.manifest import Manifest
-from fedgpt2.data.rows import Units, read_units
-from fedgpt2.data.terms import RunTerms
+from fedgpt2.data.sites.protected_rows import Units, read_units
+from fedgpt2.data.sites.terms import RunTerms
 from fedgpt2.errors import PeerError, ProtocolError, Reason, Refused, SetupError
 from fedgpt2.event_loop import off_loop
 from fedgpt2.miner.order_checks import check_shape
@@ -18,7 +18,7 @@ from fedgpt2.miner.site.corpus import tokenizer_of
 from fedgpt2.miner.site.privacy_account import statement
 from fedgpt2.miner.site.terms_review import Review, terms_lines
 from fedgpt2.model.device.selection import resolve
-from fedgpt2.model.lengths import longest_on
+from fedgpt2.model.max_seq_len import longest_on
 from fedgpt2.model.tokenizer.ref import MOST_BYTES
 from fedgpt2.network.link.connection_advice import why_not_connected
 from fedgpt2.network.link.relay import Dialler, disclosure
@@ -28,7 +28,7 @@ from fedgpt2.network.link.validator_address import ValidatorAddress
 from fedgpt2.protocol.identity.signing import Signer, open_envelope
 from fedgpt2.protocol.messages import Envelope, decode
 from fedgpt2.protocol.sites import Offer
-from fedgpt2.reporting.observe.text import many
+from fedgpt2.reporting.observe.formatting import many
 
 _OFFER_BYTES = 16 << 20  # beside the tokeniser
 _PAUSE = 2.0  # seconds between two calls of a host that is not there yet

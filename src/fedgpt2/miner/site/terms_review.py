@@ -5,13 +5,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from fedgpt2.config.privacy import DELTA
-from fedgpt2.data.formats.base import Document
-from fedgpt2.data.rows import Unit, Units
-from fedgpt2.data.terms import NO_LISTED, UNLISTED, Prepared, RunTerms, counted, prepare
+from fedgpt2.data.formats.open_file import Document
+from fedgpt2.data.sites.protected_rows import Unit, Units
+from fedgpt2.data.sites.terms import NO_LISTED, UNLISTED, Prepared, RunTerms, counted, prepare
 from fedgpt2.errors import printable
 from fedgpt2.model.chat.messages import Chat
 from fedgpt2.protocol.sites import Terms
-from fedgpt2.reporting.observe.text import count, many
+from fedgpt2.reporting.observe.formatting import count, many
 from fedgpt2.terminal import escaped
 
 _MOST_ANSWERS = 200  # that are counted; more are no labels

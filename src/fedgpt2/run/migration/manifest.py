@@ -22,19 +22,19 @@ import msgspec
 
 from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.files import Files
 from fedgpt2.data.manifest import ANY_READER, Manifest, has_same_held_out, read_manifest, write_manifest
 from fedgpt2.data.page_source import CONVERSATIONS, PageSource, mark
-from fedgpt2.data.prepared import RENDERED, PreparedSource
-from fedgpt2.data.reading import FREE_HEADER, NO_SPLIT, SPLIT_BY_KIND
-from fedgpt2.data.whole import read_chats
+from fedgpt2.data.preparation.prepared_file import RENDERED, PreparedSource
+from fedgpt2.data.preparation.user_files import Files, read_chats
+from fedgpt2.data.reading_rules import FREE_HEADER, NO_SPLIT, SPLIT_BY_KIND
 from fedgpt2.model.chat.template import RULES_MARK
-from fedgpt2.run.migration.steps import is_earlier, release_of
+from fedgpt2.run.migration.releases import is_earlier, release_of
 from fedgpt2.run.recipe import read_recipe
 from fedgpt2.run.recipe_file import write_recipe
 from fedgpt2.run.run_info import RunInfo, read_info, write_info
 from fedgpt2.run.settings import has_checkpoint
-from fedgpt2.system.storage.files import disk_errors, exclusive, write_durably
+from fedgpt2.system.storage.files import disk_errors, write_durably
+from fedgpt2.system.storage.locks import exclusive
 from fedgpt2.types import Digest
 
 KeepBest = Callable[[Path], Path | None]

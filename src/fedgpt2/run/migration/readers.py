@@ -20,13 +20,14 @@ from typing import IO, TYPE_CHECKING, Any
 
 from fedgpt2.config import DataSource
 from fedgpt2.data.formats import FORMATS, delimited, format_of
-from fedgpt2.data.formats.base import Document, LongDocument, OpenFile
 from fedgpt2.data.formats.columns import SAMPLE_ROWS
-from fedgpt2.data.formats.kept import kept_lines
+from fedgpt2.data.formats.kept_rows import kept_lines
 from fedgpt2.data.formats.layouts import Layout, Turns
-from fedgpt2.data.formats.messages import CONTENTS, Record, as_json, as_text, as_turns, first_named, is_missing
+from fedgpt2.data.formats.messages import CONTENTS, as_turns
+from fedgpt2.data.formats.open_file import Document, LongDocument, OpenFile
+from fedgpt2.data.formats.record_values import Record, as_json, as_text, first_named, is_missing
 from fedgpt2.data.formats.typed_tables import table_documents
-from fedgpt2.data.reading import Rules
+from fedgpt2.data.reading_rules import Rules
 from fedgpt2.errors import UnreadableTextError
 from fedgpt2.model.chat.messages import Chat, Message
 

@@ -7,27 +7,80 @@ they give the very pages that the run's manifest describes. Nothing here writes 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
+from typing import TypeVar
 
 import numpy as np
+from msgspec import structs
 
-from fedgpt2.config import DataSource
-from fedgpt2.data.files import Files
+from fedgpt2.config import DataSource, Model
+from fedgpt2.data.disk_cache import Store
+from fedgpt2.data.files.kept_rows import kept_name
+from fedgpt2.data.files.listing import ListedFile
+from fedgpt2.data.files.opening import opened_file, with_sheets
 from fedgpt2.data.formats import format_of
-from fedgpt2.data.formats.base import Batch, Document, LongDocument, within_limits
-from fedgpt2.data.kept_rows import kept_name
-from fedgpt2.data.listing import ListedFile
-from fedgpt2.data.manifest import Manifest, difference
-from fedgpt2.data.packed import packed_for
+from fedgpt2.data.formats.open_file import Batch, Document, LongDocument, within_limits
+from fedgpt2.data.held_out_rows import HELD_OUT_SHARE, Seen, Sides, draw_of, keys_of, text_key, to_bytes
+from fedgpt2.data.manifest import Manifest, difference, read_manifest
+from fedgpt2.data.packing.packed_pages import packed_for
 from fedgpt2.data.page_source import CONVERSATIONS, DOCUMENTS
-from fedgpt2.data.prepared import RENDERED, PreparedSource
-from fedgpt2.data.sides import HELD_OUT_SHARE, Seen, draw_of, keys_of, text_key, to_bytes
+from fedgpt2.data.preparation.prepared_file import RENDERED, PreparedSource
+from fedgpt2.data.preparation.spool import parts_of
+from fedgpt2.data.preparation.user_files import Files
 from fedgpt2.data.sources import open_source
-from fedgpt2.data.spool import opened_file, parts_of, with_sheets
-from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError, UnreadableTextError, UsageError
 from fedgpt2.model.chat.messages import Chat
+from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
 from fedgpt2.model.tokenizer.interface import Tokenizer
 from fedgpt2.run.migration.readers import RELEASES, FormerFile, Release
+from fedgpt2.run.migration.releases import is_earlier, release_of, run_info
+from fedgpt2.run.recipe import read_recipe
+from fedgpt2.run.recipe_file import KEPT_ROWS
+from fedgpt2.run.settings import has_checkpoint
+from fedgpt2.run.tokenizer import stored_tokenizer
+
+_Data = TypeVar("_Data", bound=DataSource)
+
+
+def data_as_read(data: _Data, run: Path) -> _Data:
+    """Return `data` with the kept rows of the run in a folder, if it needs any. Nothing is written to the run."""
+    if data.kept_rows:
+        return data
+    if (run / KEPT_ROWS).is_dir():
+        return replace(data, kept_rows=str((run / KEPT_ROWS).resolve()))
+    if manifest := _earlier_manifest(run):
+        return replace(data, kept_rows=as_stored(data, manifest, _tokenizer_of(run, manifest)).kept_rows)
+    return data
+
+
+def _earlier_manifest(run: Path) -> Manifest | None:
+    """Return the manifest of a run on files of its own that an earlier release has last trained."""
+    info = run_info(run)
+    manifest = read_manifest(run) if info and is_earlier(info) and has_checkpoint(run) else None
+    return None if manifest is None or manifest.has_sites else manifest
+
+
+def _tokenizer_of(run: Path, manifest: Manifest) -> Tokenizer:
+    return stored_tokenizer(run, Model()) if manifest.own_tokenizer else GPT2Tokenizer(manifest.added_tokens)
+
+
+def sides_in_todays_reading(data: DataSource, run: Path) -> Sides | None:
+    """Return the sides of the run in a folder, whose files `data` names; None if they are unknown.
+
+    A release before 0.8 has noted none, so they are known only while its files are unchanged. Of a run of an earlier
+    release, they also include the rows that are now spelt otherwise.
+    """
+    sides = read_recipe(run).sides
+    manifest = _earlier_manifest(run)
+    if manifest is None or manifest.source not in (DOCUMENTS, CONVERSATIONS):
+        return sides
+    if sides is None and not manifest.trained_on_held_out:
+        source = stored_source(data_as_read(data, run), manifest, _tokenizer_of(run, manifest))
+        sides = source.sides() if source else None
+    info = run_info(run)
+    if sides is None or info is None:
+        return None
+    return structs.replace(sides, trained=sides.trained | respelt_rows(data, manifest, release_of(info.versions)))
 
 
 def as_stored(config: DataSource, stored: Manifest, tokenizer: Tokenizer) -> DataSource:

@@ -12,9 +12,9 @@ from fedgpt2.config import Chain, DataSource, Lora, MinerConfig, Model, Validato
 from fedgpt2.config.defaults import resolve
 from fedgpt2.config.network import is_loopback
 from fedgpt2.config.site_restrictions import check_site
-from fedgpt2.data.own import exposure, read_own
 from fedgpt2.data.page_source import PageSource, Pool
-from fedgpt2.data.rows import Units, read_units
+from fedgpt2.data.sites.own_data import exposure, read_own
+from fedgpt2.data.sites.protected_rows import Units, read_units
 from fedgpt2.data.sources import check_source, notices
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.event_loop import off_loop
@@ -23,7 +23,7 @@ from fedgpt2.miner.program import assist, check_network, needs_own_text
 from fedgpt2.miner.site.consent import site_wallet
 from fedgpt2.miner.site.terms_preview import Preview, fetch_offer, offer_lines, preview
 from fedgpt2.model.pretrained.bases.fetching import check_consent
-from fedgpt2.model.pretrained.folder import sized
+from fedgpt2.model.pretrained.initial_model import sized
 from fedgpt2.network.chain.neurons import BURNED, Neuron, own_neuron
 from fedgpt2.network.chain.subnet import open_subnet
 from fedgpt2.network.link.http_server import Server
@@ -32,8 +32,8 @@ from fedgpt2.network.link.ports import host_and_port
 from fedgpt2.network.link.reverse_caller import open_connection
 from fedgpt2.network.link.validator_address import ValidatorAddress, validator_addresses
 from fedgpt2.protocol.identity.signing import Signer
-from fedgpt2.reporting.observe.factory import lines_for
 from fedgpt2.reporting.observe.formatting import many
+from fedgpt2.reporting.observe.log_format import lines_for
 from fedgpt2.run.chat_template import new_template
 from fedgpt2.setting_fields import Auto
 from fedgpt2.terminal import shell_command
@@ -41,7 +41,7 @@ from fedgpt2.tools.doctor.gradient import check_gradient, check_pretrained
 from fedgpt2.tools.doctor.machine import check_device, check_folder, check_wallet
 from fedgpt2.tools.doctor.report import Report, Severity, run_checks
 from fedgpt2.tools.settings import DoctorJoinSettings, DoctorMinerSettings
-from fedgpt2.training.gradient.processes import Processes, connected
+from fedgpt2.training.gradient.process_group import Processes, connected
 from fedgpt2.types import Hotkey
 
 _INDENT = "\n      "  # of a finding's further lines

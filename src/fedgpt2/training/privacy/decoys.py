@@ -16,8 +16,8 @@ from statistics import fmean
 import blake3
 import numpy as np
 
-from fedgpt2.data.packed import Example
-from fedgpt2.data.terms import Bulk
+from fedgpt2.data.packing.examples import Example
+from fedgpt2.data.sites.terms import Bulk
 
 _USUAL_COVER = 4  # c for a unit of the mean reach
 _LEAST_COVER = 2  # and for the largest; with 4, the decoys would add a quarter to the work on short messages

@@ -13,11 +13,11 @@ from msgspec import Struct
 
 from fedgpt2.config import DataSource, ValidatorConfig
 from fedgpt2.config.conditions import is_protected
-from fedgpt2.data.lessons import Lesson, count_learnt, lesson_of, note, noted
+from fedgpt2.data.sites.learnt_rows import Lesson, count_learnt, lesson_of, note, noted
 from fedgpt2.errors import UsageError
 from fedgpt2.model.pretrained.adapter_base import named_base
 from fedgpt2.model.pretrained.adapter_config import is_adapter
-from fedgpt2.model.pretrained.bases.keeping import INITIAL, KEPT
+from fedgpt2.model.pretrained.bases.safekeeping import INITIAL, KEPT
 from fedgpt2.model.pretrained.json_files import read_json
 from fedgpt2.reporting.observe.observer import Observer, Waiting
 from fedgpt2.run.input_paths import located_data

@@ -11,7 +11,7 @@ from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.config.conditions import is_protected
 from fedgpt2.config.privacy import DELTA, TURN_OFF
 from fedgpt2.data.dataset import DataSet
-from fedgpt2.data.terms import RunTerms
+from fedgpt2.data.sites.terms import RunTerms
 from fedgpt2.errors import LINE_LENGTH, UsageError, printable
 from fedgpt2.model.families.known.options import FAMILIES
 from fedgpt2.model.flat_state import FlatState
@@ -20,11 +20,12 @@ from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import encode
 from fedgpt2.protocol.sites import Count, Offer, Terms
-from fedgpt2.reporting.observe.text import Names
+from fedgpt2.reporting.observe.miner_names import Names
 from fedgpt2.run.ledger.site_groups import Group
 from fedgpt2.run.settings import has_checkpoint, new_run_advice
-from fedgpt2.training.privacy.clipping import Clipper, fit_first_factors, keeps_rows_apart, public_rows
-from fedgpt2.training.privacy.recipe import EPOCHS, MAX_EPOCHS, min_rows, recipe_for, shaped_schedule
+from fedgpt2.training.privacy.adapter_init import fit_first_factors, public_rows
+from fedgpt2.training.privacy.clipping import Clipper, keeps_rows_apart
+from fedgpt2.training.privacy.hyperparameters import EPOCHS, MAX_EPOCHS, min_rows, recipe_for, shaped_schedule
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.plan.schedule import Position, learning_rate
 

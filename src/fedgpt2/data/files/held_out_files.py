@@ -1,0 +1,42 @@
+"""Decide which of the listed files and sheets are held out, by `--data.held_out` or else by their names."""
+
+from collections.abc import Callable, Sequence
+
+from fedgpt2.config import DataSource
+from fedgpt2.config.data import NO_FILES, OFF
+from fedgpt2.data.files.held_out_names import Split, matches, splits_of
+from fedgpt2.data.files.listing import ListedFile, Listing
+from fedgpt2.data.formats.workbook import names_sheet
+from fedgpt2.errors import UsageError
+
+
+def splits_in(listing: Listing, config: DataSource) -> list[Split]:
+    """Return the split of each file. Raises UsageError for a wrong `--data.held_out`."""
+    paths = [file.path for file in listing.files]
+    if listing.validation:
+        return [Split.VALIDATION if path in listing.validation else Split.TRAIN for path in paths]
+    if config.held_out:
+        return named_splits(listing.files, config.held_out)
+    return splits_with_sheets(listing.files, splits_of)
+
+
+def splits_with_sheets(files: Sequence[ListedFile], rule: Callable[[Sequence[str]], list[Split]]) -> list[Split]:
+    """Return the splits of files and sheets. The `rule` may hold a sheet out by its name, or by its file's."""
+    of_files = rule([file.path for file in files])
+    of_sheets = rule([f"{file.sheet.name if file.sheet else 'data'}.xlsx" for file in files])
+    splits = [min(pair) for pair in zip(of_files, of_sheets, strict=True)]
+    return splits if Split.TRAIN in splits else of_files
+
+
+def named_splits(files: Sequence[ListedFile], held_out: str) -> list[Split]:
+    """Return the splits of files and sheets by a value of `--data.held_out`. Raises UsageError if it is wrong."""
+    paths = [file.path for file in files]
+    named = [bool(file.sheet and names_sheet(held_out, file.path, file.sheet.name)) for file in files]
+    if held_out in (NO_FILES, OFF) or not any(named):
+        sheets = ", ".join(dict.fromkeys(file.sheet.name for file in files if file.sheet))
+        if sheets and held_out not in (NO_FILES, OFF) and not any(matches(path, held_out) for path in paths):
+            raise UsageError(f"--data.held_out {held_out}: names no file, and none of the sheets {sheets[:300]}")
+        return splits_of(paths, held_out)
+    if all(named):
+        raise UsageError(f"--data.held_out {held_out}: names all of the sheets; {OFF} trains on everything")
+    return [Split.VALIDATION if is_named else Split.TRAIN for is_named in named]

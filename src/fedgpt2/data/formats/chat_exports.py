@@ -1,0 +1,49 @@
+"""Read the conversations that ChatGPT and Claude export, as records with a list of messages. No I/O."""
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+
+def with_messages(record: object) -> object:
+    """Return `{"messages": [...]}` for a conversation that ChatGPT or Claude has exported; any other record as it is.
+
+    Only the texts that the user saw are kept: no attachments, no calls of tools, and no abandoned branches.
+    """
+    if not isinstance(record, dict) or "text" in record:
+        return record
+    match record:
+        case {"mapping": dict(nodes)} if nodes and all(isinstance(n, dict) and "parent" in n for n in nodes.values()):
+            last = record.get("current_node") or next(reversed(nodes))
+            said = [_said(node.get("message")) for node in _ancestors(nodes, last)][::-1]
+        case {"chat_messages": list(messages), "uuid": _}:
+            said = [_said(message) for message in messages]
+        case _:
+            return record
+    turns: list[dict[str, str]] = []
+    for role, text in said:
+        if role not in ("system", "user", "human", "assistant") or not text.strip():
+            continue
+        if turns and turns[-1]["role"] == role:  # a tool was called in between
+            turns[-1]["content"] += f"\n\n{text}"
+        else:
+            turns.append({"role": role, "content": text})
+    return {"messages": turns}
+
+
+def _ancestors(nodes: Mapping[str, Any], name: object) -> Iterator[Mapping[str, Any]]:
+    """Yield the node `name` and those before it, up to the root."""
+    unseen = dict(nodes)
+    while node := unseen.pop(str(name), None):
+        yield node
+        name = node["parent"]
+
+
+def _said(message: Any) -> tuple[str, str]:  # noqa: ANN401  (any JSON value)
+    """Return the role and the visible text of a message; both are empty if it has none."""
+    match message:
+        case {"author": {"role": str(role)}, "content": {"parts": list(parts)}}:
+            is_visible = message.get("recipient") in (None, "all")
+            return role, "\n".join(part for part in parts if is_visible and isinstance(part, str))
+        case {"sender": str(role), "text": str(text)}:
+            return role, text
+    return "", ""
