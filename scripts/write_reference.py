@@ -15,7 +15,7 @@ import fedgpt2
 from fedgpt2.cli.commands import COMMANDS
 from fedgpt2.config.flags import Flag, flags_of
 from fedgpt2.errors import Culprit, Reason
-from fedgpt2.reporting.observe.reasons import EXPLANATIONS
+from fedgpt2.reporting.observe.failure_reasons import EXPLANATIONS
 
 __all__ = ["DOCUMENTS", "main"]
 

@@ -3,7 +3,7 @@
 import sys
 
 from fedgpt2.cli.main import main
-from fedgpt2.system.launch.process import exit_process
+from fedgpt2.system.launch.start_and_exit import exit_process
 
 if __name__ == "__main__":
     exit_process(main(["validator", *sys.argv[1:]]))

@@ -11,8 +11,8 @@ import pytest
 from tests.support.records import miner_record, round_record
 
 from fedgpt2.config import Model, ValidatorConfig
-from fedgpt2.run.ledger.hash_chain import FORMAT
 from fedgpt2.run.ledger.ledger import Ledger
+from fedgpt2.run.ledger.tables import FORMAT
 from fedgpt2.run.run_info import Identity, RunInfo, write_info
 from fedgpt2.types import Digest, Hotkey
 

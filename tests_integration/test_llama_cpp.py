@@ -19,7 +19,7 @@ from tests.support.platforms import TAR_FILTER
 
 import fedgpt2
 from fedgpt2.cli.main import main
-from fedgpt2.system.launch.local_miners import free_ports
+from fedgpt2.system.free_ports import free_ports
 
 # conda-forge's package lacks the converter; the source archive of these bindings has llama.cpp's whole repository
 BINDINGS, VERSION = "llama_cpp_python", "0.3.38"

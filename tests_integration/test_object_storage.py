@@ -19,7 +19,7 @@ from tests.federation.federation import Federation, free_port, write_corpus
 from tests.federation.program import SRC, wait_until
 from tests.support.documents import ROOT, blocks
 
-from fedgpt2.system.launch.local_miners import free_ports
+from fedgpt2.system.free_ports import free_ports
 from tests_integration.peers import Command, peers  # noqa: F401
 
 (RECIPE,) = (block for block in blocks(ROOT / "docs" / "run-a-validator.md") if "--mirror.store" in block.text)

@@ -18,7 +18,7 @@ from tests.support.documents import ROOT, blocks
 import fedgpt2
 from fedgpt2.cli.main import main
 from fedgpt2.model.pretrained.download import find_model
-from fedgpt2.system.launch.local_miners import free_ports
+from fedgpt2.system.free_ports import free_ports
 from tests_integration.test_llama_cpp import programs, repository, served_answer  # noqa: F401
 
 # ruff: noqa: F811  (the imported fixtures)

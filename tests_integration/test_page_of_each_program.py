@@ -9,7 +9,7 @@ from playwright.sync_api import expect
 from tests.federation.program import wait_until
 from tests.federation.test_sites_keep_their_data import write_base
 
-from fedgpt2.system.launch.local_miners import free_ports
+from fedgpt2.system.free_ports import free_ports
 from tests_integration.screens import SMALL, Desk, check_phone, link_of, tile
 
 QUICK = ("--optimizer.batch", 96, "--run.eval_windows", 6)

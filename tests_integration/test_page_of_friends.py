@@ -15,8 +15,8 @@ from tests.support.hostile_names import NAMES, PRIVATE, is_harmless, write_named
 from fedgpt2.api.runs import open_run
 from fedgpt2.cli.dashboard import publish
 from fedgpt2.run.invitations import changing, join_command
-from fedgpt2.system.launch.local_miners import free_ports
-from fedgpt2.system.storage.files import exclusive
+from fedgpt2.system.free_ports import free_ports
+from fedgpt2.system.storage.locks import exclusive
 from tests_integration.test_page import PICTURES, SERIOUS
 
 

@@ -14,7 +14,7 @@ import pytest
 from playwright.sync_api import expect
 from tests.federation.program import wait_until
 
-from fedgpt2.system.launch.local_miners import free_ports
+from fedgpt2.system.free_ports import free_ports
 from tests_integration.screens import SMALL, Desk, check_phone, link_of, shows_no_time_left, tile
 
 RUN = "runs/of_the_three_hospitals_in_the_north_and_their_long_name/second_attempt"

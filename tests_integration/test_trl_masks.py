@@ -15,8 +15,8 @@ from fedgpt2.batch import Batch
 from fedgpt2.config import Data, Model
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import open_corpus
-from fedgpt2.model.pretrained.folder import initial_tokenizer
-from fedgpt2.run.recipe import new_template
+from fedgpt2.model.pretrained.initial_model import initial_tokenizer
+from fedgpt2.run.chat_template import new_template
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 RECORDS = 60

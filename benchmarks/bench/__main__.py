@@ -10,7 +10,7 @@ from fedgpt2.cli.commands import HELP_FLAGS
 from fedgpt2.cli.main import reported
 from fedgpt2.cli.parsing import parse
 from fedgpt2.errors import UsageError
-from fedgpt2.system.launch.process import exit_process, importing
+from fedgpt2.system.launch.start_and_exit import exit_process, importing
 
 _PROG = "python -m benchmarks.bench"
 

@@ -22,7 +22,7 @@ from fedgpt2.config import Data, Model
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.errors import UsageError
 from fedgpt2.model.network import random_weights
-from fedgpt2.system.launch.process import SPIN_COUNT
+from fedgpt2.system.launch.start_and_exit import SPIN_COUNT
 from fedgpt2.types import ModelShape
 
 _MODULE = "benchmarks.bench.compute_worker"

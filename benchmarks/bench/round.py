@@ -26,10 +26,11 @@ from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.errors import SetupError
 from fedgpt2.model_spec import ModelSpec
-from fedgpt2.reporting.observe.text import many
-from fedgpt2.system.launch.child import ProcessGroup
-from fedgpt2.system.launch.local_miners import LOCAL, free_ports, start_miner
-from fedgpt2.training.optim.server import state_bytes
+from fedgpt2.reporting.observe.formatting import many
+from fedgpt2.system.free_ports import free_ports
+from fedgpt2.system.launch.local_miners import LOCAL, start_miner
+from fedgpt2.system.launch.process_group import ProcessGroup
+from fedgpt2.training.optim.server_optimizer import state_bytes
 
 _POLL_SECONDS = 0.05  # between reads of a validator's memory
 _CLOSING_SECONDS = 30.0  # time for an interrupted validator to write its last checkpoint

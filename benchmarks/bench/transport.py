@@ -20,8 +20,10 @@ from benchmarks.bench.settings import BenchSettings
 from benchmarks.bench.worker import Worker, forget_peak, memory
 from fedgpt2.config import Model
 from fedgpt2.errors import SetupError, UsageError
-from fedgpt2.system.launch.child import ProcessGroup, with_same_imports
-from fedgpt2.system.launch.local_miners import free_ports, miner_flags
+from fedgpt2.system.free_ports import free_ports
+from fedgpt2.system.launch.child import with_same_imports
+from fedgpt2.system.launch.local_miners import miner_flags
+from fedgpt2.system.launch.process_group import ProcessGroup
 from fedgpt2.training import codec
 from fedgpt2.types import Schema
 

@@ -29,7 +29,7 @@ from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.trusted_keys import KeyBook
 from fedgpt2.protocol.identity.wallet import open_hotkey
 from fedgpt2.run.ledger.receipts import Outbox
-from fedgpt2.system.storage.files import MemoryPool
+from fedgpt2.system.storage.buffer_pools import MemoryPool
 from fedgpt2.types import Digest
 from fedgpt2.validator.aggregation.rules import token_weights, weighted_mean
 from fedgpt2.validator.miners.collector import Collector
@@ -38,7 +38,7 @@ from fedgpt2.validator.miners.orders import OrderBook
 from fedgpt2.validator.miners.time_limit import WaitLimit
 from fedgpt2.validator.plan.schedule import Position, server_rate
 from fedgpt2.validator.step.admission import admit
-from fedgpt2.validator.step.training import Training
+from fedgpt2.validator.step.training_state import Training
 
 _RUN_ID = "0" * 64
 _ROUND = 1  # every trip repeats this round with a new attempt number, so that its windows are tokenised only once

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from benchmarks.chaos.settings import ChaosSettings
 from fedgpt2.cli.main import reported
 from fedgpt2.cli.parsing import parse
-from fedgpt2.system.launch.process import exit_process, importing
+from fedgpt2.system.launch.start_and_exit import exit_process, importing
 
 _PROG = "python -m benchmarks.chaos"
 _ABOUT = "Inject faults of machines, disks and connections into a local run, and check that it survives them."

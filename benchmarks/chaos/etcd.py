@@ -4,7 +4,7 @@ import shutil
 from pathlib import Path
 
 from fedgpt2.errors import SetupError
-from fedgpt2.system.launch.child import ProcessGroup
+from fedgpt2.system.launch.process_group import ProcessGroup
 
 
 def has_etcd() -> bool:

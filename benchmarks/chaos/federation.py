@@ -27,8 +27,9 @@ from fedgpt2.network.link.axon_client import open_session
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.wallet import open_hotkey
 from fedgpt2.run.ledger.ledger import Ledger
+from fedgpt2.system.free_ports import free_ports
 from fedgpt2.system.launch.child import with_same_imports
-from fedgpt2.system.launch.local_miners import LOCAL, free_ports, miner_flags
+from fedgpt2.system.launch.local_miners import LOCAL, miner_flags
 from fedgpt2.system.launch.process_group import ProcessGroup
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.followers.takeover.election import in_step

@@ -22,12 +22,12 @@ from fedgpt2 import event_loop
 from fedgpt2.config import Aggregation, path_of
 from fedgpt2.errors import SetupError, UsageError
 from fedgpt2.event_loop import Stop
+from fedgpt2.reporting.observe.formatting import many
 from fedgpt2.reporting.observe.json_lines import JsonLines
-from fedgpt2.reporting.observe.text import many
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.run.ledger.receipt_file import read_receipts
 from fedgpt2.setting_fields import Auto
-from fedgpt2.system.launch.child import ProcessGroup
+from fedgpt2.system.launch.process_group import ProcessGroup
 from fedgpt2.validator.aggregation.registry import quorum
 
 _INTERRUPTED = 130

@@ -8,7 +8,7 @@ from benchmarks.chaos.observed import Observed
 from benchmarks.chaos.useful_time import useful_shares
 from fedgpt2.protocol.messages import Receipt
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.reporting.observe.text import many
+from fedgpt2.reporting.observe.formatting import many
 from fedgpt2.types import Hotkey
 
 _LEAST_SHARE = 0.95

@@ -24,15 +24,15 @@ from tests.gpu import second_device
 
 from benchmarks.gpus import busy_device
 from fedgpt2.cli.main import main as fedgpt2
-from fedgpt2.model.state import FlatState
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.system.launch.process import exit_process
+from fedgpt2.system.launch.start_and_exit import exit_process
+from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.gradient.fast_way import FastWay
-from fedgpt2.training.gradient.strategy import Exact
-from fedgpt2.training.optim.server import ServerOptimizer
-from fedgpt2.validator import direct
+from fedgpt2.training.optim.server_optimizer import ServerOptimizer
+from fedgpt2.validator import direct_rounds as direct
 from fedgpt2.validator.step import evaluation
-from fedgpt2.validator.step.training import Training
+from fedgpt2.validator.step.training_state import Training
 
 A100 = 135_000  # tokens a second
 MINUTE = 60.0

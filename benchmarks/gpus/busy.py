@@ -47,7 +47,7 @@ from benchmarks.gpus.busy_report import (
 from fedgpt2.config import Model, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
-from fedgpt2.system.launch.local_miners import free_ports
+from fedgpt2.system.free_ports import free_ports
 
 TARGETS = {(2, 3): 1.5, (4, 5): 2.2, (3, 3): 2.2, (5, 5): 3.2, (8, 8): 4.1}  # by the numbers of miners and of GPUs
 SHARE = 0.8

@@ -12,7 +12,7 @@ from statistics import fmean
 from typing import Any
 
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.run.checkpoints import WriteBudget
+from fedgpt2.run.write_budget import WriteBudget
 from fedgpt2.validator.plan.schedule import Position, evaluation_due, round_tokens, token_factor
 
 __all__ = [

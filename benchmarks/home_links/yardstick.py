@@ -18,8 +18,8 @@ from fedgpt2.data.manifest import read_manifest
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import corpus_for
 from fedgpt2.reporting.observe.observer import Observer
-from fedgpt2.run.recipe import stored_tokenizer
 from fedgpt2.run.settings import stored_model
+from fedgpt2.run.tokenizer import stored_tokenizer
 
 Row = dict[str, Any]
 

@@ -24,8 +24,9 @@ from typing import Any
 from benchmarks.bench.report import commit, hardware
 from benchmarks.chaos.federation import WINDOWS, Member, create_hotkey, streaming_flags
 from benchmarks.chaos.machine import WINDOW
-from fedgpt2.system.launch.child import ProcessGroup
-from fedgpt2.system.launch.local_miners import LOCAL, free_ports, miner_flags
+from fedgpt2.system.free_ports import free_ports
+from fedgpt2.system.launch.local_miners import LOCAL, miner_flags
+from fedgpt2.system.launch.process_group import ProcessGroup
 
 _LONGEST = 3.0  # usual rounds
 _RETURN = 3  # rounds

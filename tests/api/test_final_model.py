@@ -15,7 +15,7 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import SetupError
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.reporting.dashboard.show_run import read_rounds
-from fedgpt2.reporting.observe.board import Board
+from fedgpt2.reporting.observe.console_totals import Board
 from fedgpt2.reporting.observe.observer import Both
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.run.ledger.stop_losses import read_stop_losses

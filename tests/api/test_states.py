@@ -12,14 +12,14 @@ from fedgpt2.config import Wallet
 from fedgpt2.errors import SetupError
 from fedgpt2.protocol.identity.wallet import open_hotkey
 from fedgpt2.reporting.dashboard.history import History
-from fedgpt2.reporting.dashboard.stored import read_stored
+from fedgpt2.reporting.dashboard.stored_run import read_stored
 from fedgpt2.reporting.observe.lines import Lines
 from fedgpt2.reporting.observe.view import Status
 from fedgpt2.run.invitations import read_invitations
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.run.ledger.stored_end import EndCause
-from fedgpt2.system.launch.local_miners import free_ports
-from fedgpt2.validator.direct import DirectRound
+from fedgpt2.system.free_ports import free_ports
+from fedgpt2.validator.direct_rounds import DirectRound
 from fedgpt2.validator.step.evaluation import diverged
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("short_samples")]

@@ -27,11 +27,11 @@ from fedgpt2.errors import FedGPT2Error, Reason, UsageError
 from fedgpt2.miner.program import check_network
 from fedgpt2.network.link.mirror import open_store
 from fedgpt2.protocol.identity.wallet import open_hotkey
-from fedgpt2.reporting.observe.reasons import EXPLANATIONS
-from fedgpt2.system.storage.files import exclusive
-from fedgpt2.validator.context import check_names
+from fedgpt2.reporting.observe.failure_reasons import EXPLANATIONS
+from fedgpt2.system.storage.locks import exclusive
 from fedgpt2.validator.miners.ports import addresses_of
 from fedgpt2.validator.notices import rounds as notices
+from fedgpt2.validator.settings_check import check_names
 from tests.federation.federation import free_port
 from tests.support.waiting import TIMEOUT
 

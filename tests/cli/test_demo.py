@@ -29,7 +29,7 @@ from fedgpt2.event_loop import Stop
 from fedgpt2.protocol.round_record import RoundRecord, decode_record
 from fedgpt2.reporting.dashboard.history import History
 from fedgpt2.reporting.dashboard.stored_run import read_stored
-from fedgpt2.reporting.observe.board import Board
+from fedgpt2.reporting.observe.console_totals import Board
 from fedgpt2.reporting.observe.lines import Lines
 from fedgpt2.reporting.observe.observer import RunStart
 from fedgpt2.reporting.observe.view import Status

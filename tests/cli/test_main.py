@@ -19,7 +19,7 @@ from fedgpt2.cli.parsing import parse
 from fedgpt2.config import MinerConfig
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.protocol.identity.signing import parse_hotkey
-from fedgpt2.system.launch.process import importing
+from fedgpt2.system.launch.start_and_exit import importing
 from tests.support.waiting import TIMEOUT
 
 HEAVY = {"torch", "bittensor", "aiohttp", "numpy", "rich", "tiktoken"}
@@ -244,7 +244,7 @@ def test_a_thread_at_work_does_not_hold_the_exit_nor_break_it() -> None:
     work = "a = torch.randn(3000, 3000)\nwhile True: a = (a @ a).tanh()"
     code = (
         "import sys, threading, time, torch\n"
-        "from fedgpt2.system.launch.process import exit_process\n"
+        "from fedgpt2.system.launch.start_and_exit import exit_process\n"
         f"threading.Thread(target=exec, args=({work!r}, {{'torch': torch}}), daemon=True).start()\n"
         "time.sleep(0.3); print('done', end=''); exit_process(3)"
     )
@@ -253,7 +253,7 @@ def test_a_thread_at_work_does_not_hold_the_exit_nor_break_it() -> None:
 
 
 def test_a_process_without_other_threads_ends_the_usual_way() -> None:
-    code = "import atexit; from fedgpt2.system.launch.process import exit_process\n"
+    code = "import atexit; from fedgpt2.system.launch.start_and_exit import exit_process\n"
     code += "atexit.register(print, 'bye'); exit_process(0)"
     assert python("-c", code).stdout == "bye\n"
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from fedgpt2.system.launch.process import SPIN_COUNT, limit_spinning
+from fedgpt2.system.launch.start_and_exit import SPIN_COUNT, limit_spinning
 
 SRC = Path(__file__).parents[2] / "src"
 
@@ -58,7 +58,7 @@ main(["simulate", "--rounds", "1"])
 def test_no_warning_is_shown_of_a_kernel_that_we_do_not_use() -> None:
     script = (
         "import logging\n"
-        "from fedgpt2.system.launch.process import prepare_streams\n"
+        "from fedgpt2.system.launch.start_and_exit import prepare_streams\n"
         "prepare_streams()\n"
         "logger = logging.getLogger('bitsandbytes.backends.cpu.ops')\n"
         "logger.warning('Failed to load CPU gemm_4bit_forward from kernels-community: %s', 'offline')\n"

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from fedgpt2.system.launch import child
-from fedgpt2.system.launch.child import ProcessGroup
+from fedgpt2.system.launch import process_group
+from fedgpt2.system.launch.process_group import ProcessGroup
 from tests.support.waiting import TIMEOUT
 
 
@@ -22,7 +22,7 @@ def ready(processes: ProcessGroup, name: str) -> None:
 
 
 def test_a_stubborn_child_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(child, "_GRACE_SECONDS", 0.3)
+    monkeypatch.setattr(process_group, "_GRACE_SECONDS", 0.3)
     with ProcessGroup(tmp_path) as processes:
         processes.start("a", "stubborn", [])
         ready(processes, "a")
@@ -34,7 +34,7 @@ def test_a_stubborn_child_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 
 def test_children_end_with_an_error_in_between(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(child, "_GRACE_SECONDS", 0.3)
+    monkeypatch.setattr(process_group, "_GRACE_SECONDS", 0.3)
     processes = ProcessGroup(tmp_path)
 
     def fail() -> None:

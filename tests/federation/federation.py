@@ -6,7 +6,7 @@ import json
 import random
 import sqlite3
 
-from fedgpt2.system.launch.local_miners import free_ports
+from fedgpt2.system.free_ports import free_ports
 from tests.support.waiting import TIMEOUT
 
 from .program import HERE, MAIN, Forked, wait_until

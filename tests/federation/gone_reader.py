@@ -4,7 +4,7 @@ import os
 import sys
 
 from fedgpt2.cli.main import main as real_main
-from fedgpt2.system.launch.process import exit_process
+from fedgpt2.system.launch.start_and_exit import exit_process
 
 
 def main(argv):

@@ -20,7 +20,7 @@ from pathlib import Path
 
 from fedgpt2 import event_loop
 from fedgpt2.cli.main import main
-from fedgpt2.system.launch.process import exit_process
+from fedgpt2.system.launch.start_and_exit import exit_process
 
 _TIMER = 0.01
 _OVERDUE = 0.03

@@ -38,7 +38,7 @@ _FORKS.set_forkserver_preload(
         "fedgpt2.cli.parsing",
         "fedgpt2.cli.ranking",
         "fedgpt2.cli.validator",
-        "fedgpt2.reporting.dashboard.program",
+        "fedgpt2.reporting.dashboard.show_run",
         "fedgpt2.validator.followers.switching_roles",
         "fedgpt2.training.gradient.registry",
         "fedgpt2.model.gpt2",

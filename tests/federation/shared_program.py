@@ -18,8 +18,8 @@ from fedgpt2.miner import axon
 from fedgpt2.miner.service import Miner
 from fedgpt2.miner.speculation import Speculation
 from fedgpt2.network.link.shared_memory.answers import SharedAnswers
-from fedgpt2.system.storage import pinned
-from fedgpt2.validator import leading
+from fedgpt2.system.storage import shared_memory
+from fedgpt2.validator import leader_role as leading
 from fedgpt2.validator.step import evaluation
 from tests.gpu import second_device
 
@@ -64,7 +64,7 @@ def no_memory():
     def refuse(*_arguments):
         raise OSError(errno.ENOMEM, os.strerror(errno.ENOMEM))
 
-    pinned.create_memfd = refuse
+    shared_memory.create_memfd = refuse
 
 
 def other_bytes():

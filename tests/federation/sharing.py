@@ -5,7 +5,7 @@ from ipaddress import ip_address
 
 from fedgpt2.config import PRESETS, Wallet
 from fedgpt2.protocol.identity.wallet import open_hotkey
-from fedgpt2.system.launch.local_miners import free_ports
+from fedgpt2.system.free_ports import free_ports
 from fedgpt2.training.codec import decoded_bytes
 from tests.network.chain.fake_chain import NETUID
 

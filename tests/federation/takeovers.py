@@ -17,7 +17,7 @@ from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.wallet import open_hotkey
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.run.ledger.receipt_file import read_receipts
-from fedgpt2.system.launch.local_miners import free_ports
+from fedgpt2.system.free_ports import free_ports
 from fedgpt2.system.launch.process_group import ProcessGroup
 from fedgpt2.validator.followers.takeover.election import in_step
 from fedgpt2.validator.followers.takeover.peers import Peers

@@ -129,7 +129,7 @@ class WithFullDevShm(Spawned):
     PREFIX = ("unshare", "--mount", "sh", "-c", PREPARE, "sh")
 
     def command(self):
-        code = "import sys, tests.federation.shared_program as p, fedgpt2.system.launch.process as e; "
+        code = "import sys, tests.federation.shared_program as p, fedgpt2.system.launch.start_and_exit as e; "
         return [*self.PREFIX, sys.executable, "-c", code + "e.exit_process(p.main(sys.argv[1:]))", *self.argv]
 
 

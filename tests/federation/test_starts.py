@@ -2,7 +2,7 @@
 
 import pytest
 
-from fedgpt2.system.launch.local_miners import free_ports
+from fedgpt2.system.free_ports import free_ports
 
 from .program import Spawned
 

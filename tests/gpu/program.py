@@ -26,7 +26,7 @@ from benchmarks.gpus.paced import pass_audits
 from fedgpt2.cli.main import main as fedgpt2
 from fedgpt2.miner.job import Job
 from fedgpt2.model import gpt2
-from fedgpt2.system.launch.process import prepare_streams
+from fedgpt2.system.launch.start_and_exit import prepare_streams
 from fedgpt2.validator.audit import exact as open_checks
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.step import evaluation

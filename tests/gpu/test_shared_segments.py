@@ -6,7 +6,7 @@ import sys
 import pytest
 import torch
 
-from fedgpt2.system.storage.pinned import Segment
+from fedgpt2.system.storage.shared_memory import Segment
 from tests.gpu import second_device
 from tests.gpu.federation import EMULATED
 from tests.gpu.isolated import isolated

@@ -188,7 +188,7 @@ async def test_a_receipt_for_somebody_else_is_refused_and_not_stored(rig, tmp_pa
 
 
 async def test_weights_on_their_way_are_told_of(rig, monkeypatch):
-    monkeypatch.setattr("fedgpt2.reporting.observe.text._PAUSE", 0.01)
+    monkeypatch.setattr("fedgpt2.reporting.observe.waiting._PAUSE", 0.01)
     async with rig() as miner:
         validator = miner.validator()
         await validator.post(validator.order(3))

@@ -3,14 +3,15 @@
 import pytest
 
 from fedgpt2.config import Limits
-from fedgpt2.network.link import http_link as dial
+from fedgpt2.network.link import http_link
 from fedgpt2.network.link.axon_address import Address
 from fedgpt2.network.link.axon_client import AxonClient
+from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.network.link.http_link import DialLink
-from fedgpt2.network.link.interface import ConnectedMiner, IssuedOrder
+from fedgpt2.network.link.interface import IssuedOrder
 from fedgpt2.protocol.tensors import work_id
 from fedgpt2.run.ledger.receipts import Outbox
-from fedgpt2.system.storage.files import MemoryPool
+from fedgpt2.system.storage.buffer_pools import MemoryPool
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.time_limit import WaitLimit
@@ -60,8 +61,8 @@ class NoisyLine(Line):
 
 @pytest.fixture
 def quick(monkeypatch):
-    monkeypatch.setattr(dial, "_BACK_OFF", (0.0,) * 4)
-    monkeypatch.setattr(dial, "_POLL_INTERVAL", 0.0)
+    monkeypatch.setattr(http_link, "_BACK_OFF", (0.0,) * 4)
+    monkeypatch.setattr(http_link, "_POLL_INTERVAL", 0.0)
 
 
 @pytest.mark.slow

@@ -4,9 +4,9 @@ import re
 
 import pytest
 
-from fedgpt2.cli import miner
+from fedgpt2.cli import join, miner
 from fedgpt2.cli.main import main
-from fedgpt2.system.launch.local_miners import free_ports
+from fedgpt2.system.free_ports import free_ports
 from tests.federation.program import MAIN, Forked, start_server
 from tests.privacy.test_persons import saved
 
@@ -82,7 +82,7 @@ def test_doctor_shows_the_whole_terms_and_whether_the_rows_fit_them(host, site, 
 @pytest.mark.parametrize("typed", ["", "no", " Yes"])
 def test_join_in_a_terminal_asks_and_then_pins_what_was_shown(host, site, capsys, monkeypatch, typed):
     started = []
-    monkeypatch.setattr(miner, "can_ask", lambda: True)
+    monkeypatch.setattr(join, "can_ask", lambda: True)
     monkeypatch.setattr(miner, "run_miner", lambda config, **_: started.append(config.terms.code))
     monkeypatch.setattr("builtins.input", lambda _question: typed)
     assert main(["join", *site("diagnosis")]) == 0

@@ -10,7 +10,7 @@ from fedgpt2.cli.commands import COMMANDS
 from fedgpt2.cli.parsing import parse
 from fedgpt2.miner.metrics import MinerMetrics
 from fedgpt2.reporting.dashboard.history import History
-from fedgpt2.reporting.dashboard.server import exposition
+from fedgpt2.reporting.dashboard.prometheus import exposition
 from tests.support.documents import ROOT, blocks
 from tests.support.records import miner_record, round_record
 

@@ -19,7 +19,7 @@ from fedgpt2.protocol.step_log import NO_DISTANCE, LoggedStep, StepLog, folded, 
 from fedgpt2.protocol.streaming import FRAGMENTS, Fragment
 from fedgpt2.protocol.tensors import PREFIX, metadata, with_metadata
 from fedgpt2.protocol.work_log import LogRequest, log_request, read_log, with_log
-from fedgpt2.system.storage.files import MemoryPool
+from fedgpt2.system.storage.buffer_pools import MemoryPool
 from fedgpt2.validator.step.admission import admit
 from tests.network.link.orders import issue
 from tests.protocol.test_work_log import HEADER, order

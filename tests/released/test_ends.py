@@ -3,7 +3,7 @@
 import pytest
 
 import fedgpt2
-from fedgpt2.reporting.dashboard.stored import read_stored
+from fedgpt2.reporting.dashboard.stored_run import read_stored
 from tests.released.archives import EIGHTH_ROUNDS, unpack
 
 pytestmark = pytest.mark.slow

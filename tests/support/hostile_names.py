@@ -5,8 +5,8 @@ from contextlib import closing
 from pathlib import Path
 
 from fedgpt2.config import PRESETS, Ranking
-from fedgpt2.run.ledger.hash_chain import FORMAT
 from fedgpt2.run.ledger.ledger import Ledger
+from fedgpt2.run.ledger.tables import FORMAT
 from fedgpt2.run.run_info import Identity, RunInfo, write_info
 from fedgpt2.types import Digest, Hotkey
 from fedgpt2.validator.ranking.table import no_evidence

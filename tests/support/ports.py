@@ -2,11 +2,11 @@
 
 import os
 
-from fedgpt2.system.launch import local_miners
+from fedgpt2.system import free_ports
 
 
 def use_own_ports():
     """Let `free_ports` choose from this worker's share of its range."""
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
     n_workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
-    local_miners._PORTS = local_miners._PORTS[worker::n_workers]
+    free_ports._PORTS = free_ports._PORTS[worker::n_workers]

@@ -2,7 +2,7 @@
 
 from itertools import pairwise
 
-from fedgpt2.system.launch.local_miners import free_ports
+from fedgpt2.system.free_ports import free_ports
 
 
 def test_a_port_is_not_given_again_while_its_program_may_be_starting():

@@ -11,17 +11,12 @@ from hypothesis import strategies as st
 from fedgpt2.config import Limits
 from fedgpt2.errors import Culprit, MinerFault, NetworkError, Reason, Refused
 from fedgpt2.model.flat_state import FlatState
-from fedgpt2.network.link.interface import (
-    ConnectedMiner,
-    IssuedOrder,
-    OrderResult,
-    ReceivedContribution,
-    check_contribution,
-)
+from fedgpt2.network.link.connected_miner import ConnectedMiner
+from fedgpt2.network.link.interface import IssuedOrder, OrderResult, ReceivedContribution, check_contribution
 from fedgpt2.protocol.messages import Assignment, BlobRef, Caps, Contribution, Envelope, Order
 from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.protocol.tensors import read_header, write_header
-from fedgpt2.system.storage.files import MemoryPool
+from fedgpt2.system.storage.buffer_pools import MemoryPool
 from fedgpt2.training import codec
 from fedgpt2.types import Hotkey, ModelShape, WorkId
 from fedgpt2.validator.step.admission import AdmissionResult, admit, check_values

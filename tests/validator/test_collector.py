@@ -9,10 +9,11 @@ import numpy as np
 import pytest
 
 from fedgpt2.errors import Culprit, MinerFault, NetworkError, Reason, Refused, SetupError
-from fedgpt2.network.link.interface import ConnectedMiner, OrderResult
+from fedgpt2.network.link.connected_miner import ConnectedMiner
+from fedgpt2.network.link.interface import OrderResult
 from fedgpt2.protocol.messages import Receipt, decode
 from fedgpt2.run.ledger.receipts import MAX_WAITING, Outbox
-from fedgpt2.system.storage.files import MemoryPool
+from fedgpt2.system.storage.buffer_pools import MemoryPool
 from fedgpt2.validator.miners import time_limit
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.time_limit import WaitLimit

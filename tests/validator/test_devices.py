@@ -14,7 +14,7 @@ from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.model.gradient_factors import token_factors
 from fedgpt2.model.precision_check import Finding
-from fedgpt2.system.storage.files import MemoryPool
+from fedgpt2.system.storage.buffer_pools import MemoryPool
 from fedgpt2.validator import machine_requirements as requirements
 from fedgpt2.validator.aggregation import history
 from fedgpt2.validator.aggregation.backdoor_in_gradients import excesses
@@ -28,7 +28,7 @@ from fedgpt2.validator.audit.trace_statistics import EXACT, plan_audit
 from fedgpt2.validator.step import device_memory, evaluation
 from fedgpt2.validator.step.device_memory import PINNED_BODIES, Contributions, working_bytes
 from fedgpt2.validator.step.device_needs import checked_buffers
-from fedgpt2.validator.step.training import Training
+from fedgpt2.validator.step.training_state import Training
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated
 from tests.validator.aggregation.test_sparse import TOKENS, WIDTH, assert_near, drawn

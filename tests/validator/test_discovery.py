@@ -12,7 +12,7 @@ from fedgpt2.network.link.interface import SOFTWARE
 from fedgpt2.protocol.identity.trusted_keys import KeyBook
 from fedgpt2.protocol.messages import NO_RUN, Info, Receipt, decode
 from fedgpt2.run.ledger.receipts import Outbox
-from fedgpt2.system.storage.files import MemoryPool
+from fedgpt2.system.storage.buffer_pools import MemoryPool
 from fedgpt2.validator.miners import discovery
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.discovery import Discovery

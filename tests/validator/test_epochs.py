@@ -15,11 +15,11 @@ from fedgpt2.event_loop import Stop
 from fedgpt2.network.link.interface import Traffic
 from fedgpt2.protocol.deal import Range
 from fedgpt2.reporting.observe.observer import Observer
-from fedgpt2.system.storage.files import MemoryPool
+from fedgpt2.system.storage.buffer_pools import MemoryPool
 from fedgpt2.validator.context import build_context
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.settings_from_data import with_epochs, with_steps
-from fedgpt2.validator.step.training import Buffers
+from fedgpt2.validator.step.training_state import Buffers
 from fedgpt2.validator.training_loop import run_rounds
 from tests.validator.conftest import SIGNER, connected, gone, nan, noisy
 

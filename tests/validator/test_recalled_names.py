@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from fedgpt2.reporting.observe.board import Board
+from fedgpt2.reporting.observe.console_totals import Board
 from fedgpt2.validator.training_loop import run_rounds
 from tests.support.hostile_names import ADA, RIVAL
 

@@ -7,7 +7,7 @@ import pytest
 import torch
 from msgspec import UNSET, structs
 
-from fedgpt2.system.storage.files import MemoryPool
+from fedgpt2.system.storage.buffer_pools import MemoryPool
 from fedgpt2.validator.audit.measuring import MeasuredRound
 from fedgpt2.validator.audit.round_seed import RoundSeed
 from fedgpt2.validator.audit.sequences import draw_scoring
@@ -16,7 +16,7 @@ from fedgpt2.validator.plan.schedule import Position, server_rate
 from fedgpt2.validator.ranking.table import Table, advance, trust_in
 from fedgpt2.validator.step.admission import admit
 from fedgpt2.validator.step.loss_gate import try_step
-from fedgpt2.validator.step.training import Training
+from fedgpt2.validator.step.training_state import Training
 from fedgpt2.validator.step.update import aggregate, choose_rule, prepare_step
 from tests.validator.rounds import run_whole_round
 

@@ -9,9 +9,9 @@ from fedgpt2.miner.service import Miner
 from fedgpt2.model.device import memory
 from fedgpt2.protocol.identity.trusted_keys import KeyBook
 from fedgpt2.run.ledger.receipts import Outbox
-from fedgpt2.system.storage.files import MemoryPool
-from fedgpt2.validator.miners.agreement import limits_of_steps, unsupported
+from fedgpt2.system.storage.buffer_pools import MemoryPool
 from fedgpt2.validator.miners.collector import Collector
+from fedgpt2.validator.miners.compatibility import limits_of_steps, unsupported
 from fedgpt2.validator.miners.discovery import Discovery
 from tests.miner.conftest import corpus, rig, signers, source  # noqa: F401
 from tests.support.waiting import TIMEOUT

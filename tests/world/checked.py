@@ -4,7 +4,7 @@ import asyncio
 from unittest import mock
 
 from fedgpt2.protocol.pay import Draw
-from fedgpt2.system.launch.local_miners import free_ports
+from fedgpt2.system.free_ports import free_ports
 from fedgpt2.validator.audit.open_checks import Upload
 
 

@@ -8,7 +8,7 @@ from functools import partial
 from io import StringIO
 
 import fedgpt2
-from fedgpt2.system.launch.local_miners import free_ports
+from fedgpt2.system.free_ports import free_ports
 from tests.world import invariants
 from tests.world.library import Library, Line
 from tests.world.machines import HOME, HOME_PARAMETERS, Costs, kind_of, play

@@ -10,7 +10,7 @@ import pytest
 
 import fedgpt2
 from fedgpt2.batch import Batch
-from fedgpt2.system.launch.local_miners import free_ports
+from fedgpt2.system.free_ports import free_ports
 from fedgpt2.training.codec.distance import round_distance
 from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.gradient.strategy import Result

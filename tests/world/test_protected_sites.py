@@ -11,7 +11,7 @@ import pytest
 import fedgpt2
 from fedgpt2.config import DataSource
 from fedgpt2.errors import SetupError, UsageError
-from fedgpt2.reporting.dashboard.stored import read_stored
+from fedgpt2.reporting.dashboard.stored_run import read_stored
 from tests.support.platforms import needs_world
 from tests.world.checked import rounds
 from tests.world.sites import OFF, base_of, weights_in
@@ -82,7 +82,7 @@ class Sites:
 
 @pytest.fixture(autouse=True)
 def _few_steps(monkeypatch):
-    monkeypatch.setattr("fedgpt2.training.privacy.recipe.USUAL_STEPS", 8)
+    monkeypatch.setattr("fedgpt2.training.privacy.hyperparameters.USUAL_STEPS", 8)
 
 
 def test_a_run_learns_of_no_loss_and_every_site_gets_the_model_with_its_card(run, library, tmp_path):

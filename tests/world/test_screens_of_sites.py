@@ -6,7 +6,7 @@ import shutil
 import pytest
 
 from fedgpt2.errors import SetupError
-from fedgpt2.reporting.dashboard.stored import read_stored
+from fedgpt2.reporting.dashboard.stored_run import read_stored
 from fedgpt2.run.ledger.stored_end import EndCause
 from tests.support.platforms import needs_world
 from tests.world.machines import play

@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from fedgpt2.system.launch.local_miners import free_ports
+from fedgpt2.system.free_ports import free_ports
 from tests.support.platforms import needs_world
 from tests.world.machines import kind_of
 from tests.world.subnet import WorldSubnet

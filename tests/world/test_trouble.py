@@ -4,7 +4,7 @@ import pytest
 
 import fedgpt2
 from fedgpt2.errors import SetupError
-from fedgpt2.system.launch.local_miners import free_ports
+from fedgpt2.system.free_ports import free_ports
 from tests.support.platforms import needs_world
 from tests.world import invariants
 from tests.world.test_groups import together, why_idle

@@ -21,8 +21,9 @@ from typing import Any
 
 from benchmarks.bench.report import commit, hardware
 from fedgpt2.config import PRESETS
-from fedgpt2.system.launch.child import ProcessGroup
-from fedgpt2.system.launch.local_miners import LOCAL, free_ports, start_miner
+from fedgpt2.system.free_ports import free_ports
+from fedgpt2.system.launch.local_miners import LOCAL, start_miner
+from fedgpt2.system.launch.process_group import ProcessGroup
 from fedgpt2.training.codec import decoded_bytes
 
 SLOTS, LEASE, WINDOWS = 8, 3, 16

@@ -46,7 +46,7 @@ from fedgpt2.network.link.mirror_download import Downloader
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import Contribution, Order
 from fedgpt2.protocol.tensors import write_header
-from fedgpt2.system.storage.files import memory_backed
+from fedgpt2.system.storage.file_systems import memory_backed
 from fedgpt2.training import codec
 from fedgpt2.training.gradient.strategy import Result
 from fedgpt2.training.weights import replica

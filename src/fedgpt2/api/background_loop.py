@@ -9,9 +9,9 @@ from typing import Generic, TextIO, TypeVar
 
 from fedgpt2 import event_loop
 from fedgpt2.event_loop import Stop
-from fedgpt2.reporting.observe.factory import observer_for
+from fedgpt2.reporting.observe.experiment_trackers import scalars_to
+from fedgpt2.reporting.observe.log_format import observer_for
 from fedgpt2.reporting.observe.observer import Both, Observer
-from fedgpt2.reporting.observe.scalars import scalars_to
 
 T = TypeVar("T")
 

@@ -11,8 +11,8 @@ from fedgpt2.api.settings import from_python
 from fedgpt2.config import MinerConfig
 from fedgpt2.miner import program
 from fedgpt2.protocol.identity.invitation_links import SCHEME
-from fedgpt2.reporting.observe.factory import lines_for
-from fedgpt2.reporting.observe.miner_screen import MinerScreen
+from fedgpt2.reporting.observe.log_format import lines_for
+from fedgpt2.reporting.observe.miner_lines import MinerScreen
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.training.gradient.process_group import connected
 

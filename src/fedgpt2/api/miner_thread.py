@@ -14,7 +14,7 @@ from fedgpt2.config import MinerConfig
 from fedgpt2.event_loop import Stop, Stopped, entered_off_loop, off_loop, until_stopped
 from fedgpt2.miner.program import run_miner
 from fedgpt2.model.device.selection import resolve
-from fedgpt2.reporting.observe.factory import lines_for
+from fedgpt2.reporting.observe.log_format import lines_for
 from fedgpt2.training.gradient.process_group import LocalRank, connected_locally
 
 _Say = Callable[[str], object]

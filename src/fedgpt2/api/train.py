@@ -50,8 +50,8 @@ from fedgpt2.miner.site.privacy_account import discard_answers
 from fedgpt2.model.device.host_limits import usable_cores
 from fedgpt2.model.device.selection import resolve
 from fedgpt2.protocol.identity.wallet import has_hotkey
-from fedgpt2.reporting.observe.factory import lines_for
 from fedgpt2.reporting.observe.formatting import many
+from fedgpt2.reporting.observe.log_format import lines_for
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.run.migration.releases import run_info
 from fedgpt2.run.recipe_file import KEPT_ROWS

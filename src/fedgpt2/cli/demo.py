@@ -36,16 +36,17 @@ from fedgpt2.config import (
 from fedgpt2.errors import Reason, RunDirectoryError
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.reporting.observe.board import Board, MinerStats
 from fedgpt2.reporting.observe.console import Live, miners_table, rank_key
-from fedgpt2.reporting.observe.factory import observer_for
+from fedgpt2.reporting.observe.console_totals import Board, MinerStats
+from fedgpt2.reporting.observe.failure_reasons import meaning_of
+from fedgpt2.reporting.observe.formatting import duration, many
 from fedgpt2.reporting.observe.lines import baselines_line
+from fedgpt2.reporting.observe.log_format import observer_for
 from fedgpt2.reporting.observe.observer import Observer, RunStart
-from fedgpt2.reporting.observe.reasons import meaning_of
-from fedgpt2.reporting.observe.text import duration, many
-from fedgpt2.system.launch.child import ProcessGroup
-from fedgpt2.system.launch.local_miners import ADMISSIBLE, CYCLE, free_ports, new_folder, start_miner
-from fedgpt2.system.machine import browse
+from fedgpt2.system.free_ports import free_ports
+from fedgpt2.system.launch.browser import browse
+from fedgpt2.system.launch.local_miners import ADMISSIBLE, CYCLE, new_folder, start_miner
+from fedgpt2.system.launch.process_group import ProcessGroup
 from fedgpt2.system.storage.files import disk_errors
 from fedgpt2.terminal import shell_command, shell_word
 from fedgpt2.types import Hotkey
@@ -82,9 +83,9 @@ async def _run(settings: DemoSettings, stop: Stop) -> int:
             with suppress(Stopped):
                 # imports torch, which takes seconds, while the miners start
                 program = await until_stopped(stop, off_loop(importlib.import_module, "fedgpt2.validator.program"))
-                leader = importlib.import_module("fedgpt2.validator.leader")
+                leader = importlib.import_module("fedgpt2.validator.leader_start")
                 page = await until_stopped(
-                    stop, off_loop(importlib.import_module, "fedgpt2.reporting.dashboard.program")
+                    stop, off_loop(importlib.import_module, "fedgpt2.reporting.dashboard.show_run")
                 )
                 gc.freeze()  # exempts torch's objects from garbage collection; see event_loop.run
                 opened = browse if settings.open else None

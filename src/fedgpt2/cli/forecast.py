@@ -8,7 +8,7 @@ from fedgpt2.api.forecast import GRADIENTS, Forecast, forecast
 from fedgpt2.config import Lora
 from fedgpt2.config.forecast import ForecastSettings
 from fedgpt2.errors import UsageError
-from fedgpt2.reporting.observe.text import count, many
+from fedgpt2.reporting.observe.formatting import count, many
 from fedgpt2.units import volume
 
 _WORTH = 0.9  # a change is advised if it leaves at most this share of the time

@@ -9,12 +9,12 @@ from fedgpt2.config import path_of
 from fedgpt2.config.network import InviteSettings
 from fedgpt2.errors import SetupError, UsageError
 from fedgpt2.network.link.validator_address import checked_place
-from fedgpt2.reporting.observe.text import many
+from fedgpt2.reporting.observe.formatting import many
 from fedgpt2.run.invitations import FILE, Invitation, Invitations, changing, read_invitations
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.terminal import escaped
-from fedgpt2.validator.miners.invitation import dead_links_line, invite_command, reach_line
-from fedgpt2.validator.miners.ports import checked_relay, relay_for
+from fedgpt2.validator.miners.link_notices import dead_links_line, invite_command, reach_line
+from fedgpt2.validator.miners.relay import checked_relay, relay_for
 
 
 def run(settings: InviteSettings) -> int:

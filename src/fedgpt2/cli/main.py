@@ -12,8 +12,8 @@ from fedgpt2.cli.commands import COMMANDS, HELP_ALL, HELP_FLAGS, SECTIONS
 from fedgpt2.config.flags import suggestion
 from fedgpt2.errors import FedGPT2Error, UsageError
 from fedgpt2.protocol.identity.invitation_links import SCHEME, without_secret
-from fedgpt2.system.launch.process import exit_process, importing, limit_spinning, prepare_streams
-from fedgpt2.system.launch.system import check_system
+from fedgpt2.system.launch.start_and_exit import exit_process, importing, limit_spinning, prepare_streams
+from fedgpt2.system.launch.supported_os import check_system
 from fedgpt2.terminal import escaped, help_width, one_line
 from fedgpt2.version import __version__
 

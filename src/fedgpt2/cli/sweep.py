@@ -20,9 +20,9 @@ from fedgpt2.config.flags import Flag, flags_of, replace_values, suggestion
 from fedgpt2.errors import UsageError
 from fedgpt2.event_loop import Stop
 from fedgpt2.model.device.host_limits import usable_cores
-from fedgpt2.reporting.observe.text import loss
+from fedgpt2.reporting.observe.formatting import loss
 from fedgpt2.setting_fields import Auto
-from fedgpt2.system.launch.child import ProcessGroup
+from fedgpt2.system.launch.process_group import ProcessGroup
 from fedgpt2.system.storage.files import disk_errors
 
 # --- Write the rounds of simulations to a table (`--out`), and draw their losses (`--plot`).

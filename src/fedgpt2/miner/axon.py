@@ -52,7 +52,7 @@ from fedgpt2.protocol.identity.signing import Authenticator, Signer, announced_d
 from fedgpt2.protocol.messages import PROTOCOL_VERSION, Download, Envelope, Info, decode
 from fedgpt2.protocol.public_detail import PublicDetail, public_detail
 from fedgpt2.protocol.streaming import LEAVING
-from fedgpt2.system.machine import machine_proof
+from fedgpt2.system.machine_identity import machine_proof
 from fedgpt2.training import codec
 from fedgpt2.types import Hotkey
 

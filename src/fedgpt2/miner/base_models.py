@@ -16,7 +16,7 @@ from fedgpt2.event_loop import Stopped, off_loop
 from fedgpt2.miner.order_checks import check_shape
 from fedgpt2.miner.trainer import KeptModel, Trainer
 from fedgpt2.model.flat_state import FlatState
-from fedgpt2.model.lora.frozen import base_dtype
+from fedgpt2.model.lora.frozen_base import base_dtype
 from fedgpt2.model.lora.memory import least_bytes
 from fedgpt2.model.network import build_network
 from fedgpt2.model.pretrained.bases.fetching import BaseFetch, size_limit

@@ -1,4 +1,7 @@
-"""Let a miner that is stopped lose neither steps nor pay."""
+"""Let a miner that is stopped finish what it owes, so that it loses neither steps nor pay.
+
+It first hands in its unsent steps (`UnsentSteps`), and then stays until no exact check needs it (`OwedStates`).
+"""
 
 import asyncio
 import time
@@ -10,15 +13,20 @@ from fedgpt2.miner.kept_states import KeptStates
 from fedgpt2.protocol.messages import Order, Receipt
 from fedgpt2.protocol.streaming import LEAVING_SECONDS, STREAMING, Fragment
 from fedgpt2.protocol.work_log import log_request
-from fedgpt2.reporting.observe.text import Phase
+from fedgpt2.reporting.observe.waiting import Phase
 
 _ORDERS = 2  # that may come before the closing one: one that is planned already, and one whose response tells
 _SILENT_ROUNDS = 4  # without an order; the validator is then taken to be gone
 _MIN_SILENCE = 3.0  # seconds
+_TICK = 0.1  # seconds between two looks at what is owed
 
 
 class UnsentSteps:
-    """Knows whether the miner holds local steps that its validator lacks. Use it only on the event loop's thread."""
+    """Knows whether the miner holds local steps that its validator lacks. Use it only on the event loop's thread.
+
+    A stopped miner says in its responses that it is leaving, and goes on working. The validator then orders a closing
+    round, in which all fragments are exchanged. A validator on a subnet does not.
+    """
 
     def __init__(self) -> None:
         self.is_leaving = False
@@ -88,9 +96,6 @@ def _is_closing(order: Order) -> bool:
     return fragment is not None and fragment.count == 1
 
 
-_TICK = 0.1  # seconds between two looks at what is owed
-
-
 @dataclass(frozen=True)
 class _Awaited:
     """A receipt or the end of an upload."""
@@ -102,7 +107,12 @@ class _Awaited:
 
 
 class OwedStates:
-    """Knows which receipts and uploads a miner must still wait for. Use it only on the event loop's thread."""
+    """Knows which receipts and uploads a miner must still wait for. Use it only on the event loop's thread.
+
+    Any answer with states may be drawn, which only its receipt tells. A drawn state is owed until the validator asks
+    for the bytes after its end: by that it confirms the upload. The miner does not wait for a validator that has ended,
+    or that has been silent for a while.
+    """
 
     def __init__(self, states: KeptStates) -> None:
         self.phase: Phase | None = None  # what `stay` waits for

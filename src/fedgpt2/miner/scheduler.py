@@ -24,12 +24,9 @@ from fedgpt2.miner.workspace import Workspace, Workspaces
 from fedgpt2.network.link.shared_memory.bodies import SharedBody
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.public_detail import PublicDetail
-from fedgpt2.reporting.observe.text import many
+from fedgpt2.reporting.observe.formatting import many
 from fedgpt2.types import Hotkey
 from fedgpt2.units import volume
-
-# --- scheduler ---
-
 
 _STOP_SECONDS = 3.0  # longest wait for a cancelled computation; while it still runs, new orders are refused
 

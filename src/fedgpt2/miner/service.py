@@ -27,7 +27,7 @@ from fedgpt2.protocol.sites import RUN_REFUSED, site_request
 from fedgpt2.protocol.step_log import STATE_PIECE_BYTES
 from fedgpt2.protocol.tensors import work_id
 from fedgpt2.reporting.observe.exclusions import Exclusions
-from fedgpt2.reporting.observe.miner_screen import friendly_line
+from fedgpt2.reporting.observe.miner_lines import friendly_line
 from fedgpt2.reporting.observe.waiting import Phase
 from fedgpt2.training.algorithms import all_algorithms
 from fedgpt2.training.gradient.strategy import obeys_masks
@@ -60,7 +60,7 @@ class Miner:
         """
         self.testimonies = Testimonies()
         self.unsent = UnsentSteps()
-        self.shares_memory = False  # whether `axon.serve_shared` listens
+        self.shares_memory = False  # whether `shared_memory.serve_shared` listens
         self.is_friend = False  # whether a friend of the host reads the lines; see `observe.reasons`
         self.bases = bases
         self.downloader = context.downloader

@@ -2,12 +2,13 @@
 
 import os
 from collections.abc import Iterator
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from fedgpt2.protocol.round_record import RoundRecord, encode_record
+from fedgpt2.protocol.round_record import RoundRecord, SiteRecord, encode_record
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.system.storage.files import append_line, disk_errors, end_of, replace_durably
 
@@ -49,3 +50,53 @@ def _lines(ledger: Ledger, after: int) -> Iterator[bytes]:
         entry = msgspec.json.decode(body)
         beside = ledger.beside_entry(number, entry["model"])
         yield (msgspec.json.encode(entry | beside) if beside else body.encode()) + b"\n"
+
+
+class RoundLosses(msgspec.Struct, frozen=True):
+    """The losses in a line of rounds.jsonl. Skipping the other fields is far quicker than reading the ledger."""
+
+    round: int
+    train_loss: float | None = None
+    val_loss: float | None = None
+    initial_val_loss: float | None = None
+    sites: tuple[SiteRecord, ...] = ()
+
+
+class _Work(msgspec.Struct, frozen=True):
+    total: int | None = None
+
+
+class MinerResult(msgspec.Struct, frozen=True):
+    """The fields of a `MinerRecord` in rounds.jsonl that the console adds up."""
+
+    hotkey: str
+    axon: str
+    status: str
+    reason: str | None = None
+    tokens: int = 0
+    weight: float = 0.0
+    bytes_down: int = 0
+    bytes_up: int = 0
+    work: _Work | None = None
+
+    @property
+    def verified_tokens(self) -> int | None:
+        """The miner's verified tokens since round 1; None if they were not counted."""
+        return self.work.total if self.work else None
+
+
+class _RoundResults(msgspec.Struct, frozen=True):
+    miners: tuple[MinerResult, ...] = ()
+
+
+def read_results(run_dir: Path, rounds: int) -> Iterator[MinerResult]:
+    """Yield the results of all orders in a run's first `rounds`. Blocking. Raises OSError or msgspec.DecodeError."""
+    with (run_dir / "rounds.jsonl").open("rb") as lines:
+        for line in islice(lines, rounds):
+            yield from msgspec.json.decode(line, type=_RoundResults).miners
+
+
+def read_losses(run_dir: Path, rounds: int) -> list[RoundLosses]:
+    """Return the losses of a run's first `rounds`. Blocking. Raises OSError or msgspec.DecodeError."""
+    with (run_dir / "rounds.jsonl").open("rb") as lines:
+        return [msgspec.json.decode(line, type=RoundLosses) for line in islice(lines, rounds)]

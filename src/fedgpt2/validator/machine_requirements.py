@@ -16,18 +16,19 @@ from fedgpt2.config.conditions import may_share_memory
 from fedgpt2.errors import DeviceError, SetupError
 from fedgpt2.model.device.host_limits import physical_memory
 from fedgpt2.model.device.memory import total_memory
-from fedgpt2.model.families.spec import is_of_library, require_library
-from fedgpt2.model.lora.frozen import base_dtype
+from fedgpt2.model.families.optional_libraries import require_library
+from fedgpt2.model.families.spec import is_of_library
+from fedgpt2.model.lora.frozen_base import base_dtype
 from fedgpt2.model.lora.memory import base_bytes, pass_bytes
 from fedgpt2.model.lora.network import fit_on_cpu, logit_tokens
 from fedgpt2.model.lora.spec import require_libraries
-from fedgpt2.reporting.observe.text import many
+from fedgpt2.reporting.observe.formatting import many
 from fedgpt2.run.directory import scratch_folder
-from fedgpt2.system.storage.files import existing, memory_backed
+from fedgpt2.system.storage.file_systems import existing, memory_backed
 from fedgpt2.training import codec
-from fedgpt2.training.buffers import Buffers, on_host, saved_bytes
 from fedgpt2.training.codec import Codec
 from fedgpt2.training.gradient.exact import CPU_TOKENS
+from fedgpt2.training.memory_table import Buffers, on_host, saved_bytes
 from fedgpt2.types import Schema
 from fedgpt2.units import volume
 from fedgpt2.validator.notices.lora_advice import memory_advice

@@ -9,26 +9,26 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.defaults import with_profile
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.model.device.selection import device_errors, prepare
-from fedgpt2.model.pretrained.folder import with_size
+from fedgpt2.model.pretrained.initial_model import with_size
 from fedgpt2.network.link.axon_address import Address
 from fedgpt2.network.link.mirror import open_store
 from fedgpt2.network.link.own_addresses import reachable
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.wallet import open_hotkey
+from fedgpt2.reporting.observe.audience import is_among_friends
 from fedgpt2.reporting.observe.observer import Both, Observer
-from fedgpt2.reporting.observe.reasons import is_among_friends
-from fedgpt2.reporting.observe.text import announced
 from fedgpt2.reporting.observe.view import RunView
+from fedgpt2.reporting.observe.waiting import announced
 from fedgpt2.run.settings import change_notices, resolve_for_run
-from fedgpt2.validator.checked import CheckedRounds
-from fedgpt2.validator.context import check_names, check_sequence
-from fedgpt2.validator.direct import DirectRounds
-from fedgpt2.validator.leader import Leadership, LeaderStart
-from fedgpt2.validator.miners.connections import with_port_of_links
+from fedgpt2.validator.checked_rounds import CheckedRounds
+from fedgpt2.validator.direct_rounds import DirectRounds
+from fedgpt2.validator.leader_start import Leadership, LeaderStart
 from fedgpt2.validator.miners.invitation import public_place
+from fedgpt2.validator.miners.link_upkeep import with_port_of_links
 from fedgpt2.validator.miners.ports import addresses_of
 from fedgpt2.validator.mode import Mode
-from fedgpt2.validator.sites.program import SitesStart
+from fedgpt2.validator.settings_check import check_names, check_sequence
+from fedgpt2.validator.sites.startup import SitesStart
 from fedgpt2.validator.startup import open_run
 from fedgpt2.validator.training_loop import run_rounds
 

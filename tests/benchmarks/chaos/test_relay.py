@@ -9,7 +9,7 @@ import pytest
 
 from benchmarks.chaos.faults import LINK
 from benchmarks.chaos.relay import Relay
-from fedgpt2.system.launch.local_miners import free_ports
+from fedgpt2.system.free_ports import free_ports
 from tests.support.waiting import TIMEOUT
 
 pytestmark = pytest.mark.usefixtures("virtual_clock")

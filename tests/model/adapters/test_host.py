@@ -10,10 +10,10 @@ import torch
 from huggingface_hub import constants
 from transformers import logging
 
-from fedgpt2.model.lora import frozen
+from fedgpt2.model.lora import frozen_base as frozen
 from fedgpt2.model.network import build_network
-from fedgpt2.system.launch.process import prepare_streams
-from fedgpt2.training.gradient.strategy import Exact
+from fedgpt2.system.launch.start_and_exit import prepare_streams
+from fedgpt2.training.gradient.exact import Exact
 from tests.api.test_direct import is_direct, train, with_a_friend  # noqa: F401
 from tests.api.test_validation import trained
 from tests.gpu import second_device
@@ -58,7 +58,7 @@ def test_the_own_miner_of_checked_rounds_computes_with_the_validators_base(train
 @pytest.mark.federation
 @pytest.mark.parametrize("device", ["cpu", "cpu,cpu"])
 def test_the_base_stays_when_a_friend_comes_and_goes(train, lora, bases, tmp_path, monkeypatch, device):
-    monkeypatch.setattr("fedgpt2.validator.direct._RETURN_SECONDS", 0.0)
+    monkeypatch.setattr("fedgpt2.validator.direct_rounds._RETURN_SECONDS", 0.0)
     monkeypatch.setattr("fedgpt2.validator.plan.lineup.TRIAL_SECONDS", 1e9)  # the friend stays, however slow
     shared = []
 

@@ -6,7 +6,7 @@ import pytest
 
 from fedgpt2.cli.main import main
 from fedgpt2.network.chain.subnet import Subnet
-from fedgpt2.system.launch.local_miners import free_ports
+from fedgpt2.system.free_ports import free_ports
 from fedgpt2.tools.doctor import miner, validator
 
 from .fake_chain import NETUID, OWNER, FakeChain

@@ -29,7 +29,7 @@ from fedgpt2.miner import program as miner_program
 from fedgpt2.network.chain.subnet import Subnet
 from fedgpt2.protocol.identity.wallet import open_hotkey
 from fedgpt2.reporting.observe.observer import Observer
-from fedgpt2.system.launch.local_miners import free_ports
+from fedgpt2.system.free_ports import free_ports
 from fedgpt2.training.gradient import registry
 from fedgpt2.validator import program as validator_program
 from fedgpt2.validator import role_choice

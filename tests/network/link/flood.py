@@ -33,8 +33,9 @@ from fedgpt2.errors import NetworkError, Reason, Refused
 from fedgpt2.network.link.axon_address import Address
 from fedgpt2.network.link.axon_client import AxonClient, open_session
 from fedgpt2.protocol.identity.signing import Signer
-from fedgpt2.system.launch.child import ProcessGroup
-from fedgpt2.system.launch.local_miners import free_ports, start_miner
+from fedgpt2.system.free_ports import free_ports
+from fedgpt2.system.launch.local_miners import start_miner
+from fedgpt2.system.launch.process_group import ProcessGroup
 from fedgpt2.types import Hotkey
 
 FILES, BODIES, BODY_SECONDS = 1024, 512, 12.0

@@ -10,19 +10,18 @@ from aiohttp import web
 
 from fedgpt2.config import Limits
 from fedgpt2.errors import Culprit, Reason
-from fedgpt2.network.link import http_link as dial
-from fedgpt2.network.link import liveness
+from fedgpt2.network.link import http_link, liveness
 from fedgpt2.network.link.aiohttp_internals import has_hung_up
 from fedgpt2.network.link.axon_address import parse
 from fedgpt2.network.link.axon_client import AxonClient, open_session
+from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.network.link.http_server import Server
-from fedgpt2.network.link.interface import ConnectedMiner
 from fedgpt2.network.link.reverse_caller import open_connection
 from fedgpt2.network.link.reverse_listener import ReverseListener
 from fedgpt2.network.link.validator_address import ValidatorAddress
 from fedgpt2.protocol.messages import Accepted, WorkStatus, encode
 from fedgpt2.run.ledger.receipts import Outbox
-from fedgpt2.system.storage.files import MemoryPool
+from fedgpt2.system.storage.buffer_pools import MemoryPool
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.time_limit import WaitLimit
 from tests.network.link.orders import CONNECTED, MINER, VALIDATOR, issue
@@ -64,7 +63,7 @@ async def round_with(friend, deadline):
         hung_up = partial(has_hung_up, session, MINER.hotkey)
         collector = Collector(VALIDATOR, Outbox(), MemoryPool().lease, print)
         stack.push_async_callback(collector.close)
-        collector.connect(dial.DialLink(client, CONNECTED, Limits(), lost.append, hung_up=hung_up))
+        collector.connect(http_link.DialLink(client, CONNECTED, Limits(), lost.append, hung_up=hung_up))
         collector.connect(ScriptedLink(other.miner, answer))
         result, _ = await collector.collect([issued, other], {}, WaitLimit(deadline, 2))
     assert result.failure.culprit is Culprit.NETWORK
@@ -75,7 +74,7 @@ async def round_with(friend, deadline):
 def short_rounds(monkeypatch):
     monkeypatch.setattr(liveness, "_LONGEST_HEARTBEAT", 0.1)
     monkeypatch.setattr(liveness, "_SHORTEST_ROUND", 0.1)
-    monkeypatch.setattr(dial, "_POLL_INTERVAL", 0.1)
+    monkeypatch.setattr(http_link, "_POLL_INTERVAL", 0.1)
 
 
 async def test_closed_connections_count_at_once():

@@ -16,14 +16,14 @@ from hypothesis import strategies as st
 
 from fedgpt2.config import Limits
 from fedgpt2.errors import Culprit, NetworkError, Reason
-from fedgpt2.network.link import http_link as dial
-from fedgpt2.network.link import interface as base
+from fedgpt2.network.link import http_link, interface
 from fedgpt2.network.link.blobs import Blob
+from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.network.link.http_link import DialLink
-from fedgpt2.network.link.interface import ConnectedMiner, IssuedOrder, OrderResult, Traffic, check_contribution
+from fedgpt2.network.link.interface import IssuedOrder, OrderResult, Traffic, check_contribution
 from fedgpt2.protocol.messages import Accepted, Caps, Envelope, Order, WorkStatus, decode, encode
 from fedgpt2.protocol.tensors import PREFIX, write_header
-from fedgpt2.system.storage.files import MemoryPool
+from fedgpt2.system.storage.buffer_pools import MemoryPool
 from fedgpt2.tools.simulate.memory_link import Answer, MemoryLink, seal_unsigned, unsigned
 from fedgpt2.training import codec
 from fedgpt2.types import Hotkey, ModelShape
@@ -34,6 +34,11 @@ from .orders import CONNECTED, FP32, LIMITS, MINER, OTHER, SCHEMA, SIZE, STATE, 
 pytestmark = pytest.mark.usefixtures("quick")
 ISSUED = issue()
 HEADER = write_header(SCHEMA, "F32")
+
+GOLDEN = Path(__file__).parents[2] / "golden"
+PROTOCOL = json.loads((GOLDEN / "protocol.json").read_text(encoding="utf-8"))
+NUMBERS = json.loads((GOLDEN / "miner.json").read_text(encoding="utf-8"))
+GOLDEN_MINER = ConnectedMiner(Hotkey(PROTOCOL["keys"]["signer"]), "axon")
 
 
 @dataclass
@@ -70,7 +75,7 @@ class Miner:
 def quick():
     """Send again without a pause."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(dial, "_BACK_OFF", (0.0,))
+        patch.setattr(http_link, "_BACK_OFF", (0.0,))
         yield
 
 
@@ -279,14 +284,6 @@ async def test_a_bf16_gradient_takes_the_memory_of_its_values():
     assert leased == {ISSUED.buffer: SIZE, "encoded": SIZE // 2}  # all miners share the second
 
 
-# --- the golden vectors of the wire ---
-
-GOLDEN = Path(__file__).parents[2] / "golden"
-PROTOCOL = json.loads((GOLDEN / "protocol.json").read_text(encoding="utf-8"))
-NUMBERS = json.loads((GOLDEN / "miner.json").read_text(encoding="utf-8"))
-GOLDEN_MINER = ConnectedMiner(Hotkey(PROTOCOL["keys"]["signer"]), "axon")
-
-
 def golden(kind):
     """A golden message in its golden envelope."""
     payload, signature = PROTOCOL["messages"][kind], PROTOCOL["signatures"][kind]
@@ -326,7 +323,9 @@ async def test_the_golden_order_reaches_the_miner_and_the_golden_failure_comes_b
 async def test_the_golden_contribution_is_opened_as_it_is(monkeypatch):
     """Its sender is not the order's receiver: both are written by the one golden key."""
     opened = []
-    monkeypatch.setattr(base, "check_contribution", lambda *asked: opened.append(asked) or check_contribution(*asked))
+    monkeypatch.setattr(
+        interface, "check_contribution", lambda *asked: opened.append(asked) or check_contribution(*asked)
+    )
     link = MemoryLink(GoldenMiner(body(), spelled("contribution")), GOLDEN_MINER, LIMITS.header_bytes)
     issued = golden_order()
     result = await collect(link, issued)

@@ -16,7 +16,7 @@ from fedgpt2.network.link.shared_memory.channel import Channel
 from fedgpt2.protocol.messages import encode
 from fedgpt2.protocol.shared_memory import Body, Gradient
 from fedgpt2.protocol.tensors import write_header
-from fedgpt2.system.storage.pinned import Segment, create_memfd
+from fedgpt2.system.storage.shared_memory import Segment, create_memfd
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="memory is shared only on Linux")
 

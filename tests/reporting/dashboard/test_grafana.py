@@ -8,7 +8,7 @@ from prometheus_client import generate_latest
 
 from fedgpt2.miner.metrics import MinerMetrics
 from fedgpt2.reporting.dashboard.history import History
-from fedgpt2.reporting.dashboard.server import exposition
+from fedgpt2.reporting.dashboard.prometheus import exposition
 from tests.support.records import miner_record, round_record
 
 BOARD = Path(__file__).parents[3] / "docs" / "grafana.json"

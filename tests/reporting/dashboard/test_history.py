@@ -6,7 +6,7 @@ import time
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import PhaseSeconds
 from fedgpt2.reporting.dashboard.history import PHASES, History
-from fedgpt2.reporting.dashboard.server import exposition
+from fedgpt2.reporting.dashboard.prometheus import exposition
 from tests.support.records import miner_record, round_record
 from tests.support.site_records import ADA, HOST, TINY, site_round
 

@@ -15,15 +15,15 @@ from aiohttp.test_utils import make_mocked_request
 from prometheus_client.parser import text_string_to_metric_families
 
 from fedgpt2.config import Dashboard
-from fedgpt2.reporting.dashboard.live import LiveRun
-from fedgpt2.reporting.dashboard.program import watched
+from fedgpt2.reporting.dashboard.live_run import LiveRun
 from fedgpt2.reporting.dashboard.server import is_operator, serve
+from fedgpt2.reporting.dashboard.show_run import watched
 from fedgpt2.reporting.observe.observer import Observer, RunStart
 from fedgpt2.run.invitations import changing, join_command
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.run.own_losses import store_own_loss
 from fedgpt2.setting_fields import auto
-from fedgpt2.system.launch.local_miners import free_ports
+from fedgpt2.system.free_ports import free_ports
 from fedgpt2.types import Hotkey
 from tests.support.hostile_names import ADA, NAMES, RIVAL, is_harmless
 from tests.support.platforms import linux_only
@@ -91,7 +91,7 @@ async def test_a_slow_page_is_disconnected(port):
 
 
 async def test_a_page_that_is_slow_to_take_one_event_stays_connected(monkeypatch):
-    monkeypatch.setattr("fedgpt2.reporting.dashboard.live._SILENCE", 0.01)
+    monkeypatch.setattr("fedgpt2.reporting.dashboard.live_run._SILENCE", 0.01)
     run = LiveRun()
     async with aclosing(run.events()) as events:
         await anext(events)

@@ -7,7 +7,7 @@ import pytest
 
 from fedgpt2.cli.main import main
 from fedgpt2.errors import UsageError
-from fedgpt2.reporting.dashboard.program import write_page
+from fedgpt2.reporting.dashboard.static_page import write_page
 from fedgpt2.reporting.observe.observer import RunStart
 from fedgpt2.run.invitations import changing
 from tests.support.hostile_names import ADA, NAMES, PRIVATE, RIVAL, is_harmless, write_named_run

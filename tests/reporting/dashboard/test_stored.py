@@ -19,10 +19,10 @@ from fedgpt2.errors import RunDirectoryError
 from fedgpt2.event_loop import Stop
 from fedgpt2.protocol.sites import Schedule, Size
 from fedgpt2.reporting.dashboard.history import History
-from fedgpt2.reporting.dashboard.live import LiveRun
+from fedgpt2.reporting.dashboard.live_run import LiveRun
 from fedgpt2.reporting.dashboard.presence import FILE, keeping_presence
-from fedgpt2.reporting.dashboard.program import show_run, watched
-from fedgpt2.reporting.dashboard.stored import read_rounds, read_stored
+from fedgpt2.reporting.dashboard.show_run import show_run, watched
+from fedgpt2.reporting.dashboard.stored_run import read_rounds, read_stored
 from fedgpt2.reporting.observe.observer import Absence, Observer, RunStart, Waiting
 from fedgpt2.reporting.observe.view import Status
 from fedgpt2.run.ledger.ledger import Ledger
@@ -37,8 +37,8 @@ from fedgpt2.run.ledger.stored_end import (
     store_outcome,
 )
 from fedgpt2.run.run_info import read_info, write_info
-from fedgpt2.system.launch.local_miners import free_ports
-from fedgpt2.system.storage.files import exclusive, is_in_use
+from fedgpt2.system.free_ports import free_ports
+from fedgpt2.system.storage.locks import exclusive, is_in_use
 from tests.federation.program import wait_until
 from tests.support.hostile_names import ADA, write_named_run
 from tests.support.records import round_record
@@ -242,7 +242,7 @@ async def reading(address):
 
 
 async def test_the_dashboard_follows_rounds_settings_and_another_run(run, monkeypatch):
-    monkeypatch.setattr("fedgpt2.reporting.dashboard.program._POLL_SECONDS", 0.01)
+    monkeypatch.setattr("fedgpt2.reporting.dashboard.show_run._POLL_SECONDS", 0.01)
     stop, address = Stop(), asyncio.Queue()
     showing = asyncio.create_task(show_run(run, Dashboard(*free_ports(1)), stop, address.put_nowait))
     async with reading(await address.get()) as once:

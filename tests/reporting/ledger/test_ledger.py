@@ -10,9 +10,9 @@ import pytest
 
 from fedgpt2.errors import DiskFullError, RunDirectoryError
 from fedgpt2.protocol.round_record import encode_record
-from fedgpt2.run.ledger.hash_chain import FORMAT
 from fedgpt2.run.ledger.ledger import Admission, Ledger
 from fedgpt2.run.ledger.receipts import Outbox
+from fedgpt2.run.ledger.tables import FORMAT
 from fedgpt2.system.storage.files import replace_durably
 from fedgpt2.types import Digest, Hotkey, WorkId
 from tests.support.records import edit_entry, miner_record, round_record

@@ -11,8 +11,8 @@ from huggingface_hub.utils import tqdm
 from rich.console import Console
 from rich.text import Text
 
+from fedgpt2.reporting.observe.captured_output import CapturedStream
 from fedgpt2.reporting.observe.console import Live
-from fedgpt2.reporting.observe.display import CapturedStream
 from tests.support.waiting import TIMEOUT
 
 

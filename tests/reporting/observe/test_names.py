@@ -9,9 +9,9 @@ from rich.console import Console
 
 from fedgpt2.protocol.round_record import Work
 from fedgpt2.reporting.observe.console import Live
-from fedgpt2.reporting.observe.factory import lines_for
+from fedgpt2.reporting.observe.log_format import lines_for
+from fedgpt2.reporting.observe.miner_names import Names, short_key
 from fedgpt2.reporting.observe.observer import Both, Observer
-from fedgpt2.reporting.observe.text import Names, short_key
 from tests.support.hostile_names import ADA, HOSTILE, NAMES, RIVAL, is_harmless, key
 from tests.support.records import miner_record, round_record
 

@@ -17,15 +17,16 @@ from rich.console import Console
 from fedgpt2.config import Model
 from fedgpt2.errors import Reason, UsageError
 from fedgpt2.protocol.round_record import MinerRecord, PhaseSeconds, PlanRecord, RoundRecord
-from fedgpt2.reporting.observe.board import Board
 from fedgpt2.reporting.observe.console import Live, miners_table
-from fedgpt2.reporting.observe.display import HELD_OUT, TRAIN, UNIGRAM, loss_chart
-from fedgpt2.reporting.observe.factory import observer_for
+from fedgpt2.reporting.observe.console_totals import Board
+from fedgpt2.reporting.observe.failure_reasons import EXPLANATIONS
+from fedgpt2.reporting.observe.formatting import count, duration, loss
 from fedgpt2.reporting.observe.lines import Lines, closing_line, round_line
+from fedgpt2.reporting.observe.log_format import observer_for
+from fedgpt2.reporting.observe.loss_chart import HELD_OUT, TRAIN, UNIGRAM, loss_chart
+from fedgpt2.reporting.observe.miner_names import short_key
 from fedgpt2.reporting.observe.observer import Both, RunStart
-from fedgpt2.reporting.observe.reasons import EXPLANATIONS
-from fedgpt2.reporting.observe.text import count, duration, loss, short_key
-from fedgpt2.reporting.observe.view import PhaseTimes
+from fedgpt2.reporting.observe.progress import PhaseTimes
 from fedgpt2.run.ledger.stored_end import RunEnd
 from fedgpt2.units import volume
 from tests.support.records import miner_record, round_record

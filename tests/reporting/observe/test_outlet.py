@@ -10,8 +10,8 @@ from typing import TextIO
 
 import pytest
 
-from fedgpt2.reporting.observe.factory import observer_for
-from fedgpt2.reporting.observe.text import SafeStream
+from fedgpt2.reporting.observe.log_format import observer_for
+from fedgpt2.reporting.observe.safe_stream import SafeStream
 
 FULL = Path("/dev/full")  # takes nothing: every write to it is ENOSPC
 

@@ -5,8 +5,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from fedgpt2.reporting.observe import text
-from fedgpt2.reporting.observe.text import Phase, announced, report_progress
+from fedgpt2.reporting.observe import waiting
+from fedgpt2.reporting.observe.waiting import Phase, announced, report_progress
 
 WEIGHTS = "round 1: sending the weights to 2 miners"
 
@@ -28,8 +28,8 @@ async def said(monkeypatch: pytest.MonkeyPatch, *phases: Phase | None, retractin
         await pause(0)
 
     pause = asyncio.sleep
-    monkeypatch.setattr(text, "_PAUSE", 1.0)
-    monkeypatch.setattr(text.asyncio, "sleep", second)
+    monkeypatch.setattr(waiting, "_PAUSE", 1.0)
+    monkeypatch.setattr(waiting.asyncio, "sleep", second)
     task = asyncio.create_task(report_progress(look, lines.append, lines.remove if retracting else None))
     await over.wait()
     task.cancel()
@@ -39,7 +39,7 @@ async def said(monkeypatch: pytest.MonkeyPatch, *phases: Phase | None, retractin
 @pytest.mark.usefixtures("virtual_clock")
 async def test_a_long_start_is_said_until_it_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     lines: list[str] = []
-    monkeypatch.setattr(text, "_PAUSE", 0.01)
+    monkeypatch.setattr(waiting, "_PAUSE", 0.01)
     async with announced("reading the text", lines.append):
         await asyncio.sleep(0.1)
     count = len(lines)

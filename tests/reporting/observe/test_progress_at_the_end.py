@@ -1,7 +1,7 @@
 """The speed on the last screen of a run that has streamed."""
 
 from fedgpt2.protocol.round_record import PhaseSeconds, PlanRecord, StreamRecord
-from fedgpt2.reporting.observe.view import Progress
+from fedgpt2.reporting.observe.progress import Progress
 from tests.support.records import miner_record, round_record
 
 

@@ -10,8 +10,8 @@ from tensorboard.util.tensor_util import make_ndarray
 
 from fedgpt2.config import PRESETS
 from fedgpt2.errors import UsageError
+from fedgpt2.reporting.observe.experiment_trackers import scalars_to
 from fedgpt2.reporting.observe.observer import RunStart
-from fedgpt2.reporting.observe.scalars import scalars_to
 from fedgpt2.run.run_info import Identity, RunInfo, write_info
 from fedgpt2.types import Digest
 from tests.support.records import round_record

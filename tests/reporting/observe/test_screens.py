@@ -13,15 +13,16 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.news import News
 from fedgpt2.protocol.round_record import ForecastRecord, Gain, PhaseSeconds, PlanRecord, encode_record
-from fedgpt2.reporting.dashboard.live import LiveRun
+from fedgpt2.reporting.dashboard.live_run import LiveRun
 from fedgpt2.reporting.observe import console, miner_display
-from fedgpt2.reporting.observe.board import Board, read_losses, read_results, totals_of
 from fedgpt2.reporting.observe.console import Live
+from fedgpt2.reporting.observe.console_totals import Board, totals_of
 from fedgpt2.reporting.observe.lines import Lines
 from fedgpt2.reporting.observe.miner_display import MinerDisplay
-from fedgpt2.reporting.observe.miner_screen import help_line
+from fedgpt2.reporting.observe.miner_lines import help_line
 from fedgpt2.reporting.observe.observer import Both, RunStart, Waiting
 from fedgpt2.run.ledger.stored_end import RunEnd
+from fedgpt2.run.rounds_file import read_losses, read_results
 from fedgpt2.validator.news import personal_news
 from fedgpt2.validator.notices.rounds import Watch
 from fedgpt2.validator.ranking.rank import by_place, lines_by_score

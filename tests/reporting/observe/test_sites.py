@@ -12,15 +12,17 @@ from fedgpt2.config.site_restrictions import fixed_by_sites, with_sites
 from fedgpt2.protocol.round_record import encode_record
 from fedgpt2.protocol.sites import Size
 from fedgpt2.reporting.observe.audience import is_among_friends, was_among_friends
-from fedgpt2.reporting.observe.board import read_losses
 from fedgpt2.reporting.observe.console import Live
 from fedgpt2.reporting.observe.lines import Lines
 from fedgpt2.reporting.observe.miner_display import MinerDisplay
-from fedgpt2.reporting.observe.miner_screen import MinerScreen, news_line
+from fedgpt2.reporting.observe.miner_lines import MinerScreen, news_line
 from fedgpt2.reporting.observe.observer import Waiting
-from fedgpt2.reporting.observe.view import RunView, SiteRows
+from fedgpt2.reporting.observe.site_rows import SiteRows
+from fedgpt2.reporting.observe.view import RunView
 from fedgpt2.run.ledger.site_groups import Group, Site
-from fedgpt2.validator.sites.notices import CODE, Seats, WaitNotices, gain_lines, group_lines, hold_up_line
+from fedgpt2.run.rounds_file import read_losses
+from fedgpt2.validator.sites.notices import WaitNotices, gain_lines, group_lines, hold_up_line
+from fedgpt2.validator.sites.seats import CODE, Seats
 from tests.reporting.observe.test_audience import TERMS
 from tests.reporting.observe.test_screens import NEWS, row_of, shown, terminal
 from tests.support.site_records import ADA, HOST, NAMES, SIZES, START, TINY, site_round

@@ -2,7 +2,7 @@
 
 import pytest
 
-from fedgpt2.run.checkpoints import WriteBudget
+from fedgpt2.run.write_budget import WriteBudget
 
 SIZE = 2_650_000_000
 HOURS = 3 * 3600

@@ -2,7 +2,7 @@
 
 from huggingface_hub import constants
 
-from fedgpt2.system.launch.process import remove_partial_downloads
+from fedgpt2.system.launch.start_and_exit import remove_partial_downloads
 
 
 def test_only_the_partial_files_of_this_process_are_removed(tmp_path, monkeypatch):

@@ -12,8 +12,9 @@ import pytest
 import torch
 
 from fedgpt2.errors import DiskFullError, RunDirectoryError
-from fedgpt2.system.storage import files
-from fedgpt2.system.storage.files import BufferPool, memory_backed
+from fedgpt2.system.storage import buffer_pools, file_systems
+from fedgpt2.system.storage.buffer_pools import BufferPool
+from fedgpt2.system.storage.file_systems import memory_backed
 from tests.support.platforms import linux_only
 
 SIZE = 8 << 20
@@ -125,13 +126,13 @@ def test_a_limit_on_file_sizes_is_one_line(tmp_path):
 
 def test_without_fallocate_space_is_written(tmp_path, monkeypatch):
     monkeypatch.delattr(os, "posix_fallocate", raising=False)
-    monkeypatch.setattr(files, "_ZEROS", bytes(4096))
+    monkeypatch.setattr(buffer_pools, "_ZEROS", bytes(4096))
     buffer = BufferPool(tmp_path).lease("a", 10_000)
     assert bytes(buffer) == bytes(10_000)
 
 
 def test_an_older_kernel_maps_pages_as_they_are_written(tmp_path, monkeypatch):
-    monkeypatch.setattr(files, "_POPULATE_WRITE", 9999)
+    monkeypatch.setattr(buffer_pools, "_POPULATE_WRITE", 9999)
     assert bytes(BufferPool(tmp_path).lease("a", 10)) == bytes(10)
 
 
@@ -139,5 +140,5 @@ def test_a_memory_backed_folder_is_told(tmp_path, monkeypatch):
     if Path("/dev/shm").is_dir():  # noqa: S108
         assert memory_backed(Path("/dev/shm/not/there/yet"))  # noqa: S108
     assert not memory_backed(Path("/proc"))
-    monkeypatch.setattr(files, "_MOUNTS", tmp_path / "none")
+    monkeypatch.setattr(file_systems, "_MOUNTS", tmp_path / "none")
     assert not memory_backed(Path("/dev/shm"))  # noqa: S108

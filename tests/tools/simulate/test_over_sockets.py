@@ -28,7 +28,7 @@ from fedgpt2.network.link.interface import Traffic
 from fedgpt2.network.link.mirror_download import Downloader
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.setting_fields import auto
-from fedgpt2.system.storage.files import MemoryPool
+from fedgpt2.system.storage.buffer_pools import MemoryPool
 from fedgpt2.tools.simulate import miners, program
 from fedgpt2.tools.simulate.honest_miners import EmulatedLink, Timetable
 from fedgpt2.tools.simulate.participants import Participants, validator_signer

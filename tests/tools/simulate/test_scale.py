@@ -11,7 +11,7 @@ from fedgpt2.config.flags import values_of
 from fedgpt2.data.manifest import read_manifest
 from fedgpt2.data.sources import corpus_for
 from fedgpt2.protocol.deal import Range, joined
-from fedgpt2.run.recipe import stored_tokenizer
+from fedgpt2.run.tokenizer import stored_tokenizer
 
 
 def defaults(line):

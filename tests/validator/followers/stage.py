@@ -12,7 +12,7 @@ from fedgpt2.config import Followers, SimulationConfig, ValidatorConfig
 from fedgpt2.config.flags import replace_values
 from fedgpt2.event_loop import Stop
 from fedgpt2.network.link.axon_address import Address
-from fedgpt2.network.link.interface import ConnectedMiner
+from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.leader_terms import Term
 from fedgpt2.protocol.messages import Envelope, Receipt, decode, encode
@@ -20,7 +20,7 @@ from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.run.directory import open_run_directory
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.run.settings import resolve_for_run
-from fedgpt2.system.storage.files import MemoryPool
+from fedgpt2.system.storage.buffer_pools import MemoryPool
 from fedgpt2.tools.simulate.memory_link import Answer, MemoryLink
 from fedgpt2.tools.simulate.miners import SimulatedMiners
 from fedgpt2.tools.simulate.participants import Participants
@@ -31,7 +31,7 @@ from fedgpt2.validator.followers.server import FollowerPort, serving
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.orders import OrderBook
 from fedgpt2.validator.startup import open_text
-from fedgpt2.validator.step.training import Buffers, Training
+from fedgpt2.validator.step.training_state import Buffers, Training
 from tests.validator.rounds import run_whole_round
 
 CPU = torch.device("cpu")

@@ -15,7 +15,7 @@ from fedgpt2.api.runs import StoredRun
 from fedgpt2.config.privacy import DELTA
 from fedgpt2.model.pretrained.download import REPOSITORY, local_model
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.reporting.observe.board import Board, MinerStats
+from fedgpt2.reporting.observe.console_totals import Board, MinerStats
 from fedgpt2.reporting.observe.miner_names import Names
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.run.ledger.site_groups import read_groups

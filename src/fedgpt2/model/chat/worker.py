@@ -136,7 +136,7 @@ def _serve(requests: IO[bytes], replies: IO[bytes], *, apart: bool) -> None:
         replies.write(b"\n")
         replies.flush()
         if apart:
-            from fedgpt2.system.launch.apart import serve_apart
+            from fedgpt2.system.launch.fork_per_request import serve_apart
 
             serve_apart(_serve_one, end=b"\n")
 

@@ -18,7 +18,8 @@ from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import MinerRecord, PhaseSeconds, RoundRecord
 from fedgpt2.reporting.dashboard.presence import PageView
 from fedgpt2.reporting.observe.observer import RunStart
-from fedgpt2.reporting.observe.view import SiteRow, Status
+from fedgpt2.reporting.observe.site_rows import SiteRow
+from fedgpt2.reporting.observe.view import Status
 from fedgpt2.run.ledger.stored_end import RunEnd
 from fedgpt2.terminal import shell_command, shell_flags
 from fedgpt2.types import Hotkey

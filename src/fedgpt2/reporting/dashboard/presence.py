@@ -18,11 +18,12 @@ import psutil
 from msgspec import Struct
 
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.reporting.observe.board import Notices
 from fedgpt2.reporting.observe.observer import Absence, Both, Observer, RunStart, Waiting
+from fedgpt2.reporting.observe.recent_notices import Notices
 from fedgpt2.reporting.observe.view import RunView
 from fedgpt2.run.ledger.stored_end import RunEnd
-from fedgpt2.system.storage.files import disk_errors, is_in_use, write_parts
+from fedgpt2.system.storage.files import disk_errors, write_parts
+from fedgpt2.system.storage.locks import is_in_use
 from fedgpt2.types import Hotkey
 
 FILE = "running.json"

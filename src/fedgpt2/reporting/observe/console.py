@@ -17,8 +17,9 @@ from rich.table import Table
 from rich.text import Text
 
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
-from fedgpt2.reporting.observe.board import Board, MinerStats, read_losses, read_results, totals_of
-from fedgpt2.reporting.observe.display import BAR_WIDTH, Display, legend, loss_chart
+from fedgpt2.reporting.observe.console_totals import Board, MinerStats, totals_of
+from fedgpt2.reporting.observe.display import BAR_WIDTH, Display
+from fedgpt2.reporting.observe.formatting import duration, loss
 from fedgpt2.reporting.observe.lines import (
     baselines_line,
     closing_line,
@@ -31,10 +32,12 @@ from fedgpt2.reporting.observe.lines import (
     stall_line,
     step_line,
 )
+from fedgpt2.reporting.observe.loss_chart import legend, loss_chart
+from fedgpt2.reporting.observe.miner_names import short_key
 from fedgpt2.reporting.observe.observer import Observer, RunStart
-from fedgpt2.reporting.observe.text import duration, loss, short_key
-from fedgpt2.reporting.observe.view import SiteRow
+from fedgpt2.reporting.observe.site_rows import SiteRow
 from fedgpt2.run.ledger.stored_end import RunEnd
+from fedgpt2.run.rounds_file import read_losses, read_results
 from fedgpt2.terminal import escaped
 from fedgpt2.types import Hotkey
 from fedgpt2.units import volume

@@ -7,10 +7,12 @@ from collections.abc import Callable, Sequence
 from fedgpt2.errors import Culprit, Reason, printable
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
+from fedgpt2.reporting.observe.failure_reasons import meaning_of
+from fedgpt2.reporting.observe.formatting import count, duration, loss, many
+from fedgpt2.reporting.observe.miner_names import Names
 from fedgpt2.reporting.observe.observer import RunStart
-from fedgpt2.reporting.observe.reasons import meaning_of
-from fedgpt2.reporting.observe.text import Names, count, duration, loss, many
-from fedgpt2.reporting.observe.view import PhaseTimes, Progress, RunView
+from fedgpt2.reporting.observe.progress import PhaseTimes, Progress
+from fedgpt2.reporting.observe.view import RunView
 from fedgpt2.run.ledger.stored_end import RunEnd
 from fedgpt2.terminal import escaped
 from fedgpt2.units import volume

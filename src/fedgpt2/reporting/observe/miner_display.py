@@ -11,8 +11,9 @@ from rich.text import Text
 from fedgpt2.errors import printable
 from fedgpt2.protocol.news import NEWS_SECONDS, News
 from fedgpt2.reporting.observe.display import BAR_WIDTH, Display
+from fedgpt2.reporting.observe.formatting import count, duration, loss
 from fedgpt2.reporting.observe.lines import speedup_line
-from fedgpt2.reporting.observe.miner_screen import (
+from fedgpt2.reporting.observe.miner_lines import (
     MinerScreen,
     concern_line,
     credit_line,
@@ -21,7 +22,6 @@ from fedgpt2.reporting.observe.miner_screen import (
     own_loss_line,
     pause_line,
 )
-from fedgpt2.reporting.observe.text import count, duration, loss
 from fedgpt2.terminal import escaped
 from fedgpt2.units import volume
 

@@ -22,21 +22,11 @@ from fedgpt2.errors import ProtocolError, RunDirectoryError
 from fedgpt2.protocol.messages import Receipt, decode, encode
 from fedgpt2.protocol.miner_name import clean_name
 from fedgpt2.protocol.round_record import RoundRecord, decode_record, encode_record
-from fedgpt2.run.ledger.hash_chain import (
-    FORMAT,
-    TABLES,
-    Entry,
-    Lease,
-    Signed,
-    Statements,
-    conversions_digest,
-    first_broken,
-    give_slots,
-    next_head,
-    pack,
-    unpack,
-)
+from fedgpt2.run.ledger.hash_chain import Entry, conversions_digest, first_broken, next_head, pack, unpack
 from fedgpt2.run.ledger.receipts import receipts_of
+from fedgpt2.run.ledger.slots import Lease, give_slots
+from fedgpt2.run.ledger.statements import Signed, Statements
+from fedgpt2.run.ledger.tables import FORMAT, TABLES
 from fedgpt2.run.samples_file import Samples
 from fedgpt2.system.storage.database import Database
 from fedgpt2.types import Digest, Hotkey, WorkId

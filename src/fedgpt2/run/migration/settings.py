@@ -4,8 +4,6 @@ It has the resolved value of each setting that its release knew, and a resumed r
 work: settings that came later, whose defaults would change the training, and values that no longer exist.
 """
 
-import re
-import sqlite3
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -15,14 +13,9 @@ from msgspec.structs import replace
 
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.errors import CorpusError, RunDirectoryError
-from fedgpt2.network.link.own_addresses import is_private
-from fedgpt2.protocol.round_record import Evidence, MinerRecord, RoundRecord, encode_record
-from fedgpt2.run.invitations import FILE, Invitation, Invitations, changing
-from fedgpt2.run.ledger.hash_chain import FORMAT, conversions_digest, pack
+from fedgpt2.run.ledger.tables import FORMAT
 from fedgpt2.run.run_info import RunInfo
 from fedgpt2.system.storage.files import disk_errors
-from fedgpt2.terminal import shell_command
-from fedgpt2.validator.ranking.rank import Rank
 
 SPARSE_CODECS = ("planned", "top", "sparse", "signs")  # how the names of the codecs begin that are gone
 
@@ -163,126 +156,3 @@ def first_ranking(stored: Mapping[str, Any]) -> dict[str, Any]:
         "tokens": stored["tokens"],
         "memory": stored["memory"],
     }
-
-
-def convert_rounds(db: sqlite3.Connection, file: Path) -> None:
-    """Convert the ledger `file`, within a transaction on `db`. Raises RunDirectoryError if it is damaged."""
-    slots = dict(db.execute("SELECT hotkey, slot FROM miners"))
-    entries = _valid_entries(db)
-    for number, seq in enumerate(entries, 1):
-        ((attempt, body),) = db.execute("SELECT attempt, body FROM entries WHERE seq = ?", (seq,))
-        try:
-            record = _record(msgspec.json.decode(body), attempt, slots)
-        except (msgspec.DecodeError, KeyError, TypeError) as error:
-            raise RunDirectoryError(f"{file}: the record of round {number} is damaged: {error}") from error
-        db.execute("INSERT INTO conversions VALUES (?, ?)", (seq, pack(encode_record(record).decode())))
-
-    digest = conversions_digest(db.execute("SELECT seq, body FROM conversions ORDER BY seq"))
-    meta = {"conversions": digest, "ranking": _ranking(db, len(entries), file)}
-    db.executemany("INSERT INTO meta VALUES (?, ?)", [item for item in meta.items() if item[1]])
-    db.execute("INSERT INTO slots SELECT slot, hotkey, ? FROM miners", (len(entries),))
-    db.execute("DROP TABLE miners")
-    db.execute("DROP TABLE ratings")
-
-
-def _valid_entries(db: sqlite3.Connection) -> list[int]:
-    """Return the entries of the rounds that no resume has discarded, in order."""
-    valid: list[int] = []
-    for kind, number, seq in db.execute("SELECT kind, round, seq FROM entries ORDER BY seq"):
-        if kind == "resume":
-            del valid[number:]
-        elif kind == "round":
-            valid.append(seq)
-    return valid
-
-
-def _record(row: dict[str, Any], attempt: int, slots: Mapping[str, int]) -> RoundRecord:
-    """Return the record of the round whose entry has the JSON values `row`."""
-    evidence = row["evidence"]
-    orders = {order["hotkey"]: order for order in evidence["miners"]}  # has the tokens that were assigned
-    miners = []
-    for miner in row["miners"]:
-        hotkey = miner["hotkey"]
-        values = miner | orders[hotkey] | {"slot": slots[hotkey], "work_id": ""}
-        miners.append(_fields_of(MinerRecord, values))
-    converted = {
-        "attempt": attempt,
-        "miners": miners,
-        "evidence": _fields_of(Evidence, evidence | {"rule": first_ranking(evidence["rule"])}),
-    }
-    return msgspec.convert(_fields_of(RoundRecord, row | converted), RoundRecord)
-
-
-def _fields_of(record: type[msgspec.Struct], values: Mapping[str, Any]) -> dict[str, Any]:
-    return {name: value for name, value in values.items() if name in record.__struct_fields__}
-
-
-def _ranking(db: sqlite3.Connection, number: int, file: Path) -> str | None:
-    """Return the stored ranking table after round `number` as JSON; None if it is that of a discarded round."""
-    rows = db.execute("SELECT body FROM ratings WHERE round = ?", (number,))
-    try:
-        lines = sorted((msgspec.json.decode(body, type=Rank) for (body,) in rows), key=lambda line: line.rank)
-    except msgspec.DecodeError as error:
-        raise RunDirectoryError(f"{file}: the stored ranking is damaged: {error}") from error
-    return msgspec.json.encode(lines).decode() if lines else None
-
-
-# --- Bring the invitations of an earlier release to today's `invitations.json`, so that its links stay valid.
-
-_KEY_FILE = "invitation.key"  # up to release 0.7, it had a secret that a miner could send as a part of its path
-_NOTE = f"from {_KEY_FILE}"
-_SECRET = re.compile(rb"[0-9a-f]{32}")
-
-
-def migrate_links(run_dir: Path, *, people: int, is_forwarded: bool) -> str | None:
-    """Store the secret of `invitation.key` as an ordinary link, and delete that file. Blocking.
-
-    `people`: how many miners may use that link.
-    `is_forwarded`: whether the run was last started with `--validator.address`.
-
-    Returns a line for the operator if miners may have joined with that secret. It can be repeated after a kill.
-    Raises RunDirectoryError or DiskFullError.
-    """
-    key_file = run_dir / _KEY_FILE
-    with disk_errors(key_file):
-        secret = key_file.read_bytes().strip() if key_file.exists() else b""
-        if not (secret or (run_dir / FILE).exists()):
-            return None
-
-    with changing(run_dir) as invitations:
-        _name_own_address(invitations, is_forwarded=is_forwarded)
-        link = _add_key(invitations, secret, people)
-    with disk_errors(key_file):
-        key_file.unlink(missing_ok=True)
-
-    if link is None or link.withdrawn or not (link.miners or invitations.links == [link]):
-        return None
-    listing = shell_command("fedgpt2 invite", {"--run.dir": run_dir, "--list": True})
-    return f"miners that joined with the secret of {_KEY_FILE} now need link 0, which this shows: {listing}"
-
-
-def _add_key(invitations: Invitations, secret: bytes, people: int) -> Invitation | None:
-    """Make the `secret` of the key file link 0, and return that; None if there is no such secret, or it was added."""
-    # Releases since 0.3 list the secret as link 0 already. It is void if the file is gone, or has another secret.
-    listed = next((each for each in invitations.links if each.number == 0), None)
-    if listed and listed.note == _NOTE:
-        return None
-    invitations.links = [each for each in invitations.links if each is not listed]
-    if not _SECRET.fullmatch(secret):
-        return None
-    link = Invitation(number=0, secret=secret.decode(), people=people, note=_NOTE)
-    if listed and listed.secret == link.secret:
-        link.miners = listed.miners
-        link.withdrawn = listed.withdrawn
-    invitations.links.append(link)  # last, so that a start goes on printing the same link
-    return link
-
-
-def _name_own_address(invitations: Invitations, *, is_forwarded: bool) -> None:
-    """Fill in where the run has listened. Releases before 0.5 stored only the place that the links name.
-
-    A private place counts as the run's own, unless `--validator.address` has named it: then it may lead anywhere.
-    """
-    host, _, port = invitations.place.rpartition(":")
-    if not invitations.listening and is_private(host) and port.isdecimal() and not is_forwarded:
-        invitations.listening = invitations.place

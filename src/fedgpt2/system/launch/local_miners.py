@@ -1,15 +1,11 @@
 """Start miners and an etcd server as child processes on this machine, for the demo, the tools and the tests."""
 
-import random
-import socket
 import time
-from collections import deque
-from itertools import islice
 from pathlib import Path
 
 from fedgpt2.config import path_of
 from fedgpt2.errors import UsageError
-from fedgpt2.system.launch.child import ProcessGroup
+from fedgpt2.system.launch.process_group import ProcessGroup
 from fedgpt2.system.storage.files import disk_errors
 
 CYCLE = ("wrong_shapes", "nan", "stale", "sign_flip", "scale", "scale_bound")
@@ -17,28 +13,6 @@ CYCLE = ("wrong_shapes", "nan", "stale", "sign_flip", "scale", "scale_bound")
 ADMISSIBLE = frozenset({"sign_flip", "scale_bound"})
 """The attacks of `CYCLE` that pass a validator's checks, so that only the aggregation rule limits their effect."""
 LOCAL = ("--device", "cpu", "--data.source", "sample")
-_PORTS = range(10_000, 32_768)  # the system gives higher ones to any program, also while a miner is still starting
-_GIVEN: deque[int] = deque(maxlen=64)  # They may still look free: a host's miner listens only once a friend has come.
-
-
-def free_ports(count: int) -> tuple[int, ...]:
-    """Return `count` different ports that are free on loopback, and not among the last 64 that were returned."""
-    drawn = random.SystemRandom().sample(_PORTS, 100 + count)
-    usable = (port for port in drawn if port not in _GIVEN and is_free(port))
-    ports = tuple(islice(usable, count))
-    _GIVEN.extend(ports)
-    return ports
-
-
-def is_free(port: int) -> bool:
-    """Whether a miner could listen on this port of loopback."""
-    with socket.socket() as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as the miner does
-        try:
-            probe.bind(("127.0.0.1", port))
-        except OSError:
-            return False
-    return True
 
 
 def start_miner(

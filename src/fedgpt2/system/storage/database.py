@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from fedgpt2.errors import RunDirectoryError
-from fedgpt2.system.storage.files import disk_full, file_system
+from fedgpt2.system.storage.file_systems import file_system
+from fedgpt2.system.storage.files import disk_full
 
 # ways to open a file, best first: SQLite's VFS, which decides how the file is locked, and the journal mode
 _WAYS = (("unix", "WAL"), ("unix", "TRUNCATE"), ("unix-none", "TRUNCATE"))

@@ -17,7 +17,7 @@ from fedgpt2.model.device.failures import check_alive, first_line, out_of_memory
 from fedgpt2.model.device.host_limits import physical_memory
 from fedgpt2.model.device.memory import INTERPRETER_BYTES, usable_memory
 from fedgpt2.model.device.selection import select
-from fedgpt2.model.lora.frozen import base_dtype, random_base
+from fedgpt2.model.lora.frozen_base import base_dtype, random_base
 from fedgpt2.model.lora.memory import base_bytes
 from fedgpt2.model.lora.spec import require_libraries
 from fedgpt2.model.network import build_network, random_weights
@@ -26,9 +26,9 @@ from fedgpt2.reporting.observe.formatting import count, many
 from fedgpt2.tools.doctor.report import Report, Severity
 from fedgpt2.training.codec import decoded_bytes
 from fedgpt2.training.gradient.exact import CPU_TOKENS, Exact
-from fedgpt2.training.gradient.processes import Processes
+from fedgpt2.training.gradient.fast_way_trial import difference
+from fedgpt2.training.gradient.process_group import Processes
 from fedgpt2.training.gradient.registry import build
-from fedgpt2.training.gradient.trial import difference
 from fedgpt2.types import ModelShape
 from fedgpt2.units import volume
 from fedgpt2.validator.notices.lora_advice import memory_advice

@@ -17,7 +17,9 @@ from fedgpt2.model.device.selection import prepare
 from fedgpt2.protocol.identity.wallet import open_hotkey
 from fedgpt2.reporting.observe.formatting import many
 from fedgpt2.system.storage.database import open_database
-from fedgpt2.system.storage.files import disk_errors, exclusive, existing, file_system, write_durably, write_parts
+from fedgpt2.system.storage.file_systems import existing, file_system
+from fedgpt2.system.storage.files import disk_errors, write_durably, write_parts
+from fedgpt2.system.storage.locks import exclusive
 from fedgpt2.tools.doctor.report import Report, Severity
 from fedgpt2.units import volume
 

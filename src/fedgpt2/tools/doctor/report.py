@@ -11,8 +11,8 @@ from typing import TypeVar
 
 from fedgpt2.errors import FedGPT2Error, PeerError
 from fedgpt2.event_loop import Stop, Stopped, until_stopped
-from fedgpt2.reporting.observe.reasons import EXPLANATIONS
-from fedgpt2.reporting.observe.text import many
+from fedgpt2.reporting.observe.failure_reasons import EXPLANATIONS
+from fedgpt2.reporting.observe.formatting import many
 from fedgpt2.terminal import escaped
 
 T = TypeVar("T")

@@ -17,7 +17,7 @@ from fedgpt2.data.page_source import Pool
 from fedgpt2.errors import FedGPT2Error, NoMinersError, Reason, SetupError
 from fedgpt2.event_loop import Stop, off_loop
 from fedgpt2.model.pretrained.download import find_model
-from fedgpt2.model.pretrained.folder import sized
+from fedgpt2.model.pretrained.initial_model import sized
 from fedgpt2.network.chain.neurons import BURNED, Neuron, check_permit
 from fedgpt2.network.chain.subnet import open_subnet
 from fedgpt2.network.link.axon_address import Address
@@ -26,15 +26,15 @@ from fedgpt2.network.link.mirror import open_store
 from fedgpt2.protocol.identity.signing import MAX_AGE, MAX_AHEAD, Signer
 from fedgpt2.protocol.identity.trusted_keys import KeyBook
 from fedgpt2.protocol.round_record import MinerRecord
-from fedgpt2.reporting.observe.board import Board
-from fedgpt2.reporting.observe.factory import lines_for
+from fedgpt2.reporting.observe.console_totals import Board
+from fedgpt2.reporting.observe.experiment_trackers import check_library
 from fedgpt2.reporting.observe.failure_reasons import EXPLANATIONS
 from fedgpt2.reporting.observe.formatting import many
-from fedgpt2.reporting.observe.scalars import check_library
+from fedgpt2.reporting.observe.log_format import lines_for
 from fedgpt2.run.directory import check_same_run
 from fedgpt2.run.migration.manifest import manifest_to_check
 from fedgpt2.run.settings import has_checkpoint, resolve_for_run
-from fedgpt2.system.storage.files import existing
+from fedgpt2.system.storage.file_systems import existing
 from fedgpt2.tools.doctor.gradient import check_pretrained
 from fedgpt2.tools.doctor.machine import check_device, check_folder, check_wallet
 from fedgpt2.tools.doctor.report import Report, Severity, run_checks
@@ -42,15 +42,16 @@ from fedgpt2.tools.settings import DoctorValidatorSettings
 from fedgpt2.types import Hotkey
 from fedgpt2.units import volume
 from fedgpt2.validator.machine_requirements import check_machine
-from fedgpt2.validator.miners.agreement import differences, overlap, why_left_out
-from fedgpt2.validator.miners.epoch_pay import miners_on, too_little_stake
+from fedgpt2.validator.miners.compatibility import differences, overlap, why_left_out
 from fedgpt2.validator.miners.ports import addresses_of, open_listener
 from fedgpt2.validator.role_choice import run_validator
 from fedgpt2.validator.settings_check import check_names, check_sequence, most_miners
 from fedgpt2.validator.settings_from_data import with_length
-from fedgpt2.validator.sites.program import check_kind, first_corpus
+from fedgpt2.validator.sites.estimates import first_corpus
+from fedgpt2.validator.sites.settings_check import check_kind
 from fedgpt2.validator.sites.terms import check_protectable
 from fedgpt2.validator.startup import open_text
+from fedgpt2.validator.subnet.polling import miners_on, too_little_stake
 
 _LEAST_DIFFERENCE = 1.0  # of two clocks, in seconds, that is reported
 

@@ -28,10 +28,10 @@ from fedgpt2.miner.trainer import KeptModel, Trainer
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.network import Network, build_network
 from fedgpt2.network.link.blobs import Blob
-from fedgpt2.network.link.interface import ConnectedMiner
+from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.protocol.messages import Envelope, Order, Receipt, decode
 from fedgpt2.protocol.tensors import PREFIX, work_id
-from fedgpt2.system.storage.files import MemoryPool
+from fedgpt2.system.storage.buffer_pools import MemoryPool
 from fedgpt2.tools.simulate.attacks.base import Attack, LoggedAttack, RoundView, answer, submissions
 from fedgpt2.tools.simulate.attacks.noise import NoisePool
 from fedgpt2.tools.simulate.honest_miners import Behaviour, EmulatedLink, HonestMiners, Timetable, as_asked
@@ -42,8 +42,8 @@ from fedgpt2.tools.simulate.pending_orders import Outcome, PendingOrder, RoundOr
 from fedgpt2.tools.simulate.ray_engine import RayEngine
 from fedgpt2.training import codec
 from fedgpt2.training.gradient import registry
-from fedgpt2.training.gradient.log_writer import writes_log
 from fedgpt2.training.gradient.strategy import Strategy
+from fedgpt2.training.gradient.work_log_writer import writes_log
 from fedgpt2.training.weights.rounding import round_weights, rounding_update
 from fedgpt2.types import Digest, Hotkey
 from fedgpt2.validator.aggregation.registry import pipeline, terms

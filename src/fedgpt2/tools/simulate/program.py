@@ -23,7 +23,7 @@ from fedgpt2.errors import NoMinersError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.model.device.selection import device_errors, prepare
 from fedgpt2.model.flat_state import FlatState
-from fedgpt2.model.pretrained.folder import with_size
+from fedgpt2.model.pretrained.initial_model import with_size
 from fedgpt2.reporting.observe.observer import Observer, RunStart
 from fedgpt2.run.chat_template import run_template
 from fedgpt2.run.directory import RunDirectory, open_run_directory
@@ -47,7 +47,7 @@ from fedgpt2.validator.ranking.table import ranks
 from fedgpt2.validator.run_summary import run_start
 from fedgpt2.validator.settings_check import check_names, check_sequence
 from fedgpt2.validator.startup import LoadedRun, Start, open_run, open_text, prepare_run
-from fedgpt2.validator.step.training import Training
+from fedgpt2.validator.step.training_state import Training
 from fedgpt2.validator.training_loop import run_rounds
 from fedgpt2.validator.upgrade import needs_upgrade, upgrade_run
 

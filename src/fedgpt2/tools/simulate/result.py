@@ -7,7 +7,7 @@ from typing import Any
 
 from fedgpt2.config import MinerLimits, SimulationConfig, ValidatorConfig
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.reporting.observe.board import Board
+from fedgpt2.reporting.observe.console_totals import Board
 from fedgpt2.reporting.observe.observer import RunStart
 from fedgpt2.run.settings import settings_json
 from fedgpt2.tools.simulate.participants import Participants

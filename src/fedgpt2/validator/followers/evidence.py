@@ -25,14 +25,14 @@ from fedgpt2.protocol.following import (
 )
 from fedgpt2.protocol.identity.signing import open_envelope, verify
 from fedgpt2.protocol.messages import Envelope, signed_bytes
-from fedgpt2.system.storage.files import BufferPool
+from fedgpt2.system.storage.buffer_pools import BufferPool
 from fedgpt2.validator.followers.blob_folder import BlobFolder
 from fedgpt2.validator.followers.contradictions import omission, other_receipt, two_records
 from fedgpt2.validator.followers.replay import Replay
 from fedgpt2.validator.followers.shared_settings import settings_for
 from fedgpt2.validator.followers.signed_round import Finding, InvalidRoundError, read_round
 from fedgpt2.validator.settings_check import check_names
-from fedgpt2.validator.step.training import Training
+from fedgpt2.validator.step.training_state import Training
 from fedgpt2.version import __version__
 
 

@@ -34,7 +34,7 @@ from fedgpt2.run.ledger.stored_end import EndCause, infer_end, read_end, store_o
 from fedgpt2.run.migration.manifest import adopt_leaders_reading
 from fedgpt2.run.migration.rows import data_as_read
 from fedgpt2.run.run_info import read_info
-from fedgpt2.system.storage.files import MemoryPool
+from fedgpt2.system.storage.buffer_pools import MemoryPool
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.followers.blob_folder import BlobFolder
 from fedgpt2.validator.followers.client import DOCUMENT_BYTES, Leader, OutOfStepError, ValidatorClient

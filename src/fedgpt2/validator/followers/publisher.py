@@ -42,7 +42,7 @@ from fedgpt2.validator.miners.base_supply import offer_of
 from fedgpt2.validator.miners.orders import OrderBook
 from fedgpt2.validator.round_roles import RoundListener
 from fedgpt2.validator.round_state import Stepped
-from fedgpt2.validator.step.training import Training
+from fedgpt2.validator.step.training_state import Training
 
 _LOGGER = logging.getLogger(__name__)
 _ALWAYS_KEPT = 4  # rounds; as many are kept after a start, for followers that start at the same time

@@ -17,16 +17,18 @@ from typing import NamedTuple
 from fedgpt2.errors import Culprit, NetworkError, NoMinersError, PeerError, Reason, Refused
 from fedgpt2.event_loop import cancel_all
 from fedgpt2.network.link.blobs import Blob
+from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.network.link.http_link import DialLink
-from fedgpt2.network.link.interface import ConnectedMiner, IssuedOrder, Link, OrderResult, Traffic, culprit
+from fedgpt2.network.link.interface import IssuedOrder, Link, OrderResult, Traffic, culprit
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import NO_WEIGHTS_YET, Envelope
+from fedgpt2.reporting.observe.formatting import some_of
 from fedgpt2.reporting.observe.observer import Absence
-from fedgpt2.reporting.observe.text import some_of
 from fedgpt2.reporting.observe.waiting import Phase
 from fedgpt2.run.ledger.receipts import Outbox
 from fedgpt2.types import Digest, Hotkey
-from fedgpt2.validator.miners.receipts import CalledOff, Courier, Downloads, left_out_receipt
+from fedgpt2.validator.miners.downloads import Downloads
+from fedgpt2.validator.miners.receipts import CalledOff, Courier, left_out_receipt
 from fedgpt2.validator.miners.tenure import ALONE, Tenure
 from fedgpt2.validator.miners.time_limit import Awaited, QuorumWait, WaitLimit
 

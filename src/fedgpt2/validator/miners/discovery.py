@@ -18,8 +18,8 @@ from fedgpt2.event_loop import off_loop
 from fedgpt2.network.link.aiohttp_internals import has_hung_up
 from fedgpt2.network.link.axon_address import Address, parse
 from fedgpt2.network.link.axon_client import AxonClient, InterceptedError
+from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.network.link.http_link import DialLink
-from fedgpt2.network.link.interface import ConnectedMiner
 from fedgpt2.network.link.shared_memory.client import SharedMemory
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.trusted_keys import KeyBook
@@ -27,9 +27,11 @@ from fedgpt2.protocol.messages import ROUNDED_CODEC, Info
 from fedgpt2.protocol.miner_name import clean_name
 from fedgpt2.protocol.work_log import MOST_PARTS, log_bytes
 from fedgpt2.run.ledger.ledger import Ledger
-from fedgpt2.system.machine import machine_proof
+from fedgpt2.system.machine_identity import machine_proof
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.miners.agreement import (
+from fedgpt2.validator.miners.base_supply import BaseSupply
+from fedgpt2.validator.miners.collector import Collector
+from fedgpt2.validator.miners.compatibility import (
     can_log_states,
     can_stream,
     differences,
@@ -39,8 +41,6 @@ from fedgpt2.validator.miners.agreement import (
     weaker_proof,
     why_left_out,
 )
-from fedgpt2.validator.miners.base_supply import BaseSupply
-from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.receipts import CalledOff, left_out_receipt
 
 # --- discovery ---

@@ -1,6 +1,6 @@
 """Say which weights a run keeps, and why it stops early."""
 
-from fedgpt2.reporting.observe.text import loss, many
+from fedgpt2.reporting.observe.formatting import loss, many
 from fedgpt2.run.checkpoint_state import Best
 
 

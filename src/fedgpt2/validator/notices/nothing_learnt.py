@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from statistics import fmean
 
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.reporting.observe.text import loss, many
+from fedgpt2.reporting.observe.formatting import loss, many
 from fedgpt2.validator.step.update import SkipReason
 
 _ROUNDING = 1e-5  # nats; a held-out loss that moves less has not moved

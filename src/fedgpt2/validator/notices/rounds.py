@@ -6,10 +6,11 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.conditions import REMOTE, downloads_outlast_rounds, may_share_memory
 from fedgpt2.errors import Culprit
 from fedgpt2.protocol.round_record import Limit, PlanRecord, RoundRecord
+from fedgpt2.reporting.observe.audience import is_among_friends
+from fedgpt2.reporting.observe.exclusions import Exclusions
+from fedgpt2.reporting.observe.formatting import loss, many
 from fedgpt2.reporting.observe.lines import speedup_line
 from fedgpt2.reporting.observe.observer import Observer
-from fedgpt2.reporting.observe.reasons import Exclusions, is_among_friends
-from fedgpt2.reporting.observe.text import loss, many
 from fedgpt2.training import codec
 from fedgpt2.training.algorithms import algorithm_of, all_algorithms
 from fedgpt2.validator.notices.fallbacks import UNSCREENED, fallback_notices

@@ -1,7 +1,7 @@
 """Tell the operator early how long a run must be for this group to get the model of one machine."""
 
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.reporting.observe.text import count
+from fedgpt2.reporting.observe.formatting import count
 from fedgpt2.validator.plan.forecast import length_for_same_loss
 
 _WORSE = 1.05  # a run that should be so many times as long gets a notice

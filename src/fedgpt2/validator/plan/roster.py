@@ -10,7 +10,7 @@ from itertools import takewhile
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import NoMinersError
-from fedgpt2.network.link.interface import ConnectedMiner
+from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.run.ledger.slots import Lease, give_slots

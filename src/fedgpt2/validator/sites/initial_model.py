@@ -1,7 +1,7 @@
 """Keep a protected run from sending weights that have learnt its rows without protection.
 
 Noise cannot hide what the first weights already show. What they have learnt follows from the runs behind them: from
-their directories, from the notes of `data.lessons`, and at least from the run.json of their exports.
+their directories, from the notes of `data.sites.learnt_rows`, and at least from the run.json of their exports.
 """
 
 import asyncio

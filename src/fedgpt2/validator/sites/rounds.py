@@ -6,36 +6,31 @@ restarts, a run with exact codecs ends with the same weights.
 
 import dataclasses
 import math
-from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 
 from msgspec.structs import replace
 
 from fedgpt2.event_loop import Stopped, off_loop, until_stopped
-from fedgpt2.model.pretrained.extras import Papers
-from fedgpt2.network.link.axon_client import AxonClient
-from fedgpt2.protocol.news import News
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.protocol.sites import Done, SiteRequest
 from fedgpt2.reporting.observe.miner_names import Names
 from fedgpt2.reporting.observe.observer import Observer
-from fedgpt2.reporting.observe.view import RunView
 from fedgpt2.run.ledger.site_groups import Cooling, read_site_losses, store_group
 from fedgpt2.run.ledger.stop_losses import read_stop_losses, store_stop_loss
 from fedgpt2.run.ledger.stored_end import EndCause, StoredEnd
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.leader_end import LeaderRecipients
-from fedgpt2.validator.miners.discovery import Discovery
 from fedgpt2.validator.mode import Finish, Mode, PendingRound, Turn
-from fedgpt2.validator.news import Newsroom
 from fedgpt2.validator.plan.schedule import Position, decays, is_over, stops_early
 from fedgpt2.validator.round import JudgedRound, take_step, train_round
 from fedgpt2.validator.round_state import RoundState
-from fedgpt2.validator.sites.asking import Asker, Task, document_of
-from fedgpt2.validator.sites.leading import LeadingProtectedSites, LeadingSites, Sites
-from fedgpt2.validator.sites.notices import Seats, gain_lines
+from fedgpt2.validator.sites.leader_role import LeadingProtectedSites, LeadingSites, Sites
+from fedgpt2.validator.sites.news import SiteNewsroom
+from fedgpt2.validator.sites.notices import gain_lines
+from fedgpt2.validator.sites.orders import Task, document_of
+from fedgpt2.validator.sites.seats import Seats
 from fedgpt2.validator.step.best_weights import has_stalled
 
 _COOLING = 1.25  # a run without a length ends at this multiple of the tokens at which it has stalled
@@ -174,47 +169,6 @@ class SiteRounds(Mode):
 
 
 # --- Tell the sites how the run is doing, each with its own losses, and send them the model at the end.
-
-_SITS_OUT = "its share of a step is under one sequence, so it has none in some rounds"
-
-
-class SiteNewsroom(Newsroom):
-    """The `Newsroom` of the `members` of a group. It sends nothing to a site that has left it."""
-
-    def __init__(
-        self,
-        ctx: RunContext,
-        view: RunView,
-        discovery: Discovery,
-        members: frozenset[Hotkey],
-        asker: Asker,
-        papers: Callable[[], Papers | None],
-    ) -> None:
-        own = {miner.hotkey for miner in ctx.collector.miners if miner.own}  # the operator has the run's directory
-        self.gains: Mapping[Hotkey, tuple[float, float]] | None = None  # at the end; see `News.own_losses`
-        self._others = members - own
-        self._discovery = discovery
-        self._asker = asker
-        self._papers = papers
-        super().__init__(ctx, view, self._connected, guests=self._others)
-
-    def amend(self, news: News) -> News:
-        """Add the receiver's own losses, and how many sites the run waits for."""
-        has_share = not (news.idle and news.round)
-        losses = self._view.site_losses() if self.gains is None else self.gains
-        return replace(
-            news,
-            idle="" if has_share else _SITS_OUT,
-            own_losses=losses.get(Hotkey(news.receiver)),
-            awaited=self._asker.holding_up,
-        )
-
-    def papers(self) -> Papers | None:
-        """See `Newsroom`; every site gets the card."""
-        return self._papers()
-
-    def _connected(self) -> dict[Hotkey, AxonClient]:
-        return {hotkey: client for hotkey, client in self._discovery.readers().items() if hotkey in self._others}
 
 
 @dataclass

@@ -12,8 +12,8 @@ from fedgpt2.network.link.axon_address import Address
 from fedgpt2.network.link.axon_client import open_session
 from fedgpt2.protocol.following import Progress
 from fedgpt2.protocol.identity.signing import Signer
-from fedgpt2.system.launch.local_miners import free_ports
-from fedgpt2.validator.followers.takeover.lead_or_follow import election_for, group_of, open_candidate, play_roles
+from fedgpt2.system.free_ports import free_ports
+from fedgpt2.validator.followers.takeover.candidate import election_for, group_of, open_candidate, play_roles
 from fedgpt2.validator.followers.takeover.peers import ValidatorClient
 from tests.support.waiting import TIMEOUT
 

@@ -12,8 +12,8 @@ from benchmarks.chaos.etcd import start_etcd
 from fedgpt2.config import Takeover
 from fedgpt2.errors import SetupError
 from fedgpt2.protocol.following import Mandate
-from fedgpt2.system.launch.child import ProcessGroup
-from fedgpt2.system.launch.local_miners import free_ports
+from fedgpt2.system.free_ports import free_ports
+from fedgpt2.system.launch.process_group import ProcessGroup
 from fedgpt2.validator.followers.takeover.etcd import EtcdElection
 from tests.support.waiting import TIMEOUT
 

@@ -7,7 +7,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from fedgpt2.errors import SetupError
-from fedgpt2.system.launch.local_miners import free_ports
+from fedgpt2.system.free_ports import free_ports
 
 from .conftest import until
 

@@ -35,11 +35,12 @@ from fedgpt2.model.pretrained.config import model_config
 from fedgpt2.model.pretrained.download import REPOSITORY
 from fedgpt2.model.pretrained.json_files import to_json
 from fedgpt2.model.pretrained.weight_files import INDEX
-from fedgpt2.model.stored import StoredTensors
+from fedgpt2.model.stored_tensors import StoredTensors
 from fedgpt2.protocol.base_model import BaseOffer
 from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.system.storage.bases import base_folder, find, hashed, remember
-from fedgpt2.system.storage.files import disk_errors, existing
+from fedgpt2.system.storage.file_systems import existing
+from fedgpt2.system.storage.files import disk_errors
 from fedgpt2.units import volume
 
 _LOGGER = logging.getLogger(__name__)

@@ -14,14 +14,15 @@ from fedgpt2.errors import (
     UsageError,
 )
 from fedgpt2.model.pretrained.bases.hub_download import download
-from fedgpt2.model.pretrained.bases.keeping import KEPT, set_aside_as
+from fedgpt2.model.pretrained.bases.safekeeping import KEPT, set_aside_as
 from fedgpt2.model.pretrained.bases.transfer import file_names
 from fedgpt2.model.pretrained.config import read_config
 from fedgpt2.model.pretrained.json_files import read_json, to_json
 from fedgpt2.model.pretrained.weight_files import weight_files
 from fedgpt2.protocol.base_model import BaseFile, BaseRef
 from fedgpt2.system.storage.bases import StoredFile, copies, find, locate, register
-from fedgpt2.system.storage.files import moved_to, write_durably
+from fedgpt2.system.storage.files import write_durably
+from fedgpt2.system.storage.moved_paths import moved_to
 
 _FILE = "base.json"
 # the documented layout of the hub's cache

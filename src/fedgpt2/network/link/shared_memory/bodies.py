@@ -13,7 +13,7 @@ from fedgpt2.network.link.blobs import Blob, Incoming
 from fedgpt2.protocol.shared_memory import Body
 from fedgpt2.protocol.tensors import PREFIX, Layout
 from fedgpt2.protocol.work_log import without_log
-from fedgpt2.system.storage.pinned import Segment
+from fedgpt2.system.storage.shared_memory import Segment
 from fedgpt2.training.codec import Codec, Scratch
 from fedgpt2.types import Schema
 

@@ -18,7 +18,7 @@ from fedgpt2.errors import PeerError, ProtocolError
 from fedgpt2.network.link.shared_memory.bodies import SharedBody
 from fedgpt2.protocol.messages import encode
 from fedgpt2.protocol.shared_memory import Candidate, Gradient, Note, Weights, decode_note
-from fedgpt2.system.storage.pinned import Segment
+from fedgpt2.system.storage.shared_memory import Segment
 from fedgpt2.types import Hotkey
 
 SUPPORTED = sys.platform == "linux"

@@ -16,7 +16,7 @@ from fedgpt2.model.pretrained.extras import Papers
 from fedgpt2.network.link.mirror import Mirror, open_store
 from fedgpt2.network.link.reverse_listener import ReverseListener
 from fedgpt2.reporting.observe.observer import Observer
-from fedgpt2.reporting.observe.protection import with_protection
+from fedgpt2.reporting.observe.protected_run import with_protection
 from fedgpt2.reporting.observe.view import DETAILS_FILE, RunView
 from fedgpt2.reporting.observe.waiting import Phase, announced, report_progress
 from fedgpt2.run.directory import RunDirectory
@@ -43,7 +43,7 @@ from fedgpt2.validator.startup import LoadedRun, Start, open_text, prepare_run
 
 if TYPE_CHECKING:
     from fedgpt2.network.chain.subnet import Subnet
-    from fedgpt2.validator.miners.epoch_pay import EpochPay
+    from fedgpt2.validator.subnet.epoch_pay import EpochPay
 
 
 # --- leader ---
@@ -135,7 +135,8 @@ class LeaderStart(Start):
         ledger = ctx.directory.ledger
         if subnet:  # other runs load nothing of the chain
             from fedgpt2.network.chain.subnet import repeat
-            from fedgpt2.validator.miners.epoch_pay import Payment, open_epoch_pay
+            from fedgpt2.validator.subnet.epoch_pay import open_epoch_pay
+            from fedgpt2.validator.subnet.polling import Payment
 
             self.by_epochs = await open_epoch_pay(config, subnet, self.signer, ctx.ranking, ledger, self.observer)
         listener = await self.connections.enter_async_context(self.leadership.listener(ctx, subnet))

@@ -2,8 +2,6 @@
 
 import hashlib
 import socket
-import threading
-import webbrowser
 from contextlib import suppress
 from pathlib import Path
 
@@ -19,11 +17,3 @@ def _identity() -> str:
     with suppress(OSError):  # only Linux has the file
         return _BOOT_ID.read_text(encoding="ascii").strip()
     return socket.gethostname()
-
-
-# --- Open a page in the user's web browser.
-
-
-def browse(address: str) -> None:
-    """Open `address` in a web browser. Some browsers return only when they end, so a thread waits for them."""
-    threading.Thread(target=webbrowser.open, args=(address,), daemon=True).start()

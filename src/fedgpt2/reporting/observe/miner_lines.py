@@ -6,9 +6,9 @@ from pathlib import Path
 from fedgpt2.errors import printable
 from fedgpt2.protocol.messages import Receipt
 from fedgpt2.protocol.news import News
+from fedgpt2.reporting.observe.failure_reasons import meaning_of
+from fedgpt2.reporting.observe.formatting import duration, loss, many
 from fedgpt2.reporting.observe.observer import Observer
-from fedgpt2.reporting.observe.reasons import meaning_of
-from fedgpt2.reporting.observe.text import duration, loss, many
 
 _STATES = {"running": "the run is at", "stopped": "the run was stopped after", "ended": "the run has ended after"}
 

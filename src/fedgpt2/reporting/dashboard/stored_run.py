@@ -15,9 +15,9 @@ from fedgpt2.network.link.axon_address import parse
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.dashboard.history import History
 from fedgpt2.reporting.dashboard.presence import Presence, is_running, read_presence
+from fedgpt2.reporting.observe.audience import was_among_friends
 from fedgpt2.reporting.observe.observer import RunStart
-from fedgpt2.reporting.observe.protection import with_protection
-from fedgpt2.reporting.observe.reasons import was_among_friends
+from fedgpt2.reporting.observe.protected_run import with_protection
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.run.ledger.stop_losses import read_stop_losses, records_with_stop_losses
 from fedgpt2.run.ledger.stored_end import end_at_rest, read_outcome

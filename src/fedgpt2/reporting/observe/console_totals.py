@@ -1,110 +1,20 @@
 """Collect the totals of a run for consoles and reports: the losses so far, and the results of each miner."""
 
-from collections import Counter, deque
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
-from itertools import count, islice
-from pathlib import Path
-
-import msgspec
+from itertools import count
 
 from fedgpt2.protocol.miner_status import MinerStatus
-from fedgpt2.protocol.round_record import MinerRecord, RoundRecord, SiteRecord
-from fedgpt2.reporting.observe.observer import Absence, RunStart
+from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
+from fedgpt2.reporting.observe.observer import RunStart
+from fedgpt2.reporting.observe.recent_notices import Notices
 from fedgpt2.reporting.observe.view import RunView
+from fedgpt2.run.rounds_file import MinerResult, RoundLosses
 from fedgpt2.types import Hotkey
 
-# --- Read the rounds from before a restart, so that the console's chart and table show the whole run.
-
-
-class RoundLosses(msgspec.Struct, frozen=True):
-    """The losses in a line of rounds.jsonl. Skipping the other fields is far quicker than reading the ledger."""
-
-    round: int
-    train_loss: float | None = None
-    val_loss: float | None = None
-    initial_val_loss: float | None = None
-    sites: tuple[SiteRecord, ...] = ()
-
-
-class _Work(msgspec.Struct, frozen=True):
-    total: int | None = None
-
-
-class MinerResult(msgspec.Struct, frozen=True):
-    """The fields of a `MinerRecord` in rounds.jsonl that the console adds up."""
-
-    hotkey: str
-    axon: str
-    status: str
-    reason: str | None = None
-    tokens: int = 0
-    weight: float = 0.0
-    bytes_down: int = 0
-    bytes_up: int = 0
-    work: _Work | None = None
-
-    @property
-    def verified_tokens(self) -> int | None:
-        """The miner's verified tokens since round 1; None if they were not counted."""
-        return self.work.total if self.work else None
-
-
-class _RoundResults(msgspec.Struct, frozen=True):
-    miners: tuple[MinerResult, ...] = ()
-
-
-def read_results(run_dir: Path, rounds: int) -> Iterator[MinerResult]:
-    """Yield the results of all orders in a run's first `rounds`. Blocking. Raises OSError or msgspec.DecodeError."""
-    with (run_dir / "rounds.jsonl").open("rb") as lines:
-        for line in islice(lines, rounds):
-            yield from msgspec.json.decode(line, type=_RoundResults).miners
-
-
-def read_losses(run_dir: Path, rounds: int) -> list[RoundLosses]:
-    """Return the losses of a run's first `rounds`. Blocking. Raises OSError or msgspec.DecodeError."""
-    with (run_dir / "rounds.jsonl").open("rb") as lines:
-        return [msgspec.json.decode(line, type=RoundLosses) for line in islice(lines, rounds)]
-
-
-# --- Keep the newest notices of a run for a screen.
-
-
-class Notices(deque[str]):
-    """Notices, oldest first. Those of `Observer.explain` are left out once the run is known to be among friends."""
-
-    def __init__(self, maxlen: int) -> None:
-        super().__init__(maxlen=maxlen)
-        self._among_friends: bool | None = None
-        self._early: set[str] = set()  # explanations from before the reader was known
-
-    def explain(self, line: str) -> bool:
-        """Add an explanation unless the run is among friends; return whether it was added."""
-        if self._among_friends:
-            return False
-        if self._among_friends is None:
-            self._early.add(line)
-        self.append(line)
-        return True
-
-    def drop_absences(self, present: Collection[Hotkey]) -> list[Hotkey]:
-        """Remove the notices that any of the `present` miners has left, and return these miners."""
-        outdated = [line for line in [*self] if isinstance(line, Absence) and line.hotkey in present]
-        for line in outdated:
-            self.remove(line)
-        return list(dict.fromkeys(line.hotkey for line in outdated))
-
-    def set_reader(self, *, among_friends: bool) -> None:
-        """Note who reads the screen; among friends, remove the explanations so far."""
-        self._among_friends = among_friends
-        if among_friends:
-            for line in [*self]:
-                if line in self._early:
-                    self.remove(line)
-        self._early.clear()
-
-
 # --- board ---
+
 
 _NOTICES = 4
 

@@ -6,11 +6,11 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, TextIO, cast
 
 from fedgpt2.errors import UsageError
+from fedgpt2.reporting.observe.experiment_trackers import scalars_to
 from fedgpt2.reporting.observe.json_lines import JsonLines
 from fedgpt2.reporting.observe.lines import Lines
 from fedgpt2.reporting.observe.observer import Both, Observer
 from fedgpt2.reporting.observe.safe_stream import SafeStream
-from fedgpt2.reporting.observe.scalars import scalars_to
 
 if TYPE_CHECKING:
     from rich.console import Console

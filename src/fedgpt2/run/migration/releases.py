@@ -1,0 +1,53 @@
+"""Tell from its config.json whether a run is of an earlier release."""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from fedgpt2.errors import RunDirectoryError
+from fedgpt2.run.run_info import RunInfo, read_info
+
+if TYPE_CHECKING:
+    from fedgpt2.run.migration.settings import ConvertedInfo
+
+_LEDGER = "ledger.sqlite"
+_LAST_OTHER_READING = (0, 8)  # see `readers`
+
+
+def run_info(directory: Path) -> RunInfo | None:
+    """Return the config.json with which the run in `directory` would go on; None if there is none that can be read.
+
+    It writes nothing. Raises RunDirectoryError for an earlier release's run whose settings or manifest are damaged.
+    """
+    info = _stored_info(directory)
+    return info if info is None or info.format else _convert(directory, info).going_on
+
+
+def release_of(versions: Mapping[str, object]) -> tuple[int, ...]:
+    """Return the first two numbers of this package's version among the `versions` that a run or an export states."""
+    return tuple(int(part) for part in str(versions.get("fedgpt2", "")).split(".")[:2] if part.isdecimal())
+
+
+def is_earlier(info: RunInfo) -> bool:
+    """Whether the run with this config.json was last started by a release that may have read its files otherwise."""
+    return not info.format or info.reading_unconfirmed or release_of(info.versions) <= _LAST_OTHER_READING
+
+
+def _stored_info(directory: Path) -> RunInfo | None:
+    try:
+        return read_info(directory)
+    except (OSError, RunDirectoryError):  # the program that opens the directory says what is wrong with it
+        return None
+
+
+def _earlier_info(directory: Path) -> RunInfo | None:
+    """Return the config.json of a run whose migration is not over. Without its ledger, there is nothing to migrate."""
+    info = _stored_info(directory)
+    ledger = directory / _LEDGER
+    return info if info and not info.format and ledger.is_file() and ledger.stat().st_size > 0 else None
+
+
+def _convert(directory: Path, info: RunInfo) -> "ConvertedInfo":
+    from fedgpt2.run.migration.settings import convert_info
+
+    return convert_info(directory, info)
