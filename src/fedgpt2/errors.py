@@ -135,7 +135,7 @@ class Reason(StrEnum):
 
     @property
     def culprit(self) -> Culprit:
-        """The side usually at fault. But miners are blamed only for what they signed: see `link.base.culprit`."""
+        """The side usually at fault. But miners are blamed only for what they signed: see `link.interface.culprit`."""
         return _CULPRITS.get(self, Culprit.MINER)
 
 
@@ -239,7 +239,7 @@ class UnreadableTextError(CorpusError):
     """A file or a part of it cannot be used: it is damaged, too large or not text, or lacks the text column."""
 
     def __init__(self, message: str, *, remedies: Sequence[Remedy] = ()) -> None:
-        """`remedies`: the likeliest first; `data.spool` adds those to the message that work."""
+        """`remedies`: the likeliest first; `data.preparation.spool` adds those to the message that work."""
         super().__init__(message)
         self.remedies = remedies
 
@@ -323,5 +323,7 @@ def printable(text: str) -> str:
     """Make untrusted `text` safe to encode, store and print; returns at most LINE_LENGTH characters.
 
     Control characters, lone surrogates (aiohttp and `json` produce them) and other unprintable ones become U+FFFD.
+    This is for what peers send. It cuts the text and replaces no-break spaces, so it would break an advised command;
+    users' own text and a model's answers go through `terminal.escaped`.
     """
     return "".join(character if character.isprintable() else "\ufffd" for character in text[:LINE_LENGTH])

@@ -1,4 +1,8 @@
-"""Run a program's event loop, stop it on signals, and run blocking calls in threads."""
+"""Run a program's event loop, stop it on signals, and run blocking calls in threads.
+
+Nothing may block the loop, so torch runs only through `off_loop` or `Threads`. Start no worker thread in another way:
+the virtual clock of the tests waits only for these.
+"""
 
 import asyncio
 import contextlib

@@ -17,6 +17,8 @@ class Auto:
     """Marks a default that a run may replace by one that suits its model (`config.defaults`).
 
     It is otherwise a number or text like any other. A value that the user gives has no mark, even if it is equal.
+    A marked value is only a placeholder until the run has resolved its settings. The sequence length, `epochs` and the
+    batches of a small data set are resolved later still, because they depend on the data.
     """
 
     def __deepcopy__(self, _memo: object) -> object:

@@ -1,4 +1,8 @@
-"""Text for a terminal: commands that work when they are pasted, and users' text that cannot control the screen."""
+"""Text for a terminal: commands that work when they are pasted, and users' text that cannot control the screen.
+
+Build every advised command by `shell_command`, with the run named in it, and advised flags by `shell_flags`. Print
+users' text and a model's answers through `escaped`. What peers send goes through `errors.printable`.
+"""
 
 import os
 import re

@@ -1,4 +1,4 @@
-"""Sizes as messages state them."""
+"""Format a number of bytes for messages."""
 
 
 def volume(size: float) -> str:

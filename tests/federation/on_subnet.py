@@ -12,7 +12,7 @@ from tests.network.chain.fake_chain import FakeChain, FakeNeuron
 
 def main(argv):
     chain = FakeChain(neurons=[FakeNeuron(**each) for each in json.loads(os.environ["NEURONS"])])
-    miner.open_subnet = subnet.open_subnet = lambda config: subnet.Subnet(config, chain)
+    subnet.open_subnet = lambda config: subnet.Subnet(config, chain)
     build = miner.build
     miner.build = lambda *arguments: _paced(build(*arguments))
     return command_line.main(argv)

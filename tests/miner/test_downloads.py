@@ -13,10 +13,11 @@ from obstore.store import S3Store
 
 from fedgpt2.config import Limits, MinerLimits
 from fedgpt2.errors import Refused
-from fedgpt2.network.link import http_link as dial
+from fedgpt2.network.link import http_link, liveness
 from fedgpt2.network.link.blobs import Blob, Incoming
+from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.network.link.http_link import DialLink
-from fedgpt2.network.link.interface import ConnectedMiner, IssuedOrder, Traffic
+from fedgpt2.network.link.interface import IssuedOrder, Traffic
 from fedgpt2.network.link.mirror import Mirror
 from fedgpt2.network.link.mirror_download import Downloader
 from fedgpt2.protocol.tensors import work_id
@@ -129,7 +130,9 @@ async def test_an_order_that_names_a_folder_leaves_after_the_upload(rig):
 @pytest.mark.slow
 @pytest.mark.parametrize("names_folder", [False, True])
 async def test_a_miner_that_waits_for_an_upload_is_not_taken_for_gone(rig, monkeypatch, names_folder):
-    monkeypatch.setattr(dial, "time", SimpleNamespace(monotonic=itertools.count().__next__))
+    clock = SimpleNamespace(monotonic=itertools.count().__next__)
+    monkeypatch.setattr(http_link, "time", clock)
+    monkeypatch.setattr(liveness, "time", clock)
     async with open_bucket() as bucket, rig() as running:
         validator = running.validator()
         mirror = bucket.mirror(public=True)

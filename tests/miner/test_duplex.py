@@ -9,8 +9,9 @@ from msgspec import structs, to_builtins
 from fedgpt2.config import Limits
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.network.link.axon_address import Address
+from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.network.link.http_link import DialLink
-from fedgpt2.network.link.interface import ConnectedMiner, IssuedOrder, Traffic
+from fedgpt2.network.link.interface import IssuedOrder, Traffic
 from fedgpt2.protocol.messages import Contribution
 from fedgpt2.protocol.streaming import StreamRequest
 from fedgpt2.protocol.tensors import work_id
@@ -190,7 +191,7 @@ async def test_the_next_order_makes_up_for_the_update_of_a_cancelled_one(after_r
 
 @pytest.mark.slow
 async def test_after_a_wrong_update_the_miner_asks_for_the_complete_weights(after_round_one, caplog):
-    caplog.set_level("INFO", "fedgpt2.miner.speculation")
+    caplog.set_level("INFO", "fedgpt2.miner.work_ahead")
     async with after_round_one() as run:
         await run.validator.send(await run.overtake(structs.replace(run.next(2), parent="1" * 64)))
         while Reason.WRONG_STATE not in caplog.text:  # noqa: ASYNC110

@@ -19,7 +19,7 @@ from fedgpt2.errors import (
     Refused,
 )
 from fedgpt2.miner.journal import OrderJournal
-from fedgpt2.network.link import axon_client as client
+from fedgpt2.network.link import axon_client
 from fedgpt2.protocol.messages import RefusalBody, decode, encode
 from fedgpt2.protocol.public_detail import PublicDetail, public_detail
 from fedgpt2.training.gradient.plugin import Plugin
@@ -47,13 +47,13 @@ ERRORS = {
 def received(monkeypatch):
     """The bodies of all responses that validators read."""
     bodies = []
-    read = client._read
+    read = axon_client._read
 
     async def noting(response, limit):
         bodies.append(await read(response, limit))
         return bodies[-1]
 
-    monkeypatch.setattr(client, "_read", noting)
+    monkeypatch.setattr(axon_client, "_read", noting)
     return bodies
 
 

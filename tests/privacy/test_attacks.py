@@ -6,9 +6,9 @@ import pytest
 import torch
 
 from fedgpt2.config import Model
-from fedgpt2.miner.site import privacy_account as account
+from fedgpt2.miner.site import privacy_account
 from fedgpt2.model.flat_state import FlatState
-from fedgpt2.model.pretrained.writing import write_model
+from fedgpt2.model.pretrained.export import write_model
 from tests.privacy.attacks import TOKENIZER, Recording, by_chosen_weights
 from tests.privacy.site import CONTEXT
 
@@ -29,7 +29,7 @@ def base(tmp_path_factory):
 
 @pytest.fixture(autouse=True)
 def _seeded_keys(monkeypatch):
-    monkeypatch.setattr(account.secrets, "token_bytes", random.Random(0).randbytes)  # noqa: S311
+    monkeypatch.setattr(privacy_account.secrets, "token_bytes", random.Random(0).randbytes)  # noqa: S311
 
 
 def test_without_protection_each_way_finds_more_words_than_epsilon_allows(base):

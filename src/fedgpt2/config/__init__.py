@@ -1,6 +1,27 @@
 """The settings of miner, validator and simulation, with defaults and help texts; one frozen dataclass per group.
 
-`sources` reads their values; `defaults` gives values to those that the user has left to the run.
+The groups, which `setting_fields` beside this package declares:
+
+    programs            all groups of each command
+    data, model         the data set; the model and its adapters
+    training            rounds, gradients, codecs, aggregation, optimizer and ranking
+    run, output         folder, evaluations and checkpoints; live page, metrics and printed lines
+    network, limits     wallet, addresses and subnet; what another machine may cost this one
+    followers           several validators in one run
+    privacy             the sites' privacy budget
+    site_terms          the terms to which sites agree
+    forecast            `fedgpt2 plan`
+
+How they get their values:
+
+    flags               the name, type and range of each
+    sources, toml_file  values from the environment, a file or Python objects
+    defaults            the table of defaults that depend on other settings
+    default_rows        how that table is written and read
+    conditions          the conditions in it
+    changed_defaults    what the user is told about it
+    direct_rounds       whether `train` checks its own rounds
+    site_restrictions   what a run with sites fixes or refuses
 """
 
 from fedgpt2.config.data import Data, DataSource, MinerSource

@@ -1,4 +1,4 @@
-"""Tell the user what the typed settings change: other defaults, and whether `train` can take direct rounds."""
+"""Tell the user which defaults the typed settings change, and why."""
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""How a table of defaults is written and read, and the conditions on which defaults depend."""
+"""The conditions on which defaults depend. `config.defaults` has the table that uses them."""
 
 import sys
 from collections.abc import Iterable
@@ -8,9 +8,6 @@ from fedgpt2.config.default_rows import Condition, RunConfig, is_open
 from fedgpt2.config.model import PRESETS
 from fedgpt2.config.network import is_loopback
 from fedgpt2.config.programs import SimulationConfig, ValidatorConfig
-
-# --- The conditions on which defaults depend. `config.defaults` has the table that uses them.
-
 
 _SHARED_PARAMETERS = 10_000_000  # a smaller model crosses a socket within some hundredths of a second
 

@@ -1,4 +1,4 @@
-"""Settings of the training text, and of what a site's rows may give away."""
+"""Settings of the data set: where it is, how it is read, and how it is divided among the miners."""
 
 from dataclasses import KW_ONLY, dataclass, fields
 from typing import Self

@@ -1,8 +1,7 @@
 """How a table of defaults is written and read. `config.defaults` has the table.
 
 The rows are read from top to bottom. A row whose condition holds gives its values to the settings that have none yet,
-so the first row that fits a setting decides it. Conditions and formulas see the values that the rows above have
-given.
+so the first row that fits a setting decides it. Conditions and formulas see the values that the rows above have given.
 """
 
 from collections.abc import Callable, Iterable, Mapping

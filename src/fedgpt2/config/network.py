@@ -1,4 +1,4 @@
-"""Settings of keys, addresses, invitations and followers, and limits on what other machines may ask for."""
+"""Settings of how machines identify and reach each other: wallet, addresses, invitations, mirror and subnet."""
 
 import ipaddress
 from dataclasses import dataclass

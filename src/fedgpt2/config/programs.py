@@ -15,9 +15,6 @@ from fedgpt2.config.training import Aggregation, Codec, Emulation, Gradient, Opt
 from fedgpt2.errors import UsageError
 from fedgpt2.setting_fields import Settings, auto, part_of, setting
 
-# --- programs ---
-
-
 # ruff: noqa: RUF009  (groups of settings are immutable, so they can be defaults)
 
 

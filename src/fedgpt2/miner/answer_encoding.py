@@ -1,4 +1,4 @@
-"""What the training core (`miner.core`) works with: the device and its model, and the encoder of answers. Blocking."""
+"""Encode a miner's gradient, with its loss and work log, as the answer to an order. Blocking."""
 
 from dataclasses import dataclass
 from typing import Protocol

@@ -3,7 +3,7 @@
 Text and gradient are processed in threads, which end early when their stop event is set.
 
 In a duplex round (`Algorithm.patience`), the answer may overtake the update. The job then goes on receiving that
-update, and the work ahead (`miner.speculation`) applies it.
+update, and the work ahead (`miner.work_ahead`) applies it.
 """
 
 import asyncio

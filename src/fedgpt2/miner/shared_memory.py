@@ -1,4 +1,4 @@
-"""The miner's side of shared memory (`link.shared`): authenticate validators, and pass their messages to `service`."""
+"""The miner's side of shared memory (`link.shared_memory`): authenticate validators, and serve their messages."""
 
 import asyncio
 import hashlib

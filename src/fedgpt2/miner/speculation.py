@@ -1,4 +1,4 @@
-"""Work ahead of the next order, in threads that end early when that work is dropped.
+"""Compute the draft of the next order at the candidate weights of a validator on this machine, before it is signed.
 
 The gradient answers the signed order only if that equals the draft and names the digest of these very weights. Any
 other order drops it. `validator.speculation` is the other side.

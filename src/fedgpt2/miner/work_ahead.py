@@ -1,7 +1,8 @@
-"""Run a real miner's work ahead (`miner.core`) in the background, until the next order and its update have arrived.
+"""Compute the next order in the background (`TrainingCore.work_ahead`), until it and its update have arrived.
 
 The miner then ends the part that it is in. So it never waits, and no more windows than necessary are computed at old
 weights. Any other order stops the work at once.
+
 In a duplex round, the answer may have left before the update of its own round arrived. The work then begins at the
 weights of the round before, and takes in that update between two parts.
 """

@@ -1,4 +1,4 @@
-"""The memory that all orders of one run share, and how it receives what an order needs.
+"""The buffers for weights and gradient that all orders of one run share.
 
 A miner has one `Workspace` for each run that it works for, because an update needs the run's earlier weights.
 """
@@ -20,7 +20,7 @@ from fedgpt2.model.device.host_limits import physical_memory
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.network.link.blobs import Incoming
 from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef
-from fedgpt2.training.buffers import miner_buffers, on_device
+from fedgpt2.training.memory_table import miner_buffers, on_device
 from fedgpt2.training.optim.diloco import OwnWeights
 from fedgpt2.training.weights.replica import Replica, StagedState, allocate
 from fedgpt2.training.weights.rounding import rounding_update

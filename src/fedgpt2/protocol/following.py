@@ -14,7 +14,8 @@ from fedgpt2.errors import ProtocolError
 from fedgpt2.protocol.messages import PROTOCOL_VERSION, BlobRef, Envelope, Hex64, Line, Message, Natural, Word
 from fedgpt2.types import Digest
 
-# Leader and followers need the same number. Raise it if a message changes, or the step that follows from a round.
+# Leader and followers need the same number. Raise it if a message between them changes, or the record of a round,
+# or the step that follows from a round.
 FOLLOWER_PROTOCOL = 2
 TLS_FAILED = "tls=failed"  # ends the query of a follower that has tried TLS in vain
 

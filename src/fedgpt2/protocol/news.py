@@ -1,4 +1,4 @@
-"""What a validator and a miner tell each other beside the work: news, the base model, and the miner's name."""
+"""The news that a validator sends to each miner: how the run goes, and at its end the final model."""
 
 from typing import Annotated, Literal
 

@@ -2,7 +2,7 @@
 
 The text of an exception may name the miner's files and folders, or quote its data. So it is only printed on the miner's
 screen. The field `detail` of a miner's message gets one of the fixed sentences here, from `public_detail`. An error
-names its sentence in the argument `public`, or else gets that of its reason.
+names its sentence in the argument `public`, or else gets that of its reason. Add any new advice here.
 """
 
 from enum import StrEnum

@@ -3,6 +3,9 @@
 `validator.round` makes it; the ledger and rounds.jsonl store it; ranking, receipts, console and simulator read it.
 Floats are finite and keep all their bits in JSON, so a later check of the ranking uses the same numbers as the run.
 
+Followers must read and reproduce a record, so any change of it needs a higher `following.FOLLOWER_PROTOCOL`. A renamed
+field also needs a step in the migration of stored runs.
+
 A field of the type `Retired` is in the stored rounds of some runs. It is kept, but nothing writes or reads it.
 """
 
@@ -20,9 +23,6 @@ from fedgpt2.protocol.pay import Draw, Opening, Period
 from fedgpt2.protocol.streaming import FRAGMENTS, Fragment
 from fedgpt2.setting_fields import Auto, plain
 from fedgpt2.types import Digest, Hotkey, WorkId
-
-# --- round record ---
-
 
 Status = Literal["admitted", "refused", "failed"]
 Limit = Literal["time", "growth", "batch", "share", "text", "deadline", "end", "fixed"]

@@ -2,8 +2,10 @@
 
 A step's *state* is the distance of its weights from some broadcast weights, in 4 bits a value. The log has the digest
 of each state, so the miner is bound to it before it learns which step is checked, and uploads only that one.
+
 Steps and the parts of the work log cut an order into *pieces*. The work log has the sketch of a piece that is a whole
 part; the other pieces get shorter sketches here.
+
 Letters: q pieces, f = 256 values of a folded sketch.
 """
 

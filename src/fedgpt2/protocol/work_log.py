@@ -2,7 +2,7 @@
 
 An order divides its windows into parts. The log has a sketch (`gradient.strategy`) of each part's gradient, so that a
 validator can check the work by recomputing a few parts. It travels in the header of the answer's body, whose digest the
-miner signs; followers that know no logs ignore it there.
+miner signs; followers that know no logs ignore it there. `step_log` is the part that streaming adds.
 
 Letters: p parts, k = 1,024 values of a sketch.
 """

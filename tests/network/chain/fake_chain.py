@@ -79,7 +79,11 @@ class FakeNeuron:
 
 @dataclass
 class FakeChain:
-    """A chain with one subnet. `speed`: seconds of the chain's time per real second; 0: the test sets `block`."""
+    """A chain with one subnet. `speed`: seconds of the chain's time per real second; 0: the test sets `block`.
+
+    The public coroutines and `balance` are what bittensor calls. Each method that runs a submitted call, such as
+    `_serve_axon`, returns the name of an error, or nothing.
+    """
 
     speed: float = 0.0
     block: int = 1000
@@ -216,8 +220,6 @@ class FakeChain:
         rows = self._past_rows[block]
         return rows[uid] if uid < len(rows) else {}
 
-    # --- what bittensor calls ---
-
     async def connect(self):
         self.connections += 1
         await self._reached()
@@ -314,8 +316,6 @@ class FakeChain:
         if error:
             self.refused.append((call.function, error))
         return ExtrinsicResult(not error, error, error=ChainError(error, error) if error else None)
-
-    # --- the calls; each returns the name of an error, or nothing ---
 
     def _serve_axon(self, signer, call):
         if call.params["ip"] == int(ipaddress.ip_address("127.0.0.1")):

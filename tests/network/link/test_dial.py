@@ -7,8 +7,7 @@ import msgspec
 import pytest
 
 from fedgpt2.errors import Culprit, NetworkError, ProtocolError, Reason, Refused
-from fedgpt2.network.link import http_link as dial
-from fedgpt2.network.link import interface as base
+from fedgpt2.network.link import http_link, interface
 from fedgpt2.network.link.http_link import DialLink
 from fedgpt2.network.link.interface import Traffic
 from fedgpt2.protocol.messages import Accepted, Failure, Lack, WorkStatus
@@ -91,8 +90,8 @@ class ScriptedClient:
 
 
 async def run(issued, client, monkeypatch, pauses=(0.0, 0.0), apart=0.0, lost=lambda _why: None):
-    monkeypatch.setattr(dial, "_BACK_OFF", pauses)
-    monkeypatch.setattr(dial, "_POLL_INTERVAL", apart)
+    monkeypatch.setattr(http_link, "_BACK_OFF", pauses)
+    monkeypatch.setattr(http_link, "_POLL_INTERVAL", apart)
     return await collect(DialLink(client, CONNECTED, LIMITS, lost), issued)
 
 
@@ -130,7 +129,7 @@ async def test_how_much_of_the_weights_has_arrived_is_known_on_the_way(issued):
 
 
 async def test_a_busy_miner_is_asked_until_the_turn_has_come(issued, monkeypatch):
-    monkeypatch.setattr(dial, "_BUSY_PAUSES", (0.0,))
+    monkeypatch.setattr(http_link, "_BUSY_PAUSES", (0.0,))
     client = ScriptedClient(issued, order=[Refused(Reason.BUSY)] * 9)
     assert (await run(issued, client, monkeypatch)).received is not None
 
@@ -188,9 +187,9 @@ async def test_the_time_of_commitment_is_that_of_the_digest(issued, monkeypatch,
     blob = msgspec.structs.replace(good.blob, digest=digest or good.blob.digest)
     told = MINER.seal("contribution", msgspec.structs.replace(good, blob=blob, seconds=9.0))
     client = ScriptedClient(issued, first=[told], get=[CUT])
-    monkeypatch.setattr(dial, "_BACK_OFF", (0.0, 0.0))
-    monkeypatch.setattr(dial, "_POLL_INTERVAL", 0.0)
-    monkeypatch.setattr(base, "time", SimpleNamespace(monotonic=lambda: client.calls.count("wait")))
+    monkeypatch.setattr(http_link, "_BACK_OFF", (0.0, 0.0))
+    monkeypatch.setattr(http_link, "_POLL_INTERVAL", 0.0)
+    monkeypatch.setattr(interface, "time", SimpleNamespace(monotonic=lambda: client.calls.count("wait")))
     link, traffic = DialLink(client, CONNECTED, LIMITS), Traffic(began=0.0)
     received = await link.offer(issued, {STATE.ref.digest: STATE}, traffic, lambda size: memoryview(bytearray(size)))
     assert received.contribution == good

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 from fedgpt2.errors import Culprit, NetworkError, PeerError, ProtocolError, Reason, Refused
-from fedgpt2.network.link import axon_client as client_module
+from fedgpt2.network.link import axon_client
 from fedgpt2.network.link.axon_address import Address
 from fedgpt2.network.link.axon_client import AxonClient, open_session
 from fedgpt2.network.link.blobs import Blob
@@ -73,7 +73,7 @@ def ok(body: bytes, status: str = "200 OK") -> bytes:
 async def test_the_time_on_the_link_is_no_error_of_the_clock(
     answering, connect, monkeypatch, sent, answered, date, ahead
 ):
-    monkeypatch.setattr(client_module, "time", SimpleNamespace(time=iter((sent, answered)).__next__))
+    monkeypatch.setattr(axon_client, "time", SimpleNamespace(time=iter((sent, answered)).__next__))
     port, _ = await answering(ok(b"", f"200 OK\r\nDate: {formatdate(date, usegmt=True)}"))
     client = connect(port)
     assert client.clock_ahead is None
@@ -397,7 +397,7 @@ async def silent(serving):
 
 
 async def test_an_axon_that_does_not_answer_times_out(silent, connect, monkeypatch):
-    monkeypatch.setattr(client_module, "_CONTINUE_SECONDS", 0.2)
+    monkeypatch.setattr(axon_client, "_CONTINUE_SECONDS", 0.2)
     client, blob = connect(silent), make_blob(100)
     for act in (client.introduce, lambda: client.get_blob(make_incoming(blob)), lambda: client.put_blob(blob, 0)):
         began = time.monotonic()
@@ -425,7 +425,7 @@ async def test_an_axon_whose_response_drips_times_out(serving, connect):
 async def test_an_axon_that_never_sends_100_continue_gets_the_blob_without_it_the_next_time(
     serving, connect, monkeypatch
 ):
-    monkeypatch.setattr(client_module, "_CONTINUE_SECONDS", 0.2)
+    monkeypatch.setattr(axon_client, "_CONTINUE_SECONDS", 0.2)
     blob, bodies = make_blob(100), []
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -568,7 +568,7 @@ async def test_our_own_mistakes_are_logged(axon, connect, caplog):
 
 
 async def test_bodies_are_never_text():
-    outgoing = client_module._Upload(make_blob(1), 0, int)
+    outgoing = axon_client._Upload(make_blob(1), 0, int)
     with pytest.raises(TypeError, match="not text"):
         outgoing.decode()
     assert isinstance(signer(1), Signer)

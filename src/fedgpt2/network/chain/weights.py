@@ -1,4 +1,4 @@
-"""What a chain holds of a subnet: its hotkeys, and a validator's weights.
+"""The weights by which a validator pays its miners, as the chain holds them.
 
 Under commit-reveal, the chain accepts encrypted weights unchecked. It decrypts and checks them some epochs later, and
 drops wrong ones without any error (https://github.com/opentensor/subtensor, `coinbase/reveal_commits.rs`). So the only

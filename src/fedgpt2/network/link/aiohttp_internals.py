@@ -1,4 +1,4 @@
-"""Limit what anyone may send to a port before it is authenticated, and all uses of aiohttp's undocumented parts.
+"""All uses of aiohttp's undocumented parts.
 
 pyproject.toml allows only the tested releases of aiohttp. To allow another one, run `tests/network/link` with it:
 `test_aiohttp_internals.py` fails if a name that is used here has changed.
@@ -50,7 +50,7 @@ class Request(aiohttp.ClientRequest):
 
 
 class _Opened(Protocol):
-    """Connections that miners have opened; see `link.reverse.ReverseListener`."""
+    """Connections that miners have opened; see `link.reverse_listener.ReverseListener`."""
 
     def serves(self, host: str) -> bool: ...
 

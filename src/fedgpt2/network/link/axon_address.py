@@ -19,7 +19,7 @@ _IPV6 = re.compile(r"[0-9A-Fa-f:.]+(?:%[A-Za-z0-9_.-]+)?")
 class Address:
     """One axon: host (IPv6 without brackets), port, and the only hotkey accepted there, if one is pinned.
 
-    A miner that connects itself (`link.reverse`) has only a hotkey, and no host.
+    A miner that connects itself (`link.reverse_listener`) has only a hotkey, and no host.
     """
 
     host: str

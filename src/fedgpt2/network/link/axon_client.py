@@ -1,4 +1,4 @@
-"""The validator's HTTP client for one axon (the HTTP server of a miner), and the axon's address.
+"""The validator's HTTP client for one axon (the HTTP server of a miner).
 
 Every failure raises Refused (with the miner's reason), ProtocolError (the response breaks the protocol) or NetworkError
 (unreachable, timed out or cut off). HTTP responses are not signed, so no failure here proves a fault of the miner.

@@ -28,16 +28,14 @@ from fedgpt2.errors import MinerFault, PeerError, ProtocolError, Reason, Refused
 from fedgpt2.event_loop import off_loop
 from fedgpt2.network.link.axon_client import AxonClient
 from fedgpt2.network.link.blobs import Blob, Incoming
-from fedgpt2.network.link.interface import ConnectedMiner, IssuedOrder, Lease, ReceivedContribution, Receiver, Traffic
+from fedgpt2.network.link.connected_miner import ConnectedMiner
+from fedgpt2.network.link.interface import IssuedOrder, Lease, ReceivedContribution, Receiver, Traffic
 from fedgpt2.network.link.liveness import Liveness
 from fedgpt2.network.link.mirror import Mirror
 from fedgpt2.network.link.shared_memory.client import SharedClient
 from fedgpt2.protocol.messages import MANIFEST_CODEC, Accepted, BlobRef, Envelope, Lack, Order
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.types import Digest, WorkId
-
-# --- dial ---
-
 
 _BACK_OFF = (0.2, 0.4, 0.8, 1.6)  # seconds before each retry without progress; after the last one the offer fails
 _POLL_INTERVAL = 1.0  # minimum seconds from one poll to the next, even if the miner responds "pending" at once
@@ -51,28 +49,8 @@ _DAMAGED = (Reason.BAD_MESSAGE, Reason.BAD_SIGNATURE, Reason.WRONG_RECEIVER, Rea
 _Result = TypeVar("_Result")
 
 
-async def _twice(request: Callable[[], Awaitable[_Result]]) -> _Result:
-    """Make a request, and once more if it was damaged on the way."""
-    try:
-        return await request()
-    except PeerError as error:
-        if isinstance(error, MinerFault) or error.reason not in _DAMAGED:
-            raise
-    return await request()
-
-
-@asynccontextmanager
-async def _together() -> AsyncIterator[asyncio.TaskGroup]:
-    """Yield a group for transfers at the same time. The first failure cancels the others, and is raised."""
-    try:
-        async with asyncio.TaskGroup() as group:
-            yield group
-    except ExceptionGroup as failures:
-        raise failures.exceptions[0] from None
-
-
 class DialLink:
-    """Connects the validator to one miner over HTTP; implements `link.base.Link` with an `AxonClient`."""
+    """Connects the validator to one miner over HTTP; implements `link.interface.Link` with an `AxonClient`."""
 
     def __init__(
         self,
@@ -421,3 +399,23 @@ class _BlobSender:
             if status.state != "pending":
                 return status.have
             await asyncio.sleep(began + _POLL_INTERVAL - time.monotonic())
+
+
+async def _twice(request: Callable[[], Awaitable[_Result]]) -> _Result:
+    """Make a request, and once more if it was damaged on the way."""
+    try:
+        return await request()
+    except PeerError as error:
+        if isinstance(error, MinerFault) or error.reason not in _DAMAGED:
+            raise
+    return await request()
+
+
+@asynccontextmanager
+async def _together() -> AsyncIterator[asyncio.TaskGroup]:
+    """Yield a group for transfers at the same time. The first failure cancels the others, and is raised."""
+    try:
+        async with asyncio.TaskGroup() as group:
+            yield group
+    except ExceptionGroup as failures:
+        raise failures.exceptions[0] from None

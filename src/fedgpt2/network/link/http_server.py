@@ -1,6 +1,6 @@
-"""Serve an aiohttp application on a port or on given connections, read its requests, and write its responses.
+"""Serve an aiohttp application on a port or on given connections.
 
-Anyone may connect. Until a handler calls `authenticated`, a connection is under the limits of `link.aiohttp_internals`.
+Anyone may connect. Until a handler calls `authenticated`, a connection is under the limits of `link.unauthenticated`.
 """
 
 import asyncio
@@ -21,7 +21,7 @@ from fedgpt2.network.link.tls import TlsTransport, begins_tls
 from fedgpt2.network.link.unauthenticated import Strangers, is_flood, max_strangers
 
 _KEEP_ALIVE = 15.0  # seconds an idle connection stays open; also the time a caller has for its headers
-_REVERSE_KEEP_ALIVE = 120.0  # the same for a connection that this program has opened (`link.reverse`)
+_REVERSE_KEEP_ALIVE = 120.0  # the same for a connection that this program has opened (`link.reverse_listener`)
 _UNREAD_SECONDS = 60.0  # after this time, the kernel closes a connection whose other side reads nothing
 _ACCEPTED = 64  # connections accepted at a time; with more than `max_strangers()`, some would be closed unread
 

@@ -3,7 +3,9 @@
 A blob is uploaded when the first remote miner lacks it. The upload runs in the background, and only the miners that
 need this blob wait for it. Each then gets its URL, which is signed if the bucket is private. The URL is no part of the
 order, so a repeated order keeps its work id, and followers never see a signature. Miners check the digest, so nobody
-has to trust the mirror. Whatever fails, the validator sends the blob itself. `link.download` is the miner's side.
+has to trust the mirror. Whatever fails, the validator sends the blob itself.
+
+`link.mirror_download` is the miner's side.
 """
 
 import asyncio

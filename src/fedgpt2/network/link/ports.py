@@ -1,4 +1,4 @@
-"""The addresses and ports of this machine: listen, connect, and find the address under which others reach it."""
+"""Listen on a TCP port, accept connections, and connect to another machine's port."""
 
 import asyncio
 import errno

@@ -1,7 +1,8 @@
-"""Carry the connections of `link.reverse` between any two networks, over iroh (https://iroh.computer).
+"""Carry the connections that miners open between any two networks, over iroh (https://iroh.computer).
 
-Both sides connect to a relay, and through it try to open a direct path (hole punching). Each connection is a QUIC
-stream, and reaches the rest of the program as a socket. Signatures, invitations and TLS work on it as on TCP.
+Both sides connect to a relay, and through it try to open a direct path (hole punching). The miner calls by a `Dialler`,
+and the validator accepts by `serve_relayed`. Each connection of `link.reverse_listener` is a QUIC stream, and reaches
+the rest of the program as a socket. Signatures, invitations and TLS work on it as on TCP.
 
 An endpoint asks the router to open a port (UPnP, NAT-PMP or PCP), which the library cannot switch off.
 """
@@ -29,6 +30,137 @@ _INSTALL = 'python -m pip install "iroh==1.2.0"'  # as the extra `relay` has it
 _ONLINE_SECONDS = 10.0  # in which a relay that can be reached has answered
 _QUIC_PORT = 7842  # at which relays tell an endpoint its public address
 _CLOSE_SECONDS = 2.0  # for telling the peers
+PATH_SECONDS = 2.0  # between two looks at the path of a connection
+_PIECE = 1 << 18  # most bytes of one call of the library
+_GATHER_SECONDS = 0.01  # after a short read; otherwise each packet would cost a call, and a turn of the event loop
+_STRANGERS = "the relay"  # in place of the address of strangers
+_STREAMS = 3 * CONNECTIONS  # open at a time, and in all for a stranger; each may be repeated with a ticket
+_TURN_SECONDS = 0.05  # between two connections or streams of strangers
+
+
+class Dialler:
+    """Opens streams to a validator through the relay that its link names.
+
+    They share one QUIC connection, which is opened when needed. Before that, nothing contacts the relay.
+    """
+
+    def __init__(self, via: Via) -> None:
+        self.via = via
+        self._closing = AsyncExitStack()
+        self._tasks = Tasks()
+        self._dialling = asyncio.Lock()
+        self._endpoint: iroh.Endpoint | None = None
+        self._connection: iroh.Connection | None = None
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the QUIC connection is open."""
+        return self._connection is not None and self._connection.close_reason() is None
+
+    @property
+    def path(self) -> str | None:
+        """How its packets travel, "direct" or "relayed"; None if they do not."""
+        return path_of(self._connection) if self._connection and self.is_connected else None
+
+    @property
+    def has_relay(self) -> bool:
+        """Whether the relay has answered this machine."""
+        return self._endpoint is not None and self._endpoint.addr().relay_url() is not None
+
+    async def connect(self) -> socket.socket:
+        """Return a new stream as a socket; the caller limits the time. Raises NetworkError or SetupError."""
+        import iroh
+
+        try:
+            async with self._dialling:
+                if self._endpoint is None:
+                    self._endpoint = await self._closing.enter_async_context(open_endpoint([self.via.url]))
+                if self._connection is None or not self.is_connected:
+                    endpoint = iroh.EndpointId.from_bytes(bytes.fromhex(self.via.endpoint))
+                    self._connection = await self._endpoint.connect(iroh.EndpointAddr(endpoint, self.via.url, []), ALPN)
+            return as_socket(await self._connection.open_bi(), self._tasks)
+        except iroh.IrohError as error:
+            raise NetworkError(Reason.UNREACHABLE, error.message()) from error
+
+    async def close(self) -> None:
+        """Close all streams and the endpoint."""
+        await self._tasks.close()
+        await self._closing.aclose()
+
+
+async def serve_relayed(listener: ReverseListener, url: str, key: bytes, say: Callable[[str], None]) -> None:
+    """Accept miners at the relay `url`, and hand their streams to `listener`, until cancelled. Raises SetupError.
+
+    `key` is the endpoint's secret key. Whoever has ever seen a link can reach the endpoint, under any number of keys.
+    So until a connection has an authenticated stream, it is a *stranger*: it has a few streams and seconds, and all
+    strangers together get a fixed share of the event loop. A flood of them can delay newcomers, but not the miners that
+    are connected.
+    """
+    tasks = Tasks()
+    turn = asyncio.Lock()
+    async with open_endpoint([url], key) as endpoint:
+        try:
+            tasks.spawn(keep_online(endpoint, url, say))
+            while incoming := await endpoint.accept_next():
+                tasks.spawn(_Caller(listener, turn, say).serve(incoming))
+                await _take_turn(turn)
+        finally:
+            await tasks.close()
+
+
+class _Caller:
+    """One QUIC connection that the validator has accepted."""
+
+    def __init__(self, listener: ReverseListener, turn: asyncio.Lock, say: Callable[[str], None]) -> None:
+        self._listener = listener
+        self._turn = turn
+        self._say = say
+        self._tasks = Tasks()
+        self._miner: Hotkey | None = None  # None: it is a stranger
+
+    async def serve(self, incoming: "iroh.Incoming") -> None:
+        """Accept streams until the connection is closed, or has been a stranger's for too long."""
+        import iroh
+
+        with suppress(iroh.IrohError, TimeoutError):
+            async with asyncio.timeout(SECONDS) as limit:
+                connection = await (await incoming.accept()).connect()
+                try:
+                    await self._accept_streams(connection, limit)
+                finally:
+                    connection.close(0, b"")
+                    await self._tasks.close()
+
+    async def _accept_streams(self, connection: "iroh.Connection", limit: asyncio.Timeout) -> None:
+        connection.set_max_concurrent_bi_streams(_STREAMS)
+        connection.set_max_concurrent_uni_streams(0)
+        tries = 0
+        while self._miner or tries < _STREAMS:
+            stream = await connection.accept_bi()
+            if not self._miner:
+                tries += 1
+                await _take_turn(self._turn)
+            self._tasks.spawn(self._admit(connection, stream, limit))
+
+    async def _admit(self, connection: "iroh.Connection", stream: "iroh.BiStream", limit: asyncio.Timeout) -> None:
+        handshake = await self._listener.take(as_socket(stream, self._tasks), self._miner or _STRANGERS)
+        await asyncio.wait([handshake])
+        miner = None if handshake.cancelled() else handshake.result()
+        if not miner or self._miner or limit.expired():
+            return
+        self._miner = miner
+        limit.reschedule(None)
+        said = None
+        while True:
+            await asyncio.sleep(PATH_SECONDS)  # first, since most connections begin relayed
+            if (path := path_of(connection) or said) != said:
+                self._say(f"{miner} is connected, {path}")
+            said = path
+
+
+async def _take_turn(turn: asyncio.Lock) -> None:
+    async with turn:
+        await asyncio.sleep(_TURN_SECONDS)
 
 
 def require_iroh(otherwise: str) -> None:
@@ -72,6 +204,9 @@ async def open_endpoint(relays: Sequence[str], key: bytes | None = None) -> Asyn
     """Yield an endpoint that uses one of `relays`, and publishes nothing in a name service. Raises SetupError.
 
     `key`: the secret key of an endpoint that accepts connections; without it, the endpoint only opens them.
+
+    An endpoint calls routers and public servers by itself. So a test may open one only in a network namespace without
+    a route out, as those in `tests/internet` do.
     """
     import iroh
 
@@ -137,14 +272,6 @@ async def keep_online(endpoint: "iroh.Endpoint", url: str, say: Callable[[str], 
             await endpoint.insert_relay(iroh.RelayConfig(url=url, quic_port=_QUIC_PORT))
 
 
-# --- Hand a QUIC stream to the rest of the program as one end of a pair of sockets.
-# Such a socket has no IP address, so nothing takes its peer for a program on this machine.
-
-PATH_SECONDS = 2.0  # between two looks at the path of a connection
-_PIECE = 1 << 18  # most bytes of one call of the library
-_GATHER_SECONDS = 0.01  # after a short read; otherwise each packet would cost a call, and a turn of the event loop
-
-
 class Tasks:
     """Tasks that end by themselves, or together."""
 
@@ -172,7 +299,10 @@ def path_of(connection: "iroh.Connection") -> str | None:
 
 
 def as_socket(stream: "iroh.BiStream", tasks: Tasks) -> socket.socket:
-    """Return a non-blocking socket that is joined to `stream`. If either is closed, so is the other."""
+    """Return a non-blocking socket that is joined to `stream`. If either is closed, so is the other.
+
+    It is one end of a pair of sockets, and has no IP address, so nothing takes its peer for a program on this machine.
+    """
     outer, inner = socket.socketpair()
     outer.setblocking(False)
     inner.setblocking(False)
@@ -208,132 +338,3 @@ async def _splice(stream: "iroh.BiStream", inner: socket.socket) -> None:
         await asyncio.wait(both, return_when=asyncio.FIRST_COMPLETED)
     finally:
         await directions.close()
-
-
-# --- Open streams to a validator through the relay that its link names.
-
-
-class Dialler:
-    """One QUIC connection to a validator, which is opened when needed. Before that, nothing contacts the relay."""
-
-    def __init__(self, via: Via) -> None:
-        self.via = via
-        self._closing = AsyncExitStack()
-        self._tasks = Tasks()
-        self._dialling = asyncio.Lock()
-        self._endpoint: iroh.Endpoint | None = None
-        self._connection: iroh.Connection | None = None
-
-    @property
-    def is_connected(self) -> bool:
-        """Whether the QUIC connection is open."""
-        return self._connection is not None and self._connection.close_reason() is None
-
-    @property
-    def path(self) -> str | None:
-        """How its packets travel, "direct" or "relayed"; None if they do not."""
-        return path_of(self._connection) if self._connection and self.is_connected else None
-
-    @property
-    def has_relay(self) -> bool:
-        """Whether the relay has answered this machine."""
-        return self._endpoint is not None and self._endpoint.addr().relay_url() is not None
-
-    async def connect(self) -> socket.socket:
-        """Return a new stream as a socket; the caller limits the time. Raises NetworkError or SetupError."""
-        import iroh
-
-        try:
-            async with self._dialling:
-                if self._endpoint is None:
-                    self._endpoint = await self._closing.enter_async_context(open_endpoint([self.via.url]))
-                if self._connection is None or not self.is_connected:
-                    endpoint = iroh.EndpointId.from_bytes(bytes.fromhex(self.via.endpoint))
-                    self._connection = await self._endpoint.connect(iroh.EndpointAddr(endpoint, self.via.url, []), ALPN)
-            return as_socket(await self._connection.open_bi(), self._tasks)
-        except iroh.IrohError as error:
-            raise NetworkError(Reason.UNREACHABLE, error.message()) from error
-
-    async def close(self) -> None:
-        """Close all streams and the endpoint."""
-        await self._tasks.close()
-        await self._closing.aclose()
-
-
-# --- Accept miners through a relay, and hand their streams to the validator's listener.
-# Whoever has ever seen a link can reach the endpoint, under any number of keys. So until a connection has an
-# authenticated stream, it is a *stranger*: it has a few streams and seconds, and all strangers together get a fixed
-# share of the event loop. A flood of them can delay newcomers, but not the miners that are connected.
-
-_STRANGERS = "the relay"  # in place of their address
-_STREAMS = 3 * CONNECTIONS  # open at a time, and in all for a stranger; each may be repeated with a ticket
-_TURN_SECONDS = 0.05  # between two connections or streams of strangers
-
-
-async def serve_relayed(listener: ReverseListener, url: str, key: bytes, say: Callable[[str], None]) -> None:
-    """Wait at the relay `url` as the endpoint with the secret `key`, until cancelled. Raises SetupError."""
-    tasks = Tasks()
-    turn = asyncio.Lock()
-    async with open_endpoint([url], key) as endpoint:
-        try:
-            tasks.spawn(keep_online(endpoint, url, say))
-            while incoming := await endpoint.accept_next():
-                tasks.spawn(_Caller(listener, turn, say).serve(incoming))
-                await _take_turn(turn)
-        finally:
-            await tasks.close()
-
-
-async def _take_turn(turn: asyncio.Lock) -> None:
-    async with turn:
-        await asyncio.sleep(_TURN_SECONDS)
-
-
-class _Caller:
-    """One QUIC connection."""
-
-    def __init__(self, listener: ReverseListener, turn: asyncio.Lock, say: Callable[[str], None]) -> None:
-        self._listener = listener
-        self._turn = turn
-        self._say = say
-        self._tasks = Tasks()
-        self._miner: Hotkey | None = None  # None: it is a stranger
-
-    async def serve(self, incoming: "iroh.Incoming") -> None:
-        """Accept streams until the connection is closed, or has been a stranger's for too long."""
-        import iroh
-
-        with suppress(iroh.IrohError, TimeoutError):
-            async with asyncio.timeout(SECONDS) as limit:
-                connection = await (await incoming.accept()).connect()
-                try:
-                    await self._accept_streams(connection, limit)
-                finally:
-                    connection.close(0, b"")
-                    await self._tasks.close()
-
-    async def _accept_streams(self, connection: "iroh.Connection", limit: asyncio.Timeout) -> None:
-        connection.set_max_concurrent_bi_streams(_STREAMS)
-        connection.set_max_concurrent_uni_streams(0)
-        tries = 0
-        while self._miner or tries < _STREAMS:
-            stream = await connection.accept_bi()
-            if not self._miner:
-                tries += 1
-                await _take_turn(self._turn)
-            self._tasks.spawn(self._admit(connection, stream, limit))
-
-    async def _admit(self, connection: "iroh.Connection", stream: "iroh.BiStream", limit: asyncio.Timeout) -> None:
-        handshake = await self._listener.take(as_socket(stream, self._tasks), self._miner or _STRANGERS)
-        await asyncio.wait([handshake])
-        miner = None if handshake.cancelled() else handshake.result()
-        if not miner or self._miner or limit.expired():
-            return
-        self._miner = miner
-        limit.reschedule(None)
-        said = None
-        while True:
-            await asyncio.sleep(PATH_SECONDS)  # first, since most connections begin relayed
-            if (path := path_of(connection) or said) != said:
-                self._say(f"{miner} is connected, {path}")
-            said = path

@@ -1,4 +1,4 @@
-"""The miner's side of `link.reverse`: open connections to a validator, keep them open, and take leave."""
+"""The miner's side of `link.reverse_listener`: open connections to a validator, keep them open, and take leave."""
 
 import asyncio
 import re

@@ -9,9 +9,9 @@ A reverse proxy may stand between the two, if it passes on upgrades. It may also
 because the signature covers only /v1/connect, and use TLS of its own.
 
 A miner whose hotkey the validator does not know may connect if it is invited: a header then proves that it has a link.
-A miner that ends sends `DELETE /v1/connect`. A site may ask for the run's terms instead of requests (`link.offer`).
+A miner that ends sends `DELETE /v1/connect`. A site may ask only for the run's terms (`link.terms_offer`).
 
-This is the validator's side; `link.calling` is the miner's.
+This is the validator's side; `link.reverse_caller` is the miner's.
 """
 
 import asyncio
@@ -37,12 +37,14 @@ from fedgpt2.types import Hotkey
 PATH = "/v1/connect"
 UPGRADE = "Connection: Upgrade\r\nUpgrade: fedgpt2\r\n"
 PROOF = "X-Fedgpt2-Invitation"
+INSTANCE = "X-Fedgpt2-Instance"  # see `Instances`
 CONNECTIONS = 4  # that a miner keeps open
 SECONDS = 10.0  # time to connect and upgrade
 HEAD_BYTES = 8192  # maximum size of a request or response, without a body
 _SWITCHING = f"HTTP/1.1 101 Switching Protocols\r\n{UPGRADE}\r\n".encode()
 _FAREWELL = b"HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n"
 _ACCEPT_PAUSE = 1.0  # seconds after a connection could not be accepted
+_RETURN_SECONDS = 2.5  # in which a running miner replaces a connection
 _UNREAD_MS = 60_000  # after this time, the kernel closes a connection whose other side does not respond
 _EMPTY = hashlib.sha256(b"").hexdigest()  # digest of an empty body
 
@@ -53,7 +55,7 @@ class Guest(NamedTuple):
     """An authenticated caller that is not named, and its proof of having a link, which may be any text."""
 
     hotkey: Hotkey
-    proof: str  # see `identity.links`
+    proof: str  # see `identity.invitation_links`
     only_looks: bool = False  # whether it asks for the run's terms, and does not join yet
 
 
@@ -64,7 +66,9 @@ class ReverseListener:
         """`receiver`: the validator's hotkey; `miners`: hotkeys that may connect; `proxies`: as in `Authenticator`."""
         self.welcome: Callable[[Guest], Awaitable[None]] | None = None  # raises Refused unless the guest is invited
         self.refused: Callable[[str, Refused], None] = lambda _address, _error: None  # gets each refused caller
-        self.offer: bytes | None = None  # for `link.offer`; empty: the run has no sites; None: it is not known yet
+        self.offer: bytes | None = (
+            None  # for `link.terms_offer`; empty: the run has no sites; None: it is not known yet
+        )
         self.host = ""
         self.port = 0  # until it has started
         self._left: Callable[[Hotkey], None] | None = None
@@ -238,6 +242,48 @@ class ReverseListener:
         return hotkey
 
 
+class Instances:
+    """Tells a miner that has restarted from a second machine with the same hotkey, such as a cloned virtual machine.
+
+    Each start of a miner names itself by a random *instance*. When a new instance calls, the validator closes a
+    connection of the earlier one. If that is still running, it replaces the connection at once, and keeps the hotkey.
+    """
+
+    def __init__(self, challenge: Callable[[Hotkey], bool]) -> None:
+        """`challenge` closes at least one open connection of a hotkey, and returns whether there was any."""
+        self._challenge = challenge
+        self._holders: dict[Hotkey, _Holder] = {}
+
+    def holds(self, hotkey: Hotkey, instance: str) -> bool:
+        """Whether no other instance holds the hotkey."""
+        return hotkey not in self._holders or self._holders[hotkey].instance == instance
+
+    async def claim(self, hotkey: Hotkey, instance: str) -> None:
+        """Let an authenticated instance hold its hotkey. Raises Refused(duplicate_hotkey) if another one keeps it."""
+        holder = self._holders.setdefault(hotkey, _Holder(instance))
+        if holder.instance == instance:
+            holder.called.set()
+            return
+        now = asyncio.get_running_loop().time()
+        if now >= holder.challenged_until:  # the calls of one instance share a challenge
+            holder.called.clear()
+            holder.challenged_until = now + (_RETURN_SECONDS if self._challenge(hotkey) else 0.0)
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(holder.challenged_until):
+                await holder.called.wait()
+        if holder.called.is_set():
+            raise Refused(Reason.DUPLICATE_HOTKEY, "another machine is connected with the same hotkey")
+        if self._holders[hotkey] is holder:
+            self._holders[hotkey] = _Holder(instance)
+
+
+@dataclass
+class _Holder:
+    instance: str
+    called: asyncio.Event = field(default_factory=asyncio.Event)  # since it was challenged
+    challenged_until: float = 0.0
+
+
 def _close_oldest(waiting: asyncio.Queue[socket.socket], keep: int) -> bool:
     """Close all connections but the newest `keep`; returns whether any of them was still open."""
     was_open = False
@@ -307,50 +353,3 @@ def _refusal(error: PeerError) -> bytes:
     if isinstance(error, StaleRequestError):
         status += f"{TICKET}: {error.ticket}\r\n"
     return f"{status}Content-Type: application/json\r\nContent-Length: {len(body)}\r\n\r\n".encode() + body
-
-
-# --- Tell a miner that has restarted from a second machine with the same hotkey, such as the clone of a virtual
-# machine.
-# Each start of a miner names itself by a random *instance*. When a new instance calls, the validator closes a
-# connection of the earlier one. If that is still running, it replaces the connection at once, and keeps the hotkey.
-
-INSTANCE = "X-Fedgpt2-Instance"
-_RETURN_SECONDS = 2.5  # in which a running miner replaces a connection
-
-
-@dataclass
-class _Holder:
-    instance: str
-    called: asyncio.Event = field(default_factory=asyncio.Event)  # since it was challenged
-    challenged_until: float = 0.0
-
-
-class Instances:
-    """Knows which instance holds each hotkey."""
-
-    def __init__(self, challenge: Callable[[Hotkey], bool]) -> None:
-        """`challenge` closes at least one open connection of a hotkey, and returns whether there was any."""
-        self._challenge = challenge
-        self._holders: dict[Hotkey, _Holder] = {}
-
-    def holds(self, hotkey: Hotkey, instance: str) -> bool:
-        """Whether no other instance holds the hotkey."""
-        return hotkey not in self._holders or self._holders[hotkey].instance == instance
-
-    async def claim(self, hotkey: Hotkey, instance: str) -> None:
-        """Let an authenticated instance hold its hotkey. Raises Refused(duplicate_hotkey) if another one keeps it."""
-        holder = self._holders.setdefault(hotkey, _Holder(instance))
-        if holder.instance == instance:
-            holder.called.set()
-            return
-        now = asyncio.get_running_loop().time()
-        if now >= holder.challenged_until:  # the calls of one instance share a challenge
-            holder.called.clear()
-            holder.challenged_until = now + (_RETURN_SECONDS if self._challenge(hotkey) else 0.0)
-        with suppress(TimeoutError):
-            async with asyncio.timeout_at(holder.challenged_until):
-                await holder.called.wait()
-        if holder.called.is_set():
-            raise Refused(Reason.DUPLICATE_HOTKEY, "another machine is connected with the same hotkey")
-        if self._holders[hotkey] is holder:
-            self._holders[hotkey] = _Holder(instance)

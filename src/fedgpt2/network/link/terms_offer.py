@@ -1,7 +1,7 @@
 """Hand a site the terms of a run before it joins.
 
-The site opens a connection as in `link.reverse`, with the header `OFFER`. The validator begins TLS as usual, sends one
-document in place of its requests, and closes the connection.
+The site opens a connection as in `link.reverse_caller`, with the header `OFFER`. The validator begins TLS as usual,
+sends one document in place of its requests, and closes the connection.
 """
 
 import asyncio

@@ -1,9 +1,9 @@
-"""TLS 1.3 on a connection that is already open; `network.link.tls` says why a certificate is trusted.
+"""TLS 1.3 on a connection that is already open; `identity.certificate` says why a certificate is trusted.
 
-Whoever responds to the requests is the TLS server, even if it has opened the connection (`link.reverse`). Callers need
-no certificate, because they sign their requests. A port takes connections with and without TLS, and tells them apart by
-the first byte. asyncio's `start_tls` cannot begin with bytes that were already read, so `TlsTransport` drives the
-standard library's `SSLObject` itself.
+Whoever responds to the requests is the TLS server, even if it has opened the connection (`link.reverse_listener`).
+Callers need no certificate, because they sign their requests. A port takes connections with and without TLS, and tells
+them apart by the first byte. asyncio's `start_tls` cannot begin with bytes that were already read, so `TlsTransport`
+drives the standard library's `SSLObject` itself.
 """
 
 import asyncio
@@ -97,6 +97,7 @@ def _check(certificate: bytes | None, hotkey: Hotkey) -> None:
 class TlsTransport(asyncio.Transport, asyncio.Protocol):
     """Steps between the transport `wire` and its protocol, which must use this transport from then on.
 
+    To `wire` it is the protocol (`data_received` to `resume_writing`), and to that protocol it is the transport.
     `ended` is called when the handshake has succeeded or failed. Any error of TLS aborts the connection. An end
     without TLS's closing message is harmless, because all bodies have a stated length.
     """
@@ -117,8 +118,6 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         wire.pause_reading()  # uvloop uses a new protocol only after reading is restarted
         wire.set_protocol(self)
         wire.resume_reading()
-
-    # --- as the protocol of `wire` ---
 
     def data_received(self, data: bytes) -> None:
         """Go on with the handshake, or pass on what can be decrypted."""
@@ -186,8 +185,6 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         data = self._outgoing.read()
         if data and not self._wire.is_closing():
             self._wire.write(data)
-
-    # --- as the transport of the protocol; see `asyncio.Transport` ---
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         """Encrypt and send; unlike `wire`, it keeps no reference to `data`."""

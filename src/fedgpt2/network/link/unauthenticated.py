@@ -1,6 +1,6 @@
 """Limits on what anyone may send to a port before a caller is authenticated.
 
-`strangers` are the connections on which no caller has been authenticated yet. If there are too many of them, one is
+*Strangers* are the connections on which no caller has been authenticated yet. If there are too many of them, one is
 closed: the oldest of the network address that has most of them. If too many bytes were received on all of them
 together, the one that sent most is closed.
 """

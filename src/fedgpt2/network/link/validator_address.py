@@ -26,8 +26,8 @@ class ValidatorAddress:
     encrypted: bool = False  # whether that proxy uses TLS
     secret: str = field(default="", repr=False)  # of the link that names this address
     via: Via | None = field(default=None, repr=False)  # the relay of that link
-    instance: str = field(default="", repr=False, compare=False)  # names this start of the miner; see `reverse`
-    wants_offer: bool = field(default=False, repr=False, compare=False)  # in place of requests; see `link.offer`
+    instance: str = field(default="", repr=False, compare=False)  # names this start of the miner; see `Instances`
+    wants_offer: bool = field(default=False, repr=False, compare=False)  # only the terms; see `link.terms_offer`
     tickets: TicketHolder = field(default_factory=TicketHolder, init=False, repr=False, compare=False)
 
     @property

@@ -4,7 +4,7 @@ btauth/1 (`bittensor.http_auth`) signs method, request target, SHA-256 of the bo
 time stamp that is also the nonce. The receiver accepts a request only once, and only within 10 seconds. The SHA-256 of
 a POST's body is also sent in Content-Digest (RFC 9530), so that the signature can be verified before the body is read.
 
-Machines whose clocks differ by more than that use `identity.signing` in place of the time stamp.
+Machines whose clocks differ by more than that use `identity.tickets` in place of the time stamp.
 """
 
 import base64
@@ -22,12 +22,6 @@ from fedgpt2.errors import ProtocolError, Reason, Refused, UsageError
 from fedgpt2.protocol.identity.tickets import TICKET, TICKET_FORMAT, StaleRequestError, TicketIssuer
 from fedgpt2.protocol.messages import Envelope, Kind, decode, encode, signed_bytes
 from fedgpt2.types import Hotkey
-
-# --- signing ---
-
-
-# Nobody can set this clock, and it goes on while a laptop sleeps; on macOS, CLOCK_MONOTONIC does.
-
 
 Verify = Callable[[str, bytes, bytes], bool]  # hotkey, message, signature -> whether the hotkey signed the message
 M = TypeVar("M", bound=Struct)

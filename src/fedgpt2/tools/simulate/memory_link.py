@@ -11,7 +11,8 @@ from typing import Protocol
 
 from fedgpt2.event_loop import off_loop
 from fedgpt2.network.link.blobs import Blob
-from fedgpt2.network.link.interface import ConnectedMiner, IssuedOrder, Lease, ReceivedContribution, Receiver, Traffic
+from fedgpt2.network.link.connected_miner import ConnectedMiner
+from fedgpt2.network.link.interface import IssuedOrder, Lease, ReceivedContribution, Receiver, Traffic
 from fedgpt2.protocol.identity.signing import Verify
 from fedgpt2.protocol.identity.signing import verify as verify_signature
 from fedgpt2.protocol.messages import Envelope, Kind, Message, decode, encode
@@ -49,7 +50,7 @@ class MemoryMiner(Protocol):
 
 
 class MemoryLink:
-    """Implements `link.base.Link` for a miner in this process."""
+    """Implements `link.interface.Link` for a miner in this process."""
 
     def __init__(
         self, worker: MemoryMiner, miner: ConnectedMiner, header_limit: int, verify: Verify = verify_signature

@@ -24,7 +24,7 @@ from fedgpt2.protocol.step_log import (
 from fedgpt2.protocol.work_log import LogRequest, Sketches
 from fedgpt2.training.gradient.sketch import Sketcher
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.admitted import AdmittedGradient
+from fedgpt2.validator.admitted_gradient import AdmittedGradient
 from fedgpt2.validator.audit.short_answers import varied_rows
 from fedgpt2.validator.audit.sketch_similarity import cosine, without
 from fedgpt2.validator.ranking.verified.credit import covered_chance

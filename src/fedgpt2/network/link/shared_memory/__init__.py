@@ -7,5 +7,5 @@ Orders, contributions and receipts still travel over HTTP, and so does every blo
     a miner changes bytes that were checked   the receiver copies first, and hashes and uses its copy (`bodies`)
     a miner changes what another one reads    only a segment's creator can write to it (`storage.pinned`)
 
-`client` is the validator's side, and `miner.axon` the miner's.
+`client` is the validator's side, and `miner.shared_memory` with `answers` the miner's.
 """
