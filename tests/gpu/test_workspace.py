@@ -15,7 +15,7 @@ from fedgpt2.training import codec
 from fedgpt2.training.weights.versions import WeightVersions
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated
-from tests.miner.test_orders import ORDER, SCHEMA
+from tests.miner.test_order_checks import ORDER, SCHEMA
 from tests.support.waiting import TIMEOUT
 
 

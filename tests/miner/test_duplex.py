@@ -17,8 +17,8 @@ from fedgpt2.protocol.streaming import StreamRequest
 from fedgpt2.protocol.tensors import work_id
 from tests.support.waiting import FOREVER, TIMEOUT
 
-from .test_ahead import AHEAD, Run, Watched
-from .test_downloads import open_bucket
+from .test_mirror_downloads import open_bucket
+from .test_work_ahead import AHEAD, Run, Watched
 
 STEPS = 2
 STREAM = StreamRequest(

@@ -13,7 +13,7 @@ from fedgpt2.miner import journal as module
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.protocol.messages import Envelope
 
-from .test_orders import ORDER
+from .test_order_checks import ORDER
 
 RECEIPT = Envelope(kind="receipt", payload="{}", signer="V", signature="0" * 128)
 

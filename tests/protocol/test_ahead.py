@@ -7,7 +7,7 @@ import pytest
 
 from fedgpt2.errors import ProtocolError
 from fedgpt2.protocol.messages import Order, decode, encode
-from tests.miner.test_orders import ORDER
+from tests.miner.test_order_checks import ORDER
 
 GOLDEN = '"ext":{"ahead":{"blobs":[],"pages":[5,2],"windows":[[0,3],[1]]}}'
 

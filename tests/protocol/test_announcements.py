@@ -7,7 +7,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fedgpt2.protocol.messages import Info
-from tests.miner.test_orders import ORDER
+from tests.miner.test_order_checks import ORDER
 
 
 def info(ext=UNSET):

@@ -17,7 +17,7 @@ from fedgpt2.validator.miners.invitation import has_moved, move_invitations
 from fedgpt2.validator.miners.link_notices import dead_links_line, reach_line
 from fedgpt2.validator.miners.link_upkeep import with_port_of_links
 from fedgpt2.validator.miners.ports import RefusalLog
-from tests.network.link.test_interfaces import have_cards
+from tests.network.link.test_own_addresses import have_cards
 
 HERE = "192.168.1.2:8089"
 THERE = "192.168.7.7:8089"

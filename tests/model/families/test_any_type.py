@@ -19,7 +19,7 @@ from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.network import build_network
 from fedgpt2.model.pretrained.initial_model import sized
 from fedgpt2.training.gradient.exact import Exact
-from tests.miner.test_orders import check, model
+from tests.miner.test_order_checks import check, model
 from tests.model.families.any_type import (
     assert_same_logits,
     check_adapters,

@@ -10,11 +10,11 @@ import pytest
 import fedgpt2
 from fedgpt2.config import Model, ValidatorConfig
 from fedgpt2.errors import Reason, Refused, SetupError, UsageError
-from fedgpt2.model.families import spec
-from fedgpt2.model.pretrained.folder import sized
+from fedgpt2.model.families import optional_libraries
+from fedgpt2.model.pretrained.initial_model import sized
 from fedgpt2.types import ModelShape
-from fedgpt2.validator.miners.agreement import unsupported
-from tests.miner.test_orders import check, model
+from fedgpt2.validator.miners.compatibility import unsupported
+from tests.miner.test_order_checks import check, model
 from tests.model.families.models import copy_of
 from tests.validator.test_agreement import info
 
@@ -114,7 +114,7 @@ def test_a_miner_refuses_an_order(why):
 
 
 def test_without_transformers_the_extra_is_named(saved, monkeypatch):
-    monkeypatch.setattr(spec, "_has_library", lambda: False)
+    monkeypatch.setattr(optional_libraries, "_has_library", lambda: False)
     with pytest.raises(SetupError, match=r"\.\[transformers\]"):
         fedgpt2.sample(saved("llama"))
     with pytest.raises(Refused, match="known: gpt2"):

@@ -33,7 +33,13 @@ from fedgpt2.protocol.messages import Accepted, Envelope, Info, Lack, WorkStatus
 from fedgpt2.protocol.tensors import write_header
 from tests.support.waiting import TIMEOUT
 
-UVLOOP_TOO = ("test_direct_receive.py", "test_home_networks.py", "test_reverse.py", "test_strangers.py", "test_tls.py")
+UVLOOP_TOO = (
+    "test_direct_receive.py",
+    "test_home_networks.py",
+    "test_reverse_listener.py",
+    "test_unauthenticated.py",
+    "test_tls.py",
+)
 
 
 def pytest_asyncio_loop_factories(config, item):

@@ -20,7 +20,7 @@ from fedgpt2.protocol.identity.invitation_links import Via
 from tests.api.test_join import party, until  # noqa: F401  (a fixture)
 from tests.federation.federation import free_port
 from tests.internet import relay as stand_in
-from tests.network.link.test_reverse import MINER, STRANGER, VALIDATOR
+from tests.network.link.test_reverse_listener import MINER, STRANGER, VALIDATOR
 
 pytestmark = pytest.mark.skipif(
     [name for _, name in socket.if_nameindex() if name.startswith(("eth", "en", "wl"))] != [],

@@ -11,7 +11,7 @@ from fedgpt2.network.link.http_server import Server
 from fedgpt2.network.link.reverse_caller import HotkeyInUseError, keep_connected, open_connection, take_leave
 from fedgpt2.network.link.reverse_listener import CONNECTIONS, ReverseListener
 from fedgpt2.network.link.validator_address import ValidatorAddress
-from tests.network.link.test_reverse import MINER, VALIDATOR
+from tests.network.link.test_reverse_listener import MINER, VALIDATOR
 
 
 @pytest.fixture

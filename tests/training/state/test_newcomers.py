@@ -11,7 +11,7 @@ from fedgpt2.training import codec
 from fedgpt2.training.weights import versions as module
 from fedgpt2.training.weights.rounding import round_weights
 from fedgpt2.training.weights.versions import WeightVersions
-from tests.miner.test_orders import ORDER
+from tests.miner.test_order_checks import ORDER
 
 SCHEMA = {"w": (128, 256)}
 FP32, SMALL = 4 * 128 * 256, 498e6  # bytes of this model, and of the preset

@@ -10,7 +10,7 @@ from fedgpt2.model.flat_state import FlatState
 from fedgpt2.training import codec
 from fedgpt2.training.weights.versions import WeightVersions
 
-from .test_orders import ORDER, SCHEMA
+from .test_order_checks import ORDER, SCHEMA
 
 PLAN = Plan(ORDER, "e" * 64, SCHEMA)
 

@@ -14,7 +14,7 @@ from fedgpt2.protocol.messages import STRATEGY
 from fedgpt2.protocol.streaming import STREAMING, StreamRequest
 from fedgpt2.training import codec
 from fedgpt2.training.gradient.strategy import check_stop
-from fedgpt2.training.state import WeightVersions
+from fedgpt2.training.weights.versions import WeightVersions
 from tests.support.waiting import TIMEOUT
 
 from .conftest import EXACT, SHAPE

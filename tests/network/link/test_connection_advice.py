@@ -11,8 +11,8 @@ from fedgpt2.errors import NetworkError, Reason, Refused
 from fedgpt2.network.link.connection_advice import NotAValidatorError, why_not_connected, why_not_relayed
 from fedgpt2.network.link.reverse_caller import keep_connected
 from fedgpt2.network.link.validator_address import ValidatorAddress
-from tests.network.link.test_interfaces import have_cards
-from tests.network.link.test_reverse import MINER, SECRET, VALIDATOR
+from tests.network.link.test_own_addresses import have_cards
+from tests.network.link.test_reverse_listener import MINER, SECRET, VALIDATOR
 
 SILENCE = NetworkError(Reason.TIMED_OUT, "no response within 10 s")
 

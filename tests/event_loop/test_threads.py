@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from fedgpt2.event_loop import entered_off_loop, off_loop
-from fedgpt2.model import hardware
+from fedgpt2.model.device import selection
 from tests.support.waiting import FOREVER, TIMEOUT
 
 
@@ -33,10 +33,10 @@ async def test_the_number_of_torchs_threads_holds_for_later_calls():
     before = torch.get_num_threads()
     try:
         for threads in (1, 2, 1):
-            hardware.set_threads(threads)
+            selection.set_threads(threads)
             assert await off_loop(torch.get_num_threads) == threads
     finally:
-        hardware.set_threads(before)
+        selection.set_threads(before)
 
 
 async def test_a_thread_lets_go_of_its_last_call():

@@ -24,8 +24,9 @@ from fedgpt2.miner.corpus import RecentData, default_source
 from fedgpt2.miner.page_cache import PageCache
 from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.network.link.blobs import Blob, Incoming
+from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.network.link.http_link import DialLink
-from fedgpt2.network.link.interface import ConnectedMiner, Traffic
+from fedgpt2.network.link.interface import Traffic
 from fedgpt2.protocol.deal import Deal, Deck, Range
 from fedgpt2.protocol.identity.signing import open_envelope
 from fedgpt2.protocol.messages import NO_RUN, Accepted, BlobRef, Contribution, Envelope, Lack, Order, decode, encode
