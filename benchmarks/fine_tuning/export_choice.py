@@ -28,7 +28,7 @@ from transformers import AutoTokenizer, PreTrainedModel, PreTrainedTokenizerBase
 import fedgpt2
 from benchmarks.home_links import plain_loop
 from benchmarks.home_links.yardstick import Row, heading, print_row, small_base
-from fedgpt2.validator.step.training import Training
+from fedgpt2.validator.step.training_state import Training
 
 FRESH = 200  # examples
 BOOK_CHARACTERS = 20_000

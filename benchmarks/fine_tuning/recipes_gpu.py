@@ -30,7 +30,7 @@ from fedgpt2.system.launch.start_and_exit import exit_process
 from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.gradient.fast_way import FastWay
 from fedgpt2.training.optim.server_optimizer import ServerOptimizer
-from fedgpt2.validator import direct_rounds as direct
+from fedgpt2.validator import direct_rounds
 from fedgpt2.validator.step import evaluation
 from fedgpt2.validator.step.training_state import Training
 
@@ -94,18 +94,18 @@ def project_work(clock: Projection) -> None:
     evaluation.mean_loss = falling_loss
     evaluation.Evaluation.sample = clock.on_device(evaluation.Evaluation.sample)
     ServerOptimizer.update = clock.on_device(ServerOptimizer.update)
-    direct.time = SimpleNamespace(monotonic=clock.now)
+    direct_rounds.time = SimpleNamespace(monotonic=clock.now)
 
 
 def watch_speed(finish: Any) -> None:  # noqa: ANN401
     """Call `finish` with the result after the round that ends the projected minute."""
     clock = Projection()
     project_work(clock)
-    train = direct.DirectRound.train
-    commit = direct.DirectCommit.commit
+    train = direct_rounds.DirectRound.train
+    commit = direct_rounds.DirectCommit.commit
     end_steps = Training.end_steps
 
-    async def after_commit(self: direct.DirectRound, judged: Any, **how: bool) -> object:  # noqa: ANN401
+    async def after_commit(self: direct_rounds.DirectRound, judged: Any, **how: bool) -> object:  # noqa: ANN401
         if judged is None:
             busy_device.take_counts("other")  # of the start, which the bare loop has too
             clock.skip()
@@ -115,7 +115,7 @@ def watch_speed(finish: Any) -> None:  # noqa: ANN401
             finish(compared(clock, self._ctx.training.weights, self.now.number - 1))
         return await train(self, judged, **how)
 
-    async def timed_commit(self: direct.DirectCommit, record: RoundRecord, checkpoint: str | None) -> object:
+    async def timed_commit(self: direct_rounds.DirectCommit, record: RoundRecord, checkpoint: str | None) -> object:
         began = clock.now()
         record = await commit(self, record, checkpoint)
         clock.committed = began + clock.skip()
@@ -125,8 +125,8 @@ def watch_speed(finish: Any) -> None:  # noqa: ANN401
         clock.seconds["commit"] += max(0.0, clock.committed - clock.now())
         return end_steps(self)
 
-    direct.DirectRound.train = after_commit
-    direct.DirectCommit.commit = timed_commit
+    direct_rounds.DirectRound.train = after_commit
+    direct_rounds.DirectCommit.commit = timed_commit
     Training.end_steps = waiting
 
 
@@ -147,16 +147,16 @@ def compared(clock: Projection, weights: FlatState, rounds: int) -> dict[str, ob
 def watch_memory(finish: Any) -> None:  # noqa: ANN401
     """Call `finish` with the peak of the first round that evaluates; by then, the micro-batch fits."""
     second_device.state.memory = CARD - CONTEXT
-    commit = direct.DirectCommit.commit
+    commit = direct_rounds.DirectCommit.commit
 
-    async def watched(self: direct.DirectCommit, record: RoundRecord, checkpoint: str | None) -> object:
+    async def watched(self: direct_rounds.DirectCommit, record: RoundRecord, checkpoint: str | None) -> object:
         if record.val_loss is not None:
             parameters = self.ctx.training.weights.flat.numel()
             finish({"gb": (second_device.state.peak + CONTEXT) / 1e9, "parameters": parameters})
         second_device.state.peak = 0
         return await commit(self, record, checkpoint)
 
-    direct.DirectCommit.commit = watched
+    direct_rounds.DirectCommit.commit = watched
 
 
 def write_and_exit(path: Path, result: dict[str, object]) -> NoReturn:

@@ -52,8 +52,7 @@ from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.gradient.sketch import Sketcher
 from fedgpt2.training.gradient.strategy import Result, check_stop
 from fedgpt2.training.optim.flat_optimizer import FlatOptimizer
-from fedgpt2.validator import candidate_weights, speculation, validation_loss
-from fedgpt2.validator import round_orders as ordering
+from fedgpt2.validator import candidate_weights, round_orders, speculation, validation_loss
 from fedgpt2.validator.aggregation import gram, history, rules
 from fedgpt2.validator.audit import audit_round
 from fedgpt2.validator.plan import gradient_orders
@@ -232,7 +231,7 @@ def distinct(number: int) -> float:
 
 def skip_through_schedule(rounds: int) -> None:
     """Let the planner see the scheduled batch of each stage for so many `rounds`; it chooses the orders itself."""
-    plan_for = ordering.plan_for
+    plan_for = round_orders.plan_for
     batches: list[int] = []
 
     def at_stage(config: ValidatorConfig, workload: Workload, supply: Supply, request: Request) -> object:
@@ -241,7 +240,7 @@ def skip_through_schedule(rounds: int) -> None:
         gradient_orders.round_tokens = lambda _config, _before: batches[stage_of(request.number, rounds)]
         return plan_for(config, workload, supply, request)
 
-    ordering.plan_for = at_stage
+    round_orders.plan_for = at_stage
     validation_loss.evaluation_due = lambda _config, at, *_: at.round in _EVALUATED
     RunDirectory.checkpoint_due = lambda *_: False  # the one at the end is timed, and the report adds the others
 

@@ -135,7 +135,7 @@ def test_a_friend_without_an_order_checks_the_shape_that_the_host_states(group, 
         usage = Blob.of(model.usage.codec, b"", memoryview(msgspec.json.encode(stated)))
         return msgspec.structs.replace(model, usage=usage.ref), blobs | {usage.ref.digest: usage}
 
-    monkeypatch.setattr("fedgpt2.validator.final_model.final_model", misstated)
+    monkeypatch.setattr("fedgpt2.validator.news.final_model", misstated)
     ada = group.join("Ada", host(group, rounds=1))
     group.running.wait()
     ada.stop()

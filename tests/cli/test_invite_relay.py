@@ -11,7 +11,7 @@ from fedgpt2.cli.main import main
 from fedgpt2.errors import SetupError, UsageError
 from fedgpt2.network.link import relay as endpoint
 from fedgpt2.run.invitations import changing, read_invitations
-from fedgpt2.validator.miners.ports import relay_for
+from fedgpt2.validator.miners.relay import relay_for
 from tests.support.pasting import pasted
 
 FAR = "https://far.invalid"
@@ -28,7 +28,7 @@ def opened(monkeypatch):
     monkeypatch.setitem(sys.modules, "iroh", iroh)
     monkeypatch.setattr(endpoint, "find_spec", lambda _name: iroh)
     monkeypatch.setattr(endpoint, "open_endpoint", lambda _urls: nullcontext(found))
-    monkeypatch.setattr("fedgpt2.validator.miners.ports.endpoint_id", lambda key: key[::-1].hex())
+    monkeypatch.setattr("fedgpt2.validator.miners.relay.endpoint_id", lambda key: key[::-1].hex())
     return found
 
 

@@ -23,7 +23,7 @@ from fedgpt2.protocol.tensors import model_digest
 from fedgpt2.run.directory import open_run_directory
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.step.training import Training
+from fedgpt2.validator.step.training_state import Training
 from tests.support.records import round_record
 
 Write = Callable[..., tuple[Path, FlatState]]

@@ -13,8 +13,8 @@ from fedgpt2.network.link.interface import OrderResult
 from fedgpt2.protocol.following import RoundStatement, decode_details, statement_digest
 from fedgpt2.protocol.messages import decode, encode
 from fedgpt2.run.ledger.hash_chain import next_head
-from fedgpt2.training.optim.server import ServerOptimizer
-from fedgpt2.validator import leader_role as leading
+from fedgpt2.training.optim.server_optimizer import ServerOptimizer
+from fedgpt2.validator import leader_role
 from fedgpt2.validator.aggregation import verified_mean as verified
 from fedgpt2.validator.followers.blob_folder import BlobFolder
 from fedgpt2.validator.followers.publisher import Publisher
@@ -31,7 +31,7 @@ def longer_step(first):
 
 def false_refusal(first):
     """A valid contribution is refused for its values."""
-    admit = leading.admit
+    admit = leader_role.admit
 
     def refusing(received, *arguments, **more):
         *others, last = admit(received, *arguments, **more)
@@ -39,7 +39,7 @@ def false_refusal(first):
             last = replace(last, gradient=None, failure=MinerFault(Reason.NON_FINITE, "holds NaN or Inf"))
         return [*others, last]
 
-    leading.admit = refusing
+    leader_role.admit = refusing
 
 
 def _collecting(change):

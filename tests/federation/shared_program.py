@@ -19,7 +19,7 @@ from fedgpt2.miner.service import Miner
 from fedgpt2.miner.speculation import Speculation
 from fedgpt2.network.link.shared_memory.answers import SharedAnswers
 from fedgpt2.system.storage import shared_memory
-from fedgpt2.validator import leader_role as leading
+from fedgpt2.validator import leader_role
 from fedgpt2.validator.step import evaluation
 from tests.gpu import second_device
 
@@ -91,11 +91,11 @@ def other_bytes():
 
 def strict_gate():
     """The loss gate halves the third step."""
-    try_step = leading.try_step
+    try_step = leader_role.try_step
     steps = []
 
     def trying(*arguments, **values):
         steps.append(step := try_step(*arguments, **values))
         return dataclasses.replace(step, lr=step.lr / 2) if len(steps) == 3 else step
 
-    leading.try_step = trying
+    leader_role.try_step = trying

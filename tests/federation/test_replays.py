@@ -11,10 +11,10 @@ from fedgpt2.data.sources import open_corpus
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.network.link.axon_address import Address
 from fedgpt2.network.link.axon_client import AxonClient, open_session
-from fedgpt2.network.link.interface import ConnectedMiner
+from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.validator.miners.orders import OrderBook
-from fedgpt2.validator.step.training import Training
+from fedgpt2.validator.step.training_state import Training
 
 REPLAYING = "replaying_miner:main"
 NO_STEP = ("--optimizer.lr", 1e-60)  # zero in fp32; as a setting, 0 means the default rate

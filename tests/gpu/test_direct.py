@@ -18,7 +18,7 @@ from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.validator.machine_requirements import check_direct
 from fedgpt2.validator.step import evaluation
 from fedgpt2.validator.step.device_needs import direct_layout
-from fedgpt2.validator.step.training import Training
+from fedgpt2.validator.step.training_state import Training
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated
 

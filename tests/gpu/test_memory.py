@@ -11,7 +11,7 @@ from fedgpt2.config.defaults import resolve
 from fedgpt2.validator.machine_requirements import check_device
 from fedgpt2.validator.step.device_memory import free_bytes, leaving
 from fedgpt2.validator.step.device_needs import device_bytes
-from fedgpt2.validator.step.training import Training
+from fedgpt2.validator.step.training_state import Training
 from tests.gpu import second_device
 from tests.gpu.federation import EMULATED, kinds
 from tests.gpu.isolated import isolated

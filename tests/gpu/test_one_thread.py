@@ -14,7 +14,7 @@ from fedgpt2.run import checkpoints
 from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.weights.replica import allocate
-from fedgpt2.validator.step.training import Training
+from fedgpt2.validator.step.training_state import Training
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated
 from tests.gpu.test_memory import CONFIG, WINDOWS

@@ -22,7 +22,7 @@ from fedgpt2.network.link.blobs import Incoming
 from fedgpt2.protocol.deal import Range
 from fedgpt2.protocol.messages import MANIFEST_CODEC, STRATEGY, Contribution, Failure, decode
 from fedgpt2.protocol.sites import Size
-from fedgpt2.validator.sites.gathering import manifest_for
+from fedgpt2.validator.sites.manifest import manifest_for
 from tests.support.waiting import TIMEOUT
 
 from .conftest import SHAPE, Validator

@@ -12,10 +12,11 @@ from fedgpt2.miner.answer_encoding import ComputeResult, describe
 from fedgpt2.miner.order_checks import Plan
 from fedgpt2.miner.workspace import Workspace
 from fedgpt2.network.link.blobs import Blob
-from fedgpt2.network.link.interface import SOFTWARE, ConnectedMiner, Receiver, Substitutes
+from fedgpt2.network.link.connected_miner import ConnectedMiner, Substitutes
+from fedgpt2.network.link.interface import SOFTWARE, Receiver
 from fedgpt2.protocol.messages import Envelope, Info, encode
 from fedgpt2.training import codec
-from fedgpt2.validator.miners.agreement import differences, substitutes, unsupported
+from fedgpt2.validator.miners.compatibility import differences, substitutes, unsupported
 from tests.validator.rounds import run_whole_round
 
 from .conftest import MINERS, with_settings

@@ -12,8 +12,8 @@ from fedgpt2.protocol.tensors import model_digest
 from fedgpt2.reporting.observe.lines import Lines
 from fedgpt2.run.checkpoint_state import Best
 from fedgpt2.validator.plan.schedule import Position
-from fedgpt2.validator.step.evaluation import has_stalled, noise
-from fedgpt2.validator.step.training import Training
+from fedgpt2.validator.step.best_weights import has_stalled, noise
+from fedgpt2.validator.step.training_state import Training
 
 from .conftest import with_settings
 
@@ -91,7 +91,7 @@ def test_losses_on_other_windows_are_not_compared_and_a_better_average_is_kept(c
 
 @pytest.mark.slow
 def test_a_rise_within_the_noise_neither_wins_nor_soon_ends_the_run(train, monkeypatch):
-    monkeypatch.setattr("fedgpt2.validator.step.evaluation.noise", lambda *_: 100.0)
+    monkeypatch.setattr("fedgpt2.validator.step.best_weights.noise", lambda *_: 100.0)
     run, _ = train(50, patience=2)
     assert kept(run) == max(run.val_loss()) == 4 * TURN
 

@@ -12,7 +12,7 @@ from fedgpt2.network.link.interface import OrderResult, Traffic
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.validator import training_loop
 from fedgpt2.validator.audit.measuring import Meter
-from fedgpt2.validator.miners.time_limit import NoGradientError, Outage
+from fedgpt2.validator.miners.outage import NoGradientError, Outage
 from tests.support.records import miner_record, round_record
 
 from .conftest import MINERS, FailingCorpus, answer, gone, nan, noisy, order_book, with_settings

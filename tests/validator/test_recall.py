@@ -14,9 +14,10 @@ from fedgpt2.event_loop import Stop
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.validator import miner_knowledge as summary
 from fedgpt2.validator import program
-from fedgpt2.validator.context import Buffers, build_context
+from fedgpt2.validator.context import build_context
 from fedgpt2.validator.ranking.table import Table
 from fedgpt2.validator.step import evaluation
+from fedgpt2.validator.step.training_state import Buffers
 from tests.support.records import edit_entry
 from tests.support.waiting import FOREVER, TIMEOUT
 

@@ -18,7 +18,7 @@ from fedgpt2.validator.plan.roster import Known, select
 from fedgpt2.validator.round import judge_round, lead_round, take_step
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.step.evaluation import Evaluation
-from fedgpt2.validator.step.training import Training
+from fedgpt2.validator.step.training_state import Training
 from tests.support.records import miner_record, round_record
 from tests.support.waiting import TIMEOUT
 

@@ -16,7 +16,7 @@ from fedgpt2.errors import CheckpointError, RunDirectoryError
 from fedgpt2.protocol.tensors import blob_digest
 from fedgpt2.run import directory as run_directory
 from fedgpt2.run.directory import open_run_directory
-from fedgpt2.validator.step.training import Training
+from fedgpt2.validator.step.training_state import Training
 
 from .conftest import MINERS, answer, run_row, with_settings
 

@@ -6,7 +6,8 @@ import torch
 from fedgpt2.config import Aggregation
 from fedgpt2.errors import UsageError
 from fedgpt2.validator.aggregation.registry import RULES, quorum, rule_of, terms
-from fedgpt2.validator.step.update import Step, try_step
+from fedgpt2.validator.step.loss_gate import try_step
+from fedgpt2.validator.step.update import Step
 
 from .conftest import MINERS, gone, named, nan, noisy, run_row, with_settings
 
@@ -189,7 +190,7 @@ async def test_a_typed_bound_on_the_norm_holds(running, config):
 
 @pytest.mark.parametrize("doubted", range(2))
 async def test_of_two_equal_answers_that_of_the_distrusted_miner_is_the_copy(running, config, monkeypatch, doubted):
-    monkeypatch.setattr("fedgpt2.validator.leading.distrusted", lambda _table, _miners: {MINERS[doubted]})
+    monkeypatch.setattr("fedgpt2.validator.leader_role.distrusted", lambda _table, _miners: {MINERS[doubted]})
     with running(config, dict.fromkeys(MINERS[:2], noisy(0))) as run:
         row = await run_row(run, 1)
     assert [miner["hotkey"] for miner in row["miners"] if miner["reason"] == "duplicate"] == [MINERS[doubted]]

@@ -11,7 +11,7 @@ from fedgpt2.run.checkpoints import Checkpoint, load, save
 from fedgpt2.training import codec
 from fedgpt2.validator.aggregation.history import updated
 from fedgpt2.validator.plan.schedule import Position, server_rate
-from fedgpt2.validator.step.training import Training
+from fedgpt2.validator.step.training_state import Training
 
 from .conftest import with_settings
 
@@ -172,7 +172,7 @@ def test_a_run_that_sent_rounded_weights_goes_on_from_them_without_rounding(conf
 
 
 def test_the_optimizer_keeps_its_precision(config, monkeypatch):
-    monkeypatch.setattr("fedgpt2.validator.step.training.supports_bf16", lambda _device: True)
+    monkeypatch.setattr("fedgpt2.validator.step.training_state.supports_bf16", lambda _device: True)
     training, again = Training(config, CPU), Training(config, CPU)
     training.optimizer.precision = "bf16"
     kept = moved(training, 1).capture("run", 1, 0)

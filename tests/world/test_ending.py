@@ -6,7 +6,8 @@ from unittest import mock
 import pytest
 
 import fedgpt2
-from fedgpt2.validator.step.evaluation import BestWeights, Evaluation
+from fedgpt2.validator.step.best_weights import BestWeights
+from fedgpt2.validator.step.evaluation import Evaluation
 from tests.support.platforms import needs_world
 from tests.world import invariants
 from tests.world.checked import add_follower, slow_uploads, steer_draws

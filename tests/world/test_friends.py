@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from fedgpt2.miner.answer_encoding import HonestEncoder
-from fedgpt2.validator import leader_role as leading
+from fedgpt2.validator import leader_role
 from fedgpt2.validator.aggregation.base import Dropped
 from fedgpt2.validator.audit.friend_checks import draw_friend_checks, mean_check_share
 from fedgpt2.validator.ranking.rule import Doubts
@@ -93,7 +93,7 @@ def honest(library, tmp_path_factory):
             return checks
 
         async def scene(world):
-            world.patches.enter_context(mock.patch.object(leading, "draw_friend_checks", noting))
+            world.patches.enter_context(mock.patch.object(leader_role, "draw_friend_checks", noting))
             host, _ = start(world, library, n_friends, job)
             return host, await progress(host, seconds), calls
 

@@ -7,7 +7,7 @@ if "validator" in sys.orig_argv:
     from itertools import count
 
     from fedgpt2.errors import NetworkError, Reason
-    from fedgpt2.validator.leading import Leading
+    from fedgpt2.validator.leader_role import Leading
 
     numbers = count(1)
     true_collect = Leading.collect

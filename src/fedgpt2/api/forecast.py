@@ -27,7 +27,7 @@ from fedgpt2.protocol.messages import ROUNDED_CODEC
 from fedgpt2.protocol.streaming import STREAMING
 from fedgpt2.setting_fields import Auto
 from fedgpt2.training.algorithms import algorithm_of_strategy
-from fedgpt2.training.privacy.recipe import USUAL_STEPS
+from fedgpt2.training.privacy.hyperparameters import USUAL_STEPS
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.audit.budget import gate_tokens
 from fedgpt2.validator.audit.friend_checks import mean_check_share

@@ -14,7 +14,7 @@ from fedgpt2.protocol.round_record import PlanRecord
 from fedgpt2.training import codec
 from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.types import Digest
-from fedgpt2.validator.admitted import AdmittedGradient
+from fedgpt2.validator.admitted_gradient import AdmittedGradient
 from fedgpt2.validator.audit.round_seed import RoundSeed
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.notices.fallbacks import speculation_obstacle

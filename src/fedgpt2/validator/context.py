@@ -25,7 +25,7 @@ from fedgpt2.validator.plan.workload import Workload
 from fedgpt2.validator.ranking.table import doubts_in, pays_by_period
 from fedgpt2.validator.round_roles import RoundListener
 from fedgpt2.validator.speculation import Speculator
-from fedgpt2.validator.step.training import Buffers, Training
+from fedgpt2.validator.step.training_state import Buffers, Training
 
 
 @dataclass(frozen=True)
@@ -66,9 +66,6 @@ class RunContext:
     def checks(self) -> OpenChecks:
         """The exact checks of streaming miners, which each checkpoint saves."""
         return self.directory.checks
-
-
-# --- Check the settings of a validator, and build the parts that leaders, followers and simulations all have.
 
 
 def build_context(

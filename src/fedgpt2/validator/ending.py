@@ -22,10 +22,11 @@ from msgspec.structs import replace
 from fedgpt2.event_loop import Stopped, off_loop, until_stopped
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.run.ledger.stored_end import EndCause, RunEnd, StoredEnd, complete_end, record_end, store_outcome
-from fedgpt2.validator.context import RunContext, run_end
+from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.exact_checks import fetch_states
-from fedgpt2.validator.judging import evaluate_latest
 from fedgpt2.validator.mode import Turn
+from fedgpt2.validator.run_summary import run_end
+from fedgpt2.validator.validation_loss import evaluate_latest
 
 
 class LastRounds(Protocol):

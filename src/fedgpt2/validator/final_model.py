@@ -5,8 +5,8 @@ from collections.abc import Mapping
 import msgspec
 
 from fedgpt2.errors import PeerError
+from fedgpt2.model.pretrained.export import with_end_of_turn
 from fedgpt2.model.pretrained.extras import Papers
-from fedgpt2.model.pretrained.writing import with_end_of_turn
 from fedgpt2.network.link.axon_client import AxonClient
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.protocol.messages import MANIFEST_CODEC, Envelope

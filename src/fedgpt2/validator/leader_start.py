@@ -1,4 +1,4 @@
-"""The start of a validator that leads its run: its data set, its ports, its miners, and those who get its model."""
+"""The start of a validator that leads its run: its data set, its ports, its miners, and its mode."""
 
 from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, nullcontext
@@ -44,9 +44,6 @@ from fedgpt2.validator.startup import LoadedRun, Start, open_text, prepare_run
 if TYPE_CHECKING:
     from fedgpt2.network.chain.subnet import Subnet
     from fedgpt2.validator.subnet.epoch_pay import EpochPay
-
-
-# --- leader ---
 
 
 def _unheard(_ctx: RunContext, _subnet: "Subnet | None") -> AbstractAsyncContextManager[RoundListener]:

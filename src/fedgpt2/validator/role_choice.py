@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.event_loop import Stop
 from fedgpt2.reporting.observe.observer import Observer
-from fedgpt2.validator.leader import Leadership
+from fedgpt2.validator.leader_start import Leadership
 from fedgpt2.validator.program import lead
 
 if TYPE_CHECKING:

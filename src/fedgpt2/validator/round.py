@@ -18,12 +18,12 @@ from fedgpt2.event_loop import off_loop
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.validator.audit.round_seed import RoundSeed
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.judging import commit_round, note_chores, note_round
 from fedgpt2.validator.leader_role import Leading
 from fedgpt2.validator.mode import Judged, PendingRound
-from fedgpt2.validator.ordering import prepare_round
 from fedgpt2.validator.plan.schedule import Position
 from fedgpt2.validator.round_audit import measure_round
+from fedgpt2.validator.round_commit import commit_round, note_chores, note_round
+from fedgpt2.validator.round_orders import prepare_round
 from fedgpt2.validator.round_roles import Role
 from fedgpt2.validator.round_state import Aggregated, Decided, RoundState, Stepped, admitted_in
 from fedgpt2.validator.step.update import aggregate

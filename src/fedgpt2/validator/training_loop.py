@@ -18,7 +18,7 @@ from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.run.checkpoint_state import Best
 from fedgpt2.run.ledger.stored_end import EndCause, StoredEnd
 from fedgpt2.validator.audit.short_answers import has_short_answers
-from fedgpt2.validator.checked import CheckedRounds, suggest_sharing
+from fedgpt2.validator.checked_rounds import CheckedRounds, suggest_sharing
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.ending import Recipients, end_run
 from fedgpt2.validator.miners.outage import FIRST_PAUSE, NoGradientError, NoQuorumError, Outage, attempt_after_refusal

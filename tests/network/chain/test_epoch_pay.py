@@ -16,8 +16,8 @@ from fedgpt2.protocol.round_record import Trace
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.validator.miner_knowledge import RankingState
-from fedgpt2.validator.miners.epoch_pay import EpochPay, stored_payout
 from fedgpt2.validator.ranking.table import advance, doubts_in, no_evidence, ranks
+from fedgpt2.validator.subnet.epoch_pay import EpochPay, stored_payout
 from tests.support.records import miner_record, round_record
 
 POLL = 30  # blocks

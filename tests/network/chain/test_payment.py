@@ -8,10 +8,10 @@ from msgspec.structs import replace
 from fedgpt2.config import Ranking
 from fedgpt2.errors import ChainError
 from fedgpt2.validator.miner_knowledge import RankingState
-from fedgpt2.validator.miners.epoch_pay import PayWeights
 from fedgpt2.validator.ranking.rank import lines_by_score
 from fedgpt2.validator.ranking.rule import RankingRule
 from fedgpt2.validator.ranking.table import advance
+from fedgpt2.validator.subnet.polling import PayWeights
 from tests.support.records import miner_record, round_record
 
 

@@ -10,7 +10,7 @@ from fedgpt2.miner.program import check_network
 from fedgpt2.miner.registration import Registration, public_address
 from fedgpt2.miner.turns import Turns
 from fedgpt2.protocol.identity.signing import Authenticator
-from fedgpt2.validator.miners.epoch_pay import too_little_stake
+from fedgpt2.validator.subnet.polling import too_little_stake
 
 from .fake_chain import NETUID, OWNER
 

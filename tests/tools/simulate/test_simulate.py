@@ -27,10 +27,9 @@ from fedgpt2.tools.simulate import honest_miners, program
 from fedgpt2.tools.simulate.attacks.base import Submission, encode
 from fedgpt2.tools.simulate.program import run_simulation, simulate
 from fedgpt2.training.gradient.exact import Exact
-from fedgpt2.validator import checked_rounds as checked
+from fedgpt2.validator import checked_rounds, training_loop
 from fedgpt2.validator import program as validator_program
 from fedgpt2.validator import round as validator_round
-from fedgpt2.validator import training_loop
 from fedgpt2.validator.aggregation.pipeline import Pipeline
 from fedgpt2.validator.aggregation.rules import Mean, Median
 from tests.support.waiting import FOREVER, TIMEOUT
@@ -82,8 +81,8 @@ def minus_the_mean(view, i):
 
 def test_the_round_is_the_validators_own():
     assert program.run_rounds is training_loop.run_rounds
-    assert checked.lead_round is validator_round.lead_round
-    assert checked.JudgedRound is validator_round.JudgedRound
+    assert checked_rounds.lead_round is validator_round.lead_round
+    assert checked_rounds.JudgedRound is validator_round.JudgedRound
     assert program.open_run is validator_program.open_run
 
 

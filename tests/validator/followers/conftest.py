@@ -5,4 +5,4 @@ import pytest
 
 @pytest.fixture(autouse=True)
 def _quick_start(monkeypatch, short_samples):
-    monkeypatch.setattr("fedgpt2.validator.context._SMALL_PAGES", 0)
+    monkeypatch.setattr("fedgpt2.validator.run_summary._SMALL_PAGES", 0)

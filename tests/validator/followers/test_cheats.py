@@ -13,7 +13,7 @@ from fedgpt2.cli.main import main
 from fedgpt2.errors import MinerFault, Reason, UsageError
 from fedgpt2.protocol.following import Report, RunStatement
 from fedgpt2.protocol.messages import Envelope, decode, encode
-from fedgpt2.validator import leading
+from fedgpt2.validator import leader_role
 
 from .stage import SMALL, VALIDATORS, follower, leader, models_of, settings
 
@@ -37,7 +37,7 @@ def one_row(patch, lead):
 
 
 def other_rate(patch, lead):
-    patch.setattr(leading, "server_rate", lambda *_: 0.021)
+    patch.setattr(leader_role, "server_rate", lambda *_: 0.021)
 
 
 def hidden_moment(patch, lead):
@@ -53,13 +53,13 @@ def hidden_moment(patch, lead):
 
 
 def false_refusal(patch, lead):
-    admit = leading.admit
+    admit = leader_role.admit
 
     def refusing(*arguments, **more):
         *others, last = admit(*arguments, **more)
         return [*others, replace(last, gradient=None, failure=MinerFault(Reason.NORM_BOUND))]
 
-    patch.setattr(leading, "admit", refusing)
+    patch.setattr(leader_role, "admit", refusing)
 
 
 def invented_answer(patch, lead):

@@ -5,7 +5,7 @@ import torch
 from msgspec.structs import replace
 
 from fedgpt2.training.optim.diloco import OuterStep
-from fedgpt2.validator.step.training import Training
+from fedgpt2.validator.step.training_state import Training
 
 from .stage import SMALL, VALIDATORS, follower, leader, models_of, settings
 

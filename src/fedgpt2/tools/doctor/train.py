@@ -15,7 +15,8 @@ from fedgpt2.tools.doctor.machine import check_device, check_folder
 from fedgpt2.tools.doctor.report import Report, run_checks
 from fedgpt2.validator.machine_requirements import check_direct, check_machine
 from fedgpt2.validator.settings_check import check_sequence, most_miners
-from fedgpt2.validator.sites.program import check_kind, with_pooled_data
+from fedgpt2.validator.sites.estimates import with_pooled_data
+from fedgpt2.validator.sites.settings_check import check_kind
 from fedgpt2.validator.sites.terms import check_protectable
 from fedgpt2.validator.startup import fit_to_data, open_text, resolved
 

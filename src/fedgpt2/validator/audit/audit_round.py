@@ -16,10 +16,10 @@ from msgspec.structs import replace
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import CorpusError
 from fedgpt2.network.link.axon_address import parse
-from fedgpt2.network.link.interface import ConnectedMiner
+from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.protocol.round_record import Evidence
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.admitted import AdmittedGradient
+from fedgpt2.validator.admitted_gradient import AdmittedGradient
 from fedgpt2.validator.audit.base import AuditedRound, AuditKind, Findings, Submission
 from fedgpt2.validator.audit.drift import DriftAudit
 from fedgpt2.validator.audit.measuring import MeasuredRound, Meter

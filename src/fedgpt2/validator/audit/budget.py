@@ -14,10 +14,10 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.network.link.interface import ConnectedMiner
+from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.types import Hotkey, Trust
-from fedgpt2.validator.admitted import AdmittedGradient
+from fedgpt2.validator.admitted_gradient import AdmittedGradient
 from fedgpt2.validator.audit.round_seed import RoundSeed
 from fedgpt2.validator.audit.work_logs import check_tokens, needs_drift_audit, usual_chance
 from fedgpt2.validator.ranking.rule import Doubts

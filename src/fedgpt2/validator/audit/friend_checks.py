@@ -23,7 +23,7 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.admitted import AdmittedGradient
+from fedgpt2.validator.admitted_gradient import AdmittedGradient
 from fedgpt2.validator.aggregation.gram import inner
 from fedgpt2.validator.audit.budget import Checks, gate_tokens, is_unaudited
 from fedgpt2.validator.audit.round_seed import RoundSeed

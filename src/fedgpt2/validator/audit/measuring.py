@@ -10,11 +10,11 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.dataset import DataSet
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.gradient_factors import Factors
-from fedgpt2.network.link.interface import ConnectedMiner
+from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.protocol.round_record import Evidence
-from fedgpt2.training.optim.server import ServerOptimizer
+from fedgpt2.training.optim.server_optimizer import ServerOptimizer
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.admitted import AdmittedGradient
+from fedgpt2.validator.admitted_gradient import AdmittedGradient
 from fedgpt2.validator.audit.base import Chosen
 from fedgpt2.validator.audit.round_seed import RoundSeed
 from fedgpt2.validator.ranking.table import Table, no_evidence

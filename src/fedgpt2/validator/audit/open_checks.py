@@ -25,7 +25,7 @@ from fedgpt2.protocol.work_log import log_request
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.training.codec.distance import add_distance, state_bytes
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.admitted import AdmittedGradient
+from fedgpt2.validator.admitted_gradient import AdmittedGradient
 from fedgpt2.validator.audit.exact import DrawnStep
 
 # --- Collect the state of a drawn step piece by piece, and compare it with the digest that its miner has signed.

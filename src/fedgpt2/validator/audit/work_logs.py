@@ -29,7 +29,7 @@ from fedgpt2.protocol.round_record import Check
 from fedgpt2.protocol.work_log import Sketches, log_request
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.training.gradient.sketch import Sketcher
-from fedgpt2.validator.admitted import AdmittedGradient
+from fedgpt2.validator.admitted_gradient import AdmittedGradient
 from fedgpt2.validator.aggregation.gram import norm
 from fedgpt2.validator.audit.base import AuditedRound, Findings, Submission
 from fedgpt2.validator.audit.loss_effects import cosines

@@ -16,8 +16,8 @@ from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.run.ledger.statements import Signed
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.followers.client import Leader, OutOfStepError
-from fedgpt2.validator.judging import commit_round, note_round
 from fedgpt2.validator.ranking.table import no_evidence
+from fedgpt2.validator.round_commit import commit_round, note_round
 
 
 async def common_round(leader: Leader, ledger: Ledger, compare: Callable[[Envelope], Awaitable[None]]) -> int:

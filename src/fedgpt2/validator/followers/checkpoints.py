@@ -20,7 +20,7 @@ from fedgpt2.training import codec
 from fedgpt2.training.weights.versions import StateBlob
 from fedgpt2.types import Digest, Schema
 from fedgpt2.validator.followers.blob_folder import BlobFolder
-from fedgpt2.validator.step.training import Training
+from fedgpt2.validator.step.training_state import Training
 
 # --- handover ---
 

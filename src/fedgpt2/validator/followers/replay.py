@@ -28,10 +28,10 @@ from fedgpt2.protocol.following import CheckpointStatement, Exchange, RunStateme
 from fedgpt2.protocol.messages import BlobRef
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
 from fedgpt2.training.algorithms import algorithm_of
-from fedgpt2.training.optim.server import ServerOptimizer
-from fedgpt2.training.optim.streaming_laws import is_moderate
+from fedgpt2.training.optim.server_optimizer import ServerOptimizer
+from fedgpt2.training.optim.streaming_hyperparameters import is_moderate
 from fedgpt2.training.weights.rounding import may_round, round_weights
-from fedgpt2.validator.admitted import AdmittedGradient
+from fedgpt2.validator.admitted_gradient import AdmittedGradient
 from fedgpt2.validator.aggregation.base import SMALLEST, Admitted, Terms
 from fedgpt2.validator.aggregation.registry import combine, is_plugin, rule_of, terms
 from fedgpt2.validator.aggregation.rules import token_weights, weighted_mean
@@ -43,7 +43,7 @@ from fedgpt2.validator.plan.schedule import Position, server_rate
 from fedgpt2.validator.step.admission import AdmissionResult, admit
 from fedgpt2.validator.step.device_memory import Lease
 from fedgpt2.validator.step.loss_gate import SHARES
-from fedgpt2.validator.step.training import Training
+from fedgpt2.validator.step.training_state import Training
 from fedgpt2.validator.step.update import common_fragment
 
 # --- replay ---

@@ -16,9 +16,9 @@ from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.followers.program import follow, leader_of
 from fedgpt2.validator.followers.publisher import Publisher
 from fedgpt2.validator.followers.server import FollowerPort, named_validators, serving
-from fedgpt2.validator.leader import Leadership
+from fedgpt2.validator.leader_start import Leadership
 from fedgpt2.validator.program import lead
-from fedgpt2.validator.round_state import RoundListener
+from fedgpt2.validator.round_roles import RoundListener
 
 
 async def lead_with_followers(

@@ -28,9 +28,16 @@ from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.followers.program import follow
 from fedgpt2.validator.followers.roles import open_port, publishing
 from fedgpt2.validator.followers.server import FollowerPort
-from fedgpt2.validator.followers.takeover.candidate import Candidate, Group, Role
-from fedgpt2.validator.followers.takeover.lead_or_follow import election_for, group_of, open_candidate, play_roles
-from fedgpt2.validator.leader import Leadership
+from fedgpt2.validator.followers.takeover.candidate import (
+    Candidate,
+    Group,
+    Role,
+    election_for,
+    group_of,
+    open_candidate,
+    play_roles,
+)
+from fedgpt2.validator.leader_start import Leadership
 from fedgpt2.validator.miners.ports import addresses_of, open_listener
 from fedgpt2.validator.miners.tenure import Tenure
 from fedgpt2.validator.program import lead

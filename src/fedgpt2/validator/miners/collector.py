@@ -32,9 +32,6 @@ from fedgpt2.validator.miners.receipts import CalledOff, Courier, left_out_recei
 from fedgpt2.validator.miners.tenure import ALONE, Tenure
 from fedgpt2.validator.miners.time_limit import Awaited, QuorumWait, WaitLimit
 
-# --- collector ---
-
-
 _LAST_WORD_SECONDS = 5.0  # for sites to hear why a run does not start
 _CLOSING_SECONDS = 1.0  # longest time to deliver the remaining receipts when the program ends
 _LOST = partial(NetworkError, Reason.UNREACHABLE, "the miner is no longer connected")
@@ -116,8 +113,6 @@ class Collector:
         if not task.cancelled() and (error := task.exception()) is not None:
             self._error = error
             self._changed.set()
-
-    # --- connected miners ---
 
     def expect(self, axon: str) -> None:
         """Note that `axon` will be tried; `present` waits for the result: `connect` or `disconnect`."""
@@ -252,8 +247,6 @@ class Collector:
         wanted = f"{there} of {at_least} miners" if there else "no miner"
         return f"{wanted} answered within {self._wait_seconds:g} s ({whys or 'none tried'})"
 
-    # --- a round ---
-
     async def collect(
         self,
         orders: Sequence[IssuedOrder],
@@ -380,8 +373,6 @@ class Collector:
 
     def _under_way(self, hotkey: Hotkey) -> list[Traffic]:
         return [traffic for issued, task, traffic in self._offers if issued.miner.hotkey == hotkey and not task.done()]
-
-    # --- receipts ---
 
     def deliver(self) -> None:
         """Send waiting receipts to the connected miners, in the background; receipts for other miners stay queued."""

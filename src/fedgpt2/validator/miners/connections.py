@@ -19,9 +19,9 @@ from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.run.directory import RunDirectory
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.miners.agreement import why_left_out
 from fedgpt2.validator.miners.base_supply import BaseSupply, offer_of
 from fedgpt2.validator.miners.collector import Collector
+from fedgpt2.validator.miners.compatibility import why_left_out
 from fedgpt2.validator.miners.discovery import Discovery, check_miner
 from fedgpt2.validator.miners.invitation import (
     Door,

@@ -43,9 +43,6 @@ from fedgpt2.validator.miners.compatibility import (
 )
 from fedgpt2.validator.miners.receipts import CalledOff, left_out_receipt
 
-# --- discovery ---
-
-
 _HEADER_WITH_LOG = 2 * log_bytes(MOST_PARTS)  # least --limits.header_bytes; half of it is left for the tensors
 _PROBE_SECONDS = 1.0  # first pause between two attempts to connect to the same miner
 

@@ -18,7 +18,8 @@ from fedgpt2.errors import EmptyShareError
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.network.link.axon_address import parse
 from fedgpt2.network.link.blobs import Blob
-from fedgpt2.network.link.interface import ConnectedMiner, IssuedOrder
+from fedgpt2.network.link.connected_miner import ConnectedMiner
+from fedgpt2.network.link.interface import IssuedOrder
 from fedgpt2.network.link.mirror import Mirror
 from fedgpt2.protocol.deal import Deal, Range
 from fedgpt2.protocol.identity.signing import Signer
@@ -33,8 +34,8 @@ from fedgpt2.protocol.messages import (
 )
 from fedgpt2.protocol.tensors import work_id
 from fedgpt2.training import codec
-from fedgpt2.training.algorithms.base import Instructions
-from fedgpt2.training.optim.streaming_laws import rate_factor
+from fedgpt2.training.algorithms.interface import Instructions
+from fedgpt2.training.optim.streaming_hyperparameters import rate_factor
 from fedgpt2.types import Digest, Hotkey
 from fedgpt2.validator.audit.budget import is_unaudited
 from fedgpt2.validator.audit.friend_checks import trusts_friends

@@ -91,7 +91,10 @@ _CAUSES = {
 
 
 class RefusalLog:
-    """Prints each address with each of its reasons once an hour, and at most five lines in that time."""
+    """Tells a host who has tried to connect in vain, since often only the host can mend that.
+
+    It prints each address with each of its reasons once an hour, and at most five lines in that time.
+    """
 
     def __init__(self, say: Callable[[str], None]) -> None:
         self._say = say

@@ -1,4 +1,4 @@
-"""What travels to miners between their orders: receipts, and a newcomer's download of the weights."""
+"""Bring miners their receipts: the result of each round, or the reason why they get no orders."""
 
 import asyncio
 import secrets
@@ -13,9 +13,6 @@ from fedgpt2.protocol.sites import RUN_REFUSED
 from fedgpt2.run.ledger.receipts import MAX_WAITING, Outbox
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.miners.downloads import Downloads
-
-# --- Bring miners their receipts: the result of each round, or the reason why they get no orders.
-
 
 _RECEIPT_SECONDS = 10.0  # longest time to deliver one receipt
 # a receipt that a miner refuses for one of these reasons is not sent again

@@ -29,9 +29,6 @@ from fedgpt2.validator.sites.notices import WaitNotices, hold_up_line
 from fedgpt2.validator.sites.orders import SiteOrders, T, Task, document_of
 from fedgpt2.validator.startup import LoadedRun
 
-# --- asking ---
-
-
 RUN_LENGTHS = SequenceLengths(0, 0)  # of a site that has none of its own
 POLL_SECONDS = 0.25  # between two looks at who is connected
 _AWAY_SECONDS = 5.0  # after which an absence is news; a restarted validator's sites return within that time

@@ -1,4 +1,4 @@
-"""Which sites may take part in a run, and what its host is told of them. No I/O."""
+"""What the host of a run with sites is told. No I/O."""
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -11,9 +11,6 @@ from fedgpt2.reporting.observe.miner_names import Names
 from fedgpt2.run.ledger.site_groups import Group, Site
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.sites.seats import CODE, Seats
-
-# --- What the host of a run with sites is told. No I/O.
-
 
 _REPEAT = "press Ctrl-C and repeat your command with"
 

@@ -168,9 +168,6 @@ class SiteRounds(Mode):
         return has_stalled(best.state, ctx.config.run.patience)
 
 
-# --- Tell the sites how the run is doing, each with its own losses, and send them the model at the end.
-
-
 @dataclass
 class SiteRecipients(LeaderRecipients):
     """Those who get the model of a run with sites. Each is told what it has gained by the weights that are kept."""

@@ -33,11 +33,9 @@ from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.training import codec
 from fedgpt2.training.codec.fragments import FragmentCodec
 from fedgpt2.types import Digest, Hotkey, Schema
-from fedgpt2.validator.admitted import AdmittedGradient
+from fedgpt2.validator.admitted_gradient import AdmittedGradient
 from fedgpt2.validator.aggregation.sparse import Row, Sparse
 from fedgpt2.validator.step.device_memory import Lease, RoundMemory
-
-# --- admission ---
 
 _MOST_SPARSE = 2**31 - 1  # parameters of a model whose positions fit into int32
 

@@ -19,7 +19,7 @@ from fedgpt2.protocol.round_record import GateRecord
 from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.types import Hotkey, Trust
-from fedgpt2.validator.admitted import AdmittedGradient
+from fedgpt2.validator.admitted_gradient import AdmittedGradient
 from fedgpt2.validator.aggregation.base import Admitted, Dropped, Terms
 from fedgpt2.validator.aggregation.history import History
 from fedgpt2.validator.aggregation.registry import combine
@@ -28,7 +28,7 @@ from fedgpt2.validator.audit.round_seed import RoundSeed
 from fedgpt2.validator.audit.sequences import assigned_batches, assigned_targets
 from fedgpt2.validator.plan.quorum import Quorum
 from fedgpt2.validator.step.admission import AdmissionResult
-from fedgpt2.validator.step.training import Training
+from fedgpt2.validator.step.training_state import Training
 
 
 class SkipReason(StrEnum):

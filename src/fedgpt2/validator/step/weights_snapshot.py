@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from itertools import takewhile
 
 from fedgpt2.network.link.blobs import Blob
-from fedgpt2.network.link.interface import ConnectedMiner
+from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.protocol.messages import (
     REQUIRED_CODEC,
     BlobRef,

@@ -1,157 +1,34 @@
 """The validator's part of a round with sites: it deals one batch, and waits for every share."""
 
 import dataclasses
-import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-import msgspec
 from msgspec.structs import replace
 
 from fedgpt2.batch import mean_over_targets
-from fedgpt2.config import Limits, ValidatorConfig
+from fedgpt2.config import Limits
 from fedgpt2.errors import MinerFault, Reason
-from fedgpt2.event_loop import off_loop
 from fedgpt2.network.link.interface import OrderResult
 from fedgpt2.protocol.deal import Range
 from fedgpt2.protocol.messages import Receipt
 from fedgpt2.protocol.round_record import Bytes, RoundRecord, SiteRecord
-from fedgpt2.protocol.sites import Losses, SiteRequest, check_targets
-from fedgpt2.protocol.tensors import blob_digest
-from fedgpt2.run.checkpoint_state import Best
+from fedgpt2.protocol.sites import SiteRequest, check_targets
 from fedgpt2.run.ledger.ledger import Admission
-from fedgpt2.run.ledger.site_groups import Group, read_site_losses, store_site_losses
+from fedgpt2.run.ledger.site_groups import Group
 from fedgpt2.types import Digest, Hotkey
 from fedgpt2.validator.aggregation.base import Terms
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.plan.schedule import Position, evaluation_tokens, is_over, server_rate
+from fedgpt2.validator.plan.schedule import server_rate
 from fedgpt2.validator.ranking.table import no_evidence
 from fedgpt2.validator.round_roles import Stated
 from fedgpt2.validator.round_state import Aggregated, Decided, RoundState, Stepped, admitted_in
-from fedgpt2.validator.sites.asking import Asker, Task, document_of, received_in
-from fedgpt2.validator.sites.deck import batch_size, ranges_of, shares
+from fedgpt2.validator.sites.asking import Asker
+from fedgpt2.validator.sites.batch_shares import batch_size, ranges_of, shares
+from fedgpt2.validator.sites.orders import Task, received_in
+from fedgpt2.validator.sites.validation_loss import Validation
 from fedgpt2.validator.step.admission import AdmissionResult, admit
-from fedgpt2.validator.step.best_weights import contest
 from fedgpt2.validator.step.update import Step, prepare_step
-
-# --- Have the sites measure the validation loss at home, and let their sums decide on the best weights.
-
-WORK_SHARE = 0.05  # of the work of training
-
-
-@dataclass(frozen=True)
-class Evaluated:
-    """The validation losses of some weights, in nats per token."""
-
-    by_site: dict[Hotkey, float]
-    parts: tuple[float, ...]  # the terms of `loss`
-    sizes: tuple[float, ...]  # the share of each of them in the targets
-
-    @property
-    def loss(self) -> float:
-        """The loss on the pooled data."""
-        return sum(self.parts)
-
-
-def held_out_counts(group: Group, wanted: int) -> dict[Hotkey, int]:
-    """Divide about `wanted` validation sequences among the sites that hold some out; each measures at least one."""
-    sizes = {site.hotkey: site.size.held_out for site in group.sites if site.size.held_out}
-    share = min(1.0, wanted / max(1, sum(sizes.values())))
-    return {hotkey: math.ceil(share * held_out) for hotkey, held_out in sizes.items()}
-
-
-def pooled_losses(group: Group, answers: Mapping[Hotkey, Losses]) -> Evaluated:
-    """Combine the sites' losses. Each weighs as much as in training, however many rows it has held out."""
-    targets = {site.hotkey: site.size.targets for site in group.sites if site.hotkey in answers}
-    parts: list[float] = []
-    sizes: list[float] = []
-    for hotkey, losses in answers.items():
-        weight = targets[hotkey] / sum(targets.values()) / sum(losses.targets)  # of one held-out target
-        parts += [weight * each for each in losses.sums]
-        sizes += [weight * each for each in losses.targets]
-    return Evaluated({hotkey: losses.mean for hotkey, losses in answers.items()}, tuple(parts), tuple(sizes))
-
-
-def is_due(config: ValidatorConfig, group: Group, seq_len: int, at: Position) -> bool:
-    """Whether the sites evaluate after the round `at`: after the last one, and else at a twentieth of their work.
-
-    Evaluations are at most an epoch apart. `--run.eval_every` replaces that rule.
-    """
-    sequences = sum(held_out_counts(group, config.run.eval_windows).values())
-    if not sequences:
-        return False
-    if is_over(config, at):
-        return True
-    if config.run.eval_every:
-        return at.round % config.run.eval_every == 0
-    every = min(group.sequences * seq_len, math.ceil(evaluation_tokens(config, sequences) / WORK_SHARE))
-    return (at.after - group.tokens) // every > (at.before - group.tokens) // every
-
-
-class Validation:
-    """The evaluations of one group."""
-
-    def __init__(self, ctx: RunContext, asker: Asker, group: Group) -> None:
-        self._ctx = ctx
-        self._asker = asker
-        self._group = group
-        counts = held_out_counts(group, ctx.config.run.eval_windows)
-        self._tasks = {
-            site.hotkey: Task(slot, SiteRequest("losses", site.size.fingerprint, counts[site.hotkey]))
-            for slot, site in enumerate(group.sites)
-            if site.hotkey in counts
-        }
-        # losses can be compared only if they have the same digest
-        self._digest = blob_digest(msgspec.json.encode([group.after, self._tasks]), b"")
-
-    @property
-    def has_sites(self) -> bool:
-        """Whether any site holds rows out."""
-        return bool(self._tasks)
-
-    @property
-    def replaces_best(self) -> bool:
-        """Whether the run has best weights that were measured on other rows, and that the next evaluation replaces."""
-        best = self._ctx.training.best
-        return bool(best and best.state and best.state.windows != self._digest)
-
-    def is_due(self, config: ValidatorConfig, at: Position) -> bool:
-        """Whether the weights after the round `at` are evaluated, in a run with the length of `config`."""
-        return is_due(config, self._group, self._ctx.corpus.manifest.seq_len, at)
-
-    async def measure(self, number: int) -> Evaluated:
-        """Ask for the losses of the present weights, which are those after round `number`. It may be cancelled."""
-        answers = await self._asker.ask(number, self._tasks, self._losses)
-        evaluated = pooled_losses(self._group, answers)
-        await off_loop(store_site_losses, self._ctx.directory.ledger, number, evaluated.by_site)
-        return evaluated
-
-    def compete(self, at: Position, evaluated: Evaluated) -> None:
-        """Keep the present weights if they are the best, unless they have competed before. Blocking."""
-        best = self._ctx.training.best
-        if best is None:
-            return
-        earlier = None if self.replaces_best else best.state
-        if earlier and best.evaluated_tokens == at.after:
-            return
-        now = Best(round=at.round, tokens=at.after, loss=evaluated.loss, windows=self._digest, parts=evaluated.parts)
-        is_comparable = earlier and len(earlier.parts) == len(now.parts)
-        best.keep(contest(earlier if is_comparable else None, now, evaluated.sizes))
-
-    def initial_losses(self) -> dict[Hotkey, float]:
-        """Return each site's loss when it joined, as far as that was measured. Blocking."""
-        ledger = self._ctx.directory.ledger
-        found = {site.hotkey: read_site_losses(ledger, site.joined).get(site.hotkey) for site in self._group.sites}
-        return {hotkey: loss for hotkey, loss in found.items() if loss is not None}
-
-    def _losses(self, result: OrderResult) -> Losses:
-        losses = document_of(result, Losses)
-        sequences = self._tasks[result.issued.miner.hotkey].request.sequences
-        check_targets(sum(losses.targets), sequences, self._asker.seq_len(result.issued.miner.hotkey))
-        return losses
-
-
-# --- leading ---
 
 _ANY_NORM = 1e30
 

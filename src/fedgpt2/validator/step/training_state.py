@@ -29,9 +29,9 @@ from fedgpt2.model.device.memory import release_memory
 from fedgpt2.model.device.precision import supports_bf16
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.network import random_weights
-from fedgpt2.model.precision import CHECKED, UNCHECKED, loss_precision
+from fedgpt2.model.precision_check import CHECKED, UNCHECKED, loss_precision
 from fedgpt2.network.link.blobs import Blob
-from fedgpt2.network.link.interface import ConnectedMiner
+from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.protocol.round_record import PlanRecord
 from fedgpt2.protocol.streaming import BITS, Fragment
 from fedgpt2.protocol.tensors import model_digest
@@ -40,9 +40,9 @@ from fedgpt2.run.checkpoints import Checkpoint
 from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.training import codec
 from fedgpt2.training.algorithms import algorithm_of
-from fedgpt2.training.algorithms.steps import TakenStep, take_steps
+from fedgpt2.training.algorithms.optimizer_steps import TakenStep, take_steps
 from fedgpt2.training.gradient.strategy import Strategy
-from fedgpt2.training.optim.server import ServerOptimizer
+from fedgpt2.training.optim.server_optimizer import ServerOptimizer
 from fedgpt2.training.optim.weight_average import add_weights
 from fedgpt2.training.weights.rounding import round_weights
 from fedgpt2.training.weights.versions import StateBlob, WeightVersions
@@ -55,8 +55,6 @@ from fedgpt2.validator.step.device_memory import Contributions, free_bytes
 from fedgpt2.validator.step.device_needs import fitting_buffers
 from fedgpt2.validator.step.evaluation import Evaluation
 from fedgpt2.validator.step.weights_snapshot import Snapshot, substitute_for
-
-# --- training ---
 
 
 class Training:
@@ -180,8 +178,6 @@ class Training:
         span = stream.usual_fragments if stream and stream.is_closing else 1
         add_weights(self.average, self.weights, self.optimizer.steps, sparingly=self.is_direct, span=span)
 
-    # --- direct rounds ---
-
     def take_steps(
         self,
         batches: Iterable[tuple[BatchLike, float]],
@@ -224,8 +220,6 @@ class Training:
         if self.versions.broadcast() is self.weights:  # on a CPU there is no copy to hash later
             self.versions.digest()
         return parent
-
-    # --- checkpoints ---
 
     @one_at_a_time()
     def capture(self, run_id: str, number: int, attempt: int, *, hashed: bool = True) -> Checkpoint:
@@ -315,11 +309,6 @@ def _filled(state: FlatState, tensors: Mapping[str, Tensor]) -> FlatState:
     for name, view in state.views.items():
         view.copy_(tensors[name])
     return state
-
-
-# --- Let a miner in another process share the validator's GPU. Blocking.
-# A miner halves its micro-batch only when the GPU is full, which would leave no memory for the validator's next step.
-# So the validator takes its share before the first order. `train` divides its GPU by `api.own_machine` instead.
 
 
 class Buffers:

@@ -10,15 +10,15 @@ from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.run.ledger.stored_end import EndCause, StoredEnd
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.exact_checks import pull_states
-from fedgpt2.validator.leading import Leading
+from fedgpt2.validator.leader_role import Leading
+from fedgpt2.validator.miners.outage import NoGradientError
 from fedgpt2.validator.miners.ports import addresses_of
-from fedgpt2.validator.miners.time_limit import NoGradientError
 from fedgpt2.validator.mode import Finish, Mode, PendingRound, Turn, store_attempt
-from fedgpt2.validator.ordering import await_own_miners
 from fedgpt2.validator.ranking.table import doubts_in
 from fedgpt2.validator.round import JudgedRound, lead_round, take_step
+from fedgpt2.validator.round_orders import await_own_miners
 from fedgpt2.validator.round_state import Decided, RoundState
-from fedgpt2.validator.step.training import has_room_for_miner, reserve_memory
+from fedgpt2.validator.step.gpu_sharing import has_room_for_miner, reserve_memory
 
 _RETURN_SECONDS = 10.0  # after a restart, for the miners with unsent steps to connect; they try every 4 seconds
 _POLL_SECONDS = 0.5

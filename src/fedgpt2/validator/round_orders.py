@@ -11,7 +11,8 @@ from fedgpt2.config.conditions import may_stream
 from fedgpt2.data.corpus import local
 from fedgpt2.errors import CorpusError
 from fedgpt2.network.link.axon_address import parse
-from fedgpt2.network.link.interface import ConnectedMiner, IssuedOrder
+from fedgpt2.network.link.connected_miner import ConnectedMiner
+from fedgpt2.network.link.interface import IssuedOrder
 from fedgpt2.network.link.mirror import Mirror
 from fedgpt2.protocol.deal import Deal, Deck
 from fedgpt2.protocol.miner_status import MinerStatus

@@ -27,8 +27,8 @@ from fedgpt2.data.sampler import EpochSampler
 from fedgpt2.errors import CorpusError, Reason, Refused, SetupError
 from fedgpt2.event_loop import Stopped, off_loop, until_stopped
 from fedgpt2.model.flat_state import FlatState
-from fedgpt2.model.lora.frozen import load_base
-from fedgpt2.network.link.interface import ConnectedMiner
+from fedgpt2.model.lora.frozen_base import load_base
+from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.protocol.deal import Deal, joined
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import PlanRecord, RoundRecord
@@ -36,20 +36,20 @@ from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.run.checkpoints import Checkpoint
 from fedgpt2.run.ledger.stored_end import StoredEnd
 from fedgpt2.system.storage.mps import one_at_a_time
-from fedgpt2.training.algorithms.steps import TakenStep
+from fedgpt2.training.algorithms.optimizer_steps import TakenStep
 from fedgpt2.types import Digest
-from fedgpt2.validator.checked import CheckedRounds
+from fedgpt2.validator.checked_rounds import CheckedRounds
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.judging import commit_round
 from fedgpt2.validator.miners.discovery import Discovery
 from fedgpt2.validator.mode import Judged, OwnDevice, OwnMachine, PendingRound, Turn, direct_record
 from fedgpt2.validator.plan.gradient_orders import Plan
 from fedgpt2.validator.plan.round_plan import encode_plan, stored_plan
 from fedgpt2.validator.plan.schedule import Position, evaluation_due, learning_rate, step_windows
+from fedgpt2.validator.round_commit import commit_round
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.step.checkpoint_copy import beside_the_steps, set_aside
 from fedgpt2.validator.step.evaluation import diverged
-from fedgpt2.validator.step.training import Training
+from fedgpt2.validator.step.training_state import Training
 from fedgpt2.validator.validation_loss import initial_loss
 
 _SECONDS = 5.0  # of steps in a round: the screen moves, a friend gets in soon, and the record costs under 1 % on a GPU
