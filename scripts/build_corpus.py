@@ -5,7 +5,7 @@
 
 The package holds 233 State of the Union addresses, 1790-2021, one JSON file each. The output is UTF-8 text,
 compressed with xz. A line `# YEAR NAME` begins a speech, and each line after it is one document of about
-2.5 KB that ends with a sentence (`fedgpt2.data.page_source`). Runs of white space and control characters become one
+2.5 KB that ends with a sentence (`data.formats.running_text`). Runs of white space and control characters become one
 space. The script prints the size and SHA-256 of the uncompressed text; `fedgpt2.data.embedded_corpus` must hold both.
 """
 

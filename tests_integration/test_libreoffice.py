@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 from tests.data.books import drawn_book
-from tests.data.test_workbooks import exchanges
+from tests.data.formats.test_workbooks import exchanges
 
 SEEDS = range(40)
 AS_SHOWN = "csv:Text - txt - csv (StarCalc):44,34,76,1,,1033,false,true,true,false,false,-1"  # a file for each sheet

@@ -13,10 +13,9 @@ from fedgpt2.data.prefetcher import Prefetcher
 from fedgpt2.data.sources import divide, open_corpus, open_source
 from fedgpt2.errors import CorpusError
 from fedgpt2.protocol.deal import Range
+from tests.data.refinedweb import repository
+from tests.data.row_groups.test_source import UNEVEN, config_of
 from tests.support.waiting import FOREVER, TIMEOUT
-
-from .refinedweb import repository
-from .test_parquet_source import UNEVEN, config_of
 
 KEY = bytes(32)
 

@@ -11,9 +11,8 @@ from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import corpus_for, open_corpus, open_source, split_notice
 from fedgpt2.errors import UnreadableTextError, UsageError
 from fedgpt2.model.chat.template import ChatTemplate, plain_template
-
-from .test_packed import PAIRS, expected, record, settings, unpacked
-from .writers import lines, save
+from tests.data.packing.test_packed_pages import PAIRS, expected, record, settings, unpacked
+from tests.data.writers import lines, save
 
 HELD_OUT = [Pool.REPORT, Pool.SCORE]
 HEROES = ("mill", "river", "goat", "baker", "lamp")

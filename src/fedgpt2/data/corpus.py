@@ -92,8 +92,6 @@ class Corpus(DataSet):
                 self.cache.keep(key, tokens)
         other.pages.clear()
 
-    # --- shuffled epochs ---
-
     def make_room(self, miners: int) -> None:
         """Let the cache in memory hold the present and the next shuffle buffer of so many `miners`, up to 1 GiB.
 
@@ -154,8 +152,6 @@ class Corpus(DataSet):
         for page in pages if has_row_groups(self.manifest.source) else ():
             self.prefetcher.submit(("page", page), partial(self.cache.length, Pool.ASSIGN, page, self._closed))
 
-    # --- slots, for minimal miners ---
-
     def slot_page(self, page: int, stop: Event | None = None) -> Tokens:
         """See `DataSet`."""
         return self._slot_cache.get(Pool.ASSIGN, page, stop)
@@ -165,7 +161,7 @@ class Corpus(DataSet):
         return self.cache if self.manifest.begin is None else self._without_begin
 
     def assign(self, round: int, slot: int, n: int, stop: Event | None = None) -> Assignment:
-        """Assign up to `n` windows of text to miner number `slot` in a round; see `fedgpt2.data.slot_assignment.assign`."""
+        """Assign up to `n` windows of text to miner number `slot` in a round; see `slot_assignment.assign`."""
 
         def length(page: int) -> Sized:
             return range(self._slot_cache.length(Pool.ASSIGN, page, stop))
@@ -193,8 +189,6 @@ class Corpus(DataSet):
         span = self.manifest.span
         for later in (round + 1, round + max(span // _AHEAD, min(span, _LEAST_AHEAD))):
             self.prefetch(later, slots, n, _DELAY)
-
-    # --- all schemes ---
 
     def prefetch_held_out(self) -> None:
         """Prefetch up to 512 held-out pages for scoring, at low priority; a round may need any of them."""
@@ -263,8 +257,6 @@ class Corpus(DataSet):
             return pages * self.cache.usual_tokens
         read = min(pages, _COUNTED_PAGES)
         return sum(self.cache.length(Pool.ASSIGN, i * pages // read) for i in range(read)) * pages // read
-
-    # --- held-out data ---
 
     def score_picks(self, key: bytes, round: int, digests: Iterable[Digest], n: int) -> tuple[Pick, ...]:
         """See `DataSet`."""

@@ -1,12 +1,12 @@
 """The one interface of a data set, wherever its rows are.
 
     `corpus.Corpus`     files or a corpus that this machine reads
-    `own.SmallData`     a site's files that are too small to hold anything out
+    `SmallData`         a site's files that are too small to hold anything out
     `ReceivedData`      the tokens that a validator has sent with one order
     `RemoteData`        the files of all sites, of which their host knows only the size
 
 The manifest says how the rows become sequences, and in which order these are used. Sequences are named by their
-positions in a shuffled buffer (`data.epochs`), and for minimal miners by the pages of a slot (`data.assignment`).
+positions in a shuffled buffer (`data.epochs`), and for minimal miners by the pages of a slot (`data.slot_assignment`).
 """
 
 from abc import ABC, abstractmethod
@@ -35,7 +35,10 @@ Received = Mapping[int | Range, memoryview]  # the bytes that the validator has 
 
 
 def batch_of(manifest: Manifest, rows: Tokens) -> Batch:
-    """Return the batch of sequences as the pages have them, [m, seq_len + 1]; a long one has several of these rows."""
+    """Return the batch of sequences as the pages have them, [m, seq_len + 1]; a long one has several of these rows.
+
+    Read pages only through this function: it adds the BOS token, reads the loss mask, and joins long sequences.
+    """
     if manifest.packed:
         return Batch.from_rows(rows) if manifest.longest else Batch.from_marked(rows)
     return Batch(with_begin(rows, manifest.begin))
@@ -43,6 +46,9 @@ def batch_of(manifest: Manifest, rows: Tokens) -> Batch:
 
 class DataSet(ABC):
     """A run's data as one machine has it. Nothing is held out of it, unless a subclass says otherwise.
+
+    A subclass implements `size`, and `rows` or `sequences`. One with held-out data adds `validation` and the methods
+    that score, and one that reads ahead adds `make_room`, `expect` and `close`.
 
     The methods block. They raise CorpusError if the data cannot be read, Refused for a sequence that does not exist,
     and Refused(cancelled) soon after `stop` is set.
@@ -55,8 +61,6 @@ class DataSet(ABC):
         self.source = source  # its documents, with the account of how they were read
         self.slot_manifest = manifest.by_slots()  # that of the orders for miners that lack data scheme 4
         self.earlier = Seen()  # the rows on which the run's initial model was trained; none is in the validation set
-
-    # --- training ---
 
     @abstractmethod
     def size(self, buffer: int, stop: Event | None = None) -> int:
@@ -98,8 +102,6 @@ class DataSet(ABC):
         """Return the tokens of an epoch, or an estimate."""
         return self.size(0) * self.manifest.seq_len
 
-    # --- held-out data ---
-
     def validation_size(self, wanted: int) -> int:
         """Return the number of sequences to measure: all of a small validation set, and else at most `wanted`."""
         return 0
@@ -118,8 +120,6 @@ class DataSet(ABC):
     def score_batch(self, picks: Iterable[Pick]) -> Batch:
         """Read the held-out windows that `score_picks` drew."""
         return self.validation(0)
-
-    # --- reading ahead ---
 
     def make_room(self, miners: int) -> None:  # noqa: B027
         """Keep as much in memory as it takes to read the orders of so many `miners` in each round."""

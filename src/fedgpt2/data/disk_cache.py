@@ -1,7 +1,7 @@
 """A cache on disk that any number of processes can share.
 
     DIR/KIND/NAME        a file's content, and then its BLAKE3 digest
-    DIR/prepared/NAME    a large file with digests of its own (`data.prepared`)
+    DIR/prepared/NAME    a large file with digests of its own (`data.preparation.prepared_file`)
     DIR/locks/KIND-NN    lock, held by a process while it fetches a file of this kind
 
 A file is written under a temporary name and then renamed, so killing a process damages no file. After a power cut a

@@ -99,7 +99,7 @@ class Stream:
 
 @dataclass(frozen=True)
 class PackedRows:
-    """The conversations of `read_whole` after `data.packed.pack`. Methods block, and raise CorpusError."""
+    """The conversations of `read_whole` after `packed_pages.pack`. Methods block, and raise CorpusError."""
 
     cache: TokenCache
     seq_len: int

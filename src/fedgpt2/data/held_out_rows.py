@@ -1,8 +1,9 @@
 """Which rows are held out, and which a model has been trained on. No I/O.
 
 A conversation's *draw* is a hash of its question, read as a fraction. It is held out if that is below `HELD_OUT_SHARE`,
-so it keeps its side in any file, beside any other rows, and with any answer. `data.division` has the exceptions, as for
-tiny files, so a run also remembers the `Keys` of its rows. They could confirm a guess of the text, so never send them.
+so it keeps its side in any file, beside any other rows, and with any answer. `preparation.held_out_conversations` has
+the exceptions, as for tiny files, so a run also remembers the `Keys` of its rows. They could confirm a guess of the
+text, so never send them.
 """
 
 from collections.abc import Iterable

@@ -1,4 +1,8 @@
-"""Draw the held-out windows on which the validator scores contributions and measures the validation loss."""
+"""Draw the held-out windows on which the validator scores contributions and measures the validation loss.
+
+The windows on which the miners' answers are scored depend on a secret key and on the digests of these answers. So a
+miner cannot know the windows before it answers, and the validator cannot choose them. spec/data.md defines the draw.
+"""
 
 import hashlib
 import hmac

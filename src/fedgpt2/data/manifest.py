@@ -1,7 +1,7 @@
 """The manifest, which states the data set of a run, how it is read into pages, and in which order these are used.
 
 The validator's orders name pages by number. With the same manifest, a number means the same tokens to validator and
-miner. docs/data-scheme.md defines it, and `sources` chooses its values for a run.
+miner. docs/data-scheme.md defines it, and `new_manifest` chooses its values for a run.
 """
 
 import json
@@ -27,8 +27,8 @@ from fedgpt2.data.page_source import (
 )
 from fedgpt2.errors import CorpusError, Reason, Refused
 from fedgpt2.model.chat.template import ChatTemplate
-from fedgpt2.model.tokenizer.base import Tokenizer, token_dtype
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER, MOST_WITH_ADDED
+from fedgpt2.model.tokenizer.interface import Tokenizer, token_dtype
 from fedgpt2.model.tokenizer.ref import TokenizerRef
 from fedgpt2.system.storage.files import write_durably
 from fedgpt2.types import AddedToken, Digest
@@ -38,7 +38,7 @@ SCHEMES = (1, 2, 3, 4)  # versions of the rules in docs/data-scheme.md: document
 ANY_READER = 3  # the scheme that adds other tokenisers than GPT-2's, and further rules for reading files
 EPOCHS = 4  # the scheme of runs: shuffled epochs over the pages of schemes 1 to 3, or over packed conversations
 SITES = 5  # the scheme of runs with sites, whose manifest says how to read data, and lists none; only sites announce it
-PROTECTED_SITES = 6  # the same if the sites protect their rows, which they then read by `data.rows`
+PROTECTED_SITES = 6  # the same if the sites protect their rows, which they then read by `data.sites.protected_rows`
 
 _SHA256 = re.compile(r"[0-9a-f]{64}")
 MANIFEST_BYTES = 8 << 20  # maximum size of a manifest; a list of RefinedWeb's 5,534 files would take 0.7 MB
@@ -94,7 +94,9 @@ class Manifest:
     released_scheme: int = 0  # the scheme, 1 to 3, in which minimal miners get the same pages; 0: there is none
     begin: int | None = None  # the token that begins each document and sequence of plain text (BOS)
     loss: str = "all"  # which tokens of conversations are learnt: "assistant" or "all"
-    trained_on_held_out: bool = False  # whether another split may have trained on these pools; in the bytes if true
+    # whether another split may have trained on these pools, so that no validation loss may be reported; in the bytes
+    # only if it is true
+    trained_on_held_out: bool = False
     longest: int = 0  # the most tokens predicted in a long sequence (`batch`); 0, and not in the bytes, without any
 
     def __post_init__(self) -> None:
@@ -106,8 +108,6 @@ class Manifest:
         _check_files(self)
         _check_pools(self)
         _check_tokens(self)
-
-    # --- the reader: how files become pages of tokens ---
 
     @property
     def reader_scheme(self) -> int:
@@ -161,8 +161,6 @@ class Manifest:
         """Whether the tokens after a page's last whole window are used too, in a window that ends with the page."""
         return self.source == DOCUMENTS
 
-    # --- the sampler: in which order the pages are used (`data.sampler`) ---
-
     @property
     def shuffled(self) -> bool:
         """Whether sequences are given out in shuffled epochs; otherwise each slot walks its own pages."""
@@ -185,8 +183,6 @@ class Manifest:
     def epoch_spans(self) -> int:
         """Number of spans in an epoch, at least 1. Each epoch shuffles the pages for training anew."""
         return self.pools[Pool.ASSIGN] // self.span_pages
-
-    # --- the encoding ---
 
     def to_bytes(self) -> bytes:
         """The manifest as canonical JSON: UTF-8, keys sorted, no white space, no numbers but integers."""

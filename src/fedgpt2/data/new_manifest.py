@@ -19,6 +19,7 @@ from fedgpt2.data.page_source import (
     DOCUMENTS,
     PageSource,
     Pool,
+    has_row_groups,
     usual_page_tokens,
 )
 from fedgpt2.data.preparation.prepared_file import PreparedSource
@@ -27,6 +28,7 @@ from fedgpt2.errors import CorpusError
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
 from fedgpt2.model.tokenizer.interface import Tokenizer
 from fedgpt2.setting_fields import Auto
+from fedgpt2.types import AddedToken
 
 _LOGGER = logging.getLogger(__name__)
 
@@ -147,3 +149,17 @@ def _default_span(source: PageSource, page_tokens: int, config: Data, order: int
         return max(1, min(4, 4 * max_pages // (config.max_pages or _PAGES), windows // order))
     windows = page_tokens * max(1, max_pages * 3 // 4) // seq_len
     return min(max(1, windows // order), 4 if source.name == DOCUMENTS else BOUNDS["span"][1])
+
+
+_MOST_SOUGHT = 16  # added tokens; to search a large text for more takes too long
+
+
+def occurring_tokens(source: PageSource, added: tuple[AddedToken, ...]) -> tuple[AddedToken, ...]:
+    """Return a model's `added` tokens; but none if the text is known to have none, as with a token for padding.
+
+    The run can then keep scheme 1. Raises CorpusError if the text cannot be read.
+    """
+    if not added or len(added) > _MOST_SOUGHT or has_row_groups(source.name):
+        return added
+    texts = (text for pool in Pool for page in range(source.pools[pool]) for text in source.documents(pool, page))
+    return added if any(token.content in text for text in texts for token in added) else ()

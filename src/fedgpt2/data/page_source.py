@@ -14,6 +14,8 @@ from fedgpt2.errors import CorpusError
 
 CONVERSATIONS = "conversations"  # name of the source whose pages are whole sequences with marks (`Batch.marked`)
 DOCUMENTS = "documents"  # name of the source whose pools are streams of documents; scheme 1 lacks it
+PAGE_DOCUMENTS = 8  # of running text in scheme 1
+LEAST_DOCUMENTS = 160  # of such a text, for a page in each pool
 _DOCUMENT_TOKENS = 550  # in a document of about 2.5 KB
 
 
@@ -127,10 +129,3 @@ def has_row_groups(source: str) -> bool:
 def usual_page_tokens(source: PageSource) -> int:
     """Estimate GPT-2's tokens of a page without reading one."""
     return source.page_tokens or source.page_documents * _DOCUMENT_TOKENS
-
-
-# --- Cut running text into documents of about 2.5 KB, as scheme 1 does.
-
-
-PAGE_DOCUMENTS = 8
-LEAST_DOCUMENTS = 160

@@ -1,4 +1,4 @@
-"""The rules by which files are read, and the account of what became of their documents."""
+"""The rules by which files are read, and the record of those that have made a difference to a data set."""
 
 from dataclasses import dataclass, field
 from typing import Any, Protocol, runtime_checkable

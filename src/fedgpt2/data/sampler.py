@@ -26,9 +26,8 @@ from fedgpt2.types import Digest
 K = TypeVar("K")
 
 
-_MAX_TOKENS = (
-    1 << 28
-)  # of an order, with the padding beside long sequences; a few bytes can name any number of sequences
+# of an order, with the padding beside long sequences; a few bytes can name any number of sequences
+_MAX_TOKENS = 1 << 28
 
 
 class OrderData(NamedTuple):

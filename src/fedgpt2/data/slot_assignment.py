@@ -1,16 +1,11 @@
-"""Choose the windows on which the validator measures losses, and those of each miner in data schemes 1 to 3.
+"""Assign pages and windows to the slots of minimal miners, as data scheme 1 does.
 
 Runs give out their training sequences by `data.dealing`; `assign` serves the miners that implement only the baseline of
 the protocol.
 
-The text is divided into pages, and a page into windows (training sequences). Each page belongs to one pool: the assign
-pool is for training, the score and report pools are for measurements. A slot is a miner's number in the run. It keeps
-its pages for a fixed number of rounds, called a span. An epoch ends when the assign pool has too few unused pages for
-another span.
-
-Anybody can compute the windows for training from the public manifest. The windows on which the miners' answers are
-scored depend on a secret key and on the digests of these answers. So a miner cannot know the windows before it answers,
-and the validator cannot choose them. docs/data-scheme.md defines both choices, with test vectors.
+A slot is a miner's number in the run. It keeps its pages for a fixed number of rounds, called a span. An epoch ends
+when the assign pool has too few unused pages for another span. Anybody can compute the windows from the public
+manifest, whose digest seeds their order. docs/data-scheme.md defines it, with test vectors.
 """
 
 from collections.abc import Callable, Iterator, Sized

@@ -1,4 +1,4 @@
-"""Open the text that `--data.source` names."""
+"""Open the data set that `--data.source` names, and make a `Corpus` of it: for a new run, or by a given manifest."""
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -16,13 +16,11 @@ from fedgpt2.data.manifest import (
     Manifest,
     difference,
 )
-from fedgpt2.data.new_manifest import build_manifest
+from fedgpt2.data.new_manifest import build_manifest, occurring_tokens
 from fedgpt2.data.packing.packed_pages import pack, packed_for
 from fedgpt2.data.page_source import (
     DOCUMENTS,
     PageSource,
-    Pool,
-    has_row_groups,
     mark,
     split_of,
 )
@@ -38,7 +36,6 @@ from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER, GPT2Tokenizer
 from fedgpt2.model.tokenizer.interface import Tokenizer
 from fedgpt2.model.tokenizer.ref import TokenizerRef
 from fedgpt2.setting_fields import Auto, plain
-from fedgpt2.types import AddedToken
 
 _BUILT_IN = plain_template()
 
@@ -224,7 +221,7 @@ def divide(
     while packing.
     """
     if isinstance(tokenizer, GPT2Tokenizer):
-        tokenizer = GPT2Tokenizer(begun.added_tokens if begun else occurring(source, tokenizer.added))
+        tokenizer = GPT2Tokenizer(begun.added_tokens if begun else occurring_tokens(source, tokenizer.added))
     usual = int(config.seq_len) or seq_len
     length = 0 if isinstance(config.seq_len, Auto) else config.seq_len
     if begun and begun.packed == (source.name == RENDERED):
@@ -271,19 +268,3 @@ def divide(
         loss=loss,
     )
     return Corpus(source, manifest, tokenizer, store)
-
-
-# --- Fit a run to its text: the length of the windows, and the added tokens that the manifest must list.
-
-_MOST_SOUGHT = 16  # added tokens; to search a large text for more takes too long
-
-
-def occurring(source: PageSource, added: tuple[AddedToken, ...]) -> tuple[AddedToken, ...]:
-    """Return a model's `added` tokens; but none if the text is known to have none, as with a token for padding.
-
-    The run can then keep scheme 1. Raises CorpusError if the text cannot be read.
-    """
-    if not added or len(added) > _MOST_SOUGHT or has_row_groups(source.name):
-        return added
-    texts = (text for pool in Pool for page in range(source.pools[pool]) for text in source.documents(pool, page))
-    return added if any(token.content in text for text in texts for token in added) else ()

@@ -13,7 +13,7 @@ from fedgpt2.model.pretrained.extras import Extras
 from fedgpt2.system.storage.files import disk_errors, write_durably
 
 RECIPE_FILE = "recipe.msgpack"
-KEPT_ROWS = "kept-rows"  # the folder of `data.kept_rows`, if the run has any
+KEPT_ROWS = "kept-rows"  # the folder of `data.files.kept_rows`, if the run has any
 
 
 class OwnFiles(Struct, frozen=True):

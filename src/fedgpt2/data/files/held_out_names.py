@@ -1,4 +1,4 @@
-"""Tell which files and sheets of a data set are held out, by their names or by `--data.held_out`."""
+"""Tell by the paths of a data set's files which split each belongs to, such as `test` or `train`. No I/O."""
 
 import re
 from collections.abc import Sequence

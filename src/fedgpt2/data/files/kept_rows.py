@@ -2,7 +2,7 @@
 
 If a new release reads a file otherwise, a stored run still needs the pages that its manifest describes, or it would
 lose its validation loss. So its migration stores the file's documents in the folder `--data.kept_rows`
-(`formats.kept`). Their name follows from the file's content, so they never hide an edit.
+(`formats.kept_rows`). Their name follows from the file's content, so they never hide an edit.
 """
 
 import json

@@ -1,8 +1,29 @@
-"""Read documents from files as people have them. A format is a module of this package and a line in `FORMATS`."""
+"""Read documents from files as people have them. A format is a module of this package and a line in `FORMATS`.
 
-from fedgpt2.data.formats import arrow, delimited, json_lines, json_values, parquet, token_files, workbook
-from fedgpt2.data.formats import kept_rows as kept
-from fedgpt2.data.formats import plain_text as plain
+    open_file            what a format is, and the file that it reads, through `compression` and `encodings`
+    plain_text           documents between separators, or `running_text` in pieces; `token_files` are decoded to text
+    json_values          JSON, and `json_lines`; `chat_exports` has those of ChatGPT and Claude
+    delimited, workbook  CSV and spreadsheets, through `headers`, `sheets/`, `sheet_tables` and `text_tables`
+    parquet, arrow       through `typed_tables`; `arrow_batches` and `arrow_messages` bound the memory
+    records              makes a document of each record, by its `columns` and the usual `layouts`
+    messages             reads a conversation's messages, with `tool_calls`; `turns` gathers single ones
+    unsuitable_files     refuses PDF, archives and the like
+
+If a reader comes to give other documents for a file that a release has taken, add its former rule to
+`run.migration.readers`, or the stored runs on such files are refused.
+"""
+
+from fedgpt2.data.formats import (
+    arrow,
+    delimited,
+    json_lines,
+    json_values,
+    kept_rows,
+    parquet,
+    plain_text,
+    token_files,
+    workbook,
+)
 from fedgpt2.data.formats.open_file import Format, OpenFile
 from fedgpt2.data.formats.unsuitable_files import refuse_other_file
 from fedgpt2.registry import Registry
@@ -13,12 +34,12 @@ FORMATS: Registry[Format] = Registry("format")  # a file has the first format th
 FORMATS.register("parquet", parquet.FORMAT)
 FORMATS.register("arrow", arrow.FORMAT)
 FORMATS.register("xlsx", workbook.FORMAT)
-FORMATS.register("tokens", token_files.TOKENS)
-FORMATS.register("jsonl", json_lines.LINES)
+FORMATS.register("tokens", token_files.FORMAT)
+FORMATS.register("jsonl", json_lines.FORMAT)
 FORMATS.register("json", json_values.FORMAT)
 FORMATS.register("tsv", delimited.TSV)
 FORMATS.register("csv", delimited.CSV)
-FORMATS.register("text", plain.FORMAT)
+FORMATS.register("text", plain_text.FORMAT)
 
 
 def format_of(file: OpenFile) -> Format:
@@ -26,8 +47,8 @@ def format_of(file: OpenFile) -> Format:
 
     Raises UsageError for an unknown name, UnreadableTextError if the file is not text.
     """
-    if kept.FORMAT.recognises(file):  # they have the name and the settings of the file that they stand for
-        return kept.FORMAT
+    if kept_rows.FORMAT.recognises(file):  # they have the name and the settings of the file that they stand for
+        return kept_rows.FORMAT
     named = FORMATS.get(file.config.format, "--data.format") if file.config.format else None
     if workbook.FORMAT is not named and not workbook.FORMAT.recognises(file):  # a workbook is a zip archive
         refuse_other_file(file.name, file.head)

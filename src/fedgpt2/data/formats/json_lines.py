@@ -10,20 +10,20 @@ from fedgpt2.data.formats.open_file import AS_TEXT, Document, Format, Numbered, 
 from fedgpt2.data.formats.records import documents_of
 from fedgpt2.errors import UnreadableTextError
 
-_LINES_SUFFIXES = (".jsonl", ".ndjson", ".jsonlines")
+_SUFFIXES = (".jsonl", ".ndjson", ".jsonlines")
 _TWO_OBJECTS = re.compile(r'\s*\{\s*".*\}[ \t]*\n\s*\{\s*"')
 _ONE_VALUE = re.compile(r"\s*(\[|\{[ \t]*\n)")  # a list, or an object on many lines
 _TWO_CONVERSATIONS = re.compile(r'\s*\[\s*\{.*"(role|from)" *:.*\}\s*\][ \t]*\n\s*\[')
 
 
-def _recognises_lines(file: OpenFile) -> bool:
+def _recognises(file: OpenFile) -> bool:
     if _TWO_CONVERSATIONS.match(file.start):
         file.needs_scheme_3 = True
         return True
-    return bool(_TWO_OBJECTS.match(file.start)) or (file.suffix in _LINES_SUFFIXES and not _ONE_VALUE.match(file.start))
+    return bool(_TWO_OBJECTS.match(file.start)) or (file.suffix in _SUFFIXES and not _ONE_VALUE.match(file.start))
 
 
-def _read_lines(file: OpenFile) -> Iterator[list[Document]]:
+def _read(file: OpenFile) -> Iterator[list[Document]]:
     return documents_of(file, (_numbered_lines(file, first, text) for first, text in file.whole_lines()))
 
 
@@ -52,4 +52,4 @@ def _record(file: OpenFile, number: int, line: str) -> object:
         raise UnreadableTextError(message, remedies=[AS_TEXT] if number == 1 else []) from error
 
 
-LINES = Format("JSON Lines", _recognises_lines, _read_lines)
+FORMAT = Format("JSON Lines", _recognises, _read)

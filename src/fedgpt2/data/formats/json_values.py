@@ -1,4 +1,4 @@
-"""JSON: a list of records, read one at a time; records one after another; and JSON Lines."""
+"""JSON: a list of records, read one at a time, or records one after another."""
 
 import json
 import re

@@ -1,6 +1,6 @@
-"""Kept rows: the documents of another file, as a stored run has read them. `data.kept_rows` says when they are used.
+"""Kept rows: the documents of another file, as a stored run has read them.
 
-After `_MAGIC`, each line is a `_Part` as JSON.
+`data.files.kept_rows` says when they are used. After `_MAGIC`, each line is a `_Part` as JSON.
 """
 
 import json

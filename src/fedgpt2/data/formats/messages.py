@@ -14,9 +14,6 @@ from fedgpt2.data.formats.record_values import Record, as_json, as_text, is_miss
 from fedgpt2.data.formats.tool_calls import calls_of
 from fedgpt2.model.chat.messages import Message, Use
 
-# --- messages ---
-
-
 SPEAKERS = ("role", "from", "speaker")
 CONTENTS = ("content", "value", "text", "message", "parts")
 # Keys that say with false or 0 that an answer must not be learnt,

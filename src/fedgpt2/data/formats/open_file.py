@@ -80,7 +80,7 @@ class OpenFile:
         self.unread: Counter[str] = Counter()  # other columns -> records that have a value in them
         self.changes: Counter[str] = Counter()  # other guesses, each as the words after its amount
         self.unusable: dict[str, UnreadableTextError] = {}  # columns -> the refusal of their first such cell
-        self.clean_forms: tuple[SourceFile, ...] = ()  # see `formats.plain`
+        self.clean_forms: tuple[SourceFile, ...] = ()  # see `formats.plain_text`
         self.needs_scheme_3 = False  # see `Reading`
         self.has_reasoning = False  # whether a column of reasoning is read
         self.has_free_header = False  # see `FREE_HEADER`

@@ -1,4 +1,4 @@
-"""Files without records: plain text, GPT-2's tokens, and those that people take for text."""
+"""Plain text: documents between separators, or running text that is cut into pieces on request."""
 
 import codecs
 import hashlib

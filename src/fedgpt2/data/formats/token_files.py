@@ -57,7 +57,7 @@ def _recognises(file: OpenFile) -> bool:
     return _with_header(file) is not None or (file.suffix == ".bin" and _array(file) is not None)
 
 
-def _read_tokens(file: OpenFile) -> Iterator[Batch]:
+def _read(file: OpenFile) -> Iterator[Batch]:
     if (array := _array(file)) is None:
         raise _other_tokens(file)
     return between_separators(file, _text(file, array), space="")
@@ -82,4 +82,4 @@ def _other_tokens(file: OpenFile) -> UnreadableTextError:
     return UnreadableTextError(f"{file.name}: has numbers, but not GPT-2's tokens; name the text that it was made from")
 
 
-TOKENS = Format("GPT-2's tokens", _recognises, _read_tokens, binary=True)
+FORMAT = Format("GPT-2's tokens", _recognises, _read, binary=True)

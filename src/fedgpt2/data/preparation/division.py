@@ -1,4 +1,9 @@
-"""Divide the documents of a spool into pools and pages, as spec/data.md defines it."""
+"""Divide the documents of a spool into pools and pages, as spec/data.md defines it.
+
+Each function that returns a `Division` is one way to do so, and `user_files` chooses among them. A new rule must be
+named in the manifest wherever it makes a difference (`Manifest.split`), or peers and resumed runs would read other
+pages unnoticed.
+"""
 
 import os
 import re
@@ -29,9 +34,6 @@ from fedgpt2.data.preparation.held_out_conversations import (
 from fedgpt2.data.preparation.spool import ENTRY, SPANS, START, Entries, Spool
 from fedgpt2.data.reading_rules import NO_SPLIT, SPLIT_BY_QUESTION
 from fedgpt2.errors import TooSmallError
-
-# --- division ---
-
 
 _LEAST_BYTES = 400  # of a text
 _LEAST_IN_SCHEME_3 = 10_000

@@ -1,6 +1,6 @@
 """A text that was read once and lies in the cache as one file, from which any page can be read at once.
 
-the pages, as UTF-8 with a byte 0xFF before each document (`data.spool`), or as rows of tokens (`data.packed`)
+the pages, as UTF-8 with a byte 0xFF before each document (`spool`), or as rows of tokens (`data.packing`)
 for each page of the pools assign, score and report: its start, its size, and its BLAKE3 (`_PAGE`)
 the `Sides` of a text, as MessagePack
 the `Header`, as JSON

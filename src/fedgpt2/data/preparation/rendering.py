@@ -13,9 +13,6 @@ from fedgpt2.model.chat.render import OTHER_TEMPLATE, Failure, Rejection, Span, 
 from fedgpt2.model.chat.template import ChatTemplate, VariableCount
 from fedgpt2.model.chat.transcript import Omission, Transcript, transcribe
 
-# --- conversations ---
-
-
 _BATCH_CHARACTERS = 8 << 20
 _MESSAGE_CHARACTERS = 200  # memory of a message beside its content
 _REASONING = ("reasoning_content", "thinking", "reasoning")  # `chat.render` offers each under the others' names

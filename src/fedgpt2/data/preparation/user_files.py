@@ -1,4 +1,4 @@
-"""Open a user's files as a corpus: by scheme 1 if that reads them rightly, else as streams of documents.
+"""Open a user's files as a source of pages: by scheme 1 if that reads them rightly, else as streams of documents.
 
 Minimal miners know only scheme 1. It misreads everything but short texts and parquet files with ordinary row groups,
 and it knows nothing of test files, separators and copies. So no file may be named as held out, no held-out document may

@@ -1,4 +1,4 @@
-"""Use parquet files as a corpus: each row group is a page, and only its text column is fetched."""
+"""Parquet files as a source of pages: each row group is one, and only its text column is fetched."""
 
 import logging
 from bisect import bisect_right

@@ -24,7 +24,8 @@ from fedgpt2.data.epochs import sequence_order
 from fedgpt2.data.evaluation_stream import PackedRows, Stream, read_whole
 from fedgpt2.data.held_out_rows import SplitRule
 from fedgpt2.data.manifest import Manifest
-from fedgpt2.data.packing.packed_pages import SequenceLengths, packed_for
+from fedgpt2.data.packing.best_fit import SequenceLengths
+from fedgpt2.data.packing.packed_pages import packed_for
 from fedgpt2.data.page_source import CONVERSATIONS, PageSource, Pool
 from fedgpt2.data.preparation.held_out_conversations import HELD_OUT_PART
 from fedgpt2.data.preparation.prepared_file import RENDERED, PreparedSource

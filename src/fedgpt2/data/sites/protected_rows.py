@@ -4,6 +4,7 @@ A *row* is a conversation, or a piece of plain text with at most `PIECE_BYTES`. 
 the text, or the questions of the conversation. A *unit* is what the guarantee hides: all rows with one key, or with
 `--data.person` all rows of one person. Nothing here depends on anything that a host chooses.
 
+No row may affect another, and nothing that the host sees may depend on one: no error, refusal, length or progress.
 All hashes here could confirm a guess of the text, so never send them.
 """
 

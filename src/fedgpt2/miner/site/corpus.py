@@ -17,7 +17,7 @@ from fedgpt2.config import DataSource, MinerConfig
 from fedgpt2.config.data import NO_PERSON
 from fedgpt2.data.dataset import DataSet, Received
 from fedgpt2.data.manifest import Manifest
-from fedgpt2.data.packing.packed_pages import SequenceLengths
+from fedgpt2.data.packing.best_fit import SequenceLengths
 from fedgpt2.data.sites.own_data import needed_lengths, note_rows, open_own, read_epoch, report_on, size_of
 from fedgpt2.data.sites.protected_rows import Units, read_units
 from fedgpt2.data.sites.terms import RunTerms, conform, counted

@@ -1,7 +1,7 @@
 """Find the rows on which an earlier release's run has trained, if its unchanged files are now read otherwise.
 
-The former readers (`readers`) write the documents of each file as kept rows (`data.files.kept_rows`). These count only if
-they give the very pages that the run's manifest describes. Nothing here writes to the run. All functions block.
+The former readers (`readers`) write the documents of each file as kept rows (`data.files.kept_rows`). These count
+only if they give the very pages that the run's manifest describes. Nothing here writes to the run. Blocking.
 """
 
 from collections.abc import Iterable, Iterator, Sequence

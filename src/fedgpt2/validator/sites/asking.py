@@ -10,7 +10,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from fedgpt2.data.packing.packed_pages import SequenceLengths
+from fedgpt2.data.packing.best_fit import SequenceLengths
 from fedgpt2.errors import PeerError, Reason
 from fedgpt2.event_loop import cancel_all, off_loop
 from fedgpt2.network.link.connected_miner import ConnectedMiner

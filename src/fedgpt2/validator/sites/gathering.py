@@ -14,7 +14,7 @@ from typing import NamedTuple
 from msgspec import UNSET, structs
 
 from fedgpt2.data.dataset import RemoteData
-from fedgpt2.data.packing.packed_pages import SequenceLengths
+from fedgpt2.data.packing.best_fit import SequenceLengths
 from fedgpt2.errors import UsageError
 from fedgpt2.event_loop import cancel_all, off_loop
 from fedgpt2.network.link.interface import OrderResult

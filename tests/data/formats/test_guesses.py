@@ -11,8 +11,18 @@ from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import notices
 from fedgpt2.errors import CorpusError, UnreadableTextError
 from fedgpt2.model.tokenizer.gpt2 import EOT, load
-
-from .writers import arrow, documents_of, has_tokens_of, json_lines, opened, parquet, save, table, texts, tokens_of
+from tests.data.writers import (
+    arrow,
+    documents_of,
+    has_tokens_of,
+    json_lines,
+    opened,
+    parquet,
+    save,
+    table,
+    texts,
+    tokens_of,
+)
 
 DOCUMENTS = documents_of(0, odd=["café"])
 BOOK = "\n\n".join(documents_of(2, 1100))  # 0.46 MB

@@ -13,9 +13,8 @@ from fedgpt2.data.files.hub import ADVICE, Hub, hub_shards
 from fedgpt2.data.files.shards import fixed_folder
 from fedgpt2.data.page_source import SourceFile
 from fedgpt2.errors import CorpusError
+from tests.data.hub import Fault, LoopbackHub, _Handler
 from tests.support.waiting import TIMEOUT
-
-from .hub import Fault, LoopbackHub, _Handler
 
 COMMIT = "c" * 40
 BODY = bytes(range(256)) * 400

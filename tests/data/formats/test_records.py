@@ -13,9 +13,8 @@ from fedgpt2.data.preparation.rendering import Renderer
 from fedgpt2.data.reading_rules import Rules
 from fedgpt2.errors import UnreadableTextError
 from fedgpt2.model.chat.template import ChatTemplate, plain_template
-
-from .test_conversations import LAYOUTS, PAIRS, as_csv, as_parquet
-from .writers import lines
+from tests.data.formats.test_conversations import LAYOUTS, PAIRS, as_csv, as_parquet
+from tests.data.writers import lines
 
 RULES = Rules(template=plain_template("</s>"))
 

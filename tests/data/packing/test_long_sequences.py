@@ -12,10 +12,9 @@ from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import corpus_for, divide, notices, open_source
 from fedgpt2.errors import CorpusError, Refused
 from fedgpt2.protocol.deal import Range
+from tests.data.packing.test_packed_pages import PAIRS, expected, record, settings
+from tests.data.writers import lines, save
 from tests.support.packed_conversations import conversations, with_long_ones
-
-from .test_packed import PAIRS, expected, record, settings
-from .writers import lines, save
 
 HELD_OUT = [["Well?", "Yes."], ["Tell more. " * 50, "No."], ["And?", "So " * 70], ["Then?", "Nothing."]]
 LONG = [["Go on. " * 100, "I do."], ["Why?", "Because " * 200, "And then?", "It ends."]]

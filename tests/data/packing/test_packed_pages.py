@@ -21,8 +21,7 @@ from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER, GPT2Tokenizer, merges, vocabulary
 from fedgpt2.model.tokenizer.interface import END_OF_TEXT as END
 from fedgpt2.types import AddedToken
-
-from .writers import lines, save
+from tests.data.writers import lines, save
 
 WORDS = ["mill", "river", "goat", "naïve", "冬の道", "🙂", "12.5", "a\nb"]
 PAIRS = [[f"What follows {i}?", f"It is {i + 1}."] for i in range(50)]

@@ -16,8 +16,7 @@ from fedgpt2.errors import CorpusError, UnreadableTextError, UsageError
 from fedgpt2.model.chat import render
 from fedgpt2.model.chat.template import typed_variables
 from fedgpt2.system.launch.child import Child
-
-from .test_records import GOOD, Q, chat, file_of, say
+from tests.data.formats.test_records import GOOD, Q, chat, file_of, say
 
 ROWS = 100
 LONG = "the cat sat. " * 80_000  # 1 MB

@@ -13,8 +13,7 @@ from fedgpt2.data.preparation.user_files import Files, read_chats
 from fedgpt2.data.sources import check_source, corpus_for, notices, open_corpus
 from fedgpt2.errors import CorpusError
 from fedgpt2.model.chat.template import ChatTemplate
-
-from .writers import config_of, documents_of, has_tokens_of, lines, opened, save
+from tests.data.writers import config_of, documents_of, has_tokens_of, lines, opened, save
 
 PAIRS = [*zip(documents_of(0, 300, (3, 6)), documents_of(1, 300, (1, 4)), strict=True)]  # 24 kB
 DOCUMENTS = [f"User: {question}\n\nAssistant: {answer}" for question, answer in PAIRS]

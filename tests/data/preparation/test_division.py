@@ -7,8 +7,7 @@ import blake3
 import pytest
 
 from fedgpt2.data.page_source import Pool
-
-from .writers import documents_of, json_lines, opened, save
+from tests.data.writers import documents_of, json_lines, opened, save
 
 TRAIN = 2
 

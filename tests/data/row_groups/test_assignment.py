@@ -8,8 +8,7 @@ import pytest
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.slot_assignment import assign, assigned_page, page_of, slice_windows, verify
-
-from .test_permutation import by_the_book
+from tests.data.test_permutation import by_the_book
 
 FILES, GROUPS = 5534, 175  # RefinedWeb: 968,000,015 rows in 1,000s
 

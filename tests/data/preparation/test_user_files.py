@@ -23,10 +23,9 @@ from fedgpt2.data.sources import check_source, corpus_for, open_corpus, open_sou
 from fedgpt2.errors import CorpusError, Refused
 from fedgpt2.model.tokenizer.gpt2 import EOT, GPT2Tokenizer, load
 from fedgpt2.types import AddedToken
+from tests.data.hub import LoopbackHub
+from tests.data.writers import config_of, documents_of, every_text, json_lines, opened, parquet, save, table, texts
 from tests.support.waiting import TIMEOUT
-
-from .hub import LoopbackHub
-from .writers import config_of, documents_of, every_text, json_lines, opened, parquet, save, table, texts
 
 DOCUMENTS = documents_of(1, 400)
 RUNNING = "\n\n".join(documents_of(2, 1100))  # 0.46 MB

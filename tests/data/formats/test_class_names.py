@@ -7,8 +7,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from fedgpt2.errors import CorpusError
-
-from .writers import chats_in
+from tests.data.writers import chats_in
 
 LABEL = {"_type": "ClassLabel", "names": ["billing", "returns"]}
 TAGS = '["returns", "billing"]'

@@ -15,8 +15,7 @@ from fedgpt2.data.formats.encodings import decode
 from fedgpt2.data.formats.open_file import LONGEST
 from fedgpt2.data.page_source import Pool
 from fedgpt2.errors import CorpusError, UsageError
-
-from .writers import (
+from tests.data.writers import (
     COMPRESSIONS,
     ENCODINGS,
     FORMATS,

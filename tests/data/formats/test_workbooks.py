@@ -18,10 +18,9 @@ from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sites.protected_rows import read_units
 from fedgpt2.data.sources import notices, open_source
 from fedgpt2.errors import UnreadableTextError, UsageError
-
-from .books import HEADER, book_of, drawn_book, pairs
-from .test_readings import dialogues, source
-from .test_records import documents, file_of
+from tests.data.books import HEADER, book_of, drawn_book, pairs
+from tests.data.formats.test_readings import dialogues, source
+from tests.data.formats.test_records import documents, file_of
 
 SAVED = Path(__file__).parent / "saved_books"  # `office_book`, as LibreOffice 7.4 saves it
 

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from fedgpt2.data.packing.packed_pages import best_fit, packed_length, sequence_lengths, shuffled_rows
+from fedgpt2.data.packing.best_fit import best_fit, packed_length, sequence_lengths, shuffled_rows
 
 
 def padding(lengths, seq_len):

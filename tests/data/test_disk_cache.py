@@ -24,10 +24,9 @@ from fedgpt2.data.sources import open_corpus
 from fedgpt2.data.tokens import TokenCache, identity
 from fedgpt2.errors import CorpusError, Reason, Refused
 from fedgpt2.model.tokenizer.interface import Tokens
+from tests.data.files.test_listing import write_corpus
+from tests.data.test_tokens import CountingSource
 from tests.support.waiting import TIMEOUT
-
-from .test_text_source import write_corpus
-from .test_tokens import CountingSource
 
 HERE = Path(__file__).parent
 DIGEST_BYTES = 32  # at the end of each file

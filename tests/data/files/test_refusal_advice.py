@@ -14,10 +14,9 @@ import pyarrow.parquet as pq
 import pytest
 
 from fedgpt2.errors import CorpusError, UsageError
+from tests.data.hub import LoopbackHub
+from tests.data.writers import arrow, documents_of, has_tokens_of, json_lines, lines, opened, parquet, save, table
 from tests.support.platforms import TAR_FILTER
-
-from .hub import LoopbackHub
-from .writers import arrow, documents_of, has_tokens_of, json_lines, lines, opened, parquet, save, table
 
 PLAIN = documents_of(0, odd=["café"])
 END = "<|endoftext|>"
@@ -188,7 +187,7 @@ def test_archives_are_unpacked(tmp_path):
 
 
 def test_records_past_the_limit_are_written_shorter(tmp_path, monkeypatch):
-    for module in ("base", "json_values"):
+    for module in ("open_file", "json_values"):
         monkeypatch.setattr(f"fedgpt2.data.formats.{module}.LONGEST", 5000)
     refusal(save(tmp_path / "a.jsonl", json_lines([JOINED * 2])), tmp_path, "divide it")
     refusal(

@@ -8,8 +8,7 @@ import pytest
 from fedgpt2.config import Data
 from fedgpt2.data.preparation.spool import Spool
 from fedgpt2.data.sources import corpus_for, divide, open_source
-
-from .test_records import documents, file_of
+from tests.data.formats.test_records import documents, file_of
 
 COUNT = 60
 

@@ -26,10 +26,9 @@ from fedgpt2.data.preparation.user_files import Files
 from fedgpt2.data.row_groups.source import REFINEDWEB_COMMIT, ParquetSource, Place
 from fedgpt2.data.sources import check_source, divide, open_corpus, open_source
 from fedgpt2.errors import CorpusError, EmptyShareError, Reason, Refused, UsageError
+from tests.data.hub import Fault, LoopbackHub
+from tests.data.refinedweb import repository, rows, shard
 from tests.support.waiting import TIMEOUT
-
-from .hub import Fault, LoopbackHub
-from .refinedweb import repository, rows, shard
 
 UNEVEN = ([40, 7, 25], [1, 60], [12] * 8, [30, 30, 5], [9] * 6)  # 22 row groups
 KEY = bytes(32)

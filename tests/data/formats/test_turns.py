@@ -5,8 +5,8 @@ from datetime import datetime, timedelta
 import numpy as np
 import pytest
 
-from .test_conversations import as_csv, as_parquet
-from .writers import chats_in, lines, save
+from tests.data.formats.test_conversations import as_csv, as_parquet
+from tests.data.writers import chats_in, lines, save
 
 ROLES = ("user", "assistant")
 FORMS = {"a.csv": as_csv, "a.jsonl": lines, "a.parquet": as_parquet}
