@@ -18,13 +18,14 @@ from benchmarks.attacks.strategies import Situation, Strategy
 from fedgpt2.batch import Batch, BatchLike
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.miner.kept_states import KeptStates
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.network import Network
-from fedgpt2.model.state import FlatState
-from fedgpt2.model.tokenizer.base import Tokens
+from fedgpt2.model.tokenizer.interface import Tokens
+from fedgpt2.protocol.digests import blob_digest
 from fedgpt2.protocol.messages import Info
-from fedgpt2.protocol.tensors import blob_digest
-from fedgpt2.training.gradient.log_writer import LogWriter
-from fedgpt2.training.gradient.strategy import Exact, Result
+from fedgpt2.training.gradient.exact import Exact
+from fedgpt2.training.gradient.strategy import Result
+from fedgpt2.training.gradient.work_log_writer import LogWriter
 from fedgpt2.validator.ranking.table import Table, advance
 from fedgpt2.validator.ranking.verified.account import Account
 

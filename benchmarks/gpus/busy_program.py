@@ -43,7 +43,7 @@ from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.network.link import blobs
 from fedgpt2.network.link.shared_memory.answers import SharedAnswers
-from fedgpt2.protocol import tensors
+from fedgpt2.protocol import digests
 from fedgpt2.run import checkpoints
 from fedgpt2.run.directory import RunDirectory
 from fedgpt2.system.launch.start_and_exit import exit_process
@@ -129,7 +129,7 @@ def hash_in_parallel(setup: Setup, meter: Meter) -> None:
 
     at_once = min(setup.copies, setup.cores)
     torch.get_num_threads = lambda: math.ceil(setup.cores)
-    tensors.blake3 = partial(Hasher, setup.cores)
+    digests.blake3 = partial(Hasher, setup.cores)
     blobs.blake3 = partial(Hasher, setup.cores / at_once)
     blobs.Incoming._copy_slices = meter.in_parallel(blobs.Incoming._copy_slices, at_once)
 

@@ -28,8 +28,8 @@ from fedgpt2.config import PRESETS
 from fedgpt2.miner.trainer import Trainer
 from fedgpt2.miner.training_core import TrainingCore
 from fedgpt2.model.flat_state import FlatState
+from fedgpt2.protocol.digests import blob_digest
 from fedgpt2.protocol.messages import Assignment, Caps, Order
-from fedgpt2.protocol.tensors import blob_digest
 from fedgpt2.training.codec.distance import state_bytes
 from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.optim.diloco import OwnWeights

@@ -135,7 +135,7 @@ class Reason(StrEnum):
 
     @property
     def culprit(self) -> Culprit:
-        """The side usually at fault. But miners are blamed only for what they signed: see `link.interface.culprit`."""
+        """The side usually at fault. But miners are blamed only for what they signed (`contribution_checks`)."""
         return _CULPRITS.get(self, Culprit.MINER)
 
 

@@ -19,7 +19,7 @@ from fedgpt2.config import Run as RunConfig
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.errors import CheckpointError
 from fedgpt2.model.flat_state import FlatState
-from fedgpt2.protocol.tensors import model_digest
+from fedgpt2.protocol.digests import model_digest
 from fedgpt2.run.directory import open_run_directory
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.types import Hotkey

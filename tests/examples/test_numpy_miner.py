@@ -24,6 +24,7 @@ from fedgpt2.model.flat_state import FlatState
 from fedgpt2.network.link.axon_address import Address
 from fedgpt2.network.link.axon_client import AxonClient, open_session
 from fedgpt2.network.link.blobs import Blob, Incoming
+from fedgpt2.protocol.digests import blob_digest, model_digest, work_id
 from fedgpt2.protocol.identity.signing import Signer, open_envelope
 from fedgpt2.protocol.messages import (
     Assignment,
@@ -35,7 +36,7 @@ from fedgpt2.protocol.messages import (
     Order,
     Receipt,
 )
-from fedgpt2.protocol.tensors import blob_digest, model_digest, read_header, work_id, write_header
+from fedgpt2.protocol.tensors import read_header, write_header
 from fedgpt2.types import Digest
 
 from .numerics import cosine, exact, random_weights

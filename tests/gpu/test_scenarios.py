@@ -7,7 +7,7 @@ from transformers import AutoModelForCausalLM
 
 from fedgpt2.api.runs import open_run
 from fedgpt2.config import PRESETS
-from fedgpt2.protocol.tensors import model_digest
+from fedgpt2.protocol.digests import model_digest
 from fedgpt2.system.free_ports import free_ports
 from fedgpt2.training.codec import decoded_bytes
 from tests.federation.program import wait_until

@@ -33,7 +33,7 @@ from fedgpt2.model.tokenizer.custom import Limits as TokenizerLimits
 from fedgpt2.network.link.axon_address import Address
 from fedgpt2.network.link.axon_client import AxonClient, open_session
 from fedgpt2.network.link.blobs import Incoming
-from fedgpt2.network.link.interface import check_contribution
+from fedgpt2.network.link.contribution_checks import check_contribution
 from fedgpt2.protocol import following, messages
 from fedgpt2.protocol.base_model import BaseOffer, BaseStatus
 from fedgpt2.protocol.identity.certificate import voucher_of

@@ -28,9 +28,10 @@ from fedgpt2.network.link.axon_client import AxonClient, open_session
 from fedgpt2.network.link.blobs import Blob, Incoming
 from fedgpt2.network.link.mirror_download import Downloader
 from fedgpt2.protocol.deal import Range
+from fedgpt2.protocol.digests import model_digest, work_id
 from fedgpt2.protocol.identity.signing import Signer, open_envelope
 from fedgpt2.protocol.messages import Assignment, Caps, Contribution, Failure, Order, Receipt
-from fedgpt2.protocol.tensors import PREFIX, model_digest, work_id
+from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.training import codec
 from fedgpt2.training.gradient import registry
 from fedgpt2.types import ModelShape

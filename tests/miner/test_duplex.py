@@ -12,9 +12,9 @@ from fedgpt2.network.link.axon_address import Address
 from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.network.link.http_link import DialLink
 from fedgpt2.network.link.interface import IssuedOrder, Traffic
+from fedgpt2.protocol.digests import work_id
 from fedgpt2.protocol.messages import Contribution
 from fedgpt2.protocol.streaming import StreamRequest
-from fedgpt2.protocol.tensors import work_id
 from tests.support.waiting import FOREVER, TIMEOUT
 
 from .test_mirror_downloads import open_bucket

@@ -9,7 +9,7 @@ from fedgpt2.network.link.axon_client import AxonClient
 from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.network.link.http_link import DialLink
 from fedgpt2.network.link.interface import IssuedOrder
-from fedgpt2.protocol.tensors import work_id
+from fedgpt2.protocol.digests import work_id
 from fedgpt2.run.ledger.receipts import Outbox
 from fedgpt2.system.storage.buffer_pools import MemoryPool
 from fedgpt2.types import ModelShape

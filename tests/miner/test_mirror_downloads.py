@@ -20,7 +20,7 @@ from fedgpt2.network.link.http_link import DialLink
 from fedgpt2.network.link.interface import IssuedOrder, Traffic
 from fedgpt2.network.link.mirror import Mirror
 from fedgpt2.network.link.mirror_download import Downloader
-from fedgpt2.protocol.tensors import work_id
+from fedgpt2.protocol.digests import work_id
 from tests.support.waiting import FOREVER, TIMEOUT
 
 

@@ -5,9 +5,10 @@ from itertools import cycle
 from fedgpt2.config import Limits
 from fedgpt2.network.link.axon_address import Address
 from fedgpt2.network.link.axon_client import AxonClient
+from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.network.link.http_link import DialLink
-from fedgpt2.network.link.interface import ConnectedMiner, IssuedOrder, Traffic
-from fedgpt2.protocol.tensors import work_id
+from fedgpt2.network.link.interface import IssuedOrder, Traffic
+from fedgpt2.protocol.digests import work_id
 from fedgpt2.types import ModelShape
 from tests.network.link.conftest import Line, serving  # noqa: F401  a fixture
 

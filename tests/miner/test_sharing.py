@@ -7,9 +7,10 @@ import pytest
 
 from fedgpt2.config import Limits, MinerLimits
 from fedgpt2.errors import Reason
+from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.network.link.http_link import DialLink
-from fedgpt2.network.link.interface import ConnectedMiner, IssuedOrder, Traffic
-from fedgpt2.protocol.tensors import work_id
+from fedgpt2.network.link.interface import IssuedOrder, Traffic
+from fedgpt2.protocol.digests import work_id
 from tests.support.waiting import TIMEOUT
 
 from .test_jobs import refused, slow, started  # noqa: F401

@@ -23,10 +23,12 @@ from bittensor_core import Keypair
 from fedgpt2.data.tokens import encode as tokens_of
 from fedgpt2.errors import PeerError
 from fedgpt2.network.link.axon_address import Address
-from fedgpt2.network.link.interface import ConnectedMiner, IssuedOrder, Receiver, Traffic
+from fedgpt2.network.link.connected_miner import ConnectedMiner
+from fedgpt2.network.link.contribution_checks import Receiver
+from fedgpt2.network.link.interface import IssuedOrder, Traffic
+from fedgpt2.protocol.digests import work_id
 from fedgpt2.protocol.identity.signing import Signer, open_envelope
 from fedgpt2.protocol.messages import Envelope, Info, Kind, Order, decode
-from fedgpt2.protocol.tensors import work_id
 from fedgpt2.tools.conformance.miner_under_test import Orders
 from fedgpt2.tools.conformance.raw_http import reason_of
 from fedgpt2.tools.conformance.request_cases import requests

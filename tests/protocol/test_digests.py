@@ -5,7 +5,7 @@ from blake3 import blake3
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedgpt2.protocol.tensors import blob_digest, model_digest
+from fedgpt2.protocol.digests import blob_digest, model_digest
 
 SCHEMA = {"b": (2,), "a": (1, 3)}
 

@@ -9,9 +9,10 @@ import pytest
 
 from fedgpt2.errors import Culprit
 from fedgpt2.protocol import messages
+from fedgpt2.protocol.digests import blob_digest, model_digest, work_id
 from fedgpt2.protocol.identity.signing import Signer, open_envelope, verify
 from fedgpt2.protocol.messages import Assignment, BlobRef, Caps, Envelope, Order, decode, encode
-from fedgpt2.protocol.tensors import blob_digest, model_digest, work_id, write_header
+from fedgpt2.protocol.tensors import write_header
 from fedgpt2.types import ModelShape
 
 GOLDEN = Path(__file__).parents[1] / "golden" / "protocol.json"

@@ -13,8 +13,8 @@ from msgspec import UNSET
 
 from fedgpt2.errors import LINE_LENGTH, Culprit, PeerError, ProtocolError, Reason, printable
 from fedgpt2.protocol import messages
+from fedgpt2.protocol.digests import work_id
 from fedgpt2.protocol.messages import Assignment, BlobRef, Caps, Envelope, Order, WorkStatus, decode, encode
-from fedgpt2.protocol.tensors import work_id
 from fedgpt2.types import ModelShape
 
 KINDS = [

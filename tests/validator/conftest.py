@@ -21,9 +21,10 @@ from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.interface import END_OF_TEXT
 from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.network.link.interface import OrderResult, ReceivedContribution, Traffic
+from fedgpt2.protocol.digests import blob_digest
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import BlobRef, Contribution, Receipt, decode
-from fedgpt2.protocol.tensors import blob_digest, read_header, write_header
+from fedgpt2.protocol.tensors import read_header, write_header
 from fedgpt2.run.directory import open_run_directory
 from fedgpt2.system.storage.buffer_pools import MemoryPool
 from fedgpt2.training import codec

@@ -12,7 +12,8 @@ from fedgpt2.config import Limits
 from fedgpt2.errors import Culprit, MinerFault, NetworkError, Reason, Refused
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.network.link.connected_miner import ConnectedMiner
-from fedgpt2.network.link.interface import IssuedOrder, OrderResult, ReceivedContribution, check_contribution
+from fedgpt2.network.link.contribution_checks import check_contribution
+from fedgpt2.network.link.interface import IssuedOrder, OrderResult, ReceivedContribution
 from fedgpt2.protocol.messages import Assignment, BlobRef, Caps, Contribution, Envelope, Order
 from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.protocol.tensors import read_header, write_header

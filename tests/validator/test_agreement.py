@@ -13,7 +13,8 @@ from fedgpt2.miner.order_checks import Plan
 from fedgpt2.miner.workspace import Workspace
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.network.link.connected_miner import ConnectedMiner, Substitutes
-from fedgpt2.network.link.interface import SOFTWARE, Receiver
+from fedgpt2.network.link.contribution_checks import Receiver
+from fedgpt2.network.link.interface import SOFTWARE
 from fedgpt2.protocol.messages import Envelope, Info, encode
 from fedgpt2.training import codec
 from fedgpt2.validator.miners.compatibility import differences, substitutes, unsupported

@@ -8,7 +8,7 @@ import torch
 from msgspec import structs
 
 import fedgpt2
-from fedgpt2.protocol.tensors import model_digest
+from fedgpt2.protocol.digests import model_digest
 from fedgpt2.reporting.observe.lines import Lines
 from fedgpt2.run.checkpoint_state import Best
 from fedgpt2.validator.plan.schedule import Position

@@ -22,7 +22,7 @@ from fedgpt2.model.gpt2 import GPT2
 from fedgpt2.network.link.axon_address import parse
 from fedgpt2.network.link.axon_client import open_session
 from fedgpt2.network.link.connected_miner import ConnectedMiner
-from fedgpt2.network.link.interface import Receiver
+from fedgpt2.network.link.contribution_checks import Receiver
 from fedgpt2.network.link.mirror_download import Downloader
 from fedgpt2.protocol.identity.signing import Signer, open_envelope
 from fedgpt2.protocol.identity.trusted_keys import KeyBook

@@ -13,7 +13,7 @@ import torch
 from fedgpt2.config import Data
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.errors import CheckpointError, RunDirectoryError
-from fedgpt2.protocol.tensors import blob_digest
+from fedgpt2.protocol.digests import blob_digest
 from fedgpt2.run import directory as run_directory
 from fedgpt2.run.directory import open_run_directory
 from fedgpt2.validator.step.training_state import Training

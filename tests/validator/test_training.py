@@ -5,8 +5,9 @@ import torch
 
 from fedgpt2.errors import CheckpointError
 from fedgpt2.model.flat_state import FlatState
+from fedgpt2.protocol.digests import blob_digest, model_digest
 from fedgpt2.protocol.streaming import Fragment
-from fedgpt2.protocol.tensors import PREFIX, blob_digest, model_digest
+from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.run.checkpoints import Checkpoint, load, save
 from fedgpt2.training import codec
 from fedgpt2.validator.aggregation.history import updated

@@ -61,7 +61,7 @@ from fedgpt2.model.pretrained.published_form import Original, find_original, is_
 from fedgpt2.model.pretrained.weight_files import DTYPES
 from fedgpt2.model.scores.score import Score, add_scores, read_scores
 from fedgpt2.model.tokenizer.interface import Tokenizer
-from fedgpt2.protocol.tensors import model_digest
+from fedgpt2.protocol.digests import model_digest
 from fedgpt2.run.recipe import read_recipe
 from fedgpt2.run.trained_rows import DRAW_FACT, published_draw
 from fedgpt2.system.storage.bases import copies

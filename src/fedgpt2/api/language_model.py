@@ -36,7 +36,7 @@ from fedgpt2.model.pretrained.initial_model import (
 )
 from fedgpt2.model.pretrained.tokenizer import role_ids
 from fedgpt2.model.tokenizer.interface import Tokenizer
-from fedgpt2.protocol.tensors import model_digest
+from fedgpt2.protocol.digests import model_digest
 from fedgpt2.run.recipe import read_recipe, stored_usage
 from fedgpt2.run.settings import stored_model
 from fedgpt2.run.tokenizer import stored_tokenizer

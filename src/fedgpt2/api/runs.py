@@ -17,9 +17,9 @@ from fedgpt2.errors import CheckpointError, RunDirectoryError
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.network import Network, build_network
 from fedgpt2.model.pretrained.bases.origin import restore_base
+from fedgpt2.protocol.digests import model_digest
 from fedgpt2.protocol.messages import REQUIRED_CODEC, ROUNDED_CODEC
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.protocol.tensors import model_digest
 from fedgpt2.run import checkpoints
 from fedgpt2.run.checkpoint_state import read_state
 from fedgpt2.run.ledger.ledger import Ledger

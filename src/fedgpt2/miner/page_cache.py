@@ -18,8 +18,8 @@ from fedgpt2.errors import CorpusError
 from fedgpt2.event_loop import off_loop
 from fedgpt2.network.link.blobs import Incoming
 from fedgpt2.protocol.deal import Range
+from fedgpt2.protocol.digests import blob_digest
 from fedgpt2.protocol.messages import BlobRef, Order
-from fedgpt2.protocol.tensors import blob_digest
 
 _KIND = "received"
 _LEAST_BYTES = 4000  # smaller pages are padded: a file takes a block of the disk, which the cache's limit must count

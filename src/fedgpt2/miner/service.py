@@ -19,13 +19,13 @@ from fedgpt2.miner.testimonies import Testimonies
 from fedgpt2.model.device.host_limits import physical_memory
 from fedgpt2.network.link.blobs import Blob, Incoming
 from fedgpt2.network.link.shared_memory.bodies import SharedBody
+from fedgpt2.protocol.digests import work_id
 from fedgpt2.protocol.identity.signing import open_envelope
 from fedgpt2.protocol.messages import NO_RUN, NO_WEIGHTS_YET, Accepted, Envelope, Order, Receipt, WorkStatus
 from fedgpt2.protocol.pay import SEND_A_LOG
 from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.protocol.sites import RUN_REFUSED, site_request
 from fedgpt2.protocol.step_log import STATE_PIECE_BYTES
-from fedgpt2.protocol.tensors import work_id
 from fedgpt2.reporting.observe.exclusions import Exclusions
 from fedgpt2.reporting.observe.miner_lines import friendly_line
 from fedgpt2.reporting.observe.waiting import Phase

@@ -6,9 +6,9 @@ from collections import OrderedDict
 from msgspec.structs import replace
 
 from fedgpt2.errors import Reason, Refused
+from fedgpt2.protocol.digests import work_id
 from fedgpt2.protocol.following import Testimony
 from fedgpt2.protocol.messages import Envelope, Order, Receipt, decode
-from fedgpt2.protocol.tensors import work_id
 
 _REMEMBERED = 64  # orders, of all runs together
 

@@ -3,7 +3,8 @@
 Between validator and miner:
 
     messages        orders, contributions and receipts, and their JSON
-    tensors         the layout and the digests of encoded weights and gradients
+    tensors         the layout of encoded weights and gradients
+    digests         the hashes that identify blobs, models and orders
     deal            how orders name training sequences
     streaming       orders for local steps
     work_log        the sketches by which work is audited

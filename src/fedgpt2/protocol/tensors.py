@@ -1,26 +1,20 @@
-"""Digests, and the safetensors layout of encoded weights and gradients, checked before memory is allocated.
+"""The safetensors layout of encoded weights and gradients, checked before memory is allocated.
 
 A body (encoded tensors) has three parts: the header's length (8 bytes, little-endian), the JSON header, and the
 data. Senders write the canonical header; receivers accept any that describes exactly the expected tensors,
 and that the safetensors library accepts.
-
-Orders are identified by SHA-256, blobs and models by BLAKE3 (O'Connor, Aumasson, Neves, Wilcox-O'Hearn 2020), which
-takes about 0.15 s per gigabyte on one core.
 """
 
-import hashlib
 import json
 import re
 import struct
-from collections.abc import Iterable, Mapping, Set
+from collections.abc import Mapping, Set
 from dataclasses import dataclass
 from functools import lru_cache
 from math import prod
 
-from blake3 import blake3
-
 from fedgpt2.errors import ProtocolError, Reason
-from fedgpt2.types import Digest, Schema, WorkId
+from fedgpt2.types import Schema
 
 ITEM_BYTES: Mapping[str, int] = {"F32": 4, "BF16": 2, "U8": 1}  # dtype in safetensors -> bytes of a value
 PREFIX = 8  # bytes before the JSON header; they hold its length
@@ -28,41 +22,6 @@ _SURROGATE = re.compile("[\ud800-\udfff]")  # JSON can escape half a character, 
 _ALIGNMENT = 64  # bytes; the data begins on a cache line, so that views of it are aligned
 
 _Tensors = tuple[tuple[str, tuple[int, ...]], ...]  # the items of a `Schema`
-
-
-def blob_digest(*parts: bytes | bytearray | memoryview, threads: int = 1) -> Digest:
-    """Compute the BLAKE3 digest of the concatenated parts."""
-    hasher = blake3(max_threads=threads)
-    for part in parts:
-        hasher.update(part)
-    return Digest(hasher.hexdigest())
-
-
-def model_digest(schema: Schema, data: memoryview, threads: int = 1) -> Digest:
-    """Compute the digest of a model's weights.
-
-    `data` holds exactly the tensors of `schema`, little-endian fp32, in ASCII name order. The digest is BLAKE3 of one
-    line per tensor: "NAME SHAPE DIGEST" and a newline, with the shape as comma-separated decimals and the BLAKE3 of the
-    tensor's bytes in hex. Raises ValueError if the sizes do not agree.
-    """
-    return Digest(blake3("".join(_lines(schema, data.cast("B"), threads)).encode()).hexdigest())
-
-
-def _lines(schema: Schema, data: memoryview, threads: int) -> Iterable[str]:
-    start, hasher = 0, blake3(max_threads=threads)  # reused for all tensors, because each hasher starts its own threads
-    for name, shape in sorted(schema.items()):
-        end = start + 4 * prod(shape)
-        digest = hasher.update(data[start:end]).hexdigest()
-        hasher.reset()
-        yield f"{name} {','.join(map(str, shape))} {digest}\n"
-        start = end
-    if start != data.nbytes:
-        raise ValueError(f"{data.nbytes} bytes of weights, {start} in the schema")
-
-
-def work_id(payload: str) -> WorkId:
-    """Compute the id of an order: SHA-256 of its envelope's payload."""
-    return WorkId(hashlib.sha256(payload.encode()).hexdigest())
 
 
 @dataclass(frozen=True)

@@ -1,6 +1,6 @@
 """The work log: what an order asks of it, and its bytes. spec/checks.md defines both.
 
-An order divides its windows into parts. The log has a sketch (`gradient.strategy`) of each part's gradient, so that a
+An order divides its windows into parts. The log has a sketch (`gradient.sketch`) of each part's gradient, so that a
 validator can check the work by recomputing a few parts. It travels in the header of the answer's body, whose digest the
 miner signs; followers that know no logs ignore it there. `step_log` is the part that streaming adds.
 

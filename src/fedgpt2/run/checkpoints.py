@@ -25,7 +25,8 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from fedgpt2.errors import CheckpointError, OtherOptimizerError, ProtocolError, RunDirectoryError
-from fedgpt2.protocol.tensors import blob_digest, header_length, names, read_header, write_header
+from fedgpt2.protocol.digests import blob_digest
+from fedgpt2.protocol.tensors import header_length, names, read_header, write_header
 from fedgpt2.system.storage.files import disk_errors, fsync_folder, write_parts
 from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.system.storage.pinned import host_buffer

@@ -153,7 +153,7 @@ def create_key(folder, name, wallet):
 @pytest.fixture
 def _one_process(monkeypatch):
     """The arithmetic of this process stays as it is."""
-    for prepared in (validator_program, miner_program.hardware):
+    for prepared in (validator_program, miner_program.selection):
         monkeypatch.setattr(prepared, "prepare", lambda _device, _threads: torch.device("cpu"))
 
 

@@ -7,9 +7,10 @@ from fedgpt2.config import Limits
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.network.link.interface import IssuedOrder, OrderResult
+from fedgpt2.protocol.digests import work_id
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import Assignment, BlobRef, Caps, Contribution, Order
-from fedgpt2.protocol.tensors import work_id, write_header
+from fedgpt2.protocol.tensors import write_header
 from fedgpt2.run.ledger.receipts import Outbox
 from fedgpt2.system.storage.buffer_pools import MemoryPool
 from fedgpt2.training import codec

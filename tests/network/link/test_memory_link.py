@@ -16,11 +16,12 @@ from hypothesis import strategies as st
 
 from fedgpt2.config import Limits
 from fedgpt2.errors import Culprit, NetworkError, Reason
-from fedgpt2.network.link import http_link, interface
+from fedgpt2.network.link import contribution_checks, http_link
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.network.link.connected_miner import ConnectedMiner
+from fedgpt2.network.link.contribution_checks import check_contribution
 from fedgpt2.network.link.http_link import DialLink
-from fedgpt2.network.link.interface import IssuedOrder, OrderResult, Traffic, check_contribution
+from fedgpt2.network.link.interface import IssuedOrder, OrderResult, Traffic
 from fedgpt2.protocol.messages import Accepted, Caps, Envelope, Order, WorkStatus, decode, encode
 from fedgpt2.protocol.tensors import PREFIX, write_header
 from fedgpt2.system.storage.buffer_pools import MemoryPool
@@ -324,7 +325,7 @@ async def test_the_golden_contribution_is_opened_as_it_is(monkeypatch):
     """Its sender is not the order's receiver: both are written by the one golden key."""
     opened = []
     monkeypatch.setattr(
-        interface, "check_contribution", lambda *asked: opened.append(asked) or check_contribution(*asked)
+        contribution_checks, "check_contribution", lambda *asked: opened.append(asked) or check_contribution(*asked)
     )
     link = MemoryLink(GoldenMiner(body(), spelled("contribution")), GOLDEN_MINER, LIMITS.header_bytes)
     issued = golden_order()

@@ -9,9 +9,11 @@ import torch
 from fedgpt2.config import Limits
 from fedgpt2.errors import PeerError, Reason
 from fedgpt2.network.link.connected_miner import ConnectedMiner
-from fedgpt2.network.link.interface import IssuedOrder, OrderResult, ReceivedContribution, check_contribution
+from fedgpt2.network.link.contribution_checks import check_contribution
+from fedgpt2.network.link.interface import IssuedOrder, OrderResult, ReceivedContribution
+from fedgpt2.protocol.digests import blob_digest
 from fedgpt2.protocol.messages import Assignment, BlobRef, Caps, Contribution, Envelope, Order
-from fedgpt2.protocol.tensors import PREFIX, blob_digest
+from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.system.storage.buffer_pools import MemoryPool
 from fedgpt2.tools.simulate.attacks.base import Attack, Logged, RoundView, Submission, submissions
 from fedgpt2.tools.simulate.attacks.noise import NoisePool

@@ -12,7 +12,7 @@ from fedgpt2.miner.answer_encoding import ComputeResult
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.network.link.blobs import Blob
-from fedgpt2.network.link.interface import check_contribution
+from fedgpt2.network.link.contribution_checks import check_contribution
 from fedgpt2.protocol.messages import Assignment, BlobRef, Caps, Contribution, Order
 from fedgpt2.protocol.tensors import PREFIX, read_header
 from fedgpt2.system.launch.local_miners import ADMISSIBLE, CYCLE

@@ -19,8 +19,8 @@ from fedgpt2.event_loop import Stop
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.protocol.deal import Range
+from fedgpt2.protocol.digests import model_digest
 from fedgpt2.protocol.identity.signing import is_hotkey
-from fedgpt2.protocol.tensors import model_digest
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.run import checkpoints
 from fedgpt2.tools.simulate import honest_miners, program

@@ -14,9 +14,9 @@ from fedgpt2.miner.answer_encoding import HonestEncoder
 from fedgpt2.miner.trainer import Trainer
 from fedgpt2.miner.training_core import HeadStart, TrainingCore
 from fedgpt2.model.network import build_network, random_weights
+from fedgpt2.protocol.digests import blob_digest
 from fedgpt2.protocol.messages import Assignment
 from fedgpt2.protocol.step_log import NO_DISTANCE, folded, pieces_of, read_steps
-from fedgpt2.protocol.tensors import blob_digest
 from fedgpt2.protocol.work_log import log_request, read_log
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.training.codec.distance import add_distance, state_bytes

@@ -105,7 +105,7 @@ def test_it_carries_the_rounds_of_a_simulation(words: Path, tmp_path: Path) -> N
 async def test_it_carries_the_rounds_of_real_miners_over_sockets(
     words: Path, tmp_path: Path, preset: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for prepared in (validator_program, miner_program.hardware):  # the arithmetic of this process stays as it is
+    for prepared in (validator_program, miner_program.selection):  # the arithmetic of this process stays as it is
         monkeypatch.setattr(prepared, "prepare", lambda _device, _threads: torch.device("cpu"))
     stop, wallets = Stop(), str(tmp_path / "wallets")
     started = [asyncio.create_task(_miner(number, wallets, words, tmp_path, stop)) for number in (1, 2)]

@@ -4,11 +4,12 @@ import pytest
 import torch
 
 from fedgpt2.errors import ProtocolError, Reason, Refused
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.gpt2 import initialise
-from fedgpt2.model.state import FlatState
-from fedgpt2.protocol.tensors import PREFIX, model_digest
+from fedgpt2.protocol.digests import model_digest
+from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.training import codec
-from fedgpt2.training.state import Replica, StagedState
+from fedgpt2.training.weights.replica import Replica, StagedState
 from fedgpt2.types import ModelShape
 
 SHAPE = ModelShape(n_layer=1, n_head=1, n_embd=8, block_size=16, vocab_size=64)

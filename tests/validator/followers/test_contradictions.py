@@ -5,9 +5,9 @@ from msgspec.structs import replace
 
 from fedgpt2.errors import PeerError, Refused
 from fedgpt2.miner.testimonies import Testimonies as Memory
+from fedgpt2.protocol.digests import work_id
 from fedgpt2.protocol.following import RoundStatement
 from fedgpt2.protocol.messages import Order, decode
-from fedgpt2.protocol.tensors import work_id
 from fedgpt2.validator.followers.contradictions import is_plain, omission, other_receipt, two_records
 from fedgpt2.validator.followers.signed_round import SignedRound, read_round
 

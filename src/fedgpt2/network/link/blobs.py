@@ -23,8 +23,9 @@ from blake3 import blake3
 
 from fedgpt2.errors import NetworkError, PeerError, ProtocolError, Reason
 from fedgpt2.event_loop import off_loop
+from fedgpt2.protocol.digests import blob_digest
 from fedgpt2.protocol.messages import MANIFEST_CODEC, PAGE_CODEC, BlobRef
-from fedgpt2.protocol.tensors import PREFIX, blob_digest, header_length
+from fedgpt2.protocol.tensors import PREFIX, header_length
 
 SLICE_BYTES = 1 << 18  # a link of 10 kB/s sends one within the time limit for progress
 LONGEST_SLICE = 4 << 20  # on links of 40 MB/s and more, so that the event loop switches less often between transfers

@@ -29,7 +29,8 @@ from fedgpt2.event_loop import off_loop
 from fedgpt2.network.link.axon_client import AxonClient
 from fedgpt2.network.link.blobs import Blob, Incoming
 from fedgpt2.network.link.connected_miner import ConnectedMiner
-from fedgpt2.network.link.interface import IssuedOrder, Lease, ReceivedContribution, Receiver, Traffic
+from fedgpt2.network.link.contribution_checks import Receiver
+from fedgpt2.network.link.interface import IssuedOrder, Lease, ReceivedContribution, Traffic
 from fedgpt2.network.link.liveness import Liveness
 from fedgpt2.network.link.mirror import Mirror
 from fedgpt2.network.link.shared_memory.client import SharedClient

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
+from fedgpt2.protocol.digests import blob_digest, work_id
 from fedgpt2.protocol.identity.signing import content_digest
-from fedgpt2.protocol.tensors import blob_digest, work_id
 from fedgpt2.tools.conformance.request_writer import STATE, Case, RequestWriter, dumps
 
 # --- requests ---

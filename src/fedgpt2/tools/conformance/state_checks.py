@@ -12,15 +12,16 @@ from fedgpt2.batch import Batch
 from fedgpt2.errors import PeerError, ProtocolError, Reason
 from fedgpt2.event_loop import off_loop
 from fedgpt2.model.flat_state import FlatState
+from fedgpt2.protocol.digests import blob_digest
 from fedgpt2.protocol.step_log import NO_DISTANCE, STATE, LoggedStep, folded, pieces_of, read_steps
 from fedgpt2.protocol.streaming import STREAMING, StreamRequest
-from fedgpt2.protocol.tensors import blob_digest, write_header
+from fedgpt2.protocol.tensors import write_header
 from fedgpt2.protocol.work_log import Sketches, log_request, read_log
 from fedgpt2.tools.conformance.gradient_checks import ERROR, compare, exact_gradient, uneven_weights
 from fedgpt2.tools.conformance.miner_under_test import MinerUnderTest, Work
 from fedgpt2.tools.conformance.raw_http import reason_of
 from fedgpt2.tools.conformance.report import Report
-from fedgpt2.training.algorithms.base import Instructions
+from fedgpt2.training.algorithms.interface import Instructions
 from fedgpt2.training.algorithms.streaming import Streaming
 from fedgpt2.training.codec.distance import add_distance, state_bytes
 from fedgpt2.training.codec.fragments import FragmentCodec

@@ -12,7 +12,8 @@ from typing import Protocol
 from fedgpt2.event_loop import off_loop
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.network.link.connected_miner import ConnectedMiner
-from fedgpt2.network.link.interface import IssuedOrder, Lease, ReceivedContribution, Receiver, Traffic
+from fedgpt2.network.link.contribution_checks import Receiver
+from fedgpt2.network.link.interface import IssuedOrder, Lease, ReceivedContribution, Traffic
 from fedgpt2.protocol.identity.signing import Verify
 from fedgpt2.protocol.identity.signing import verify as verify_signature
 from fedgpt2.protocol.messages import Envelope, Kind, Message, decode, encode

@@ -29,8 +29,9 @@ from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.network import Network, build_network
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.network.link.connected_miner import ConnectedMiner
+from fedgpt2.protocol.digests import work_id
 from fedgpt2.protocol.messages import Envelope, Order, Receipt, decode
-from fedgpt2.protocol.tensors import PREFIX, work_id
+from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.system.storage.buffer_pools import MemoryPool
 from fedgpt2.tools.simulate.attacks.base import Attack, LoggedAttack, RoundView, answer, submissions
 from fedgpt2.tools.simulate.attacks.noise import NoisePool

@@ -17,9 +17,9 @@ import numpy as np
 import torch
 
 from fedgpt2.model.flat_state import FlatState
+from fedgpt2.protocol.digests import blob_digest
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.step_log import LoggedStep, StepLog
-from fedgpt2.protocol.tensors import blob_digest
 from fedgpt2.protocol.work_log import LogRequest
 from fedgpt2.system.storage.files import disk_errors, replace_durably, write_durably
 from fedgpt2.types import Hotkey

@@ -14,8 +14,9 @@ from torch import Tensor
 
 from fedgpt2.errors import ProtocolError, Reason, Refused
 from fedgpt2.network.link.blobs import Blob
+from fedgpt2.protocol.digests import blob_digest
 from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef
-from fedgpt2.protocol.tensors import PREFIX, blob_digest, header_length
+from fedgpt2.protocol.tensors import PREFIX, header_length
 from fedgpt2.system.storage.files import disk_errors, write_parts
 from fedgpt2.training import codec
 from fedgpt2.types import Schema

@@ -1,12 +1,12 @@
 """Compare what a leader has signed for different listeners. Every function raises PeerError for a forged message."""
 
 from fedgpt2.errors import MinerFault, PeerError, Reason
-from fedgpt2.network.link.interface import check_contribution
+from fedgpt2.network.link.contribution_checks import check_contribution
+from fedgpt2.protocol.digests import work_id
 from fedgpt2.protocol.following import RoundStatement, Testimony
 from fedgpt2.protocol.identity.signing import open_envelope
 from fedgpt2.protocol.messages import Contribution, Envelope, Failure, Order, Receipt
 from fedgpt2.protocol.round_record import MinerRecord
-from fedgpt2.protocol.tensors import work_id
 from fedgpt2.validator.followers.signed_round import Finding, SignedRound
 from fedgpt2.validator.plan.workload import late_after
 

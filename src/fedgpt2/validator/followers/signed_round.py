@@ -7,14 +7,10 @@ from typing import NamedTuple
 import msgspec
 
 from fedgpt2.errors import PeerError, Reason, SetupError, printable
-from fedgpt2.network.link.interface import (
-    ConnectedMiner,
-    IssuedOrder,
-    OrderResult,
-    ReceivedContribution,
-    Traffic,
-    check_contribution,
-)
+from fedgpt2.network.link.connected_miner import ConnectedMiner
+from fedgpt2.network.link.contribution_checks import check_contribution
+from fedgpt2.network.link.interface import IssuedOrder, OrderResult, ReceivedContribution, Traffic
+from fedgpt2.protocol.digests import work_id
 from fedgpt2.protocol.following import (
     Charge,
     Exchange,
@@ -25,7 +21,7 @@ from fedgpt2.protocol.following import (
 from fedgpt2.protocol.identity.signing import open_envelope
 from fedgpt2.protocol.messages import BlobRef, Contribution, Envelope, Order, decode
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord, decode_record
-from fedgpt2.protocol.tensors import PREFIX, work_id
+from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.protocol.work_log import without_log
 from fedgpt2.run.ledger.hash_chain import next_head
 from fedgpt2.training import codec

@@ -18,8 +18,9 @@ from fedgpt2.errors import Culprit, NetworkError, NoMinersError, PeerError, Reas
 from fedgpt2.event_loop import cancel_all
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.network.link.connected_miner import ConnectedMiner
+from fedgpt2.network.link.contribution_checks import culprit
 from fedgpt2.network.link.http_link import DialLink
-from fedgpt2.network.link.interface import IssuedOrder, Link, OrderResult, Traffic, culprit
+from fedgpt2.network.link.interface import IssuedOrder, Link, OrderResult, Traffic
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import NO_WEIGHTS_YET, Envelope
 from fedgpt2.reporting.observe.formatting import some_of

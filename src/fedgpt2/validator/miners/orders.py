@@ -22,6 +22,7 @@ from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.network.link.interface import IssuedOrder
 from fedgpt2.network.link.mirror import Mirror
 from fedgpt2.protocol.deal import Deal, Range
+from fedgpt2.protocol.digests import work_id
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.leader_terms import NO_TERM, Term
 from fedgpt2.protocol.messages import (
@@ -32,7 +33,6 @@ from fedgpt2.protocol.messages import (
     Caps,
     Order,
 )
-from fedgpt2.protocol.tensors import work_id
 from fedgpt2.training import codec
 from fedgpt2.training.algorithms.interface import Instructions
 from fedgpt2.training.optim.streaming_hyperparameters import rate_factor

@@ -11,10 +11,10 @@ from fedgpt2.errors import MinerFault, Reason
 from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.network.link.interface import IssuedOrder, OrderResult, ReceivedContribution
 from fedgpt2.protocol.deal import Ranges, count_sequences
+from fedgpt2.protocol.digests import work_id
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import MANIFEST_CODEC, Assignment, Caps, Order
 from fedgpt2.protocol.sites import DOCUMENT_BYTES, SiteRequest
-from fedgpt2.protocol.tensors import work_id
 from fedgpt2.training import codec
 from fedgpt2.validator.miners.orders import Documents
 from fedgpt2.validator.step.weights_snapshot import Snapshot, state_for

@@ -9,8 +9,8 @@ import msgspec
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.event_loop import off_loop
 from fedgpt2.network.link.interface import OrderResult
+from fedgpt2.protocol.digests import blob_digest
 from fedgpt2.protocol.sites import Losses, SiteRequest, check_targets
-from fedgpt2.protocol.tensors import blob_digest
 from fedgpt2.run.checkpoint_state import Best
 from fedgpt2.run.ledger.site_groups import Group, read_site_losses, store_site_losses
 from fedgpt2.types import Hotkey

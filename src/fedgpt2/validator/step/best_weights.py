@@ -16,7 +16,7 @@ from fedgpt2.batch import Batch
 from fedgpt2.event_loop import Stop
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.loss import part_sizes
-from fedgpt2.protocol.tensors import blob_digest
+from fedgpt2.protocol.digests import blob_digest
 from fedgpt2.run.checkpoint_state import Best
 from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.system.storage.pinned import host_buffer

@@ -32,9 +32,9 @@ from fedgpt2.model.network import random_weights
 from fedgpt2.model.precision_check import CHECKED, UNCHECKED, loss_precision
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.network.link.connected_miner import ConnectedMiner
+from fedgpt2.protocol.digests import model_digest
 from fedgpt2.protocol.round_record import PlanRecord
 from fedgpt2.protocol.streaming import BITS, Fragment
-from fedgpt2.protocol.tensors import model_digest
 from fedgpt2.run.checkpoint_state import CheckpointState, read_state
 from fedgpt2.run.checkpoints import Checkpoint
 from fedgpt2.system.storage.mps import one_at_a_time
