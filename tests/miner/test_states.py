@@ -8,8 +8,8 @@ from fedgpt2.errors import Reason
 from fedgpt2.miner.kept_states import KeptStates
 from fedgpt2.miner.trainer import Trainer
 from fedgpt2.network.link.blobs import Incoming
+from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.network.link.http_link import DialLink
-from fedgpt2.network.link.interface import ConnectedMiner
 from fedgpt2.protocol.messages import Failure
 from fedgpt2.protocol.step_log import STATE_PIECE_BYTES, read_steps
 from fedgpt2.protocol.streaming import STREAMING

@@ -6,7 +6,7 @@ import pytest
 from bittensor_core import Keypair
 from obstore.store import MemoryStore
 
-from fedgpt2.network.link.interface import ConnectedMiner, Substitutes
+from fedgpt2.network.link.connected_miner import ConnectedMiner, Substitutes
 from fedgpt2.network.link.mirror import Mirror
 from fedgpt2.protocol.identity.signing import Signer, open_envelope
 from fedgpt2.protocol.messages import BlobRef, Order

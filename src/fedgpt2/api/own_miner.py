@@ -29,7 +29,7 @@ from fedgpt2.miner.site.terms_review import Review
 from fedgpt2.model.device.selection import resolve
 from fedgpt2.model.precision_check import UNCHECKED
 from fedgpt2.network.link.axon_address import parse
-from fedgpt2.network.link.interface import ConnectedMiner
+from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.wallet import open_hotkey
 from fedgpt2.reporting.observe.observer import OwnLoss

@@ -8,7 +8,7 @@ import torch
 
 from fedgpt2.config import Data, Gradient, Model, Ranking, SimulationConfig
 from fedgpt2.config import Run as RunConfig
-from fedgpt2.network.link.interface import ConnectedMiner
+from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.tools.simulate import program
 
 

@@ -16,16 +16,16 @@ from fedgpt2.miner.answer_encoding import HonestEncoder
 from fedgpt2.miner.trainer import Trainer
 from fedgpt2.miner.training_core import HeadStart, TrainingCore
 from fedgpt2.model.network import build_network, random_weights
-from fedgpt2.network.link.interface import ConnectedMiner
+from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.protocol.deal import Range
 from fedgpt2.protocol.messages import BlobRef
 from fedgpt2.protocol.round_record import PlanRecord, StreamRecord
 from fedgpt2.protocol.work_log import log_request, read_log
 from fedgpt2.training.algorithms import algorithm_of, algorithm_of_order
-from fedgpt2.training.algorithms.steps import take_steps
+from fedgpt2.training.algorithms.optimizer_steps import take_steps
 from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.optim.diloco import OwnWeights
-from fedgpt2.training.optim.flat import FlatOptimizer
+from fedgpt2.training.optim.flat_optimizer import FlatOptimizer
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.miners.orders import OrderBook
 from tests.miner.conftest import corpus, signers, source  # noqa: F401

@@ -10,11 +10,12 @@ from fedgpt2.config import Limits, Optimizer
 from fedgpt2.miner.answer_encoding import ComputeResult, describe
 from fedgpt2.model.network import random_weights
 from fedgpt2.network.link.blobs import Blob
-from fedgpt2.network.link.interface import ConnectedMiner, IssuedOrder, OrderResult, ReceivedContribution, Traffic
+from fedgpt2.network.link.connected_miner import ConnectedMiner
+from fedgpt2.network.link.interface import IssuedOrder, OrderResult, ReceivedContribution, Traffic
 from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.training import codec
-from fedgpt2.training.optim.server import ServerOptimizer
+from fedgpt2.training.optim.server_optimizer import ServerOptimizer
 from fedgpt2.types import Trust
 from fedgpt2.validator.aggregation.base import Admitted
 from fedgpt2.validator.aggregation.registry import combine, terms

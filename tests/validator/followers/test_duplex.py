@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 from msgspec import UNSET
 
-from fedgpt2.network.link.interface import ConnectedMiner
+from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.validator.plan import forecast
 
 from . import stage

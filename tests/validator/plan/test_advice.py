@@ -14,7 +14,7 @@ from fedgpt2.validator.plan.schedule import round_tokens
 from fedgpt2.validator.plan.workload import Workload
 from fedgpt2.validator.startup import open_text
 from tests.support.records import miner_record, round_record
-from tests.validator.plan.test_planner import A100, full_batch, run, windows
+from tests.validator.plan.test_gradient_orders import A100, full_batch, run, windows
 from tests.validator.plan.test_schedule import flags
 
 

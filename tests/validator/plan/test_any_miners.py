@@ -8,7 +8,7 @@ import pytest
 from fedgpt2.config import Axons, Codec, Data, Model, Optimizer, Ranking, Round, ValidatorConfig
 from fedgpt2.config.conditions import downloads_outlast_rounds, may_stream
 from fedgpt2.config.defaults import resolve
-from fedgpt2.network.link.interface import ConnectedMiner, Substitutes
+from fedgpt2.network.link.connected_miner import ConnectedMiner, Substitutes
 from fedgpt2.validator.audit.trace_statistics import fair_orders
 from fedgpt2.validator.plan.candidates import Group
 from fedgpt2.validator.plan.cannot_stream import may_wait, reasons_to_wait, verified_work

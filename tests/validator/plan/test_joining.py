@@ -6,7 +6,7 @@ import pytest
 
 from fedgpt2.config import Codec, MirrorStore, ValidatorConfig
 from fedgpt2.config.defaults import resolve
-from fedgpt2.network.link.interface import ConnectedMiner
+from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.protocol.messages import MAX_UPDATES
 from fedgpt2.protocol.round_record import PhaseSeconds
 from fedgpt2.validator.plan.candidates import Group as Miners

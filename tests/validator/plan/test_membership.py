@@ -4,7 +4,8 @@ import pytest
 
 from fedgpt2.config import Data, Round, ValidatorConfig
 from fedgpt2.errors import NetworkError, Reason
-from fedgpt2.network.link.interface import ConnectedMiner, OrderResult
+from fedgpt2.network.link.connected_miner import ConnectedMiner
+from fedgpt2.network.link.interface import OrderResult
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import ForecastRecord, PlanRecord
 from fedgpt2.validator.aggregation.registry import terms

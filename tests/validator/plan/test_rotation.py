@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from fedgpt2.config import Chain, Data, Ranking, ValidatorConfig
 from fedgpt2.config.defaults import resolve
-from fedgpt2.network.link.interface import ConnectedMiner
+from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.protocol.round_record import Evidence, Trace
 from fedgpt2.validator.aggregation.registry import terms
 from fedgpt2.validator.plan.membership import Membership

@@ -10,15 +10,16 @@ from msgspec import UNSET, UnsetType
 from fedgpt2.config import Codec, Data, Limits, Model, Ranking, Round, ValidatorConfig
 from fedgpt2.config.training import EXACT
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.manifest import EPOCHS
+from fedgpt2.data.manifest import EPOCHS, VERSION
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.tokenizer.interface import Tokens
 from fedgpt2.network.link.axon_client import AxonClient
 from fedgpt2.network.link.blobs import Blob
+from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.network.link.http_link import DialLink
-from fedgpt2.network.link.interface import ConnectedMiner, IssuedOrder, ReceivedContribution, Traffic
+from fedgpt2.network.link.interface import IssuedOrder, ReceivedContribution, Traffic
 from fedgpt2.protocol.deal import Deal, Deck, Ranges
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import (
@@ -29,7 +30,7 @@ from fedgpt2.protocol.messages import (
     Receipt,
 )
 from fedgpt2.training import codec as codecs
-from fedgpt2.training.algorithms.base import Instructions
+from fedgpt2.training.algorithms.interface import Instructions
 from fedgpt2.training.weights.versions import WeightVersions
 from fedgpt2.types import Digest, Hotkey
 from fedgpt2.validator.miners.orders import OrderBook
@@ -165,7 +166,7 @@ class Orders:
         """
         self.corpus = open_corpus(_TEXT, _SEQ_LEN, seed)
         if buffers:
-            shuffled = replace(self.corpus.manifest, scheme=EPOCHS, released_scheme=1, buffers=buffers)
+            shuffled = replace(self.corpus.manifest, scheme=EPOCHS, version=VERSION, suits_slots=True, buffers=buffers)
             self.corpus = Corpus(self.corpus.source, shuffled)
         self.manifest = Blob.of(MANIFEST_CODEC, b"", memoryview(self.corpus.manifest.to_bytes()))
 

@@ -20,12 +20,12 @@ from msgspec import structs
 from numpy.typing import NDArray
 
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.network.link.interface import ConnectedMiner
+from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.round_record import Trace
 from fedgpt2.training import codec
 from fedgpt2.training.algorithms import algorithm_of, algorithm_of_order
-from fedgpt2.training.algorithms.base import Algorithm
+from fedgpt2.training.algorithms.interface import Algorithm
 from fedgpt2.types import Hotkey, ModelShape
 
 Float64 = NDArray[np.float64]

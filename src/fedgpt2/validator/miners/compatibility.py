@@ -11,7 +11,7 @@ from collections.abc import Iterable
 
 from fedgpt2.config import Codec, ValidatorConfig
 from fedgpt2.config.conditions import may_stream
-from fedgpt2.data.manifest import ANY_READER, EPOCHS, PROTECTED_SITES, SITES, Manifest
+from fedgpt2.data.manifest import EPOCHS, PROTECTED_SITES, SITES, SLOTS, Manifest
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.reading_rules import SPLIT_BY_DRAW
 from fedgpt2.errors import printable
@@ -41,6 +41,9 @@ def why_left_out(config: ValidatorConfig, info: Info, manifest: Manifest | None)
         return _other_kind(info)
     if lack := _lacks_adapters(config.model.shape, info):  # next, since no other setting would help
         return lack
+    gets_whole_manifest = info.is_site or info.reads_scheme(EPOCHS)  # the others get `Manifest.by_slots`
+    if manifest and manifest.version > 1 and gets_whole_manifest and not info.reads_rule_fields:
+        return _lacks(info, f"this run's manifest (version {manifest.version})")
     if info.is_site:
         if not config.privacy.is_on and info.reads_scheme(PROTECTED_SITES) and not info.reads_scheme(SITES):
             return PublicDetail.PROTECTS_ROWS.value
@@ -76,9 +79,12 @@ def _lacks_for_epochs(info: Info, manifest: Manifest) -> str | None:
         return None
     if manifest.packed:
         return _lacks(info, f"whole conversations with loss masks (data scheme {EPOCHS})")
-    if manifest.released_scheme:
+    if manifest.slot_scheme == SLOTS:
         pages = manifest.pools[Pool.ASSIGN]
         return _lacks(info, f"more slots than shards (data scheme {EPOCHS})", f"use --data.max_slots {pages}")
+    if manifest.suits_slots:
+        what = f"other tokenisers than GPT-2's, and most files of a user's own (data scheme {EPOCHS})"
+        return _lacks(info, what, "for plain text, begin a run with --data.source text:PATH")
     return _lacks(info, f"so small a data set (data scheme {EPOCHS})", "begin a run with more data")
 
 
@@ -96,9 +102,6 @@ def unsupported(config: ValidatorConfig, info: Info, scheme: int = 1) -> str | N
     """
     if lack := _lacks_architecture(config.model.shape, info):
         return lack
-    if scheme == ANY_READER and not info.reads_scheme(scheme):
-        what = f"other tokenisers than GPT-2's, conversations and uncut texts (data scheme {scheme})"
-        return _lacks(info, what, "for plain text, begin a run with --data.source text:PATH")
     if not info.reads_scheme(scheme):
         return _lacks(info, f"data scheme {scheme}, by which this run's data set is read")
     for what, usable, offered in (

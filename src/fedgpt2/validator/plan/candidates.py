@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, replace
 from statistics import median_high, median_low
 
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.network.link.interface import ConnectedMiner
+from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.protocol.messages import ROUNDED_CODEC
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.types import Hotkey, Trust

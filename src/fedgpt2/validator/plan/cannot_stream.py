@@ -11,7 +11,7 @@ displaces no more than two that have verified work.
 from collections.abc import Collection, Mapping
 
 from fedgpt2.config import Ranking
-from fedgpt2.network.link.interface import ConnectedMiner
+from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.plan.membership import Membership

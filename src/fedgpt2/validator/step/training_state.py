@@ -254,6 +254,12 @@ class Training:
             {str(hotkey): values for hotkey, values in self.history.items()},
         )
 
+    def checkpoint_bytes(self) -> int:
+        """Return the size of a checkpoint, without the miners' histories, which are small."""
+        vectors = 1 + sum(map(bool, (self.average, self.best, self.optimizer.velocity, self.versions.unsaved())))
+        state = self.optimizer.tensors().values()
+        return vectors * self.weights.flat.nbytes + sum(tensor.nbytes for tensor in state)
+
     def schemas(self) -> tuple[Schema, Schema]:
         """Names and shapes of a checkpoint's tensors: those of the model, and those of the optimizer."""
         moments = {name: tuple(tensor.shape) for name, tensor in self.optimizer.tensors().items()}

@@ -6,7 +6,7 @@ import pytest
 
 from fedgpt2.config import Takeover, Wallet
 from fedgpt2.errors import Reason, Refused, RunDirectoryError, UsageError
-from fedgpt2.validator.followers.takeover.lead_or_follow import election_for, group_of
+from fedgpt2.validator.followers.takeover.candidate import election_for, group_of
 
 from .conftest import Node, at_round, until
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from fedgpt2.network.link.interface import ConnectedMiner
+from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.validator.plan.cannot_stream import TRIED, may_wait, reasons_to_wait
 from fedgpt2.validator.plan.membership import Member, Membership
 from fedgpt2.validator.plan.rotation import Stay

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from fedgpt2.config import Aggregation, Codec, Data, Model, Optimizer, Round, ValidatorConfig
 from fedgpt2.config.defaults import resolve
-from fedgpt2.network.link.interface import ConnectedMiner
+from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.protocol.round_record import PhaseSeconds
 from fedgpt2.types import Trust
 from fedgpt2.validator.aggregation.registry import rule_of
