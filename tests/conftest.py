@@ -24,6 +24,7 @@ TESTS = Path(__file__).parent
 GOLDEN = TESTS / "golden"
 CHECKED = [
     *(f"fedgpt2.model.{path.stem}" for path in (PACKAGE / "model").glob("[a-z]*.py")),
+    "fedgpt2.model.device",
     "fedgpt2.model.families",
     "fedgpt2.model.lora",
     "fedgpt2.model.tokenizer",
@@ -57,7 +58,7 @@ def pytest_configure(config: pytest.Config) -> None:
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_auto_num_workers() -> int:
     """Start a worker for each core, and one more because some tests wait; fewer if the memory is short."""
-    from fedgpt2.model.hardware import physical_memory, usable_cores  # after the import hook is installed
+    from fedgpt2.model.device.host_limits import physical_memory, usable_cores  # after the import hook is installed
 
     return max(1, min(usable_cores() + 1, physical_memory() // WORKER_BYTES, MAX_WORKERS))
 
@@ -107,7 +108,8 @@ pytest.MonkeyPatch().setattr(providers, "is_local_module_file", lambda _path: Fa
 @pytest.fixture(autouse=True, scope="session")
 def _arithmetic() -> None:
     """Compute as our programs do, but in one thread: the suite shares its machine, and sums then keep one order."""
-    from fedgpt2.model.hardware import keep_freed_memory, route_fp32  # after the import hook is installed
+    from fedgpt2.model.device.memory import keep_freed_memory  # after the import hook is installed
+    from fedgpt2.model.device.precision import route_fp32  # after the import hook is installed
 
     keep_freed_memory()
     route_fp32()
@@ -179,7 +181,7 @@ def thread_counts() -> list[int]:
 @pytest.fixture(autouse=True)
 def _one_thread_again(thread_counts: list[int]) -> Iterator[None]:
     """A test that runs a program in this process must not leave that program's number of threads to later tests."""
-    from fedgpt2.model.hardware import set_threads
+    from fedgpt2.model.device.selection import set_threads
 
     yield
     if any(count != 1 for count in thread_counts):

@@ -14,8 +14,8 @@ from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_N
 
 from fedgpt2.config import Model
 from fedgpt2.errors import UsageError
-from fedgpt2.model.families import examiner, spec
-from fedgpt2.model.pretrained.folder import sized
+from fedgpt2.model.families import examination, examiner
+from fedgpt2.model.pretrained.initial_model import sized
 
 pytestmark = [
     pytest.mark.usefixtures("in_fp32"),
@@ -36,7 +36,7 @@ MAX_PARAMETERS = 30_000_000
 
 @pytest.fixture(autouse=True)
 def _examined_here(monkeypatch):
-    monkeypatch.setattr(spec, "_findings", cache(lambda config: examiner.reply_to(json.loads(config))))
+    monkeypatch.setattr(examination, "_findings", cache(lambda config: examiner.reply_to(json.loads(config))))
 
 
 @pytest.mark.parametrize("kind", TRAINED)

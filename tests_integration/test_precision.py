@@ -46,7 +46,7 @@ def imitate_gpu(monkeypatch):
     def arithmetic(_device, precision):
         return torch.autocast("cpu", dtype_of(precision), enabled=precision != "fp32")
 
-    monkeypatch.setattr("fedgpt2.model.device.precision.arithmetic", arithmetic)
+    monkeypatch.setattr("fedgpt2.model.loss.arithmetic", arithmetic)
     monkeypatch.setattr("fedgpt2.model.precision_check._WITH_FP16", "cpu")
     monkeypatch.setattr("fedgpt2.model.lora.frozen_base.native_precision", lambda _: "bf16")
     monkeypatch.setattr("fedgpt2.model.lora.frozen_base._LOADED", {})

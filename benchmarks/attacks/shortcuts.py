@@ -14,9 +14,9 @@ from torch import Tensor
 from torch.nn.functional import cross_entropy, one_hot
 
 from fedgpt2.config import PRESETS
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.network import Network, build_network
-from fedgpt2.model.state import FlatState
-from fedgpt2.model.tokenizer.base import Tokens
+from fedgpt2.model.tokenizer.interface import Tokens
 from fedgpt2.model_spec import TensorRole
 from fedgpt2.types import ModelShape
 

@@ -26,7 +26,7 @@ from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.model.tokenizer.interface import Tokens
 from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.gradient.strategy import Result
-from fedgpt2.training.optim.server import ServerOptimizer
+from fedgpt2.training.optim.server_optimizer import ServerOptimizer
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.plan.schedule import Position, learning_rate
 

@@ -49,7 +49,7 @@ def pace(numbers: "memoryview[float]") -> None:
     from fedgpt2.batch import Batch
     from fedgpt2.miner.training_core import TrainingCore
     from fedgpt2.protocol.messages import Order
-    from fedgpt2.training.algorithms.base import Work
+    from fedgpt2.training.algorithms.interface import Work
     from fedgpt2.training.gradient.strategy import Result, check_stop
 
     compute_part = TrainingCore.compute_part

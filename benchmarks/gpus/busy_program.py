@@ -86,9 +86,8 @@ def main() -> int:
         watch_miner(setup, meter)
     else:
         pass_audits()
-        audit_round.covered_chance = lambda *_: (
-            0.0
-        )  # it raises the chance of an audit only in the first 20 rounds of a run
+        # it raises the chance of an audit only in the first 20 rounds of a run
+        audit_round.covered_chance = lambda *_: 0.0
         skip_through_schedule(setup.rounds)
         watch_validator(meter)
         if setup.is_sharing:

@@ -12,7 +12,7 @@ from fedgpt2.protocol.round_record import Check
 from fedgpt2.protocol.work_log import BUCKETS, SECTIONS
 from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.gradient.strategy import Result
-from fedgpt2.validator.audit import trace_statistics
+from fedgpt2.validator.audit import trace_statistics, traces
 
 _TRACE = 5.0  # of honest work, in standard deviations
 
@@ -31,12 +31,12 @@ def replace_gradients(paced: Callable[..., Result]) -> None:
 
 def pass_audits() -> None:
     """Replace what audits have computed by the results of honest work; idle miners are audited less often."""
-    read = trace_statistics.read_trace  # type: ignore[attr-defined]
+    read = trace_statistics.read_trace
     rng = np.random.default_rng(0)
 
     def honest(*args: Any, assigned: Any, held_out: Any) -> object:  # noqa: ANN401
         return read(*args, assigned=rng.normal(_TRACE, size=len(assigned)), held_out=rng.normal(size=len(held_out)))
 
-    trace_statistics.read_trace = honest  # type: ignore[attr-defined,assignment]
+    traces.read_trace = trace_statistics.read_trace = honest  # type: ignore[attr-defined,assignment]
     passed = {"cosine": 1.0, "coverage": 1.0, "alignment": 1.0}
     mock.patch("fedgpt2.validator.audit.work_logs.Check", lambda **found: Check(**found | passed)).start()

@@ -12,8 +12,8 @@ import fedgpt2
 from fedgpt2.config import Data, Model, Run, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.data.manifest import read_manifest
-from fedgpt2.model.lengths import longest_within
-from fedgpt2.model.pretrained.folder import initial_tokenizer, sized
+from fedgpt2.model.max_seq_len import longest_within
+from fedgpt2.model.pretrained.initial_model import initial_tokenizer, sized
 from fedgpt2.validator.plan.schedule import max_order_windows
 from fedgpt2.validator.settings_from_data import with_length
 from fedgpt2.validator.startup import open_text

@@ -6,7 +6,7 @@ import runpy
 
 import pyarrow.parquet as pq
 
-from fedgpt2.training.privacy.recipe import min_rows
+from fedgpt2.training.privacy.hyperparameters import min_rows
 from tests.support.documents import ROOT
 
 FOLDER = ROOT / "examples" / "sites"

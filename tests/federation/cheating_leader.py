@@ -15,7 +15,7 @@ from fedgpt2.protocol.messages import decode, encode
 from fedgpt2.run.ledger.hash_chain import next_head
 from fedgpt2.training.optim.server_optimizer import ServerOptimizer
 from fedgpt2.validator import leader_role
-from fedgpt2.validator.aggregation import verified_mean as verified
+from fedgpt2.validator.aggregation import verified_mean
 from fedgpt2.validator.followers.blob_folder import BlobFolder
 from fedgpt2.validator.followers.publisher import Publisher
 from fedgpt2.validator.miners.collector import Collector
@@ -97,8 +97,8 @@ def bf16(_first):
 
 def other_sums(_first):
     """No cheat: the contributions are added in the opposite order, which rounds otherwise, as other hardware does."""
-    add = verified.weighted_mean
-    verified.weighted_mean = lambda rows, weights, out: add(rows[::-1], weights[::-1], out)
+    add = verified_mean.weighted_mean
+    verified_mean.weighted_mean = lambda rows, weights, out: add(rows[::-1], weights[::-1], out)
 
 
 WAYS = (longer_step, false_refusal, false_delay, hidden_order, two_records, bf16, other_sums)

@@ -32,7 +32,7 @@ from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.model.loss import mean_loss
 from fedgpt2.protocol.deal import Range
 from fedgpt2.run.checkpoints import checkpoint_name, load
-from fedgpt2.training.optim.server import ServerOptimizer
+from fedgpt2.training.optim.server_optimizer import ServerOptimizer
 
 SGD = Optimizer(name="sgd", lr=0.3, min_lr_factor=1.0, warmup=0, momentum=0.0, clip=0.0)
 ADAMW = Optimizer(name="adamw", lr=1e-3, min_lr_factor=1.0, warmup=0, clip=0.0)

@@ -3,7 +3,7 @@
 import torch
 
 from fedgpt2.cli.main import main as fedgpt2
-from fedgpt2.model.hardware import keep_freed_memory
+from fedgpt2.model.device.memory import keep_freed_memory
 
 FREED_MB = 600
 

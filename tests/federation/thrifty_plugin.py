@@ -4,9 +4,9 @@ import threading
 
 import torch
 
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.gpt2 import GPT2
-from fedgpt2.model.state import FlatState
-from fedgpt2.training.gradient.strategy import Exact
+from fedgpt2.training.gradient.exact import Exact
 
 
 def gradient(weights, tokens, shape):

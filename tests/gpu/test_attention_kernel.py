@@ -11,7 +11,7 @@ import torch.nn.functional as F
 import transformers
 
 import fedgpt2
-from fedgpt2.model.hardware import prepare
+from fedgpt2.model.device.selection import prepare
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated
 from tests.privacy.site import save_bases

@@ -8,7 +8,7 @@ import transformers
 
 from fedgpt2.batch import Batch
 from fedgpt2.model.network import build_network
-from fedgpt2.training.gradient.strategy import Exact
+from fedgpt2.training.gradient.exact import Exact
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated
 from tests.model.families.models import save_model

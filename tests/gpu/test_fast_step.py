@@ -11,16 +11,16 @@ from msgspec.structs import replace
 from fedgpt2.batch import Batch
 from fedgpt2.config import Gradient, Optimizer
 from fedgpt2.errors import Reason, Refused
-from fedgpt2.model.lora.frozen import random_base
+from fedgpt2.model.lora.frozen_base import random_base
 from fedgpt2.model.network import build_network, random_weights
-from fedgpt2.training.algorithms.steps import take_steps
+from fedgpt2.training.algorithms.optimizer_steps import take_steps
+from fedgpt2.training.fast_way_trial_process import judge
+from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.gradient.fast_passes import FastPasses
 from fedgpt2.training.gradient.fast_way import FastWay
-from fedgpt2.training.gradient.strategy import Exact
-from fedgpt2.training.gradient.trial import Request
-from fedgpt2.training.optim import queue
-from fedgpt2.training.optim.flat import FlatOptimizer
-from fedgpt2.training.trial_process import judge
+from fedgpt2.training.gradient.fast_way_trial import Request
+from fedgpt2.training.optim import step_queue
+from fedgpt2.training.optim.flat_optimizer import FlatOptimizer
 from fedgpt2.types import Adapters, ModelShape
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated
@@ -142,7 +142,7 @@ def test_an_optimizer_whose_graph_does_not_fit_takes_the_same_steps():
     def full(_device):
         raise torch.OutOfMemoryError("CUDA out of memory")
 
-    queue.GraphPool = full
+    step_queue.GraphPool = full
     logging.disable()
     assert list(Training().steps(batches)) == wanted
 

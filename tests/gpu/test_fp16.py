@@ -15,9 +15,9 @@ from fedgpt2.model.network import Kernels, run_block
 from fedgpt2.model.output_head import softmax_gradient
 from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.gradient.fast_way import FastWay
+from fedgpt2.training.gradient.fast_way_trial import difference
 from fedgpt2.training.gradient.loss_scale import LossScale
 from fedgpt2.training.gradient.sketch import Sketcher
-from fedgpt2.training.gradient.trial import difference
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.audit.sketch_similarity import cosine
 from tests.gpu import second_device

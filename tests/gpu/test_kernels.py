@@ -18,7 +18,7 @@ from fedgpt2.model.device.precision import native_precision
 from fedgpt2.model.device.selection import prepare
 from fedgpt2.model.gpt2 import GPT2, causal_attention, initialise
 from fedgpt2.model.network import build_network, random_weights
-from fedgpt2.model.pretrained.folder import sized
+from fedgpt2.model.pretrained.initial_model import sized
 from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.gradient.plugin import Plugin
 from fedgpt2.types import ModelShape

@@ -12,13 +12,15 @@ import transformers
 from msgspec import structs
 
 import fedgpt2
-from fedgpt2.model import pass_size
+from fedgpt2.model import inference_pass_size
+from fedgpt2.model.device_batch import DeviceBatch
+from fedgpt2.model.flat_state import FlatState
+from fedgpt2.model.generation import Sampling, write_each
 from fedgpt2.model.gpt2 import GPT2, initialise
-from fedgpt2.model.loss import DeviceBatch, likelihoods
-from fedgpt2.model.sample import Sampling, write_each
-from fedgpt2.model.state import FlatState
-from fedgpt2.model.tokenizer.base import END_OF_TEXT
-from fedgpt2.model.tokenizer.custom import CustomTokenizer, train_bpe
+from fedgpt2.model.likelihood import likelihoods
+from fedgpt2.model.tokenizer.bpe_training import train_bpe
+from fedgpt2.model.tokenizer.custom import CustomTokenizer
+from fedgpt2.model.tokenizer.interface import END_OF_TEXT
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.step import evaluation
@@ -61,8 +63,8 @@ def test_passes_follow_the_free_memory_of_a_card_and_stay_small_on_a_cpu():
     model, sizes = on("cuda"), []
     for free in (2**36, 2**27, 2**20):
         second_device.state.taken = {0: 2**36 - free}
-        sizes.append(pass_size.forward_tokens(model, 64, 1024))
-    assert sizes[0] > sizes[1] > sizes[2] == 1024 == pass_size.forward_tokens(on("cpu"), 64, 1024)
+        sizes.append(inference_pass_size.forward_tokens(model, 64, 1024))
+    assert sizes[0] > sizes[1] > sizes[2] == 1024 == inference_pass_size.forward_tokens(on("cpu"), 64, 1024)
 
 
 @isolated
@@ -76,7 +78,7 @@ def test_likelihoods_are_those_of_the_cpu_even_if_the_memory_is_gone_after_all()
     model = on("cuda")
     for memory, is_whole in ((None, True), (4_000_000, False)):
         second_device.state.memory = memory
-        pass_size.usable_memory = lambda _device: 2**36
+        inference_pass_size.usable_memory = lambda _device: 2**36
         rows.clear()
         found = likelihoods(model, pairs)
         assert (rows[0], len(rows) == 1) == (len(pairs), is_whole)

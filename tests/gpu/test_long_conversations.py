@@ -8,7 +8,7 @@ import torch
 from transformers.utils.logging import disable_progress_bar
 
 from fedgpt2.config import Model
-from fedgpt2.model.pretrained.folder import sized
+from fedgpt2.model.pretrained.initial_model import sized
 from fedgpt2.validator.step.device_memory import free_bytes
 from tests.data.writers import lines, save
 from tests.gpu import second_device

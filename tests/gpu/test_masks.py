@@ -4,7 +4,7 @@ import pytest
 
 from fedgpt2.batch import Batch
 from fedgpt2.model.gpt2 import GPT2, initialise
-from fedgpt2.training.gradient.strategy import Exact
+from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.types import ModelShape
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated

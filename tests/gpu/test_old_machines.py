@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from fedgpt2.errors import DeviceError
-from fedgpt2.model import hardware
+from fedgpt2.model.device import selection
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated
 
@@ -50,9 +50,9 @@ def machine(capability, driver, cuda="13.0"):
 def test_a_gpu_that_torch_cannot_use_is_named_with_the_build_that_can(capability, driver, cuda, words):
     with machine(capability, driver, cuda):
         with pytest.raises(DeviceError) as caught:
-            hardware.prepare("cuda", 1)
-        cause = hardware.why_no_gpu()
-        assert hardware.prepare("auto", 1) == torch.device("cpu")
+            selection.prepare("cuda", 1)
+        cause = selection.why_no_gpu()
+        assert selection.prepare("auto", 1) == torch.device("cpu")
     assert [word for word in words if word not in cause] == []
     assert cause in str(caught.value)
     assert "\n" not in str(caught.value)
@@ -62,14 +62,14 @@ def test_a_gpu_that_torch_cannot_use_is_named_with_the_build_that_can(capability
 def test_beside_a_newer_torch_the_advice_names_a_version_that_has_the_build():
     with machine((6, 1), 580):
         torch.__version__ = "2.16.0+cu130"
-        assert "torch==2.13.0+cu126" in hardware.why_no_gpu()
+        assert "torch==2.13.0+cu126" in selection.why_no_gpu()
 
 
 @isolated
 def test_under_uvx_the_advice_is_its_flag():
     with machine((6, 1), 580):
         sys.prefix = "/home/ada/.cache/uv/archive-v0/WlcZC2VxvyXj8Hnk"
-        cause = hardware.why_no_gpu()
+        cause = selection.why_no_gpu()
     assert "--torch-backend cu126" in cause
     assert "pip" not in cause
 
@@ -78,7 +78,7 @@ def test_under_uvx_the_advice_is_its_flag():
 @isolated
 def test_auto_takes_a_gpu_that_works(capability, driver, cuda):
     with machine(capability, driver, cuda):
-        assert (hardware.why_no_gpu(), hardware.prepare("auto", 1)) == ("", torch.device("cuda:0"))
+        assert (selection.why_no_gpu(), selection.prepare("auto", 1)) == ("", torch.device("cuda:0"))
 
 
 @pytest.mark.parametrize(("mac", "words"), [(False, "this machine has no GPU"), (True, "--device mps")])
@@ -86,5 +86,5 @@ def test_without_an_nvidia_driver_nothing_is_to_be_installed(mac, words, monkeyp
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     monkeypatch.setattr(torch.backends.mps, "is_available", lambda: mac)
-    assert words in hardware.why_no_gpu()
-    assert hardware.resolve("auto") == torch.device("cpu")
+    assert words in selection.why_no_gpu()
+    assert selection.resolve("auto") == torch.device("cpu")

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from fedgpt2.config import Optimizer
-from fedgpt2.model.hardware import usable_memory
+from fedgpt2.model.device.memory import usable_memory
 from fedgpt2.system.storage import pinned
 from fedgpt2.training.optim.optimizers import WhitenedMuon
 

@@ -19,9 +19,9 @@ import fedgpt2
 from fedgpt2.errors import DeviceError, SetupError
 from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.reporting.observe.observer import Observer
-from fedgpt2.training.gradient import distributed, processes
-from fedgpt2.training.gradient.processes import Processes
-from fedgpt2.training.gradient.strategy import Exact
+from fedgpt2.training.gradient import distributed, process_group
+from fedgpt2.training.gradient.exact import Exact
+from fedgpt2.training.gradient.process_group import Processes
 from fedgpt2.validator.step import evaluation
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated
@@ -85,10 +85,10 @@ def connect(all_reduce):
     told = {}
     dist.init_process_group = lambda backend, **settings: told.update(settings, backend=backend)
     dist.all_reduce = all_reduce
-    processes._call = lambda _store, _host: ("secret", [])
+    process_group._call = lambda _store, _host: ("secret", [])
     store = dist.HashStore()
     dist.PrefixStore("secret", store).set("ready 0", "")
-    processes._connect(torch.device("cuda:1"), store, 1, 2, local=True)
+    process_group._connect(torch.device("cuda:1"), store, 1, 2, local=True)
     return told
 
 
@@ -106,7 +106,7 @@ def test_one_wrong_number_in_the_sum_of_nccl_ends_the_run():
 
 @isolated
 def test_a_hang_of_nccl_is_named_with_its_remedy():
-    processes._USUAL_SECONDS, processes._TRIAL_SECONDS = 0.05, 0.1
+    process_group._USUAL_SECONDS, process_group._TRIAL_SECONDS = 0.05, 0.1
     logging.disable()
     with pytest.raises(SetupError, match="NCCL_P2P_DISABLE=1"):
         connect(lambda _numbers: time.sleep(FOREVER))
@@ -114,7 +114,7 @@ def test_a_hang_of_nccl_is_named_with_its_remedy():
 
 @isolated
 def test_a_slow_start_of_nccl_gets_a_warning_and_goes_on():
-    processes._USUAL_SECONDS = 0.01
+    process_group._USUAL_SECONDS = 0.01
     warnings = queue.SimpleQueue()
     logging.getLogger().addHandler(logging.handlers.QueueHandler(warnings))
 

@@ -583,7 +583,7 @@ async def test_no_memory_is_a_typed_refusal(rig, monkeypatch):
 
     async with rig() as miner:
         validator = miner.validator()
-        monkeypatch.setattr("fedgpt2.training.weights.versions.FlatState", no_memory)
+        monkeypatch.setattr("fedgpt2.training.weights.replica.FlatState", no_memory)
         await refused(validator.post(validator.order()), Reason.UNSUPPORTED_MODEL)
         monkeypatch.undo()
         await validator.answer(await validator.ask(validator.order()))

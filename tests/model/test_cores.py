@@ -4,16 +4,16 @@ import os
 
 import pytest
 
-from fedgpt2.model import hardware
-from fedgpt2.model.hardware import usable_cores
+from fedgpt2.model.device import host_limits
+from fedgpt2.model.device.host_limits import usable_cores
 
 
 @pytest.fixture
 def machine(monkeypatch, tmp_path):
     """`machine(groups, {file: text})`: eight cores, /proc/self/cgroup and files below /sys/fs/cgroup."""
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(8)), raising=False)
-    monkeypatch.setattr(hardware, "_GROUPS", tmp_path / "cgroup")
-    monkeypatch.setattr(hardware, "_MOUNT", tmp_path / "mount")
+    monkeypatch.setattr(host_limits, "_GROUPS", tmp_path / "cgroup")
+    monkeypatch.setattr(host_limits, "_MOUNT", tmp_path / "mount")
 
     def build(groups, files):
         (tmp_path / "cgroup").write_text(groups)

@@ -10,8 +10,9 @@ import pytest
 import tokenizers
 
 from fedgpt2.errors import TokenizerError
-from fedgpt2.model.tokenizer.base import END_OF_TEXT
-from fedgpt2.model.tokenizer.custom import LIMITS, CustomTokenizer, Limits, train_bpe
+from fedgpt2.model.tokenizer.bpe_training import train_bpe
+from fedgpt2.model.tokenizer.custom import LIMITS, CustomTokenizer, Limits
+from fedgpt2.model.tokenizer.interface import END_OF_TEXT
 from fedgpt2.model.tokenizer.ref import MOST_BYTES, MOST_TOKENS
 from tests.model.tokenizer_files import HARMED_TEXT, changed, harmful, paragraphs
 

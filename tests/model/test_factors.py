@@ -5,8 +5,8 @@ import pytest
 import torch
 import torch.nn.functional as F
 
-from fedgpt2.model.factors import token_factors
 from fedgpt2.model.gpt2 import GPT2, initialise
+from fedgpt2.model.gradient_factors import token_factors
 from fedgpt2.types import ModelShape
 
 SHAPE = ModelShape(n_layer=3, n_head=2, n_embd=16, block_size=24, vocab_size=211)

@@ -9,10 +9,11 @@ import torch
 
 from fedgpt2.config import PRESETS
 from fedgpt2.errors import UsageError
+from fedgpt2.model.device_batch import DeviceBatch
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.gpt2 import GPT2, initialise
-from fedgpt2.model.head import head_loss
-from fedgpt2.model.loss import DeviceBatch, mean_loss, window_loss
-from fedgpt2.model.state import FlatState
+from fedgpt2.model.loss import mean_loss, window_loss
+from fedgpt2.model.output_head import head_loss
 from fedgpt2.types import ModelShape
 
 SHAPE = ModelShape(n_layer=2, n_head=4, n_embd=32, block_size=24, vocab_size=211)

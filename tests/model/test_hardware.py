@@ -11,16 +11,16 @@ import torch
 
 import fedgpt2
 from fedgpt2.errors import DeviceError, UsageError
-from fedgpt2.model import hardware
-from fedgpt2.model.loss import arithmetic
+from fedgpt2.model.device import host_limits, memory, precision, selection
+from fedgpt2.model.device.precision import arithmetic
 from tests.support.waiting import TIMEOUT
 
 FAULTS = """
 import resource, threading, torch
 from fedgpt2.config import PRESETS
 from fedgpt2.model.gpt2 import GPT2, initialise
-from fedgpt2.model.hardware import keep_freed_memory
-from fedgpt2.model.loss import DeviceBatch
+from fedgpt2.model.device.memory import keep_freed_memory
+from fedgpt2.model.device_batch import DeviceBatch
 from fedgpt2.model.loss import window_loss
 
 assert keep_freed_memory()
@@ -42,14 +42,14 @@ thread.join()
 
 
 def test_cpu_resolves_everywhere():
-    assert hardware.resolve("cpu") == torch.device("cpu")
+    assert selection.resolve("cpu") == torch.device("cpu")
 
 
 @pytest.mark.parametrize("device", ["cuda", "cuda:0", "cuda:7"])
 def test_a_missing_device_names_the_way_out(device, monkeypatch):
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     with pytest.raises(DeviceError, match="--device cpu") as caught:
-        hardware.resolve(device)
+        selection.resolve(device)
     assert device in str(caught.value)
     assert "\n" not in str(caught.value)
 
@@ -57,34 +57,34 @@ def test_a_missing_device_names_the_way_out(device, monkeypatch):
 def test_the_devices_there_are_resolve(monkeypatch):
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
-    assert hardware.resolve("cuda") == torch.device("cuda", 0)
-    assert hardware.resolve("cuda:1") == torch.device("cuda", 1)
+    assert selection.resolve("cuda") == torch.device("cuda", 0)
+    assert selection.resolve("cuda:1") == torch.device("cuda", 1)
     with pytest.raises(DeviceError, match="has 2 CUDA devices; use --device cpu"):
-        hardware.resolve("cuda:2")
+        selection.resolve("cuda:2")
 
 
 def test_each_process_of_torchrun_gets_a_gpu_of_its_own(monkeypatch):
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
     monkeypatch.setenv("LOCAL_RANK", "1")
-    assert hardware.resolve("cuda") == torch.device("cuda", 1)
+    assert selection.resolve("cuda") == torch.device("cuda", 1)
     with pytest.raises(UsageError, match="use --device cuda"):
-        hardware.resolve("cuda:0")
+        selection.resolve("cuda:0")
     monkeypatch.setenv("LOCAL_RANK", "2")
     with pytest.raises(DeviceError, match="has 2 CUDA devices; use torchrun --nproc-per-node 2"):
-        hardware.resolve("cuda")
+        selection.resolve("cuda")
 
 
 @pytest.mark.parametrize("device", ["", "gpu", "cpu:0", "cuda:", "cuda:x", "cuda:-1", "mps:1", "cuda:²"])
 def test_another_word_is_bad_usage(device):
     with pytest.raises(UsageError, match="one of cpu, cuda, cuda:N"):
-        hardware.resolve(device)
+        selection.resolve(device)
 
 
 def test_a_big_endian_machine_is_told_so(monkeypatch):
     monkeypatch.setattr(sys, "byteorder", "big")
     with pytest.raises(DeviceError, match="big-endian"):
-        hardware.prepare("cpu")
+        selection.prepare("cpu")
 
 
 def test_unknown_precision_is_bad_usage():
@@ -106,42 +106,42 @@ def test_unknown_precision_is_bad_usage():
 def test_bf16_is_tried_on_cpus_with_instructions_for_it(has, library, measured, monkeypatch):
     monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: has)
     monkeypatch.setattr(torch.backends.mkldnn, "is_available", lambda: library)
-    monkeypatch.setattr(hardware, "_measure_precision", lambda: "bf16")
-    assert hardware.native_precision(torch.device("cpu")) == ("bf16" if measured else "fp32")
+    monkeypatch.setattr(precision, "_measure_precision", lambda: "bf16")
+    assert precision.native_precision(torch.device("cpu")) == ("bf16" if measured else "fp32")
 
 
 @pytest.mark.parametrize(("slower", "chosen"), [(torch.bfloat16, "fp32"), (torch.float32, "bf16")])
 def test_the_faster_precision_is_taken_whatever_the_cpu_lists(slower, chosen, monkeypatch):
     """A Xeon of model 207 without AMX lists avx512_bf16 and multiplies at half the rate of fp32."""
-    assert hardware._layer_seconds(torch.float32) > 0
+    assert precision._layer_seconds(torch.float32) > 0
     pauses = iter([5.0, 5.0])  # the machine stands still in the first trial of each
-    monkeypatch.setattr(hardware, "_layer_seconds", lambda dtype: next(pauses, 0.03 if dtype == slower else 0.01))
-    monkeypatch.setattr(hardware, "_TRIAL_SECONDS", 0.0)
-    assert hardware._measure_precision.__wrapped__() == chosen
+    monkeypatch.setattr(precision, "_layer_seconds", lambda dtype: next(pauses, 0.03 if dtype == slower else 0.01))
+    monkeypatch.setattr(precision, "_TRIAL_SECONDS", 0.0)
+    assert precision._measure_precision.__wrapped__() == chosen
 
 
 @pytest.mark.parametrize(("native", "chosen"), [(True, "bf16"), (False, "fp32")])
 def test_bf16_is_for_gpus_that_do_not_emulate_it(native, chosen, monkeypatch):
     capabilities = [(7, 5), (8, 6)] if native else [(8, 6), (7, 5)]
     monkeypatch.setattr(torch.cuda, "get_device_capability", lambda device: capabilities[device.index])
-    assert hardware.native_precision(torch.device("cuda:1")) == chosen
+    assert precision.native_precision(torch.device("cuda:1")) == chosen
 
 
 def test_mps_resolves_on_a_mac_and_is_advised_there(monkeypatch):
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     monkeypatch.setattr(torch.backends.mps, "is_available", lambda: False)
     with pytest.raises(DeviceError, match=r"no Apple GPU .*; use --device cpu"):
-        hardware.resolve("mps")
+        selection.resolve("mps")
     monkeypatch.setattr(torch.backends.mps, "is_available", lambda: True)
-    assert hardware.resolve("mps") == torch.device("mps:0")
-    assert hardware.resolve(str(hardware.resolve("mps"))) == torch.device("mps:0")
-    assert hardware.native_precision(hardware.resolve("mps")) == "fp32"
+    assert selection.resolve("mps") == torch.device("mps:0")
+    assert selection.resolve(str(selection.resolve("mps"))) == torch.device("mps:0")
+    assert precision.native_precision(selection.resolve("mps")) == "fp32"
     with pytest.raises(DeviceError, match="use --device cpu or --device mps"):
-        hardware.resolve("cuda:0")
+        selection.resolve("cuda:0")
 
 
 def test_threads_are_those_asked_for():
-    hardware.set_threads(1)
+    selection.set_threads(1)
     assert torch.get_num_threads() == 1
 
 
@@ -151,7 +151,7 @@ def test_an_intel_cpu_keeps_the_default_route_of_fp32(monkeypatch):
     monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: {"cpu_name": "Intel Xeon 2.00GHz"})
     try:
         switch.fp32_precision = "none"
-        hardware.route_fp32()
+        precision.route_fp32()
         assert switch.fp32_precision == "none"
     finally:
         switch.fp32_precision = before
@@ -161,7 +161,7 @@ def test_fp32_stays_fp32_on_its_faster_route():
     switch = torch.backends.mkldnn.matmul
     before = switch.fp32_precision
     try:
-        hardware.route_fp32()
+        precision.route_fp32()
         a = torch.randn(300, 300, generator=torch.Generator().manual_seed(1))
         error = (a @ a).double() - a.double() @ a.double()
         assert error.abs().max() < 1e-4
@@ -186,23 +186,23 @@ def test_a_thread_computes_in_memory_it_freed_before():
 
 
 def test_physical_memory_is_the_machines_or_the_containers(monkeypatch, tmp_path):
-    assert 1 << 28 < hardware.physical_memory() < 1 << 50
-    monkeypatch.setattr(hardware, "_GROUPS", tmp_path / "cgroup")
-    monkeypatch.setattr(hardware, "_MOUNT", tmp_path)
+    assert 1 << 28 < host_limits.physical_memory() < 1 << 50
+    monkeypatch.setattr(host_limits, "_GROUPS", tmp_path / "cgroup")
+    monkeypatch.setattr(host_limits, "_MOUNT", tmp_path)
     (tmp_path / "cgroup").write_text("0::/slice/job/step\n")
     limit = tmp_path / "slice" / "job" / "memory.max"  # of a group around this process's own
     limit.parent.mkdir(parents=True)
     limit.write_text("max\n")
-    whole = hardware.physical_memory()
+    whole = host_limits.physical_memory()
     limit.write_text("100000000\n")
-    assert hardware.physical_memory() == 100_000_000
+    assert host_limits.physical_memory() == 100_000_000
     monkeypatch.delattr("os.sysconf")
     limit.write_text("max\n")
-    assert hardware.physical_memory() == 1 << 62 > whole
+    assert host_limits.physical_memory() == 1 << 62 > whole
 
 
 @pytest.mark.parametrize(("system", "reported"), [("linux", 3 << 20), ("darwin", 3 << 30)])
 def test_the_peak_of_the_memory_is_in_bytes_on_every_system(monkeypatch, system, reported):
     monkeypatch.setattr(sys, "platform", system)
-    monkeypatch.setattr(hardware.resource, "getrusage", lambda _who: SimpleNamespace(ru_maxrss=reported))
-    assert hardware.peak_memory() == 3 << 30
+    monkeypatch.setattr(memory.resource, "getrusage", lambda _who: SimpleNamespace(ru_maxrss=reported))
+    assert memory.peak_memory() == 3 << 30

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from fedgpt2.errors import Reason, Refused
-from fedgpt2.model.head import head_loss
+from fedgpt2.model.output_head import head_loss
 
 
 def test_the_head_can_be_ended_between_chunks():

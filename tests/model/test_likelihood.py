@@ -3,9 +3,9 @@
 import pytest
 import torch
 
+from fedgpt2.model.generation import generate
 from fedgpt2.model.gpt2 import GPT2, initialise
-from fedgpt2.model.loss import likelihoods
-from fedgpt2.model.sample import generate
+from fedgpt2.model.likelihood import likelihoods
 from fedgpt2.types import ModelShape
 
 SHAPE = ModelShape(n_layer=2, n_head=2, n_embd=8, block_size=16, vocab_size=50)

@@ -7,10 +7,10 @@ import torch
 from fedgpt2.batch import Batch
 from fedgpt2.config import Gradient
 from fedgpt2.model.gpt2 import GPT2, initialise
-from fedgpt2.model.precision import forgetting, measure_precision
+from fedgpt2.model.precision_check import forgetting, measure_precision
 from fedgpt2.training import codec
-from fedgpt2.training.gradient.strategy import Exact
-from fedgpt2.training.state import WeightVersions
+from fedgpt2.training.gradient.exact import Exact
+from fedgpt2.training.weights.versions import WeightVersions
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.step.evaluation import Evaluation
 from tests.gpu import second_device

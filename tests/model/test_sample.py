@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from fedgpt2.errors import UsageError
+from fedgpt2.model.generation import generate
 from fedgpt2.model.gpt2 import GPT2, initialise
-from fedgpt2.model.sample import generate
 from fedgpt2.types import ModelShape
 
 SHAPE = ModelShape(n_layer=1, n_head=2, n_embd=16, block_size=8, vocab_size=31)

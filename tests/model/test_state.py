@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from safetensors.torch import load as safetensors_load
 
-from fedgpt2.model.state import FlatState
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.types import ModelShape
 
 SCHEMA = {"b": (2, 3), "a": (4,), "h.10": (1,), "h.2": (1,)}

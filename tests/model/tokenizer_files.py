@@ -3,7 +3,7 @@
 import json
 import random
 
-from fedgpt2.model.tokenizer.custom import train_bpe
+from fedgpt2.model.tokenizer.bpe_training import train_bpe
 
 ALPHABETS = {
     "cyrillic": "оеаинтсрвлкмдпуяыьгзбчйхжшюцщэфъё",

@@ -25,10 +25,11 @@ import psutil
 
 from fedgpt2.config import Model
 from fedgpt2.model.chat.template import ChatTemplate, plain_template
-from fedgpt2.model.pretrained.writing import write_model
-from fedgpt2.model.state import FlatState
-from fedgpt2.model.tokenizer.base import END_OF_TEXT
-from fedgpt2.model.tokenizer.custom import CustomTokenizer, train_bpe
+from fedgpt2.model.flat_state import FlatState
+from fedgpt2.model.pretrained.export import write_model
+from fedgpt2.model.tokenizer.bpe_training import train_bpe
+from fedgpt2.model.tokenizer.custom import CustomTokenizer
+from fedgpt2.model.tokenizer.interface import END_OF_TEXT
 from fedgpt2.protocol.sites import Schedule, SiteRequest, Terms
 from tests.privacy.site import Served, adapted
 

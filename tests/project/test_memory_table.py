@@ -7,8 +7,8 @@ import pytest
 
 import fedgpt2
 from fedgpt2.model.pretrained.config import model_config
-from fedgpt2.model.tokenizer.base import END_OF_TEXT
-from fedgpt2.model.tokenizer.custom import train_bpe
+from fedgpt2.model.tokenizer.bpe_training import train_bpe
+from fedgpt2.model.tokenizer.interface import END_OF_TEXT
 from tests.support.documents import ROOT
 
 UNTIED = {"tie_word_embeddings": False}

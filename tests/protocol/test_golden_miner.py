@@ -16,8 +16,8 @@ import torch
 
 from fedgpt2.config import Gradient
 from fedgpt2.data.tokens import encode
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.gpt2 import GPT2
-from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.identity.signing import verify
 from fedgpt2.training import codec
 from fedgpt2.training.gradient.registry import build

@@ -18,7 +18,8 @@ from unittest import mock
 
 import fedgpt2
 from fedgpt2.batch import Batch
-from fedgpt2.training.gradient.strategy import Exact, Result
+from fedgpt2.training.gradient.exact import Exact
+from fedgpt2.training.gradient.strategy import Result
 from tests.model.adapters.bases import save_base
 from tests.network.chain.fake_chain import FakeNeuron
 from tests.released.make_third import record_outputs

@@ -7,7 +7,7 @@ import pytest
 
 def without_bf16():
     """Return a context in which the CPU of this process is faster in fp32."""
-    return mock.patch("fedgpt2.model.hardware._measure_precision", return_value="fp32")
+    return mock.patch("fedgpt2.model.device.precision._measure_precision", return_value="fp32")
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ import pytest
 import torch
 from jaxtyping import TypeCheckError
 
-from fedgpt2.model.head import log_likelihood
+from fedgpt2.model.output_head import log_likelihood
 
 
 @pytest.mark.parametrize("targets", [torch.zeros(3, dtype=torch.long), torch.zeros(2), [0, 0]])

@@ -1,7 +1,7 @@
 """A stand-in for the process that tries the fast way."""
 
 from fedgpt2.training.gradient import fast_way
-from fedgpt2.training.gradient.trial import Trial, Verdict
+from fedgpt2.training.gradient.fast_way_trial import Trial, Verdict
 
 
 def decide_trials(replace=setattr, **faults):

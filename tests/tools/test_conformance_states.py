@@ -14,7 +14,7 @@ from fedgpt2.tools.conformance.miner_under_test import MinerUnderTest
 from fedgpt2.tools.conformance.report import Report
 from fedgpt2.tools.conformance.state_checks import check_states
 from fedgpt2.training.gradient.exact import Exact
-from fedgpt2.training.gradient.log_writer import LogWriter
+from fedgpt2.training.gradient.work_log_writer import LogWriter
 from fedgpt2.training.optim.diloco import OwnWeights
 from tests.federation.test_conformance import anchors
 from tests.miner.conftest import CPU, corpus, rig, signers, source  # noqa: F401

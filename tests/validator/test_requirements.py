@@ -8,7 +8,7 @@ import torch
 from fedgpt2.config import Model, Run, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.errors import SetupError
-from fedgpt2.training.buffers import Buffer
+from fedgpt2.training.memory_table import Buffer
 from fedgpt2.validator.machine_requirements import (
     Machine,
     check,

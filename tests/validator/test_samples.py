@@ -5,10 +5,10 @@ import pytest
 
 from fedgpt2.batch import Batch
 from fedgpt2.config import Model
-from fedgpt2.model.state import FlatState
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
 from fedgpt2.training import codec
-from fedgpt2.training.state import WeightVersions
+from fedgpt2.training.weights.versions import WeightVersions
 from fedgpt2.validator.step.evaluation import Evaluation
 
 

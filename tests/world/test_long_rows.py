@@ -8,7 +8,7 @@ import pytest
 
 import fedgpt2
 from fedgpt2.data.manifest import read_manifest
-from fedgpt2.training.gradient.strategy import Exact
+from fedgpt2.training.gradient.exact import Exact
 from tests.support.platforms import needs_world
 from tests.world import invariants
 from tests.world.checked import add_follower, rounds

@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 import fedgpt2
-from fedgpt2.training.gradient.log_writer import LogWriter
+from fedgpt2.training.gradient.work_log_writer import LogWriter
 from fedgpt2.validator.audit.stored_checks import CheckFiles
 from tests.support.platforms import needs_world
 from tests.world.checked import add_follower, draw, draws, rounds, steer_draws

@@ -28,6 +28,7 @@ from fedgpt2.run.migration.view import readable
 from fedgpt2.run.recipe import read_recipe
 from fedgpt2.training import codec
 from fedgpt2.types import ModelShape
+from fedgpt2.validator.migrated_accounts import RANKING_CONVERSION
 from fedgpt2.validator.ranking.rank import Rank
 from fedgpt2.validator.ranking.stored_ranking import last_ranking
 
@@ -148,7 +149,7 @@ def open_run(run_dir: str | os.PathLike[str]) -> StoredRun:
     """Open a run without changing it; in a folder of runs, the one that trained last."""
     path = run_folder(find_run(run_dir))
     with ExitStack() as stack:
-        run = _read(path, stack.enter_context(readable(path, warn)))
+        run = _read(path, stack.enter_context(readable(path, warn, RANKING_CONVERSION)))
         weakref.finalize(run, stack.pop_all().close)  # a converted copy lives as long as the object
     return run
 

@@ -20,7 +20,7 @@ from rich.progress import (
 from fedgpt2.api.automatic_export import exported_init
 from fedgpt2.api.settings import warn
 from fedgpt2.batch import Batch
-from fedgpt2.cli.commands import DataSettings, PrefetchSettings, VerifySettings
+from fedgpt2.cli.command_settings import DataSettings, PrefetchSettings, VerifySettings
 from fedgpt2.config import DataSource, Run, SiteTerms, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.data.corpus import Corpus
@@ -36,7 +36,6 @@ from fedgpt2.data.sites.terms import RunTerms
 from fedgpt2.data.sources import divide, notices, open_source, split_notice
 from fedgpt2.errors import UsageError
 from fedgpt2.model.chat.template import ChatTemplate
-from fedgpt2.model.device import selection
 from fedgpt2.model.tokenizer.interface import Tokens
 from fedgpt2.protocol.deal import Deck
 from fedgpt2.reporting.observe.formatting import many
@@ -176,6 +175,7 @@ def _resolved(settings: DataSettings) -> ValidatorConfig:
     model = settings.model
     device = settings.device.split(",")[0]
     if model.origin:  # only then does the device decide the sequence length
+        from fedgpt2.model.device import selection  # these import torch
         from fedgpt2.model.pretrained.initial_model import sized
 
         model = sized(exported_init(model, warn))

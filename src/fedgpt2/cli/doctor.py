@@ -13,13 +13,14 @@ from fedgpt2.protocol.identity.invitation_links import split_link
 from fedgpt2.run.migration.view import readable
 from fedgpt2.tools.doctor import miner, train, validator
 from fedgpt2.tools.settings import DoctorJoinSettings, DoctorTrainSettings, DoctorValidatorSettings
+from fedgpt2.validator.migrated_accounts import RANKING_CONVERSION
 
 
 def run(settings: DoctorValidatorSettings) -> int:
     """Print the findings; return the exit code: 0 if the validator can start, else 1."""
     settings = with_exported_init(with_sites(settings), warn)
     folder = Path(expanduser(settings.run.dir))
-    with readable(folder, warn) as stored:
+    with readable(folder, warn, RANKING_CONVERSION) as stored:
         return validator.run(settings, settings.run.dir if stored == folder else str(stored))
 
 
@@ -33,7 +34,7 @@ def run_train(settings: DoctorTrainSettings) -> int:
             warn(line)
     device = device.partition(",")[0]
     config, _ = programs_of(replace(settings, device=device), [device])
-    with readable(Path(expanduser(settings.run.dir)), warn) as stored:
+    with readable(Path(expanduser(settings.run.dir)), warn, RANKING_CONVERSION) as stored:
         config = replace(config, run=replace(config.run, dir=str(stored)))
         is_direct = settings.direct == "on" and not settings.data.sites
         return train.run_train(config, settings.gradient, direct=is_direct, as_json=settings.json)

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from fedgpt2.cli.main import reported
 from fedgpt2.cli.parsing import parse
 from fedgpt2.config import MinerConfig, setting
-from fedgpt2.model.device import selection
 from fedgpt2.system.launch.local_miners import CYCLE
 from fedgpt2.system.launch.start_and_exit import exit_process
 
@@ -26,6 +25,7 @@ def main(argv: Sequence[str]) -> int:
     config = parse(HostileConfig(), argv, prog="fedgpt2 miner", about="Send attacks instead of gradients.")
     from fedgpt2.event_loop import run
     from fedgpt2.miner.program import run_miner
+    from fedgpt2.model.device import selection
     from fedgpt2.reporting.observe.log_format import lines_for
     from fedgpt2.tools.simulate.hostile_process import Hostile
     from fedgpt2.training.gradient.registry import build

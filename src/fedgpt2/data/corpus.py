@@ -234,7 +234,7 @@ class Corpus(DataSet):
     def counted_pages(self) -> Iterator[Batch]:
         """Yield training pages in a fixed random order, until 4,000,000 tokens or all pages were read."""
         pages = self.manifest.pools[Pool.ASSIGN]
-        order = Permutation(f"fedgpt2\n1\nunigram\n{self.manifest.digest()}".encode("ascii"), pages)
+        order = Permutation(f"fedgpt2\n1\nunigram\n{self.manifest.content_digest()}".encode("ascii"), pages)
         read = 0
         for page in map(order, range(pages)):
             tokens = self.tokens(Pool.ASSIGN, page)

@@ -71,7 +71,7 @@ class DataSet(ABC):
         raise Refused(Reason.DATA_UNAVAILABLE, "these sequences are not on this machine")
 
     def slot_page(self, page: int, stop: Event | None = None) -> Tokens:
-        """Return the tokens of a page for training as data schemes 1 to 3 have them, [t]."""
+        """Return the tokens of a page for training as a slot has them, [t]."""
         raise Refused(Reason.DATA_UNAVAILABLE, f"shard {page} is not on this machine")
 
     def sequences(self, ranges: Iterable[Range], stop: Event | None = None) -> Batch:

@@ -17,14 +17,15 @@ import msgspec
 import numpy as np
 
 from fedgpt2.batch import MARKED
+from fedgpt2.data import manifest_version_1 as version_1
 from fedgpt2.data.page_source import (
     CONVERSATIONS,
     DOCUMENTS,
     PageSource,
     Pool,
     SourceFile,
-    split_of,
 )
+from fedgpt2.data.reading_rules import SPLITS, Reading, reading_of
 from fedgpt2.errors import CorpusError, Reason, Refused
 from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER, MOST_WITH_ADDED
@@ -33,10 +34,10 @@ from fedgpt2.model.tokenizer.ref import TokenizerRef
 from fedgpt2.system.storage.files import write_durably
 from fedgpt2.types import AddedToken, Digest
 
-VERSION = 1  # version of the manifest's fields
-SCHEMES = (1, 2, 3, 4)  # versions of the rules in docs/data-scheme.md: documents, pages, tokens, assignment, windows
-ANY_READER = 3  # the scheme that adds other tokenisers than GPT-2's, and further rules for reading files
-EPOCHS = 4  # the scheme of runs: shuffled epochs over the pages of schemes 1 to 3, or over packed conversations
+VERSION = 2  # of the fields of a new run's manifest; `manifest_version_1` has the other
+SLOTS = 1  # the data scheme of minimal miners, in which each slot walks its own pages (docs/data-scheme.md)
+EPOCHS = 4  # the scheme of runs: shuffled epochs over any pages, or over packed conversations (spec/data.md)
+SCHEMES = (SLOTS, EPOCHS)  # in which miners get orders; a stored run's manifest may also have 2 or 3
 SITES = 5  # the scheme of runs with sites, whose manifest says how to read data, and lists none; only sites announce it
 PROTECTED_SITES = 6  # the same if the sites protect their rows, which they then read by `data.sites.protected_rows`
 
@@ -44,19 +45,21 @@ _SHA256 = re.compile(r"[0-9a-f]{64}")
 MANIFEST_BYTES = 8 << 20  # maximum size of a manifest; a list of RefinedWeb's 5,534 files would take 0.7 MB
 _MOST_PAGES = 1 << 32  # most pages of a pool; limits the memory that a miner allocates for a validator's manifest
 BUFFER_PAGES = (16, 1 << 13)  # the same in pages; a buffer may have twice as many
-# The values that the fields of scheme 4 have in schemes 1 to 3
+# The values that the fields of scheme 4 have in a manifest of slots
 _EPOCH_FIELDS: Mapping[str, Any] = {
     "buffers": 0,
-    "released_scheme": 0,
+    "suits_slots": False,
+    "further_rules": False,
     "begin": None,
     "loss": "all",
     "trained_on_held_out": False,
     "longest": 0,
 }
+_RULE_FIELDS = ("split", "free_header", "all_row_groups", "further_rules", "suits_slots")  # in the bytes of version 2
 _OPTIONAL_FIELDS = ("trained_on_held_out", "longest")  # in the bytes only if they are set
 BOUNDS = {
-    "version": (VERSION, VERSION),
-    "scheme": (min(SCHEMES), PROTECTED_SITES),
+    "version": (1, VERSION),
+    "scheme": (SLOTS, PROTECTED_SITES),
     "seq_len": (1, 1 << 20),
     "longest": (0, 1 << 20),
     "seed": (0, (1 << 53) - 1),  # every JSON reader represents these integers exactly
@@ -85,13 +88,17 @@ class Manifest:
     span: int  # number of rounds for which a slot keeps its pages
     page_documents: int  # documents per page; 0 if it varies
     pools: Mapping[Pool, int]  # number of pages in each pool
-    version: int = VERSION
-    scheme: int = 1  # the lowest that has what the run needs, so that the most miners can take part
+    version: int = 1  # of the encoding; a manifest of slots always has 1
+    scheme: int = SLOTS
     added_tokens: tuple[AddedToken, ...] = ()  # that the tokeniser has beside GPT-2's; not in the bytes of scheme 1
     template: ChatTemplate | None = None  # a model's, if it has rendered conversations; else not in the bytes
+    split: str = ""  # with the next two, the rules by which the files were read; see `Reading`
+    free_header: bool = False
+    all_row_groups: bool = False
     # only in the bytes of scheme 4, where `max_pages` and `span` serve only `by_slots`
     buffers: int = 0  # shuffle buffers of an epoch
-    released_scheme: int = 0  # the scheme, 1 to 3, in which minimal miners get the same pages; 0: there is none
+    suits_slots: bool = False  # whether the pages are large enough for slots, in which no sequence spans two
+    further_rules: bool = False  # whether `DOCUMENTS` were divided by the further rules of spec/data.md
     begin: int | None = None  # the token that begins each document and sequence of plain text (BOS)
     loss: str = "all"  # which tokens of conversations are learnt: "assistant" or "all"
     # whether another split may have trained on these pools, so that no validation loss may be reported; in the bytes
@@ -110,9 +117,21 @@ class Manifest:
         _check_tokens(self)
 
     @property
-    def reader_scheme(self) -> int:
-        """The data scheme, 1 to 3, that reads these pages, in whatever order they are used; 0 if only scheme 4 can."""
-        return self.released_scheme if self.shuffled else self.scheme
+    def slot_scheme(self) -> int:
+        """The lowest of data schemes 1 to 3 that has these pages; 0 if they do not suit slots."""
+        if self.shuffled and not self.suits_slots:
+            return 0
+        return version_1.lowest_scheme(
+            self.source,
+            own_tokenizer=self.own_tokenizer is not None,
+            added_tokens=bool(self.added_tokens),
+            further_rules=self.has_further_rules,
+        )
+
+    @property
+    def has_further_rules(self) -> bool:
+        """`further_rules`, which a manifest of slots states by its scheme."""
+        return self.further_rules if self.shuffled else self.scheme == version_1.FURTHER_RULES
 
     @property
     def has_sites(self) -> bool:
@@ -135,9 +154,11 @@ class Manifest:
         return self.longest or self.seq_len
 
     @property
-    def split(self) -> str:
-        """The mark among its files that says how they are split, such as `NO_SPLIT`; it may be empty."""
-        return split_of(self.files)
+    def files_with_rules(self) -> list[SourceFile]:
+        """The files as version 1 lists them. Hashes that runs have stored depend on this list."""
+        return version_1.with_rules(
+            self.files, split=self.split, free_header=self.free_header, all_row_groups=self.all_row_groups
+        )
 
     @property
     def must_be_sent(self) -> bool:
@@ -170,9 +191,12 @@ class Manifest:
         """Return the manifest that gives minimal miners the same pages by slots; None if they cannot take part."""
         if not self.shuffled:
             return self
-        if not self.released_scheme or self.epoch_spans < 1:
+        return self._in_slots() if self.slot_scheme == SLOTS else None
+
+    def _in_slots(self) -> "Manifest | None":
+        if not self.slot_scheme or self.epoch_spans < 1:
             return None
-        return replace(self, scheme=self.released_scheme, **_EPOCH_FIELDS)
+        return replace(self, version=1, scheme=self.slot_scheme, **_EPOCH_FIELDS)
 
     @property
     def span_pages(self) -> int:
@@ -192,16 +216,25 @@ class Manifest:
         """BLAKE3 hash of `to_bytes()`, in hex."""
         return self._digest
 
+    def content_digest(self) -> Digest:
+        """A digest that is the same in both versions of the encoding, as a seed must be."""
+        return replace(self, version=1).digest()
+
     def text_digest(self) -> Digest:
-        """The digest with 1 for max_slots, max_pages and span, which may change during a run."""
-        text = replace(self, max_slots=1, max_pages=1, span=1)
+        """A digest that ignores the version, and max_slots, max_pages and span, which may change during a run."""
+        text = replace(self, version=1, max_slots=1, max_pages=1, span=1)
         if self.has_sites:  # whether a site has conversations or long ones may change too
             text = replace(text, template=None, longest=0)
-        return (text.by_slots() or text).digest()
+        return (text._in_slots() or text).digest()
 
     @cached_property
     def _bytes(self) -> bytes:
         fields = {name: value for name, value in asdict(self).items() if name != "added_tokens" or self.scheme > 1}
+        if self.version == 1:
+            fields = {name: value for name, value in fields.items() if name not in _RULE_FIELDS}
+            fields["files"] = self.files_with_rules
+            if self.shuffled:
+                fields[version_1.SLOT_SCHEME] = self.slot_scheme
         if not self.shuffled:
             fields = {name: value for name, value in fields.items() if name not in _EPOCH_FIELDS}
         fields = {name: value for name, value in fields.items() if value or name not in _OPTIONAL_FIELDS}
@@ -218,12 +251,27 @@ class Manifest:
     def from_bytes(cls, raw: bytes) -> "Manifest":
         """Parse canonical JSON. Raises CorpusError for anything else."""
         try:
-            manifest = msgspec.json.decode(raw, type=cls)
+            manifest = decode_manifest(raw)
         except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
             raise CorpusError(f"manifest: invalid JSON or fields ({error})") from error
         if manifest.to_bytes() != raw:
             raise CorpusError("manifest: not in canonical form")
         return manifest
+
+
+class _SlotScheme(msgspec.Struct):
+    """The key of version 1 that is no field of a `Manifest`."""
+
+    number: int = msgspec.field(default=0, name=version_1.SLOT_SCHEME)
+
+
+def decode_manifest(raw: bytes) -> Manifest:
+    """Parse a manifest of either version, which need not be canonical. Raises CorpusError and msgspec's errors."""
+    manifest = msgspec.json.decode(raw, type=Manifest)  # alone, this would take the rules of version 1 for files
+    if manifest.version > 1:
+        return manifest
+    slot_scheme = msgspec.json.decode(raw, type=_SlotScheme).number
+    return replace(manifest, **version_1.fields_of(manifest.files, manifest.source, slot_scheme))
 
 
 def read_manifest(run: Path) -> Manifest | None:
@@ -232,7 +280,7 @@ def read_manifest(run: Path) -> Manifest | None:
     Without it, a text is read as for a new run, and the digests in config.json tell whether that makes a difference.
     """
     try:
-        return msgspec.json.decode((run / "manifest.json").read_bytes(), type=Manifest)
+        return decode_manifest((run / "manifest.json").read_bytes())
     except (OSError, ValueError, CorpusError):
         return None
 
@@ -242,34 +290,20 @@ def write_manifest(run: Path, manifest: Manifest) -> None:
     write_durably(run / "manifest.json", msgspec.json.format(manifest.to_bytes(), indent=2) + b"\n")
 
 
-def lowest_scheme(
-    source: str, tokenizer: str | TokenizerRef, added: tuple[AddedToken, ...], *, needs_scheme_3: bool
-) -> int:
-    """Return the lowest data scheme, 1 to 3, that can read a data set, so that the most miners can take part.
-
-    `source`: the name of its `PageSource`.
-    `tokenizer`: the name of its tokeniser.
-    `added`: the tokens that this has beside GPT-2's.
-    `needs_scheme_3`: whether schemes 1 and 2 would find other documents in its files.
-    """
-    if isinstance(tokenizer, TokenizerRef) or (needs_scheme_3 and source == DOCUMENTS):
-        return ANY_READER
-    return 2 if source == DOCUMENTS or added else 1
-
-
 def _has_fields_of_scheme(manifest: Manifest) -> bool:
-    scheme = manifest.reader_scheme
-    if not manifest.shuffled and any(getattr(manifest, name) != value for name, value in _EPOCH_FIELDS.items()):
+    if manifest.split not in SPLITS:
         return False
+    if not manifest.shuffled:
+        if manifest.version > 1 or manifest.scheme != manifest.slot_scheme:
+            return False
+        if any(getattr(manifest, name) != value for name, value in _EPOCH_FIELDS.items()):
+            return False
     if manifest.longest and not (manifest.longest > manifest.seq_len and (manifest.packed or manifest.has_sites)):
         return False
-    if not scheme:
+    if not manifest.slot_scheme:
         return True
-    if manifest.packed or (manifest.template and (manifest.source, scheme) != (DOCUMENTS, ANY_READER)):
-        return False
-    return scheme == lowest_scheme(
-        manifest.source, manifest.tokenizer, manifest.added_tokens, needs_scheme_3=scheme == ANY_READER
-    )
+    may_have_template = manifest.source == DOCUMENTS and manifest.slot_scheme == version_1.FURTHER_RULES
+    return not manifest.packed and (may_have_template or not manifest.template)
 
 
 def check_manifest(manifest: Manifest, source: PageSource, tokenizer: Tokenizer = GPT2_TOKENIZER) -> None:
@@ -282,8 +316,8 @@ def check_manifest(manifest: Manifest, source: PageSource, tokenizer: Tokenizer 
 
 def difference(manifest: Manifest, source: PageSource) -> str | None:
     """Describe the first fact in which a source differs from what the manifest describes; None if there is none."""
-    theirs = _facts(manifest.source, manifest.page_documents, manifest.files, manifest.pools)
-    ours = _facts(source.name, source.page_documents, source.files(), source.pools)
+    theirs = _facts(manifest.source, manifest.page_documents, manifest.files, manifest.pools) | _rules(manifest)
+    ours = _facts(source.name, source.page_documents, source.files(), source.pools) | _rules(reading_of(source))
     for fact in theirs | ours:
         there, here = theirs.get(fact, "missing"), ours.get(fact, "missing")
         if there != here:
@@ -306,6 +340,15 @@ def _facts(source: str, page_documents: int, files: Iterable[SourceFile], pools:
         "documents per page": str(page_documents),
         **{f"{entry} {file.path}": f"{file.size} bytes with sha256 {file.sha256}" for file in files},
         **{f"{pool} pool": f"{pages} pages" for pool, pages in pools.items()},
+    }
+
+
+def _rules(reading: Manifest | Reading) -> dict[str, str]:
+    """Do as `_facts` for the rules of reading."""
+    return {
+        "split": reading.split or "usual",
+        "header of a table": "free" if reading.free_header else "plain",
+        "row groups": "all" if reading.all_row_groups else "as assumed",
     }
 
 

@@ -21,13 +21,11 @@ from fedgpt2.data.packing.packed_pages import pack, packed_for
 from fedgpt2.data.page_source import (
     DOCUMENTS,
     PageSource,
-    mark,
-    split_of,
 )
 from fedgpt2.data.preparation.prepared_file import RENDERED, PreparedSource
 from fedgpt2.data.preparation.spool import Progress
 from fedgpt2.data.preparation.user_files import Files
-from fedgpt2.data.reading_rules import ALL_ROW_GROUPS, NO_SPLIT, SPLIT_BY_QUESTION
+from fedgpt2.data.reading_rules import NO_SPLIT, SPLIT_BY_QUESTION, reading_of
 from fedgpt2.data.sequence_length import check_length, fitted_length, suits_slots
 from fedgpt2.data.tokens import TokenCache
 from fedgpt2.errors import ConversationsError, CorpusError, UsageError
@@ -100,7 +98,7 @@ def _nearest(files: Files, manifest: Manifest) -> PageSource:
 def _readings(files: Files, manifest: Manifest) -> Iterator[Callable[[], PageSource]]:
     kind, _, column = manifest.source.partition(":")
     if kind == "parquet" and files.config.column in ("", column):
-        if mark(ALL_ROW_GROUPS) in manifest.files:
+        if manifest.all_row_groups:
             yield lambda: files.row_groups(column, only_training=True).whole()
         yield partial(files.row_groups, column)
         yield partial(files.row_groups, column, only_training=True)
@@ -148,7 +146,7 @@ def split_notice(config: DataSource, source: PageSource) -> str | None:
         return f"{flag} does not change the validation set of {config.source}, which is fixed"
     if config.held_out != OFF:
         return None
-    if split_of(source.files()) == NO_SPLIT:
+    if reading_of(source).split == NO_SPLIT:
         return f"{flag}: all data is trained on, so the validation loss is one on training data"
     return f"{flag}: other people's miners may take part, so the loss gate keeps a tenth that none of them gets"
 

@@ -206,5 +206,6 @@ def identity(source: PageSource, tokenizer: Tokenizer = GPT2_TOKENIZER) -> str:
         TOKENS_VERSION,
         *map(astuple, tokenizer.added),
         *["template"] * bool(reading_of(source).template),
+        *["all row groups"] * reading_of(source).all_row_groups,
     ]
     return blake3.blake3(json.dumps(facts, sort_keys=True).encode()).hexdigest()

@@ -6,7 +6,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedgpt2.batch import Batch
-from fedgpt2.model.tokenizer.base import Tokens
+from fedgpt2.model.tokenizer.interface import Tokens
 
 WHOLE_SET = 64  # sequences of a validation set that is used whole
 _PASSAGE = 32  # tokens; two texts seldom share so many by chance

@@ -18,7 +18,7 @@ from itertools import accumulate
 from pathlib import Path
 
 from fedgpt2.errors import Reason, Refused, SetupError
-from fedgpt2.model.hardware import physical_memory
+from fedgpt2.model.device.host_limits import physical_memory
 from fedgpt2.protocol.messages import Order, Receipt
 from fedgpt2.system.storage.files import disk_errors, write_parts
 

@@ -20,8 +20,8 @@ from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.protocol.work_log import log_request
 from fedgpt2.training import codec
 from fedgpt2.training.algorithms import algorithm_of_order, check_algorithm
-from fedgpt2.training.buffers import miner_buffers, on_device
 from fedgpt2.training.codec import Codec
+from fedgpt2.training.memory_table import miner_buffers, on_device
 from fedgpt2.types import ARCHITECTURES, MOST_LAYERS, MOST_WIDTH, Hotkey, ModelShape, Schema, WorkId
 
 _MOST_SEQUENCES = 1 << 20  # of an order

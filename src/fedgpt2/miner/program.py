@@ -38,7 +38,7 @@ from fedgpt2.miner.site.corpus import SiteFiles
 from fedgpt2.miner.site.notices import first_lines, last_lines
 from fedgpt2.miner.site.privacy_account import discard_answers
 from fedgpt2.miner.trainer import Trainer
-from fedgpt2.model.device import memory as memory_module
+from fedgpt2.model.device import memory as device_memory
 from fedgpt2.model.device import precision, selection
 from fedgpt2.model.pretrained.bases.fetching import check_consent
 from fedgpt2.network.link.http_server import Server
@@ -284,8 +284,8 @@ async def serve(
     screen = screen or MinerScreen(say)
     metrics = MinerMetrics()
     with selection.device_errors(context.trainer.device):
-        memory = await off_loop(memory_module.usable_memory, context.trainer.device)
-    for_bases = max(0, memory - memory_module.INTERPRETER_BYTES) if context.trainer.device.type == "cpu" else memory
+        memory = await off_loop(device_memory.usable_memory, context.trainer.device)
+    for_bases = max(0, memory - device_memory.INTERPRETER_BYTES) if context.trainer.device.type == "cpu" else memory
     miner = Miner(
         context,
         journal,

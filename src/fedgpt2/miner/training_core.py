@@ -33,9 +33,9 @@ from fedgpt2.protocol.messages import Contribution, Order
 from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.protocol.work_log import log_request
 from fedgpt2.training.algorithms import algorithm_of_order
-from fedgpt2.training.algorithms.base import Work
-from fedgpt2.training.gradient.log_writer import LogWriter
+from fedgpt2.training.algorithms.interface import Work
 from fedgpt2.training.gradient.strategy import check_stop, for_batches
+from fedgpt2.training.gradient.work_log_writer import LogWriter
 from fedgpt2.training.optim.diloco import OwnWeights
 from fedgpt2.types import WorkId
 

@@ -11,9 +11,9 @@ from torch import Tensor, nn
 from torch._dynamo import config, mark_dynamic
 from torch.utils._pytree import tree_leaves
 
-from fedgpt2.model.head import Softmax, softmax_gradient
 from fedgpt2.model.network import Kernels, RunBlock, run_block
-from fedgpt2.model.offsets import Offsets
+from fedgpt2.model.output_head import Softmax, softmax_gradient
+from fedgpt2.model.varlen_attention import Offsets
 
 # That fusion is chosen by the number of tokens, so a growing batch would be compiled anew.
 _OPTIONS = {"triton.mix_order_reduction": False}

@@ -17,9 +17,9 @@ from jaxtyping import Bool, Float, Int
 from torch import Tensor, nn
 
 from fedgpt2.model.attention import attend, has_fast_kernel
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.network import BatchReader, Network, RunBlock, Visible, without_padding
-from fedgpt2.model.offsets import Offsets, attend_by_offsets
-from fedgpt2.model.state import FlatState
+from fedgpt2.model.varlen_attention import Offsets, attend_by_offsets
 from fedgpt2.types import ModelShape
 
 

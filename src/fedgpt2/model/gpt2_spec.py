@@ -8,8 +8,8 @@ from fedgpt2.model_spec import ModelSpec, TensorSpec
 from fedgpt2.types import Architecture, ModelShape
 
 if TYPE_CHECKING:
+    from fedgpt2.model.flat_state import FlatState
     from fedgpt2.model.gpt2 import GPT2
-    from fedgpt2.model.state import FlatState
 
 
 UNTIED = '{"tie_word_embeddings":false}'  # the options of a GPT-2 whose output head is not its embedding

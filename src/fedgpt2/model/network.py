@@ -18,7 +18,8 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from fedgpt2.errors import UsageError
-from fedgpt2.model.head import (
+from fedgpt2.model.flat_state import FlatState
+from fedgpt2.model.output_head import (
     CHUNK,
     FROZEN_ROWS,
     Check,
@@ -27,8 +28,7 @@ from fedgpt2.model.head import (
     head_loss,
     logits_width,
 )
-from fedgpt2.model.offsets import Offsets
-from fedgpt2.model.state import FlatState
+from fedgpt2.model.varlen_attention import Offsets
 from fedgpt2.types import ModelShape, architecture_of
 
 _CPU_ACTIVATIONS = 1 << 27  # bytes of a pass, beyond which a CPU is hardly faster

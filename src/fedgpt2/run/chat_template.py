@@ -22,11 +22,11 @@ def new_template(model: Model) -> ChatTemplate:
     """Return the template of `model.origin`, or the plain one. Blocking. Raises UsageError."""
     if not model.origin:
         return plain_template()
-    from fedgpt2.model.pretrained import initial_model as folder  # imports torch, which `fedgpt2 data` seldom needs
+    from fedgpt2.model.pretrained import initial_model  # imports torch, which `fedgpt2 data` seldom needs
 
-    template = folder.initial_template(model) or PLAIN
+    template = initial_model.initial_template(model) or PLAIN
     if not _has_end(template):
-        template = with_end_token(template, folder.initial_tokenizer(model))
+        template = with_end_token(template, initial_model.initial_tokenizer(model))
     return template.marked()
 
 

@@ -2,7 +2,6 @@
 
 A run is resumed only with the same model, text, seed, optimizer and state codec; otherwise the directory is refused.
 A start that finished no round binds the next one to nothing: one of its settings may be why it failed.
-`ledger.run_info` defines `config.json`, `validator.run.summary` defines `rounds.jsonl`.
 """
 
 import contextlib
@@ -11,10 +10,10 @@ import json
 import re
 import secrets
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 
@@ -64,12 +63,40 @@ from fedgpt2.system.storage.files import disk_errors, make_private, write_durabl
 from fedgpt2.system.storage.locks import exclusive
 from fedgpt2.training import codec
 from fedgpt2.training.weights.saved_blobs import read_blobs, remove_blobs, save_blobs
-from fedgpt2.types import Hotkey, WorkId
-from fedgpt2.validator.audit.open_checks import OpenChecks
-from fedgpt2.validator.audit.stored_checks import CheckFiles
-from fedgpt2.validator.step.training_state import Training
+from fedgpt2.training.weights.versions import StateBlob, WeightVersions
+from fedgpt2.types import Hotkey, Schema, WorkId
 
 _KEY = re.compile(rb"[0-9a-f]{64}")
+
+
+class Checkpointed(Protocol):
+    """The weights and the optimizer, as far as their checkpoints are concerned."""
+
+    @property
+    def versions(self) -> WeightVersions:
+        """The weights as miners get them."""
+
+    def schemas(self) -> tuple[Schema, Schema]:
+        """Return the names and shapes of a checkpoint's tensors: those of the model, and those of the optimizer."""
+
+    def checkpoint_bytes(self) -> int:
+        """Return the size of a checkpoint."""
+
+    def capture(self, run_id: str, number: int, attempt: int) -> Checkpoint:
+        """Return the checkpoint after round `number`."""
+
+    def restore(self, checkpoint: Checkpoint, kept: Sequence[StateBlob]) -> None:
+        """Load a checkpoint, and the blobs that were `kept` with it. Raises CheckpointError."""
+
+
+class Companion(Protocol):
+    """State with files of its own, which must be those of the newest checkpoint, because a restart returns to that."""
+
+    def save(self) -> None:
+        """Write the files for a new checkpoint."""
+
+    def prune(self) -> None:
+        """Remove the files that only earlier checkpoints needed."""
 
 
 class RunDirectory:
@@ -90,8 +117,7 @@ class RunDirectory:
         self._init_digest = found.identity.init_digest if found else read_recipe(path).init_digest or msgspec.UNSET
         self.buffers = BufferPool(scratch_folder(config))
         self.outbox = Outbox(ledger.waiting_receipts())
-        self.check_files = CheckFiles(path / "checks")
-        self.checks = OpenChecks()
+        self.companion: Companion | None = None  # the validator's open checks
         self.manifest = manifest
         self.base: BaseRef | None = None  # where the frozen weights below its adapters come from
         self._blobs: set[str] | None = None  # digests of the blobs saved with the last checkpoint; None until `save`
@@ -106,9 +132,7 @@ class RunDirectory:
         """Folder of the checkpoints."""
         return self.path / "checkpoints"
 
-    # --- resuming ---
-
-    def resume(self, config: ValidatorConfig, training: Training, notice: Callable[[str], None]) -> int:
+    def resume(self, config: ValidatorConfig, training: Checkpointed, notice: Callable[[str], None]) -> int:
         """Load the newest checkpoint into `training`; returns the number of its round, 0 if there is none.
 
         Rounds after that checkpoint are discarded and run again. Their attempt number is one higher, so that miners can
@@ -214,7 +238,7 @@ class RunDirectory:
         if (info := read_info(self.path)) is not None:
             write_info(self.path, msgspec.structs.replace(info, evaluation_key=self.key.hex()))
 
-    def restore(self, training: Training, notice: Callable[[str], None]) -> int:
+    def restore(self, training: Checkpointed, notice: Callable[[str], None]) -> int:
         """Load the newest checkpoint, and return its round; 0 if there is none. Raises CheckpointError."""
         newest = self.ledger.checkpoints(1)
         if not newest:
@@ -233,15 +257,11 @@ class RunDirectory:
         training.restore(checkpoint, read_blobs(self.path / "updates", read_state(checkpoint.state).updates))
         return number
 
-    def restore_checks(self, listed: Mapping[Hotkey, int], leader: str) -> None:
-        """Load the open exact checks, which each checkpoint saves from now on. Arguments: `CheckFiles.load`."""
-        self.checks = OpenChecks(self.check_files.load(listed, leader, self.buffers.take))
-
     def _there(self) -> set[str]:
         """Names of the checkpoints on disk; somebody may have removed a damaged one."""
         return {path.name for path in self.checkpoints.iterdir()}
 
-    def _read(self, number: int, name: str, training: Training) -> Checkpoint:
+    def _read(self, number: int, name: str, training: Checkpointed) -> Checkpoint:
         """Load and check the checkpoint after round `number`. Raises CheckpointError, which says what to do."""
         path = self.checkpoints / name
         try:
@@ -260,23 +280,22 @@ class RunDirectory:
             raise CheckpointError(f"{error}; {way_on}") from error
         return checkpoint
 
-    # --- rounds ---
-
-    def checkpoint_due(self, number: int, every: int, training: Training) -> bool:
+    def checkpoint_due(self, number: int, every: int, training: Checkpointed) -> bool:
         """Whether round `number` gets a checkpoint: every `every` rounds or, if that is 0, when the time allows it."""
-        return number % every == 0 if every else self._budget.due(time.monotonic(), _checkpoint_bytes(training))
+        return number % every == 0 if every else self._budget.due(time.monotonic(), training.checkpoint_bytes())
 
-    def save(self, number: int, attempt: int, training: Training, copy: Checkpoint | None = None) -> str:
+    def save(self, number: int, attempt: int, training: Checkpointed, copy: Checkpoint | None = None) -> str:
         """Write a checkpoint after round `number`; returns its name, which the caller commits to the ledger.
 
         `copy`: of `training` after that round, if it has taken direct steps since.
         """
         began, blobs = time.monotonic(), training.versions.kept
         save_blobs(self.path / "updates", blobs)
-        self.check_files.save(self.checks.held)
+        if self.companion:
+            self.companion.save()
         self._blobs = {blob.ref.digest for blob in blobs}
         name = checkpoints.save(self.checkpoints, number, copy or training.capture(self.run_id, number, attempt))
-        self._budget.add(time.monotonic() - began, _checkpoint_bytes(training))
+        self._budget.add(time.monotonic() - began, training.checkpoint_bytes())
         return name
 
     def commit(
@@ -309,7 +328,7 @@ class RunDirectory:
             self._prune(keep)
         return receipts
 
-    def save_last(self, training: Training, keep: int, *, again: bool = False) -> None:
+    def save_last(self, training: Checkpointed, keep: int, *, again: bool = False) -> None:
         """Write a checkpoint of the last committed round, unless it has one; with `again`, replace that one.
 
         Nothing is written if no round is committed, or if the weights are already those of the next one.
@@ -329,7 +348,8 @@ class RunDirectory:
             self.ledger.prune_summaries(oldest)
         if self._blobs is not None:
             remove_blobs(self.path / "updates", self._blobs)
-            self.check_files.prune()
+            if self.companion:
+                self.companion.prune()
 
 
 @contextlib.contextmanager
@@ -395,15 +415,6 @@ def _join_run(path: Path, ledger: Ledger, run_id: str) -> None:
         raise RunDirectoryError(f"{path} holds another run than the leader's; choose another --run.dir")
     ledger.create(run_id)
     ledger.set_meta({"run_id": run_id})
-
-
-def _checkpoint_bytes(training: Training) -> int:
-    """Return the size of a checkpoint, without the miners' histories, which are small."""
-    vectors = 1 + sum(
-        map(bool, (training.average, training.best, training.optimizer.velocity, training.versions.unsaved()))
-    )
-    state = training.optimizer.tensors().values()
-    return vectors * training.weights.flat.nbytes + sum(tensor.nbytes for tensor in state)
 
 
 def check_same_run(config: ValidatorConfig, manifest: Manifest, *, started: bool) -> None:

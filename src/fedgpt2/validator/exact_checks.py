@@ -6,7 +6,8 @@
     finish_checks   in the run's last round, the leader waits for the states that are left
     fetch_states    after a signal, it only stores them for its next start
 
-`audit.exact` has the parts. A cancelled check costs nothing, so nothing that a miner does may cancel one.
+`audit.exact` and `audit.open_checks` have the parts.
+A cancelled check costs nothing, so nothing that a miner does may cancel one.
 """
 
 import asyncio

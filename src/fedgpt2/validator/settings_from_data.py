@@ -1,6 +1,7 @@
-"""What follows from a run's data set: the lengths of a sequence and of the run, and its validation set.
+"""Fit a run's settings to its data set: the length of a sequence, the batch sizes, and the tokens of its epochs.
 
-A sequence is at most as long as the device allows. The end and the batch fit the size of an epoch.
+A default written `auto(value)` has its real value only after `config` has resolved the settings; these also need the
+data. A sequence is at most as long as the device allows. The end and the batch fit the size of an epoch.
 """
 
 import math

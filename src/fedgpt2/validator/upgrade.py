@@ -1,6 +1,7 @@
 """Bring a run of an earlier release up to date: first check that it can go on, and only then change its folder."""
 
 import shutil
+from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -16,13 +17,14 @@ from fedgpt2.run.migration.manifest import manifest_to_check
 from fedgpt2.run.migration.releases import is_earlier, run_info
 from fedgpt2.run.migration.rows import data_as_read, sides_in_todays_reading
 from fedgpt2.run.migration.steps import upgrade
-from fedgpt2.run.migration.view import Say, readable
+from fedgpt2.run.migration.view import readable
 from fedgpt2.run.recipe import read_recipe
 from fedgpt2.run.recipe_file import KEPT_ROWS, write_recipe
 from fedgpt2.run.settings import has_checkpoint, new_run_advice, resolve_for_run
 from fedgpt2.system.storage.files import disk_errors, fsync_folder
 from fedgpt2.system.storage.locks import exclusive
 from fedgpt2.terminal import shell_flags
+from fedgpt2.validator.migrated_accounts import RANKING_CONVERSION
 from fedgpt2.validator.settings_check import check_sequence
 from fedgpt2.validator.startup import open_text
 
@@ -33,7 +35,7 @@ def needs_upgrade(config: ValidatorConfig) -> bool:
     return info is not None and is_earlier(info)
 
 
-def upgrade_run(config: ValidatorConfig, say: Say) -> None:
+def upgrade_run(config: ValidatorConfig, say: Callable[[str], None]) -> None:
     """Do `check_run` and then `migrate_run`. Blocking."""
     check_run(config)
     migrate_run(config, say)
@@ -47,14 +49,14 @@ def check_run(config: ValidatorConfig, progress: Progress | None = None) -> None
     run = path_of("--run.dir", config.run.dir)
     is_leader = not (config.follow or config.takeover.validators)  # the others get their settings from one
     if _has_data(config) and is_leader:
-        with readable(run, lambda _line: None) as view:
+        with readable(run, lambda _line: None, RANKING_CONVERSION) as view:
             _check(replace(config, run=replace(config.run, dir=str(view))), progress)
 
 
-def migrate_run(config: ValidatorConfig, say: Say) -> None:
+def migrate_run(config: ValidatorConfig, say: Callable[[str], None]) -> None:
     """Migrate the run in `--run.dir`. Blocking. Raises as `upgrade` does; after an error or a kill, call it again."""
     run = path_of("--run.dir", config.run.dir)
-    upgrade(run, say)
+    upgrade(run, say, RANKING_CONVERSION)
     if _has_data(config):
         with exclusive(run, "is in use by another validator; choose another --run.dir"), disk_errors(run):
             _note_rows(config, run, say)
@@ -71,7 +73,7 @@ def _check(typed: ValidatorConfig, progress: Progress | None) -> None:
         check_same_run(config, manifest_to_check(config, corpus), started=True)
 
 
-def _note_rows(config: ValidatorConfig, run: Path, say: Say) -> None:
+def _note_rows(config: ValidatorConfig, run: Path, say: Callable[[str], None]) -> None:
     """Store which rows the run has trained on, and the rows themselves if its files are now read otherwise."""
     data = data_as_read(config.data, run)
     recipe = read_recipe(run)

@@ -10,8 +10,8 @@ from transformers import GPT2Config, GPT2LMHeadModel
 
 from fedgpt2.config import Lora, Model
 from fedgpt2.model.network import random_weights
-from fedgpt2.model.pretrained.folder import sized, with_base
-from fedgpt2.training.gradient.strategy import Exact
+from fedgpt2.model.pretrained.initial_model import sized, with_base
+from fedgpt2.training.gradient.exact import Exact
 from tests.model.families.models import save_model, save_tokenizer
 
 WINDOWS = np.random.default_rng(0).integers(12, size=(2, 17))

@@ -10,7 +10,7 @@ import torch
 from huggingface_hub import constants
 from transformers import logging
 
-from fedgpt2.model.lora import frozen_base as frozen
+from fedgpt2.model.lora import frozen_base
 from fedgpt2.model.network import build_network
 from fedgpt2.system.launch.start_and_exit import prepare_streams
 from fedgpt2.training.gradient.exact import Exact
@@ -37,7 +37,7 @@ def bases(monkeypatch):
     copies = weakref.WeakKeyDictionary()
 
     def noted(shape, device):
-        base = frozen.load_base(shape, device)
+        base = frozen_base.load_base(shape, device)
         numbers.append(copies.setdefault(base, len(numbers)))
         return base
 

@@ -7,11 +7,11 @@ import torch
 import torch.nn.functional as F
 
 from fedgpt2.model.lora.adapters import NEW_TOKENS, factor_names
-from fedgpt2.model.lora.frozen import Quantised, is_loaded, load_base
+from fedgpt2.model.lora.frozen_base import Quantised, is_loaded, load_base
 from fedgpt2.model.lora.memory import base_bytes
 from fedgpt2.model.loss import mean_loss
 from fedgpt2.model.network import build_network, random_weights
-from fedgpt2.training.gradient.strategy import Exact
+from fedgpt2.training.gradient.exact import Exact
 from tests.model.adapters.bases import WINDOWS, adapted, gradient_of, save_base, trained_weights
 from tests.model.families.models import MODELS, in_transformers
 
@@ -22,7 +22,7 @@ TOKENS = torch.from_numpy(WINDOWS)
 @pytest.fixture(params=["fp32", "bf16"])
 def held_in(request, monkeypatch):
     """The precision in which this CPU is faster."""
-    monkeypatch.setattr("fedgpt2.model.lora.frozen.native_precision", lambda _device: request.param)
+    monkeypatch.setattr("fedgpt2.model.lora.frozen_base.native_precision", lambda _device: request.param)
     return request.param
 
 

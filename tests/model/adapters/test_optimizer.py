@@ -9,7 +9,7 @@ from fedgpt2.config import Model, Optimizer, Run, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.model.network import random_weights
 from fedgpt2.run.settings import resolve_for_run
-from fedgpt2.training.optim.flat import FlatOptimizer
+from fedgpt2.training.optim.flat_optimizer import FlatOptimizer
 from tests.model.adapters.bases import save_base
 from tests.model.families.test_runs import _quick_start, words  # noqa: F401
 

@@ -6,7 +6,7 @@ from transformers import AutoTokenizer
 
 from fedgpt2.config import Lora, Model
 from fedgpt2.errors import UsageError
-from fedgpt2.model.pretrained.folder import sized
+from fedgpt2.model.pretrained.initial_model import sized
 from tests.model.adapters.bases import save_base
 from tests.model.families.chat_model import BEGIN, END, OVER, save_chat_model, write_conversations
 from tests.model.families.test_runs import _quick_start, simulated, words  # noqa: F401

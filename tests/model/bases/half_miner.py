@@ -5,7 +5,8 @@ from unittest.mock import patch
 
 from fedgpt2.batch import Batch
 from fedgpt2.cli.main import main
-from fedgpt2.training.gradient.strategy import Exact, Result
+from fedgpt2.training.gradient.exact import Exact
+from fedgpt2.training.gradient.strategy import Result
 
 
 class Half:

@@ -7,7 +7,7 @@ import pytest
 
 import fedgpt2
 from fedgpt2.cli.main import main
-from fedgpt2.model import sample as sampling
+from fedgpt2.model import generation as sampling
 from fedgpt2.model.chat.stops import stops_of, until
 from fedgpt2.model.chat.template import PLAIN, ChatTemplate
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER

@@ -3,7 +3,7 @@
 import ast
 import re
 
-from fedgpt2.model.chat.stops import modelfile
+from fedgpt2.model.chat.ollama_modelfile import modelfile
 from fedgpt2.model.chat.template import ChatTemplate, plain_template
 
 

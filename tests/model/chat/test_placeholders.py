@@ -2,9 +2,10 @@
 
 import pytest
 
+from fedgpt2.model.chat.messages import Chat, Message
 from fedgpt2.model.chat.placeholders import transcribe_blind
 from fedgpt2.model.chat.render import Failure
-from fedgpt2.model.chat.template import Chat, ChatTemplate, Message, plain_template
+from fedgpt2.model.chat.template import ChatTemplate, plain_template
 from fedgpt2.model.chat.transcript import Omission, Transcript, transcribe
 from tests.model.chat.test_transcript import TURN, exchanges
 

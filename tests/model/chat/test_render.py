@@ -7,9 +7,11 @@ import pytest
 
 from fedgpt2.errors import ChatTemplateError, UsageError
 from fedgpt2.model.chat import render as rendering
+from fedgpt2.model.chat.messages import Message
 from fedgpt2.model.chat.render import Rejection, render, render_each
-from fedgpt2.model.chat.template import PLAIN, ChatTemplate, Message
-from fedgpt2.model.pretrained.tokenizer import read_template, tokenizer_files
+from fedgpt2.model.chat.template import PLAIN, ChatTemplate
+from fedgpt2.model.pretrained.chat_template import read_template
+from fedgpt2.model.pretrained.tokenizer import tokenizer_files
 from tests.model.chat.templates import CHATML, ELABORATE, GREEDY, LOOPING
 
 QUESTION = [Message("user", "Why?")]

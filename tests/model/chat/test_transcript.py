@@ -2,7 +2,8 @@
 
 import pytest
 
-from fedgpt2.model.chat.template import Chat, ChatTemplate, Message, plain_template
+from fedgpt2.model.chat.messages import Chat, Message
+from fedgpt2.model.chat.template import ChatTemplate, plain_template
 from fedgpt2.model.chat.transcript import Omission, transcribe
 
 CALLS = "{% for c in m.tool_calls %}<call>{{ c.function.name }}{{ c.function.arguments | tojson }}</call>{% endfor %}"

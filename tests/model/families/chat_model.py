@@ -5,8 +5,8 @@ import json
 from tokenizers import Tokenizer, processors
 from transformers import PreTrainedTokenizerFast
 
-from fedgpt2.model.tokenizer.base import END_OF_TEXT
-from fedgpt2.model.tokenizer.custom import train_bpe
+from fedgpt2.model.tokenizer.bpe_training import train_bpe
+from fedgpt2.model.tokenizer.interface import END_OF_TEXT
 from tests.model.families.models import save_model
 
 END = 0

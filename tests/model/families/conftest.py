@@ -5,6 +5,7 @@ import json
 import msgspec
 import pytest
 
+from fedgpt2.model.families import examination
 from tests.model.families.models import MODELS, save_model
 
 
@@ -30,7 +31,7 @@ def some_folder(request, saved):
 @pytest.fixture
 def examined_here(monkeypatch):
     """Each examiner would take seconds to import the library, and these models are small."""
-    from fedgpt2.model.families import examiner, spec
+    from fedgpt2.model.families import examiner
 
     class Examiner:
         returncode = 0
@@ -47,4 +48,4 @@ def examined_here(monkeypatch):
         def communicate(self, config):
             return msgspec.json.encode(examiner.reply_to(json.loads(config))), None
 
-    monkeypatch.setattr(spec, "Child", Examiner)
+    monkeypatch.setattr(examination, "Child", Examiner)

@@ -160,7 +160,7 @@ def test_a_miner_refuses_a_malformed_description(options):
 
 
 def test_without_transformers_the_extra_is_named(random_model, monkeypatch):
-    monkeypatch.setattr("fedgpt2.model.families.optional_libraries._has_library", lambda: False)
+    monkeypatch.setattr("fedgpt2.model.families.optional_libraries.has_transformers", lambda: False)
     with pytest.raises(SetupError, match=r"\.\[transformers\]"):
         fedgpt2.sample(random_model("phi"))
 

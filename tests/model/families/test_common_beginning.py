@@ -9,11 +9,12 @@ import torch.nn.functional as F
 
 from fedgpt2.batch import Batch
 from fedgpt2.config import Model
-from fedgpt2.model.loss import DeviceBatch, mean_loss, part_losses, part_sizes
+from fedgpt2.model.batch_decoding import Decoding
+from fedgpt2.model.device_batch import DeviceBatch
+from fedgpt2.model.loss import mean_loss, part_losses, part_sizes
 from fedgpt2.model.network import build_network, random_weights
-from fedgpt2.model.pretrained.folder import initial_weights, sized
-from fedgpt2.model.sample import Decoding
-from fedgpt2.training.gradient.strategy import Exact
+from fedgpt2.model.pretrained.initial_model import initial_weights, sized
+from fedgpt2.training.gradient.exact import Exact
 from tests.model.families.models import in_transformers, save_model
 
 WIDE = {"max_position_embeddings": 128}

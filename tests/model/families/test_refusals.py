@@ -114,7 +114,7 @@ def test_a_miner_refuses_an_order(why):
 
 
 def test_without_transformers_the_extra_is_named(saved, monkeypatch):
-    monkeypatch.setattr(optional_libraries, "_has_library", lambda: False)
+    monkeypatch.setattr(optional_libraries, "has_transformers", lambda: False)
     with pytest.raises(SetupError, match=r"\.\[transformers\]"):
         fedgpt2.sample(saved("llama"))
     with pytest.raises(Refused, match="known: gpt2"):

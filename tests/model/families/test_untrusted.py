@@ -8,11 +8,11 @@ import pytest
 
 from fedgpt2.config import Model
 from fedgpt2.errors import SetupError, UsageError
-from fedgpt2.model.families import spec
+from fedgpt2.model.families import examination
 from fedgpt2.model.families.building import config_of
 from fedgpt2.model.network import build_network, random_weights
-from fedgpt2.model.pretrained.folder import sized
-from fedgpt2.model.stored import StoredTensors
+from fedgpt2.model.pretrained.initial_model import sized
+from fedgpt2.model.stored_tensors import StoredTensors
 from fedgpt2.types import ModelShape
 
 SIZES = {
@@ -29,12 +29,12 @@ PHI = {"model_type": "phi", **SIZES}
 
 @pytest.fixture(autouse=True)
 def _examined_anew(examined_here, monkeypatch):
-    monkeypatch.setattr(spec, "_findings", spec._findings.__wrapped__)
+    monkeypatch.setattr(examination, "_findings", examination._findings.__wrapped__)
 
 
 def ordered(entries=(), **changes):
     """A small Phi as an order states it, with further `entries` in its configuration."""
-    found = spec.examine(PHI)
+    found = examination.examine(PHI)
     described = msgspec.structs.replace(found.description, config=PHI | dict(entries), **changes)
     return ModelShape(*found.sizes, architecture="transformers", options=msgspec.json.encode(described).decode())
 
@@ -99,15 +99,15 @@ def test_a_file_is_refused_in_one_line_with_the_cause(tmp_path, cause):
 @pytest.mark.slow(ci=False)
 def test_a_model_with_more_kinds_of_tensors_than_an_order_holds_is_refused():
     with pytest.raises(UsageError, match="too many"):
-        spec.examine(DIFFERENT_BLOCKS)
+        examination.examine(DIFFERENT_BLOCKS)
 
 
 @pytest.mark.slow
 def test_a_model_whose_queries_depend_on_their_place_in_a_long_sequence_does_not_pack():
     dense = SIZES | {"model_type": "llama4_text", "head_dim": 8, "intermediate_size_mlp": 24, "moe_layers": []}
     dense |= {"num_hidden_layers": 4, "floor_scale": 20}
-    assert not spec.examine(dense).traits.packs
-    assert spec.examine(dense | {"attn_temperature_tuning": False}).traits.packs
+    assert not examination.examine(dense).traits.packs
+    assert examination.examine(dense | {"attn_temperature_tuning": False}).traits.packs
 
 
 @pytest.mark.slow
@@ -116,7 +116,7 @@ def test_a_broken_library_is_not_blamed_on_the_model(tmp_path, monkeypatch):
     (tmp_path / "transformers.py").write_text("raise ImportError")
     monkeypatch.setattr(sys, "path", [str(tmp_path), *sys.path])
     with pytest.raises(SetupError, match="cannot be loaded"):
-        spec.examine(PHI | {"note": "examined nowhere else"})
+        examination.examine(PHI | {"note": "examined nowhere else"})
 
 
 @pytest.mark.slow

@@ -16,11 +16,11 @@ import fedgpt2
 from fedgpt2.config import Model
 from fedgpt2.config.model import preset_of
 from fedgpt2.errors import UsageError
-from fedgpt2.model.factors import token_factors
+from fedgpt2.model.flat_state import FlatState
+from fedgpt2.model.gradient_factors import token_factors
 from fedgpt2.model.network import Network, build_network, random_weights
-from fedgpt2.model.state import FlatState
 from fedgpt2.model_spec import ModelSpec, TensorSpec
-from fedgpt2.training.gradient.strategy import Exact
+from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.types import ARCHITECTURES
 
 PRESET = "toy:2x2x32x32x512"

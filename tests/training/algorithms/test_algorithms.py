@@ -45,8 +45,8 @@ def tells_the_way(node):
         return node.attr in TELLING and owner(node) not in TELLING[node.attr]
     if isinstance(node, ast.ImportFrom):
         one_way = node.module.startswith("fedgpt2.training.algorithms.") and node.module not in (
-            "fedgpt2.training.algorithms.base",
-            "fedgpt2.training.algorithms.steps",
+            "fedgpt2.training.algorithms.interface",
+            "fedgpt2.training.algorithms.optimizer_steps",
         )
         return one_way or any(each.name == "ALGORITHMS" for each in node.names)
     return False

@@ -7,7 +7,7 @@ from fedgpt2.errors import PeerError, Reason
 from fedgpt2.tools.simulate.honest_miners import as_asked
 from fedgpt2.tools.simulate.program import simulate
 from fedgpt2.training.algorithms import ALGORITHMS
-from fedgpt2.training.algorithms.base import Algorithm, Instructions
+from fedgpt2.training.algorithms.interface import Algorithm, Instructions
 from tests.miner.conftest import corpus, rig, signers, source  # noqa: F401
 from tests.tools.simulate.conftest import small, text  # noqa: F401
 

@@ -11,7 +11,7 @@ from torch import Tensor
 from fedgpt2.errors import ProtocolError, Reason
 from fedgpt2.protocol.tensors import Layout
 from fedgpt2.training.codec import CODECS, Payload, Scratch, decoded_bytes
-from fedgpt2.training.codec.base import STATE_AND_GRADIENT, Role
+from fedgpt2.training.codec.interface import STATE_AND_GRADIENT, Role
 from fedgpt2.types import Schema
 
 NAME = "deflate"

@@ -5,7 +5,7 @@ import torch
 
 from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.training import codec
-from fedgpt2.training.codec.base import FixedLength
+from fedgpt2.training.codec.interface import FixedLength
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated
 

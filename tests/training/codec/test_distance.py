@@ -16,8 +16,8 @@ from fedgpt2.model.flat_state import FlatState
 from fedgpt2.protocol.step_log import STATE
 from fedgpt2.protocol.tensors import PREFIX, write_header
 from fedgpt2.training import codec
-from fedgpt2.training.codec.base import Scratch
 from fedgpt2.training.codec.distance import _on_host, add_distance, round_distance, state_bytes
+from fedgpt2.training.codec.interface import Scratch
 
 SCHEMA = {"a": (10, 10), "b": (3,)}
 FAR = 1e3  # a reach that cuts nothing

@@ -18,12 +18,13 @@ from fedgpt2.config import PRESETS, Optimizer
 from fedgpt2.errors import FedGPT2Error
 from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.protocol.work_log import LogRequest
-from fedgpt2.training.algorithms.steps import take_steps
+from fedgpt2.training.algorithms.optimizer_steps import take_steps
 from fedgpt2.training.gradient.distributed import Distributed, compute_parts
-from fedgpt2.training.gradient.log_writer import LogWriter
-from fedgpt2.training.gradient.processes import connected
-from fedgpt2.training.gradient.strategy import Exact, Result, check_stop
-from fedgpt2.training.optim.flat import FlatOptimizer
+from fedgpt2.training.gradient.exact import Exact
+from fedgpt2.training.gradient.process_group import connected
+from fedgpt2.training.gradient.strategy import Result, check_stop
+from fedgpt2.training.gradient.work_log_writer import LogWriter
+from fedgpt2.training.optim.flat_optimizer import FlatOptimizer
 from tests.support.packed_conversations import unequal, with_long_ones
 
 SHAPE = PRESETS["tiny"]

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from fedgpt2.training.gradient.distributed import Balance
+from fedgpt2.training.gradient.load_balance import Balance
 
 
 def step(balance, sequences, paces, exchange):

@@ -12,10 +12,10 @@ from fedgpt2.errors import Reason, Refused, UsageError
 from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.model.network import Kernels
 from fedgpt2.training.gradient import fast_way
+from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.gradient.fast_way import MOST_TRIALS, FastWay
 from fedgpt2.training.gradient.registry import build
 from fedgpt2.training.gradient.sketch import Sketcher
-from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.types import ModelShape
 from tests.support.packed_conversations import packed, unequal
 from tests.support.trials import decide_trials

@@ -14,9 +14,10 @@ from fedgpt2.errors import Reason, Refused, UsageError
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.protocol.tensors import PREFIX, metadata, write_header
 from fedgpt2.protocol.work_log import LogRequest, with_log
-from fedgpt2.training.gradient.log_writer import LogWriter, writes_log
+from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.gradient.sketch import Sketcher
-from fedgpt2.training.gradient.strategy import Exact, Result
+from fedgpt2.training.gradient.strategy import Result
+from fedgpt2.training.gradient.work_log_writer import LogWriter, writes_log
 from fedgpt2.types import ModelShape
 
 SEED = "ab" * 32

@@ -12,7 +12,7 @@ import torch
 from fedgpt2.config import Gradient, Optimizer, ValidatorConfig
 from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.training.gradient.registry import build as build_strategy
-from fedgpt2.training.optim.server import ServerOptimizer
+from fedgpt2.training.optim.server_optimizer import ServerOptimizer
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.plan.schedule import Position, learning_rate
 

@@ -10,11 +10,12 @@ from fedgpt2.config import Gradient
 from fedgpt2.errors import Refused
 from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.protocol.work_log import LogRequest
-from fedgpt2.training.gradient.log_writer import LogWriter
+from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.gradient.plugin import Plugin
 from fedgpt2.training.gradient.registry import takes_masks
 from fedgpt2.training.gradient.sketch import Sketcher
-from fedgpt2.training.gradient.strategy import Exact, for_batches, obeys_masks
+from fedgpt2.training.gradient.strategy import for_batches, obeys_masks
+from fedgpt2.training.gradient.work_log_writer import LogWriter
 from fedgpt2.types import ModelShape
 from tests.support.packed_conversations import conversations, error, gradient_of, unequal, with_long_ones
 

@@ -10,8 +10,9 @@ import torch
 from fedgpt2.config import Gradient
 from fedgpt2.errors import Reason, Refused, UsageError
 from fedgpt2.model.gpt2 import GPT2, initialise
+from fedgpt2.training.gradient.exact import CPU_TOKENS, Exact
 from fedgpt2.training.gradient.registry import STRATEGIES, build
-from fedgpt2.training.gradient.strategy import CPU_TOKENS, Exact, Result
+from fedgpt2.training.gradient.strategy import Result
 from fedgpt2.types import ModelShape
 
 SHAPE = ModelShape(n_layer=2, n_head=2, n_embd=16, block_size=16, vocab_size=67)

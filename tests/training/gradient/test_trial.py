@@ -13,11 +13,11 @@ from msgspec.structs import replace
 import fedgpt2
 from fedgpt2.config import Gradient
 from fedgpt2.model.families.known.options import options_of
-from fedgpt2.model.head import softmax_gradient
 from fedgpt2.model.network import Kernels, run_block
+from fedgpt2.model.output_head import softmax_gradient
+from fedgpt2.training.fast_way_trial_process import few_layers, judge
+from fedgpt2.training.gradient.fast_way_trial import Request
 from fedgpt2.training.gradient.registry import build
-from fedgpt2.training.gradient.trial import Request
-from fedgpt2.training.trial_process import few_layers, judge
 from tests.federation.program import wait_until
 from tests.training.gradient.test_fast_way import CPU, SHAPE, gradient, plain
 
@@ -90,7 +90,7 @@ def halved(z, targets, boost):
 )
 def test_wrong_or_broken_kernels_fail_their_stage(monkeypatch, block, softmax, fault):
     monkeypatch.setattr("fedgpt2.model.compiling.compiled_kernels", lambda: Kernels(block, softmax))
-    monkeypatch.setattr("fedgpt2.training.trial_process.prepare", lambda *_: CPU)
+    monkeypatch.setattr("fedgpt2.training.fast_way_trial_process.prepare", lambda *_: CPU)
     graphs, compiled = judge(Request(SHAPE, "fp32", 16, "cpu", 1))
     assert not graphs.fault
     assert fault in compiled.fault

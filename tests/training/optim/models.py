@@ -2,7 +2,7 @@
 
 import torch
 
-from fedgpt2.model.state import FlatState
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.types import ModelShape
 
 SPEC = ModelShape(n_layer=1, n_head=1, n_embd=8, block_size=4, vocab_size=11).spec()

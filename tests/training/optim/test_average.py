@@ -3,8 +3,8 @@
 import pytest
 import torch
 
-from fedgpt2.model.state import FlatState
-from fedgpt2.training.optim.server import add_weights
+from fedgpt2.model.flat_state import FlatState
+from fedgpt2.training.optim.weight_average import add_weights
 
 SCHEMA = {"a": (2,)}
 

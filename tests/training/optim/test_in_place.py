@@ -5,7 +5,7 @@ import torch
 
 from fedgpt2.config import Model, Optimizer
 from fedgpt2.model.network import random_weights
-from fedgpt2.training.optim.flat import FlatOptimizer
+from fedgpt2.training.optim.flat_optimizer import FlatOptimizer
 from fedgpt2.training.optim.optimizers import OPTIMIZERS
 
 

@@ -7,10 +7,10 @@ import pytest
 import torch
 
 from fedgpt2.config import Optimizer
-from fedgpt2.model.state import FlatState
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model_spec import ModelSpec, TensorSpec
 from fedgpt2.training.optim.optimizers import WhitenedMuon, _iterate, orthogonalise
-from fedgpt2.training.optim.server import ServerOptimizer
+from fedgpt2.training.optim.server_optimizer import ServerOptimizer
 from tests.training.optim.models import SPEC, normal
 
 STEPS = 5
@@ -114,7 +114,7 @@ def test_the_iteration_on_the_gram_matrix_is_as_exact_as_the_plain_one(rank):
 
 @pytest.mark.parametrize(("width", "wanted"), [(128, "fp32"), (256, "bf16")])
 def test_large_matrices_take_the_faster_precision_on_a_cpu(monkeypatch, width, wanted):
-    monkeypatch.setattr("fedgpt2.training.optim.flat.native_precision", lambda _device: "bf16")
+    monkeypatch.setattr("fedgpt2.training.optim.flat_optimizer.native_precision", lambda _device: "bf16")
     spec = ModelSpec({"matrix": TensorSpec((width, width), "matrix")}, 0, 0)
     weights = FlatState(spec.schema)
     optimizer = ServerOptimizer(Optimizer(weight_decay=0.0), weights, spec)

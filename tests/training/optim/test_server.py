@@ -8,7 +8,7 @@ import torch
 
 from fedgpt2.config import PRESETS, Optimizer
 from fedgpt2.errors import CheckpointError, Reason, Refused, UsageError
-from fedgpt2.training.optim.server import ServerOptimizer, state_bytes
+from fedgpt2.training.optim.server_optimizer import ServerOptimizer, state_bytes
 from tests.training.optim.models import SPEC, normal, run, step
 
 NAMES = ["adamw", "muon", "sgd"]

@@ -3,7 +3,7 @@
 import pytest
 
 from fedgpt2.protocol.messages import BlobRef
-from fedgpt2.training.state import may_round
+from fedgpt2.training.weights.rounding import may_round
 
 
 @pytest.mark.parametrize(

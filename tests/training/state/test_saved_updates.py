@@ -5,9 +5,10 @@ from pathlib import Path
 import pytest
 import torch
 
-from fedgpt2.model.state import FlatState
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.training import codec
-from fedgpt2.training.state import StateBlob, WeightVersions, read_blobs, remove_blobs, save_blobs
+from fedgpt2.training.weights.saved_blobs import read_blobs, remove_blobs, save_blobs
+from fedgpt2.training.weights.versions import StateBlob, WeightVersions
 
 
 @pytest.fixture

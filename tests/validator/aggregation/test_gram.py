@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 
-from fedgpt2.model import state
+from fedgpt2.model import flat_state
 from fedgpt2.validator.aggregation.gram import gram, norm
 
 
@@ -63,9 +63,11 @@ def test_a_huge_row_leaves_the_others_exact():
 def test_blocks_add_up(monkeypatch):
     x = np.random.default_rng(3).standard_normal((5, 1000))
     at_once = mixtures_of(x)
-    monkeypatch.setattr(state, "_PIECE", 7)
-    monkeypatch.setattr(state, "_BLOCK_VALUES", 5 * 7 * 9)  # 15 blocks of nine pieces, one of seven, and six values
-    monkeypatch.setattr(state, "_MIN_PIECES", 1)
+    monkeypatch.setattr(flat_state, "_PIECE", 7)
+    monkeypatch.setattr(
+        flat_state, "_BLOCK_VALUES", 5 * 7 * 9
+    )  # 15 blocks of nine pieces, one of seven, and six values
+    monkeypatch.setattr(flat_state, "_MIN_PIECES", 1)
     assert np.allclose(mixtures_of(x).inner, at_once.inner, rtol=1e-5, atol=1e-4)
 
 

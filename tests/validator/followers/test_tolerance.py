@@ -9,7 +9,7 @@ from fedgpt2.model_spec import ModelSpec, TensorSpec
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.training import codec
-from fedgpt2.training.optim.server import ServerOptimizer
+from fedgpt2.training.optim.server_optimizer import ServerOptimizer
 from fedgpt2.types import Trust
 from fedgpt2.validator.followers.fairness import ROUNDS, Fairness
 from fedgpt2.validator.followers.tolerance import added, allowance_of, distances, sent_distances, worst

@@ -9,7 +9,7 @@ from msgspec import UNSET, structs
 
 from fedgpt2.config import Axons, Model, Optimizer, ValidatorConfig
 from fedgpt2.config.defaults import resolve
-from fedgpt2.training.optim.streaming_laws import is_moderate
+from fedgpt2.training.optim.streaming_hyperparameters import is_moderate
 from fedgpt2.validator.plan.forecast import Exchange, Machine, estimates, streaming_estimate
 from fedgpt2.validator.plan.run_sizes import run_of
 from fedgpt2.validator.plan.schedule import Position, instructions, learning_rate, streaming_rate

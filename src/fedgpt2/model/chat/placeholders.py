@@ -17,8 +17,9 @@ from typing import Any, NamedTuple
 import msgspec
 
 from fedgpt2.errors import ChatTemplateError
+from fedgpt2.model.chat.messages import Chat, Message
 from fedgpt2.model.chat.render import Failure, Worker
-from fedgpt2.model.chat.template import Chat, ChatTemplate, Message
+from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.chat.transcript import Omission, Result, Transcript, transcribe
 
 _PROBE = '"\\é'  # in each placeholder; what becomes of it shows how the template has escaped the text

@@ -15,7 +15,8 @@ from subprocess import PIPE
 from typing import Any
 
 from fedgpt2.errors import ChatTemplateError, printable
-from fedgpt2.model.chat.template import Chat, ChatTemplate, Conversation, Message
+from fedgpt2.model.chat.messages import Chat, Conversation, Message
+from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.system.launch.child import Child, python_command, with_package
 
 _WORKER = Path(__file__).with_name("worker.py")

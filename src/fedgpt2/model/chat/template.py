@@ -2,66 +2,18 @@
 
 import json
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from enum import Enum, auto
 from typing import Any
 
 import blake3
 import msgspec
-from msgspec.structs import replace
 
 from fedgpt2.errors import UsageError
 
 MOST_BYTES = 1 << 20  # of a template's source; published ones have less than 20 kB
-ROLES = frozenset({"system", "user", "assistant", "tool"})
 # It stands among the tokens of a model's own template in a manifest, and names the rules by which answers are found.
 RULES_MARK = ("fedgpt2_rules", "0.6")
-
-
-class Use(Enum):
-    """What training does with a message of the assistant."""
-
-    LEARNT = auto()
-    CONTEXT = auto()  # it is a part of the prompt
-    UNWANTED = auto()  # it is marked as bad
-
-
-class Message(msgspec.Struct, frozen=True):
-    """One turn of a conversation."""
-
-    role: str  # "system", "user", "assistant", or another that the template knows
-    content: str
-    further: dict[str, Any] = {}  # JSON values that some templates read, such as "tool_calls"
-    use: Use = Use.LEARNT
-
-    @property
-    def calls(self) -> Sequence[dict[str, Any]]:
-        """Its tool calls. In a `Chat`, each has the form {"function": {"name": ..., "arguments": ...}}."""
-        return self.further.get("tool_calls") or ()
-
-    @property
-    def reasoning(self) -> str:
-        """What the assistant thinks before it answers."""
-        return self.further.get("reasoning_content") or ""
-
-    @property
-    def is_empty(self) -> bool:
-        """Whether it has no text, no call and no reasoning."""
-        return not (self.content.strip() or self.calls or self.reasoning.strip())
-
-
-Conversation = Sequence[Message]
-
-
-class Chat(msgspec.Struct, frozen=True):
-    """A conversation with all else that its record gives to a template."""
-
-    messages: Conversation
-    tools: Sequence[dict[str, Any]] = ()  # the JSON schemas of the functions that the assistant may call
-    variables: dict[str, Any] = {}  # `chat_template_kwargs`, such as {"enable_thinking": False}
-    place: str = ""  # in its file, such as "line 7"
-    records: Sequence[Mapping[str, Any]] = ()  # from which it was read, with all columns; only at a protected site
 
 
 class ChatTemplate(msgspec.Struct, frozen=True):
@@ -130,32 +82,8 @@ def plain_template(end: str = "<|endoftext|>", begin: str = "") -> ChatTemplate:
     return ChatTemplate(_TURNS, (("eos_token", end),))
 
 
-# --- The system message with which a model is asked. No I/O.
-
-
-def system_of(chat: Chat) -> str:
-    """Return the system message with which a conversation begins; "" if it has none."""
-    return chat.messages[0].content if chat.messages and chat.messages[0].role == "system" else ""
-
-
-@dataclass(frozen=True)
-class SystemMessage:
-    """The system message for conversations that have none."""
-
-    text: str = ""  # empty: none, so that the template may write its default
-    replaces: bool = False  # whether it also takes the place of a conversation's own
-
-    def added_to(self, chat: Chat) -> Chat:
-        """Return the conversation as the model gets it."""
-        has_own = bool(system_of(chat))
-        if has_own and not self.replaces:
-            return chat
-        first = [Message("system", self.text)] if self.text else []
-        others = chat.messages[1:] if has_own else chat.messages
-        return replace(chat, messages=[*first, *others])
-
-
 # --- The variables with which a template is run, such as {"enable_thinking": true}. No I/O.
+
 
 _LONGEST = 4096  # characters of a value; a longer one is the content of a single conversation
 

@@ -17,6 +17,8 @@ from fedgpt2.errors import UsageError, printable
 from fedgpt2.model_spec import ModelSpec, TensorRole, TensorSpec
 from fedgpt2.types import MOST_LAYERS, ModelShape
 
+ARCHITECTURE_NAME = "transformers"  # in `ARCHITECTURES`
+
 BLOCK = "*"  # in a name, it stands for the number of a block
 TIED_HEAD = "lm_head.weight"  # in `Description.published`, the other name of a tied embedding
 

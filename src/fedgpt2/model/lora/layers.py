@@ -14,7 +14,7 @@ import torch.nn.functional as F
 from jaxtyping import Float, Int
 from torch import Tensor, nn
 
-from fedgpt2.model.lora.frozen import Matrix, Quantised
+from fedgpt2.model.lora.frozen_base import Matrix, Quantised
 from fedgpt2.types import Adapters
 
 

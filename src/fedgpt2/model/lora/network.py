@@ -10,15 +10,16 @@ import torch
 from jaxtyping import Float, Int
 from torch import Tensor, nn
 
-from fedgpt2.model.hardware import held_memory, physical_memory, usable_memory
-from fedgpt2.model.head import CHUNK, TrainedRows
+from fedgpt2.model.device.host_limits import physical_memory
+from fedgpt2.model.device.memory import held_memory, usable_memory
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.lora.adapters import NEW_TOKENS, adapters_of, factor_names
-from fedgpt2.model.lora.frozen import FrozenBase, base_dtype, load_base
+from fedgpt2.model.lora.frozen_base import FrozenBase, base_dtype, load_base
 from fedgpt2.model.lora.layers import AdaptedLinear, FrozenEmbedding
 from fedgpt2.model.lora.memory import LOGIT_TOKENS, base_bytes, fit_pass
 from fedgpt2.model.network import BatchReader, Network, RunBlock, Visible, build_network
-from fedgpt2.model.offsets import Offsets
-from fedgpt2.model.state import FlatState
+from fedgpt2.model.output_head import CHUNK, TrainedRows
+from fedgpt2.model.varlen_attention import Offsets
 from fedgpt2.types import ModelShape
 
 # A CPU rearranges a matrix for each product, which takes as long as multiplying it with about 50 tokens.

@@ -7,14 +7,14 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from fedgpt2.errors import SetupError
-from fedgpt2.model.families import spec as families
+from fedgpt2.model.families import optional_libraries
 from fedgpt2.model.lora.adapters import NEW_TOKENS, adapters_of, factor_names
 from fedgpt2.model_spec import ModelSpec, TensorSpec
 from fedgpt2.types import Adapters, Architecture, ModelShape
 
 if TYPE_CHECKING:
+    from fedgpt2.model.flat_state import FlatState
     from fedgpt2.model.network import Network
-    from fedgpt2.model.state import FlatState
 
 
 INSTALL = (
@@ -36,7 +36,7 @@ class _LoraArchitecture:
         self._packages = packages
 
     def available(self) -> bool:
-        return all(map(families.is_installed, self._packages))
+        return all(map(optional_libraries.is_installed, self._packages))
 
     def spec(self, shape: ModelShape) -> ModelSpec:
         adapters = adapters_of(shape)

@@ -17,16 +17,16 @@ from torch import Tensor
 
 from fedgpt2.errors import UsageError
 from fedgpt2.model.families.spec import ARCHITECTURE, family_of, is_of_library
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.lora.adapters import NEW_TOKENS, adapters_of, factor_names, target_modules
-from fedgpt2.model.lora.frozen import quantised, stored_base
+from fedgpt2.model.lora.frozen_base import quantised, stored_base
 from fedgpt2.model.lora.spec import require_libraries
 from fedgpt2.model.network import random_weights
 from fedgpt2.model.pretrained.adapter_config import ADAPTER_CONFIG, ADAPTER_WEIGHTS, MERGE, AdapterConfig
 from fedgpt2.model.pretrained.bases.origin import describe
-from fedgpt2.model.pretrained.config import LazyTensor
 from fedgpt2.model.pretrained.json_files import to_json
-from fedgpt2.model.state import FlatState
-from fedgpt2.model.stored import HEAD, TEXT_MODEL, open_tensors, published_name
+from fedgpt2.model.pretrained.weight_files import LazyTensor
+from fedgpt2.model.stored_tensors import HEAD, TEXT_MODEL, open_tensors, published_name
 from fedgpt2.system.storage.bases import copies
 from fedgpt2.types import ModelShape
 

@@ -15,7 +15,8 @@ from msgspec import Struct
 
 from fedgpt2.errors import UsageError
 from fedgpt2.model.pretrained.json_files import read_json, read_text
-from fedgpt2.model.tokenizer.ref import MOST_BYTES, begin_of
+from fedgpt2.model.tokenizer.post_processor import begin_of
+from fedgpt2.model.tokenizer.ref import MOST_BYTES
 from fedgpt2.types import AddedToken
 
 Roles = tuple[tuple[str, str], ...]  # pairs such as ("pad_token", "<|pad|>")

@@ -17,14 +17,16 @@ import numpy as np
 
 from fedgpt2.errors import TokenizerError, printable
 from fedgpt2.model.tokenizer import worker
-from fedgpt2.model.tokenizer.base import END_OF_TEXT, Offsets, Tokenizer, Tokens
-from fedgpt2.model.tokenizer.ref import MOST_BYTES, MOST_TOKENS, TokenizerRef, begin_of
+from fedgpt2.model.tokenizer.interface import Offsets, Tokenizer, Tokens
+from fedgpt2.model.tokenizer.post_processor import begin_of
+from fedgpt2.model.tokenizer.ref import MOST_BYTES, MOST_TOKENS, TokenizerRef
 from fedgpt2.system.launch.child import Child, python_command, with_package
 from fedgpt2.types import AddedToken
 
 # --- Run a tokenizer.json in a process of its own, within limits.
 # The file is untrusted: its regular expressions may backtrack without end, its normalisers may multiply a text, and it
 # may make the library panic or abort. No thread can be stopped in native code, but a process can.
+
 
 _Request = tuple[float, *tuple[object, ...]]
 
@@ -191,27 +193,3 @@ class CustomTokenizer(Tokenizer):
     def for_prompts(self) -> Tokenizer:
         """See `Tokenizer`."""
         return self
-
-
-# --- Train a tokeniser of GPT-2's kind: a byte-level BPE (R. Sennrich et al., ACL 2016; A. Radford et al., 2019).
-
-
-def train_bpe(texts: Iterable[str], size: int) -> bytes:
-    """Return a tokenizer.json with `END_OF_TEXT`, the 256 bytes, and the most frequent merges in `texts`.
-
-    It has `size` tokens, or fewer if every word of the texts has become one token. The same texts give the same file.
-    """
-    from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers  # most runs never need the library
-
-    tokenizer = Tokenizer(models.BPE())
-    tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
-    tokenizer.decoder = decoders.ByteLevel()
-    trainer = trainers.BpeTrainer(
-        vocab_size=size,
-        special_tokens=[END_OF_TEXT],
-        initial_alphabet=pre_tokenizers.ByteLevel.alphabet(),
-        show_progress=False,
-    )
-    tokenizer.train_from_iterator(texts, trainer)
-    file: str = tokenizer.to_str()
-    return file.encode()

@@ -21,7 +21,7 @@ import tiktoken
 from numpy.typing import NDArray
 
 from fedgpt2.errors import CorpusError
-from fedgpt2.model.tokenizer.base import END_OF_TEXT, Offsets, Tokenizer, Tokens
+from fedgpt2.model.tokenizer.interface import END_OF_TEXT, Offsets, Tokenizer, Tokens
 from fedgpt2.model.tokenizer.worker import byte_symbols
 from fedgpt2.types import AddedToken
 

@@ -10,7 +10,7 @@ from fedgpt2.config import Optimizer
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.run.checkpoints import load_optimizer, write_replacements
 from fedgpt2.run.migration.settings import SPARSE_CODECS, ConvertedInfo
-from fedgpt2.training.optim.flat import FlatOptimizer, divide
+from fedgpt2.training.optim.flat_optimizer import FlatOptimizer, divide
 from fedgpt2.types import ModelShape
 
 _FIRST_MOMENTS = {"exp_avg": "momentum", "exp_avg_sq": "square"}  # format 1 had one vector for each of Adam's moments

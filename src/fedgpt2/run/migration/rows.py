@@ -33,9 +33,9 @@ from fedgpt2.model.chat.messages import Chat
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
 from fedgpt2.model.tokenizer.interface import Tokenizer
 from fedgpt2.run.migration.readers import RELEASES, FormerFile, Release
+from fedgpt2.run.migration.recipe import deduced_recipe
 from fedgpt2.run.migration.releases import is_earlier, release_of, run_info
-from fedgpt2.run.recipe import read_recipe
-from fedgpt2.run.recipe_file import KEPT_ROWS
+from fedgpt2.run.recipe_file import KEPT_ROWS, stored_recipe
 from fedgpt2.run.settings import has_checkpoint
 from fedgpt2.run.tokenizer import stored_tokenizer
 
@@ -70,7 +70,7 @@ def sides_in_todays_reading(data: DataSource, run: Path) -> Sides | None:
     A release before 0.8 has noted none, so they are known only while its files are unchanged. Of a run of an earlier
     release, they also include the rows that are now spelt otherwise.
     """
-    sides = read_recipe(run).sides
+    sides = (stored_recipe(run) or deduced_recipe(run)).sides
     manifest = _earlier_manifest(run)
     if manifest is None or manifest.source not in (DOCUMENTS, CONVERSATIONS):
         return sides

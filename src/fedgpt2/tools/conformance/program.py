@@ -37,7 +37,7 @@ from fedgpt2.tools.conformance.state_checks import check_states
 from fedgpt2.tools.conformance.transfer_checks import check_answer, check_time_limit, check_upload
 from fedgpt2.tools.settings import ConformanceSettings
 from fedgpt2.training import codec
-from fedgpt2.training.codec.base import Role
+from fedgpt2.training.codec.interface import Role
 
 # --- program ---
 

@@ -23,9 +23,9 @@ from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.network import Network, build_network
 from fedgpt2.registry import plugin_errors
 from fedgpt2.training.gradient import registry
-from fedgpt2.training.gradient.log_writer import sketched
 from fedgpt2.training.gradient.sketch import Sketcher
 from fedgpt2.training.gradient.strategy import Result, check_stop, for_batches
+from fedgpt2.training.gradient.work_log_writer import sketched
 from fedgpt2.types import ModelShape
 
 _START_SECONDS = 120.0  # for the workers to start

@@ -9,8 +9,8 @@ from fedgpt2.errors import Reason, Refused
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.round_record import PlanRecord
 from fedgpt2.registry import Registry
-from fedgpt2.training.algorithms.base import Algorithm
-from fedgpt2.training.algorithms.steps import OneGradient
+from fedgpt2.training.algorithms.interface import Algorithm
+from fedgpt2.training.algorithms.one_gradient import OneGradient
 from fedgpt2.training.algorithms.streaming import Streaming
 
 __all__ = [

@@ -47,16 +47,16 @@ from fedgpt2.errors import Reason, Refused, UsageError
 from fedgpt2.protocol.messages import Assignment, Order
 from fedgpt2.protocol.round_record import PlanRecord, StreamRecord
 from fedgpt2.protocol.streaming import FRAGMENTS, STREAMING, Fragment, OptimizerName, StreamRequest, stream_request
-from fedgpt2.training.algorithms.base import Algorithm, Instructions, Work
 from fedgpt2.training.algorithms.inner_optimizer import changed_settings, stated_optimizer
-from fedgpt2.training.algorithms.steps import take_steps
-from fedgpt2.training.optim.streaming_laws import DECAYS, weight_decay_factor
+from fedgpt2.training.algorithms.interface import Algorithm, Instructions, Work
+from fedgpt2.training.algorithms.optimizer_steps import take_steps
+from fedgpt2.training.optim.streaming_hyperparameters import DECAYS, weight_decay_factor
 
 if TYPE_CHECKING:
     from fedgpt2.batch import Batch
     from fedgpt2.model.flat_state import FlatState
     from fedgpt2.training.optim.diloco import OwnWeights
-    from fedgpt2.training.optim.server import ServerOptimizer
+    from fedgpt2.training.optim.server_optimizer import ServerOptimizer
 
 
 _MEMORY = 0.8  # of a miner's momentum, in passes over the fragments; a longer one would outlast the updates

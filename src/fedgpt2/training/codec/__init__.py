@@ -5,25 +5,20 @@ CONTRIBUTING.md lists the steps for a new codec.
 
 import torch
 
-from fedgpt2.training.codec.base import (
-    CODECS,
-    FAMILIES,
+from fedgpt2.training.codec.blocks import Blocks
+from fedgpt2.training.codec.dense import Dense
+from fedgpt2.training.codec.fragments import FragmentCodec
+from fedgpt2.training.codec.interface import (
     STATE_AND_GRADIENT,
     Codec,
     Payload,
     Scratch,
-    check,
     decode,
     decoded_bytes,
-    find,
-    get,
     is_precise,
-    names,
     round_trip,
-    traits,
 )
-from fedgpt2.training.codec.dense import Blocks, Dense
-from fedgpt2.training.codec.fragments import FragmentCodec
+from fedgpt2.training.codec.registry import CODECS, FAMILIES, check, find, get, names, traits
 
 __all__ = [
     "CODECS",

@@ -19,8 +19,8 @@ from fedgpt2.model.flat_state import FlatState
 from fedgpt2.protocol.step_log import STATE
 from fedgpt2.protocol.streaming import BLOCK, FRAGMENTS
 from fedgpt2.protocol.tensors import PREFIX, header_length, write_header
-from fedgpt2.training.codec.base import Scratch, host_bytes
 from fedgpt2.training.codec.fragments import FragmentCodec
+from fedgpt2.training.codec.interface import Scratch, host_bytes
 from fedgpt2.types import Schema
 
 _CODEC = FragmentCodec(STATE)

@@ -21,7 +21,7 @@ from torch import Tensor
 
 from fedgpt2.protocol.streaming import BLOCK, Fragment
 from fedgpt2.protocol.tensors import Layout
-from fedgpt2.training.codec.base import Packed, Role, Traits
+from fedgpt2.training.codec.interface import Packed, Role, Traits
 from fedgpt2.types import Schema
 
 _SPACING = {1: 1.596, 2: 0.996, 4: 0.335}  # by bits

@@ -17,14 +17,14 @@ import torch
 from jaxtyping import Float, Int
 from torch import Tensor
 
-from fedgpt2.model.graphs import Graph, GraphPool
-from fedgpt2.model.head import Check
-from fedgpt2.model.loss import arithmetic, dtype_of
+from fedgpt2.model.cuda_graphs import Graph, GraphPool
+from fedgpt2.model.device.precision import arithmetic, dtype_of
+from fedgpt2.model.flat_state import FlatState
+from fedgpt2.model.layer_views import Series, in_series
 from fedgpt2.model.network import Kernels, Network
-from fedgpt2.model.offsets import Offsets
+from fedgpt2.model.output_head import Check
 from fedgpt2.model.packing import Pack, PassShape
-from fedgpt2.model.series import Series, in_series
-from fedgpt2.model.state import FlatState
+from fedgpt2.model.varlen_attention import Offsets
 from fedgpt2.system.storage.pinned import host_buffer
 
 _AHEAD = 2  # passes that the host may have launched; with more, a stop would have to wait for them all

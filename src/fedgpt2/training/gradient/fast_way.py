@@ -24,12 +24,12 @@ from fedgpt2.model.device.failures import first_line, out_of_memory
 from fedgpt2.model.device.memory import held_memory, release_after, usable_memory
 from fedgpt2.model.device.precision import supports_bf16
 from fedgpt2.model.flat_state import FlatState
-from fedgpt2.model.head import CHUNK
 from fedgpt2.model.network import Kernels, Network, run_block
+from fedgpt2.model.output_head import CHUNK
 from fedgpt2.model.packing import Census, Layout
 from fedgpt2.setting_fields import Auto
 from fedgpt2.training.gradient.fast_passes import FastPasses
-from fedgpt2.training.gradient.trial import Request, Stage, Trial
+from fedgpt2.training.gradient.fast_way_trial import Request, Stage, Trial
 from fedgpt2.types import ModelShape
 
 MOST_TRIALS = 3  # per process, so that a validator cannot keep a miner compiling by changing the model

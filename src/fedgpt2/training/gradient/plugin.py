@@ -29,8 +29,8 @@ import torch
 from fedgpt2.batch import Batch, BatchLike
 from fedgpt2.config import Gradient
 from fedgpt2.errors import Reason, Refused, UsageError
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.network import Network
-from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.system.launch.child import Child, python_command, with_same_imports
 from fedgpt2.training.gradient.plugin_process import HEAD

@@ -6,12 +6,13 @@ import torch
 
 from fedgpt2.config import Gradient
 from fedgpt2.errors import UsageError
-from fedgpt2.model.precision import CHECKED
+from fedgpt2.model.precision_check import CHECKED
 from fedgpt2.registry import Registry
 from fedgpt2.training.gradient.distributed import Distributed
+from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.gradient.plugin import Plugin
-from fedgpt2.training.gradient.processes import Processes
-from fedgpt2.training.gradient.strategy import Exact, Strategy, obeys_masks
+from fedgpt2.training.gradient.process_group import Processes
+from fedgpt2.training.gradient.strategy import Strategy, obeys_masks
 
 STRATEGIES: Registry[Callable[[Gradient, torch.device], Strategy]] = Registry("strategy")
 STRATEGIES.register("exact", Exact.build)

@@ -19,13 +19,13 @@ from torch import Tensor
 
 from fedgpt2.config import Optimizer
 from fedgpt2.errors import Culprit, Reason, Refused
-from fedgpt2.model.state import FlatState
+from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model_spec import ModelSpec
 from fedgpt2.protocol.streaming import Fragment
-from fedgpt2.training.codec.base import Scratch
 from fedgpt2.training.codec.distance import round_distance
 from fedgpt2.training.codec.fragments import add_blocks, blocks_of, rounded
-from fedgpt2.training.optim.flat import FlatOptimizer
+from fedgpt2.training.codec.interface import Scratch
+from fedgpt2.training.optim.flat_optimizer import FlatOptimizer
 
 # Rounding to few bits shortens the values, and error feedback sends the rest only a pass later. These factors, by bits,
 # send nearly all of it at once. They add noise, but the mean over the miners removes that, and no mean removes a delay.

@@ -16,7 +16,7 @@ from torch.optim.adamw import adamw
 
 from fedgpt2.config import Optimizer
 from fedgpt2.errors import SetupError
-from fedgpt2.model.hardware import supports_bf16
+from fedgpt2.model.device.precision import supports_bf16
 from fedgpt2.registry import Registry, plugin_errors
 
 Role = Literal["matrix", "embedding", "vector"]

@@ -18,9 +18,6 @@ from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.aggregation.history import History
 from fedgpt2.validator.aggregation.sparse import Matrix, Row
 
-# --- base ---
-
-
 SMALLEST = 4  # fewest miners for a robust rule: 3 f + 1, where f = 1 may be hostile
 
 

@@ -2,13 +2,13 @@
 
 What hostile miners could do with admitted contributions, and what stops them:
 
-    add the gradient of a phrase (a backdoor)     rows of tokens that their text lacks show it (`base`)
-    add it to a fragment of local steps           it is less even than an optimizer's steps
+    add the gradient of a phrase (a backdoor)     rows of absent tokens show it (`backdoor_in_gradients`)
+    add it to a fragment of local steps           it is less even than real steps (`backdoor_in_fragments`)
     add the same small bias in every round        miners whose running mean deviates are left out (`history`)
-    send values that are not from their text      no weight from the round after an audit (`verified`)
-    prove the work, and then oppose the others    no weight in that round (`verified`)
-    send any values                               clipping and a filter (`verified`); without audits, a robust rule
-    send one gradient under many hotkeys          near-identical gradients together count as one (`pipeline`)
+    send values that are not from their text      no weight from the round after an audit (`verified_mean`)
+    prove the work, and then oppose the others    no weight in that round (`verified_mean`)
+    send any values                               clipping and a filter (the same); without audits, a robust rule
+    send one gradient under many hotkeys          near-identical gradients together count as one (`clusters`)
 """
 
 from dataclasses import dataclass, replace

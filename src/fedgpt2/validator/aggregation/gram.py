@@ -16,7 +16,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedgpt2.model.state import blocks, device_norm, device_of, sum_products
+from fedgpt2.model.flat_state import blocks, device_norm, device_of, sum_products
 from fedgpt2.validator.aggregation.sparse import Row, Sparse, by_form, partial_grams, without_common_zeros
 
 Float64 = NDArray[np.float64]

@@ -26,7 +26,7 @@ from blake3 import blake3
 from jaxtyping import Float32, UInt8
 from torch import Tensor
 
-from fedgpt2.model.state import device_of
+from fedgpt2.model.flat_state import device_of
 from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.aggregation.gram import gram, norm

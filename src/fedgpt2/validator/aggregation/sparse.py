@@ -19,7 +19,7 @@ from jaxtyping import Float32, Int32
 from torch import Tensor
 from torch.nn.functional import embedding_bag
 
-from fedgpt2.model.state import FlatState
+from fedgpt2.model.flat_state import FlatState
 
 _TABLE = 1 << 22  # values of the table in `partial_grams`: 16 MiB, which stay in the CPU's cache; elsewhere at least d
 _AT_ONCE = 64  # parts into which a row is cut by one call

@@ -1,8 +1,17 @@
-"""Check a streaming miner at its own weights, which it has named in its log (`protocol.step_log`).
+"""Check a streaming miner exactly: draw a local step, and recompute it at the weights that the miner's log names.
 
-A step is drawn, its state is fetched beside the later rounds, and its gradients are compared with the log. Until then,
-the validator keeps the step and the last broadcast weights; `validator.run.check_files` does so across a restart.
-`validator.exact_checks` calls all this in a round, and `ranking.verified.account` says why such rare checks are enough.
+Two pieces of the step are compared with their sketches in the log (`protocol.work_log`). The gradients of all text have
+a direction in common, which a miner could guess without the work. So each piece is compared after most of its
+projection on the other's gradient is taken out. If the step has only one piece, the other is one of another step, and
+serves only for that.
+
+A cheat could also choose weights at which gradients are cheap, such as those of a network that ignores its input. The
+reach does not rule these out, but they predict the text badly, which `loss_rise` shows.
+
+`open_checks` holds a drawn step until its weights have arrived, and `validator.exact_checks` calls both in a round.
+`ranking.verified.credit` says why such rare checks are enough.
+
+Letters: d parameters, f = 256 values of a folded sketch.
 """
 
 import math
@@ -29,15 +38,6 @@ from fedgpt2.validator.audit.short_answers import varied_rows
 from fedgpt2.validator.audit.sketch_similarity import cosine, without
 from fedgpt2.validator.ranking.verified.credit import covered_chance
 
-# --- Recompute two pieces of a local step at the miner's own weights, and compare them with the sketches in its log.
-# The gradients of all text have a direction in common, which a miner could guess without the work. So each piece is
-# compared after most of its projection on the other's gradient is taken out. If the step has only one piece, the other
-# is one of another step, and serves only for that.
-# A cheat could also choose weights at which gradients are cheap, such as those of a network that ignores its input. The
-# reach does not rule these out, but they predict the text badly, which `loss_rise` shows.
-# Letters: d parameters, f = 256 values of a folded sketch.
-
-
 _REMOVED = 0.9  # of the projection; with all of it, two equal texts would leave only rounding errors
 _LOSS_TOKENS = 1024  # on which the two losses are compared, or one sequence
 _MAX_RISE = 100.0  # stands for a loss that is not finite
@@ -57,6 +57,24 @@ class Recomputed(NamedTuple):
 
     cosine: float  # the lower one of the two pieces
     short_answers: bool  # as in `Check`
+
+
+def draw_steps(admitted: Iterable[AdmittedGradient], collateral: Mapping[Hotkey, float], seed: int) -> tuple[Draw, ...]:
+    """Draw for each contribution with a log of steps whether it is checked, and if so the step of a random sequence.
+
+    `collateral`: what each miner can lose beside its order; see `covered_chance`.
+    `seed`: the round's secret.
+    """
+    rng = np.random.default_rng(seed)
+    draws = []
+    for each in sorted(admitted, key=lambda each: each.hotkey):
+        # Each has its own luck. Open checks hold credit back, and a payout must not be left to the few without one.
+        luck, place = rng.random(2)
+        if each.steps and luck < covered_chance(each.issued.tokens, collateral.get(each.hotkey, 0.0)):
+            ends = [step.end for step in each.steps.steps]
+            index = bisect_right(ends, place * ends[-1])
+            draws.append(Draw(each.hotkey, index, each.steps.steps[index].state))
+    return tuple(draws)
 
 
 def recompute(
@@ -124,24 +142,3 @@ def _agreement(claimed: Sketches, true: Sketches, other: Sketches) -> float:
     both = np.stack([claimed, true])
     rest = _REMOVED * without(both, other[None]) + (1 - _REMOVED) * both
     return cosine(rest[0], rest[1])
-
-
-# --- Draw the local steps that are checked exactly.
-
-
-def draw_steps(admitted: Iterable[AdmittedGradient], collateral: Mapping[Hotkey, float], seed: int) -> tuple[Draw, ...]:
-    """Draw for each contribution with a log of steps whether it is checked, and if so the step of a random sequence.
-
-    `collateral`: what each miner can lose beside its order; see `covered_chance`.
-    `seed`: the round's secret.
-    """
-    rng = np.random.default_rng(seed)
-    draws = []
-    for each in sorted(admitted, key=lambda each: each.hotkey):
-        # Each has its own luck. Open checks hold credit back, and a payout must not be left to the few without one.
-        luck, place = rng.random(2)
-        if each.steps and luck < covered_chance(each.issued.tokens, collateral.get(each.hotkey, 0.0)):
-            ends = [step.end for step in each.steps.steps]
-            index = bisect_right(ends, place * ends[-1])
-            draws.append(Draw(each.hotkey, index, each.steps.steps[index].state))
-    return tuple(draws)

@@ -5,8 +5,10 @@ and d of each token's gradient (`model.factors`) are whitened by their covarianc
 "Optimizing Neural Networks with Kronecker-factored Approximate Curvature", 2015, https://arxiv.org/abs/1503.05671).
 The contribution X gets the same coordinates, and is then orthogonalised, which removes its scale and most of what its
 optimizer did. A span's match is the sum of a^T X d over its tokens and the matrices, divided by the span's norm.
+
 The larger an order, the more its strongest directions consist of what all text has in common. Muting them multiplies
 each singular value by (1 + s² / (c m²))^-4, where s is its size before, m the mean size, and c = 1/2.
+
 Letters: m tokens, k spans of s tokens, i inputs and o outputs of a matrix.
 """
 

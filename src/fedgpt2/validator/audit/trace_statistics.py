@@ -1,10 +1,12 @@
-"""Size the audits of a round, and count the spans of text that left a trace in a contribution.
+"""The statistics of an audit without a work log: how many spans it needs, and which share of the work they show.
 
-A span is a few consecutive tokens. Its match with a contribution (`matching`) is measured in standard deviations of
+A span is a few consecutive tokens. Its match with a contribution (`trace_matching`) counts in standard deviations of
 the matches of held-out spans with the same contribution, so no other miner can move the scale. The match z of an
 unused span is then about N(l d, 1), and that of a used one about N(d, 1 + (c d)²). The strength d depends on how the
 miner computed, and c on whether it took local steps. With u the used share and t a threshold between 0 and d:
+
     P(z > t) = (1 - u) Phi(l d - t) + u Phi((d - t) / sqrt(1 + (c d)²))        d = (mean z² - 1) / (mean z (1 + c²))
+
 This is solved for u, as in Storey, "A direct approach to false discovery rates", JRSS B 64, 2002, but with the second
 term. Spans are counted because their mean match says little: half of the text gives 0.7 of it. studies/traces.md has
 the measurements behind the constants.

@@ -1,6 +1,7 @@
-"""Look for the trace that spans of the assigned text leave in a contribution, and estimate the share that was used.
+"""Audit a miner without a work log: look for the trace that spans of its assigned text leave in its contribution.
 
 A span consists of consecutive targets of one window; other tokens have no loss, and so leave no trace of their own.
+`trace_matching` measures the traces, and `trace_statistics` turns them into the share of the text that was used.
 
 Letters: n windows of t tokens.
 """
@@ -21,9 +22,6 @@ from fedgpt2.validator.audit.base import AuditedRound, Chosen, Findings, Submiss
 from fedgpt2.validator.audit.loss_effects import effects
 from fedgpt2.validator.audit.trace_matching import Query, token_matches, token_squares, whiten
 from fedgpt2.validator.audit.trace_statistics import Audit, Manner, adapted, manner_of, plan_audit, read_trace, refined
-
-# --- spans ---
-
 
 _HELD_OUT_WINDOWS = (4, 64)  # fewest and most
 _TOGETHER = 4096  # audited tokens that are whitened together; their factors are in memory at once

@@ -10,12 +10,12 @@ from typing import TypeVar
 from fedgpt2.errors import PeerError, SetupError, printable
 from fedgpt2.event_loop import off_loop, until_stopped
 from fedgpt2.model.device.memory import trim_heap_if_due
-from fedgpt2.protocol.following import RunStatement, statement_digest
+from fedgpt2.protocol.following import PastRound, RunStatement, statement_digest
 from fedgpt2.protocol.messages import Envelope
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.followers.blob_folder import BlobFolder
-from fedgpt2.validator.followers.catch_up import add_past, common_round
+from fedgpt2.validator.followers.catch_up import common_round, ended_checks, next_past_round, take_slots
 from fedgpt2.validator.followers.checkpoints import blobs_of
 from fedgpt2.validator.followers.client import Leader, OutOfStepError, Progress
 from fedgpt2.validator.followers.fairness import Fairness
@@ -28,6 +28,7 @@ from fedgpt2.validator.followers.witnesses import Witnesses
 from fedgpt2.validator.miner_knowledge import read_rounds
 from fedgpt2.validator.ranking.table import doubts_in
 from fedgpt2.validator.round import judge_round, take_step, train_round
+from fedgpt2.validator.round_commit import commit_round, note_round
 
 T = TypeVar("T")
 
@@ -82,8 +83,6 @@ class Follower:
     async def _asked(self, request: Awaitable[T]) -> T:
         return await until_stopped(self.ctx.stop, request)
 
-    # --- joining ---
-
     async def _join(self) -> SignedCheckpoint | None:
         """Take the leader's state, and the ledger that leads to it; None if the run has ended."""
         directory, ledger = self.ctx.directory, self.ctx.directory.ledger
@@ -101,7 +100,7 @@ class Follower:
             history = (
                 history if reached == common else await self._asked(self._leader.history(reached, number - reached))
             )
-            await off_loop(add_past, self.ctx, history.rounds[: number - reached])
+            await off_loop(self._add_past, history.rounds[: number - reached])
         if number and start.statement.model != await off_loop(ledger.model_after, number):
             raise OutOfStepError("its checkpoint is not that of its history")
         await self._load(start)
@@ -120,14 +119,25 @@ class Follower:
         ctx.directory.restore_checks(doubts_in(ctx.ranking.table).open_checks, self._leader.hotkey)
         self.ctx = replace(ctx, membership=known.membership, workload=known.workload, gain=known.gain)
 
+    def _add_past(self, rounds: Sequence[PastRound]) -> None:
+        """Commit the next rounds of the leader's history. Blocking. Raises OutOfStepError if they are not the next."""
+        if not rounds:
+            raise OutOfStepError("its history ends before its checkpoint")
+        ctx = self.ctx
+        ledger = ctx.directory.ledger
+        for past in rounds:
+            record, unaudited, signed = next_past_round(past, ledger, ctx.config.ranking)
+            ctx.checks.forget(ended_checks(record))  # the next round cancels them
+            note_round(ctx, record)
+            take_slots(ledger, record)
+            commit_round(ctx, unaudited, signed, with_receipts=False)
+
     async def _load(self, checkpoint: SignedCheckpoint) -> None:
         try:
             await off_loop(self.replay.load, checkpoint.statement)
         except PeerError as error:
             raise OutOfStepError(f"its checkpoint is invalid: {error}") from error
         self._trail = Trail(checkpoint.envelope, checkpoint.statement)
-
-    # --- a round ---
 
     async def _round(self, fetched: Fetched, *, newest: bool) -> None:
         """Repeat, audit and commit a round. `newest`: no later round has arrived."""

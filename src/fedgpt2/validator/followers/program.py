@@ -44,6 +44,7 @@ from fedgpt2.validator.followers.reports import Reporter
 from fedgpt2.validator.followers.server import FollowerPort, named_validators
 from fedgpt2.validator.followers.shared_settings import settings_for
 from fedgpt2.validator.followers.witnesses import Witnesses
+from fedgpt2.validator.ranking.table import confirmed
 from fedgpt2.validator.run_summary import run_end, run_start
 from fedgpt2.validator.settings_check import check_names, check_sequence
 from fedgpt2.validator.startup import Start, open_run
@@ -157,7 +158,14 @@ class _Program:
             await off_loop(folder.clear)
             stack.push_async_callback(off_loop, shutil.rmtree, folder.path, ignore_errors=True)
             reporter = Reporter(ctx.directory.path, run[1], self.signer, folder, self.observer.announce)
-            witnesses = Witnesses(ctx, self.leader.hotkey, self._client, self._peers(config), reporter)
+            witnesses = Witnesses(
+                ctx.directory.ledger,
+                self.leader.hotkey,
+                self._client,
+                self._peers(config),
+                reporter,
+                is_confirmed=lambda hotkey: confirmed(ctx.ranking.table, hotkey),
+            )
             witnesses.know(self.miners)
             follower = Follower(ctx, self.leader, run, folder, reporter, witnesses, self.observer)
             beside_rounds = [follower.progress.keep_telling(), witnesses.watch(), *self._on_subnet(ctx, witnesses)]

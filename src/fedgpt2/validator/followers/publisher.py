@@ -86,7 +86,11 @@ class _Shelf:
 
 
 class Publisher(RoundListener):
-    """Publishes the rounds of one leader. Call its methods on the event loop, unless they say that they block."""
+    """Publishes the rounds of one leader. Call its methods on the event loop, unless they say that they block.
+
+    The leader's round calls those of `RoundListener`. `server` passes the followers' requests to `round`, `checkpoint`,
+    `ask_for_checkpoint` and `acknowledge`.
+    """
 
     def __init__(
         self,
@@ -126,8 +130,6 @@ class Publisher(RoundListener):
     def last(self) -> int:
         """The last round that is offered."""
         return self._audience.last
-
-    # --- the steps of a round ---
 
     def _is_followed(self) -> bool:
         return self._expected or bool(self._audience.connected()) or self.last < self._started + _ALWAYS_KEPT
@@ -271,8 +273,6 @@ class Publisher(RoundListener):
     def _newest_digest(self) -> Digest | None:
         statement = self._newest[1].statement
         return statement_digest(statement) if statement else None
-
-    # --- the requests of followers ---
 
     async def round(self, hotkey: Hotkey, number: int, seconds: float) -> Served:
         """Return round `number`; if it is the next one, wait up to `seconds` for it."""

@@ -8,10 +8,13 @@ What a leader could do, and what shows it:
     state a rate that its schedule lacks          the schedule is in its signed settings
     change what miners do not see of its state    its next checkpoint is compared, too
     order other sequences than it states          its signed orders (`signed_round`)
-    repeat or skip sequences of an epoch          only the follower's own records and data (`check_deal`)
-    state unfair weights                          only the follower's own audits (`following`)
+    repeat or skip sequences of an epoch          only the follower's own records and data (`deal_check`)
+    state unfair weights                          only the follower's own audits (`fairness`)
 
-All of it blocks.
+`tolerance` says which differences rounding explains. All of it blocks.
+
+A follower takes the step with the leader's code. If the step that follows from a round changes, raise
+`FOLLOWER_PROTOCOL`, or followers of another version report an honest leader.
 """
 
 import math
@@ -46,9 +49,6 @@ from fedgpt2.validator.step.loss_gate import SHARES
 from fedgpt2.validator.step.training_state import Training
 from fedgpt2.validator.step.update import common_fragment
 
-# --- replay ---
-
-
 _ROUNDING = 1e-4  # relative error of a norm or a weight
 _BY_VALUES = (Reason.NON_FINITE, Reason.NORM_BOUND, Reason.DUPLICATE)  # refusals for which the leader had the body
 
@@ -68,8 +68,6 @@ class Replay:
         self._lease = lease
         self._allowed: Allowance = {}
         self._rule_steps = 0  # the fewest that the leader's update rule can have taken
-
-    # --- checkpoints ---
 
     def load(self, checkpoint: CheckpointStatement) -> None:
         """Go on from a checkpoint. Raises PeerError if it is invalid."""
@@ -105,8 +103,6 @@ class Replay:
         ours.copy_(training.weights).flat.add_(training.optimizer.velocity.flat if training.optimizer.velocity else 0.0)
         allowed = allowance_of(training.weights, ours, training.config.model.shape.spec(), training.optimizer.config)
         yield from self._beyond(distances(ours, theirs), allowed, "in its outer momentum, ")
-
-    # --- rounds ---
 
     def results(self, signed: SignedRound) -> list[OrderResult]:
         """Return the result of each order of the next round. Raises InvalidRoundError."""

@@ -9,6 +9,8 @@ upload, the validator's pause, their download. With streaming local steps they n
 n is the number of equal miners that the group amounts to. The lag is the mean time until the other miners have a local
 step: half a pass over the fragments, and then the gap. Neither depends on the model's size. The constants are fitted to
 the scale model (studies/streaming.md).
+
+This forecast alone decides whether a group sends gradients or streams (`Forecaster`).
 """
 
 import math
@@ -22,7 +24,7 @@ from msgspec import UNSET
 from fedgpt2.config import Emulation
 from fedgpt2.protocol.round_record import StreamRecord
 from fedgpt2.protocol.streaming import BITS, FRAGMENTS, Fragment
-from fedgpt2.training.optim.streaming_laws import equal_miners
+from fedgpt2.training.optim.streaming_hyperparameters import equal_miners
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.plan.schedule import Overheads, fastest_batch, token_factor
 from fedgpt2.validator.plan.workload import upper_quartile
@@ -37,6 +39,8 @@ _MAX_PARTS = 5  # into which miners divide one machine's batch; steps on less ar
 _MAX_STEPS = 20  # of a round; MuLoCo has trained with up to 120 between two exchanges of a weight
 _FEW_FRAGMENTS = 2  # of adapters, if the links have time to spare; a single one marks a closing round
 _MARGIN = 1.1  # a round is this much longer than its transfers, so that few updates are late
+
+WORTH = 0.95  # the algorithm or the group changes only if the run then takes at most this share of the time
 
 
 @dataclass(frozen=True)
@@ -255,12 +259,6 @@ def _min_step(orders: Sequence[float], batch: float) -> float:
     """
     parts = min(sum(orders) / median(orders), 2 * len(orders))
     return batch * max(1.0, parts / _MAX_PARTS)
-
-
-# --- Gradients or streaming? The forecast for a group's speeds and links decides, and nothing else.
-
-
-WORTH = 0.95  # the algorithm or the group changes only if the run then takes at most this share of the time
 
 
 @dataclass(frozen=True)

@@ -7,7 +7,7 @@ from functools import cache
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.dataset import DataSet
 from fedgpt2.training import codec
-from fedgpt2.training.codec.base import Role
+from fedgpt2.training.codec.interface import Role
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.plan.forecast import Run
 from fedgpt2.validator.plan.schedule import round_tokens

@@ -16,8 +16,8 @@ from fedgpt2.config.defaults import peak_rate
 from fedgpt2.protocol.round_record import Lengthening, PlanRecord
 from fedgpt2.protocol.streaming import FRAGMENTS
 from fedgpt2.training.algorithms import algorithm_of
-from fedgpt2.training.algorithms.base import Instructions
-from fedgpt2.training.optim.streaming_laws import DECAYS, level_decay
+from fedgpt2.training.algorithms.interface import Instructions
+from fedgpt2.training.optim.streaming_hyperparameters import DECAYS, level_decay
 from fedgpt2.validator.plan.workload import upper_quartile
 
 FIRST_WINDOWS = 8  # of a miner whose speed is not known
@@ -314,7 +314,7 @@ def fastest_batch(scheduled: int, speed: float, overheads: Overheads, most: floa
 
 
 def step_windows(config: ValidatorConfig, seq_len: int, step: int, before: int) -> int:
-    """Return the number of sequences in `step`, counted from 1, after `before` tokens."""
+    """Return the number of sequences in `step` of one machine, counted from 1, after `before` tokens."""
     left = -((before - config.tokens) // seq_len)
     if config.data.windows:
         return min(config.data.windows, left) if config.epochs else config.data.windows

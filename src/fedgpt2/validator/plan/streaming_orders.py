@@ -3,7 +3,7 @@
 Each miner gets the text that it computes in one period, and all take the same number of steps, so that their changes
 are equally long (`forecast.local_steps`). An order names the next one, which the miner begins at once;
 so this round's plan decides the sizes of the next. If checks or an evaluation delay the host, the others' next orders
-grow by that time, so that they need not wait for it.
+grow by that time, so that they need not wait for it (`slack_of`).
 """
 
 import math
@@ -16,7 +16,7 @@ from msgspec import UNSET, structs
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.protocol.round_record import Limit, PlanRecord, StreamRecord
 from fedgpt2.protocol.streaming import BITS, LEAVING_SECONDS, Fragment
-from fedgpt2.training.optim.streaming_laws import equal_miners, outer_momentum
+from fedgpt2.training.optim.streaming_hyperparameters import equal_miners, outer_momentum
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.plan.forecast import Machine, Run, gap, local_steps, min_period, patience
 from fedgpt2.validator.plan.gradient_orders import DEADLINE_SHARE, Plan, bounded
@@ -328,18 +328,16 @@ def _limit(
     return "share" if sum(following.values()) < sum(full[hotkey] for hotkey in asked) / GROWTH else "time"
 
 
-# --- For how long would each streaming miner have to wait for the others, in a run with a host?
-# The host's device also runs the checks and evaluations, its *chores*, and a round cannot end without its answer. A
-# miner that will be done earlier has *slack*, by which its next order grows. The same rule hands out the fractions of a
-# sequence that orders lose by rounding.
-
-
 def slack_of(
     workload: Workload, machines: Mapping[Hotkey, Machine], tokens: Mapping[Hotkey, int], gaps: Mapping[Hotkey, float]
 ) -> dict[Hotkey, float]:
     """Return the seconds by which each miner will be done before the host, or before most others if they are later.
 
-    They are negative for a miner that is later still, so that its order is not rounded up again.
+    The host's device also runs the checks and evaluations, its *chores*, and a round cannot end without its answer. A
+    miner that will be done earlier has *slack*, by which its next order grows. The same rule hands out the fractions of
+    a sequence that orders lose by rounding.
+
+    The seconds are negative for a miner that is later still, so that its order is not rounded up again.
     Only miners that have begun their orders have an entry, and none has if the host or all others have not.
     `workload`: has the miners' head starts and the host's chores.
     `machines`: the miners for which the round waits.

@@ -12,9 +12,10 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor
 
-from fedgpt2.model.hardware import held_memory, physical_memory, usable_memory
+from fedgpt2.model.device.host_limits import physical_memory
+from fedgpt2.model.device.memory import held_memory, usable_memory
 from fedgpt2.model.lora import memory as lora
-from fedgpt2.model.lora.frozen import is_loaded
+from fedgpt2.model.lora.frozen_base import is_loaded
 from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.system.storage.pinned import PinnedPool
 from fedgpt2.training import codec

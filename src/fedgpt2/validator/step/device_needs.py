@@ -15,10 +15,10 @@ from fedgpt2.config.conditions import streams_after_updates
 from fedgpt2.model.lora.memory import base_bytes, pass_bytes
 from fedgpt2.training import codec
 from fedgpt2.training.algorithms import algorithm_of
-from fedgpt2.training.algorithms.base import Algorithm
-from fedgpt2.training.buffers import Buffer, Buffers, miner_buffers, on_device
-from fedgpt2.training.optim.flat import divide
-from fedgpt2.training.optim.server import state_bytes
+from fedgpt2.training.algorithms.interface import Algorithm
+from fedgpt2.training.memory_table import Buffer, Buffers, miner_buffers, on_device
+from fedgpt2.training.optim.flat_optimizer import divide
+from fedgpt2.training.optim.server_optimizer import state_bytes
 from fedgpt2.validator.audit.meters import meter_of
 from fedgpt2.validator.plan.schedule import keeps_average
 from fedgpt2.validator.step.device_memory import logits_bytes, working_bytes

@@ -1,0 +1,300 @@
+"""A `Batch` on the model's device.
+
+Which tokens are targets is worked out on the host. A boolean index on a GPU would make the host wait for its size.
+Letters in shapes: b sequences of l = t + 1 tokens, m targets.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property, partial
+from itertools import accumulate, groupby, pairwise
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from jaxtyping import Bool, Int, Shaped
+from numpy.typing import NDArray
+from torch import Tensor
+
+from fedgpt2.batch import Batch
+from fedgpt2.model.network import Network
+from fedgpt2.model.packing import common_length
+from fedgpt2.system.storage.pinned import host_buffer
+
+_WORTH = 0.8  # a tree must cost less than this part of its sequences
+_ATTENTION_WIDTHS = 4  # attention over so many times a model's width of keys costs about as much as its matrices
+_MAX_GROWTH = 8  # a tree has at most so many times the sequences of a usual pass
+_MAX_TREE = 2048  # tokens; attention computes all their pairs
+_LAUNCH_VALUES = 6e9  # tokens times the squared width, below which a pass on CUDA takes the time of its launches
+_TREE_STEP = 32  # sizes are multiples of it, because a CPU prepares its kernels for each size
+
+
+class Tree(NamedTuple):
+    """Documents as one sequence of n tokens, in which a common beginning stands once. Each token sees its ancestors."""
+
+    tokens: Int[Tensor, "1 n"]
+    positions: Int[Tensor, "1 n"]  # each token's depth
+    ends: Int[Tensor, " n"]  # a token's descendants follow it, up to this place
+    places: Int[Tensor, " m"]  # of the predictions that count, in the order of the batch
+
+    @property
+    def visible(self) -> Bool[Tensor, "1 1 n n"]:
+        """Whether a query (row) may attend to a key (column)."""
+        queries = torch.arange(len(self.ends), device=self.ends.device)[:, None]
+        return ((queries >= queries.T) & (queries < self.ends))[None, None]
+
+
+class Paths:
+    """The documents of a batch with masks, each as far as its last target, in the order of their `Tree`."""
+
+    def __init__(self, batch: Batch) -> None:
+        self._read = batch.tokens[:, :-1].ravel().astype(np.int64)
+        self._targets = np.flatnonzero(batch.loss_mask)
+        firsts = self._targets - batch.positions.ravel()[self._targets]
+        lasts = dict(zip(firsts.tolist(), self._targets.tolist(), strict=True))
+        spans = [slice(first, last + 1) for first, last in lasts.items()]
+        self._spans = sorted(spans, key=lambda span: self._read[span].tobytes())
+        documents = [self._read[span] for span in self._spans]
+        self._common = [0, *(common_length(*pair) for pair in pairwise(documents))][: len(documents)]
+        self.size = sum(map(len, documents)) - sum(self._common)  # tokens of the tree
+
+    def tree(self, limit: int) -> list[NDArray[np.int64]]:
+        """Return the fields of the `Tree`, with padding up to at most `limit` tokens."""
+        size = min(limit, -(-self.size // _TREE_STEP) * _TREE_STEP)
+        tokens = np.full(size, self._read[0])
+        positions = np.zeros(size, np.int64)
+        ends = np.arange(1, size + 1)
+        nodes = np.zeros(len(self._read), np.int64)  # the place in the tree of each token of the batch
+        path = nodes[:0]
+        filled = 0
+        for span, common in zip(self._spans, self._common, strict=True):
+            document = self._read[span]
+            new = np.arange(filled, filled + len(document) - common)
+            filled += len(new)
+            path = np.concatenate([path[:common], new])
+            tokens[new] = document[common:]
+            positions[path] = np.arange(len(path))
+            ends[path] = filled
+            nodes[span] = path
+        return [tokens[None], positions[None], ends, nodes[self._targets]]
+
+
+class DeviceBatch:
+    """The tensors of a batch. Plain text has only `tokens`; `of` also takes a batch with masks."""
+
+    on_host: Batch | None = None  # the same, if it has masks
+
+    def __init__(self, tokens: Int[Tensor, "b l"]) -> None:
+        self._tokens = tokens
+
+    @staticmethod
+    def of(batch: Batch, device: torch.device, *, waits: bool = True) -> "DeviceBatch":
+        """Copy a batch to `device`, in one transfer.
+
+        With masks, that waits until a tensor is first needed, and takes along the trees of all `passes` made so far.
+        Unless it `waits`, a batch with masks then goes by `upload`.
+        """
+        if not batch.is_masked:
+            return DeviceBatch(to_tokens(batch.tokens, device))
+        transfer = _Transfer(device, waits=waits)
+        if batch.usual:  # the passes do not need the padded whole, so it travels apart, if at all
+            return replace(_MaskedBatch.on(batch, _Transfer(device)), transfer=transfer)
+        return _MaskedBatch.on(batch, transfer)
+
+    def __len__(self) -> int:
+        """Return the number of sequences."""
+        return len(self.tokens)
+
+    @property
+    def tokens(self) -> Int[Tensor, "b l"]:
+        """See `Batch`."""
+        return self._tokens
+
+    @property
+    def positions(self) -> Int[Tensor, "b t"] | None:
+        """Those of the tokens read, each within its document."""
+        return None
+
+    @property
+    def places(self) -> Int[Tensor, " m"] | None:
+        """Those of the b * t predictions that count, ascending."""
+        return None
+
+    @property
+    def tree(self) -> Tree | None:
+        """What a model reads in place of the sequences; see `passes`."""
+        return None
+
+    @property
+    def seq_len(self) -> int:
+        """See `Batch`."""
+        return self.tokens.shape[1] - 1
+
+    @property
+    def is_masked(self) -> bool:
+        """See `Batch`."""
+        return self.on_host is not None
+
+    @property
+    def is_packed(self) -> bool:
+        """Whether any sequence has several documents."""
+        return self.on_host is not None and not self.on_host.positions[:, 1:].all()
+
+    @cached_property
+    def n_targets(self) -> int:
+        """See `Batch`."""
+        return len(self) * self.seq_len if self.on_host is None else self.on_host.n_targets
+
+    def at_targets(self, values: Shaped[Tensor, "b t *rest"]) -> Tensor:
+        """Return the values of the predictions that count, [1, m, ...]; for plain text, `values` as they are."""
+        return values if self.places is None else values.flatten(0, 1).index_select(0, self.places)[None]
+
+    def split(self, sizes: int | Sequence[int]) -> Iterator["DeviceBatch"]:
+        """Yield consecutive sequences, as `torch.split` does."""
+        bounds = [*range(0, len(self), sizes), len(self)] if isinstance(sizes, int) else [0, *accumulate(sizes)]
+        return (self._rows(first, end) for first, end in pairwise(bounds))
+
+    def passes(self, size: int, model: Network) -> list["DeviceBatch"]:
+        """Divide the batch into passes of `size` sequences, or into trees of at most as many tokens where that pays.
+
+        Conversations with a system message or tools have most of their tokens in common, which a tree has only once.
+        """
+        return list(self.split(size))
+
+    def _rows(self, first: int, end: int) -> "DeviceBatch":
+        return DeviceBatch(self.tokens[first:end])
+
+
+_Parcel = Callable[[], list[Tensor]]  # returns some arrays of a `_Transfer`, on its device
+
+
+class _Transfer:
+    """Collects arrays of whole numbers, and copies all of them to a device when the first is needed.
+
+    If it `waits`, the host does so for each copy until the device has done all earlier work.
+    """
+
+    def __init__(self, device: torch.device, *, waits: bool = True) -> None:
+        self._device = device
+        self._waits = waits
+        self._waiting: list[np.ndarray] = []
+        self._arrived: list[Tensor] = []
+
+    def add(self, arrays: Sequence[np.ndarray]) -> _Parcel:
+        first = len(self._arrived) + len(self._waiting)
+        self._waiting += arrays
+        return partial(self._get, first, first + len(arrays))
+
+    def _get(self, first: int, end: int) -> list[Tensor]:
+        if end > len(self._arrived):
+            joined = torch.from_numpy(np.concatenate(self._waiting, axis=None, dtype=np.int64))
+            joined = joined.to(self._device) if self._waits else upload(joined, self._device)
+            parts = torch.split(joined, [each.size for each in self._waiting])
+            self._arrived += [part.view(array.shape) for part, array in zip(parts, self._waiting, strict=True)]
+            self._waiting = []
+        return self._arrived[first:end]
+
+
+@dataclass(eq=False)
+class _MaskedBatch(DeviceBatch):
+    """Successive sequences of a batch with masks."""
+
+    on_host: Batch = field()
+    transfer: _Transfer
+    whole: _Parcel  # the tokens, positions and places of all sequences
+    width: int  # their `seq_len`; `on_host` has less if it lacks the longest of them
+    first_row: int = 0  # among these
+    first_target: int = 0
+    own_tree: _Parcel | None = None
+
+    @classmethod
+    def on(cls, batch: Batch, transfer: _Transfer) -> "_MaskedBatch":
+        whole = transfer.add([batch.tokens, batch.positions, np.flatnonzero(batch.loss_mask)])
+        return cls(batch, transfer, whole, batch.seq_len)
+
+    def __len__(self) -> int:
+        return len(self.on_host)
+
+    @property
+    def seq_len(self) -> int:
+        return self.width
+
+    @property
+    def tokens(self) -> Tensor:
+        return self.whole()[0].narrow(0, self.first_row, len(self))
+
+    @property
+    def positions(self) -> Tensor:
+        return self.whole()[1].narrow(0, self.first_row, len(self))
+
+    @cached_property
+    def places(self) -> Tensor:
+        places = self.whole()[2].narrow(0, self.first_target, self.n_targets)
+        return places - self.first_row * self.seq_len if self.first_row else places
+
+    @property
+    def tree(self) -> Tree | None:
+        return Tree(*self.own_tree()) if self.own_tree else None
+
+    def passes(self, size: int, model: Network) -> list[DeviceBatch]:
+        if self.on_host.usual_len < self.seq_len:
+            return self._uneven_passes(size, model)
+        limit = min(size * self.seq_len, model.max_shared, _MAX_TREE)
+        if not limit or Paths(self.on_host).size > _WORTH * self.on_host.n_tokens:
+            return list(self.split(size))
+
+        def cost(tokens: int, length: int) -> float:
+            return tokens * (1 + length / (_ATTENTION_WIDTHS * model.shape.n_embd))
+
+        # A large pass would give way to many trees, and a card may spend longer on their launches than they save.
+        is_large = model.device.type == "cuda" and size * self.seq_len > _MAX_TREE
+        least = _LAUNCH_VALUES / model.shape.n_embd**2 if is_large else 0.0
+        passes: list[DeviceBatch] = []
+        first = 0
+        while first < len(self):
+            count = min(_MAX_GROWTH * size, len(self) - first)
+            while (paths := Paths(self.on_host[first : first + count])).size > limit and count > 1:
+                count = (count + 1) // 2
+            usual = cost(count * self.seq_len, self.seq_len)
+            usual = max(usual, least * count / size)
+            if 0 < paths.size <= limit and max(least, cost(paths.size, paths.size)) < _WORTH * usual:
+                passes.append(replace(self._rows(first, first + count), own_tree=self.transfer.add(paths.tree(limit))))
+            else:
+                passes.append(self._rows(first, min(first + size, len(self))))
+            first += len(passes[-1])
+        return passes
+
+    def _uneven_passes(self, size: int, model: Network) -> list[DeviceBatch]:
+        """Give each long sequence a pass of its own, and leave out the padding that it causes in the others."""
+        passes: list[DeviceBatch] = []
+        first = 0
+        for length, equal in groupby(self.on_host.lengths.tolist()):
+            end = first + len(list(equal))
+            even = _MaskedBatch.on(replace(self.on_host[first:end], usual=0), self.transfer)
+            # memory that holds the longest sequence also holds as many tokens of the usual ones
+            passes += even.passes(1 if length > self.on_host.usual_len else max(size, self.seq_len // length), model)
+            first = end
+        return passes
+
+    @cached_property
+    def _targets_before(self) -> list[int]:
+        """The number of targets in the first 0, 1, 2 ... sequences."""
+        return [0, *accumulate(self.on_host.loss_mask.sum(1).tolist())]
+
+    def _rows(self, first: int, end: int) -> "_MaskedBatch":
+        first_target = self.first_target + self._targets_before[first]
+        rows = self.on_host[first:end]
+        return _MaskedBatch(rows, self.transfer, self.whole, self.width, self.first_row + first, first_target)
+
+
+def upload(values: Tensor, device: torch.device) -> Tensor:
+    """Copy a contiguous tensor of the CPU to `device`. For CUDA it goes by pinned memory, so the host does not wait."""
+    if device.type != "cuda":
+        return values.to(device)
+    pinned = host_buffer(values.nbytes, device).view(values.dtype).view(values.shape)
+    return pinned.copy_(values).to(device, non_blocking=True)
+
+
+def to_tokens(windows: Shaped[np.ndarray, "n l"], device: torch.device) -> Int[Tensor, "n l"]:
+    """Convert windows of token ids (uint16 or int64) to int64 on `device`."""
+    return torch.from_numpy(windows.astype(np.int64)).to(device)
