@@ -11,6 +11,7 @@ from pathlib import Path
 
 from fedgpt2.run.migration.steps import upgrade
 from fedgpt2.system.storage import database
+from fedgpt2.validator.migrated_accounts import RANKING_CONVERSION
 
 _EVENTS = ("open", "os.mkdir", "os.rename", "os.link", "os.remove", "os.rmdir", "shutil.rmtree", "sqlite3.connect")
 
@@ -38,5 +39,5 @@ def main(argv):
 
     database._connect = traced
     sys.addaudithook(on_event)
-    upgrade(Path(directory), lambda line: None)
+    upgrade(Path(directory), lambda line: None, RANKING_CONVERSION)
     return 0

@@ -19,6 +19,7 @@ from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.run.migration.steps import upgrade
 from fedgpt2.run.migration.view import readable
 from fedgpt2.run.run_info import read_info
+from fedgpt2.validator.migrated_accounts import RANKING_CONVERSION
 from tests.cli.test_stored_runs import read_only  # noqa: F401  (a fixture)
 from tests.released.archives import unpack as unpack_archive
 from tests.support.records import edit_entry
@@ -42,7 +43,7 @@ def original(request, tmp_path_factory):
 def migrated(original, tmp_path_factory):
     """The content of the run after a migration that nothing disturbed."""
     folder = shutil.copytree(original, tmp_path_factory.mktemp("migrated") / "first")
-    upgrade(folder, print)
+    upgrade(folder, print, RANKING_CONVERSION)
     return content(folder)
 
 
@@ -72,7 +73,10 @@ def dump(ledger):
 
 
 def models(folder):
-    with readable(folder, print) as path, closing(Ledger(path / "ledger.sqlite", reading=True)) as ledger:
+    with (
+        readable(folder, print, RANKING_CONVERSION) as path,
+        closing(Ledger(path / "ledger.sqlite", reading=True)) as ledger,
+    ):
         ledger.verify()
         ((number, name),) = ledger.checkpoints(1)
         weights = checkpoints.load(path / "checkpoints", name, read_info(path).model.schema(), None)
@@ -87,25 +91,25 @@ def written_models(folder):
 @pytest.mark.slow
 def test_the_old_run_is_kept_whole_and_a_second_call_does_nothing(run, original, migrated):
     said = []
-    upgrade(run, said.append)
+    upgrade(run, said.append, RANKING_CONVERSION)
     assert is_whole_in(run / KEPT, original)
     assert (run / "rounds.jsonl").read_bytes() == (original / "rounds.jsonl").read_bytes()
     assert (run / KEPT / "evaluation.key").stat().st_mode & 0o077 == 0
     assert str(run / KEPT) in said[0]
-    upgrade(run, pytest.fail)
+    upgrade(run, pytest.fail, RANKING_CONVERSION)
     assert content(run) == migrated
-    with readable(run, pytest.fail) as path:
+    with readable(run, pytest.fail, RANKING_CONVERSION) as path:
         assert path == run
 
 
 @pytest.mark.slow
 def test_other_folders_are_left_alone_without_loading_torch(tmp_path):
     folders = [unpack_archive("wan", tmp_path), tmp_path / "missing", tmp_path / "wan.ranking.json", tmp_path]
-    upgrade(folders[0], print)
+    upgrade(folders[0], print, RANKING_CONVERSION)
     before = content(tmp_path)
     program = (
         "import sys, pathlib, fedgpt2.run.migration.steps as runs\n"
-        "for name in sys.argv[1:]: runs.upgrade(pathlib.Path(name), sys.exit)\n"
+        "for name in sys.argv[1:]: runs.upgrade(pathlib.Path(name), sys.exit, None)\n"
         "assert not {'torch', 'numpy'} & sys.modules.keys()"
     )
     subprocess.run([sys.executable, "-c", program, *folders], check=True)
@@ -133,7 +137,7 @@ def test_a_kill_loses_nothing(federation, original, migrated, every_step):
             assert before.items() <= content(folder / "seen").items(), steps[step - 1]
             shutil.rmtree(folder / "seen")
         assert models(folder) == written_models(original), steps[step - 1]
-        upgrade(folder, print)
+        upgrade(folder, print, RANKING_CONVERSION)
         assert content(folder) == migrated, steps[step - 1]
         shutil.rmtree(folder)
 
@@ -148,7 +152,7 @@ def test_a_full_disk_loses_nothing(small_disk, original, migrated):  # noqa: F81
         file.write(bytes(shutil.disk_usage(small_disk).free))
     while True:
         try:
-            upgrade(run, print)
+            upgrade(run, print, RANKING_CONVERSION)
             break
         except DiskFullError as error:
             failures.add(str(error))
@@ -167,12 +171,12 @@ def test_a_run_in_use_is_read_but_not_migrated(run, original):
     with (run / "lock").open("w") as lock, closing(sqlite3.connect(run / "ledger.sqlite")) as writer:
         fcntl.flock(lock, fcntl.LOCK_EX)
         with pytest.raises(RunDirectoryError, match="in use by a validator of an earlier version; stop it"):
-            upgrade(run, pytest.fail)
+            upgrade(run, pytest.fail, RANKING_CONVERSION)
         assert content(run) == content(original)
         with writer:
             writer.execute("INSERT INTO axons VALUES ('127.0.0.1:1', 'a')")
         said = []
-        with readable(run, said.append) as path:
+        with readable(run, said.append, RANKING_CONVERSION) as path:
             shutil.rmtree(run / "checkpoints")  # as the validator does after later rounds
             assert models(path) == written_models(original)
         assert f"rounds up to {len(written_models(original))}" in said[0]
@@ -184,10 +188,10 @@ def test_a_run_that_cannot_be_written_is_read_and_backed_up(run, original, read_
     assert models(run) == written_models(original)
     copy = run.with_name("copy")
     assert backup(run, copy) == len(written_models(original))
-    upgrade(copy, print)
+    upgrade(copy, print, RANKING_CONVERSION)
     assert models(copy) == written_models(original)
     with pytest.raises(RunDirectoryError, match=f"cannot use {run}"):
-        upgrade(run, print)
+        upgrade(run, print, RANKING_CONVERSION)
 
 
 @first
@@ -201,7 +205,7 @@ def test_a_run_that_cannot_be_written_is_read_and_backed_up(run, original, read_
 def test_a_damaged_run_is_refused_and_stays_as_it_is(run, damage, complaint):
     damage(run)
     before = content(run)
-    for opening in (lambda: upgrade(run, print), lambda: models(run)):
+    for opening in (lambda: upgrade(run, print, RANKING_CONVERSION), lambda: models(run)):
         with pytest.raises(RunDirectoryError, match=f"^{run}/.*{complaint}"):
             opening()
     assert content(run) == before
@@ -212,7 +216,7 @@ def test_a_damaged_checkpoint_does_not_keep_the_others_from_being_migrated(run, 
     damaged = shutil.copytree(run / "checkpoints" / "round-000009", run / "checkpoints" / "round-000006")
     (damaged / "optimizer.safetensors").write_bytes(b"lost")
     said = []
-    upgrade(run, said.append)
+    upgrade(run, said.append, RANKING_CONVERSION)
     assert any(str(damaged) in line for line in said)
     assert migrated.items() <= content(run).items()
 
@@ -220,7 +224,7 @@ def test_a_damaged_checkpoint_does_not_keep_the_others_from_being_migrated(run, 
 @first
 @pytest.mark.parametrize("with_digest", [False, True])
 def test_an_edited_conversion_is_found(run, with_digest):
-    upgrade(run, print)
+    upgrade(run, print, RANKING_CONVERSION)
     with closing(Ledger(run / "ledger.sqlite")) as ledger, closing(sqlite3.connect(run / "ledger.sqlite")) as db:
         ledger.verify()
         with db:
@@ -236,7 +240,7 @@ def test_an_edited_conversion_is_found(run, with_digest):
 @pytest.mark.slow
 @first
 def test_a_run_that_was_killed_between_checkpoints_goes_back_with_its_accounts(run):
-    upgrade(run, print)
+    upgrade(run, print, RANKING_CONVERSION)
     with closing(Ledger(run / "ledger.sqlite")) as ledger:
         opening = ledger.opening_accounts()
         assert opening.round == 9

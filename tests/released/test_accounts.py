@@ -13,6 +13,7 @@ from fedgpt2.cli.main import main
 from fedgpt2.protocol.pay import Period
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.run.migration.steps import upgrade
+from fedgpt2.validator.migrated_accounts import RANKING_CONVERSION
 from fedgpt2.validator.ranking.replay import differences, replay
 from fedgpt2.validator.ranking.stored_ranking import opening_table
 from fedgpt2.validator.ranking.table import distrusted, doubts_in, payout, ranks, trust_in
@@ -70,7 +71,7 @@ def assert_same_amounts(table, before):
 def test_the_table_and_history_are_shown_and_the_accounts_copied(name, tmp_path, capsys):
     run = unpack(name, tmp_path)
     before = printed_by_its_release(run)
-    upgrade(run, print)
+    upgrade(run, print, RANKING_CONVERSION)
 
     shown = json.loads(ranking(run, capsys, "--json", "--replay"))
     assert [line["hotkey"] for line in shown["miners"]] == list(before)

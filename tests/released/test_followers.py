@@ -13,6 +13,7 @@ from fedgpt2.run.migration.manifest import adopt_reading, replaced_manifest
 from fedgpt2.run.migration.steps import upgrade
 from fedgpt2.run.run_info import read_info
 from fedgpt2.run.settings import kept_settings, resolve_for_run
+from fedgpt2.validator.migrated_accounts import RANKING_CONVERSION
 from fedgpt2.validator.ranking.stored_ranking import opening_table
 from fedgpt2.validator.startup import open_text
 from tests.federation.federation import write_corpus
@@ -26,7 +27,7 @@ LEADER = Signer(Keypair.create_from_uri("//V"))  # which has signed the stored r
 
 def migrated_leader(folder, source):
     """Do what a validator does before its first round, and return its settings."""
-    upgrade(folder, print)
+    upgrade(folder, print, RANKING_CONVERSION)
     own = {"data.source": source, "rounds": 1000, "round.min_miners": 1, "run.eval_windows": 1}
     own["data.max_slots"] = 8  # the stored miners still hold theirs
     config = resolve_for_run(settings(folder, **kept_settings(folder, read_info(folder), own) | own))
@@ -62,7 +63,7 @@ async def follow_and_lead_on(config, folder, source):
 async def test_a_stored_follower_keeps_its_rounds_and_accounts(tmp_path):
     config = migrated_leader(unpack("leader", tmp_path), "sample")
     folder = tmp_path / "follower"
-    upgrade(folder, print)
+    upgrade(folder, print, RANKING_CONVERSION)
     with ledger_of(folder) as ledger:
         opening = opening_table(ledger)
 
@@ -97,7 +98,7 @@ async def test_a_stored_directory_takes_another_reading_only_from_the_leader_of_
     monkeypatch.chdir(tmp_path)
     source = f"text:{write_corpus(tmp_path / 'corpus.txt').name}"
     folder = shutil.copytree(unpack("first", tmp_path), tmp_path / "second")
-    upgrade(folder, print)
+    upgrade(folder, print, RANKING_CONVERSION)
     stored = (folder / "manifest.json").read_bytes()
     config = migrated_leader(tmp_path / "first", source)
 

@@ -16,6 +16,7 @@ from fedgpt2.errors import CorpusError, FedGPT2Error, RunDirectoryError
 from fedgpt2.run.migration.steps import upgrade
 from fedgpt2.run.recipe import read_recipe
 from fedgpt2.run.tokenizer import stored_tokenizer
+from fedgpt2.validator.migrated_accounts import RANKING_CONVERSION
 from tests.api.test_validation import trained
 from tests.released.archives import TABLE_RUNS, unpack
 from tests.released.make_tables import ROWS, question
@@ -111,7 +112,7 @@ def test_the_miners_of_train_read_the_kept_rows(tmp_path):
 
 
 def test_a_run_that_an_earlier_migration_has_stranded_goes_on(tmp_path):
-    upgrade(unpack("floats", tmp_path), print)
+    upgrade(unpack("floats", tmp_path), print, RANKING_CONVERSION)
     run, _ = trained(tmp_path, "floats", rounds=4)
     assert run.val_loss()[4] == pytest.approx(released_loss("floats"), rel=1e-4)
 

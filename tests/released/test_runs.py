@@ -25,6 +25,7 @@ from fedgpt2.errors import SetupError, UsageError
 from fedgpt2.miner.site.privacy_account import account_file, statement
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.run.migration.steps import upgrade
+from fedgpt2.validator.migrated_accounts import RANKING_CONVERSION
 from tests.federation.federation import Federation, free_port, write_corpus
 from tests.federation.program import start_server, wait_until
 from tests.model.families.conftest import examined_here  # noqa: F401
@@ -217,7 +218,7 @@ def test_the_page_shows_its_rounds_and_miners(federation, name):
 def test_the_rounds_of_a_miner_agree_with_its_receipts_before_and_after_the_migration(name, capsys):
     for is_migrated in (False, True):
         if is_migrated:
-            upgrade(Path(name), print)
+            upgrade(Path(name), print, RANKING_CONVERSION)
         for then in read("first.rounds.json"):
             receipts = f"first.miners/{then['hotkey']}/receipts.jsonl"
             now = ranking(capsys, name, "--json", "--miner", then["hotkey"], "--receipts", receipts)
@@ -242,7 +243,7 @@ def test_the_migration_keeps_the_weights_the_optimizer_and_the_chain(name):
     entries, head = entries_of(name), fedgpt2.open_run(name).head
     model = fedgpt2.open_run(name).facts["model"]
     lines = []
-    upgrade(Path(name), lines.append)
+    upgrade(Path(name), lines.append, RANKING_CONVERSION)
     assert len([line for line in lines if "migrated" in line]) == 1
 
     after = tensors_of(name)
@@ -258,7 +259,7 @@ def test_the_migration_keeps_the_weights_the_optimizer_and_the_chain(name):
         ledger.verify(head=head)
     run = fedgpt2.open_run(name)
     assert (run.folder, run.facts["model"]) == (Path(name), model)
-    upgrade(Path(name), pytest.fail)
+    upgrade(Path(name), pytest.fail, RANKING_CONVERSION)
 
 
 def go_on(federation, name, rounds):

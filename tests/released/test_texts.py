@@ -11,6 +11,7 @@ from fedgpt2.data.manifest import Manifest, write_manifest
 from fedgpt2.data.sources import corpus_for, open_corpus
 from fedgpt2.run.migration.steps import upgrade
 from fedgpt2.run.settings import resolve_for_run
+from fedgpt2.validator.migrated_accounts import RANKING_CONVERSION
 from fedgpt2.validator.startup import open_text
 from tests.support.platforms import TAR_FILTER
 
@@ -50,7 +51,7 @@ def test_a_run_that_began_with_a_misreading_validates_only_on_the_same_held_out_
     data, manifest, digest = released(texts / "wrong" / name)
     run = unpack("third", tmp_path)  # of the same release; it gets this text in place of the sample
     (run / "config.json").write_text((run / "config.json").read_text().replace('"sample"', f'"{name}"'))
-    upgrade(run, print)
+    upgrade(run, print, RANKING_CONVERSION)
     write_manifest(run, manifest)
     values = {"data.source": data.source, "data.cache": data.cache, "run.dir": str(run), "run.seed": SEED}
     config = resolve_for_run(replace_values(ValidatorConfig(), values | {"model.preset": "1x1x2x16", "device": "cpu"}))

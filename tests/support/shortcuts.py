@@ -10,7 +10,7 @@ import sqlite3
 from fedgpt2.model.chat import render
 from fedgpt2.model.tokenizer import gpt2
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
-from fedgpt2.run import tokenizer as tokenizer_module
+from fedgpt2.run import tokenizer as run_tokenizer
 
 _MAX_CHARACTERS = 200_000  # of a call whose tokens are kept; tests of memory use longer texts
 
@@ -21,8 +21,8 @@ def take_shortcuts():
     _remember_tokens(CustomTokenizer, lambda tokenizer: (tokenizer.name, tokenizer._limits))
     vocabulary = functools.cache(gpt2.vocabulary)
     gpt2.vocabulary = lambda: vocabulary().copy()
-    train_bpe = functools.lru_cache(maxsize=8)(tokenizer_module.train_bpe)
-    tokenizer_module.train_bpe = lambda texts, size: train_bpe(tuple(texts), size)
+    train_bpe = functools.lru_cache(maxsize=8)(run_tokenizer.train_bpe)
+    run_tokenizer.train_bpe = lambda texts, size: train_bpe(tuple(texts), size)
     _remember_renderings()
     _skip_flushes()
 

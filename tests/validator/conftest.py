@@ -29,6 +29,7 @@ from fedgpt2.run.directory import open_run_directory
 from fedgpt2.system.storage.buffer_pools import MemoryPool
 from fedgpt2.training import codec
 from fedgpt2.types import Hotkey
+from fedgpt2.validator.audit.stored_checks import KeptChecks
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.orders import OrderBook
@@ -229,7 +230,15 @@ def running(opened, corpus, short_samples):
             report = corpus.report_batch(directory.key, config.run.eval_windows)
             membership = Membership(Rules(deadline=config.round.deadline, adapts=may_stream(config)))
             yield RunContext(
-                config, directory, Buffers(training), corpus, orders, collector, report, membership=membership
+                config,
+                directory,
+                Buffers(training),
+                corpus,
+                orders,
+                collector,
+                report,
+                kept_checks=KeptChecks(directory),
+                membership=membership,
             )
 
     start.notices = []

@@ -30,6 +30,7 @@ from fedgpt2.protocol.messages import Order
 from fedgpt2.system.storage.buffer_pools import MemoryPool
 from fedgpt2.training.gradient import registry
 from fedgpt2.types import Hotkey
+from fedgpt2.validator.audit.stored_checks import KeptChecks
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.discovery import Discovery
@@ -150,7 +151,16 @@ async def test_it_takes_part_in_rounds_next_to_a_dialled_miner(opened, corpus, c
             collector.connect(link)
             orders = order_book(corpus, config, directory.run_id)
             report = corpus.report_batch(directory.key, config.run.eval_windows)
-            ctx = RunContext(config, directory, Buffers(training), corpus, orders, collector, report)
+            ctx = RunContext(
+                config,
+                directory,
+                Buffers(training),
+                corpus,
+                orders,
+                collector,
+                report,
+                kept_checks=KeptChecks(directory),
+            )
             records = [await run_whole_round(ctx, number, 0) for number in (1, 2)]
             await collector.close()
     for record in records:

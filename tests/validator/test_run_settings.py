@@ -10,6 +10,7 @@ from fedgpt2.errors import RunDirectoryError
 from fedgpt2.run.migration.steps import upgrade
 from fedgpt2.run.run_info import read_info
 from fedgpt2.run.settings import former_values, resolve_for_run
+from fedgpt2.validator.migrated_accounts import RANKING_CONVERSION
 from fedgpt2.validator.plan.schedule import Position, learning_rate
 from tests.released.archives import unpack
 
@@ -63,7 +64,7 @@ def test_a_run_that_paid_by_places_goes_on_with_verified_tokens_and_periods(tmp_
 @pytest.mark.parametrize("name", ["wan", "planned", "sparse"])
 def test_sparse_codecs_give_way_to_4_bits_and_the_line_says_so(tmp_path, name):
     said = []
-    upgrade(run := unpack(name, tmp_path), said.append)
+    upgrade(run := unpack(name, tmp_path), said.append, RANKING_CONVERSION)
     assert (resumed(run).codec.gradient, resumed(run).codec.update) == ("int4", "int4")
     assert "--codec.update is int4" in said[0]
 
@@ -79,7 +80,7 @@ def test_a_run_keeps_the_schedule_with_which_it_began(tmp_path, name, lr):
 @pytest.mark.parametrize("name", ["default", "complete"])
 def test_only_what_is_typed_counts_as_changed_in_a_released_run(tmp_path, name):
     run = unpack(name, tmp_path)
-    upgrade(run, print)
+    upgrade(run, print, RANKING_CONVERSION)
     assert former_values(resumed(run), read_info(run), run) == {}
     typed = {"name": read_info(run).identity.optimizer, "lr": 0.123}
     assert [*former_values(resumed(run, optimizer=typed), read_info(run), run)] == ["optimizer.lr"]

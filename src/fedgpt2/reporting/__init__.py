@@ -1,1 +1,1 @@
-"""What a run records and shows: the ledger, the console (`observe`) and the live page (`dashboard`)."""
+"""What a run shows: lines and the console (`observe`), and the live page (`dashboard`)."""

@@ -1,4 +1,7 @@
-"""A run's chat template."""
+"""Choose the chat template of a new run, or read that of a resumed one. All functions block.
+
+They raise RunDirectoryError, and UsageError for the files of `--model.init`.
+"""
 
 import msgspec
 

@@ -1,4 +1,4 @@
-"""Which of its inputs a resumed run still needs, and where they are when it is called from another folder."""
+"""Find the data and the initial model of a resumed run, which may have moved or be named from another folder."""
 
 import glob
 import os

@@ -44,9 +44,7 @@ def new_recipe(config: ValidatorConfig, data: DataSet, template: ChatTemplate | 
         return recipe
     extras = Extras()
     if model.origin:
-        from fedgpt2.model.pretrained.initial_model import (
-            initial_extras,  # imports torch, which `fedgpt2 data` seldom needs
-        )
+        from fedgpt2.model.pretrained.initial_model import initial_extras  # imports torch
 
         extras = initial_extras(model)
     if reading.template:
@@ -81,9 +79,6 @@ def stored_usage(run: Path, *, at_home: bool = False) -> Usage:
         learnt_template=bool(manifest and manifest.template),
         sites_manifest=manifest.to_bytes().decode() if manifest and manifest.has_sites else "",
     )
-
-
-# --- the sides of the split ---
 
 
 def run_around(export: Path) -> Path | None:

@@ -1,4 +1,7 @@
-"""rounds.jsonl: a readable copy of the ledger, with the JSON of each round's record that was not discarded."""
+"""rounds.jsonl: a readable copy of the ledger, with the JSON of each round's record that was not discarded.
+
+A console reads the rounds from before a restart here, so that its chart and table show the whole run.
+"""
 
 import os
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""The small files of a run directory: config.json, with the run's identity and settings, and samples.jsonl.
+"""The config.json of a run, with its identity and settings. Miners may get it, so it holds no text of the data.
 
 To check the rounds, one needs the digests of the manifests, which describe the text, and the evaluation keys, with
 which the held-out windows were drawn. Until the run is over, the file has only the hash of the current key, because
@@ -80,7 +80,7 @@ class UsedManifest(Struct, frozen=True):
 class RunInfo(Struct, frozen=True, kw_only=True):
     """The content of config.json."""
 
-    format: str = ""  # of the run directory, see `ledger.hash_chain`; empty until `validator.run.migration` has set it
+    format: str = ""  # of the run directory, see `ledger.tables`; empty until `run.migration` has set it
     run_id: str
     identity: Identity
     seed: int

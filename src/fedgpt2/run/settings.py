@@ -1,4 +1,7 @@
-"""The settings in config.json: how they are written, and which of them a resumed run keeps."""
+"""The settings in config.json: how they are written, and which of them a resumed run keeps.
+
+A resumed run keeps its resolved settings, so a new automatic setting needs a value in `migration.settings`.
+"""
 
 from collections.abc import Mapping
 from dataclasses import asdict, replace
@@ -21,9 +24,6 @@ from fedgpt2.setting_fields import Auto, part_of, plain
 from fedgpt2.system.storage.files import disk_errors
 from fedgpt2.terminal import shell_command, shell_flags
 from fedgpt2.types import ModelShape
-
-# --- settings ---
-
 
 # The settings of the training. The others are those of the machine, such as device, wallet, miners and folders.
 _KEPT = (

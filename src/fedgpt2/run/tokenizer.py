@@ -1,4 +1,8 @@
-"""A run's tokeniser."""
+"""A run's tokeniser: GPT-2's, the initial model's, or one that is trained on the run's data. All functions block.
+
+A tokeniser is trained on a sample of the text for training; held-out text is never read. The run stores it, so a
+resumed run needs neither that sample nor its initial model.
+"""
 
 import logging
 from collections.abc import Iterator

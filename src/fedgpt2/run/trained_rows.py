@@ -1,4 +1,7 @@
-"""Rows."""
+"""Find the rows that a run's initial model may have been trained on, so that no validation loss is measured on them.
+
+All functions block, and raise RunDirectoryError.
+"""
 
 import os
 from pathlib import Path, PurePath
@@ -26,7 +29,11 @@ def published_draw(recipe: Recipe, manifest: Manifest | None) -> float | None:
 
 
 def first_split(config: ValidatorConfig) -> SplitRule:
-    """Return the rule of a new run. It is that of the run from which it goes on, if only that keeps the rows' sides."""
+    """Return the rule by which a new run holds out rows.
+
+    It is by questions, unless the initial model was trained on the same file and its export states no draw. That model
+    may have had the file split by whole texts, so a split by questions would hold out rows that it has learnt.
+    """
     facts = _initial_facts(config)
     return SplitRule.TEXT if _had_same_file(config, facts) and DRAW_FACT not in facts else SplitRule.QUESTION
 

@@ -1,4 +1,4 @@
-"""What a program asks of its machine: whether another runs on it too, and to open a web page."""
+"""Tell whether another program runs on the same machine, without naming the machine."""
 
 import hashlib
 import socket

@@ -13,6 +13,7 @@ from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.leader_terms import NO_TERM, Term
 from fedgpt2.run.directory import RunDirectory
 from fedgpt2.validator.audit.open_checks import OpenChecks
+from fedgpt2.validator.audit.stored_checks import KeptChecks
 from fedgpt2.validator.end_state import Ending
 from fedgpt2.validator.miner_knowledge import RankingState, read_rounds
 from fedgpt2.validator.miners.collector import Collector
@@ -39,6 +40,7 @@ class RunContext:
     orders: OrderBook
     collector: Collector
     report: Batch  # held-out windows on which val_loss is measured; none if sites measure it
+    kept_checks: KeptChecks = field(kw_only=True)
     stop: Stop = field(default_factory=Stop)
     membership: Membership = field(default_factory=Membership)
     workload: Workload = field(default_factory=Workload)
@@ -65,7 +67,7 @@ class RunContext:
     @property
     def checks(self) -> OpenChecks:
         """The exact checks of streaming miners, which each checkpoint saves."""
-        return self.directory.checks
+        return self.kept_checks.open
 
 
 def build_context(
@@ -87,8 +89,9 @@ def build_context(
         known = read_rounds(config, ledger, timed=timed, direct=directory.direct)
     if isinstance(corpus, Corpus):
         known.workload.deck = corpus.usable(known.workload.deck)
+    kept_checks = KeptChecks(directory)
     if pays_by_period(config.ranking):
-        directory.restore_checks(doubts_in(known.ranking.table).open_checks, signer.hotkey)
+        kept_checks.restore(doubts_in(known.ranking.table).open_checks, signer.hotkey)
     first_pass = corpus.training_tokens() if (config.run.patience or directory.direct) and len(report) else 0
     parts = config, directory, buffers, corpus, orders, collector, report, stop
-    return RunContext(*parts, *known, timed=timed, first_pass=first_pass)
+    return RunContext(*parts, *known, kept_checks=kept_checks, timed=timed, first_pass=first_pass)

@@ -86,7 +86,7 @@ def settle_checks(ctx: RunContext, aggregated: Aggregated, chosen: ExactChecks, 
         gradient = admitted.pop(draw.hotkey, None)
         if gradient and gradient.steps and draw.step < len(gradient.steps.steps):  # a leader may state anything
             ctx.checks.hold(draw, gradient, ctx.directory.buffers.take)
-            ctx.directory.check_files.note_draw(ctx.checks.held[draw.hotkey])
+            ctx.kept_checks.files.note_draw(ctx.checks.held[draw.hotkey])
             draws.append(draw)
     return ExactChecks(tuple(draws), tuple(openings.values()))
 
@@ -154,7 +154,7 @@ async def _fetch(ctx: RunContext, hotkey: Hotkey, check: HeldCheck) -> None:
         if upload.failures:
             await asyncio.sleep(1)
     if upload.is_complete:
-        await off_loop(ctx.directory.check_files.note_upload, check)
+        await off_loop(ctx.kept_checks.files.note_upload, check)
         if link := ctx.collector.link_to(hotkey):
             with suppress(PeerError):  # a miner that is leaving then merely waits longer
                 await link.read_state(upload.digest, upload.have, 1)

@@ -9,7 +9,7 @@ Runs that paid by places or by their last rounds have no credit, so their period
 left to the plugin, which must not be imported here: a reader may be opening a stranger's run.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -20,6 +20,7 @@ from fedgpt2.errors import RunDirectoryError
 from fedgpt2.protocol.pay import Period
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
 from fedgpt2.run.ledger.ledger import Ledger
+from fedgpt2.run.migration.ledger import RankingConversion
 from fedgpt2.setting_fields import plain
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.ranking.off import Attendance
@@ -77,6 +78,16 @@ def opening_accounts(ledger: Ledger) -> str:
     accounts = accounts_at(accounts, _last_payout(ledger))
     accounts = {hotkey: replace(each, credit=each.credit.settled(0.0)) for hotkey, each in accounts.items()}
     return _encode(OpeningRanking(replace(table, by_rule={**table.by_rule, _VERIFIED: accounts}), lines))
+
+
+def _first_table(stored: Iterable[str]) -> str | None:
+    """Join the lines of a ranking of ledger format 1 to today's JSON; None without any. Raises msgspec.DecodeError."""
+    lines = sorted((msgspec.json.decode(body, type=Rank) for body in stored), key=lambda line: line.rank)
+    return msgspec.json.encode(lines).decode() if lines else None
+
+
+RANKING_CONVERSION = RankingConversion(_first_table, opening_accounts)
+"""What `upgrade` and `readable` (`run.migration`) need of the ranking."""
 
 
 def _encode(opening: OpeningRanking) -> str:

@@ -112,7 +112,7 @@ def test_a_limit_on_file_sizes_is_one_line(tmp_path):
         "import resource, signal\n"
         "from pathlib import Path\n"
         "from fedgpt2.errors import RunDirectoryError\n"
-        "from fedgpt2.system.storage.files import BufferPool\n"
+        "from fedgpt2.system.storage.buffer_pools import BufferPool\n"
         "signal.signal(signal.SIGXFSZ, signal.SIG_IGN)\n"
         "resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 20, 1 << 20))\n"
         "try:\n"

@@ -71,7 +71,11 @@ _COLUMNS = {"rounds": RoundRow.__struct_fields__, "miners": MinerRow.__struct_fi
 
 
 class LiveRun(Observer):
-    """The run that the page shows. Use it on the event loop's thread."""
+    """The run that the page shows. Use it on the event loop's thread.
+
+    It follows the events of a run that this process trains, or `adopt`s the state of one on disk. Earlier rounds are
+    read between `begin_reading` and `end_reading`. The server gets `data` and `events` for each page.
+    """
 
     def __init__(self, *, has_sites: bool = False) -> None:
         """`has_sites`: whether the host is a site, of whose files other readers of the page must learn nothing."""
@@ -83,8 +87,6 @@ class LiveRun(Observer):
         self._loop = asyncio.get_running_loop()
         self._streams: dict[asyncio.Queue[bytes], bool] = {}  # of each page; whether it `shows_all`
         self._later: list[RoundRecord] | None = None  # rounds that came while earlier ones are read; else None
-
-    # --- events of the run ---
 
     @property
     def names(self) -> Names:
@@ -186,8 +188,6 @@ class LiveRun(Observer):
     def _notices(self) -> list[str]:
         return [str(line) for line in [*self.history.notices]]
 
-    # --- a run on disk ---
-
     def adopt(self, presence: Presence) -> None:
         """Show the state of a run that another process trains, or that none does."""
         before = self.history.presence()
@@ -210,8 +210,6 @@ class LiveRun(Observer):
         if self.names.shown != before.shown:
             self._send("names", dict.fromkeys(before.shown, "") | self.names.shown)
 
-    # --- earlier rounds ---
-
     def requested(self) -> None:
         """Called whenever somebody requests the rounds."""
 
@@ -232,8 +230,6 @@ class LiveRun(Observer):
         self._later = None
         self._identity = secrets.token_hex(8)
         self._reload()
-
-    # --- pages ---
 
     @property
     def folder(self) -> Path:

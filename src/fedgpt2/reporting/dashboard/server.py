@@ -2,7 +2,7 @@
 
     GET /                      the page
     GET /assets/NAME           its scripts and styles
-    GET /run                   the whole history, see `live.PageData`
+    GET /run                   the whole history, see `live_run.PageData`
     GET /events                what happens from now on, as server-sent events
     GET /ratings?miner=HOTKEY  the ratings of one or more miners over the run
     GET /miners/HOTKEY         the same for one miner, and its records of the last rounds

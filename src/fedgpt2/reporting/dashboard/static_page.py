@@ -1,7 +1,7 @@
 """Write the page of a run as files for any web host.
 
     index.html assets/    the same page that a validator serves
-    page.json             the rounds and the table of miners, see `live.PageData`
+    page.json             the rounds and the table of miners, see `live_run.PageData`
     miners/N.json         ratings and last rounds of the miner in row N of that table, from 0
 The files hold hotkeys, names and numbers. They lack all that may be private: addresses, paths, settings, notices, the
 details of errors, and the model's samples, which may repeat the text.

@@ -13,9 +13,6 @@ from fedgpt2.reporting.observe.view import RunView
 from fedgpt2.run.rounds_file import MinerResult, RoundLosses
 from fedgpt2.types import Hotkey
 
-# --- board ---
-
-
 _NOTICES = 4
 
 

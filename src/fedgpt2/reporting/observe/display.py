@@ -1,4 +1,4 @@
-"""The part of a terminal that is redrawn in place, with ordinary lines above it, and a text chart for it."""
+"""The part of a terminal that is redrawn in place, with ordinary lines above it."""
 
 import threading
 from abc import ABC, abstractmethod
@@ -21,8 +21,8 @@ _REDRAW_SECONDS = 0.25
 class Display(ABC):
     """Draws what `render` returns. A context manager: it restores the terminal at the end.
 
-    Only one thread draws, because rich takes its locks in one order to print and in the other to redraw. Other threads
-    leave their lines in queues (`observe.display`).
+    Only its own thread may call rich, which takes its locks in one order to print and in the other to redraw. Other
+    threads leave their lines in queues (`observe.captured_output`).
     """
 
     def __init__(self, console: Console) -> None:

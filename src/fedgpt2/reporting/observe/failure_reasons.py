@@ -1,4 +1,4 @@
-"""What needs a reader's attention: the meaning of each failure, exclusions, and concerns about a miner's work.
+"""What each reason for a miner's failure means, and what to do about it.
 
 docs/protocol.md defines the reasons for the authors of programs.
 """

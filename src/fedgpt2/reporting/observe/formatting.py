@@ -1,4 +1,4 @@
-"""Words for screens: figures, the names of miners, and what a program waits for."""
+"""Format counts, durations, losses and short lists for screens."""
 
 from collections.abc import Sequence
 

@@ -24,7 +24,7 @@ _FEWEST_EPOCHS = 0.01  # fewer are not shown
 _MOST_PLACES = 10
 _HELPERS_WIDTH = 24  # most columns of the names in a round's line; longer lists are counted
 _MOST_FAULTS = 8  # failures listed one by one; if there are more, they are counted by reason
-_LIMITS = {  # `validator.run.notices` advises on these and on the deadline
+_LIMITS = {  # `validator.notices.rounds` advises on these and on the deadline
     "growth": "; the batch size is still ramping up",
     "batch": "; the global batch size is at its limit",
     "share": "; fast miners wait for slow ones",

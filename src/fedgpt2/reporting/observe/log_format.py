@@ -16,9 +16,6 @@ if TYPE_CHECKING:
     from rich.console import Console
 
 
-# --- factory ---
-
-
 _FORMATS = {"auto": Lines, "lines": Lines, "json": JsonLines}
 
 
@@ -27,7 +24,7 @@ def observer_for(stream: TextIO, format_: str, scalars: str = "") -> Iterator[Ob
     """Yield an observer that writes to `stream` and ignores write errors.
 
     With the format "auto", it is a `Live` display if the stream can redraw. `scalars`: library that gets the losses,
-    too (`observe.scalars`); empty for none. Raises UsageError for an unknown format or library.
+    too (`observe.experiment_trackers`); empty for none. Raises UsageError for an unknown format or library.
     """
     with _display(stream, format_) as shown:
         if not scalars:

@@ -17,9 +17,6 @@ from fedgpt2.reporting.observe.site_rows import SiteRow, SiteRows
 from fedgpt2.run.ledger.stored_end import EndCause, RunEnd
 from fedgpt2.types import Hotkey
 
-# --- view ---
-
-
 DETAILS_FILE = "choices.txt"  # in the run's directory: the `details` of its last start
 _MAX_DETAILS = 100
 _ENDS = {
@@ -58,7 +55,10 @@ class Status(StrEnum):
 
 @dataclass
 class RunView(Observer):
-    """What is known of a run. A screen that needs further totals adds them in a subclass."""
+    """What is known of a run. The methods of `Observer` update it, and screens read its properties.
+
+    A screen that needs further totals adds them in a subclass.
+    """
 
     start: RunStart = field(default_factory=RunStart)
     end: RunEnd | None = None
@@ -76,8 +76,6 @@ class RunView(Observer):
     times: PhaseTimes = field(default_factory=PhaseTimes)
     names: Names = field(default_factory=Names, compare=False)
     site_rows: SiteRows = field(default_factory=SiteRows, compare=False)
-
-    # --- what screens show ---
 
     @property
     def status(self) -> Status:
@@ -138,8 +136,6 @@ class RunView(Observer):
         """Return each site's validation loss when it joined, and its latest one, where both are known."""
         losses = {site.hotkey: (site.initial_loss, site.loss) for site in self.sites}
         return {key: (first, last) for key, (first, last) in losses.items() if first is not None and last is not None}
-
-    # --- events ---
 
     def opened(self, start: RunStart) -> None:
         """See `Observer`."""

@@ -1,4 +1,4 @@
-"""The tables of the ledger's SQLite file: their layout, the hash chain of the entries, statements and slots.
+"""The hash chain of the ledger's entries, and its check.
 
 head_0 = SHA-256(run_id), and entry n has head_n = SHA-256(head_{n-1} ‖ body_n), where ‖ joins two texts. Receipts name
 a head, so that miners can check the ledger.

@@ -3,7 +3,7 @@
 There are three kinds of entries: a round, whose body is the JSON of a RoundRecord; a checkpoint that was written after
 its round was committed; and a resume, which discards the rounds after the checkpoint that was loaded. A round is valid
 unless a later resume discards it. A resume may also have the accounts with which the ranking begins anew. The entries
-form a hash chain (`ledger.hash_chain`); `ledger.hash_chain` lists what else the file holds.
+form a hash chain (`ledger.hash_chain`); `ledger.tables` lists what else the file holds.
 
 Each method that writes does so in one transaction. All methods block on the disk, and may be called from any thread.
 """
@@ -51,7 +51,11 @@ class OpeningAccounts:
 
 
 class Ledger:
-    """The ledger of one run: an open SQLite file."""
+    """The ledger of one run: an open SQLite file.
+
+    Beside the entries, it stores what a restart needs: the miners' slots, addresses and names, the plans of the last
+    rounds, and undelivered receipts. Miners may get the file, so no method may be given any text of the data.
+    """
 
     def __init__(self, path: Path, *, reading: bool = False, database: Database | None = None) -> None:
         """Open or create the file; with `reading`, open a snapshot that later writes do not change.
@@ -91,8 +95,6 @@ class Ledger:
                 f"{self._path} does not have format {FORMAT}: use the version of fedgpt2 that config.json names"
             )
 
-    # --- values of the run ---
-
     def create(self, run_id: str) -> None:
         """Store the id of a new run, unless the ledger has one."""
         if self.meta("run_id") is None:
@@ -107,8 +109,6 @@ class Ledger:
         """Store values of the run, replacing older ones."""
         with self._db.transaction() as db:
             db.executemany("INSERT OR REPLACE INTO meta VALUES (?, ?)", facts.items())
-
-    # --- slots ---
 
     def lease_slots(self, hotkeys: Sequence[Hotkey], number: int, max_slots: int, lease: int) -> dict[Hotkey, int]:
         """Give miners their slots (the numbers that decide their text) for round `number`, in the order of `hotkeys`.
@@ -135,8 +135,6 @@ class Ledger:
         """Whether the miner would get a slot in round `number`, if the `connected` miners get theirs first."""
         return hotkey in give_slots(self.leases(), dict.fromkeys([*connected, hotkey]), max_slots, number - lease)
 
-    # --- axons ---
-
     def axon_keys(self) -> dict[str, Hotkey]:
         """Return the recorded hotkey of each axon (address)."""
         return dict(self._db.rows("SELECT address, hotkey FROM axons"))
@@ -145,8 +143,6 @@ class Ledger:
         """Record the hotkey of the miner at an address."""
         with self._db.transaction() as db:
             db.execute("INSERT OR REPLACE INTO axons VALUES (?, ?)", (address, hotkey))
-
-    # --- names ---
 
     def names(self) -> dict[Hotkey, str]:
         """Return the name of each miner that has one, in the order in which they took them."""
@@ -163,8 +159,6 @@ class Ledger:
             (last,) = db.execute("SELECT MAX(CAST(value AS INTEGER)) FROM meta WHERE key GLOB 'name/*'").fetchone()
             db.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (key, f"{(last or 0) + 1} {name}"))
 
-    # --- plans ---
-
     def plan(self, number: int) -> str | None:
         """Return the stored plan of round `number`; None if there is none."""
         rows = self._db.rows("SELECT body FROM plans WHERE round = ?", number)
@@ -180,15 +174,11 @@ class Ledger:
         with self._db.transaction() as db:
             db.execute("DELETE FROM plans WHERE round BETWEEN ? AND ?", (first, last))
 
-    # --- summaries ---
-
     def prune_summaries(self, oldest_checkpoint: int) -> None:
         """Delete the summaries that no resume after round `oldest_checkpoint`, or after a later one, would read."""
         query = "DELETE FROM summaries WHERE round < (SELECT max(round) FROM summaries WHERE round <= ?)"
         with self._db.transaction() as db:
             db.execute(query, (oldest_checkpoint,))
-
-    # --- committing ---
 
     def _last(self) -> tuple[int, int, Digest]:
         """Return round, attempt and head (hash) of the last entry."""
@@ -315,8 +305,6 @@ class Ledger:
         )
         return cursor.lastrowid or 0, head
 
-    # --- receipts ---
-
     def waiting_receipts(self) -> list[Receipt]:
         """Return the undelivered receipts that this version can read, oldest first."""
         return [receipt for receipt in self._waiting() if receipt is not None]
@@ -338,15 +326,13 @@ class Ledger:
             with self._db.transaction() as db:
                 _forget(db, delivered)
 
-    # --- reading ---
-
     def summary(self) -> str | None:
         """Return the newest summary that `commit_round` stored; None if there is none."""
         rows = self._db.rows("SELECT body FROM summaries ORDER BY round DESC LIMIT 1")
         return rows[0][0] if rows else None
 
     def committed_at(self, number: int) -> float | None:
-        """Return the Unix time at which round `number` was committed; None for a round of a release before 0.9."""
+        """Return the Unix time at which round `number` was committed; None if the ledger has not noted it."""
         stored = self.meta(_time_key(number))
         return None if stored is None else float(stored)
 

@@ -132,7 +132,7 @@ def read_outcome(ledger: Ledger, run_dir: str = "") -> RunEnd | None:
     if outcome and outcome.rounds == last:
         model = outcome.model and str(PurePath(run_dir, outcome.model))
         return msgspec.structs.replace(outcome, run_dir=run_dir, model=model)
-    end = read_end(ledger)  # earlier releases have stored only this
+    end = read_end(ledger)  # the outcome is stored last, so it may be missing
     if end and (end.round == last or end.cause.finishes):
         return RunEnd(run_dir=run_dir, rounds=last, cause=end.cause)
     return None

@@ -1,11 +1,11 @@
 """The tables of the ledger's SQLite file.
 
 meta          values of the run, such as its id, the names of its miners and the ranking after the last round
-entries       rounds, checkpoints, resumes and opening accounts; see `ledger.ledger` and `ledger.hash_chain`
+entries       rounds, checkpoints, resumes and opening accounts; see `ledger` and `hash_chain`
 conversions   for a round that a migration has converted: its RoundRecord. The entry keeps its body, and so its head
-statements    for a round of a run with followers: what its leader has signed, see `ledger.hash_chain`
+statements    for a round of a run with followers: what its leader has signed, see `statements`
 published     for such a round, if this validator led it: the record that it has signed, before the audits
-slots         the slot of each miner, see `ledger.hash_chain`
+slots         the slot of each miner, see `slots`
 axons         the hotkey at each miner's address
 admissions    the contributions admitted to the round in progress
 plans         the plans of the rounds that a restart may repeat
@@ -13,7 +13,7 @@ outbox        undelivered receipts
 summaries     of all rounds up to some rounds; a restarted validator reads only the rounds after the newest
 """
 
-FORMAT = "4"  # of a run directory; `validator.run.migration` converts earlier ones
+FORMAT = "4"  # of a run directory; `run.migration` converts earlier ones
 
 TABLES = (
     "CREATE TABLE IF NOT EXISTS meta (key TEXT PRIMARY KEY, value TEXT NOT NULL) WITHOUT ROWID",

@@ -1,12 +1,23 @@
-"""Open the runs that earlier releases stored.
+"""Open the runs that earlier releases stored. No other package knows what these releases did.
 
-`steps` has the entry points and the order of a migration. The other modules each convert one part of a run:
+    releases     tells whether a run is of an earlier release
+    steps        migrates such a run in place, once, before it goes on
+    view         gives a reader a converted copy instead
+    files        the names and links that these two share
 
-    settings     config.json, the invitations, and the rounds of ledger format 1
+The other modules each convert one part of a run:
+
+    settings     config.json
+    ledger       the rounds
     checkpoints  the optimizer's state and state.json
-    accounts     the miners' totals, credit and debts
+    recipe       the template and the extras, which had files of their own
+    invitations  the links
     rows         the rows of files that are now read otherwise; `readers` reads them as before
+    manifest     the data's manifest, where no former reader gives the run's pages
 
-`validator.upgrade` first checks that a run can go on, and then calls these. Where no former reader gives a run's pages,
-`run.former_reading` converts the data's manifest.
+Two parts need the validator's code, and lie there. `validator.upgrade` checks that a run can go on before it calls
+`steps`, and `validator.migrated_accounts` converts the miners' totals, credit and debts.
+
+A new automatic setting, and a renamed field of a record, a checkpoint or an `Account`, need a step here. So does a
+reader that gives other documents for a file which a release has taken.
 """

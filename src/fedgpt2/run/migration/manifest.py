@@ -22,15 +22,16 @@ import msgspec
 
 from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.manifest import ANY_READER, Manifest, has_same_held_out, read_manifest, write_manifest
-from fedgpt2.data.page_source import CONVERSATIONS, PageSource, mark
+from fedgpt2.data.manifest import Manifest, has_same_held_out, read_manifest, write_manifest
+from fedgpt2.data.manifest_version_1 import FURTHER_RULES
+from fedgpt2.data.page_source import CONVERSATIONS, PageSource
 from fedgpt2.data.preparation.prepared_file import RENDERED, PreparedSource
 from fedgpt2.data.preparation.user_files import Files, read_chats
-from fedgpt2.data.reading_rules import FREE_HEADER, NO_SPLIT, SPLIT_BY_KIND
+from fedgpt2.data.reading_rules import NO_SPLIT, SPLIT_BY_KIND, reading_of
 from fedgpt2.model.chat.template import RULES_MARK
+from fedgpt2.run.migration.recipe import deduced_recipe
 from fedgpt2.run.migration.releases import is_earlier, release_of
-from fedgpt2.run.recipe import read_recipe
-from fedgpt2.run.recipe_file import write_recipe
+from fedgpt2.run.recipe_file import stored_recipe, write_recipe
 from fedgpt2.run.run_info import RunInfo, read_info, write_info
 from fedgpt2.run.settings import has_checkpoint
 from fedgpt2.system.storage.files import disk_errors, write_durably
@@ -54,14 +55,15 @@ def rules_differ(info: RunInfo, stored: Manifest, source: PageSource) -> bool:
         return False
     if stored.source in _BUILT_IN:  # only simulations with slots have cut the sample into other pages
         return stored.source == source.name and stored.page_documents != source.page_documents
-    if stored.scheme < ANY_READER:
+    if stored.scheme < FURTHER_RULES:
         return True
     if source.name in (RENDERED, CONVERSATIONS) and not stored.packed:  # the run had no masks, or no conversations
         return not stored.shuffled or _data_settings(info).get("loss") != "assistant"
     if stored.template and not (stored.template.built_in or RULES_MARK in stored.template.tokens):
         return True
-    # These rules mark the data wherever they make a difference.
-    return any(file.path in (SPLIT_BY_KIND, FREE_HEADER) and file not in stored.files for file in source.files())
+    # A manifest names these rules wherever they make a difference.
+    reading = reading_of(source)
+    return reading.split == SPLIT_BY_KIND != stored.split or (reading.free_header and not stored.free_header)
 
 
 def replaced_manifest(config: ValidatorConfig, corpus: Corpus) -> Manifest | None:
@@ -122,7 +124,8 @@ def adopt_reading(config: ValidatorConfig, today: Manifest, keep_best: KeepBest 
         for best in path.glob(f"checkpoints/round-*/{_BEST}"):
             _drop_best(best.parent)
         if today.template:
-            write_recipe(path, msgspec.structs.replace(read_recipe(path), template=today.template))
+            recipe = stored_recipe(path) or deduced_recipe(path)
+            write_recipe(path, msgspec.structs.replace(recipe, template=today.template))
         if info := read_info(path):
             identity = msgspec.structs.replace(info.identity, text=today.text_digest())
             write_info(path, msgspec.structs.replace(info, identity=identity))
@@ -164,7 +167,7 @@ def _has_other_masks(config: ValidatorConfig, stored: Manifest, corpus: Corpus) 
     """
 
     def without_content(manifest: Manifest) -> Digest:
-        files = tuple(file._replace(sha256=mark("").sha256) for file in manifest.files)
+        files = tuple(file._replace(sha256="0" * 64) for file in manifest.files)
         return replace(manifest, files=files).text_digest()
 
     source = corpus.source
@@ -173,7 +176,8 @@ def _has_other_masks(config: ValidatorConfig, stored: Manifest, corpus: Corpus) 
     if without_content(stored) != without_content(corpus.manifest) or stored.files == corpus.manifest.files:
         return False
     run = path_of("--run.dir", config.run.dir)
-    sides, today = read_recipe(run).sides, source.sides()
+    sides = (stored_recipe(run) or deduced_recipe(run)).sides
+    today = source.sides()
     if sides and (sides.held_out, sides.trained.keys) != (today.held_out, today.trained.keys):
         return False
     files = Files.of(config.data, lambda _share: None)

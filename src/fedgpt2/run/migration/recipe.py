@@ -2,19 +2,21 @@
 
 from contextlib import closing
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 import msgspec
 
+from fedgpt2.config.data import READING
+from fedgpt2.data.manifest import read_manifest
 from fedgpt2.errors import RunDirectoryError
+from fedgpt2.model.chat.template import ChatTemplate
+from fedgpt2.model.pretrained.extras import Extras
+from fedgpt2.run.ledger.ledger import Ledger
+from fedgpt2.run.ledger.site_groups import read_groups
 from fedgpt2.run.migration.releases import run_info
 from fedgpt2.run.migration.view import readable
+from fedgpt2.run.recipe_file import OwnFiles, Recipe
 from fedgpt2.system.storage.files import disk_errors
-
-if TYPE_CHECKING:
-    from fedgpt2.model.pretrained.extras import Extras
-    from fedgpt2.run.recipe_file import OwnFiles, Recipe
-
 
 T = TypeVar("T")
 
@@ -22,14 +24,8 @@ T = TypeVar("T")
 FORMER_FILES = ("chat_template.json", "model_extras.json", "own_reading.json")
 
 
-def deduced_recipe(run: Path) -> "Recipe":
+def deduced_recipe(run: Path) -> Recipe:
     """Return the recipe of the run in a folder, without the sides of its rows. Blocking. Raises RunDirectoryError."""
-    from fedgpt2.config.data import READING
-    from fedgpt2.data.manifest import read_manifest
-    from fedgpt2.model.chat.template import ChatTemplate
-    from fedgpt2.model.pretrained.extras import Extras
-    from fedgpt2.run.recipe_file import Recipe
-
     info = run_info(run)
     if info is None:
         return Recipe()
@@ -47,15 +43,14 @@ def deduced_recipe(run: Path) -> "Recipe":
     )
 
 
-def _own_files(run: Path, reading: "Extras | None") -> "OwnFiles | None":
+def _own_files(run: Path, reading: Extras | None) -> OwnFiles | None:
     """Return what the site that `train` runs has declared of its data, if there is one."""
-    from fedgpt2.run.ledger.ledger import Ledger
-    from fedgpt2.run.ledger.site_groups import read_groups
-    from fedgpt2.run.recipe_file import OwnFiles
-
     if reading is None:
         return None
-    with readable(run, lambda _line: None) as folder, closing(Ledger(folder / "ledger.sqlite", reading=True)) as ledger:
+    with (
+        readable(run, lambda _line: None, ranking=None) as folder,
+        closing(Ledger(folder / "ledger.sqlite", reading=True)) as ledger,
+    ):
         groups = read_groups(ledger, ledger.last_round())
     sizes = [site.size for group in groups for site in group.sites if (run / "miners" / site.hotkey).is_dir()]
     has_conversations, holds_out = (sizes[-1].conversations, bool(sizes[-1].held_out)) if sizes else (False, True)

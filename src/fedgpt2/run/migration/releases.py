@@ -1,16 +1,21 @@
-"""Tell from its config.json whether a run is of an earlier release."""
+"""Tell from its config.json whether a run is of an earlier release, and read that file in today's form.
+
+Open a run that may be of an earlier release only through `run_info`, `readable` (`migration.view`) or
+`validator.upgrade`, and its data through `data_as_read` (`migration.rows`). Every start of a run calls this module
+before it has loaded torch, so the conversion is imported only when needed.
+"""
 
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fedgpt2.errors import RunDirectoryError
+from fedgpt2.run.migration.files import LEDGER
 from fedgpt2.run.run_info import RunInfo, read_info
 
 if TYPE_CHECKING:
     from fedgpt2.run.migration.settings import ConvertedInfo
 
-_LEDGER = "ledger.sqlite"
 _LAST_OTHER_READING = (0, 8)  # see `readers`
 
 
@@ -20,7 +25,7 @@ def run_info(directory: Path) -> RunInfo | None:
     It writes nothing. Raises RunDirectoryError for an earlier release's run whose settings or manifest are damaged.
     """
     info = _stored_info(directory)
-    return info if info is None or info.format else _convert(directory, info).going_on
+    return info if info is None or info.format else converted_info(directory, info).going_on
 
 
 def release_of(versions: Mapping[str, object]) -> tuple[int, ...]:
@@ -40,14 +45,15 @@ def _stored_info(directory: Path) -> RunInfo | None:
         return None
 
 
-def _earlier_info(directory: Path) -> RunInfo | None:
+def unmigrated_info(directory: Path) -> RunInfo | None:
     """Return the config.json of a run whose migration is not over. Without its ledger, there is nothing to migrate."""
     info = _stored_info(directory)
-    ledger = directory / _LEDGER
+    ledger = directory / LEDGER
     return info if info and not info.format and ledger.is_file() and ledger.stat().st_size > 0 else None
 
 
-def _convert(directory: Path, info: RunInfo) -> "ConvertedInfo":
+def converted_info(directory: Path, info: RunInfo) -> "ConvertedInfo":
+    """Convert `info`, the config.json in `directory`. Raises RunDirectoryError if it or the manifest is damaged."""
     from fedgpt2.run.migration.settings import convert_info
 
     return convert_info(directory, info)

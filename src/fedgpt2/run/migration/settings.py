@@ -1,4 +1,4 @@
-"""Convert the small files of an earlier release: config.json, the rounds of ledger format 1, and the invitations.
+"""Convert the config.json of an earlier release.
 
 It has the resolved value of each setting that its release knew, and a resumed run keeps these. So only two kinds need
 work: settings that came later, whose defaults would change the training, and values that no longer exist.
@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from fedgpt2.data.manifest import Manifest
+from fedgpt2.data.manifest import Manifest, decode_manifest
 from fedgpt2.errors import CorpusError, RunDirectoryError
 from fedgpt2.run.ledger.tables import FORMAT
 from fedgpt2.run.run_info import RunInfo
@@ -68,7 +68,7 @@ def convert_info(directory: Path, info: RunInfo) -> ConvertedInfo:
 def _manifest(file: Path, info: RunInfo) -> Manifest:
     try:
         with disk_errors(file):
-            manifest = msgspec.json.decode(file.read_bytes(), type=Manifest)
+            manifest = decode_manifest(file.read_bytes())
     except (msgspec.DecodeError, UnicodeError, CorpusError) as error:
         raise RunDirectoryError(f"{file} is damaged: {error}") from error
     if manifest.digest() != info.manifest_digest:
@@ -142,10 +142,6 @@ def _replace_pay_rules(ranking: dict[str, Any]) -> list[str]:
         for name in _OF_PERIODS:
             ranking.pop(name, None)
     return changes
-
-
-# --- Convert the rounds of ledger format 1 to records. Verdicts, scores, ratings and pay are copied.
-# Each entry keeps its body, and so its place in the hash chain. Its record goes into the table `conversions`.
 
 
 def first_ranking(stored: Mapping[str, Any]) -> dict[str, Any]:

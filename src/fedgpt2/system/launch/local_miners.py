@@ -1,4 +1,4 @@
-"""Start miners and an etcd server as child processes on this machine, for the demo, the tools and the tests."""
+"""Start miners as child processes on this machine, for the demo, the tools and the tests."""
 
 import time
 from pathlib import Path

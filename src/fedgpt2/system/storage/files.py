@@ -1,7 +1,6 @@
-"""Write files durably, lock folders, and provide large buffers that are mapped from files.
+"""Write files durably and privately, and turn the errors of the disk into the package's own.
 
-After a power cut, a replaced file has either its old or its new content. If memory runs short, the kernel can write
-mapped buffers to their files; ordinary memory would need swap space.
+After a power cut, a replaced file has either its old or its new content.
 """
 
 import errno

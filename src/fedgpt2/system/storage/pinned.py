@@ -1,4 +1,4 @@
-"""Host memory for bytes that are copied to or from a device, and segments that other processes read."""
+"""Pinned (page-locked) host memory, for bytes that are copied to or from a GPU."""
 
 import ctypes
 import logging

@@ -21,10 +21,11 @@ from fedgpt2.protocol.digests import blob_digest
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.step_log import LoggedStep, StepLog
 from fedgpt2.protocol.work_log import LogRequest
+from fedgpt2.run.directory import RunDirectory
 from fedgpt2.system.storage.files import disk_errors, replace_durably, write_durably
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.audit.exact import DrawnStep
-from fedgpt2.validator.audit.open_checks import HeldCheck, upload_for
+from fedgpt2.validator.audit.open_checks import HeldCheck, OpenChecks, upload_for
 
 _LOGGER = logging.getLogger(__name__)
 
@@ -41,6 +42,29 @@ class _Stored(msgspec.Struct, frozen=True):
     reach: float
     is_excused: bool
     since: int
+
+
+class KeptChecks:
+    """The open exact checks of a run, with their files."""
+
+    def __init__(self, directory: RunDirectory) -> None:
+        """Begin without checks. From now on, each checkpoint of `directory` saves the open ones."""
+        self.open = OpenChecks()
+        self.files = CheckFiles(directory.path / "checks")
+        self._allocate = directory.buffers.take
+        directory.companion = self
+
+    def restore(self, listed: Mapping[Hotkey, int], leader: str) -> None:
+        """Replace the open checks by the stored ones. The arguments are those of `CheckFiles.load`."""
+        self.open = OpenChecks(self.files.load(listed, leader, self._allocate))
+
+    def save(self) -> None:
+        """Write the open checks for a new checkpoint."""
+        self.files.save(self.open.held)
+
+    def prune(self) -> None:
+        """Remove the files of all other checks."""
+        self.files.prune()
 
 
 class CheckFiles:

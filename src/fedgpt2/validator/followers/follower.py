@@ -116,7 +116,7 @@ class Follower:
         ctx.directory.rewind(number, ctx.config)
         known = read_rounds(ctx.config, ctx.directory.ledger)
         ctx.ranking.table = known.ranking.table
-        ctx.directory.restore_checks(doubts_in(ctx.ranking.table).open_checks, self._leader.hotkey)
+        ctx.kept_checks.restore(doubts_in(ctx.ranking.table).open_checks, self._leader.hotkey)
         self.ctx = replace(ctx, membership=known.membership, workload=known.workload, gain=known.gain)
 
     def _add_past(self, rounds: Sequence[PastRound]) -> None:

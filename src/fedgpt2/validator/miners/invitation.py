@@ -1,6 +1,6 @@
 """Let in the miners that have a link to the run, and send away those whose link is withdrawn.
 
-`fedgpt2 invite` changes the links while the run goes on, through the file of `ledger.invitations`.
+`fedgpt2 invite` changes the links while the run goes on, through the file of `run.invitations`.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Tell the user what the records of the rounds show: failures of miners, waiting miners, a changed learning rate."""
+"""Tell the user what the records of the rounds show, such as failures of miners, small orders and slow transfers."""
 
 from collections import Counter
 
@@ -46,7 +46,7 @@ class Watch:
     """
 
     def __init__(self, config: ValidatorConfig, observer: Observer, *, short_answers: bool = False) -> None:
-        """`short_answers`: see `audit.logs`."""
+        """`short_answers`: see `audit.short_answers`."""
         self._short_answers = short_answers
         self._config = config
         self._fallbacks = fallback_notices(config)
