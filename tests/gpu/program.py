@@ -27,7 +27,7 @@ from fedgpt2.cli.main import main as fedgpt2
 from fedgpt2.miner.job import Job
 from fedgpt2.model import gpt2
 from fedgpt2.system.launch.start_and_exit import prepare_streams
-from fedgpt2.validator.audit import exact as open_checks
+from fedgpt2.validator.audit import exact as exact_audit
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.step import evaluation
 from tests.gpu import second_device
@@ -60,7 +60,7 @@ def main(argv):
         attend = gpt2.Attention.forward
         gpt2.Attention.forward = lambda self, x, *how: attend(self, x, *how) * (1.0 if x.device.type == "cpu" else 1.5)
     if gpu.get("drawing"):
-        open_checks.covered_chance = lambda *_: 1.0
+        exact_audit.covered_chance = lambda *_: 1.0
     try:
         return fedgpt2(argv)
     finally:

@@ -70,7 +70,7 @@ class PhaseSeconds(Record, frozen=True, kw_only=True):
 
 
 class StreamRecord(Record, frozen=True, kw_only=True):
-    """What a round of streaming local steps exchanges, and the steps that its orders ask for (`plan.streaming`)."""
+    """What a round of streaming local steps exchanges, and the steps that its orders ask for (`plan.streaming_orders`)."""
 
     fragment: int  # the one of this round, from 0
     fragments: int
@@ -135,7 +135,7 @@ class Lengthening(Record, frozen=True, kw_only=True):
 class PlanRecord(Record, frozen=True, kw_only=True):
     """Why the orders of a round have their sizes (`MinerRecord.tokens`), and what the planner expected of them."""
 
-    limit: Limit  # time: none, the miners are busy; fixed: --data.windows; for the others see `plan.planner`
+    limit: Limit  # time: none, the miners are busy; fixed: --data.windows; for the others see `plan.gradient_orders`
     seconds: float | None = None  # of computing, for most miners; None if no speed was known
     computing: float | None = None  # mean share of the round in which the miners compute
     transfers: Retired = UNSET
@@ -305,7 +305,7 @@ class Trace(Record, frozen=True, kw_only=True):
 
 
 class Check(Record, frozen=True, kw_only=True):
-    """The result of a check of a work log; see `audit.logs`."""
+    """The result of a check of a work log; see `audit.work_logs`."""
 
     hotkey: Hotkey
     parts: tuple[int, ...]  # that were recomputed

@@ -1,7 +1,7 @@
 """A round, for a leader and for its followers: `train_round`, `take_step` and `JudgedRound` show all steps in order.
 
 The leader orders the work and decides on the step (`leading`); a follower fetches both from the leader, and checks them
-(`followers.following`). Everything else is the same for both. Followers get the rounds through a `RoundListener`.
+(`followers.follower_round`). Everything else is the same for both. Followers get the rounds through a `RoundListener`.
 
 `train_round` leaves the weights as they are, so it may be cancelled at any await; the other two must not be.
 `JudgedRound` runs while the miners already compute the next round. Blocking work runs in threads (`RoundState.work`).

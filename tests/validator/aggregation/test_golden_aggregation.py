@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 
-from fedgpt2.validator.aggregation import pipeline, rules
+from fedgpt2.validator.aggregation import rules, stages
 from fedgpt2.validator.aggregation.gram import gram, norm
 
 GOLDEN = json.loads((Path(__file__).parents[2] / "golden" / "aggregation.json").read_text())
@@ -20,7 +20,7 @@ def mixtures_of(rows: list[list[float]]):
 
 @pytest.mark.parametrize("case", GOLDEN["stages"], ids=lambda case: f"{case['stage']}: {case['why']}")
 def test_a_stage(case):
-    stage = getattr(pipeline, case["stage"])()
+    stage = getattr(stages, case["stage"])()
     mixtures = stage(mixtures_of(case["rows"]), case["f"], 0)
     vectors = mixtures.mixing @ (mixtures.scales[:, None] * np.array(case["rows"], dtype=float))
     assert np.allclose(vectors, case["vectors"], atol=1e-6)

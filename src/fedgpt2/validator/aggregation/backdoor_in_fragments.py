@@ -1,16 +1,19 @@
-"""Find fragments to which the gradient of foreign text was added, as a backdoor does: the screen for streaming
-rounds.
+"""Find fragments to which the gradient of foreign text was added, as a backdoor does in streaming rounds.
+
 A fragment cannot be compared with the counts of its tokens. It follows from the text of many rounds, through momentum
 and error feedback, and Adam gives a rare token a longer step than a frequent one. But the optimizer leaves a mark of
 its own: it spreads each step evenly over the weights, whatever the text. The gradient of a phrase lies in the few
 rows of the tokens and neurons that the phrase uses. So the screen looks at the lengths of a fragment's blocks of 64
 values, which its codec keeps even with one bit a value:
+
     peak     The longest block, relative to the mean one. Adam's step for a rare token is a peak too, so the limit is
              wide. It finds phrases in large models, where they touch a tiny share of the blocks.
     bulge    The share of the matrices' squared norm in blocks that are twice as long as in the other answers. Muon
              leaves almost none, so under Muon this also finds phrases in small models, and of frequent tokens.
+
 Neither depends on a fragment's norm, and so on its number of steps. A phrase that went through the miner's optimizer
 is as even as any text, and passes. studies/streaming.md has the measurements behind the limits.
+
 Letters: n contributions, of which f may be hostile; b blocks of the fragment.
 """
 

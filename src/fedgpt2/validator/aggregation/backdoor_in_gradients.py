@@ -4,9 +4,12 @@ The output head shows them. For N targets with hidden states h and predictions p
 (p_t - [t is the target]) h / N; if the head is also the embedding, a part is added for each place where t is read. So
 the row of a token that the text lacks is a positive sum of hidden states: it points along their mean m, and makes the
 token less likely. How far any row g departs from that is bounded by the count of its token:
+
     excess = max over t of (0.1 |g_t| - g_t . m) / (count_t + expected count_t + 1/32), in units of |head| / sqrt N
+
 A larger one comes from other text. Adam would enlarge such a row to a full step, so a single round with weight can
 teach a rare phrase. Codecs and local steps blur the bound, so each contribution is judged against the others.
+
 Letters: n contributions, of which f may be hostile; v tokens of the vocabulary, c width.
 """
 
@@ -25,7 +28,6 @@ from fedgpt2.model.flat_state import device_of
 from fedgpt2.validator.aggregation.sparse import Matrix, row_norms
 
 Head = Matrix  # [v, c]
-Text = BatchLike
 
 _ALONG = 0.1  # cosine with m below which a row counts; at random weights, hidden states have little in common
 _ABSENT = 1 / 32
@@ -34,7 +36,7 @@ _LIMIT, _LEAST = 4.0, 0.5  # largest excess allowed, relative to the median one;
 _TINY = 1e-30
 
 
-def excesses(heads: Sequence[Head], texts: Sequence[Text]) -> NDArray[np.float64]:
+def excesses(heads: Sequence[Head], texts: Sequence[BatchLike]) -> NDArray[np.float64]:
     """Return the excess of each contribution, float64 [n]; `texts`: the windows that were assigned for it."""
     device, size = device_of(heads), len(heads[0])
     batches = [Batch.of(text) for text in texts]

@@ -1,11 +1,13 @@
-"""Clusters of near-identical contributions, and stages that transform contributions before a rule combines them.
+"""Find near-identical contributions, and give each cluster of them one vote.
 
 Gradients on different text lie far apart, because their noise differs. If some are nearly identical, they come from
 one computation. They form a cluster, which counts as one contribution, however many hotkeys send it.
+
 "Near" is relative to both the norm and the typical distance of the contributions. The norm alone would put all miners
 with large batches, whose gradients hardly differ, into one cluster, which f hostile miners could then outvote. Every
 pair of a cluster must be near (complete linkage); otherwise hostile miners could link honest ones into one cluster.
-Letters: m vectors y_i, of which f may be hostile.
+
+Letters: m vectors, of which f may be hostile.
 """
 
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""The mean weighted by tokens, and pipelines: stages that transform the contributions, then a rule that combines them.
+"""A robust aggregation rule as a pipeline: merge copies, transform the contributions in stages, and combine them.
 
 A `WeightingRule` reads the contributions once for the weighted sum; a `CoordinatewiseRule` works on them block by
 block. Neither holds an n x d matrix, and contributions may be mapped from files. Only a user's plain function
@@ -30,9 +30,6 @@ from fedgpt2.validator.aggregation.rules import (
 )
 from fedgpt2.validator.aggregation.sparse import Row
 from fedgpt2.validator.aggregation.stages import Stage
-
-# --- pipeline ---
-
 
 _VALUES = 1 << 20  # number of values in a block, all rows together
 _DEVICE_VALUES = 1 << 25  # the same on other devices than the CPU: many, for fewer kernel launches

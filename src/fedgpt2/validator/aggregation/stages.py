@@ -1,4 +1,7 @@
-"""Stages that transform the contributions before a rule combines them: clipping, mixing and bucketing."""
+"""Stages that transform the contributions before a rule combines them: clipping, mixing and bucketing.
+
+Letters: m vectors y_i, of which f may be hostile.
+"""
 
 from dataclasses import dataclass
 from typing import Protocol, runtime_checkable

@@ -1,9 +1,9 @@
-"""Decide which checks a round gets, if the validator shares its device, or its miners are invited friends. No I/O.
+"""Decide which checks a round gets if the validator shares its device with its own miner. No I/O.
 
 The loss gate and the audits then take time from training, so they get `--run.check_budget` of it, and are drawn in
 secret. Beyond that budget, every round is checked while a miner is on probation or in doubt, when a miner's order,
 relative to the host's, is much larger than any that has passed a check, and for some rounds after the gate has had to
-reduce a step. These are the rules for strangers; those for invited friends follow them.
+reduce a step. These are the rules for strangers; `friend_checks` has those for invited friends.
 
 Costs are counted in tokens of the host's own training, not in seconds. So a restarted validator checks the same rounds.
 """

@@ -1,6 +1,7 @@
 """The check of a streaming miner's work log that tells skipped text from drift, for miners that keep no states.
 
 Drift lowers a cosine alike for all tokens, and skipping does not; `coverage` tells the two apart.
+
 Letters: d parameters, k values of a sketch, m spans of text.
 """
 
@@ -14,10 +15,11 @@ from torch import Tensor
 from fedgpt2.batch import Batch
 from fedgpt2.protocol.round_record import Check
 from fedgpt2.protocol.work_log import Sketches
-from fedgpt2.validator.audit.sketch_similarity import _TINY, section_scales
+from fedgpt2.validator.audit.sketch_similarity import section_scales
 from fedgpt2.validator.audit.work_logs import FACTORS, LogAudit, Sample
 
 _MAX_GROUPS = 32  # of windows in a part that are sketched apart; each takes two of the k dimensions
+_TINY = 1e-150
 
 
 class DriftAudit(LogAudit):

@@ -1,20 +1,25 @@
 """Decide which checks a host runs on its invited friends. No I/O.
 
 1. A friend is credited on trust, and in every round the host computes its *agreement*: the cosine similarity of the
-friend's contribution with the host's own, which is *low* if it is below 0.06 or below a third of the usual one. 2.
-The host audits its friends rarely and at random, but at once if a new friend, or one that usually agrees much more,
-has a low agreement. 3. An audit recomputes two samples of the friend's data, and fails if the work log does not match
-them or the    contribution does not lower their loss. 4. After a failure, the friend is audited in every round until
-it has passed twice in a row, and meanwhile its    contributions have no weight if their agreement is low. 5. A friend
-that keeps failing, at the latest six times in a row, loses all its weight and earns nothing, and gets no    orders
-until its next trial. 6. While the model still learns, this finds accidents such as a GPU that sends noise; a host who
-fears cunning gives    `--ranking.proof exact`.
+   friend's contribution with the host's own, which is *low* if it is below 0.06 or below a third of the usual one.
+2. The host audits its friends rarely and at random, but at once if a new friend, or one that usually agrees much more,
+   has a low agreement.
+3. An audit recomputes two samples of the friend's data, and fails if the work log does not match them or the
+   contribution does not lower their loss.
+4. After a failure, the friend is audited in every round until it has passed twice in a row, and meanwhile its
+   contributions have no weight if their agreement is low.
+5. A friend that keeps failing, at the latest six times in a row, loses all its weight and earns nothing, and gets no
+   orders until its next trial.
+6. While the model still learns, this finds accidents such as a GPU that sends noise; a host who fears cunning gives
+   `--ranking.proof exact`.
+
 The host's contribution is an honest reference that costs nothing, as in FLTrust (Cao, Fang, Liu, Gong, 2021, arXiv
 2012.13995). There the cosine always becomes a weight. Here it mainly calls for audits, because honest contributions
 can disagree too. `ranking.verified.account` has the limit of sentence 2 and the weights of sentences 4 and 5.
+
 Random audits take one friend at a time, so that each is short; only the others can exceed `--run.check_budget`. The
-loss gate is drawn at random too, and tests every step after a reduced one.
-As in `budget`, all costs are in tokens of the host's training.
+loss gate is drawn at random too, and tests every step after a reduced one. As in `budget`, all costs are in tokens of
+the host's training.
 """
 
 from collections.abc import Mapping, Sequence

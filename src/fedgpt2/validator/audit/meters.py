@@ -1,6 +1,6 @@
-"""The default meter, which audits the miners, and the registry of all meters. Blocking.
+"""The meters by name, and how a round calls one. Blocking.
 
-A ranking rule names its meter in `RankingRule.meter`; `measuring` has the interface.
+A ranking rule names its meter in `RankingRule.meter`; `measuring` has the interface, and `audit_round` the default.
 """
 
 from fedgpt2.errors import SetupError

@@ -1,7 +1,11 @@
-"""x"""
+"""The exact checks that are drawn, and wait for their miners to upload the weights of the drawn step.
+
+That *state* is fetched piece by piece beside the later rounds, and compared with the digest that its miner has signed.
+Until then, the validator keeps the step and the last broadcast weights; `stored_checks` does so across a restart.
+"""
 
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -28,9 +32,9 @@ from fedgpt2.types import Hotkey
 from fedgpt2.validator.admitted_gradient import AdmittedGradient
 from fedgpt2.validator.audit.exact import DrawnStep
 
-# --- Collect the state of a drawn step piece by piece, and compare it with the digest that its miner has signed.
-
 ReadState = Callable[[str, int, int], Awaitable[bytes]]  # see `Link.read_state`
+DEADLINE = 128  # rounds after its draw in which a state must arrive; at its slowest, an upload takes 41
+_RECENT = 3  # rounds whose weights a step can begin from: its own, and two more if its miner worked ahead in duplex
 
 
 class Upload:
@@ -67,10 +71,6 @@ class Upload:
         has_ended = self.have == self.buffer.nbytes
         self.is_complete = has_ended and self._hash.hexdigest() == self.digest
         self.is_lost |= not piece or (has_ended and not self.is_complete)
-
-
-DEADLINE = 128  # rounds after its draw in which a state must arrive; at its slowest, an upload takes 41
-_RECENT = 3  # rounds whose weights a step can begin from: its own, and two more if its miner worked ahead in duplex
 
 
 class _Broadcast(NamedTuple):
@@ -214,10 +214,14 @@ class OpenChecks:
             if opening and not (is_upload and uploads > MAX_UPLOADS):
                 yield opening
 
+    def forget(self, hotkeys: Collection[Hotkey]) -> None:
+        """Drop the checks of these miners without a result."""
+        self.held = {hotkey: check for hotkey, check in self.held.items() if hotkey not in hotkeys}
+
     def release(self, hotkey: Hotkey, number: int) -> HeldCheck | None:
         """Remove and return a miner's check, if it was drawn in round `number`."""
         check = self.held.get(hotkey)
         if check is None or check.round != number:
             return None
-        self.held = {other: each for other, each in self.held.items() if other != hotkey}
+        self.forget({hotkey})
         return check

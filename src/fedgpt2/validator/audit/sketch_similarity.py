@@ -2,6 +2,7 @@
 
 A gradient is a sum of nearly orthogonal terms, one for each token. So with a share s of the tokens, its cosine with
 the true one is about sqrt(s). A miner whose weights have moved has a lower cosine too.
+
 Letters: k values of a sketch, m sketches.
 """
 

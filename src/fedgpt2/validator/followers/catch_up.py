@@ -1,5 +1,5 @@
-"""Bring a follower's ledger to the leader's: keep the rounds that both have, discard the others, and add the
-missing.
+"""Bring a follower's ledger to the leader's: find the last round that both have, and read the later ones.
+
 The added rounds are the leader's word. Their audits are left out, so that a follower pays only by its own.
 """
 
@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 
 import msgspec
 
+from fedgpt2.config import Ranking
 from fedgpt2.errors import PeerError
 from fedgpt2.event_loop import off_loop
 from fedgpt2.protocol.following import PastRound, statement_digest
@@ -14,10 +15,9 @@ from fedgpt2.protocol.messages import Envelope, decode
 from fedgpt2.protocol.round_record import RoundRecord, decode_record
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.run.ledger.statements import Signed
-from fedgpt2.validator.context import RunContext
+from fedgpt2.types import Hotkey
 from fedgpt2.validator.followers.client import Leader, OutOfStepError
 from fedgpt2.validator.ranking.table import no_evidence
-from fedgpt2.validator.round_commit import commit_round, note_round
 
 
 async def common_round(leader: Leader, ledger: Ledger, compare: Callable[[Envelope], Awaitable[None]]) -> int:
@@ -45,28 +45,23 @@ def _digest(signed: Signed) -> str | None:
     return statement_digest(signed.statement) if signed.statement else None
 
 
-def add_past(ctx: RunContext, rounds: tuple[PastRound, ...]) -> None:
-    """Commit the next rounds of the leader's history. Blocking. Raises OutOfStepError if they are not the next."""
-    ledger = ctx.directory.ledger
-    if not rounds:
-        raise OutOfStepError("its history ends before its checkpoint")
-    for past in rounds:
-        last = ledger.last_round()
-        record, signed = _read(past, last + 1)
-        if last and record.parent != ledger.model_after(last):
-            raise OutOfStepError("its history has changed")
-        unaudited = msgspec.structs.replace(no_evidence(ctx.config.ranking), period=record.evidence.period)
-        _drop_ended_checks(ctx, record)
-        note_round(ctx, record)
-        take_slots(ledger, record)
-        commit_round(ctx, msgspec.structs.replace(record, evidence=unaudited), signed, with_receipts=False)
+def next_past_round(past: PastRound, ledger: Ledger, settings: Ranking) -> tuple[RoundRecord, RoundRecord, Signed]:
+    """Read a round of the leader's history; return its record, the same without audits, and its statement. Blocking.
+
+    Raises OutOfStepError unless it continues the `ledger`. `settings`: of the follower's own ranking.
+    """
+    last = ledger.last_round()
+    record, signed = _read(past, last + 1)
+    if last and record.parent != ledger.model_after(last):
+        raise OutOfStepError("its history has changed")
+    unaudited = msgspec.structs.replace(no_evidence(settings), period=record.evidence.period)
+    return record, msgspec.structs.replace(record, evidence=unaudited), signed
 
 
-def _drop_ended_checks(ctx: RunContext, record: RoundRecord) -> None:
-    """Forget the exact checks that a missed round has settled or replaced; the next round cancels them."""
-    ended = {opening.hotkey for opening in record.evidence.openings or ()}
-    ended |= {draw.hotkey for draw in record.evidence.draws or ()}
-    ctx.checks.held = {hotkey: check for hotkey, check in ctx.checks.held.items() if hotkey not in ended}
+def ended_checks(record: RoundRecord) -> set[Hotkey]:
+    """Return the miners whose exact checks a round has settled or replaced."""
+    settled = {opening.hotkey for opening in record.evidence.openings or ()}
+    return settled | {draw.hotkey for draw in record.evidence.draws or ()}
 
 
 def take_slots(ledger: Ledger, record: RoundRecord) -> None:

@@ -1,6 +1,4 @@
-"""The leader's training state as blobs: write it, load it into a follower's `Training`, and keep it. Blocking.
-
-A follower keeps the last checkpoint and the rounds since then as evidence (`Trail`).
+"""The leader's training state as blobs: write it, and load it into a follower's `Training`. Blocking.
 
 The histories of the miners stay out: they are projections with the leader's secret key, and could betray it.
 """
@@ -21,9 +19,6 @@ from fedgpt2.training.weights.versions import StateBlob
 from fedgpt2.types import Digest, Schema
 from fedgpt2.validator.followers.blob_folder import BlobFolder
 from fedgpt2.validator.step.training_state import Training
-
-# --- handover ---
-
 
 CHECKPOINT_ROUNDS = 32  # most rounds between two checkpoints; rounding errors add up meanwhile
 VELOCITY = "outer.velocity"  # among the optimizer's tensors, while the run streams

@@ -38,6 +38,7 @@ _POLL_SECONDS = 10
 _SAME_VERSION = f"install the same version of fedgpt2 on both validators (this one has {__version__})"
 _PAUSES = (0.1, 0.2, 0.5)  # seconds before each retry; the last one is repeated
 _QUIET_RETRIES = 4  # before the operator is told
+_BEAT_SECONDS = 5.0  # between two signs of life
 
 
 class OutOfStepError(Exception):
@@ -201,11 +202,6 @@ class Leader:
         if error.reason is not self._told:
             self._notice(f"leader {self._client.address}: {advice.get(error.reason, error)}; trying again")
         self._told = error.reason
-
-
-# --- Download the leader's checkpoints and rounds, ahead of the follower's checks; tell it how far these are.
-
-_BEAT_SECONDS = 5.0  # between two signs of life
 
 
 class Progress:

@@ -28,8 +28,6 @@ from fedgpt2.validator.round_state import Aggregated, Decided, ExactChecks, Roun
 from fedgpt2.validator.step.admission import AdmissionResult
 from fedgpt2.validator.step.update import Step
 
-# --- following ---
-
 
 class Following:
     """The `Role` of a follower in one round. Raises InvalidRoundError, or PeerError for what this version lacks."""

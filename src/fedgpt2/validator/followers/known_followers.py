@@ -1,4 +1,4 @@
-"""What a leader knows of its followers, and what waits for them.
+"""How far each follower has come, as its leader knows it, and when the leader waits for one.
 
 Receipts wait for a limited time: so a follower that takes over has every round of which a miner holds a receipt.
 Rounds wait only for a follower that may take over, a *successor*.

@@ -1,4 +1,4 @@
-"""Find where a leader has signed different things for different listeners, and report a leader with the evidence.
+"""Report a leader that cheats, with the evidence: signed messages, or a checkpoint and the rounds since (`Trail`).
 
 RUN_DIR/evidence/round-000012-wrong_step/report.json     the signed `Report`, with the messages that it rests on
                                          blobs/DIGEST    what these messages name
@@ -27,6 +27,7 @@ CHARGES: Mapping[str, str] = {
     "wrong_data": "gave out other sequences than were due",
 }
 _MOST_LARGE, _MOST_SMALL = 3, 100  # folders of one charge; a large one holds a checkpoint and several rounds
+_PATIENCE = 3  # a trail is given up at this multiple of its usual length, or a leader could fill the disk
 
 
 class Reporter:
@@ -91,9 +92,6 @@ class Reporter:
         write_durably(temporary / "report.json", encode(self._signer.seal("report", report)) + b"\n")
         with disk_errors(folder):
             return temporary.rename(folder)
-
-
-_PATIENCE = 3  # a trail is given up at this multiple of its usual length, or a leader could fill the disk
 
 
 class Trail:

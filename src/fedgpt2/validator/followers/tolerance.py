@@ -4,6 +4,7 @@ Sums round differently on other hardware or with other threads, and three things
 size of a gradient, so a value that nearly cancels may step the other way. Muon multiplies small singular values by up
 to 485, and with them the rounding errors of bf16. And a codec turns the smallest difference at a tie into a whole
 level.
+
 Letters: w are the follower's exact weights; a is what miners would decode of them, b what they decode of the
 leader's.
 """

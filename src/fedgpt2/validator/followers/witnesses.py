@@ -16,13 +16,12 @@ from fedgpt2.network.link.axon_address import Address
 from fedgpt2.protocol.following import RoundStatement, Testimony
 from fedgpt2.protocol.identity.signing import open_envelope
 from fedgpt2.protocol.messages import Envelope
+from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.followers.client import ValidatorClient
 from fedgpt2.validator.followers.contradictions import is_plain, omission, other_receipt, two_records
 from fedgpt2.validator.followers.reports import Reporter
 from fedgpt2.validator.followers.signed_round import SignedRound
-from fedgpt2.validator.ranking.table import confirmed
 
 _UNLISTED = 8  # miners without an order in the record that are asked in a round, beside those that had one before
 _RECEIPTS = 2  # miners that are asked for their receipt of the round before
@@ -49,14 +48,24 @@ class Witnesses:
 
     def __init__(
         self,
-        ctx: RunContext,
+        ledger: Ledger,
         leader: str,
         connect: Callable[[Address], ValidatorClient],
         peers: Sequence[Address],
         reporter: Reporter,
+        is_confirmed: Callable[[Hotkey], bool],
     ) -> None:
-        """`connect` returns a client for an address; `peers`: those of the other followers."""
-        self._ctx = ctx
+        """Begin without miners.
+
+        `ledger`: the follower's own, with the statements that the leader has given it.
+        `leader`: that validator's hotkey.
+        `connect`: returns a client for an address.
+        `peers`: the addresses of the other followers.
+        `reporter`: gets what is found.
+        `is_confirmed`: whether the follower's own audits show that a miner works.
+        """
+        self._ledger = ledger
+        self._is_confirmed = is_confirmed
         self._leader = leader
         self._connect = connect
         self._peers = [connect(address) for address in peers]
@@ -127,7 +136,7 @@ class Witnesses:
             self._failed.set_exception(error)
 
     async def _statement(self, number: int) -> Envelope | None:
-        return (await off_loop(self._ctx.directory.ledger.statements.of, number)).statement
+        return (await off_loop(self._ledger.statements.of, number)).statement
 
     async def _ask_peer(self, peer: ValidatorClient, number: int) -> None:
         if envelope := await peer.statement(number):
@@ -147,7 +156,7 @@ class Witnesses:
     def _is_credible(self, signed: SignedRound, testimony: Testimony) -> bool:
         """A miner whose body the leader calls malformed is believed only if this validator pays for its work."""
         refused = any(each.hotkey == testimony.sender and each.status == "refused" for each in signed.record.miners)
-        return not refused or confirmed(self._ctx.ranking.table, Hotkey(testimony.sender))
+        return not refused or self._is_confirmed(Hotkey(testimony.sender))
 
     async def _ask_for_receipt(self, miner: _Miner, run_id: str, number: int) -> None:
         ours = await self._statement(number)

@@ -12,15 +12,21 @@ Its rules are these; studies/planner.md has the reasons:
 
 Each module answers one question:
 
-    round_plan         What is the plan of this round? It asks the others. Rule 6.
-    lineup             Who gets an order, and by which algorithm? Rules 1 to 5.
-    forecast           How long would a run take on given machines? Which of them help, and by which algorithm?
+    round_plan         What is the plan of this round? It asks the others.
+    lineup             Who gets an order, and by which algorithm? Rules 1 to 6.
+    forecast           How long would a run take on given machines, with gradients or with streaming?
+    best_group         Which of these machines help, and why do the others not?
+    gain               What has the present group gained against one machine?
     gradient_orders    How large is each order in a round of gradients?
     streaming_orders   How large is it in a streaming round?
-    candidates         Which speed and link is each miner believed to have, and how large is the run?
-    workload           What have the rounds measured? `speed` does that for one miner.
-    membership         In which state is each miner, has it the weights, and whose turn is it if slots are few?
-    roster             Who has a slot, who must wait for a download, and who gets another chance?
-    quorum             How many answers does a step need? May a miner that cannot stream be set aside?
+    data_supply        How much data is left for each order?
+    run_sizes          How long is the run, and how large are its transfers?
+    candidates         Which speed and link is each miner believed to have?
+    workload           What have the rounds measured? `speed` and `link_speed` do that for one miner.
+    membership         In which state is each miner, and has it the weights?
+    roster             Which miners may get an order in this round?
+    rotation           Whose turn is it if there are more miners than slots?
+    quorum             How many answers does a step need?
+    cannot_stream      May a miner that cannot stream be set aside?
     schedule           Which batch size and learning rate are due?
 """

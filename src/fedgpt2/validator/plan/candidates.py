@@ -32,7 +32,7 @@ class Group:
     gain: GainMeter = field(default_factory=GainMeter)
     trust: Mapping[Hotkey, Trust] = field(default_factory=dict)  # in the miners with a work log
     checked: Mapping[Hotkey, float] | None = None  # see `Doubts`; None in a run without a host
-    may_wait: Collection[Hotkey] = ()  # miners that cannot stream, and need not keep the others from it; see `quorum`
+    may_wait: Collection[Hotkey] = ()  # miners that cannot stream, and need not keep the others from it
     on_retrial: Collection[Hotkey] = ()  # those whose failed audits are no reason to leave them out now; see `roster`
     outside: Mapping[Hotkey, float] = field(default_factory=dict)  # seconds; see `lineup.time_outside`
     leaving: Collection[Hotkey] = ()  # those that go as soon as they have handed in their steps

@@ -3,6 +3,7 @@
 Keys cost nothing, so their number decides nothing. Miners that cannot stream wait while the run streams, unless they
 have done most of the verified work of all connected miners. The others then choose the algorithm among themselves
 (`lineup.py`), and all work in the rounds that do not stream.
+
 A stranger must not get the run to itself in this way. Its work counts only once audits have verified it, and before
 streaming begins, only after five answers, in which the audits of the others come to a result too. And a single miner
 displaces no more than two that have verified work.

@@ -1,5 +1,5 @@
-"""The training data that the miners of a round can get. Blocking; the methods raise CorpusError if it cannot be
-read.
+"""The training data that the miners of a round can get. Blocking; raises CorpusError if it cannot be read.
+
 Miners that can read epochs share the sequences of the epoch. A minimal miner has only the pages of its slot, which
 may repeat sequences of the others.
 """

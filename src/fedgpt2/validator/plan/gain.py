@@ -1,4 +1,5 @@
 """What has a group gained against one machine?
+
 Its throughput is measured, in verified tokens a second. The factor of further tokens that it needs for the same loss
 is not: the forecast's law gives it for the measured speeds and rounds.
 """

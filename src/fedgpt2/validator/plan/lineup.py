@@ -357,6 +357,10 @@ def _why_failing(member: Member, membership: Membership) -> str:
 def closing_lineup(lineup: Lineup, workload: Workload, run: Run, group: Group, *, stops: bool) -> Lineup | None:
     """Return the lineup of a closing round if one must come before the next round's `lineup`; else None.
 
+    In a *closing* round, streaming miners exchange all fragments, and so hand in all of their steps. A run has one
+    before it stops, before it returns to gradients, and before a miner with unsent steps leaves or is left out. The
+    last round of a run's length is one anyway (`streaming_orders`).
+
     Only miners that hold unsent steps take part, unless audits confirm none of their work. The round does not wait for
     a miner that would need over a minute, and there is none if hostile miners could be the majority in it.
     `workload`: knows who holds unsent steps.

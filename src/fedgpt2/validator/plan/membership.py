@@ -16,7 +16,7 @@ These times are sums of the rounds' seconds, and no miner is left out for more t
 `lineup` decides who is left out. Besides the planner, only a host that cannot begin checked rounds leaves miners out:
 all others (`direct.py`).
 
-A miner that cannot stream is not left out for that, but *waits* while the run streams (`quorum`).
+A miner that cannot stream is not left out for that, but *waits* while the run streams (`cannot_stream`).
 
 The miner joins again when its pause ends, when one that worked beside it leaves, or when the host has become slower.
 All return when a round has failed, would have too few miners, or could have a hostile majority without a host (`select`
@@ -41,8 +41,6 @@ from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.plan.rotation import Stay
 from fedgpt2.validator.plan.workload import OVERTIME, got_weights, late_after, quarter
-
-# --- membership ---
 
 
 class Event(Enum):
@@ -171,8 +169,6 @@ class Membership:
     host: Hotkey | None = None  # the miner of the direct rounds
     host_speed: float = 0.0  # its tokens a second in the last of them
 
-    # --- before a round ---
-
     def member(self, hotkey: Hotkey, connected: Collection[Hotkey] | None = None, *, recall: bool = False) -> Member:
         """Return a miner's state in the next round, without storing it.
 
@@ -254,8 +250,6 @@ class Membership:
         others = [each for key, each in self.members.items() if key != self.host]
         times = [each.ordered_at for each in others if each.status is not MinerStatus.LEFT_OUT]
         return self.seconds - max(times, default=-math.inf)
-
-    # --- after a round ---
 
     def add(self, record: RoundRecord, seconds: float) -> None:
         """Update the states of the miners by the record of a round, which took `seconds`."""

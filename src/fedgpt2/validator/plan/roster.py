@@ -1,7 +1,8 @@
-"""Who has a slot in a round, and which status does each connected miner have in it? No I/O.
+"""Which miners may get an order in a round, and which status does each connected miner have in it? No I/O.
 
-`select` reads the states of `membership`, and lets miners take turns if there are too few slots. The plan
-of the round and the audits of the round before are known only later; `Roster` has a method for each.
+`select` reads the states of `membership`, and lets miners take turns if there are too few slots (`rotation`). Newcomers
+may be `queued` for their download, and a miner that returns after failed audits gets a retrial. The plan of the round
+and the audits of the round before are known only later; `Roster` has a method for each.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -22,6 +23,7 @@ from fedgpt2.validator.ranking.table import Table, distrusted, doubts_in, ranks
 
 _RELIED_ON = (MinerStatus.ACTIVE, MinerStatus.ON_PROBATION, MinerStatus.DISTRUSTED)
 _PAUSED = (MinerStatus.SUSPENDED, MinerStatus.LEFT_OUT)
+DOWNLOADS = 2  # at a time, so that one on a slow link does not leave the uplink idle
 
 
 @dataclass(frozen=True)
@@ -201,15 +203,11 @@ def _take_turns(
     return seats, choose_trials(others, distrusted(known.table, others), number, trials, drawn=drawn)
 
 
-# --- Which newcomers must wait for their download? A host at home sends the weights to two at a time.
-# Its uplink is the limit, so all of them together would take as long. But the first could then work only with the last,
-# and no download would show the speed of a miner's own link.
-
-DOWNLOADS = 2  # at a time, so that one on a slow link does not leave the uplink idle
-
-
 def queued(miners: Sequence[ConnectedMiner], membership: Membership, min_miners: int) -> Collection[Hotkey]:
     """Return those of the connected `miners` that get no order yet, because others download the complete weights.
+
+    A host at home sends them to two at a time. Its uplink is the limit, so all together would take as long. But the
+    first could then work only with the last, and no download would show the speed of a miner's own link.
 
     Nobody waits in a run without a host, or with a mirror, or if fewer than `min_miners` would be left.
     """
@@ -228,15 +226,13 @@ def queued(miners: Sequence[ConnectedMiner], membership: Membership, min_miners:
     return lacking[room:]
 
 
-# --- Decide whether a miner that returns after failed audits still has the benefit of the doubt. Blocking.
-# Checks never age, and only further ones restore a miner's trust, for which it needs orders. So it stays until checks
-# since its return have failed. While its trust is 0, its orders have one sequence, and its answers no weight.
-
-
 def is_on_retrial(
     hotkey: Hotkey, member: Member, table: Table, records_after: Callable[[int], Iterable[RoundRecord]]
 ) -> bool:
     """Whether a miner has returned after it was left out, and has not failed two checks in a row since.
+
+    Checks never age, and only further ones restore a miner's trust, for which it needs orders. While its trust is 0,
+    these have one sequence, and its answers no weight. Blocking.
 
     An honest miner that streams fails a single check now and then, most of all with an order of one sequence.
 

@@ -5,6 +5,7 @@ waited longest. Newcomers come first, and stay for one answer. Every later trial
 to what the miner can do; only such a record takes the seat of a verified miner. A trial ends early with a fault, with
 four missed answers in a row, or with an audit that finds no work. So however many hotkeys somebody registers, they
 only get the trial slots.
+
 The text of a round follows from the slot, not from the miner, so it stays disjoint whoever has the slot.
 """
 

@@ -31,9 +31,6 @@ from fedgpt2.validator.plan.speed import Speed
 from fedgpt2.validator.plan.streaming_orders import StreamTerms, plan_streaming
 from fedgpt2.validator.plan.workload import Workload
 
-# --- round plan ---
-
-
 _SETTLED = TRIED + 2  # rounds after which the miners that can stream have had their chance to
 _UPLINK = (
     "miners receive more slowly than they send, so this validator's uplink seems to be the limit: "
@@ -236,7 +233,11 @@ def _within_next_text(record: PlanRecord, supply: Supply, number: int, left: int
 
 @dataclass
 class Outlook:
-    """What the plans of the last rounds leave for the next, and a restart may forget."""
+    """What the plans of the last rounds leave for the next.
+
+    A restart forgets it, so keep nothing here that the next rounds cannot find again. What must last belongs in the
+    records, from which `Membership` and `GainMeter` follow.
+    """
 
     waiting: Mapping[Hotkey, str] = field(default_factory=dict)  # the miners that wait while the run streams, and why
     outside: Mapping[Hotkey, float] = field(default_factory=dict)  # seconds; see `time_outside`

@@ -1,4 +1,4 @@
-"""Estimate a miner's speed from the times of its orders, and that of its link from its last transfers.
+"""Estimate a miner's speed from the times of its orders. Its *pace* is the seconds of computing per token.
 
 All times are those of the validator's clock; with two exceptions below, no claim of a miner counts. A miner computes
 from when it has the weights until it announces its gradient. The median of its last three answers counts, because
@@ -21,9 +21,6 @@ from statistics import median_low
 from fedgpt2.errors import Reason
 from fedgpt2.protocol.round_record import MinerRecord
 from fedgpt2.validator.plan.link_speed import Link
-
-# --- Estimate a miner's speed from the times of its orders. Its *pace* is the seconds of computing per token.
-
 
 _REMEMBERED = 3  # number of rounds whose times are kept
 _SLOWER = 3.0  # the time of a miner that did not answer in time is multiplied by this

@@ -1,26 +1,20 @@
 """The ranking rules by name. To add one, derive it from `RankingRule` and register it here, or name it as a plugin."""
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
 from fedgpt2.registry import Registry
 from fedgpt2.validator.ranking.rule import RankingRule
 
-if TYPE_CHECKING:
-    from fedgpt2.validator.ranking.rule import RankingRule
-
-
 FLAG = "--ranking.rule"
 
 
-def _adapt(_name: str, loaded: object) -> "RankingRule[Any]":
+def _adapt(_name: str, loaded: object) -> RankingRule[Any]:
     """Return the ranking rule that a plugin has `loaded`, a class or an instance. Raises TypeError if it is none.
 
     It also tests that the rule's accounts can be stored as JSON, which a run first does after many rounds.
     """
-    from fedgpt2.validator.ranking.rule import RankingRule
-
     rule = loaded() if isinstance(loaded, type) and issubclass(loaded, RankingRule) else loaded
     if not isinstance(rule, RankingRule):
         raise TypeError("expected a subclass of fedgpt2.validator.ranking.rule.RankingRule, or an instance of one")
@@ -28,12 +22,12 @@ def _adapt(_name: str, loaded: object) -> "RankingRule[Any]":
     return rule
 
 
-RULES: Registry["RankingRule[Any]"] = Registry("rule", _adapt)
+RULES: Registry[RankingRule[Any]] = Registry("rule", _adapt)
 RULES.register_lazily("verified", "fedgpt2.validator.ranking.verified.rule:VERIFIED")
 RULES.register_lazily("off", "fedgpt2.validator.ranking.off:OFF")
 
 
-def rule_named(name: str) -> "RankingRule[Any]":
+def rule_named(name: str) -> RankingRule[Any]:
     """Return a rule; a plugin is imported. Raises UsageError if there is none of this name."""
     return RULES.get(name, FLAG)
 

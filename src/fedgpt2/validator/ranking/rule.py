@@ -46,6 +46,10 @@ class RankingRule(ABC, Generic[A]):
     """A pure function from the records of rounds to the miners' pay. A rule must have `account`, `advance` and `lines`.
 
     All that it remembers is one account (A) for each miner, so that `fedgpt2 ranking --replay` gets the same results.
+    A rule may therefore read only the accounts and the record: no clock, no random numbers, no state of the validator.
+
+    The other methods have defaults. A running validator asks `weighs`, `trust`, `distrusted`, `confirms`, `doubts` and
+    `at`. Miners and operators read what `sentence`, `table_text` and `history_text` return.
     """
 
     account: type[A]  # a frozen dataclass that msgspec can store; `account()` is that of a newcomer
@@ -58,8 +62,6 @@ class RankingRule(ABC, Generic[A]):
     @abstractmethod
     def lines(self, accounts: Mapping[Hotkey, A], settings: Ranking, number: int) -> list[Rank]:
         """Return a line for each account after round `number`, best first (see `lines_by_score`)."""
-
-    # --- what a running validator asks ---
 
     def weighs(self, settings: Ranking) -> bool:
         """Whether the miners' trust decides their weights in the aggregate and the sizes of their orders."""
@@ -84,8 +86,6 @@ class RankingRule(ABC, Generic[A]):
     def at(self, accounts: Mapping[Hotkey, A], period: Period) -> Mapping[Hotkey, A]:
         """Return the accounts after all payouts up to `period`; unchanged unless the rule pays by periods."""
         return accounts
-
-    # --- what miners and operators read ---
 
     def sentence(self, line: Rank) -> str:
         """Return the sentence that tells a miner its score and share of the payout, or why it is not paid."""

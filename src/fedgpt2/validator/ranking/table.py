@@ -1,7 +1,8 @@
 """The ranking table, a pure function of the round records.
 
 `advance` adds one round to the table, by the rule that the round names. A live run and `fedgpt2 ranking --replay` both
-call it, so they get the same table. The order of the miners in a record does not matter.
+call it, so they get the same table. That holds only while the table depends on nothing but the opening accounts and
+the records: whatever should affect pay must first be recorded. The order of the miners in a record does not matter.
 
 All functions raise UsageError for an unknown rule, and SetupError if a plugin fails.
 """
@@ -9,7 +10,7 @@ All functions raise UsageError for an unknown rule, and SetupError if a plugin f
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -24,9 +25,6 @@ from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.ranking.rank import Rank
 from fedgpt2.validator.ranking.registry import FLAG, is_plugin, rule_named
 from fedgpt2.validator.ranking.rule import Doubts, RankingRule
-
-if TYPE_CHECKING:
-    from fedgpt2.validator.ranking.rule import RankingRule
 
 
 @dataclass(frozen=True)

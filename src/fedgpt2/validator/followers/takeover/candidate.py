@@ -1,5 +1,6 @@
 """One validator's part in choosing the leader: it watches the election and the others, and claims a vacant term.
 
+`open_candidate` sets it up, and `play_roles` then lets the process lead and follow in turn, as the election decides.
 The last term that it has won is in the file term.json of its run directory.
 """
 
@@ -39,13 +40,12 @@ from fedgpt2.validator.followers.takeover.election import (
 from fedgpt2.validator.followers.takeover.etcd import EtcdElection
 from fedgpt2.validator.followers.takeover.peers import Peers, application
 
-# --- candidate ---
-
-
 _FILE = "term.json"
 _LOOKS = 20  # at the election and at each other validator, during one lease
 _IN_TOUCH = 2  # leases; an answer of the leader that is older at the vacancy does not tell how far it came
 _REST = 2  # leases for which a leader that has given way claims no term
+_FLAG = "--takeover.validators"
+_TICK = 0.05  # seconds between two checks whether the role has changed
 
 
 class Group(NamedTuple):
@@ -282,9 +282,6 @@ def _write(file: Path, mandate: Mandate) -> None:
 
 Play = Callable[[Role, Stop], Awaitable[bool]]
 """Leads or follows until the `Stop` is set; returns whether the run is over."""
-
-_FLAG = "--takeover.validators"
-_TICK = 0.05  # seconds between two checks whether the role has changed
 
 
 def group_of(config: Takeover, me: str, followers_port: int, wallet: Wallet | None = None) -> Group:

@@ -1,6 +1,6 @@
 """Who may claim the next term, and what decides who gets it.
 
-The operator decides (`Election`), or else the chain or a lease in etcd (`etcd`). That, and the miners, ensure
+The operator decides (`Election`), or else the `chain` or a lease in `etcd`. That, and the miners, ensure
 that a term has one leader. `why_wait` only keeps a validator back in favour of one that has more of the run.
 """
 

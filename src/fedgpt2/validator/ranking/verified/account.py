@@ -1,8 +1,8 @@
 """One miner's account: what its rounds have shown, and the pay and trust that follow from it (docs/pay.md).
 
-A miner's latest audit decides by what it is judged: the `log_checks` of its gradients, the cheap checks of streaming
-rounds, or the traces of its text. What the validator's own machine computes counts in full, without an audit, and
-so does the work of an invited friend until its first one (`audit.budget` has the rule for friends).
+A miner's latest audit decides by what it is judged: the `log_checks` of its gradients, the `cheap_checks` of streaming
+rounds, or its `trace_history`. What the validator's own machine computes counts in full, without an audit, and
+so does the work of an invited friend until its first one (`audit.friend_checks` has the rule for friends).
 """
 
 import math

@@ -1,15 +1,16 @@
-"""x"""
+"""A miner's unpaid credit: when it is paid out, and how it makes rare checks enough.
+
+A miner can always drop its key, so it can lose no more than its unpaid credit B. An order of x tokens is therefore
+checked with a probability of at least x / (x + B), and a check that fails costs x divided by that probability.
+Whatever a miner does, and whenever it leaves, it then expects no more credit than it has computed.
+
+Credit is paid out in the middle of the period after its own. So B stays between a half and one and a half periods of
+work, and a miner that works steadily needs about one check in a period.
+"""
 
 from dataclasses import dataclass, replace
 
 from fedgpt2.protocol.pay import Period
-
-# --- A miner's unpaid credit: when it is paid out, and how it makes rare checks enough.
-# A miner can always drop its key, so it can lose no more than its unpaid credit B. An order of x tokens is therefore
-# checked with a probability of at least x / (x + B), and a check that fails costs x divided by that probability.
-# Whatever a miner does, and whenever it leaves, it then expects no more credit than it has computed.
-# Credit is paid out in the middle of the period after its own. So B stays between a half and one and a half periods of
-# work, and a miner that works steadily needs about one check in a period.
 
 
 def covered_chance(tokens: float, unpaid: float, penalty: float = 1.0) -> float:

@@ -1,7 +1,7 @@
 """Estimate the work of a miner that streams without states, from checks at the validator's own weights.
 
 The miner's weights have drifted from these, so honest cosines range from 0.05 to 1. A check is therefore compared
-with those of the other miners, in its cosine and in its coverage of the text (`audit.logs`).
+with those of the other miners, in its cosine and in its coverage of the text (`audit.drift`).
 """
 
 import math

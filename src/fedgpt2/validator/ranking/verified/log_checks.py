@@ -1,8 +1,8 @@
-"""What the checks of a miner's work log mean, and the sequential test that turns them into a verdict.
+"""What the checks of a miner's work log mean for its pay.
 
 Rounds without a check earn their tokens. A check that had the chance p stands for 1 / p rounds, and costs twice the
 work that it finds missing in them. So whoever skips a share s of the work, in whichever rounds, expects at most
-1 - 2 s of the pay, and chance costs an honest miner nothing. Streaming rounds have cheap checks instead.
+1 - 2 s of the pay, and chance costs an honest miner nothing. Streaming rounds have `cheap_checks` instead.
 """
 
 from dataclasses import dataclass

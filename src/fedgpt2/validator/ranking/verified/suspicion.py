@@ -2,8 +2,10 @@
 
 It is the CUSUM test (Page, "Continuous Inspection Schemes", Biometrika 41, 1954), written with odds in place of their
 logarithm. Each check multiplies the odds against the miner by a factor, and they never fall below 1.
+
 A suspicious check is followed by another in the next round. The miner can foresee that one, so passing it does not
 lower the odds. Otherwise a cheat could work only when it is watched.
+
 False alarms: suppose that, whatever came before, an honest miner's check is suspicious with a probability of at most
 1/15, and blank with at most 1/1000. With a = 5/15 + 80/1000, a random check and its follow-ups then have
 a mean factor of at most (14/15) (1/3 + a / (1 - a)) < 1. By Ville's inequality, the odds that start at any one check
