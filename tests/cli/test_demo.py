@@ -22,7 +22,8 @@ from msgspec import structs
 from fedgpt2.api.language_model import open_any
 from fedgpt2.api.runs import open_run
 from fedgpt2.cli import main as entry
-from fedgpt2.cli.demo import EXPECTED_REFUSALS, _Watch, faults, report, unseen
+from fedgpt2.cli.demo import _Watch
+from fedgpt2.cli.demo_report import EXPECTED_REFUSALS, faults, report, unseen
 from fedgpt2.data.tokens import encode
 from fedgpt2.errors import CheckpointError, RunDirectoryError
 from fedgpt2.event_loop import Stop

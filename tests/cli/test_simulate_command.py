@@ -16,7 +16,7 @@ import pytest
 import torch
 
 from fedgpt2.cli import main as entry
-from fedgpt2.cli.commands import SimulateSettings
+from fedgpt2.cli.command_settings import SimulateSettings
 from fedgpt2.cli.parsing import parse
 from fedgpt2.cli.simulate import show
 from fedgpt2.config import SimulationConfig

@@ -6,10 +6,11 @@ from pathlib import Path
 import pytest
 from pyarrow import csv, parquet
 
-from fedgpt2.cli.commands import SimulateSettings
+from fedgpt2.cli.command_settings import SimulateSettings
 from fedgpt2.cli.main import main
 from fedgpt2.cli.parsing import parse
-from fedgpt2.cli.sweep import Labelled, variants, write_files
+from fedgpt2.cli.simulate_files import Labelled, write_files
+from fedgpt2.cli.simulate_sweep import variants
 from fedgpt2.errors import UsageError
 
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
-from fedgpt2.api.runs import run_folder
+from fedgpt2.api.runs import OWN_WALLET, run_folder
 from fedgpt2.config import path_of
 from fedgpt2.errors import CheckpointError, UsageError
 from fedgpt2.model.pretrained.bases.safekeeping import INITIAL, KEPT
@@ -25,7 +25,6 @@ _FILES = (
     *("config.json", "manifest.json", "tokenizer.json", RECIPE_FILE, *FORMER_FILES),
     *("evaluation.key", "scores.json", "invitations.json", "base.json", SAMPLES_FILE, OWN_LOSSES_FILE),
 )
-OWN_WALLET = "wallets/host"  # in a run of `train` whose user has no hotkey
 _FOLDERS = (KEPT, INITIAL, KEPT_ROWS, OWN_WALLET, "records")  # the last has data that came from memory
 _ATTEMPTS = 5  # a validator may remove the checkpoint before it is secured
 

@@ -32,6 +32,8 @@ from fedgpt2.validator.migrated_accounts import RANKING_CONVERSION
 from fedgpt2.validator.ranking.rank import Rank
 from fedgpt2.validator.ranking.stored_ranking import last_ranking
 
+OWN_WALLET = "wallets/host"  # in a run of `train` whose user has no hotkey
+
 
 @dataclass(frozen=True)
 class StoredRun:

@@ -10,7 +10,7 @@ from fedgpt2 import event_loop
 from fedgpt2.api.run_data import simple_models
 from fedgpt2.api.runs import StoredRun, open_run
 from fedgpt2.api.settings import warn
-from fedgpt2.cli.commands import DashboardSettings
+from fedgpt2.cli.command_settings import DashboardSettings
 from fedgpt2.config import path_of
 from fedgpt2.errors import CorpusError, RunDirectoryError
 from fedgpt2.event_loop import Stop

@@ -3,7 +3,7 @@
 import sys
 from functools import partial
 
-from fedgpt2.cli.commands import KeySettings
+from fedgpt2.cli.command_settings import KeySettings
 from fedgpt2.protocol.identity.wallet import open_hotkey
 
 

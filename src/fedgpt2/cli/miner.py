@@ -1,4 +1,4 @@
-"""`fedgpt2 miner` and `fedgpt2 join`: compute gradients for validators, or work for the run that a link names."""
+"""`fedgpt2 miner`: compute gradients for validators."""
 
 from fedgpt2.api.miner import run_miner
 from fedgpt2.config import MinerConfig

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from fedgpt2.api.runs import open_run
-from fedgpt2.cli.commands import RankingSettings
+from fedgpt2.cli.command_settings import RankingSettings
 from fedgpt2.config import Ranking
 from fedgpt2.config.flags import flags_of, suggestion
 from fedgpt2.errors import RunDirectoryError, UsageError

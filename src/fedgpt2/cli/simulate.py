@@ -14,8 +14,9 @@ from fedgpt2 import event_loop
 from fedgpt2.api.automatic_export import with_exported_init
 from fedgpt2.api.settings import warn
 from fedgpt2.api.simulation import MOST_MINERS, run_simulation
-from fedgpt2.cli.commands import SimulateSettings
-from fedgpt2.cli.sweep import Labelled, check_files, run_sweep, write_files
+from fedgpt2.cli.command_settings import SimulateSettings
+from fedgpt2.cli.simulate_files import Labelled, check_files, write_files
+from fedgpt2.cli.simulate_sweep import run_sweep
 from fedgpt2.reporting.observe.formatting import loss, many
 from fedgpt2.reporting.observe.miner_names import short_key
 from fedgpt2.tools.simulate.result import Miner, Result, RoundResult

@@ -1,10 +1,9 @@
-"""`fedgpt2 validator` and `fedgpt2 train`: train a model with the gradients of miners."""
+"""`fedgpt2 validator`: train a model with the gradients of miners."""
 
 from contextlib import suppress
 
-from fedgpt2.api.train import train
 from fedgpt2.api.validator import run_validator
-from fedgpt2.config import TrainConfig, ValidatorConfig
+from fedgpt2.config import ValidatorConfig
 from fedgpt2.event_loop import Stopped
 
 
@@ -12,11 +11,4 @@ def run(config: ValidatorConfig) -> int:
     """Run a validator until the run is over or it is stopped; return the exit code."""
     with suppress(Stopped):
         run_validator(config, handle_signals=True)
-    return 0
-
-
-def run_with_miners(config: TrainConfig) -> int:
-    """Do the same with miners on this machine."""
-    with suppress(Stopped):
-        train(config, handle_signals=True)
     return 0

@@ -30,7 +30,7 @@ from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.setting_fields import auto
 from fedgpt2.system.storage.buffer_pools import MemoryPool
 from fedgpt2.tools.simulate import miners, program
-from fedgpt2.tools.simulate.honest_miners import EmulatedLink, Timetable
+from fedgpt2.tools.simulate.emulated_links import EmulatedLink, Timetable
 from fedgpt2.tools.simulate.participants import Participants, validator_signer
 from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.validator.plan.workload import Workload

@@ -35,7 +35,8 @@ from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.system.storage.buffer_pools import MemoryPool
 from fedgpt2.tools.simulate.attacks.base import Attack, LoggedAttack, RoundView, answer, submissions
 from fedgpt2.tools.simulate.attacks.noise import NoisePool
-from fedgpt2.tools.simulate.honest_miners import Behaviour, EmulatedLink, HonestMiners, Timetable, as_asked
+from fedgpt2.tools.simulate.emulated_links import EmulatedLink, Timetable
+from fedgpt2.tools.simulate.honest_miners import Behaviour, HonestMiners, as_asked
 from fedgpt2.tools.simulate.hostile_work import HostileWork
 from fedgpt2.tools.simulate.memory_link import Answer, MemoryLink, unsigned
 from fedgpt2.tools.simulate.participants import Participants, derive_seed

@@ -1,13 +1,10 @@
-"""`fedgpt2 promote` and `fedgpt2 evidence`: the commands for a run with several validators."""
+"""`fedgpt2 promote`: make a running validator the leader of a run that has several."""
 
-import json
 import sys
-from dataclasses import asdict, replace
+from dataclasses import replace
 from functools import partial
 
 from fedgpt2 import event_loop
-from fedgpt2.api.evidence import check_evidence
-from fedgpt2.cli.commands import EvidenceSettings
 from fedgpt2.config import PeerLimits, PromoteSettings
 from fedgpt2.errors import PeerError, Reason, SetupError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, until_stopped
@@ -16,13 +13,12 @@ from fedgpt2.network.link.axon_client import open_session
 from fedgpt2.protocol.following import Standing
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.wallet import open_hotkey
-from fedgpt2.validator.followers.reports import CHARGES
 from fedgpt2.validator.followers.takeover.peers import ValidatorClient
 
 _INTERRUPTED = 130
 
 
-def run_promote(settings: PromoteSettings) -> int:
+def run(settings: PromoteSettings) -> int:
     """Promote the validator, and print its term. Raises UsageError, or SetupError if it does not take over."""
     if not settings.validator or (address := parse(settings.validator, "--validator")).connects_itself:
         raise UsageError("name the validator by its port in --takeover.validators, such as --validator 8087")
@@ -57,20 +53,3 @@ async def _promote(settings: PromoteSettings, address: Address, signer: Signer) 
         except PeerError as error:
             why = error.detail if error.reason in (Reason.BUSY, Reason.STALE_TERM) else error
             raise SetupError(f"{address} has not taken over: {why}") from error
-
-
-# --- `fedgpt2 evidence`: check a follower's evidence against a leader.
-
-
-def run_evidence(settings: EvidenceSettings, folder: str = "") -> int:
-    """Print the verdict; the exit code is 0 only if the charge is proven."""
-    if not folder:
-        raise UsageError("name the folder of the evidence: fedgpt2 evidence FOLDER")
-    found = check_evidence(folder, device=settings.device, optimizer=settings.optimizer, rule=settings.rule)
-    if settings.json:
-        print(json.dumps(asdict(found)))
-    else:
-        print(f"{found.follower} says that {found.leader} {CHARGES[found.charge]}")
-        print(f"in round {found.round} of run {found.run_id}")
-        print(f"{found.result}: {found.detail}")
-    return 0 if found.result == "proven" else 1
