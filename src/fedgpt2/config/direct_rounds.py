@@ -15,7 +15,7 @@ V = TypeVar("V", bound=ValidatorConfig)
 _CHECKS = ("codec.", "aggregation.", "ranking.")
 # The same, but they count only if they are changed: a Python program passes them along with the rest of their group.
 _DETAILS = ("run.score_windows", "limits.gradient_norm", "gradient.log")
-# A setting that counts rounds was chosen for rounds of one step; see `validator.direct.ends_round`.
+# A setting that counts rounds was chosen for rounds of one step; see `validator.direct_rounds.ends_round`.
 _COUNTING_ROUNDS = ("rounds", "optimizer.horizon", "run.eval_every", "checkpoint.every", "data.windows")
 
 

@@ -29,7 +29,7 @@ class ComputeResult:
 
 
 class AnswerEncoder(Protocol):
-    """Turns a gradient into the answer to an order. `simulate.hostile` implements it for hostile miners."""
+    """Turns a gradient into the answer to an order. `simulate.hostile_process` implements it for hostile miners."""
 
     def encode(
         self, order: Order, work_id: WorkId, result: ComputeResult, gradient: FlatState

@@ -61,7 +61,7 @@ class Miner:
         self.testimonies = Testimonies()
         self.unsent = UnsentSteps()
         self.shares_memory = False  # whether `shared_memory.serve_shared` listens
-        self.is_friend = False  # whether a friend of the host reads the lines; see `observe.reasons`
+        self.is_friend = False  # whether a friend of the host reads the lines; see `observe.miner_lines`
         self.bases = bases
         self.downloader = context.downloader
         self.sends_details = context.sends_details

@@ -24,6 +24,9 @@ from fedgpt2.protocol.streaming import FRAGMENTS, Fragment
 from fedgpt2.setting_fields import Auto, plain
 from fedgpt2.types import Digest, Hotkey, WorkId
 
+SIMULATED_AXON = "miner-"
+"""The address of a simulated miner in a record is this text, followed by the miner's index."""
+
 Status = Literal["admitted", "refused", "failed"]
 Limit = Literal["time", "growth", "batch", "share", "text", "deadline", "end", "fixed"]
 _Cosine = Annotated[float, Meta(ge=-1, le=1)]
@@ -404,7 +407,7 @@ class RoundRecord(Record, frozen=True, kw_only=True):
 
     @property
     def is_direct(self) -> bool:
-        """Whether `train` took the steps of this round by itself (`validator.direct`), without orders."""
+        """Whether `train` took the steps of this round by itself (`validator.direct_rounds`), without orders."""
         return self.kind == "direct" and len(self.miners) == 1 and self.miners[0].admitted
 
     @property

@@ -72,7 +72,7 @@ class Schedule(Struct, frozen=True, kw_only=True):
 
     steps_per_epoch: _Count  # each row has one of them, the same in every epoch
     fresh: _Factors  # for each step, the factor of its own noise
-    tied: _Factors  # the factor with which it takes back that of the step before; see `training.privacy.recipe`
+    tied: _Factors  # the factor with which it takes back that of the step before; see `privacy.hyperparameters`
     batch: Annotated[float, Meta(ge=1, le=1e12)]  # by which every site divides its sum: the mean rows of a site's step
 
     def __post_init__(self) -> None:

@@ -5,7 +5,6 @@ An order on its way:
     interface            `Link`, by which the validator reaches a miner
     contribution_checks  what comes back, checked while it arrives
     connected_miner      a miner that can be reached, and what it supports
-    connected_miner    who that miner is, and what it supports
     http_link            that link over HTTP, with its retries
     liveness             whether a miner is gone or merely slow
     axon_client          the single requests to a miner; `axon_address` parses its address
