@@ -73,7 +73,7 @@ class PhaseSeconds(Record, frozen=True, kw_only=True):
 
 
 class StreamRecord(Record, frozen=True, kw_only=True):
-    """What a round of streaming local steps exchanges, and the steps that its orders ask for (`plan.streaming_orders`)."""
+    """What a streaming round exchanges, and the local steps that its orders ask for (`plan.streaming_orders`)."""
 
     fragment: int  # the one of this round, from 0
     fragments: int
