@@ -34,7 +34,8 @@ class TensorSpec:
 class ModelSpec:
     """The tensors of a model of one size, as `ModelShape.spec()` gives them.
 
-    `tensors` are trained: rounds, checkpoints and audits know only these. `frozen` are only loaded.
+    `tensors` are trained: rounds, checkpoints and audits know only these. Under LoRA they are just the adapters.
+    `frozen`, their base, is only loaded. An estimate of memory needs both, which `loaded` has.
     """
 
     tensors: Mapping[str, TensorSpec]  # by name; those of a block in the order in which it uses them

@@ -1,6 +1,10 @@
 """A `Batch` on the model's device.
 
 Which tokens are targets is worked out on the host. A boolean index on a GPU would make the host wait for its size.
+
+A batch with long conversations is padded to the longest, so compute it through `DeviceBatch.passes`, which leaves
+that padding out.
+
 Letters in shapes: b sequences of l = t + 1 tokens, m targets.
 """
 
@@ -42,41 +46,6 @@ class Tree(NamedTuple):
         """Whether a query (row) may attend to a key (column)."""
         queries = torch.arange(len(self.ends), device=self.ends.device)[:, None]
         return ((queries >= queries.T) & (queries < self.ends))[None, None]
-
-
-class Paths:
-    """The documents of a batch with masks, each as far as its last target, in the order of their `Tree`."""
-
-    def __init__(self, batch: Batch) -> None:
-        self._read = batch.tokens[:, :-1].ravel().astype(np.int64)
-        self._targets = np.flatnonzero(batch.loss_mask)
-        firsts = self._targets - batch.positions.ravel()[self._targets]
-        lasts = dict(zip(firsts.tolist(), self._targets.tolist(), strict=True))
-        spans = [slice(first, last + 1) for first, last in lasts.items()]
-        self._spans = sorted(spans, key=lambda span: self._read[span].tobytes())
-        documents = [self._read[span] for span in self._spans]
-        self._common = [0, *(common_length(*pair) for pair in pairwise(documents))][: len(documents)]
-        self.size = sum(map(len, documents)) - sum(self._common)  # tokens of the tree
-
-    def tree(self, limit: int) -> list[NDArray[np.int64]]:
-        """Return the fields of the `Tree`, with padding up to at most `limit` tokens."""
-        size = min(limit, -(-self.size // _TREE_STEP) * _TREE_STEP)
-        tokens = np.full(size, self._read[0])
-        positions = np.zeros(size, np.int64)
-        ends = np.arange(1, size + 1)
-        nodes = np.zeros(len(self._read), np.int64)  # the place in the tree of each token of the batch
-        path = nodes[:0]
-        filled = 0
-        for span, common in zip(self._spans, self._common, strict=True):
-            document = self._read[span]
-            new = np.arange(filled, filled + len(document) - common)
-            filled += len(new)
-            path = np.concatenate([path[:common], new])
-            tokens[new] = document[common:]
-            positions[path] = np.arange(len(path))
-            ends[path] = filled
-            nodes[span] = path
-        return [tokens[None], positions[None], ends, nodes[self._targets]]
 
 
 class DeviceBatch:
@@ -163,6 +132,41 @@ class DeviceBatch:
 
     def _rows(self, first: int, end: int) -> "DeviceBatch":
         return DeviceBatch(self.tokens[first:end])
+
+
+class Paths:
+    """The documents of a batch with masks, each as far as its last target, in the order of their `Tree`."""
+
+    def __init__(self, batch: Batch) -> None:
+        self._read = batch.tokens[:, :-1].ravel().astype(np.int64)
+        self._targets = np.flatnonzero(batch.loss_mask)
+        firsts = self._targets - batch.positions.ravel()[self._targets]
+        lasts = dict(zip(firsts.tolist(), self._targets.tolist(), strict=True))
+        spans = [slice(first, last + 1) for first, last in lasts.items()]
+        self._spans = sorted(spans, key=lambda span: self._read[span].tobytes())
+        documents = [self._read[span] for span in self._spans]
+        self._common = [0, *(common_length(*pair) for pair in pairwise(documents))][: len(documents)]
+        self.size = sum(map(len, documents)) - sum(self._common)  # tokens of the tree
+
+    def tree(self, limit: int) -> list[NDArray[np.int64]]:
+        """Return the fields of the `Tree`, with padding up to at most `limit` tokens."""
+        size = min(limit, -(-self.size // _TREE_STEP) * _TREE_STEP)
+        tokens = np.full(size, self._read[0])
+        positions = np.zeros(size, np.int64)
+        ends = np.arange(1, size + 1)
+        nodes = np.zeros(len(self._read), np.int64)  # the place in the tree of each token of the batch
+        path = nodes[:0]
+        filled = 0
+        for span, common in zip(self._spans, self._common, strict=True):
+            document = self._read[span]
+            new = np.arange(filled, filled + len(document) - common)
+            filled += len(new)
+            path = np.concatenate([path[:common], new])
+            tokens[new] = document[common:]
+            positions[path] = np.arange(len(path))
+            ends[path] = filled
+            nodes[span] = path
+        return [tokens[None], positions[None], ends, nodes[self._targets]]
 
 
 _Parcel = Callable[[], list[Tensor]]  # returns some arrays of a `_Transfer`, on its device

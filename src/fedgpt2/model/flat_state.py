@@ -107,7 +107,10 @@ _NORM_VALUES = 1 << 18  # values squared at a time: 1 MiB of fp32, so that the f
 
 
 class FlatState:
-    """Named fp32 tensors that share one contiguous buffer."""
+    """Named fp32 tensors that share one contiguous buffer.
+
+    Each tensor is a view of that buffer, and keeps all of it alive. `clone` copies the whole model.
+    """
 
     schema: Schema
     flat: Tensor  # the buffer, [d] fp32

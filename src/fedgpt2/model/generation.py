@@ -22,8 +22,6 @@ from fedgpt2.model.network import Network
 from fedgpt2.model.precision_check import UNCHECKED, measure_precision
 from fedgpt2.model.tokenizer.interface import Tokenizer
 
-# --- sample ---
-
 
 @dataclass(frozen=True, kw_only=True)
 class Sampling:

@@ -1,4 +1,4 @@
-"""The next-token loss of a network on windows of text.
+"""The next-token loss of a network on windows of text, and its gradient.
 
 Letters in shapes: b or n windows of l = t + 1 tokens; the model reads the first t and predicts the last t.
 """
@@ -18,9 +18,6 @@ from fedgpt2.model.device_batch import DeviceBatch
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.network import Kernels, Network
 from fedgpt2.model.output_head import Check, new_sum
-
-# --- loss ---
-
 
 L = TypeVar("L", float, list[float])
 

@@ -1,7 +1,7 @@
 """The module with which a model of any architecture computes.
 
 Letters in shapes: b windows of t tokens, n tokens, c width, v vocabulary, w the vocabulary with the padding of
-`head.logits_width`.
+`output_head.logits_width`.
 """
 
 from abc import ABC, abstractmethod
@@ -116,7 +116,7 @@ class Network(nn.Module, ABC):
 
     weights: FlatState
     logit_scale = 1.0  # multiplies the logits, before the cap
-    logit_cap: float | None = None  # see `head.head_loss`
+    logit_cap: float | None = None  # see `output_head.head_loss`
     logit_tokens: Mapping[torch.dtype, int] = CHUNK  # whose logits are in memory at once
     takes_offsets = False  # whether `tree_states` takes `Offsets`, and never makes the host wait for the device
     can_pad = False  # whether `batch_reader` takes texts of different lengths

@@ -1,7 +1,7 @@
 """Lay the documents of a batch end to end, in passes of a few fixed shapes. No torch.
 
 A document ends with its last target, so the padding of its sequence is dropped. Where it pays, a beginning that
-several documents have in common stands in a pass only once. See `offsets.Offsets` for what attention gets.
+several documents have in common stands in a pass only once. `varlen_attention.Offsets` is what attention gets.
 
 Letters in shapes: n tokens of a pass, d its documents, s their keys, m targets.
 """

@@ -1,4 +1,4 @@
-"""The process that tries the fast way for `gradient.trial`, on a few layers with random weights and tokens.
+"""The process that tries the fast way for `fast_way_trial`, on a few layers with random weights and tokens.
 
 Its argument is a `Request`, and it prints a `Verdict` for each stage, both in JSON. A stage passes if its steps give
 the losses, the norms and the weights of the plain way. Batches and rates differ from step to step, since a graph that

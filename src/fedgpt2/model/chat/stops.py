@@ -1,4 +1,4 @@
-"""Where a generated answer ends, and Ollama's Modelfile, which says the same."""
+"""Find the texts at which a generated answer begins and ends, by trying out its chat template."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple

@@ -1,4 +1,4 @@
-"""Messages, and the chat template of a model."""
+"""A model's chat template, the built-in ones, and the variables with which a template is run. No I/O."""
 
 import json
 from collections import Counter
@@ -14,6 +14,7 @@ from fedgpt2.errors import UsageError
 MOST_BYTES = 1 << 20  # of a template's source; published ones have less than 20 kB
 # It stands among the tokens of a model's own template in a manifest, and names the rules by which answers are found.
 RULES_MARK = ("fedgpt2_rules", "0.6")
+_LONGEST = 4096  # characters of a variable; a longer one is the content of a single conversation
 
 
 class ChatTemplate(msgspec.Struct, frozen=True):
@@ -82,15 +83,9 @@ def plain_template(end: str = "<|endoftext|>", begin: str = "") -> ChatTemplate:
     return ChatTemplate(_TURNS, (("eos_token", end),))
 
 
-# --- The variables with which a template is run, such as {"enable_thinking": true}. No I/O.
-
-
-_LONGEST = 4096  # characters of a value; a longer one is the content of a single conversation
-
-
 @dataclass
 class VariableCount:
-    """Finds the variables that most conversations of a data set have alike."""
+    """Finds the variables, such as {"enable_thinking": true}, that most conversations of a data set have alike."""
 
     conversations: int = 0
     settings: Counter[tuple[str, str]] = field(default_factory=Counter)  # by name and value, as JSON

@@ -1,6 +1,7 @@
 """Render conversations for training: check that nothing is lost, and find the spans of the answers.
 
-A template's {% generation %} marks give the spans, as in transformers. Where it has none, `chat.transcript` gives them.
+A template's {% generation %} marks give the spans, as in transformers. Where it has none, `message_spans` finds
+each message, and `answer_frame` extends an answer to its whole turn.
 """
 
 import dataclasses
@@ -18,8 +19,6 @@ from fedgpt2.model.chat.message_spans import Located, Piece, Tagged, has_value, 
 from fedgpt2.model.chat.messages import Chat, Message, Use
 from fedgpt2.model.chat.render import Failure, Output, Rejection, Span, Worker, render_chats
 from fedgpt2.model.chat.template import ChatTemplate
-
-# --- transcript ---
 
 
 @dataclass(frozen=True)

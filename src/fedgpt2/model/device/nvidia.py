@@ -20,7 +20,7 @@ _SMI_SECONDS = 20
 
 
 def cuda_count() -> int:
-    """Count the GPUs that torch sees. Without torch's warning about the driver: `why_none` says it in one line."""
+    """Count the GPUs that torch sees. Without torch's warning about the driver: `why_no_cuda` says it in one line."""
     with warnings.catch_warnings(action="ignore"):
         return torch.cuda.device_count() if torch.cuda.is_available() else 0
 

@@ -1,6 +1,6 @@
-"""Build a model of transformers without weights, and run it as far as its output head.
+"""Build a model of transformers from its configuration, without weights.
 
-Letters in shapes: b windows of t tokens, c width.
+That includes a language model which transformers has only within a model for images.
 """
 
 import json
@@ -62,9 +62,6 @@ def blocks_of(model: LibraryModel) -> tuple[str, nn.ModuleList]:
     """Return the path and the content of the list of modules that has the most parameters. Raises ValueError."""
     lists = [(name, each) for name, each in model.named_modules() if isinstance(each, nn.ModuleList)]
     return max(lists, key=lambda pair: sum(each.numel() for each in pair[1].parameters()))
-
-
-# --- Build the language model of a configuration, also where transformers has it only within a model for images.
 
 
 def causal_class(model_type: str) -> str | None:

@@ -1,4 +1,4 @@
-"""The architecture `transformers`, and the check that the library is installed. No torch."""
+"""The architecture `transformers`: any model that the library computes, once it has been examined. No torch."""
 
 from collections.abc import Mapping
 from importlib import metadata
@@ -18,9 +18,6 @@ from fedgpt2.types import ARCHITECTURES, ModelShape
 if TYPE_CHECKING:
     from fedgpt2.model.flat_state import FlatState
     from fedgpt2.model.network import Network
-
-
-# --- spec ---
 
 
 class Family:

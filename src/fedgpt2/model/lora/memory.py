@@ -10,7 +10,7 @@ LOGIT_TOKENS = 256  # whose logits are on a GPU at once; few, since a frozen hea
 
 
 def base_bytes(shape: ModelShape, item_bytes: int = 2) -> int:
-    """Return the bytes of the base; 0 without adapters. `item_bytes`: those of `frozen.base_dtype`, 2 on any GPU."""
+    """Return the bytes of the base; 0 without adapters. `item_bytes`: those of `base_dtype`, 2 on any GPU."""
     if not shape.lora:
         return 0
     matrix = 0.5 + 4 / NF4_BLOCK if shape.lora.bits == 4 else item_bytes

@@ -1,4 +1,4 @@
-"""The chat template in a model's folder."""
+"""Read and write the chat template of a model's folder."""
 
 import json
 import re

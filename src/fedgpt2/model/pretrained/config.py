@@ -1,4 +1,4 @@
-"""A model's config.json, and its weights in safetensors."""
+"""Read, check and write a model's config.json."""
 
 from collections.abc import Mapping
 from pathlib import Path

@@ -57,6 +57,7 @@ def write_model(
     Adapters are merged into their base; with `adapter`, they are written alone, as peft reads them.
     They then name the folder `base`, if that has a copy of theirs, and serve the classes of `form`.
     Whole weights take the form of `original`; without one, they are the text model.
+    No other code may write a model's folder: it may be the base of adapters, which this function sets aside first.
     Raises DiskFullError or RunDirectoryError, and UsageError for an architecture that is not of transformers.
     """
     shape = model.shape.without_lora()

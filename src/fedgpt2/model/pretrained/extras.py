@@ -86,7 +86,7 @@ class Usage(Struct, frozen=True):
     extras: Extras = Extras()
     template: ChatTemplate | None = None
     learnt_template: bool = False  # whether the run has trained on conversations in this template
-    end_of_turn: str | None = None  # the token that closes an answer; `writing.with_end_of_turn` finds it
+    end_of_turn: str | None = None  # the token that closes an answer; `export.with_end_of_turn` finds it
     sites_manifest: str = ""  # JSON: how the sites of the run read their files, and so which rows each holds out
     papers: Papers | None = None  # only in the model that a site gets
 

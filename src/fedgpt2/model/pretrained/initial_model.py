@@ -1,4 +1,4 @@
-"""Read a model with its tokeniser from a folder that transformers or peft wrote."""
+"""Read the model that `--model.init` or `--model.config` names, from a folder that transformers or peft wrote."""
 
 import logging
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""Read and write the tokeniser and the chat template of a model's folder.
+"""Read and write the tokeniser of a model's folder.
 
 GPT-2's own is recognised, also with added tokens, so that every miner can take part in a run with it.
 """

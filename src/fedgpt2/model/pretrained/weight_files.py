@@ -1,4 +1,7 @@
-"""A model's weights in safetensors: one file, or shards with an index. The safetensors library checks them."""
+"""Read and write a model's weights in safetensors: one file, or shards with an index.
+
+The safetensors library checks the files.
+"""
 
 import json
 import math

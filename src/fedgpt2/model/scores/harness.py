@@ -31,9 +31,6 @@ from fedgpt2.model.scores.score import Score
 from fedgpt2.model.scores.task import Task
 from fedgpt2.registry import plugin_errors
 
-# --- harness ---
-
-
 Loaded = Mapping[str, Any]  # the harness's objects for one name in `--tasks`: "tasks" and "groups", each by name
 
 _RESAMPLES = 1000  # for standard errors that need a bootstrap; the harness's 100,000 take minutes

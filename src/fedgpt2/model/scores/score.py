@@ -1,4 +1,4 @@
-"""The tasks that `--tasks` names, their scores, and scores.json, which keeps these."""
+"""The score of a model on a task, and scores.json, which keeps the scores of a folder's weights."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass

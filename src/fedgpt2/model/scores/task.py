@@ -1,4 +1,4 @@
-"""The tasks that `--tasks` names."""
+"""Parse `--tasks`, and check that the harness is installed to run them. No torch."""
 
 from collections.abc import Sequence
 from importlib.util import find_spec

@@ -1,4 +1,9 @@
-"""Any tokeniser other than GPT-2's: a tokenizer.json, the format of Hugging Face's `tokenizers` library."""
+"""Any tokeniser other than GPT-2's: a tokenizer.json, the format of Hugging Face's `tokenizers` library.
+
+It runs in a process of its own, within limits, because the file is untrusted: its regular expressions may backtrack
+without end, its normalisers may multiply a text, and it may make the library panic or abort. No thread can be stopped
+in native code, but a process can. `worker` is the program of that process.
+"""
 
 import os
 import signal
@@ -23,11 +28,6 @@ from fedgpt2.model.tokenizer.ref import MOST_BYTES, MOST_TOKENS, TokenizerRef
 from fedgpt2.system.launch.child import Child, python_command, with_package
 from fedgpt2.types import AddedToken
 
-# --- Run a tokenizer.json in a process of its own, within limits.
-# The file is untrusted: its regular expressions may backtrack without end, its normalisers may multiply a text, and it
-# may make the library panic or abort. No thread can be stopped in native code, but a process can.
-
-
 _Request = tuple[float, *tuple[object, ...]]
 
 _ID_BYTES = 4
@@ -45,77 +45,6 @@ class Limits:
 
 
 LIMITS = Limits()
-
-
-class TokenizerProcess:
-    """A loaded tokeniser. Its process ends with this object, and after any error. Not thread-safe."""
-
-    def __init__(self, file: bytes, limits: Limits) -> None:
-        """Start the process and load `file`. Raises TokenizerError. Blocking."""
-        self._limits = limits
-        self._child = _start()
-        request = limits.load_seconds, file, MOST_TOKENS
-        reply = self._ask("be loaded", request, MOST_BYTES)
-        pieces, added, parts = cast("tuple[list[bytes], dict[str, int], list[bytes]]", reply)
-        self.pieces = pieces  # the bytes of each token, by id
-        self.added = added  # the id of each added token
-        self.parts = parts  # JSON on its model, normaliser, pre-tokeniser and post-processor
-
-    @property
-    def running(self) -> bool:
-        """Whether it can encode."""
-        return self._child.process.poll() is None
-
-    def encode(self, texts: Sequence[bytes], *, offsets: bool = False) -> list[bytes]:
-        """Return the ids of each text (UTF-8) as uint32, and then its `offsets`. Raises TokenizerError. Blocking."""
-        size, limits = sum(map(len, texts)), self._limits
-        seconds = limits.encode_seconds + limits.seconds_per_megabyte * size / 1e6
-        most_tokens = limits.tokens_per_byte * size + _SPARE_TOKENS * (len(texts) + 1)
-        most_bytes = _ID_BYTES * most_tokens * (3 if offsets else 1)
-        request = seconds, texts, offsets, most_bytes
-        return cast("list[bytes]", self._ask(f"encode {size:,} bytes", request, most_bytes))
-
-    def _ask(self, task: str, request: _Request, most_bytes: int) -> object:
-        """Send a request, which begins with its time limit, and return the reply."""
-        with ExitStack() as unless_answered:
-            unless_answered.callback(self._child.close)  # also after Ctrl-C, or the next request would get this reply
-            reply = self._exchange(request, most_bytes)
-            if isinstance(reply, str):
-                raise TokenizerError(f"the tokeniser cannot {task}: {printable(reply)}")
-            unless_answered.pop_all()
-        return reply
-
-    def _exchange(self, request: _Request, most_bytes: int) -> object:
-        """Return the reply, or why there is none."""
-        requests, replies = self._child.pipes
-        try:
-            worker.write_frame(requests, request)
-            return msgspec.msgpack.decode(worker.read_frame(replies, most_bytes))
-        except OverflowError:
-            return "the result is too long"
-        except (EOFError, BrokenPipeError):
-            late = self._child.process.wait() == -signal.SIGPROF
-            return f"it takes more than {request[0]:.3g} s" if late else "it crashes or needs too much memory"
-
-
-def _start() -> Child:
-    try:
-        return Child(
-            python_command(Path(worker.__file__)),
-            stdin=PIPE,
-            stdout=PIPE,
-            stderr=DEVNULL,  # the library prints its panics
-            environment={**with_package(os.environ), "TOKENIZERS_PARALLELISM": "false", "RUST_BACKTRACE": "0"},
-        )
-    except OSError as error:
-        raise TokenizerError(f"the tokeniser's process cannot be started: {error.strerror}") from error
-
-
-# --- custom ---
-
-
-class _File(msgspec.Struct):
-    post_processor: object = None
 
 
 class CustomTokenizer(Tokenizer):
@@ -193,3 +122,71 @@ class CustomTokenizer(Tokenizer):
     def for_prompts(self) -> Tokenizer:
         """See `Tokenizer`."""
         return self
+
+
+class TokenizerProcess:
+    """A loaded tokeniser. Its process ends with this object, and after any error. Not thread-safe."""
+
+    def __init__(self, file: bytes, limits: Limits) -> None:
+        """Start the process and load `file`. Raises TokenizerError. Blocking."""
+        self._limits = limits
+        self._child = _start()
+        request = limits.load_seconds, file, MOST_TOKENS
+        reply = self._ask("be loaded", request, MOST_BYTES)
+        pieces, added, parts = cast("tuple[list[bytes], dict[str, int], list[bytes]]", reply)
+        self.pieces = pieces  # the bytes of each token, by id
+        self.added = added  # the id of each added token
+        self.parts = parts  # JSON on its model, normaliser, pre-tokeniser and post-processor
+
+    @property
+    def running(self) -> bool:
+        """Whether it can encode."""
+        return self._child.process.poll() is None
+
+    def encode(self, texts: Sequence[bytes], *, offsets: bool = False) -> list[bytes]:
+        """Return the ids of each text (UTF-8) as uint32, and then its `offsets`. Raises TokenizerError. Blocking."""
+        size, limits = sum(map(len, texts)), self._limits
+        seconds = limits.encode_seconds + limits.seconds_per_megabyte * size / 1e6
+        most_tokens = limits.tokens_per_byte * size + _SPARE_TOKENS * (len(texts) + 1)
+        most_bytes = _ID_BYTES * most_tokens * (3 if offsets else 1)
+        request = seconds, texts, offsets, most_bytes
+        return cast("list[bytes]", self._ask(f"encode {size:,} bytes", request, most_bytes))
+
+    def _ask(self, task: str, request: _Request, most_bytes: int) -> object:
+        """Send a request, which begins with its time limit, and return the reply."""
+        with ExitStack() as unless_answered:
+            unless_answered.callback(self._child.close)  # also after Ctrl-C, or the next request would get this reply
+            reply = self._exchange(request, most_bytes)
+            if isinstance(reply, str):
+                raise TokenizerError(f"the tokeniser cannot {task}: {printable(reply)}")
+            unless_answered.pop_all()
+        return reply
+
+    def _exchange(self, request: _Request, most_bytes: int) -> object:
+        """Return the reply, or why there is none."""
+        requests, replies = self._child.pipes
+        try:
+            worker.write_frame(requests, request)
+            return msgspec.msgpack.decode(worker.read_frame(replies, most_bytes))
+        except OverflowError:
+            return "the result is too long"
+        except (EOFError, BrokenPipeError):
+            late = self._child.process.wait() == -signal.SIGPROF
+            return f"it takes more than {request[0]:.3g} s" if late else "it crashes or needs too much memory"
+
+
+def _start() -> Child:
+    try:
+        return Child(
+            python_command(Path(worker.__file__)),
+            stdin=PIPE,
+            stdout=PIPE,
+            stderr=DEVNULL,  # the library prints its panics
+            environment={**with_package(os.environ), "TOKENIZERS_PARALLELISM": "false", "RUST_BACKTRACE": "0"},
+        )
+    except OSError as error:
+        raise TokenizerError(f"the tokeniser's process cannot be started: {error.strerror}") from error
+
+
+class _File(msgspec.Struct):
+    post_processor: object = None

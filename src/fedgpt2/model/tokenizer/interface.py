@@ -1,4 +1,4 @@
-"""The interface of a tokeniser, and the reference by which a run names one that is not GPT-2's."""
+"""The interface of a tokeniser."""
 
 import math
 from abc import ABC, abstractmethod

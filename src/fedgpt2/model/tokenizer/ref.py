@@ -1,4 +1,4 @@
-"""What is read of a tokenizer.json without running it: its name in a run's messages, and its post-processor."""
+"""The reference by which a run's messages name a tokenizer.json, and the limits of such a file."""
 
 import re
 from dataclasses import dataclass

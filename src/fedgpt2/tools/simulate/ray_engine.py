@@ -124,7 +124,7 @@ class RayEngine:
         out: FlatState,
         stop: threading.Event,
     ) -> tuple[Result, Tensor]:
-        """See `log_writer.sketched`. Without a `sketcher`, the sketches are empty."""
+        """See `work_log_writer.sketched`. Without a `sketcher`, the sketches are empty."""
         worker = self._free.get()
         try:
             running = worker.gradient.remote(model.weights.flat.cpu().numpy(), pieces, sketcher)

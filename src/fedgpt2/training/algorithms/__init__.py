@@ -1,7 +1,13 @@
 """The training algorithms: what an order asks a miner to compute, and what the validator does with the answers.
 
-`base.Algorithm` is their interface. The planner chooses between gradients and streaming. Any other algorithm is one
-file and one entry in `ALGORITHMS`, and a setting asks for it.
+The planner chooses between gradients and streaming. Any other algorithm is one file and one entry in `ALGORITHMS`, and
+a setting asks for it.
+
+    interface         `Algorithm`, with its half for the miner and its half for the validator
+    one_gradient      each miner sends one gradient a round
+    streaming         Streaming DiLoCo: miners take local steps, and send one fragment a round
+    inner_optimizer   the settings of the optimizer for those steps, as an order states them
+    optimizer_steps   the plain training loop, of `train` and of local steps
 """
 
 from fedgpt2.config.default_rows import RunConfig

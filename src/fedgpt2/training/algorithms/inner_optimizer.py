@@ -1,7 +1,6 @@
-"""The settings of the run's optimizer, on their way to the miners that take steps: `optimizer` in an order's `ext`.
+"""The settings of the optimizer with which miners take local steps, as `optimizer` in an order's `ext` states them.
 
-The entry has only the settings that differ from the defaults of the protocol, and only miners that announce it get
-it.
+The entry has only the settings that differ from the defaults of the protocol, and only miners that announce it get it.
 """
 
 from collections.abc import Iterable

@@ -1,8 +1,8 @@
 """The interface of a training algorithm.
 
-An algorithm has two halves: the miner's work, which `miner.training_core` runs, and the validator's orders and step. It keeps no
-state, and imports torch only for its annotations, because the planner runs without torch. Both halves compute with the
-methods of the objects that they are given. A *window* is one sequence of training data.
+An algorithm has two halves: the miner's work, which `miner.training_core` runs, and the validator's orders and step.
+It keeps no state, and imports torch only for its annotations, because the planner runs without torch. Both halves
+compute with the methods of the objects that they are given. A *window* is one sequence of training data.
 """
 
 import threading

@@ -1,4 +1,4 @@
-"""Training by single gradients: the plain loop, and rounds in which each miner sends one.
+"""The plain training loop: one gradient and one optimizer step for each batch.
 
 Miners that take local steps run it, whether they are real or simulated, and so does `fedgpt2 train` on its own device.
 """

@@ -6,11 +6,12 @@ onto the validator's update when that arrives. The validator steps the fragment 
 
 See Douillard et al., "Streaming DiLoCo", 2025, https://arxiv.org/abs/2501.18512, and Thérien et al., "MuLoCo", 2025,
 https://arxiv.org/abs/2505.23725. Unlike the first, a miner keeps all steps that it took while a fragment travelled.
-In the last round, the *closing* one, it sends all fragments. `optim.streaming_laws` has the rates and momenta.
+In the last round, the *closing* one, it sends all fragments. `optim.streaming_hyperparameters` has the rates and
+momenta.
 
 A miner's change of a fragment is its *pseudo-gradient*. It takes this path, whose arithmetic is in `optim/diloco.py`
-(steps 2, 5 and 6), `codec/fragments.py` (3) and `validator/aggregation/verified_mean.py` (4). `validator/round.py` calls the
-validator's steps in their order.
+(steps 2, 5 and 6), `codec/fragments.py` (3) and `validator/aggregation/verified_mean.py` (4).
+`validator/round.py` calls the validator's steps in their order.
 
     miner      1. `Streaming.compute` takes the inner steps (`take_steps`) on the miner's `OwnWeights`
                2. `OwnWeights.hand_in` forms the pseudo-gradient
@@ -23,8 +24,8 @@ Before step 4, admission and the screens for backdoors may drop a pseudo-gradien
 or with another `--aggregation.rule`, a robust rule takes the place of step 4.
 `Leading`, `Training` and `ServerOptimizer` pass on the calls of steps 5 and 6, for any algorithm.
 
-Miners hold the *broadcast* weights, which follow the optimizer's (`state.py`). The difference between the two
-is sent in 1 to 4 bits as the *update*, and both sides add what they decode, so the next update makes up for the
+Miners hold the *broadcast* weights, which follow the optimizer's (`weights/versions.py`). The difference between the
+two is sent in 1 to 4 bits as the *update*, and both sides add what they decode, so the next update makes up for the
 rounding. `OwnWeights.follow` then moves the steps that a miner has taken meanwhile onto the new broadcast weights.
 
 If the order asks for the states of the steps, each gradient is taken at rounded weights (`codec/distance.py`).
@@ -105,7 +106,8 @@ class Streaming(Algorithm):
     def miner_settings(self, config: RunConfig) -> dict[str, object]:
         """Return the optimizer's `eps` and `clip` where they differ from the protocol's defaults.
 
-        The result is empty if the run cannot stream. All other settings are in `StreamRequest`.
+        The result is empty if the run cannot stream. All other settings are in `StreamRequest`. A miner gets no
+        setting in any other way, so a new one of the optimizer must be added here or there, and to `miner_optimizer`.
         """
         return changed_settings(config.optimizer, ("eps", "clip")) if may_stream(config) else {}
 

@@ -1,6 +1,12 @@
 """Codecs encode weights, their changes and gradients as bytes, for the transfer between validator and miners.
 
 CONTRIBUTING.md lists the steps for a new codec.
+
+    interface, registry   what a codec must offer, and the codecs by name
+    dense                 `fp32` and `bf16`
+    blocks                `int8` and `int4`
+    fragments             one fragment of the values in 1, 2 or 4 bits, for streaming
+    distance              a streaming miner's weights at a local step, for audits
 """
 
 import torch

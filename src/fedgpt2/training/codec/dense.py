@@ -1,4 +1,4 @@
-"""Codecs that encode every value: as it is, or rounded to a small integer with one scale for each block.
+"""Codecs that send every value as a floating-point number: `fp32` and `bf16`.
 
 Letters: d is the number of parameters.
 """

@@ -1,4 +1,4 @@
-"""The interface of codecs, and the registry of codecs by name.
+"""The interface of codecs, and the base classes from which a codec may derive.
 
 An encoded body has the safetensors layout (`protocol.tensors`): a header, then the data. Its length may depend on the
 values; receivers limit it by `Codec.size_bounds`.

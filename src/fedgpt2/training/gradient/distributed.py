@@ -1,4 +1,4 @@
-"""Compute each gradient in several processes, one for each GPU; see `processes` for how they are connected.
+"""Compute each gradient in several processes, one for each GPU; see `process_group` for how they are connected.
 
 The process with rank 0 runs the miner, the others only compute. For each gradient, rank 0 divides the windows of text
 by the speed of the processes, and sends them the weights. Each process computes the mean gradient over its windows. The
@@ -115,7 +115,7 @@ class Distributed:
     def sketched(
         self, model: Network, pieces: Sequence[Batch], sketcher: Sketcher, *, out: FlatState, stop: threading.Event
     ) -> tuple[Result, Float32[Tensor, "p k"]]:
-        """See `log_writer.sketched`. Each process sketches its own windows, so gradients are added up only once."""
+        """See `work_log_writer.sketched`. Each process sketches its own windows, so gradients are added up once."""
         numbers = np.repeat(np.arange(len(pieces)), [len(piece) for piece in pieces])
         sizes = self._sizes(model, len(numbers))
         shares = np.split(numbers, np.cumsum(sizes[:-1]))

@@ -37,13 +37,6 @@ _LOGGER = logging.getLogger(__name__)
 _Note = Callable[[int, Tensor, float], None]
 
 
-class _Pass(NamedTuple):
-    """A forward and backward pass that is ready to run."""
-
-    add: AddPass | None  # None if it has no target
-    windows: int
-
-
 CPU_TOKENS = 2048  # tokens of the largest micro-batch on a CPU; larger ones take more memory and are no faster
 
 
@@ -108,7 +101,7 @@ class Exact:
     def sketched(
         self, model: Network, pieces: Sequence[Batch], sketcher: Sketcher, *, out: FlatState, stop: threading.Event
     ) -> tuple[Result, Float32[Tensor, "p k"]]:
-        """See `log_writer.sketched`. A piece's sketch is the difference of the accumulated gradient's around it."""
+        """See `work_log_writer.sketched`. A piece's sketch is what the piece adds to that of the whole gradient."""
         after: dict[int, Tensor] = {}  # by piece, so that a second attempt replaces those of the first
 
         def note(piece: int, total: Tensor, scale: float) -> None:
@@ -241,6 +234,13 @@ class Exact:
         if device.type != "cpu":
             return self.micro_batch
         return min(self.micro_batch, max(1, CPU_TOKENS // length))
+
+
+class _Pass(NamedTuple):
+    """A forward and backward pass that is ready to run."""
+
+    add: AddPass | None  # None if it has no target
+    windows: int
 
 
 def _not_empty(batch: Batch) -> Batch:

@@ -2,7 +2,8 @@
 
 A crash of a driver or of the compiler then cannot reach the run. A thread would not do either, because compiling takes
 most of a minute, and would hold Python's lock, which training needs for each kernel. The trial leaves its kernels in
-torch's cache on the disk, from which this process loads them in a few seconds. `training.trial_process` is the child.
+torch's cache on the disk, from which this process loads them in a few seconds.
+`training.fast_way_trial_process` is the child.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""The interface of gradient strategies, and the exact gradient by automatic differentiation."""
+"""The interface of gradient strategies, each of which computes the mean gradient of a batch."""
 
 import threading
 from collections.abc import Callable
@@ -12,8 +12,6 @@ from fedgpt2.errors import Reason, Refused
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.network import Network
 from fedgpt2.protocol.public_detail import PublicDetail
-
-# --- strategy ---
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""The validator's optimizer and its averaged weights. Miners never import this module."""
+"""The validator's optimizer, which steps with a gradient or with DiLoCo's outer step. Miners never import it."""
 
 import torch
 
@@ -14,7 +14,8 @@ from fedgpt2.training.optim.optimizers import OPTIMIZERS
 class ServerOptimizer(FlatOptimizer):
     """The optimizer of a run. It steps either with a gradient (`prepare`) or with a change (`prepare_outer`).
 
-    The algorithm chooses between them. `preview` and `step` refer to the step that was prepared last.
+    The algorithm chooses between them. `preview` and `step` refer to the step that was prepared last. They must run
+    the same code, because the loss gate tests the preview in place of the step.
     """
 
     velocity: FlatState | None = None  # the momentum of outer steps; a step with a gradient ends it
@@ -23,7 +24,7 @@ class ServerOptimizer(FlatOptimizer):
 
     @property
     def rule_steps(self) -> int:
-        """See `FlatOptimizer`."""
+        """The steps that Adam's bias correction counts: unlike `steps`, without those of streaming rounds."""
         return self.steps - self.outer_steps
 
     def prepare(self, gradient: FlatState) -> None:

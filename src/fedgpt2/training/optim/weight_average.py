@@ -1,4 +1,4 @@
-"""The running average of a run's weights."""
+"""The running average of a run's weights, which only the validator keeps."""
 
 from fedgpt2.model.flat_state import FlatState
 

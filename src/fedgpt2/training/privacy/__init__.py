@@ -1,7 +1,10 @@
 """Differential privacy for the rows of a site. docs/privacy.md states the guarantee.
 
-accounting   converts between ε and the Gaussian μ, and divides a run's budget
-clipping     adds up the gradients of single rows, each with a bounded norm; fits the adapters' frozen half
-isolation    computes many rows at once, so that none changes a bit of another
-recipe       the noise of a step, and the host's choice of its shape, of the length and of the learning rate
+accounting        converts between ε and the Gaussian μ, and divides a run's budget
+clipping          adds up the gradients of single rows, each with a bounded norm
+isolation         computes many rows at once, so that none changes a bit of another
+noise             the noise of a step, and what it costs
+decoys            made-up rows that hide the length of the real ones
+hyperparameters   the host's choice of the length, the learning rate and the shape of the noise
+adapter_init      fits the adapters' frozen half to public text
 """

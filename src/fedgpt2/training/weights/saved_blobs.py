@@ -1,4 +1,7 @@
-"""Keep encoded weights and updates in files, named by their digests. Blocking."""
+"""Keep encoded weights and updates in files, named by their digests. Blocking.
+
+With them a restarted validator sends the same orders as before, and no miner needs the complete weights again.
+"""
 
 from collections.abc import Collection, Sequence
 from pathlib import Path

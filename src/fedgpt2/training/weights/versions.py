@@ -1,4 +1,4 @@
-"""The versions of the weights, as a validator sends them, and a miner's copy, which receives them.
+"""The versions of the weights, as a validator encodes them for its miners.
 
 The broadcast weights are the optimizer's weights after encoding and decoding, so the two differ with a lossy codec.
 
@@ -11,8 +11,7 @@ an earlier round and stay the same for many rounds, because a slow connection ma
 When they are renewed after a fragment, the validator and all miners round the broadcast weights to bf16, so
 that they take half the bytes. The next updates make up for that, as for everything else that they leave out.
 
-All this can be saved in files, named by digest. With them a restarted validator sends the same orders as before, and no
-miner needs the complete weights again. Everything here blocks the calling thread.
+`saved_blobs` keeps all this in files, and `replica` receives it. Everything here blocks the calling thread.
 """
 
 from collections.abc import Mapping, Sequence

@@ -177,7 +177,7 @@ def row_norms(rows: Matrix) -> Float32[Tensor, " r"]:
 
 
 def partial_grams(rows: Sequence[Sparse], device: torch.device) -> Iterator[Float32[Tensor, "_ n n"]]:
-    """Yield matrices on `device` whose sum holds the inner products of all `rows`; see `model.state.sum_products`.
+    """Yield matrices on `device` whose sum holds the inner products of all `rows`; see `flat_state.sum_products`.
 
     For one range of positions at a time, the entries of all rows are written into a table [positions, n] of zeros.
     Each entry then adds its value times its line of the table to its row's products, and is erased. So each entry

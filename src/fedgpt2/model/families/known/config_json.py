@@ -1,4 +1,4 @@
-"""config.json of a model of `FAMILIES`, reduced to a `ModelShape`."""
+"""Reduce the config.json of a known family, one of `FAMILIES`, to a `ModelShape`."""
 
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Where a base comes from, and how its files are downloaded from the hub, or sent in pieces."""
+"""Record where a run's base comes from, and find it again by that record."""
 
 import os
 import re
