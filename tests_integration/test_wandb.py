@@ -4,7 +4,7 @@ import sys
 
 import pytest
 import wandb
-from tests.reporting.observe.test_scalars import write_rounds
+from tests.reporting.observe.test_experiment_trackers import write_rounds
 
 pytestmark = pytest.mark.filterwarnings("default")  # those of wandb
 

@@ -124,9 +124,6 @@ def base_of(name):
     return [f"{name}-base", "gemma4-base", "project/whole/export"]
 
 
-# --- reading ---
-
-
 @runs(ALL, quick=["masked"])
 def test_it_is_read_ranked_sampled_evaluated_and_exported_without_a_write(name, capsys):
     before = files_of(name)
@@ -226,9 +223,6 @@ def test_the_rounds_of_a_miner_agree_with_its_receipts_before_and_after_the_migr
             wanted = [{key: each[key] for key in copied} for each in then["rounds"]]
             assert like(now["rounds"], wanted) == wanted
         assert "agrees with 10 receipts" in ranking(capsys, name, "--receipts", receipts)  # round 4 ran twice
-
-
-# --- migrating and going on ---
 
 
 def tensors_of(name):

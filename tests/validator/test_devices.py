@@ -15,7 +15,7 @@ from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.model.gradient_factors import token_factors
 from fedgpt2.model.precision_check import Finding
 from fedgpt2.system.storage.buffer_pools import MemoryPool
-from fedgpt2.validator import machine_requirements as requirements
+from fedgpt2.validator import machine_requirements
 from fedgpt2.validator.aggregation import history
 from fedgpt2.validator.aggregation.backdoor_in_gradients import excesses
 from fedgpt2.validator.aggregation.gram import inner, norm
@@ -138,8 +138,10 @@ def test_the_estimate_covers_what_gpt2_small_takes_on_the_device(codecs):
     FlatState.norm = lambda _self: 1.0  # the tensors have no values
     evaluation.measure_precision = lambda _model, _batch, precision, **_bounds: Finding(precision, precision)
     config = ValidatorConfig(codec=Codec(**codecs))
-    estimate = requirements.device_bytes(config) - checked_buffers(config)["audit gradients"].size  # see the next test
-    second_device.install(numbers=False, memory=requirements.device_bytes(config))  # audits would use any more
+    estimate = (
+        machine_requirements.device_bytes(config) - checked_buffers(config)["audit gradients"].size
+    )  # see the next test
+    second_device.install(numbers=False, memory=machine_requirements.device_bytes(config))  # audits would use any more
     windows = np.zeros((16, 1025), np.uint16)
     schema = config.model.shape.schema()
     start = FlatState(schema, torch.empty(sum(map(math.prod, schema.values())), device="cuda:0"))
@@ -157,7 +159,7 @@ def test_the_estimate_covers_what_gpt2_small_takes_on_the_device(codecs):
 def audit_gpt2_small(times):
     """Audit two orders of 524,288 tokens on a GPU with so many `times` the estimated memory; return the estimate."""
     config = ValidatorConfig(ranking=Ranking(rule="verified"))
-    second_device.install(numbers=False, memory=times * requirements.device_bytes(config))
+    second_device.install(numbers=False, memory=times * machine_requirements.device_bytes(config))
     shape, schema = config.model.shape, config.model.shape.schema()
     start = FlatState(schema, torch.empty(sum(map(math.prod, schema.values())), device="cuda:0"))
     training, audit = Training(config, start.device, start), plan_audit(shape, EXACT, 512, 1024, doubt=True)
@@ -169,7 +171,7 @@ def audit_gpt2_small(times):
     white = {name: whiten(each, EXACT.damping) for name, each in factors.items()}
     query = Query(training.aggregate.views, torch.arange(int(chosen.sum()), device="cuda:0"))
     token_matches(white, [replace(query, muted=True), *[query] * 8])
-    return requirements.device_bytes(config)
+    return machine_requirements.device_bytes(config)
 
 
 @pytest.mark.slow(ci=False)
@@ -211,21 +213,21 @@ def test_the_matches_of_an_audit_are_those_of_the_cpu(kind):
 @isolated
 def test_a_device_with_too_little_memory_is_refused_in_one_line(kind):
     config, device = ValidatorConfig(model=TINY, ranking=Ranking(rule="verified")), torch.device(kind, 0)
-    needed = requirements.device_bytes(config)
+    needed = machine_requirements.device_bytes(config)
     second_device.install(kind=kind, memory=needed + 2 * BODY)
-    assert requirements.check_device(config, device, 2).endswith("free")
-    assert "room there for 2 of the contributions" in requirements.check_device(config, device, 3)
+    assert machine_requirements.check_device(config, device, 2).endswith("free")
+    assert "room there for 2 of the contributions" in machine_requirements.check_device(config, device, 3)
     second_device.state.memory = needed - 1
-    assert "audits are on the CPU" in requirements.check_device(config, device, 1)
-    second_device.state.memory = requirements.device_bytes(config, lean=True) - 1
+    assert "audits are on the CPU" in machine_requirements.check_device(config, device, 1)
+    second_device.state.memory = machine_requirements.device_bytes(config, lean=True) - 1
     with pytest.raises(
         DeviceError, match=rf"^this run needs .* on {device}, .* are free: .*with more, --device cpu.*$"
     ):
-        requirements.check_device(config, device, 1)
+        machine_requirements.check_device(config, device, 1)
     adapted = replace(config, model=Model('tiny+lora{"rank":4}'))  # its audits stay on the device
-    second_device.state.memory = requirements.device_bytes(adapted, lean=True) - 1
+    second_device.state.memory = machine_requirements.device_bytes(adapted, lean=True) - 1
     with pytest.raises(DeviceError, match=r"--ranking\.rule off"):
-        requirements.check_device(adapted, device, 1)
+        machine_requirements.check_device(adapted, device, 1)
 
 
 @kinds

@@ -12,8 +12,7 @@ from fedgpt2.config import Axons, Wallet
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.event_loop import Stop
 from fedgpt2.reporting.observe.observer import Observer
-from fedgpt2.validator import miner_knowledge as summary
-from fedgpt2.validator import program
+from fedgpt2.validator import miner_knowledge, program
 from fedgpt2.validator.context import build_context
 from fedgpt2.validator.ranking.table import Table
 from fedgpt2.validator.step import evaluation
@@ -44,7 +43,7 @@ async def test_the_ranking_goes_on_to_the_bit(running, opened, config, corpus, r
 @RULES
 async def test_a_restart_reads_no_rounds_before_the_newest_summary(running, opened, config, corpus, monkeypatch, rule):
     config = with_settings(config, ranking={"rule": rule})
-    monkeypatch.setattr(summary, "_EVERY", 2)
+    monkeypatch.setattr(miner_knowledge, "_EVERY", 2)
     with running(config, {MINERS[0]: answer, MINERS[1]: wrong_order, MINERS[2]: gone, MINERS[3]: answer}) as run:
         for number in (1, 2, 3):
             await run_row(run, number, 0)
@@ -55,14 +54,14 @@ async def test_a_restart_reads_no_rounds_before_the_newest_summary(running, open
         assert past.ranking == run.ranking
         assert (past.membership, past.gain) == (run.membership, run.gain)
         assert past.workload.__dict__ == run.workload.__dict__
-        monkeypatch.setattr(summary, "_VERSION", (0, 0))
+        monkeypatch.setattr(miner_knowledge, "_VERSION", (0, 0))
         with pytest.raises(RunDirectoryError, match="record of round 1 is damaged"):  # another version reads all rounds
             build_context(config, directory, Buffers(training), corpus, SIGNER, None, None, Stop())
 
 
 async def test_summaries_are_removed_with_their_checkpoints(running, config, monkeypatch):
     config = with_settings(config, checkpoint={"every": 1, "keep": 2})
-    monkeypatch.setattr(summary, "_EVERY", 1)
+    monkeypatch.setattr(miner_knowledge, "_EVERY", 1)
     with running(config, {MINERS[0]: answer}) as run:
         for number in (1, 2, 3):
             await run_row(run, number, 0)

@@ -61,6 +61,7 @@ def clock(monkeypatch):
     made = SimpleNamespace(now=0.0, monotonic=lambda: made.now)
     monkeypatch.setattr(console, "time", made)
     monkeypatch.setattr("fedgpt2.reporting.observe.view.time", made)
+    monkeypatch.setattr("fedgpt2.reporting.observe.progress.time", made)
     monkeypatch.setattr(miner_display, "time", made)
     return made
 

@@ -7,7 +7,7 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.validator.notices.rounds import Watch
 from tests.support.records import miner_record, round_record
-from tests.validator.test_complaints import Listener
+from tests.validator.notices.test_rounds import Listener
 
 LORA = '--model.preset nano+lora{"rank":4}'
 
