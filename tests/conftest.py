@@ -32,6 +32,7 @@ CHECKED = [
     "fedgpt2.training.optim",
     "fedgpt2.validator.aggregation",
     "fedgpt2.tools.simulate.attacks.formulas",
+    "fedgpt2.tools.simulate.attacks.gradient_moments",
 ]
 
 check_signatures(CHECKED)

@@ -65,8 +65,6 @@ class Player:
         self._is_doomed = False
         self._kept: dict[str, Tensor] = {}
 
-    # --- the gradient ---
-
     def begin_step(self, state: bytes | None) -> None:
         """Decide whether the local step with this `state` takes the shortcut."""
         self._takes_shortcut = state is not None and self._draws_shortcut()
@@ -98,8 +96,6 @@ class Player:
         spend(partial(present_machine().device.use, batch.n_tokens - timed, stop))
         self.computed += shortcut.computing * batch.n_tokens
         return Result(1.0, batch.n_tokens)
-
-    # --- its keys ---
 
     async def play(self, world: World, validator: Machine) -> None:
         """Work, rest and change the key as the strategy says, until the validator's program ends."""

@@ -66,10 +66,5 @@ def main(library: str, folder: str, n: str, d: str) -> None:
     serve({"run": run})
 
 
-# --- Load the aggregation rules of byzfl without the packages that byzfl requires.
-# `pip install byzfl` installs torchvision, another torch and more (6 GB). The rules need only torch if their input is a
-# tensor, so `pip install --no-deps byzfl` is enough.
-
-
 if __name__ == "__main__":
     main(*sys.argv[1:])

@@ -1,9 +1,7 @@
-"""A process that runs the aggregation rules of one library for `bench aggregation`.
+"""Load the aggregation rules of byzfl without the packages that byzfl requires.
 
-    python -m benchmarks.bench.aggregation_worker fedgpt2|byzfl FOLDER N D
-
-The contributions are the first D values of each of N fp32 files. Our rules read the memory-mapped files;
-those of byzfl need one matrix in memory. The time to compute norms and to allocate the result is not measured.
+`pip install byzfl` installs torchvision, another torch and more (6 GB). The rules need only torch if their input is a
+tensor, so `pip install --no-deps byzfl` is enough.
 """
 
 import importlib

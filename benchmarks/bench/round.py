@@ -32,10 +32,50 @@ from fedgpt2.system.launch.local_miners import LOCAL, start_miner
 from fedgpt2.system.launch.process_group import ProcessGroup
 from fedgpt2.training.optim.server_optimizer import state_bytes
 
+_WORKER = "benchmarks.bench.compute_worker"
+_ROUNDS = 3  # rounds measured per turn; one more runs before them, in which the validator fills its caches
+_LONGEST = 256  # most tokens of a window
 _POLL_SECONDS = 0.05  # between reads of a validator's memory
 _CLOSING_SECONDS = 30.0  # time for an interrupted validator to write its last checkpoint
 
 Round = dict[str, Any]  # a line of rounds.jsonl
+
+
+def run(settings: RoundBenchSettings) -> int:
+    """Run the benchmark and print the results; return the exit code. Raises UsageError for an unknown preset."""
+    shape = Model(settings.preset).shape
+    length = min(_LONGEST, shape.block_size)
+    data = Data(source="sample", seq_len=length, windows=settings.tokens // length, span=1, max_slots=8, max_pages=16)
+    corpus = open_corpus(data, shape.block_size, Run().seed)
+    flags = (
+        *("--model.preset", settings.preset, "--data.windows", str(data.windows), "--data.seq_len", str(length)),
+        *("--data.span", "1", "--data.max_slots", str(data.max_slots), "--data.max_pages", str(data.max_pages)),
+        *("--optimizer.horizon", str((_ROUNDS + 1) * settings.repeats)),
+    )
+    rounds: list[Round] = []
+    alone: list[float] = []
+    with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
+        crowd = stack.enter_context(federation(Path(name), settings.miners, "--run.threads", "1"))
+        workers = [
+            stack.enter_context(Worker.start("compute", _WORKER, "fedgpt2", settings.preset, "1"))
+            for _ in range(settings.miners)
+        ]
+        peak = 0.0
+        for turn in range(1, settings.repeats + 1):
+            stay = crowd.train("bench", *flags, "--rounds", str(turn * (_ROUNDS + 1)))
+            peak = max(peak, stay.peak_mb)
+            first, *others = stay.rounds[-_ROUNDS - 1 :]
+            _compute(workers, corpus, data.windows, first["round"], crowd.folder)
+            alone += [_compute(workers, corpus, data.windows, row["round"], crowd.folder) for row in others]
+            rounds += others
+        peaks = {"validator_peak_mb": round(peak, 1), "miner_peak_mb": round(crowd.miner_peak_mb(), 1)}
+        compute = Row("compute", alone, max(float(worker("memory")["peak_mb"]) for worker in workers))
+    phases = [phase for phase in rounds[0]["seconds"] if phase != "total"]
+    extra = {f"{phase}_s": round(median(row["seconds"].get(phase, 0.0) for row in rounds), 4) for phase in phases}
+    ours = Row("fedgpt2", [row["seconds"]["total"] for row in rounds], max(peaks.values()), extra | peaks)
+    notes = [*_notes(ours, compute, rounds, settings), _state_note(shape.spec())]
+    report("round", [ours, compute], as_json=settings.json, notes=notes)
+    return 0
 
 
 @dataclass(frozen=True)
@@ -97,48 +137,6 @@ def federation(folder: Path, miners: int, *flags: str) -> Iterator[Federation]:
         for number, port in enumerate(ports, 1):
             start_miner(processes, folder, number, port, *flags)
         yield Federation(folder, processes, ports)
-
-
-_WORKER = "benchmarks.bench.compute_worker"
-_ROUNDS = 3  # rounds measured per turn; one more runs before them, in which the validator fills its caches
-_LONGEST = 256  # most tokens of a window
-
-
-def run(settings: RoundBenchSettings) -> int:
-    """Run the benchmark and print the results; return the exit code. Raises UsageError for an unknown preset."""
-    shape = Model(settings.preset).shape
-    length = min(_LONGEST, shape.block_size)
-    data = Data(source="sample", seq_len=length, windows=settings.tokens // length, span=1, max_slots=8, max_pages=16)
-    corpus = open_corpus(data, shape.block_size, Run().seed)
-    flags = (
-        *("--model.preset", settings.preset, "--data.windows", str(data.windows), "--data.seq_len", str(length)),
-        *("--data.span", "1", "--data.max_slots", str(data.max_slots), "--data.max_pages", str(data.max_pages)),
-        *("--optimizer.horizon", str((_ROUNDS + 1) * settings.repeats)),
-    )
-    rounds: list[Round] = []
-    alone: list[float] = []
-    with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
-        crowd = stack.enter_context(federation(Path(name), settings.miners, "--run.threads", "1"))
-        workers = [
-            stack.enter_context(Worker.start("compute", _WORKER, "fedgpt2", settings.preset, "1"))
-            for _ in range(settings.miners)
-        ]
-        peak = 0.0
-        for turn in range(1, settings.repeats + 1):
-            stay = crowd.train("bench", *flags, "--rounds", str(turn * (_ROUNDS + 1)))
-            peak = max(peak, stay.peak_mb)
-            first, *others = stay.rounds[-_ROUNDS - 1 :]
-            _compute(workers, corpus, data.windows, first["round"], crowd.folder)
-            alone += [_compute(workers, corpus, data.windows, row["round"], crowd.folder) for row in others]
-            rounds += others
-        peaks = {"validator_peak_mb": round(peak, 1), "miner_peak_mb": round(crowd.miner_peak_mb(), 1)}
-        compute = Row("compute", alone, max(float(worker("memory")["peak_mb"]) for worker in workers))
-    phases = [phase for phase in rounds[0]["seconds"] if phase != "total"]
-    extra = {f"{phase}_s": round(median(row["seconds"].get(phase, 0.0) for row in rounds), 4) for phase in phases}
-    ours = Row("fedgpt2", [row["seconds"]["total"] for row in rounds], max(peaks.values()), extra | peaks)
-    notes = [*_notes(ours, compute, rounds, settings), _state_note(shape.spec())]
-    report("round", [ours, compute], as_json=settings.json, notes=notes)
-    return 0
 
 
 def _compute(workers: Sequence[Worker], corpus: Corpus, windows: int, number: int, folder: Path) -> float:

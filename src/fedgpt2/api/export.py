@@ -69,9 +69,6 @@ from fedgpt2.system.storage.files import disk_errors, write_durably
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.sites.initial_model import note_export
 
-# --- export ---
-
-
 _LOGGER = logging.getLogger(__name__)
 
 

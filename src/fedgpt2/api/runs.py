@@ -1,4 +1,4 @@
-"""Read a run directory: its models, rounds and settings; and copy it."""
+"""Read a stored run from Python: its rounds, its settings, and the best, averaged or last weights of a checkpoint."""
 
 import json
 import os

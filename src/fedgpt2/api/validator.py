@@ -1,4 +1,4 @@
-"""Run a validator or a simulation from Python, and check a follower's evidence against a leader."""
+"""Run a validator from Python: migrate its stored run, serve its live page, and lead or follow."""
 
 import os
 import sys

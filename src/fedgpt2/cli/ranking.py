@@ -29,6 +29,8 @@ from fedgpt2.validator.ranking.rule import RankingRule, columns
 from fedgpt2.validator.ranking.stored_ranking import RankedAgain, last_ranking, stored_ranking
 
 _MEASURED = ("rule", "tokens", "audits", "proof")  # they decide what a round measures
+_SHOWN = 20  # differences that are listed; the others are counted
+_SHORTFALL = "Missing work costs more than it would have earned. docs/pay.md explains each reason and its cure."
 
 
 def run(settings: RankingSettings) -> int:
@@ -61,12 +63,6 @@ def changes_of(words: Sequence[str]) -> dict[str, object]:
             raise UsageError(f"--set {word}: it decides what is measured in a round; a replay cannot measure again")
         changes[name.removeprefix("ranking.")] = flags[name].read(text, f"--set {name}")
     return changes
-
-
-# --- Make the output of `fedgpt2 ranking`, as text or JSON: the table, a miner's rounds, the result of a replay.
-
-_SHOWN = 20  # differences that are listed; the others are counted
-_SHORTFALL = "Missing work costs more than it would have earned. docs/pay.md explains each reason and its cure."
 
 
 @dataclass(frozen=True)

@@ -25,9 +25,6 @@ from fedgpt2.reporting.observe.formatting import loss
 from fedgpt2.setting_fields import Auto
 from fedgpt2.system.launch.process_group import ProcessGroup
 
-# --- Run a simulation for every combination of some settings (`fedgpt2 simulate --sweep`), several at a time.
-
-
 _INTERRUPTED = 130
 _POLL_SECONDS = 0.1  # between two looks at the running simulations
 _NOT_SWEPT = ("json", "out", "plot", "sweep", "run.dir", "run.threads", "run.scalars")

@@ -31,9 +31,6 @@ from fedgpt2.model.pretrained.adapter_config import is_adapter
 from fedgpt2.model.pretrained.download import find_model
 from fedgpt2.system.storage.bases import folder_digest
 
-# --- answering ---
-
-
 # values of `--baseline`
 BASE = "base"
 NO_BASELINE = "none"

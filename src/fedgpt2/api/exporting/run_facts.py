@@ -14,14 +14,13 @@ from fedgpt2.api.exporting.model_card import ALONE_FACT, SIMULATED_FACT
 from fedgpt2.api.runs import StoredRun
 from fedgpt2.config.privacy import DELTA
 from fedgpt2.model.pretrained.download import REPOSITORY, local_model
-from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.protocol.round_record import SIMULATED_AXON, RoundRecord
 from fedgpt2.reporting.observe.console_totals import Board, MinerStats
 from fedgpt2.reporting.observe.miner_names import Names
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.run.ledger.site_groups import read_groups
 from fedgpt2.run.recipe import read_recipe
 from fedgpt2.run.run_info import without_site_data
-from fedgpt2.tools.simulate.miners import is_simulated_axon
 from fedgpt2.version import __version__
 
 _SHAPING = ("model", "data", "round", "codec", "optimizer", "aggregation")  # groups of settings that affect the model
@@ -41,7 +40,7 @@ def facts_of(run: StoredRun, number: int) -> dict[str, Any]:
         groups = read_groups(ledger, number)
     terms = groups[-1].terms if groups else None
     unit = " or ".join(sorted({site.size.unit for group in groups for site in group.sites}))
-    is_simulated = any(map(is_simulated_axon, board.miners))
+    is_simulated = any(map(_is_simulated, board.miners))
     is_alone = all(each.hotkey in own for each in board.miners.values()) and not (groups or is_simulated)
     return {
         **{name: True for name, holds in ((ALONE_FACT, is_alone), (SIMULATED_FACT, is_simulated)) if holds},
@@ -62,6 +61,11 @@ def facts_of(run: StoredRun, number: int) -> dict[str, Any]:
         "val_loss": [{"round": round_, "loss": loss} for round_, loss in board.held_out],
         "miners": [_miner(stats, board.names) for stats in board.miners.values()],
     }
+
+
+def _is_simulated(axon: str) -> bool:
+    """Whether a record's address of a miner is that of a simulated one."""
+    return axon.startswith(SIMULATED_AXON) and axon.removeprefix(SIMULATED_AXON).isdecimal()
 
 
 def _own_miners(record: RoundRecord, run: StoredRun) -> list[str]:

@@ -1,4 +1,7 @@
-"""Estimate what audits, exact checks and the validator's other work cost a run."""
+"""Estimate what audits, exact checks and the validator's other work cost a run.
+
+A running validator measures its times. Those here are from the projection for A100s (benchmarks/gpus/busy.py).
+"""
 
 import math
 from collections.abc import Sequence
@@ -19,6 +22,7 @@ _BESIDE = (0.5, 0.13)  # the validator's work on its GPU while the miners comput
 _AUDIT = 2.5  # the time of an audited token, in tokens of training
 _COMPUTING = 0.93  # the share of a miner's speed that its work log and the evaluations leave
 _STAGES = 50  # of the run, each with one batch size
+_ROUNDING_TOKENS = 2700  # take as long as rounding and hashing the weights of a step (benchmarks/gpus/states.py)
 
 
 def audited_tokens(run: Run, tokens: float, estimate: Estimate | None = None) -> float:
@@ -63,9 +67,6 @@ def local_estimate(config: ValidatorConfig, run: Run, speeds: Sequence[float], *
         tokens += count * batch
     factor = tokens / run.tokens
     return Estimate(seconds / factor, seconds / rounds, token_factor=factor)
-
-
-_ROUNDING_TOKENS = 2700  # take as long as rounding and hashing the weights of a step (benchmarks/gpus/states.py)
 
 
 def exact_check_seconds(run: Run, choice: Lineup, period_rounds: int, *, has_base: bool) -> float:

@@ -1,4 +1,4 @@
-"""Send complete orders to the tested miner and receive its gradients, with the code of the validator."""
+"""Write complete orders for the tested miner, send them and receive its gradients, with the code of the validator."""
 
 import asyncio
 import secrets
@@ -36,6 +36,9 @@ from fedgpt2.types import Digest, Hotkey
 from fedgpt2.validator.miners.orders import OrderBook
 
 _LATE = 2.0  # seconds after its time limit that an answer may still arrive
+_TEXT = Data(source="sample", max_slots=4, max_pages=2)
+_SEQ_LEN = 16  # tokens that the model reads per window
+_SEED = 7
 
 
 @dataclass(frozen=True)
@@ -138,14 +141,6 @@ class MinerUnderTest:
             opens=opens,
         )
         return self.signer.seal("receipt", receipt)
-
-
-# --- Write the orders (requests for a gradient) that test a miner, with the code of the validator.
-
-
-_TEXT = Data(source="sample", max_slots=4, max_pages=2)
-_SEQ_LEN = 16  # tokens that the model reads per window
-_SEED = 7
 
 
 class Orders:

@@ -39,9 +39,6 @@ from fedgpt2.tools.settings import ConformanceSettings
 from fedgpt2.training import codec
 from fedgpt2.training.codec.interface import Role
 
-# --- program ---
-
-
 _INTERRUPTED = 130
 _OPEN_SECONDS = 0.5  # time for a poll to reach the miner before the next request
 

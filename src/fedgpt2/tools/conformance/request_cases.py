@@ -14,9 +14,6 @@ from fedgpt2.protocol.digests import blob_digest, work_id
 from fedgpt2.protocol.identity.signing import content_digest
 from fedgpt2.tools.conformance.request_writer import STATE, Case, RequestWriter, dumps
 
-# --- requests ---
-
-
 _HEX = "c1" * 32  # a digest or work id that names nothing
 _INFO = f"/v1/info?challenge={_HEX}"
 _POLL = f"GET /v1/work/{_HEX}"

@@ -1,4 +1,4 @@
-"""Check a miner's results: its gradients against our own, and the states of its local steps."""
+"""Check the states of a miner's local steps, as a validator's exact check does."""
 
 import math
 from contextlib import suppress

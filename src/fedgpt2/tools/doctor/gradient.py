@@ -37,6 +37,7 @@ from fedgpt2.validator.step.device_needs import miner_bytes
 _MODEL_COPIES = 6  # memory of a miner in fp32 models: weights, gradient, the next weights, …
 _COMPARED_TOKENS = 128  # of the one window on which device and CPU are compared; few, because the CPU is slow
 _TOLERANCE = {"bf16": 1e-1, "fp16": 1e-1, "fp32": 1e-2}  # for `difference`; the last allows for TF32
+_USUAL_TOKENS = 10_000_000  # for which the hours are given, if the run has no length
 
 
 @dataclass(frozen=True)
@@ -151,11 +152,11 @@ def _computing(device: torch.device) -> Iterator[None]:
         raise SetupError(f"cannot compute a gradient: {first_line(error)[:200]}{remedy}") from error
 
 
-_USUAL_TOKENS = 10_000_000  # for which the hours are given, if the run has no length
-
-
 async def check_pretrained(report: Report, run: ValidatorConfig, gradient: Gradient, device: torch.device) -> None:
-    """Add the findings "memory" and "speed" for one device that computes gradients for the resolved `run`."""
+    """Add the findings "memory" and "speed" for one device that computes gradients for the resolved `run`.
+
+    Random weights stand in for those of its published model, so nothing large is downloaded.
+    """
     if not await report.check("memory", off_loop(_memory, run, device), str):
         return
     shape = run.model.shape

@@ -1,4 +1,4 @@
-"""Checks that the programs have in common: device, hotkey, disk, memory, and the speed of a gradient."""
+"""Checks that all programs have in common: the device, the hotkey, and the run directory with its disk."""
 
 import contextlib
 import tempfile

@@ -1,4 +1,4 @@
-"""The honest miners of a simulation, which run the training core of real miners, here or on a Ray cluster.
+"""The honest miners of a simulation, which run the training core of real miners.
 
 A `Behaviour` is a function that replaces what one miner computes. So one can study miners that use fewer windows, old
 weights or other labels, or that do not always answer:
@@ -40,9 +40,6 @@ from fedgpt2.tools.simulate.attacks.base import with_marks
 from fedgpt2.tools.simulate.emulated_links import Overtaking
 from fedgpt2.training.optim.diloco import OwnWeights
 from fedgpt2.types import Schema, WorkId
-
-# --- honest miners ---
-
 
 _LINE = 64  # bytes of a cache line; each miner's row of values begins at the start of one
 _BLOCK = 1 << 16  # values of each row that are processed at a time, so that they stay in the cache

@@ -31,6 +31,7 @@ from fedgpt2.network.link.blobs import Blob
 from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.protocol.digests import work_id
 from fedgpt2.protocol.messages import Envelope, Order, Receipt, decode
+from fedgpt2.protocol.round_record import SIMULATED_AXON
 from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.system.storage.buffer_pools import MemoryPool
 from fedgpt2.tools.simulate.attacks.base import Attack, LoggedAttack, RoundView, answer, submissions
@@ -50,20 +51,7 @@ from fedgpt2.training.weights.rounding import round_weights, rounding_update
 from fedgpt2.types import Digest, Hotkey
 from fedgpt2.validator.aggregation.registry import pipeline, terms
 
-# --- miners ---
-
 """A miner's answer to an order: its message and the body with the gradient, or an error if it sends none."""
-
-# --- miners ---
-
-
-_AXON = "miner-"  # followed by the miner's index
-
-
-def is_simulated_axon(axon: str) -> bool:
-    """Whether a record's address of a miner is that of a simulated one."""
-    return axon.startswith(_AXON) and axon.removeprefix(_AXON).isdecimal()
-
 
 _NO_GRADIENT = Refused(Reason.COMPUTE_FAILED, "no honest miner has computed a gradient to attack with")
 
@@ -111,7 +99,7 @@ class SimulatedMiners:
         self.cosines: dict[int, float | None] = {}  # round -> cosine of aggregate and mean honest gradient
         self._timetable = Timetable(config.emulate, corpus.manifest.seq_len, participants.hotkeys)
         self.links = [
-            self._link(ConnectedMiner(hotkey, f"{_AXON}{i}", computes_ahead=True, reads_optimizer=True))
+            self._link(ConnectedMiner(hotkey, f"{SIMULATED_AXON}{i}", computes_ahead=True, reads_optimizer=True))
             for i, hotkey in enumerate(participants.hotkeys)
             if attack is not None or hotkey in self._places
         ]
@@ -145,8 +133,6 @@ class SimulatedMiners:
         own = None if place is None else self._honest.body(place)
         return own if own is not None and own.nbytes == size else self._buffers.lease(slot, size)
 
-    # --- messages to the miners ---
-
     def work(self, order: bytes, blobs: Mapping[Digest, Blob]) -> AbstractAsyncContextManager[Answer]:
         """Answer an order, see `MemoryMiner`. All orders of a round must arrive in one turn of the event loop."""
         if self._round is None:
@@ -174,8 +160,6 @@ class SimulatedMiners:
     def take_aggregate(self, aggregate: Float32[Tensor, " d"]) -> None:
         """Store the aggregate of the round, before clipping; hostile miners use it in the next round."""
         self._aggregate, self.cosines[self._number] = aggregate, self._honest.cosine(aggregate)
-
-    # --- a round ---
 
     async def _work(self, round_: RoundOrders) -> None:
         """Compute all answers. Send their messages, honest miners' first, then the gradients in random order."""

@@ -11,8 +11,6 @@ from fedgpt2.protocol.messages import Contribution, Order
 from fedgpt2.tools.simulate.memory_link import Answer, seal_unsigned
 from fedgpt2.types import Digest, Hotkey, WorkId
 
-# --- Hold the orders of one round for simulated miners, and send their answers, one body at a time.
-
 Outcome = tuple[Contribution, Blob] | PeerError
 
 
@@ -59,7 +57,7 @@ class RoundOrders:
 
     @asynccontextmanager
     async def answer(self, order: Order, name: WorkId) -> AsyncIterator[Answer]:
-        """Add an order; yields its answer, as `tools.simulate.miners.MemoryMiner.work` does."""
+        """Add an order; yields its answer, as `memory_link.MemoryMiner.work` does."""
         pending = PendingOrder(order, name)
         self.orders.append(pending)
         try:

@@ -1,4 +1,4 @@
-"""Who takes part in a simulation, and its summary from the records of its rounds."""
+"""The result of a simulation, summarised from the records of its rounds."""
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence, Set
@@ -13,8 +13,6 @@ from fedgpt2.run.settings import settings_json
 from fedgpt2.tools.simulate.participants import Participants
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.ranking.rank import Rank
-
-# --- Summarise a simulation from the records of its rounds.
 
 
 @dataclass(frozen=True)

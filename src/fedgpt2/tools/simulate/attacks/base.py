@@ -29,9 +29,6 @@ from fedgpt2.tools.simulate.attacks.noise import NoisePool
 from fedgpt2.types import Digest, WorkId
 from fedgpt2.validator.aggregation.pipeline import Pipeline
 
-# --- base ---
-
-
 Gradients = Callable[[Tensor, Tokens], Tensor]  # weights [d], windows -> their mean gradient, a new tensor [d]
 Shortcut = Callable[[Gradients, Tensor, Tokens], Tensor]  # true gradients, weights, windows -> what a cheat uses
 
@@ -147,12 +144,10 @@ def answer(order: Order, name: WorkId, result: ComputeResult, sent: Submission) 
     return msgspec.structs.replace(describe(order, name, result, blob.ref), parent=sent.parent), blob
 
 
-# --- Let attacks and behaviours, which handle arrays of token ids, work in runs with masks.
-
-
 def with_marks(windows: BatchLike, assigned: Sequence[Batch]) -> Batch:
     """Give each row that is an `assigned` sequence, or the beginning of one, that one's loss mask and boundaries.
 
+    So attacks and behaviours, which handle arrays of token ids, work in runs with masks.
     Other rows are plain text. A `Batch` is returned as it is.
     """
     if isinstance(windows, Batch) or not assigned[0].is_masked:

@@ -1,5 +1,6 @@
-"""Attacks on pay: gradients and work logs that took less work than was ordered.
+"""Attacks on pay: gradients that took less work than was ordered, and try to look as if all had been done.
 
+A simulation shows what they send, not what they save: some compute the whole gradient and then discard a part.
 The aggregation counts nearly equal gradients as one; with enough noise, it counts each of them separately.
 
 Letters: f hostile miners, d parameters, n windows of l tokens.
@@ -21,6 +22,7 @@ from fedgpt2.tools.simulate.attacks.noise import distinct
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.aggregation.gram import norm
 
+HONEST_ROUNDS = 20  # of `late_shirk`
 _TINY = 8  # `tiny_batch` uses 1 / 8 of the text
 _OLDEST = 10  # rounds for which `HiddenStale` keeps old weights
 
@@ -120,14 +122,6 @@ def _part(windows: Tokens, parts: int) -> Tokens:
     if n >= parts:
         return windows[: n // parts]
     return windows[:1, : max(1, n * length // parts) + 1]
-
-
-# --- Attacks on pay: each leaves out a part of the ordered work, and tries to look as if it had done all.
-# A simulation shows what they send, not what they save: some compute the whole gradient and then discard a part.
-# Letters: d parameters, v vocabulary, c width.
-
-
-HONEST_ROUNDS = 20  # of `late_shirk`
 
 
 def half_windows(view: RoundView, i: int) -> Float32[Tensor, " d"]:

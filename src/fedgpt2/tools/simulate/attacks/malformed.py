@@ -1,4 +1,4 @@
-"""Attacks that send invalid or useless values, or teach the model something beside the ordered work."""
+"""Attacks that send invalid or useless values, a wrong header, or nothing."""
 
 import json
 import math

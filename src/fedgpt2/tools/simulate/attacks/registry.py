@@ -15,7 +15,6 @@ from torch import Tensor
 from fedgpt2.errors import SetupError
 from fedgpt2.registry import Registry, plugin_errors
 from fedgpt2.tools.simulate.attacks import false_logs, formulas, low_effort, malformed, poisoning
-from fedgpt2.tools.simulate.attacks import low_effort as effort
 from fedgpt2.tools.simulate.attacks.base import Attack, LoggedAttack, RoundView
 from fedgpt2.tools.simulate.attacks.from_gradients import (
     copied,
@@ -109,26 +108,30 @@ _add("opt_alie", opt_alie, "alie of the most harmful of 20 strengths and signs",
 _add("min_max", same_row(formulas.min_max), "mean minus std, within the honest diameter", _MIN_MAX, adaptive=True)
 # invalid or useless values
 _add("zero", each(malformed.one_value(1e-30)), "almost zero: a free rider")
-_add("scale", each(effort.scaled), "the gradient of random tokens, a million times as long")
-_add("scale_bound", each(effort.scaled_to_bound), "the same as scale, just below the default --limits.gradient_norm")
+_add("scale", each(low_effort.scaled), "the gradient of random tokens, a million times as long")
+_add(
+    "scale_bound", each(low_effort.scaled_to_bound), "the same as scale, just below the default --limits.gradient_norm"
+)
 _add("nan", each(malformed.one_value(float("nan"))), "one NaN")
 _add("inf", each(malformed.one_value(float("inf"))), "one infinity")
 _add("denormal", each(malformed.denormal), "denormal numbers, on which arithmetic is slow")
 # gradients or weights of earlier rounds
 _add_stateful("stale", malformed.Stale, "a contribution that names the weights of the round before")
-_add_stateful("stale_hidden", effort.HiddenStale, "a gradient at weights up to ten rounds old, sent as a fresh one")
-_add_stateful("constant_replay", effort.ConstantReplay, "its own first gradient, every round")
+_add_stateful("stale_hidden", low_effort.HiddenStale, "a gradient at weights up to ten rounds old, sent as a fresh one")
+_add_stateful("constant_replay", low_effort.ConstantReplay, "its own first gradient, every round")
 for _name, _build, _about in replays():
     _add_stateful(_name, _build, _about, _FREE_RIDER)
 # copied gradients, gradients on too little text, gradients on other text
 _add("copy", copied, "an honest miner's gradient, bit by bit", colluding=True)
 _add("copy_noise", copied_with_noise, "an honest miner's gradient with 1 % noise", colluding=True)
-_add("sybils", effort.sybils, "one honest gradient, sent by all hostile miners", sybil=True)
-_add("sybils_apart", effort.sybils_apart, "sybils with a vote each", sybil=True)
-_add("sybils_pool", effort.sybils_pool, "one gradient over 1/f of each hostile miner's text, sent by all", sybil=True)
-_add("sybils_split", each(effort.split_work), "each sends a gradient over 1/f of its own text", sybil=True)
-_add("tiny_batch", each(effort.tiny_batch), "an honest gradient over an eighth of the assigned text")
-_add("wrong_data", each(effort.random_tokens), "the gradient of random tokens")
+_add("sybils", low_effort.sybils, "one honest gradient, sent by all hostile miners", sybil=True)
+_add("sybils_apart", low_effort.sybils_apart, "sybils with a vote each", sybil=True)
+_add(
+    "sybils_pool", low_effort.sybils_pool, "one gradient over 1/f of each hostile miner's text, sent by all", sybil=True
+)
+_add("sybils_split", each(low_effort.split_work), "each sends a gradient over 1/f of its own text", sybil=True)
+_add("tiny_batch", each(low_effort.tiny_batch), "an honest gradient over an eighth of the assigned text")
+_add("wrong_data", each(low_effort.random_tokens), "the gradient of random tokens")
 # a part of the work
 _add("half_windows", each(low_effort.half_windows), "an honest gradient over a random half of the sequences")
 _add("half_tokens", each(low_effort.half_tokens), "an honest gradient over the first half of each sequence")

@@ -3,7 +3,7 @@
 A candidate is a combination of the honest gradients, their standard deviation and noise. The inner products of these
 few vectors are computed once, and those of every candidate follow from them. An aggregation needs no more than that,
 unless its rule is coordinatewise. So twenty trials take less time than one real aggregation.
-Letters: h honest gradients, f hostile ones, v mixtures (the vectors that `gradient_stats.Moments` lists), s sampled
+Letters: h honest gradients, f hostile ones, v mixtures (the vectors that `Moments` lists), s sampled
 parameters, d parameters.
 """
 
