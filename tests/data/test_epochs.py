@@ -150,14 +150,47 @@ def test_a_sequence_that_does_not_exist_and_a_cancelled_reading_are_refused(numb
 def test_the_manifest_has_a_twin_for_minimal_miners_unless_their_slots_lack_pages(numbered):
     manifest = numbered.manifest
     assert Manifest.from_bytes(manifest.to_bytes()) == manifest
-    assert manifest.by_slots() == divide(numbered.source, Data(seq_len=32), 32, 1, shuffled=False).manifest
+    assert manifest.by_slots() is None  # scheme 1 lacks streams of documents
+    sample = open_source(Data(source="sample"))
+    manifest = divide(sample, Data(seq_len=32), 32, 1).manifest
+    assert manifest.by_slots() == divide(sample, Data(seq_len=32), 32, 1, shuffled=False).manifest
     assert replace(manifest, max_slots=5000).by_slots() is None
 
 
-@pytest.mark.parametrize("change", [{"buffers": 0}, {"buffers": 10**6}, {"released_scheme": 1}, {"begin": -1}])
+@pytest.mark.parametrize("change", [{"buffers": 0}, {"buffers": 10**6}, {"split": "other"}, {"begin": -1}])
 def test_a_manifest_with_impossible_epochs_is_refused(numbered, change):
     with pytest.raises(CorpusError, match="manifest"):
         replace(numbered.manifest, **change)
+
+
+@pytest.mark.parametrize(
+    ("rule", "file"),
+    [
+        ({"split": "kind"}, "split of version 0.4"),
+        ({"split": "question"}, "split by question"),
+        ({"split": "draw"}, "split by draw"),
+        ({"split": "off"}, "split off"),
+        ({"free_header": True}, "header of version 0.7"),
+        ({"all_row_groups": True}, "all row groups"),
+    ],
+)
+def test_a_rule_is_a_field_of_a_new_manifest_and_a_file_of_a_stored_one(numbered, rule, file):
+    new = replace(numbered.manifest, **rule)
+    stored = replace(new, version=1)
+    new_keys, stored_keys = json.loads(new.to_bytes()), json.loads(stored.to_bytes())
+
+    assert rule.items() <= new_keys.items()
+    assert [path for path, _, _ in new_keys["files"]] == ["assign", "report", "score"]
+    assert "released_scheme" not in new_keys
+    assert [path for path, _, _ in stored_keys["files"]] == sorted(["assign", "report", "score", file])
+    assert stored_keys["released_scheme"] == 2
+    assert [Manifest.from_bytes(each.to_bytes()) for each in (new, stored)] == [new, stored]
+    assert (new.text_digest(), new.content_digest()) == (stored.text_digest(), stored.digest())
+
+
+def test_a_resumed_run_keeps_the_bytes_of_its_manifest(numbered):
+    for begun in (numbered.manifest, replace(numbered.manifest, version=1)):
+        assert divide(numbered.source, Data(seq_len=32), 32, 1, begun=begun).manifest.to_bytes() == begun.to_bytes()
 
 
 def test_a_deck_of_other_data_is_replaced(numbered):

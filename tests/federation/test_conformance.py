@@ -30,7 +30,7 @@ def test_the_miner_of_the_package_passes(federation):
     assert summary == "all checks passed"
     (offers,) = [line for line in checks if not line.startswith("pass  ")]
     assert "states, duplex rounds, ext, pages" in offers
-    assert offers.endswith("pages, masks, data scheme 2, data scheme 3, data scheme 4; lacks none")
+    assert offers.endswith("pages, masks, data scheme 4; lacks none")
     checks.remove(offers)
     assert 0 < sum("(optional)" in line for line in checks) < len(checks) / 4
     sections = {line.rpartition(" (")[2].removesuffix(")") for line in checks}

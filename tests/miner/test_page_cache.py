@@ -90,7 +90,7 @@ async def test_the_gradient_is_that_of_a_miner_with_the_text_which_is_sent_nothi
 
 @pytest.fixture(scope="module")
 def shuffled(corpus):
-    return Corpus(corpus.source, replace(corpus.manifest, scheme=4, released_scheme=1, buffers=40))
+    return Corpus(corpus.source, replace(corpus.manifest, scheme=4, version=2, suits_slots=True, buffers=40))
 
 
 def leading(miner, corpus):

@@ -9,7 +9,6 @@ from msgspec.structs import replace
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.flags import replace_values
-from fedgpt2.data.page_source import mark
 from fedgpt2.data.reading_rules import SPLIT_BY_QUESTION
 from fedgpt2.run.settings import resolve_for_run
 from fedgpt2.validator.miners.compatibility import why_left_out
@@ -20,8 +19,8 @@ from tests.support.sum_conversations import write_conversations
 from .test_compatibility import INFO
 
 MINERS = {
-    "new": replace(INFO, ext={"schemes": [1, 2, 3, 4], "masks": True}),
-    "plugin": replace(INFO, ext={"schemes": [1, 2, 3, 4]}),
+    "new": replace(INFO, ext={"schemes": [1, 4], "rule_fields": True, "masks": True}),
+    "plugin": replace(INFO, ext={"schemes": [1, 4], "rule_fields": True}),
     "fourth": replace(INFO, ext={"schemes": [1, 2, 3]}),
     "first": INFO,
 }
@@ -71,16 +70,28 @@ def test_a_miner_is_told_what_the_data_set_needs(config, tmp_path):
     advised = int(why("first", **crowded).rpartition("--data.max_slots ")[2])
     assert why("first", **crowded | {"data.max_slots": advised}) is None
 
+    book = tmp_path / "book.txt"
+    book.write_text("".join(f"This is line {number} of a book.\n" for number in range(6000)))
+    assert "text:PATH" in why("fourth", **{"data.source": str(book), "data.seq_len": 32})
+    assert why("first", **{"data.source": "sample"}) is None
+
     note = tmp_path / "note.txt"
     note.write_text("".join(f"This is line {number} of a note.\n" for number in range(60)))
     assert "more data" in why("fourth", **{"data.source": str(note)})
     assert why("plugin", **{"data.source": str(note)}) is None
 
 
+def test_a_miner_that_lacks_the_fields_for_rules_is_left_out_only_of_a_new_run(config):
+    manifest = manifest_of(config)
+    earlier = replace(INFO, ext={"schemes": [1, 2, 3, 4], "masks": True})
+    assert "update" in why_left_out(resolve_for_run(config), earlier, manifest)
+    assert why_left_out(resolve_for_run(config), earlier, dataclasses.replace(manifest, version=1)) is None
+
+
 def test_a_site_that_would_hold_out_other_text_is_left_out_of_a_new_run(config):
     config = resolve_for_run(replace_values(config, {"data.sites": 2, "privacy.epsilon": "off"}))
     manifest = first_data(config).manifest
-    earlier = replace(INFO, ext={"site": True, "schemes": [5, 6]})
+    earlier = replace(INFO, ext={"site": True, "schemes": [5, 6], "rule_fields": True})
     assert "update" in why_left_out(config, earlier, manifest)
     assert why_left_out(config, replace(earlier, ext=earlier.ext | {"split_by_draw": True}), manifest) is None
-    assert why_left_out(config, earlier, dataclasses.replace(manifest, files=(mark(SPLIT_BY_QUESTION),))) is None
+    assert why_left_out(config, earlier, dataclasses.replace(manifest, split=SPLIT_BY_QUESTION)) is None

@@ -7,6 +7,7 @@ From files to batches; the folders have maps of their own:
     preparation/         holds some documents out (`held_out_rows`), and makes pages (`page_source`) of all
     packing/             packs conversations into sequences with loss masks; `tokens` tokenises plain text
     new_manifest         describes the result in a `manifest`, with the `sequence_length` that it suits
+    manifest_version_1   is its encoding for minimal miners and for stored runs
     corpus               serves the sequences, with the interface of `dataset`; `prefetcher` reads ahead
     sampler              gives them out: `dealing` over shuffled `epochs`, or by `slot_assignment` for minimal miners
 

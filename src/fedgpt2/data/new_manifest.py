@@ -5,15 +5,15 @@ from typing import Any
 
 from fedgpt2.config import Data
 from fedgpt2.data.manifest import (
-    ANY_READER,
     BOUNDS,
     BUFFER_PAGES,
     EPOCHS,
     MANIFEST_BYTES,
+    VERSION,
     Manifest,
     difference,
-    lowest_scheme,
 )
+from fedgpt2.data.manifest_version_1 import lowest_scheme
 from fedgpt2.data.page_source import (
     CONVERSATIONS,
     DOCUMENTS,
@@ -27,6 +27,7 @@ from fedgpt2.data.reading_rules import reading_of
 from fedgpt2.errors import CorpusError
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
 from fedgpt2.model.tokenizer.interface import Tokenizer
+from fedgpt2.model.tokenizer.ref import TokenizerRef
 from fedgpt2.setting_fields import Auto
 from fedgpt2.types import AddedToken
 
@@ -62,7 +63,7 @@ def build_manifest(
     `page_tokens`: the usual tokens of a page; 0: `usual_page_tokens`.
     `begun`: the manifest of a resumed run.
     `shuffled`: True for scheme 4, which every run has; False for the slots of minimal miners.
-    `suits_slots`: whether schemes 1 to 3 can use these pages; if not, the manifest has scheme 4 in any case.
+    `suits_slots`: whether every page holds a sequence; if not, the manifest has scheme 4 in any case.
     `begin`, `loss`: the fields of these names, for scheme 4.
 
     Raises CorpusError if there are too many files or, before scheme 4, fewer pages than slots.
@@ -74,14 +75,21 @@ def build_manifest(
 
     reading = reading_of(source)
     same = begun if begun and difference(begun, source) is None else None  # the pages may come from another format
-    needs_scheme_3 = same.reader_scheme == ANY_READER if same else reading.needs_scheme_3
-    scheme = lowest_scheme(source.name, tokenizer.name, tokenizer.added, needs_scheme_3=needs_scheme_3)
+    further_rules = source.name == DOCUMENTS and (same.has_further_rules if same else reading.needs_scheme_3)
+    slot_scheme = lowest_scheme(
+        source.name,
+        own_tokenizer=isinstance(tokenizer.name, TokenizerRef),
+        added_tokens=bool(tokenizer.added),
+        further_rules=further_rules,
+    )
     suits_slots = suits_slots and source.name != CONVERSATIONS
     epochs: dict[str, Any] = {}
     if shuffled or not suits_slots:
         epochs = {
             "buffers": same.buffers if same and same.shuffled else _buffers(pages, page_tokens),
-            "released_scheme": scheme if suits_slots else 0,
+            "version": same.version if same else VERSION,  # a stored run keeps its bytes
+            "suits_slots": suits_slots,
+            "further_rules": further_rules,
             "begin": begun.begin if begun else begin,
             "loss": loss,
             "trained_on_held_out": bool(begun and begun.trained_on_held_out),
@@ -98,9 +106,12 @@ def build_manifest(
         span=config.span or _default_span(source, page_tokens, config, windows, seq_len, max_pages),
         page_documents=source.page_documents,
         pools=dict(source.pools),
-        scheme=EPOCHS if epochs else scheme,
+        scheme=EPOCHS if epochs else slot_scheme,
         added_tokens=tokenizer.added,
         template=reading.template,
+        split=reading.split,
+        free_header=reading.free_header,
+        all_row_groups=reading.all_row_groups,
         **epochs,
     )
     if len(manifest.to_bytes()) > MANIFEST_BYTES:

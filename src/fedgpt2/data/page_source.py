@@ -3,13 +3,11 @@
 docs/data-scheme.md defines both.
 """
 
-import hashlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from enum import StrEnum
 from typing import NamedTuple, Protocol
 
 from fedgpt2.data.disk_cache import Store
-from fedgpt2.data.reading_rules import FREE_HEADER, NO_SPLIT, SPLIT_BY_DRAW, SPLIT_BY_KIND, SPLIT_BY_QUESTION
 from fedgpt2.errors import CorpusError
 
 CONVERSATIONS = "conversations"  # name of the source whose pages are whole sequences with marks (`Batch.marked`)
@@ -84,22 +82,6 @@ def check_page(source: PageSource, pool: Pool, page: int) -> None:
     """Raise CorpusError unless the source has the page."""
     if not 0 <= page < source.pools[pool]:
         raise CorpusError(f"{source.name}: no shard {page} in the {pool} pool of {source.pools[pool]} shards")
-
-
-def mark(name: str) -> SourceFile:
-    """Return the empty file by which a manifest names a rule of reading."""
-    return SourceFile(name, 0, hashlib.sha256().hexdigest())
-
-
-def split_of(files: Iterable[SourceFile]) -> str:
-    """Return `Manifest.split` for the files of a source."""
-    marks = SPLIT_BY_DRAW, SPLIT_BY_QUESTION, SPLIT_BY_KIND, NO_SPLIT
-    return next((file.path for file in files if file.path in marks and not file.size), "")
-
-
-def free_header_of(files: Iterable[SourceFile]) -> str:
-    """Return `FREE_HEADER` if the files of a source list it; else empty."""
-    return next((file.path for file in files if file.path == FREE_HEADER and not file.size), "")
 
 
 def pool_of(number: int) -> Pool:

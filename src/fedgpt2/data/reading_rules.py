@@ -7,13 +7,12 @@ from fedgpt2.data.held_out_rows import SplitRule
 from fedgpt2.model.chat.messages import SystemMessage
 from fedgpt2.model.chat.template import ChatTemplate
 
-# Marks that a manifest lists as empty files, so that a peer which would read other pages refuses it.
-SPLIT_BY_KIND = "split of version 0.4"  # the split by kind or a column of reasoning has made a difference
-SPLIT_BY_QUESTION = "split by question"  # see `SplitRule`
-SPLIT_BY_DRAW = "split by draw"  # only in the manifest of sites; see `SplitRule.DRAW`
-NO_SPLIT = "split off"  # all is trained on, and the held-out pools are copies
-ALL_ROW_GROUPS = "all row groups"  # every parquet file has as many pages as its own footer says
-FREE_HEADER = "header of version 0.7"  # the header of a CSV file has more than plain names
+# The values of `Manifest.split`, beside "" for the split by hashes alone
+SPLIT_BY_KIND = "kind"  # the split by kind or a column of reasoning has made a difference
+SPLIT_BY_QUESTION = "question"  # see `SplitRule`
+SPLIT_BY_DRAW = "draw"  # only in the manifest of sites; see `SplitRule.DRAW`
+NO_SPLIT = "off"  # all is trained on, and the held-out pools are copies
+SPLITS = ("", SPLIT_BY_KIND, SPLIT_BY_QUESTION, SPLIT_BY_DRAW, NO_SPLIT)
 
 
 @dataclass(frozen=True)
@@ -32,11 +31,15 @@ class Rules:
 class Reading:
     """How a text was read."""
 
-    needs_scheme_3: bool = False  # whether a rule that schemes 1 and 2 lack has made a difference
+    needs_scheme_3: bool = False  # whether the further rules of spec/data.md divide it, as for books and small texts
     template: ChatTemplate | None = None  # the one that has rendered its conversations, if it has any
-    suits_slots: bool = True  # whether it is large enough for schemes 1 to 3
+    suits_slots: bool = True  # whether it is large enough for a page in each of the default slots
     variables: dict[str, Any] = field(default_factory=dict, hash=False)  # of the template, in most conversations
     system: str = ""  # the system message that all conversations for training have
+    # The manifest repeats these, so that a peer which would read other pages refuses it.
+    split: str = ""  # one of `SPLITS`
+    free_header: bool = False  # whether the header of a CSV file has more than plain names
+    all_row_groups: bool = False  # whether each of many parquet files has as many pages as its own footer says
 
 
 @runtime_checkable
@@ -46,5 +49,5 @@ class _Read(Protocol):
 
 
 def reading_of(source: object) -> Reading:
-    """Return how a `PageSource` was read; only a prepared one can differ from the default."""
+    """Return how a `PageSource` was read; the included ones have the default."""
     return source.reading if isinstance(source, _Read) else Reading()

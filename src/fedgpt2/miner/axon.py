@@ -154,6 +154,7 @@ class Axon:
             "pages": miner.takes_pages,
             "downloads": miner.downloader.allowed,
             "schemes": SCHEMES,
+            "rule_fields": True,
             "long_sequences": True,
             "terms": True,
             "testimony": True,

@@ -366,8 +366,13 @@ class Info(Message, frozen=True, kw_only=True):
         return _entry(self.ext, "long_sequences") is True
 
     @property
+    def reads_rule_fields(self) -> bool:
+        """Whether the miner reads manifests of version 2, which have fields for their rules: `rule_fields` of `ext`."""
+        return _entry(self.ext, "rule_fields") is True
+
+    @property
     def splits_by_draw(self) -> bool:
-        """Whether the site knows the manifest's mark `split by draw`: `split_by_draw` of `ext`."""
+        """Whether the site knows the manifest's split `draw`: `split_by_draw` of `ext`."""
         return _entry(self.ext, "split_by_draw") is True
 
     @property

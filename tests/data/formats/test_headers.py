@@ -89,7 +89,7 @@ def test_a_free_header_marks_the_manifest_and_a_peer_finds_the_same_data(tmp_pat
     config = Data(source=str(tmp_path / "a.csv"), cache=str(tmp_path / "same"))
     now = divide(open_source(config), config, 32, seed=0, shuffled=True).manifest
     assert now.packed
-    assert any("header" in file.path for file in now.files)
+    assert now.free_header
 
     later = Data(source=config.source, cache=str(tmp_path / cache))
     assert corpus_for(later, now).manifest == now
@@ -103,5 +103,5 @@ def test_a_plain_header_leaves_no_mark_and_is_read_once(tmp_path, monkeypatch):
 
     monkeypatch.delattr(Spool, "fill")
 
-    assert not any("header" in file.path for file in manifest.files)
+    assert not manifest.free_header
     assert corpus_for(config, manifest).manifest == manifest

@@ -12,7 +12,7 @@ import pytest
 
 from fedgpt2.config import DataSource, Privacy, ValidatorConfig
 from fedgpt2.data.held_out_rows import draw_of, text_key
-from fedgpt2.data.page_source import Pool, mark
+from fedgpt2.data.page_source import Pool
 from fedgpt2.data.reading_rules import SPLIT_BY_QUESTION
 from fedgpt2.data.sites.own_data import count_held_out, open_own, read_epoch, read_own, report_on, size_of
 from fedgpt2.data.sources import open_source
@@ -123,7 +123,7 @@ def test_a_site_whose_text_is_all_drawn_is_told_how_to_take_part(tmp_path):
 
 def test_a_stored_run_keeps_its_split(tmp_path):
     config = written(tmp_path, "notes.jsonl", map(story, range(300)))
-    begun = replace(new_run(), files=(mark(SPLIT_BY_QUESTION),))
+    begun = replace(new_run(), split=SPLIT_BY_QUESTION)
     resumed = manifest_for(ValidatorConfig(privacy=Privacy("off")), GPT2_TOKENIZER, plain_template(), 32, begun)
     with closing(open_own(config, new_run(), GPT2_TOKENIZER)) as data:
         assert "held out" in " ".join(report_on(data))

@@ -83,7 +83,7 @@ class OpenFile:
         self.clean_forms: tuple[SourceFile, ...] = ()  # see `formats.plain_text`
         self.needs_scheme_3 = False  # see `Reading`
         self.has_reasoning = False  # whether a column of reasoning is read
-        self.has_free_header = False  # see `FREE_HEADER`
+        self.has_free_header = False  # see `Reading`
 
     def adapted(self, layout: Layout | Turns) -> Layout | Turns:
         """Return the layout by which its records are read. A subclass may change the one that the columns suggest."""

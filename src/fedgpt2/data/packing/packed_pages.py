@@ -28,7 +28,7 @@ from fedgpt2.data.document_counts import COPIES, CUT_AT_TURN, CUT_IN_TURN, NO_AN
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.packing.best_fit import SequenceLengths, sequence_lengths, shuffled_rows
 from fedgpt2.data.packing.examples import Example, examples_of, in_pieces, shortened
-from fedgpt2.data.page_source import CONVERSATIONS, Pool, free_header_of, split_of
+from fedgpt2.data.page_source import CONVERSATIONS, Pool
 from fedgpt2.data.preparation.prepared_file import Header, PreparedSource, append_header, append_table
 from fedgpt2.data.preparation.spool import Progress
 from fedgpt2.data.reading_rules import NO_SPLIT
@@ -36,7 +36,7 @@ from fedgpt2.data.tokens import identity
 from fedgpt2.errors import CorpusError, TooSmallError
 from fedgpt2.model.tokenizer.interface import Tokenizer
 
-_VERSION = 3  # raise it whenever the same conversations would give another file
+_VERSION = 4  # raise it whenever the same conversations would give another file
 _PACKED = "packed"  # the kind of files in the cache
 _PAGE_TOKENS = 1 << 14
 _TOKENISING = 0.8  # its share of the time
@@ -61,7 +61,7 @@ def pack(
     to learn.
     """
     store = source.store
-    facts = [_VERSION, identity(source, tokenizer), loss, begin]
+    facts = [_VERSION, identity(source, tokenizer), source.reading.split, loss, begin]
     with store.lock(_PACKED, _key(facts)), ExitStack() as files:
         packer = _Packer(source, tokenizer, loss, begin, progress or (lambda _: None), files)
         if is_open:
@@ -211,15 +211,14 @@ class _Packer:
             left_out=self._left_out,
             packing=packing,
         )
-        listed = self.source.files()
-        table, streams = append_table(file, pages, split_of(listed), free_header_of(listed))
+        table, streams = append_table(file, pages)
         counts = {pool: len(spans) for pool, spans in pages.items()}
         append_header(file, Header(CONVERSATIONS, streams, counts, table, {}, account, self.source.reading))
 
     @cached_property
     def _holds_out(self) -> bool:
         """Whether the held-out examples are no copies of those for training."""
-        return split_of(self.source.files()) != NO_SPLIT
+        return self.source.reading.split != NO_SPLIT
 
     @cached_property
     def _tokenised(self) -> dict[Pool, _ExampleFile]:

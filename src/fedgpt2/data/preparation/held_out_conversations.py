@@ -38,7 +38,7 @@ class HeldOut:
 
 
 def held_out_of(spool: Spool) -> HeldOut:
-    """Return what is held out by the spool's rule, and set the mark of its `split`."""
+    """Return what is held out by the spool's rule, and set its `split`."""
     hashed = _by_rank(spool)
     chosen = _by_kind(spool, hashed)
     if not chosen.is_like(hashed):

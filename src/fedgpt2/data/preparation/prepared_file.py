@@ -23,7 +23,7 @@ from fedgpt2.batch import MARKED
 from fedgpt2.data.disk_cache import Store
 from fedgpt2.data.document_counts import Account
 from fedgpt2.data.held_out_rows import Sides
-from fedgpt2.data.page_source import CONVERSATIONS, PAGE_DOCUMENTS, Pool, SourceFile, check_page, mark
+from fedgpt2.data.page_source import CONVERSATIONS, PAGE_DOCUMENTS, Pool, SourceFile, check_page
 from fedgpt2.data.preparation.division import Division
 from fedgpt2.data.preparation.spool import START, Spool, decoded
 from fedgpt2.data.reading_rules import Reading
@@ -51,22 +51,27 @@ class Header(msgspec.Struct, frozen=True):
 
 def finish(spool: Spool, division: Division, name: str, template: ChatTemplate | None) -> None:
     """Append the table of pages and the header to the text of a spool. `name`: "text", `DOCUMENTS` or `RENDERED`."""
-    table, streams = append_table(spool.text, division.pages, spool.split, spool.free_header)
+    table, streams = append_table(spool.text, division.pages)
     pools = {pool: len(division.pages[pool]) for pool in Pool}
     forms = spool.clean_forms if name == "text" else streams
     used = template if spool.rendered else None
-    reading = Reading(spool.needs_scheme_3, used, spool.suits_slots, spool.variables.usual(), spool.system)
+    reading = Reading(
+        needs_scheme_3=spool.needs_scheme_3,
+        template=used,
+        suits_slots=spool.suits_slots,
+        variables=spool.variables.usual(),
+        system=spool.system,
+        split=spool.split,
+        free_header=spool.free_header,
+    )
     sides = spool.text.tell(), spool.text.write(msgspec.msgpack.encode(division.sides))
     append_header(spool.text, Header(name, forms, pools, table, division.starts, division.account, reading, sides))
 
 
 def append_table(
-    file: IO[bytes], pages: Mapping[Pool, Sequence[tuple[int, int]]], split: str = "", free_header: str = ""
+    file: IO[bytes], pages: Mapping[Pool, Sequence[tuple[int, int]]]
 ) -> tuple[int, list[tuple[SourceFile, ...]]]:
-    """Append the table of the `pages`, bytes [start, stop) of `file`; return its offset, and the pools as `forms`.
-
-    `split`, `free_header`: the marks of `Spool`, which the manifest lists as empty files; "" for none.
-    """
+    """Append the table of the `pages`, bytes [start, stop) of `file`; return its offset, and the pools as `forms`."""
     file.flush()
     table = file.seek(0, os.SEEK_END)
     streams: list[tuple[SourceFile, ...]] = []
@@ -79,7 +84,6 @@ def append_table(
             whole.update(page)
             size += len(page)
         streams.append((SourceFile(pool.value, size, whole.hexdigest()),))
-    streams += [(mark(name),) for name in (split, free_header) if name]
     return table, sorted(streams)
 
 

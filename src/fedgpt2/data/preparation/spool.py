@@ -32,7 +32,7 @@ from fedgpt2.data.held_out_rows import Keys, SplitRule, text_key
 from fedgpt2.data.page_source import SourceFile
 from fedgpt2.data.preparation.relatives import Relatives
 from fedgpt2.data.preparation.rendering import Rendered, Renderer
-from fedgpt2.data.reading_rules import FREE_HEADER, NO_SPLIT, SPLIT_BY_KIND, Rules
+from fedgpt2.data.reading_rules import NO_SPLIT, SPLIT_BY_KIND, Rules
 from fedgpt2.model.chat.render import Worker
 from fedgpt2.model.chat.template import VariableCount
 
@@ -84,7 +84,7 @@ class Spool:
     _files: dict[tuple[Split, bytes], str] = field(default_factory=dict)  # split and hash of the documents -> path
     variables: VariableCount = field(default_factory=VariableCount)
     systems: set[str] = field(default_factory=set)  # see `Renderer.systems`; of the files for training
-    free_header: str = ""  # `FREE_HEADER` if a file has one
+    free_header: bool = False  # see `Reading`
 
     @property
     def system(self) -> str:
@@ -153,8 +153,7 @@ class Spool:
         self.needs_scheme_3 |= file.needs_scheme_3
         if file.has_reasoning:
             self.split = self.split or SPLIT_BY_KIND
-        if file.has_free_header:
-            self.free_header = FREE_HEADER
+        self.free_header |= file.has_free_header
         added = self.documents - before[1]
         # a file of one short document counts as that document, like a record
         counts = added > 1 or (file.needs_scheme_3 and self.size - before[0] > DOCUMENT_BYTES)

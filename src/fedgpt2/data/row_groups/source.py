@@ -15,8 +15,8 @@ from fedgpt2.data.disk_cache import Store
 from fedgpt2.data.document_counts import Account
 from fedgpt2.data.files.hub import Hub, hub_shards
 from fedgpt2.data.files.shards import Shards
-from fedgpt2.data.page_source import Pool, SourceFile, check_page, mark, page_number, pool_sizes
-from fedgpt2.data.reading_rules import ALL_ROW_GROUPS
+from fedgpt2.data.page_source import Pool, SourceFile, check_page, page_number, pool_sizes
+from fedgpt2.data.reading_rules import Reading
 from fedgpt2.data.row_groups.decoding import TAIL_BYTES, Footer, decode_documents, footer_start, parse_footer
 from fedgpt2.errors import UnreadableTextError
 
@@ -80,6 +80,11 @@ class ParquetSource:
         """The footers from which the number of pages is computed: of all files, or of four if there are over 64."""
         return [self.footer(number) for number in self._probed]
 
+    @property
+    def reading(self) -> Reading:
+        """How its files are read."""
+        return Reading(all_row_groups=self.counts_all)
+
     def files(self) -> list[SourceFile]:
         """The files as the manifest lists them."""
         return list(self.listed)
@@ -101,7 +106,7 @@ class ParquetSource:
 
     def whole(self) -> "ParquetSource":
         """Return these files with all their row groups; if they have others than were assumed, the manifest says so."""
-        counted = replace(self, listed=sorted([*self.listed, mark(ALL_ROW_GROUPS)]), counts_all=True)
+        counted = replace(self, counts_all=True)
         return self if counted._ends == self._ends else counted
 
     def looks_even(self) -> bool:

@@ -142,7 +142,7 @@ def content_of(data: DataSet) -> bytes:
         return data.all.tobytes()
     manifest = data.manifest
     column = [manifest.source] if manifest.source.startswith("parquet:") else []  # whose files have others too
-    return json.dumps([*column, *((file.size, file.sha256) for file in manifest.files)]).encode()
+    return json.dumps([*column, *((file.size, file.sha256) for file in manifest.files_with_rules)]).encode()
 
 
 def size_of(data: DataSet, key: bytes) -> Size:

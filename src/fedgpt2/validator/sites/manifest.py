@@ -5,8 +5,7 @@ from dataclasses import replace
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.conditions import is_protected
 from fedgpt2.data.dataset import NO_PAGES, RemoteData
-from fedgpt2.data.manifest import PROTECTED_SITES, SITES, Manifest
-from fedgpt2.data.page_source import mark
+from fedgpt2.data.manifest import PROTECTED_SITES, SITES, VERSION, Manifest
 from fedgpt2.data.reading_rules import SPLIT_BY_DRAW
 from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
@@ -24,12 +23,14 @@ def manifest_for(
 ) -> Manifest:
     """Return the manifest by which every site reads its files. Nothing in it depends on a file.
 
-    `begun`: that of a resumed run, which keeps its split.
+    `begun`: that of a resumed run, which keeps its split and its encoding, because sites have agreed to its bytes.
     """
-    marks = () if is_protected(config) else (mark(SPLIT_BY_DRAW),)
+    split = "" if is_protected(config) else SPLIT_BY_DRAW
     return Manifest(
         source=NO_PAGES.name,
-        files=begun.files if begun else marks,
+        files=(),
+        split=begun.split if begun else split,
+        version=begun.version if begun else VERSION,
         tokenizer=tokenizer.name,
         seq_len=seq_len,
         seed=config.run.seed,
