@@ -5,7 +5,7 @@ import shutil
 import subprocess
 import sys
 
-from tests.model.adapters.bases import save_base
+from tests.model.lora.bases import save_base
 from tests.support.documents import ROOT, blocks
 
 (BLOCK,) = (block.text for block in blocks(ROOT / "docs" / "troubleshooting.md") if "torchvision" in block.text)

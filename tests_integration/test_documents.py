@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 import torch
 from safetensors.torch import load_file
-from tests.model.bases.hub import serving
 from tests.model.families.models import save_model
+from tests.model.pretrained.bases.hub import serving
 from tests.support.documents import ROOT, Block, blocks
 
 import fedgpt2

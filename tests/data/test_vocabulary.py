@@ -13,7 +13,7 @@ from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import divide
 from fedgpt2.errors import Refused, UsageError
 from fedgpt2.run.tokenizer import trained_tokenizer, training_sample
-from tests.model.tokenizer_files import paragraphs
+from tests.model.tokenizer.tokenizer_files import paragraphs
 
 
 @pytest.fixture

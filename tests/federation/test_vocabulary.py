@@ -13,7 +13,7 @@ from fedgpt2.api.language_model import open_any
 from fedgpt2.config import DataSource
 from fedgpt2.data.manifest import read_manifest
 from fedgpt2.data.sources import corpus_for
-from tests.model.tokenizer_files import ALPHABETS
+from tests.model.tokenizer.tokenizer_files import ALPHABETS
 
 from .federation import free_port
 from .followed import hotkey_of

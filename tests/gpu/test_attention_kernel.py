@@ -14,7 +14,7 @@ import fedgpt2
 from fedgpt2.model.device.selection import prepare
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated
-from tests.privacy.site import save_bases
+from tests.training.privacy.site import save_bases
 
 pytestmark = pytest.mark.slow
 

@@ -12,8 +12,8 @@ from fedgpt2.training.gradient.exact import Exact
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated
 from tests.model.families.models import save_model
-from tests.privacy.site import adapted
 from tests.support.packed_conversations import error, gradient_of, packed
+from tests.training.privacy.site import adapted
 
 
 @pytest.mark.slow

@@ -26,8 +26,8 @@ from fedgpt2.types import ModelShape
 from fedgpt2.validator.step import evaluation
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated
-from tests.privacy.site import save_bases
 from tests.support.packed_conversations import packed
+from tests.training.privacy.site import save_bases
 
 pytestmark = pytest.mark.slow
 

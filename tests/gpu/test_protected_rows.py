@@ -16,7 +16,7 @@ from tests.gpu import second_device
 from tests.gpu.federation import REAL
 from tests.gpu.isolated import isolated
 from tests.model.families.models import save_model
-from tests.privacy.site import adapted, flat, random_rows, save_bases
+from tests.training.privacy.site import adapted, flat, random_rows, save_bases
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,7 @@ from fedgpt2.system.free_ports import free_ports
 from fedgpt2.training.codec import decoded_bytes
 from tests.federation.program import wait_until
 from tests.gpu.federation import ON_CUDA, REAL, kinds
-from tests.model.adapters.bases import save_base
+from tests.model.lora.bases import save_base
 
 MODEL = decoded_bytes(PRESETS["tiny"].schema())  # bytes in fp32
 SLACK = 0.05  # of the model's size, for tokens, losses and norms

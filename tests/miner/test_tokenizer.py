@@ -17,7 +17,7 @@ from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.ref import MOST_BYTES
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.protocol.messages import Contribution, encode
-from tests.model.tokenizer_files import changed, harmful
+from tests.model.tokenizer.tokenizer_files import changed, harmful
 
 from .conftest import SHAPE
 

@@ -11,7 +11,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from tests.federation.federation import free_port, write_corpus
-from tests.model.adapters.bases import save_base
+from tests.model.lora.bases import save_base
 from tests.released.archives import EIGHTH, EIGHTH_FLAGS, HERE, HONEST, write_hotkey
 from tests.released.make_fourth import MORE, TRAIN
 from tests.released.make_seventh import listening_miner, use, validate

@@ -10,7 +10,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from tests.federation.federation import free_port, write_corpus
-from tests.model.adapters.bases import save_base
+from tests.model.lora.bases import save_base
 from tests.released.archives import FIFTH, FIFTH_FLAGS, FIFTH_ROUNDS, HERE, HONEST, write_hotkey
 from tests.released.make_fourth import MORE, TRAIN
 from tests.released.make_third import command, record_outputs, start_miner, validator

@@ -20,7 +20,7 @@ import fedgpt2
 from fedgpt2.batch import Batch
 from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.gradient.strategy import Result
-from tests.model.adapters.bases import save_base
+from tests.model.lora.bases import save_base
 from tests.network.chain.fake_chain import FakeNeuron
 from tests.released.make_third import record_outputs
 from tests.world.library import Library

@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 
 from tests.federation.federation import free_port, write_corpus
-from tests.model.adapters.bases import save_base
+from tests.model.lora.bases import save_base
 from tests.released.archives import (
     HERE,
     HONEST,

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from benchmarks.chaos.relay import Relay
 from tests.federation.federation import free_port, write_corpus
-from tests.model.adapters.bases import save_base
+from tests.model.lora.bases import save_base
 from tests.released.archives import HERE, HONEST, SHIRKER, SIXTH, SIXTH_FLAGS, SIXTH_ROUNDS, write_hotkey
 from tests.released.make_fourth import MORE, TRAIN
 from tests.released.make_third import MACHINE, command, record_outputs, start_miner, validator

@@ -17,7 +17,7 @@ import openpyxl
 import pyarrow
 import pyarrow.parquet
 
-from tests.model.adapters.bases import save_base
+from tests.model.lora.bases import save_base
 from tests.released.archives import HERE, TABLE_RUNS
 
 ROWS = 60

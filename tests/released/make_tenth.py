@@ -14,7 +14,7 @@ import tempfile
 from functools import partial
 from pathlib import Path
 
-from tests.model.adapters.bases import save_base
+from tests.model.lora.bases import save_base
 from tests.released.make_ninth import LOSSLESS, go_on
 from tests.released.make_third import record_outputs
 from tests.world.library import Library

@@ -6,7 +6,7 @@ from safetensors.torch import load_file
 
 import fedgpt2
 from tests.api.test_validation import trained
-from tests.model.bases.conftest import move_to  # noqa: F401
+from tests.model.pretrained.bases.conftest import move_to  # noqa: F401
 from tests.released.archives import unpack
 
 

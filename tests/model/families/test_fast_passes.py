@@ -20,9 +20,9 @@ from fedgpt2.model.network import build_network
 from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.gradient.fast_way import FastWay
 from fedgpt2.types import Adapters
-from tests.model.adapters.bases import adapted, save_base, trained_weights
-from tests.model.adapters.conftest import _own_index  # noqa: F401  (a fixture)
 from tests.model.families.models import CONTEXT, MODELS
+from tests.model.lora.bases import adapted, save_base, trained_weights
+from tests.model.lora.conftest import _own_index  # noqa: F401  (a fixture)
 from tests.support.packed_conversations import conversations, error, gradient_of, packed, unequal
 
 UNSUITED = ("gemma2", "phi4 mini")

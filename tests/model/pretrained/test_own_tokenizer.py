@@ -18,7 +18,7 @@ from fedgpt2.model.loss import mean_loss
 from fedgpt2.model.pretrained.tokenizer import read_tokenizer
 from fedgpt2.tools.simulate.program import simulate
 from tests.model.pretrained.folders import bare_model, change_json
-from tests.model.tokenizer_files import paragraphs
+from tests.model.tokenizer.tokenizer_files import paragraphs
 
 SPARE_ROWS = 24
 ODD = ["", "  Two  spaces\n", "ﬁ ½ 猫 🙂", "<pad> x</s>"]

@@ -15,7 +15,7 @@ from fedgpt2.errors import RunDirectoryError
 from fedgpt2.reporting.observe.lines import round_line
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.tools.simulate.program import simulate
-from tests.model.tokenizer_files import paragraphs
+from tests.model.tokenizer.tokenizer_files import paragraphs
 
 
 def config_in(folder, vocabulary):

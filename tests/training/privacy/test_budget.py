@@ -1,0 +1,127 @@
+"""A budget belongs to what people wrote, however it is read, and whichever release has kept the account."""
+
+import json
+import math
+import sqlite3
+from contextlib import closing
+
+import blake3
+import pytest
+
+from fedgpt2.miner.site.privacy_account import Account
+from tests.training.privacy.test_persons import units_of
+
+NOTES = [
+    {"case": f"C{number}", "note": f"Bed {number} feels ill today.", "diagnosis": f"d{number % 2}", "share": "15%"}
+    for number in range(6)
+]
+PATIENTS = [each | {"case": f"P{number // 3}"} for number, each in enumerate(NOTES)]
+ASKED = {"column": "note,diagnosis"}
+BY_PERSON = ASKED | {"person": "case"}
+
+
+@pytest.fixture
+def spend(tmp_path):
+    """Return what the units of some records have spent, and then let each spend `cost` in a new run."""
+    runs = iter(range(100))
+
+    def spend(records, cost=0.0, suffix="csv", **settings):
+        units = units_of(tmp_path / f"rows.{suffix}", records, **settings)
+        with closing(Account(tmp_path / "account.sqlite", math.inf, units)) as account:
+            spent = sorted(account.spent(units).values())
+            account.charge(f"run {next(runs)}", [(unit, cost) for unit in units])
+        return pytest.approx(spent)
+
+    return spend
+
+
+def as_messages(record, **further):
+    turns = [("system", "Be brief."), ("user", f"  {record['note'].upper()}"), ("assistant", "another answer")]
+    return {"messages": [{"role": role, "content": text, **further} for role, text in turns]}
+
+
+@pytest.mark.parametrize(
+    ("records", "settings"),
+    [
+        (NOTES, {"column": "note,share"}),
+        (NOTES, {"column": "note"}),
+        (NOTES, {"column": "case,note,diagnosis"}),
+        (NOTES, {"column": "case,note"}),
+        (NOTES, BY_PERSON),
+        ([each | {"diagnosis": "edited", "seen": "yes"} for each in NOTES], ASKED),
+        ([as_messages(each, name="Ann") for each in NOTES], {"suffix": "jsonl"}),
+    ],
+)
+def test_rows_keep_what_they_have_spent_under_another_reading(spend, records, settings):
+    spend(NOTES, 1.0, **ASKED)
+    assert spend(records, 0.5, **settings) == [1.0] * 6
+    assert spend(NOTES, **ASKED) == [1.5] * 6
+    assert spend([each | {"note": f"New: {each['note']}"} for each in NOTES], **ASKED) == [0.0] * 6
+
+
+def test_a_person_whose_k_rows_have_each_spent_mu_has_spent_k_times_mu(spend):
+    spend(PATIENTS, 0.25, **ASKED)
+    assert spend(PATIENTS, 1.0, **BY_PERSON) == [(3 * 0.5) ** 2] * 2
+    assert spend(PATIENTS, **BY_PERSON) == [(3 * 0.5) ** 2 + 1] * 2
+    assert spend(PATIENTS, **ASKED) == [1.25] * 6
+
+
+def test_a_person_keeps_what_they_have_spent_with_new_rows_or_a_new_id(spend):
+    spend(PATIENTS, 1.0, **BY_PERSON)
+    assert spend([each | {"note": f"New: {each['note']}"} for each in PATIENTS], **BY_PERSON) == [1.0] * 2
+    assert spend([each | {"case": f"new {each['case']}"} for each in PATIENTS], **BY_PERSON) == [1.0] * 2
+    assert spend([each | {"case": "one family"} for each in PATIENTS], **BY_PERSON) == [4.0]
+
+
+def test_persons_who_have_written_the_same_text_each_pay_once(spend):
+    records = NOTES + [each | {"note": "Thank you."} for each in NOTES]
+    spend(records, 1.0, **BY_PERSON)
+    assert spend(records, 1.0, **BY_PERSON) == [1.0] * 6
+    assert spend([each | {"case": f"new {each['case']}"} for each in records], **BY_PERSON) == [2.0] * 6
+
+
+def test_a_stock_phrase_of_an_earlier_person_costs_new_ones_nothing(spend):
+    thanks = [each | {"note": "Thank you."} for each in NOTES]
+    spend(NOTES[:1] + thanks[:1], 1.0, **BY_PERSON)
+    assert spend(NOTES[1:] + thanks[1:], **BY_PERSON) == [0.0] * 5
+
+
+def test_a_new_piece_of_a_long_record_has_spent_no_more_than_another(tmp_path):
+    long = [NOTES[0] | {"note": "\n".join(letter * 900 for letter in "abc")}]
+    held_out, *trained = units_of(tmp_path / "a.csv", long, column="note")
+    with closing(Account(tmp_path / "account.sqlite", math.inf, ())) as account:
+        account.charge("a run", [(unit, 1.0) for unit in trained])
+        assert account.spent([held_out]) == {held_out.key: 1.0}
+
+
+def test_an_account_of_0_8_knows_a_question_that_had_a_further_column(spend, tmp_path):
+    pairs = [(f"{each['case']}\n\n{each['note']}", each["diagnosis"]) for each in NOTES]
+    write_account_of_0_8(tmp_path / "account.sqlite", pairs, 0.25)
+    assert spend(NOTES, **ASKED) == [0.25] * 6
+
+
+def test_a_long_text_that_was_several_rows_has_spent_what_they_have_together(spend):
+    long = [NOTES[0] | {"note": "\n".join(letter * 900 for letter in "abc")}]
+    assert spend(long, 1.0, column="note") == [0.0] * 3
+    assert spend(long, column="note") == [1.0] * 3
+    assert spend(long, **ASKED) == [9.0]
+
+
+def write_account_of_0_8(file, pairs, cost):
+    def key(question, answer):
+        turns = [("user", question, 2), ("assistant", answer, 1)]
+        messages = [{"role": role, "content": text, "further": {}, "use": use} for role, text, use in turns]
+        chat = {"messages": messages, "tools": [], "variables": {}, "place": ""}
+        return blake3.blake3(json.dumps(chat, sort_keys=True).encode()).digest(16)
+
+    with closing(sqlite3.connect(file)) as db, db:
+        db.execute("CREATE TABLE spent (row BLOB PRIMARY KEY, cost REAL NOT NULL) WITHOUT ROWID")
+        db.executemany("INSERT INTO spent VALUES (?, ?)", [(key(*pair), cost) for pair in pairs])
+
+
+@pytest.mark.parametrize("answer", ["d{}", "15%", "0.15", "{}"], ids=["same", "column", "bare cell", "class number"])
+def test_an_account_of_0_8_carries_over_to_rows_and_persons(spend, tmp_path, answer):
+    pairs = [(each["note"], answer.format(number % 2)) for number, each in enumerate(PATIENTS)]
+    write_account_of_0_8(tmp_path / "account.sqlite", pairs, 0.25)
+    assert spend(PATIENTS, **BY_PERSON) == [(3 * 0.5) ** 2] * 2
+    assert spend([{"note": each["note"], "diagnosis": "edited"} for each in PATIENTS], **ASKED) == [0.25] * 6
