@@ -1,7 +1,7 @@
 """The tables of pandas and datasets as training data."""
 
 from datasets import Dataset, DatasetDict
-from tests.api.test_records import RECORDS, stored
+from tests.api.test_in_memory_data import RECORDS, stored
 
 
 def test_tables_give_their_records(tmp_path):

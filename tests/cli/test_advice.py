@@ -49,9 +49,6 @@ def advice(pattern, said):
     return found[1]
 
 
-# --- settings that are refused before anything starts ---
-
-
 def check_validator(line):
     config = parse(ValidatorConfig(), shlex.split(line), prog="")
     check_names(config)
@@ -109,9 +106,6 @@ def test_a_misspelt_variable(monkeypatch):
     assert parse(ValidatorConfig(), [], prog="").round.deadline == 7
 
 
-# --- wallets ---
-
-
 def hotkey(wallet, *, create=False, notice=pytest.fail):
     return open_hotkey(wallet, create=create, notice=notice)
 
@@ -160,9 +154,6 @@ def test_a_lost_hotkey_is_restored(wallet, half, tmp_path, monkeypatch):
     program, *words = shlex.split(advice("restore it with: (.*?);", said))
     subprocess.run([Path(sys.executable).with_name(program), *words, "--seed", seed], input=b"", check=True)
     assert hotkey(wallet).ss58_address == address
-
-
-# --- miners ---
 
 
 @pytest.fixture(scope="module")
@@ -229,9 +220,6 @@ def test_a_miner_behind_a_proxy(miner):
         _, remedy = EXPLANATIONS[Reason(status(address))]
     with miner(advice(r"start the miner with ([\w.-]+)", remedy)) as address:
         assert status(address) == 200
-
-
-# --- runs ---
 
 
 @dataclass

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 import torch
 
-from fedgpt2.tools.simulate.attacks import from_gradients as vectors
 from fedgpt2.tools.simulate.attacks import rule_probe
+from fedgpt2.tools.simulate.attacks.from_gradients import Strongest
 from fedgpt2.tools.simulate.attacks.gradient_moments import moments
 from fedgpt2.tools.simulate.attacks.noise import NoisePool
 from fedgpt2.tools.simulate.attacks.registry import build_attack
@@ -52,7 +52,7 @@ def test_the_search_sends_what_a_dense_one_would(name, attack):
     stage = Stage(pipeline=PIPELINES[name])
     view, honest = stage.view(1), stage.honest(1)
     by_products = build_attack(attack)
-    assert isinstance(by_products, vectors.Strongest)
+    assert isinstance(by_products, Strongest)
     noise = NoisePool().draw(3, D, view.rng)
 
     def damage(mean: float, std: float) -> float:
@@ -98,9 +98,9 @@ def test_moments_are_those_of_their_definitions(shape):
     of = moments(rows_, [further])
     wide = rows_.double()
     std = wide.std(0, correction=min(1, len(rows_) - 1))
-    vectors_ = torch.cat([wide, (wide.mean(0) + std)[None], (wide.mean(0) + further)[None]])
+    vectors = torch.cat([wide, (wide.mean(0) + std)[None], (wide.mean(0) + further)[None]])
     assert torch.allclose(of.mean.double(), wide.mean(0), rtol=1e-6)
     assert torch.allclose(of.std.double(), std, rtol=1e-3, atol=1e-5)
-    apart = torch.cdist(vectors_, vectors_, compute_mode="donot_use_mm_for_euclid_dist").numpy()
+    apart = torch.cdist(vectors, vectors, compute_mode="donot_use_mm_for_euclid_dist").numpy()
     np.testing.assert_allclose(of.mixtures.distances(), apart, rtol=1e-4, atol=1e-3)
-    np.testing.assert_allclose(of.mixtures.norms(), vectors_.norm(dim=1).numpy(), rtol=1e-5)
+    np.testing.assert_allclose(of.mixtures.norms(), vectors.norm(dim=1).numpy(), rtol=1e-5)

@@ -198,9 +198,6 @@ def test_absent_miners_are_not_asked_and_none_are_honest(small):
     assert all(m.weight > 0 and not m.hostile for m in honest.miners)
 
 
-# --- what attacks see, and what becomes of their submissions ---
-
-
 @pytest.mark.slow
 def test_the_view_is_the_round(small):
     result, attack = simulate_attack(small, minus_the_mean, byzantine=2, aggregation=MEAN, miners=5)
@@ -312,9 +309,6 @@ def test_a_submission_may_be_read_only_memory(small):
     assert result.rounds[0].hostile_share == pytest.approx(0.25)
 
 
-# --- honest miners that do otherwise ---
-
-
 @pytest.mark.slow
 def test_a_behaviour_takes_the_place_of_one_miners_gradient(small):
     tasks, plain = [], simulate(small(rounds=1))
@@ -377,9 +371,6 @@ def test_honest_bodies_are_received_where_they_were_computed(small, monkeypatch)
 
     monkeypatch.setattr("fedgpt2.tools.simulate.miners.MemoryPool.lease", no_copy)
     assert simulate(small(rounds=1)).rounds[0].applied
-
-
-# --- limits ---
 
 
 @pytest.mark.slow

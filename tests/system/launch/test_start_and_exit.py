@@ -9,7 +9,7 @@ import pytest
 
 from fedgpt2.system.launch.start_and_exit import SPIN_COUNT, limit_spinning
 
-SRC = Path(__file__).parents[2] / "src"
+SRC = Path(__file__).parents[3] / "src"
 
 
 @pytest.mark.parametrize(
