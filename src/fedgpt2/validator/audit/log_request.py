@@ -21,29 +21,38 @@ _UPLOAD = 0.05  # most bytes of a log with more than `_PARTS`, as a share of the
 
 
 def asking_for_log(
-    order: Order, seq_len: int, early_tokens: int = 0, *, states: bool = False, host_windows: tuple[int, int] = (0, 0)
+    order: Order,
+    seq_len: int,
+    early_tokens: int = 0,
+    *,
+    seed: str = "",
+    states: bool = False,
+    host_windows: tuple[int, int] = (0, 0),
 ) -> Order:
     """Return `order` with a request for a work log, also for the next round's sequences that it announces.
 
     `seq_len`: the tokens of a sequence.
     `early_tokens`: its first tokens, which a streaming miner may have computed before the order arrives.
+    `seed`: of the sketches; by default the digest of the order's manifest. It need not be secret, but must survive a
+    restart and a takeover.
     `states`: whether the log must name the weights of each step, if the order is for streaming.
     `host_windows`: among friends, the sequences of the host's order and of its next one; see `part_windows`.
     """
     of_host, next_of_host = host_windows
+    seed = seed or order.assignment.manifest
     states = states and bool(algorithm_of_order(order).unsent_steps(order))
-    ext: dict[str, Any] = {**(order.ext or {}), "log": _request(order, seq_len, early_tokens, of_host, states=states)}
+    request = _request(order, seed, seq_len, early_tokens, of_host, states=states)
+    ext: dict[str, Any] = {**(order.ext or {}), "log": request}
     if ahead := algorithm_of_order(order).following(order):
-        ext["ahead"] = {**ext["ahead"], "log": _request(ahead, seq_len, 0, next_of_host, states=states)}
+        ext["ahead"] = {**ext["ahead"], "log": _request(ahead, seed, seq_len, 0, next_of_host, states=states)}
     return structs.replace(order, ext=ext)
 
 
-def _request(order: Order, seq_len: int, early_tokens: int, of_host: int, *, states: bool) -> object:
+def _request(order: Order, seed: str, seq_len: int, early_tokens: int, of_host: int, *, states: bool) -> object:
     _, answer_bytes = codec.get(order.answer_codecs[0], "gradient").size_bounds(order.model.schema())
     step = algorithm_of_order(order).step_windows(order)
     windows = part_windows(order.n_windows, seq_len, step=step, answer_bytes=answer_bytes, of_host=of_host)
-    # the seed need not be secret, and this one survives a restart and a takeover
-    return to_builtins(LogRequest(order.assignment.manifest, windows, early_tokens // seq_len, states or UNSET))
+    return to_builtins(LogRequest(seed, windows, early_tokens // seq_len, states or UNSET))
 
 
 def part_windows(windows: int, seq_len: int, *, step: int, answer_bytes: int, of_host: int = 0) -> int:

@@ -76,6 +76,7 @@ class Documents:
     def __init__(self, data: DataSet, signer: Signer) -> None:
         self.signer = signer
         self.manifest = Blob.of(MANIFEST_CODEC, b"", memoryview(data.manifest.to_bytes()))
+        self._log_seeds: dict[str, str] = {data.manifest.digest(): data.manifest.content_digest()}
         by_slots = data.slot_manifest or data.manifest
         self.slot_manifest = Blob.of(MANIFEST_CODEC, b"", memoryview(by_slots.to_bytes()))
         own = data.tokenizer.file if isinstance(data.tokenizer, CustomTokenizer) else None
@@ -168,7 +169,10 @@ class OrderBook(Documents):
                 states = (
                     miner.logs_states and checks_exactly(self._config.ranking) and not is_unaudited(self._config, miner)
                 )
-                order = asking_for_log(order, seq_len, logs[miner.hotkey], states=states, host_windows=host_windows)
+                seed = self._log_seeds.get(order.assignment.manifest, "")
+                order = asking_for_log(
+                    order, seq_len, logs[miner.hotkey], seed=seed, states=states, host_windows=host_windows
+                )
             orders.append(self._issue(miner, order, pages, mirror))
         return orders
 
