@@ -75,7 +75,7 @@ def build_manifest(
 
     reading = reading_of(source)
     same = begun if begun and difference(begun, source) is None else None  # the pages may come from another format
-    further_rules = source.name == DOCUMENTS and (same.has_further_rules if same else reading.needs_scheme_3)
+    further_rules = source.name == DOCUMENTS and (same.has_further_rules if same else reading.further_rules)
     slot_scheme = lowest_scheme(
         source.name,
         own_tokenizer=isinstance(tokenizer.name, TokenizerRef),

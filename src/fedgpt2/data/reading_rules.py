@@ -31,7 +31,7 @@ class Rules:
 class Reading:
     """How a text was read."""
 
-    needs_scheme_3: bool = False  # whether the further rules of spec/data.md divide it, as for books and small texts
+    further_rules: bool = False  # whether the further rules of spec/data.md divide it, as for books and small texts
     template: ChatTemplate | None = None  # the one that has rendered its conversations, if it has any
     suits_slots: bool = True  # whether it is large enough for a page in each of the default slots
     variables: dict[str, Any] = field(default_factory=dict, hash=False)  # of the template, in most conversations

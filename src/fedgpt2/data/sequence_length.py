@@ -58,7 +58,7 @@ def check_length(pages: TokenCache, seq_len: int, *, shuffled: bool = False) -> 
 
 
 def suits_slots(pages: TokenCache, seq_len: int) -> bool:
-    """Whether the text is large enough for schemes 1 to 3, in which no sequence spans two pages."""
+    """Whether the text is large enough for slots, in which no sequence spans two pages."""
     return reading_of(pages.source).suits_slots and _room(pages, seq_len) >= seq_len
 
 

@@ -28,7 +28,7 @@ def run_start(ctx: RunContext, axons: Sequence[str], done: int) -> RunStart:
         model_name=ctx.config.model.name,
         parameters=ctx.training.weights.flat.numel(),
         source=ctx.config.data.source,
-        axons=() if ctx.directory.direct else tuple(axons),  # direct rounds expect no miner
+        axons=tuple(axons),
         rounds=ctx.config.rounds,
         tokens=ctx.config.tokens,
         stops_early=stops_early(ctx.config) and bool(len(ctx.report)),
@@ -55,7 +55,7 @@ def _simple_losses(ctx: RunContext) -> tuple[float, float]:
 
 def _small(manifest: Manifest) -> bool:
     """Whether the text is small enough to fit simple models to all of it at start-up."""
-    pages = _SMALL_PAGES if manifest.page_documents else _SMALL_PAGES // 3  # those of scheme 2 are larger
+    pages = _SMALL_PAGES if manifest.page_documents else _SMALL_PAGES // 3  # those of streams are larger
     return manifest.pools[Pool.ASSIGN] <= pages and not has_row_groups(manifest.source)
 
 

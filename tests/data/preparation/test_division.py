@@ -1,4 +1,4 @@
-"""The pools and pages of schemes 2 and 3 against a slow reading of spec/data.md."""
+"""The pools and pages of streams of documents against a slow reading of spec/data.md."""
 
 import random
 from itertools import accumulate, pairwise

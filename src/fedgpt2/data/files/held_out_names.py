@@ -44,7 +44,7 @@ def splits_of(paths: Sequence[str], held_out: str = "") -> list[Split]:
 
 
 def splits_by_words(paths: Sequence[str]) -> list[Split]:
-    """Return the split that each file's name mentions, as scheme 2 does; but some file must be left to train on.
+    """Return the split that each file's name mentions; but some file must be left to train on.
 
     The name of a split must be the last word of the file's or a folder's name, numbers aside: `wiki.test.raw`,
     `validation/0001.parquet`, but not `the-test-of-time.txt`. If another file is named `train`, it may be any word.

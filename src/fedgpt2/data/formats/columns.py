@@ -41,7 +41,7 @@ def find_layout(file: OpenFile, columns: Columns) -> layouts.Layout | layouts.Tu
             _check_layout(file, layout, columns)
     if layout is None:
         return None
-    file.needs_scheme_3 = True
+    file.further_rules = True
     if isinstance(layout, layouts.Layout):
         layout = layouts.with_reasoning(layout, columns, file.rules.template, is_named=bool(file.config.column))
         file.has_reasoning |= bool(layout.reasoning)

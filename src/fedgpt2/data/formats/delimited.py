@@ -75,7 +75,7 @@ def _recognises(delimiters: str, suffixes: Sequence[str], file: OpenFile) -> boo
         return True
     tables = [each for each in tables if each.regular and " " not in line]
     if tables and all(each.is_prose for each in tables):
-        file.needs_scheme_3 = True
+        file.further_rules = True
         return False
     return bool(tables)
 
@@ -133,7 +133,7 @@ def _with_free_header(file: OpenFile, tables: Sequence[_Table], best: _Table | N
     for table in sorted(tables, key=lambda each: (each.first, -each.width)):
         first, *others = table.rows[table.first :]
         if table.regular and not table.header and is_header(first, others, wanted):
-            file.needs_scheme_3 = True
+            file.further_rules = True
             file.has_free_header = True
             return table._replace(header=first)
     return None
@@ -187,7 +187,7 @@ def read(delimiters: str, file: OpenFile) -> Iterator[Sequence[Document]]:
     if file.is_short and not file.start.strip():
         return
     table = _best_table(file, delimiters)
-    file.needs_scheme_3 |= table.has_wide_title
+    file.further_rules |= table.has_wide_title
     rows = _rows(file, table)
     above = [*islice((row for _, row in rows if has_text(row)), table.first + bool(table.header))]
     file.changes[_ABOVE] += table.first

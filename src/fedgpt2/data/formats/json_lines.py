@@ -18,7 +18,7 @@ _TWO_CONVERSATIONS = re.compile(r'\s*\[\s*\{.*"(role|from)" *:.*\}\s*\][ \t]*\n\
 
 def _recognises(file: OpenFile) -> bool:
     if _TWO_CONVERSATIONS.match(file.start):
-        file.needs_scheme_3 = True
+        file.further_rules = True
         return True
     return bool(_TWO_OBJECTS.match(file.start)) or (file.suffix in _SUFFIXES and not _ONE_VALUE.match(file.start))
 

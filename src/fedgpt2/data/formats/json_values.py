@@ -141,7 +141,7 @@ def _table(whole: Any, file: OpenFile) -> Sequence[object]:  # noqa: ANN401
         if named and (isinstance(value, str) or _holds(value, str)):
             return [whole] if isinstance(value, str) else _chosen(file, whole, [name], _rows({name: value}))
     if _is_conversation(whole):
-        file.needs_scheme_3 = True
+        file.further_rules = True
         return [whole]
     if isinstance(whole.get("columns"), list) and _holds(whole.get("data"), list):
         return [dict(zip(map(str, whole["columns"]), row, strict=False)) for row in whole["data"]]

@@ -21,7 +21,7 @@ class _Part(msgspec.Struct):
     documents: Sequence[Document]
     columns: list[str]
     layouts: list[str]
-    needs_scheme_3: bool
+    further_rules: bool = msgspec.field(name="needs_scheme_3")  # as stored runs have it
     has_reasoning: bool
     has_free_header: bool
 
@@ -30,7 +30,7 @@ def kept_lines(file: OpenFile, batches: Iterable[Sequence[Document]]) -> Iterato
     """Yield the lines of the kept rows of `file`, from which the `batches` are being read."""
     yield _MAGIC
     for batch in chain(batches, [[]]):
-        findings = file.needs_scheme_3, file.has_reasoning, file.has_free_header
+        findings = file.further_rules, file.has_reasoning, file.has_free_header
         part = _Part(batch, list(file.columns), list(file.layouts), *findings)
         yield json.dumps(msgspec.to_builtins(part)).encode() + b"\n"  # unlike msgspec, it takes lone surrogates
 
@@ -46,7 +46,7 @@ def _read(file: OpenFile) -> Iterator[Sequence[Document]]:
             ) from error
         file.columns = dict.fromkeys(part.columns)
         file.layouts = dict.fromkeys(part.layouts)
-        file.needs_scheme_3 = part.needs_scheme_3
+        file.further_rules = part.further_rules
         file.has_reasoning = part.has_reasoning
         file.has_free_header = part.has_free_header
         yield part.documents

@@ -81,7 +81,7 @@ class OpenFile:
         self.changes: Counter[str] = Counter()  # other guesses, each as the words after its amount
         self.unusable: dict[str, UnreadableTextError] = {}  # columns -> the refusal of their first such cell
         self.clean_forms: tuple[SourceFile, ...] = ()  # see `formats.plain_text`
-        self.needs_scheme_3 = False  # see `Reading`
+        self.further_rules = False  # see `Reading`
         self.has_reasoning = False  # whether a column of reasoning is read
         self.has_free_header = False  # see `Reading`
 

@@ -28,7 +28,7 @@ def between_separators(file: OpenFile, parts: Iterable[str], space: str = _SPACE
         complete, _, rest = (rest + part).rpartition(SEPARATOR)
         yield separated(complete, space)
         if len(rest) > LONGEST:
-            file.needs_scheme_3 = True
+            file.further_rules = True
             after: list[str] = []
             yield LongDocument(_to_separator(file, rest, parts, space, after))
             rest = "".join(after)
@@ -64,7 +64,7 @@ def _read(file: OpenFile) -> Iterator[Batch]:
         return _running(file, [start])
     if file.rules.cuts:
         return _counted(file, _running(file, chain([start], parts)))
-    file.needs_scheme_3 = True
+    file.further_rules = True
     return between_separators(file, chain([start], parts))
 
 

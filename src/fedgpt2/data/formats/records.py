@@ -93,7 +93,7 @@ def _without_alternative(file: OpenFile, columns: Columns) -> Columns:
     usual = [name for name in columns if name.lower() in USUAL_NAMES and any(columns[name])]
     if len(usual) != 2 or file.config.column or any(map(all, zip(*(columns[name] for name in usual), strict=True))):
         return columns
-    file.needs_scheme_3 = True
+    file.further_rules = True
     return {name: values for name, values in columns.items() if name != usual[1]}
 
 
@@ -147,7 +147,7 @@ class _Reader:
         if isinstance(layout := find_layout(self._file, columns), Layout):
             return layout
         if usual and not self._file.config.column:
-            self._file.needs_scheme_3 = True
+            self._file.further_rules = True
             self._file.columns.setdefault(usual[0])
             return usual[0]
         return self._first

@@ -142,7 +142,7 @@ def _notes(file: OpenFile, tables: Mapping[str, SheetTable], named: Sequence[str
 
 
 def _read(file: OpenFile) -> Iterator[Batch]:
-    file.needs_scheme_3 = True
+    file.further_rules = True
     for sheet in [file.sheet] if file.sheet else choose(file, sheets_of(file))[0]:
         file.turn_to(sheet)
         try:

@@ -36,10 +36,10 @@ from fedgpt2.data.reading_rules import NO_SPLIT, SPLIT_BY_QUESTION
 from fedgpt2.errors import TooSmallError
 
 _LEAST_BYTES = 400  # of a text
-_LEAST_IN_SCHEME_3 = 10_000
-_LEAST_IN_SCHEME_2 = 50_000
+_LEAST_FOR_SLOTS = 10_000
+_LEAST_USUAL = 50_000  # a smaller text needs the further rules
 _LEAST_MEAN = 1000  # bytes of a document in scheme 1; with shorter ones, most of a page may be in no window
-_SMALL_PART = 6  # in scheme 3, a small text gives at most one in so many bytes
+_SMALL_PART = 6  # by the further rules, a small text gives at most one in so many bytes
 _FEWEST_HELD_OUT = 1 << 10  # bytes, even so
 _PAGE_BYTES = (4 << 10, 64 << 10)  # in small and in large texts
 _PAGES = (16, 64)  # least pages for training, one for each of the default slots; and most of the small size
@@ -77,7 +77,7 @@ _NO_ENDS = _Ends({}, ())
 def in_groups(spool: Spool) -> Division | None:
     """Divide running text as scheme 1 does, into pages of 8 documents; None if that does not suit this text."""
     pages = spool.documents // PAGE_DOCUMENTS
-    if not all(spool.clean_forms) or spool.held_out_files or spool.needs_scheme_3:
+    if not all(spool.clean_forms) or spool.held_out_files or spool.further_rules:
         return None
     if not LEAST_DOCUMENTS <= spool.documents <= spool.size // _LEAST_MEAN:
         return None
@@ -184,10 +184,10 @@ def in_streams(spool: Spool, name: str) -> Division:
     """
     if spool.size < _LEAST_BYTES:
         raise TooSmallError(f"{name}: too small: {spool.size:,} bytes of text, at least {_LEAST_BYTES:,} are needed")
-    spool.needs_scheme_3 |= spool.size < _LEAST_IN_SCHEME_2
-    spool.suits_slots = spool.size >= _LEAST_IN_SCHEME_3
+    spool.further_rules |= spool.size < _LEAST_USUAL
+    spool.suits_slots = spool.size >= _LEAST_FOR_SLOTS
     chosen, wanted = _choose_held_out(spool)
-    chosen, ends = _with_ends(spool, chosen, wanted) if spool.needs_scheme_3 else (chosen, _NO_ENDS)
+    chosen, ends = _with_ends(spool, chosen, wanted) if spool.further_rules else (chosen, _NO_ENDS)
     held = b"".join([*(_held_part(spool, entry, wanted) for entry in chosen), *ends.texts])
     end = len(held)
     if end > wanted * 3 // 2 and not ends.texts:  # a long document, such as a book, gives only its beginning
@@ -195,7 +195,7 @@ def in_streams(spool: Spool, name: str) -> Division:
     has_rest = end < len(held) and chosen["split"][-1] == Split.TRAIN and spool.split != NO_SPLIT
     rest = START + held[end:] if has_rest else b""
     size, starts, account, sides = _keep_training(spool, chosen, ends, cut=bool(rest))
-    least_trained = _LEAST_IN_SCHEME_3 // 2 if spool.needs_scheme_3 else _LEAST_IN_SCHEME_2 - HELD_OUT_BYTES[0] * 3 // 2
+    least_trained = _LEAST_FOR_SLOTS // 2 if spool.further_rules else _LEAST_USUAL - HELD_OUT_BYTES[0] * 3 // 2
     spool.suits_slots &= size + len(rest) >= least_trained
     if size + len(rest) < _LEAST_BYTES // 2:
         raise TooSmallError(
@@ -244,8 +244,8 @@ def by_draws(spool: Spool) -> Division:
     held_bytes = sum(map(len, held))
     pages: dict[Pool, list[Span]] = {pool: [] for pool in Pool}
     if not spool.rendered and size >= _LEAST_BYTES and held_bytes >= _LEAST_MEASURED:
-        spool.needs_scheme_3 = True
-        spool.suits_slots = size >= _LEAST_IN_SCHEME_3 and held_bytes >= _FEWEST_HELD_OUT
+        spool.further_rules = True
+        spool.suits_slots = size >= _LEAST_FOR_SLOTS and held_bytes >= _FEWEST_HELD_OUT
         pages = _stream_pages(spool, size, held_bytes)
     elif size:
         pages[Pool.ASSIGN] = _whole_pages(spool, 0, size)
@@ -295,7 +295,7 @@ def _choose_held_out(spool: Spool) -> tuple[Entries, int]:
     split = best["split"][0]
     there = int(best["size"][best["split"] == split].sum())
     least = HELD_OUT_BYTES[0]
-    if spool.needs_scheme_3:
+    if spool.further_rules:
         fewest = _FEWEST_HELD_OUT if spool.suits_slots else _LEAST_END
         least = min(least, max(int(best["size"].sum()) // _SMALL_PART, fewest))
     if spool.has_own_validation:
@@ -305,9 +305,9 @@ def _choose_held_out(spool: Spool) -> tuple[Entries, int]:
 
 
 def _long(spool: Spool) -> int:
-    """Return the size above which a document is long beside the whole text; in scheme 3, a conversation seldom is."""
+    """Return the size above which a document is long beside the whole text; the further rules raise it."""
     long = min(spool.size // HELD_OUT_PART, HELD_OUT_BYTES[1]) // 2
-    return max(long, HELD_OUT_BYTES[0]) if spool.needs_scheme_3 else long
+    return max(long, HELD_OUT_BYTES[0]) if spool.further_rules else long
 
 
 def _with_ends(spool: Spool, chosen: Entries, wanted: int) -> tuple[Entries, _Ends]:

@@ -56,7 +56,7 @@ def finish(spool: Spool, division: Division, name: str, template: ChatTemplate |
     forms = spool.clean_forms if name == "text" else streams
     used = template if spool.rendered else None
     reading = Reading(
-        needs_scheme_3=spool.needs_scheme_3,
+        further_rules=spool.further_rules,
         template=used,
         suits_slots=spool.suits_slots,
         variables=spool.variables.usual(),

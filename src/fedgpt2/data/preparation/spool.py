@@ -65,7 +65,7 @@ class Spool:
     copied: int = 0  # documents of files that repeat another; they are not in the index
     left_out: Counter[str] = field(default_factory=Counter)  # conversations, by reason; nor are they
     rendered: bool = False  # whether it has conversations
-    needs_scheme_3: bool = False  # see `Reading`
+    further_rules: bool = False  # see `Reading`
     suits_slots: bool = True  # see `Reading`
     split: str = ""  # see `Manifest.split`
     rule: SplitRule = SplitRule.QUESTION
@@ -107,7 +107,7 @@ class Spool:
         self.split = NO_SPLIT if config.held_out == OFF else ""
         self.rule = rules.split if set(splits) == {Split.TRAIN} and not self.split else SplitRule.TEXT
         self.has_own_validation = bool(listing.validation)
-        self.needs_scheme_3 = splits != by_words or bool(self.split)
+        self.further_rules = splits != by_words or bool(self.split)
         with closing(Worker()) as worker:
             for listed, split, mentioned in zip(listing.files, splits, by_words, strict=True):
                 with opened_file(listing, listed, config, rules, on_read) as file:
@@ -150,13 +150,13 @@ class Spool:
                 whole.update(self._add_long(batch.parts, split))
             else:
                 whole.update(self._add(*self._clean(file, batch), split))
-        self.needs_scheme_3 |= file.needs_scheme_3
+        self.further_rules |= file.further_rules
         if file.has_reasoning:
             self.split = self.split or SPLIT_BY_KIND
         self.free_header |= file.has_free_header
         added = self.documents - before[1]
         # a file of one short document counts as that document, like a record
-        counts = added > 1 or (file.needs_scheme_3 and self.size - before[0] > DOCUMENT_BYTES)
+        counts = added > 1 or (file.further_rules and self.size - before[0] > DOCUMENT_BYTES)
         first = self._files.setdefault((split, whole.digest()), file.name) if counts else file.name
         if first != file.name:
             self._go_back(*before)
@@ -183,7 +183,7 @@ class Spool:
         The keys of the conversations among them come second, by their places.
         """
         if max(map(len, batch), default=0) > LONGEST:
-            file.needs_scheme_3 = True
+            file.further_rules = True
         joined = "\0".join(batch)
         if "\r" in joined or "\n\ufeff" in joined or SEPARATOR in joined:
             self.cleaned = True

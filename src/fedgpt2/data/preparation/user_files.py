@@ -134,12 +134,12 @@ class Files:
             return groups
 
     def could_be_prepared_otherwise(self) -> bool:
-        """Whether `open` has not read them by scheme 2, though it could; another format of a text may have been."""
+        """Whether `open` has not read them as streams, though it could; another format of a text may have been."""
         prepared = self._cached(self._key)
         return prepared.name == "text" if prepared else self._are_parquet and not self.too_large
 
     def as_documents(self) -> PageSource:
-        """Open them by scheme 2, whatever they are."""
+        """Open them as streams of documents, whatever they are."""
         key = f"{self._key}-{DOCUMENTS}"
         return self._cached(key) or self._prepare(key, streams=True)
 

@@ -72,7 +72,7 @@ class FormerFile(OpenFile):
         if self._is_workbook:
             text = io.BytesIO(codecs.BOM_UTF8 + _as_csv(self).encode())
             table = FormerFile(f"{self.name}.csv", text, self.config, self.rules, self.release)
-            table.needs_scheme_3 = True
+            table.further_rules = True
             return table, delimited.read(",", table)
         kind = format_of(self)
         if kind in (FORMATS["parquet"], FORMATS["arrow"]):
