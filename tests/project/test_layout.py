@@ -29,6 +29,7 @@ def tracked() -> list[str]:
 
 
 def test_nothing_lies_beside_the_package() -> None:
+    """`python src/miner.py` would import such a file in place of a module of the same name."""
     names = {path.split("/")[1] for path in tracked() if path.startswith("src/")}
     assert names == {"miner.py", "validator.py", "fedgpt2"}
 

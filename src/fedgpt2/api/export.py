@@ -144,6 +144,7 @@ def export(
 
     earlier = read_written(out)
     with keeping_edited_files(out, earlier) as files:
+        # Only `write_model` may write the model's files: the folder may be the base of adapters.
         base = stored.path / KEPT
         write_model(
             out, settings, tokenizer, weights, usage, dtype, adapter=adapter, base=base, original=original, form=form

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from fedgpt2.tools.simulate.attacks.registry import ATTACKS, NAMES
 
-ROOT = Path(__file__).parents[3]
+ROOT = Path(__file__).parents[4]
 
 
 def table() -> str:
