@@ -52,9 +52,10 @@ from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.gradient.sketch import Sketcher
 from fedgpt2.training.gradient.strategy import Result, check_stop
 from fedgpt2.training.optim.flat_optimizer import FlatOptimizer
-from fedgpt2.validator import candidate_weights, round_orders, speculation, validation_loss
+from fedgpt2.validator import context, round_planner, speculation
 from fedgpt2.validator.aggregation import gram, history, rules
 from fedgpt2.validator.audit import audit_round
+from fedgpt2.validator.candidate_weights import Predictor
 from fedgpt2.validator.plan import gradient_orders
 from fedgpt2.validator.plan.data_supply import Supply
 from fedgpt2.validator.plan.round_plan import Request
@@ -135,7 +136,7 @@ def hash_in_parallel(setup: Setup, meter: Meter) -> None:
 
 def share_gpu(meter: Meter) -> None:
     """Let the validator take turns with a miner on its GPU, except for the candidate, for which the miner waits."""
-    candidate = candidate_weights.candidate_weights
+    candidate = Predictor.weights
     ended = math.inf
 
     def alone(*args: object, **kwargs: object) -> object:
@@ -149,7 +150,7 @@ def share_gpu(meter: Meter) -> None:
         meter.is_sharing = True
         return weights
 
-    candidate_weights.candidate_weights = alone
+    Predictor.weights = alone
 
 
 def spare_the_emulator() -> None:
@@ -230,7 +231,7 @@ def distinct(number: int) -> float:
 
 def skip_through_schedule(rounds: int) -> None:
     """Let the planner see the scheduled batch of each stage for so many `rounds`; it chooses the orders itself."""
-    plan_for = round_orders.plan_for
+    plan_for = round_planner.plan_for
     batches: list[int] = []
 
     def at_stage(config: ValidatorConfig, workload: Workload, supply: Supply, request: Request) -> object:
@@ -239,8 +240,8 @@ def skip_through_schedule(rounds: int) -> None:
         gradient_orders.round_tokens = lambda _config, _before: batches[stage_of(request.number, rounds)]
         return plan_for(config, workload, supply, request)
 
-    round_orders.plan_for = at_stage
-    validation_loss.evaluation_due = lambda _config, at, *_: at.round in _EVALUATED
+    round_planner.plan_for = at_stage
+    context.evaluation_due = lambda _config, at, *_: at.round in _EVALUATED
     RunDirectory.checkpoint_due = lambda *_: False  # the one at the end is timed, and the report adds the others
 
 
@@ -273,7 +274,7 @@ def watch_validator(meter: Meter) -> None:
     FlatOptimizer.preview = previewed
     checkpoints.save = saved
     RoundState.work = worked
-    candidate_weights.candidate_weights = meter.timed(candidate_weights.candidate_weights, "candidate")
+    Predictor.weights = meter.timed(Predictor.weights, "candidate")
 
 
 def bare_loop(preset: str, meter: Meter) -> None:

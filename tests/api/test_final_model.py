@@ -129,9 +129,9 @@ def test_both_sides_learn_that_a_friend_cannot_write_the_model(group):
     ],
 )
 def test_a_friend_without_an_order_checks_the_shape_that_the_host_states(group, monkeypatch, shape, why):
-    def misstated(ctx, papers):
-        model, blobs = final_model(ctx, papers)
-        stated = {"shape": msgspec.to_builtins(ctx.config.model.shape) | shape}
+    def misstated(trained, *parts):
+        model, blobs = final_model(trained, *parts)
+        stated = {"shape": msgspec.to_builtins(trained.shape) | shape}
         usage = Blob.of(model.usage.codec, b"", memoryview(msgspec.json.encode(stated)))
         return msgspec.structs.replace(model, usage=usage.ref), blobs | {usage.ref.digest: usage}
 

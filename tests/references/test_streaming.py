@@ -63,7 +63,7 @@ class FixedPlanner:
 def test_it_is_streaming_diloco(flags, base, words, tmp_path, monkeypatch, bits, works_ahead, proof):
     settings = diloco.Settings(bits, proof=proof)
     planner = FixedPlanner(settings, works_ahead=works_ahead)
-    monkeypatch.setattr("fedgpt2.validator.round_orders.plan_for", planner)
+    monkeypatch.setattr("fedgpt2.validator.round_planner.plan_for", planner)
     data = {"data.source": str(words), "data.seq_len": SEQ_LEN, "tokens": ROUNDS * TOKENS}
     group = {"validator.invite": True, "round.min_miners": 2, "aggregation.rule": "mean", "aggregation.gate": False}
     group |= {"ranking.proof": proof}

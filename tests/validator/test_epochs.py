@@ -62,7 +62,16 @@ async def train(opened, config, corpus, behaviours, change=lambda ctx, links: No
             collector = Collector(SIGNER, directory.outbox, MemoryPool().lease, lambda line: None)
             links = connected(collector, behaviours)
             report = corpus.report_batch(directory.key, 2)
-            ctx = build_context(config, directory, Buffers(training), corpus, SIGNER, collector, report, Stop())
+            ctx = build_context(
+                config,
+                directory=directory,
+                buffers=Buffers(training),
+                corpus=corpus,
+                signer=SIGNER,
+                collector=collector,
+                report=report,
+                stop=Stop(),
+            )
             observer = Between(lambda record, ctx=ctx, links=links: change(ctx, links))
             unfinished = await run_rounds(ctx, done, observer, first_pause=0.0)
             await collector.close()

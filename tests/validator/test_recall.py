@@ -34,7 +34,16 @@ async def test_the_ranking_goes_on_to_the_bit(running, opened, config, corpus, r
             await run_row(run, number, 0)
         live = run.ranking.table
     with opened(config) as (directory, training, _):
-        past = build_context(config, directory, Buffers(training), corpus, SIGNER, None, None, Stop())
+        past = build_context(
+            config,
+            directory=directory,
+            buffers=Buffers(training),
+            corpus=corpus,
+            signer=SIGNER,
+            collector=None,
+            report=None,
+            stop=Stop(),
+        )
     assert past.ranking.table == live
     assert (past.membership, past.gain) == (run.membership, run.gain)
 
@@ -50,13 +59,31 @@ async def test_a_restart_reads_no_rounds_before_the_newest_summary(running, open
         ledger = run.directory.path / "ledger.sqlite"
     edit_entry(ledger, 1, lambda _body: "damaged")
     with opened(config) as (directory, training, _):
-        past = build_context(config, directory, Buffers(training), corpus, SIGNER, None, None, Stop())
+        past = build_context(
+            config,
+            directory=directory,
+            buffers=Buffers(training),
+            corpus=corpus,
+            signer=SIGNER,
+            collector=None,
+            report=None,
+            stop=Stop(),
+        )
         assert past.ranking == run.ranking
         assert (past.membership, past.gain) == (run.membership, run.gain)
         assert past.workload.__dict__ == run.workload.__dict__
         monkeypatch.setattr(miner_knowledge, "_VERSION", (0, 0))
         with pytest.raises(RunDirectoryError, match="record of round 1 is damaged"):  # another version reads all rounds
-            build_context(config, directory, Buffers(training), corpus, SIGNER, None, None, Stop())
+            build_context(
+                config,
+                directory=directory,
+                buffers=Buffers(training),
+                corpus=corpus,
+                signer=SIGNER,
+                collector=None,
+                report=None,
+                stop=Stop(),
+            )
 
 
 async def test_summaries_are_removed_with_their_checkpoints(running, config, monkeypatch):
@@ -83,7 +110,16 @@ async def test_rounds_that_were_taken_back_are_forgotten(running, opened, config
     with running(config, {MINERS[0]: answer}) as run:
         await run_row(run, 1, 0)
     with opened(config) as (directory, training, _):
-        past = build_context(config, directory, Buffers(training), corpus, SIGNER, None, None, Stop())
+        past = build_context(
+            config,
+            directory=directory,
+            buffers=Buffers(training),
+            corpus=corpus,
+            signer=SIGNER,
+            collector=None,
+            report=None,
+            stop=Stop(),
+        )
         assert past.ranking.table == Table()
 
 

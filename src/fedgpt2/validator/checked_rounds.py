@@ -6,19 +6,18 @@ from contextlib import suppress
 
 from fedgpt2.errors import SetupError
 from fedgpt2.event_loop import Stop, Stopped, cancel_all, off_loop, until_stopped
-from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.run.ledger.stored_end import EndCause, StoredEnd
-from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.exact_checks import pull_states
+from fedgpt2.validator.gpu_sharing import reserve_memory
 from fedgpt2.validator.leader_role import Leading
+from fedgpt2.validator.miner_selection import await_own_miners
+from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.outage import NoGradientError
 from fedgpt2.validator.miners.ports import addresses_of
 from fedgpt2.validator.mode import Finish, Mode, PendingRound, Turn, store_attempt
+from fedgpt2.validator.plan.workload import Workload
 from fedgpt2.validator.ranking.table import doubts_in
 from fedgpt2.validator.round import JudgedRound, lead_round, take_step
-from fedgpt2.validator.round_orders import await_own_miners
 from fedgpt2.validator.round_state import Decided, RoundState
-from fedgpt2.validator.step.gpu_sharing import has_room_for_miner, reserve_memory
 
 _RETURN_SECONDS = 10.0  # after a restart, for the miners with unsent steps to connect; they try every 4 seconds
 _POLL_SECONDS = 0.5
@@ -44,8 +43,9 @@ class CheckedRounds(Mode):
             with suppress(Stopped):
                 await until_stopped(ctx.stop, await_own_miners(ctx.config, ctx.collector))
         await off_loop(ctx.checks.lead_after, done, ctx.directory.ledger.records)
-        await reserve_for_rounds(ctx)
-        pull_states(ctx)
+        if self.may_share_gpu:  # a miner on this machine could otherwise take the memory first
+            await off_loop(reserve_memory, ctx.training, len(addresses_of(ctx.config)))
+        ctx.uploads.pull()
         return await super().begin(done)
 
     async def next_round(self, turn: Turn) -> PendingRound:
@@ -106,45 +106,16 @@ class CheckedRounds(Mode):
         if turn.is_over or turn.is_failing or not ctx.collector.may_order:
             return False
         if end.cause is not EndCause.EARLY_STOP:
-            return self.has_unsent and not ctx.training.is_direct
+            return self.has_unsent
         if turn.judged is None and not end.is_complete:  # an earlier start was killed during this end
-            await until_stopped(turn.time_up, _await_unsent(ctx))
+            await until_stopped(turn.time_up, _await_unsent(ctx.collector, ctx.workload))
         return bool(doubts_in(ctx.ranking.table).open_checks) or (self.has_unsent and not end.is_complete)
 
 
-async def _await_unsent(ctx: RunContext) -> None:
+async def _await_unsent(collector: Collector, workload: Workload) -> None:
     """Give the miners that hold unsent steps some seconds to connect."""
     returned_by = time.monotonic() + _RETURN_SECONDS
     while time.monotonic() < returned_by:
-        if {miner.hotkey for miner in ctx.collector.miners}.issuperset(ctx.workload.unsent):
+        if {miner.hotkey for miner in collector.miners}.issuperset(workload.unsent):
             return
         await asyncio.sleep(_POLL_SECONDS)
-
-
-# --- Prepare a validator's GPU for a miner beside it, and suggest one if there is room.
-
-_MAX_SHARING = 4  # miners; beside more, a shared GPU delays the validator by more than it adds (`make results`)
-
-
-async def reserve_for_rounds(ctx: RunContext) -> None:
-    """Take the GPU memory that the rounds will need, if a miner on this machine could otherwise take it first."""
-    if _may_share_gpu(ctx):
-        await off_loop(reserve_memory, ctx.training, len(addresses_of(ctx.config)))
-
-
-async def suggest_sharing(ctx: RunContext, miners: int, observer: Observer) -> None:
-    """Say so if a further miner would fit on the validator's GPU, and help a run with so many `miners`."""
-    device = ctx.training.weights.device
-    would_gain = miners <= _MAX_SHARING
-    if would_gain and _may_share_gpu(ctx) and await off_loop(has_room_for_miner, ctx.config, device):
-        observer.notice(
-            f"{device} has room for a miner too: start a further one with --device {device}, on a port of --axons; "
-            "sharing a GPU is untested on a real card"
-        )
-
-
-def _may_share_gpu(ctx: RunContext) -> bool:
-    """Whether the validator has a GPU, and lists only miners on its machine. `train` places its miners itself."""
-    if ctx.training.weights.device.type != "cuda" or ctx.directory.direct or ctx.config.axons.own or not ctx.timed:
-        return False
-    return bool(ctx.config.axons.addresses) and all(address.loopback for address in addresses_of(ctx.config))

@@ -6,6 +6,9 @@ goes on with the next round.
 
 The batch size of a step (`step_windows`), and whether the round must end with it (`ends_round`), follow from the steps
 before it. So the weights do not depend on how the steps are divided into rounds, which varies with the machine's speed.
+
+The two kinds of round need different buffers, perhaps on different devices. So a change writes a checkpoint, frees all
+buffers, and loads the checkpoint into new ones. Connections, ledger and display stay as they are.
 """
 
 import asyncio
@@ -34,25 +37,162 @@ from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import PlanRecord, RoundRecord
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.run.checkpoints import Checkpoint
-from fedgpt2.run.ledger.stored_end import StoredEnd
+from fedgpt2.run.directory import RunDirectory
+from fedgpt2.run.ledger.stored_end import EndCause, StoredEnd
 from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.training.algorithms.optimizer_steps import TakenStep
 from fedgpt2.types import Digest
 from fedgpt2.validator.checked_rounds import CheckedRounds
 from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.leader_start import LeaderStart
+from fedgpt2.validator.machine_requirements import check_direct
 from fedgpt2.validator.miners.discovery import Discovery
 from fedgpt2.validator.mode import Judged, OwnDevice, OwnMachine, PendingRound, Turn, direct_record
+from fedgpt2.validator.mode_policy import Policy
 from fedgpt2.validator.plan.gradient_orders import Plan
 from fedgpt2.validator.plan.round_plan import encode_plan, stored_plan
 from fedgpt2.validator.plan.schedule import Position, evaluation_due, learning_rate, step_windows
-from fedgpt2.validator.round_commit import commit_round
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.step.checkpoint_copy import beside_the_steps, set_aside
 from fedgpt2.validator.step.evaluation import diverged
 from fedgpt2.validator.step.training_state import Training
-from fedgpt2.validator.validation_loss import initial_loss
 
 _SECONDS = 5.0  # of steps in a round: the screen moves, a friend gets in soon, and the record costs under 1 % on a GPU
+_RETURN_SECONDS = 30.0  # for a friend to restart, before the rounds are direct again; each change costs a checkpoint
+
+
+class DirectStart(LeaderStart):
+    """The `Start` of `fedgpt2 train`, whose first round is a direct one."""
+
+    policy = Policy(
+        trains_alone=True,
+        places_own_miners=True,
+        may_lengthen=True,
+        evaluates_first_epoch=True,
+        rations_samples=True,
+        doubts_own_miners=False,
+        reports_own_loss=True,
+    )
+
+    async def prepare(self, config: ValidatorConfig, directory: RunDirectory, stack: AsyncExitStack) -> None:
+        """Check that direct rounds fit this machine, and mark the run as one that has them."""
+        directory.direct = True
+        self.observer.explain(await off_loop(check_direct, config, self.device))
+
+    def build(self, config: ValidatorConfig, directory: RunDirectory, weights: FlatState | None) -> Training:
+        """See `Start`."""
+        return Training(config, self.device, weights, direct=True)
+
+    def expected_axons(self, config: ValidatorConfig) -> list[str]:
+        """Return none, since direct rounds need no miner."""
+        return []
+
+
+class DirectRounds(CheckedRounds):
+    """The mode of `fedgpt2 train`. `ctx.training` must be set up for direct rounds."""
+
+    first_wait = ""
+    machine: OwnMachine
+    discovery: Discovery
+
+    def __init__(self, ctx: RunContext, observer: Observer, machine: OwnMachine, discovery: Discovery) -> None:
+        super().__init__(ctx, observer, machine, discovery)
+        self._device = ctx.training.weights.device
+        shape = ctx.config.model.shape
+        self._base = load_base(shape, self._device) if shape.lora else None  # kept, so that no change reads it again
+        self._working = AsyncExitStack()  # holds one of the machine's two contexts
+        self._own: OwnDevice | None = None  # while that is `computing`
+
+    @staticmethod
+    def suits(config: ValidatorConfig, machine: OwnMachine | None) -> bool:
+        """See `Mode`."""
+        return machine is not None
+
+    async def next_round(self, turn: Turn) -> PendingRound:
+        """Train a direct round if the machine works alone, and otherwise a checked one."""
+        ctx = self.ctx
+        is_alone = turn.number == 1 or self._is_alone()  # before round 1, there is no checkpoint to change by
+        if is_alone != ctx.training.is_direct and not (turn.has_failed and is_alone):
+            await self._change(turn.judged, direct=is_alone)
+        if not ctx.training.is_direct:
+            return await super().next_round(turn)
+        if self._own is None:
+            self._own = await until_stopped(ctx.stop, self._working.enter_async_context(self.machine.computing()))
+            await off_loop(ctx.directory.ledger.record_name, self._own.miner.hotkey, self.machine.name)
+            self.observer.named(self._own.miner.hotkey, self.machine.name)
+        return await DirectRound(ctx, self._own, turn.number, turn.attempt).train(turn.judged, self._has_no_others)
+
+    async def release(self) -> None:
+        """Disconnect the own miner without a notice, and end the processes of the operator's devices."""
+        self.discovery.release(self.machine.axon, "not needed", quiet=True)
+        self._own = None
+        await self._working.aclose()
+
+    async def _needs_closing_round(self, turn: Turn, end: StoredEnd) -> bool:
+        if self.ctx.training.is_direct and end.cause is not EndCause.EARLY_STOP:  # only open checks are worth a change
+            return False
+        is_needed = await super()._needs_closing_round(turn, end)
+        if is_needed and self.ctx.training.is_direct:
+            await self._change(turn.judged, direct=False)
+        return is_needed and not self.ctx.training.is_direct
+
+    def _is_alone(self) -> bool:
+        """Whether every other miner is left out, or has been away for a while."""
+        ctx = self.ctx
+        if not self._has_no_others():
+            return False
+        if ctx.training.is_direct and ctx.workload.asked == (ctx.membership.host,):
+            return True
+        # While the run streams, the own miner holds unsent steps, and a friend that has vanished can return cheaply.
+        return ctx.membership.seconds_alone() > _RETURN_SECONDS and not ctx.workload.stream
+
+    def _has_no_others(self) -> bool:
+        """Whether every other miner that is connected is left out."""
+        others = {each.hotkey for each in self._others()}
+        return all(self.ctx.membership.member(hotkey, others).status is MinerStatus.LEFT_OUT for hotkey in others)
+
+    def _others(self) -> list[ConnectedMiner]:
+        return [each for each in self.ctx.collector.miners if each.axon != self.machine.axon]
+
+    async def _change(self, judged: Judged | None, *, direct: bool) -> None:
+        """Set the run up for the other kind of round. It stays direct if this machine cannot run checked rounds."""
+        ctx = self.ctx
+        if judged is not None:
+            await judged
+        await off_loop(ctx.directory.save_last, ctx.training, ctx.config.checkpoint.keep)
+        await ctx.collector.downloads.cancel()
+        await self.release()
+        await off_loop(ctx.buffers.free, self._device)
+        place = None if direct else await self._start_miner()
+        ctx.buffers.refill(await off_loop(self._load, place or self._device, direct=place is None))
+        if direct:
+            self.observer.notice("no other machine takes part, so this one trains directly again")
+        elif place is not None:
+            self.observer.explain(f"with other machines, all work is checked; the validator computes on {place}")
+
+    async def _start_miner(self) -> torch.device | None:
+        """Start the own miner, and return the validator's device; if that fails, tell everybody and return None."""
+        ctx = self.ctx
+        try:
+            place = await self._working.enter_async_context(self.machine.mining(ctx.config, ctx.orders.signer.hotkey))
+            with suppress(Stopped):  # the caller needs the buffers again, also in order to stop
+                await until_stopped(ctx.stop, self.machine.started(ctx.collector.wait_for(self.machine.axon)))
+        except SetupError as error:
+            await self._working.aclose()
+            self.observer.notice(f"training goes on alone, because with other machines {error}")
+            why = "the host cannot check the work of other machines at present; its terminal says why"
+            for miner in self._others():
+                ctx.collector.tell(miner, why)
+                ctx.membership.leave_out(miner.hotkey, why)
+            return None
+        return place
+
+    @one_at_a_time()
+    def _load(self, device: torch.device, *, direct: bool) -> Training:
+        config = self.ctx.config
+        training = Training(config, device, FlatState(config.model.shape.schema()), direct=direct)
+        self.ctx.directory.restore(training, self.observer.notice)
+        return training
 
 
 class DirectRound:
@@ -76,7 +216,7 @@ class DirectRound:
         ctx = self._ctx
         now = self.now
         training = ctx.training
-        initial = await now.work("evaluate", initial_loss, ctx, ctx.stop) if now.number == 1 else None
+        initial = await now.work("evaluate", ctx.validation.initial, ctx.stop) if now.number == 1 else None
         if judged is None or judged.done():  # otherwise it is hashing these weights
             await now.work("snapshot", training.versions.digest)
 
@@ -199,7 +339,7 @@ class DirectCommit(PendingRound):
             checkpoint = await off_loop(self._write, self._copy, record.model)
             self._copy = None
         delivered = outbox.delivered()
-        record, receipts = await off_loop(commit_round, ctx, record, None, checkpoint, delivered)
+        record, receipts = await off_loop(ctx.recorder.commit, record, None, checkpoint, delivered)
         outbox.forget(delivered)
         outbox.add(receipts)
 
@@ -219,115 +359,3 @@ def ends_round(config: ValidatorConfig, step: Position, first_pass: int) -> bool
     counts_rounds = config.rounds or config.optimizer.horizon or config.run.eval_every or config.checkpoint.every
     is_warming_up = step.round <= config.optimizer.warmup
     return bool(counts_rounds or config.data.windows or is_warming_up or evaluation_due(config, step, first_pass))
-
-
-# --- Train directly while the operator's machine works alone, and in checked rounds while others take part.
-# The two need different buffers, perhaps on different devices. So a change writes a checkpoint, frees all buffers, and
-# loads the checkpoint into new ones. Connections, ledger and display stay as they are.
-
-_RETURN_SECONDS = 30.0  # for a friend to restart, before the rounds are direct again; each change costs a checkpoint
-
-
-class DirectRounds(CheckedRounds):
-    """The mode of `fedgpt2 train`. `ctx.training` must be set up for direct rounds."""
-
-    first_wait = ""
-    machine: OwnMachine
-    discovery: Discovery
-
-    def __init__(self, ctx: RunContext, observer: Observer, machine: OwnMachine, discovery: Discovery) -> None:
-        super().__init__(ctx, observer, machine, discovery)
-        self._device = ctx.training.weights.device
-        shape = ctx.config.model.shape
-        self._base = load_base(shape, self._device) if shape.lora else None  # kept, so that no change reads it again
-        self._working = AsyncExitStack()  # holds one of the machine's two contexts
-        self._own: OwnDevice | None = None  # while that is `computing`
-
-    @staticmethod
-    def suits(config: ValidatorConfig, machine: OwnMachine | None) -> bool:
-        """See `Mode`."""
-        return machine is not None
-
-    async def next_round(self, turn: Turn) -> PendingRound:
-        """Train a direct round if the machine works alone, and otherwise a checked one."""
-        ctx = self.ctx
-        is_alone = turn.number == 1 or self._is_alone()  # before round 1, there is no checkpoint to change by
-        if is_alone != ctx.training.is_direct and not (turn.has_failed and is_alone):
-            await self._change(turn.judged, direct=is_alone)
-        if not ctx.training.is_direct:
-            return await super().next_round(turn)
-        if self._own is None:
-            self._own = await until_stopped(ctx.stop, self._working.enter_async_context(self.machine.computing()))
-            await off_loop(ctx.directory.ledger.record_name, self._own.miner.hotkey, self.machine.name)
-            self.observer.named(self._own.miner.hotkey, self.machine.name)
-        return await DirectRound(ctx, self._own, turn.number, turn.attempt).train(turn.judged, self._has_no_others)
-
-    async def release(self) -> None:
-        """Disconnect the own miner without a notice, and end the processes of the operator's devices."""
-        self.discovery.release(self.machine.axon, "not needed", quiet=True)
-        self._own = None
-        await self._working.aclose()
-
-    async def _needs_closing_round(self, turn: Turn, end: StoredEnd) -> bool:
-        is_needed = await super()._needs_closing_round(turn, end)
-        if is_needed and self.ctx.training.is_direct:
-            await self._change(turn.judged, direct=False)
-        return is_needed and not self.ctx.training.is_direct
-
-    def _is_alone(self) -> bool:
-        """Whether every other miner is left out, or has been away for a while."""
-        ctx = self.ctx
-        if not self._has_no_others():
-            return False
-        if ctx.training.is_direct and ctx.workload.asked == (ctx.membership.host,):
-            return True
-        # While the run streams, the own miner holds unsent steps, and a friend that has vanished can return cheaply.
-        return ctx.membership.seconds_alone() > _RETURN_SECONDS and not ctx.workload.stream
-
-    def _has_no_others(self) -> bool:
-        """Whether every other miner that is connected is left out."""
-        others = {each.hotkey for each in self._others()}
-        return all(self.ctx.membership.member(hotkey, others).status is MinerStatus.LEFT_OUT for hotkey in others)
-
-    def _others(self) -> list[ConnectedMiner]:
-        return [each for each in self.ctx.collector.miners if each.axon != self.machine.axon]
-
-    async def _change(self, judged: Judged | None, *, direct: bool) -> None:
-        """Set the run up for the other kind of round. It stays direct if this machine cannot run checked rounds."""
-        ctx = self.ctx
-        if judged is not None:
-            await judged
-        await off_loop(ctx.directory.save_last, ctx.training, ctx.config.checkpoint.keep)
-        await ctx.collector.downloads.cancel()
-        await self.release()
-        await off_loop(ctx.buffers.free, self._device)
-        place = None if direct else await self._start_miner()
-        ctx.buffers.training = await off_loop(self._load, place or self._device, direct=place is None)
-        if direct:
-            self.observer.notice("no other machine takes part, so this one trains directly again")
-        elif place is not None:
-            self.observer.explain(f"with other machines, all work is checked; the validator computes on {place}")
-
-    async def _start_miner(self) -> torch.device | None:
-        """Start the own miner, and return the validator's device; if that fails, tell everybody and return None."""
-        ctx = self.ctx
-        try:
-            place = await self._working.enter_async_context(self.machine.mining(ctx.config, ctx.orders.signer.hotkey))
-            with suppress(Stopped):  # the caller needs the buffers again, also in order to stop
-                await until_stopped(ctx.stop, self.machine.started(ctx.collector.wait_for(self.machine.axon)))
-        except SetupError as error:
-            await self._working.aclose()
-            self.observer.notice(f"training goes on alone, because with other machines {error}")
-            why = "the host cannot check the work of other machines at present; its terminal says why"
-            for miner in self._others():
-                ctx.collector.tell(miner, why)
-                ctx.membership.leave_out(miner.hotkey, why)
-            return None
-        return place
-
-    @one_at_a_time()
-    def _load(self, device: torch.device, *, direct: bool) -> Training:
-        config = self.ctx.config
-        training = Training(config, device, FlatState(config.model.shape.schema()), direct=direct)
-        self.ctx.directory.restore(training, self.observer.notice)
-        return training

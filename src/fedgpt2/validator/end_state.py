@@ -19,3 +19,7 @@ class Ending:
     def give_up(self) -> None:
         """Note that the run stops because it has waited in vain."""
         self.has_given_up = True
+
+    def true_cause(self, cause: EndCause) -> EndCause:
+        """Return the cause to report. A run that has given up does the duties of a signal, but ends by an outage."""
+        return EndCause.OUTAGE if cause is EndCause.SIGNAL and self.has_given_up else cause

@@ -23,10 +23,8 @@ from fedgpt2.event_loop import Stopped, off_loop, until_stopped
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.run.ledger.stored_end import EndCause, RunEnd, StoredEnd, complete_end, record_end, store_outcome
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.exact_checks import fetch_states
 from fedgpt2.validator.mode import Turn
 from fedgpt2.validator.run_summary import run_end
-from fedgpt2.validator.validation_loss import evaluate_latest
 
 
 class LastRounds(Protocol):
@@ -69,14 +67,14 @@ async def end_run(
     await rounds.await_commit()
     await _save(ctx, recipients)
     end = await off_loop(record_end, ledger, cause, ctx.config.run.patience)
-    await off_loop(store_outcome, ledger, await off_loop(run_end, ctx, _shown(ctx, cause)))
+    await off_loop(store_outcome, ledger, await off_loop(run_end, ctx, ctx.ending.true_cause(cause)))
     if cause in (EndCause.OUTAGE, EndCause.TAKEOVER):
         return False
 
     # only a round can add the miners' unsent steps to the model, and the results of checks to their credit
     is_closed = await rounds.close(end)
     await _save(ctx, recipients)
-    await fetch_states(ctx, rounds.turn.time_up, observer.announce)
+    await ctx.uploads.complete_before_leaving(rounds.turn.time_up, observer.announce)
     if not ctx.collector.may_order:
         return False
     if rounds.turn.is_over:
@@ -87,10 +85,10 @@ async def end_run(
 
     # the export precedes all that waits for other machines, so that giving those up loses nothing
     with suppress(Stopped):
-        await evaluate_latest(ctx, observer)
+        await ctx.validation.at_end(ctx.directory, ctx.workload.tokens, ctx.stop, observer)
     if ctx.stop.repeated.is_set():
         return False
-    outcome = await off_loop(run_end, ctx, end.cause if is_finished else _shown(ctx, EndCause.SIGNAL))
+    outcome = await off_loop(run_end, ctx, end.cause if is_finished else ctx.ending.true_cause(EndCause.SIGNAL))
     outcome = replace(outcome, model=await recipients.export(is_finished=is_finished))
     outcome = await off_loop(store_outcome, ledger, outcome)
     if is_finished:
@@ -102,11 +100,6 @@ async def end_run(
     # last, because the chain takes some epochs
     await recipients.pay(outcome, is_finished=is_finished)
     return is_finished
-
-
-def _shown(ctx: RunContext, cause: EndCause) -> EndCause:
-    """Return the true cause of an end. A run that gives up on its sites does the duties of a signal."""
-    return EndCause.OUTAGE if cause is EndCause.SIGNAL and ctx.ending.has_given_up else cause
 
 
 async def _save(ctx: RunContext, recipients: Recipients) -> None:

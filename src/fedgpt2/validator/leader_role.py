@@ -1,4 +1,4 @@
-"""The leader's part of a round: it sends the orders (`ordering`), admits the answers, and decides on the step.
+"""The leader's part of a round: it sends the orders (`round_orders`), admits the answers, and chooses the step.
 
 This module takes values from the parts of the running validator (`RunContext`) and gives them to the steps, which know
 nothing of these parts. A round without an admitted contribution ends before the step and is not committed.
@@ -13,6 +13,7 @@ from statistics import fmean
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from fedgpt2.config import ValidatorConfig
 from fedgpt2.event_loop import beside
 from fedgpt2.network.link.interface import OrderResult
 from fedgpt2.protocol.messages import Receipt
@@ -25,13 +26,14 @@ from fedgpt2.validator.aggregation.base import Terms
 from fedgpt2.validator.audit.budget import Checks, draw_checks
 from fedgpt2.validator.audit.friend_checks import are_friends, draw_friend_checks
 from fedgpt2.validator.audit.sequences import draw_scoring
-from fedgpt2.validator.candidate_weights import candidate_weights, is_predictable
+from fedgpt2.validator.candidate_weights import Predictor, is_predictable
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.exact_checks import choose_checks, end_uploads, finish_checks, pull_states, with_openings
+from fedgpt2.validator.exact_checks import choose_checks, with_openings
 from fedgpt2.validator.miners.outage import NoGradientError
 from fedgpt2.validator.miners.time_limit import order_stretches, wait_limit
 from fedgpt2.validator.mode import Judged
 from fedgpt2.validator.plan.schedule import Position, is_over, server_rate
+from fedgpt2.validator.ranking.rule import Doubts
 from fedgpt2.validator.ranking.table import distrusted, doubts_in, no_evidence
 from fedgpt2.validator.ranking.verified.account import PROBATION
 from fedgpt2.validator.round_orders import PreparedRound
@@ -40,9 +42,9 @@ from fedgpt2.validator.round_state import Aggregated, Decided, RoundState, Stepp
 from fedgpt2.validator.speculation import Speculator
 from fedgpt2.validator.step.admission import AdmissionResult, admit
 from fedgpt2.validator.step.loss_gate import try_step
+from fedgpt2.validator.step.training_state import Training
 from fedgpt2.validator.step.update import Step, choose_rule, prepare_step
-from fedgpt2.validator.trust import table_before, trust_of
-from fedgpt2.validator.validation_loss import initial_loss
+from fedgpt2.validator.trust import table_before
 
 
 class Leading:
@@ -63,7 +65,7 @@ class Leading:
         self._ctx = ctx
         self._judged = judged
         self._prepared = prepared
-        self._speculator = _speculator_of(ctx, prepared)
+        self._speculator = _speculator_of(ctx.config, ctx.training, prepared)
 
     async def collect(self) -> list[OrderResult]:
         """Send the orders; return the results once the round before is committed, too."""
@@ -112,7 +114,7 @@ class Leading:
             raise NoGradientError(now.number, aggregated.results)
         initial_val_loss = None
         if now.number == 1:
-            initial_val_loss = await now.work("evaluate", initial_loss, ctx)
+            initial_val_loss = await now.work("evaluate", ctx.validation.initial)
 
         await now.work("step", training.follow, plan)
         combined = await now.work("step", prepare_step, training, aggregated.combined)
@@ -125,8 +127,9 @@ class Leading:
             step = await now.work("gate", try_step, config.aggregation, trial, lr=step.lr, before=scoring.train_loss)
         is_last = self._is_last(aggregated.position) and not combined.reason
         if is_last:
-            await end_uploads(ctx)  # followers cancel what this record leaves open, so a cheat would stall until now
-        exact = choose_checks(ctx, aggregated, doubts_in(table_before(ctx, aggregated)))
+            # followers cancel what this record leaves open, so a cheat would stall until now
+            await ctx.uploads.end(config.round.deadline)
+        exact = choose_checks(ctx.checks, aggregated, self._doubts(aggregated))
         if is_last and exact.draws:  # after the step, nothing can be saved until their uploads have ended
             await now.work("checkpoint", ctx.directory.save_last, training, config.checkpoint.keep)
         aggregated = dataclasses.replace(aggregated, combined=combined)
@@ -139,14 +142,15 @@ class Leading:
 
     async def conclude(self, decided: Decided, record: RoundRecord) -> RoundRecord:
         """Add the roster, the group's gain, and the windows of the loss gate; at the run's end, the last checks."""
-        pull_states(self._ctx)
-        if self._ctx.checks.held and self._is_last(Stepped(decided, record).position):
-            record = with_openings(record, await finish_checks(self._ctx, self.now, decided.aggregated.seed))
+        ctx = self._ctx
+        ctx.uploads.pull()
+        if ctx.checks.held and self._is_last(Stepped(decided, record).position):
+            await ctx.uploads.end_unless_stopped(ctx.config.round.deadline, ctx.stop)
+            record = with_openings(record, await ctx.checker.finish(self.now, decided.aggregated.seed))
         gate_picks = decided.scoring.picks if decided.scoring else ()
         picks = max(record.evidence.picks, gate_picks, key=len)  # the shorter is the beginning of the longer
-        ctx = self._ctx
         ordered = self._prepared.roster
-        trust = trust_of(ctx, [issued.miner for issued in self._prepared.orders]) or {}
+        trust = self._prepared.planner.selector.trust([issued.miner for issued in self._prepared.orders])
         statuses = ordered.with_audits(distrusted(ctx.ranking.table, ordered.slots), trust).statuses
         roster = {each: status for each, status in statuses.items() if status is not MinerStatus.WAITING}
         return replace(
@@ -165,27 +169,29 @@ class Leading:
         """Whether this round finishes the run, so that no later one can settle its checks."""
         return self._ctx.ending.cause is EndCause.EARLY_STOP or is_over(self._ctx.lengthened, position)
 
+    def _doubts(self, aggregated: Aggregated) -> Doubts:
+        return doubts_in(table_before(self._ctx.config.ranking, self._ctx.ranking.table, aggregated))
+
     async def _draw_checks(self, aggregated: Aggregated) -> Checks:
         ctx = self._ctx
         now = self.now
         admitted = aggregated.admitted
         miners = [each.issued.miner for each in admitted]
-        doubts = doubts_in(table_before(ctx, aggregated))
-        trust = trust_of(ctx, miners) or {}
+        doubts = self._doubts(aggregated)
+        trust = self._prepared.planner.selector.trust(miners)
         reduced_in = ctx.workload.reduced_in
         if trust and are_friends(ctx.config, admitted):
             draw = partial(draw_friend_checks, doubts=doubts, is_alert=reduced_in == now.number - 1)
             return await now.work("aggregate", draw, ctx.config, admitted, aggregated.seed)
         was_reduced = reduced_in is not None and now.number - reduced_in <= PROBATION
-        # a run that has no direct rounds has asked for checks of the operator's own work too
-        is_checked_alone = not ctx.directory.direct and all(miner.own for miner in miners)
+        is_checked_alone = ctx.policy.doubts_own_miners and all(miner.own for miner in miners)
         is_alert = was_reduced or is_checked_alone
         return draw_checks(ctx.config, admitted, aggregated.seed, doubts=doubts, trust=trust, is_alert=is_alert)
 
     def _loss_to_report(self, decided: Decided) -> float:
         """Return the round's training loss: the host's, as in direct rounds, or else that on the loss gate's text."""
         hosts = decided.checks.hosts
-        if decided.scoring and not (hosts and self._ctx.directory.direct):
+        if decided.scoring and not (hosts and self._ctx.policy.reports_own_loss):
             return decided.scoring.train_loss
         results = [each.result for each in decided.aggregated.results]
         answers = [each.received for each in results if each.issued.miner.hotkey in hosts]
@@ -201,8 +207,11 @@ class Leading:
         position = Position(self.now.number, ctx.workload.tokens, sum(issued.tokens for issued in orders))
         lr = server_rate(ctx.config, position, plan)
         quorum = prepared.roster.quorum(ctx.config.aggregation.rule)
-        candidate = partial(candidate_weights, ctx, orders=orders, plan=plan, quorum=quorum, lr=lr)
-        draft = partial(prepared.selection.draft_after, position, prepared.deal, prepared.snapshot)
+        predictor = Predictor(
+            config=ctx.config, training=ctx.training, corpus=ctx.corpus, ranking=ctx.ranking, key=ctx.directory.key
+        )
+        candidate = partial(predictor.weights, orders=orders, plan=plan, quorum=quorum, lr=lr)
+        draft = partial(prepared.draft_after, position)
         return self._speculator.during(orders, self._judged, draft, candidate)
 
     async def _send(self, prepared: PreparedRound) -> list[OrderResult]:
@@ -262,11 +271,11 @@ class Leading:
         )
 
 
-def _speculator_of(ctx: RunContext, prepared: PreparedRound) -> Speculator | None:
+def _speculator_of(config: ValidatorConfig, training: Training, prepared: PreparedRound) -> Speculator | None:
     """Return what lets the miners begin the next round before this one is checked; None if they must wait for it."""
-    speculator = prepared.selection.speculator
+    speculator = prepared.planner.speculator_for(prepared.selection)
     n_orders = len(prepared.orders)
     all_have_orders = n_orders == len(prepared.selection.miners)
-    if speculator and all_have_orders and is_predictable(ctx, prepared.plan.record, n_orders):
+    if speculator and all_have_orders and is_predictable(config, training, prepared.plan.record, n_orders):
         return speculator
     return None

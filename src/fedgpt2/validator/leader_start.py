@@ -28,7 +28,7 @@ from fedgpt2.system.storage.files import write_durably
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.leader_end import LeaderRecipients
-from fedgpt2.validator.machine_requirements import check_direct, check_model
+from fedgpt2.validator.machine_requirements import check_model
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.connections import CheckSeat, connected_miners
 from fedgpt2.validator.miners.discovery import Discovery
@@ -78,10 +78,12 @@ class LeaderStart(Start):
     discovery: Discovery = field(init=False)
     by_epochs: "EpochPay | None" = field(init=False, default=None)
 
-    @staticmethod
-    async def open_data(config: ValidatorConfig, stop: Stop, observer: Observer, leadership: Leadership) -> DataSet:
+    @classmethod
+    async def open_data(
+        cls, config: ValidatorConfig, stop: Stop, observer: Observer, leadership: Leadership
+    ) -> DataSet:
         """Check that the model fits the device, and open the data set. `config` must be resolved."""
-        await off_loop(check_model, config, resolve(config.device), direct=leadership.machine is not None)
+        await off_loop(check_model, config, resolve(config.device), direct=cls.policy.trains_alone)
         async with announced("reading the data set", observer.waiting) as progress:
             corpus = await until_stopped(stop, off_loop(open_text, config, progress))
         if leadership.tokenised:
@@ -96,14 +98,6 @@ class LeaderStart(Start):
         return await prepare_run(
             config, self.typed, local(data), stop=self.stop, observer=self.observer, keep_best=keep_best
         )
-
-    async def prepare(self, config: ValidatorConfig, directory: RunDirectory, stack: AsyncExitStack) -> None:
-        """See `Start`."""
-        directory.direct = self.leadership.machine is not None
-        if directory.direct:
-            self.observer.explain(await off_loop(check_direct, config, self.device))
-        else:
-            await super().prepare(config, directory, stack)
 
     async def connect(self, run: LoadedRun, stack: AsyncExitStack, seats: CheckSeat | None = None) -> Collector:
         """See `Start`, and `connected_miners` for `seats`."""
@@ -165,6 +159,10 @@ class LeaderStart(Start):
         disconnect = self.connections.aclose
         return mode, LeaderRecipients(ctx, self.observer, newsroom, mode, export, disconnect, self.by_epochs)
 
+    def expected_axons(self, config: ValidatorConfig) -> list[str]:
+        """Return the addresses of the miners that the screens show from the start."""
+        return [str(address) for address in addresses_of(config)]
+
     async def _report(
         self,
         ctx: RunContext,
@@ -175,7 +173,7 @@ class LeaderStart(Start):
     ) -> None:
         """Tell the observer of the run, and from now on of the `phase` of its rounds. For the rest, see `RunStart`."""
         ledger = ctx.directory.ledger
-        start = await off_loop(run_start, ctx, [str(address) for address in addresses_of(ctx.config)], done)
+        start = await off_loop(run_start, ctx, self.expected_axons(ctx.config), done)
         start = structs.replace(start, sites=dict(sites or {}), epoch_offset=epoch_offset)
         start = await off_loop(with_protection, start, ledger, done + 1)
         # for the page

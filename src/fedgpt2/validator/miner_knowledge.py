@@ -36,7 +36,7 @@ class RankingState:
 
 
 class Knowledge(NamedTuple):
-    """The parts of a validator that follow from the records; `RunContext` has them in this order."""
+    """The parts of a validator that follow from the records."""
 
     membership: Membership
     workload: Workload

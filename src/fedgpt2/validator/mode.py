@@ -21,7 +21,7 @@ from fedgpt2.data.corpus import local
 from fedgpt2.data.sampler import EpochSampler
 from fedgpt2.data.sites.terms import RunTerms
 from fedgpt2.errors import SetupError
-from fedgpt2.event_loop import Stop, off_loop
+from fedgpt2.event_loop import Stop, Stopped, off_loop
 from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.protocol.messages import Envelope
 from fedgpt2.protocol.round_record import Bytes, MinerRecord, RoundRecord
@@ -31,14 +31,13 @@ from fedgpt2.run.ledger.stored_end import EndCause, StoredEnd, read_end
 from fedgpt2.training.gradient.strategy import Strategy
 from fedgpt2.types import Digest, Hotkey, WorkId
 from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.gpu_sharing import may_share_gpu
 from fedgpt2.validator.miners.discovery import Discovery
 from fedgpt2.validator.plan.schedule import Position, is_over, learning_rate, step_windows, stops_early
 from fedgpt2.validator.ranking.table import no_evidence
-from fedgpt2.validator.round_commit import commit_round, note_round
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.step.best_weights import has_stalled
 from fedgpt2.validator.step.training_state import Training
-from fedgpt2.validator.validation_loss import evaluate_round, initial_loss
 
 Judged = Future[RoundRecord]
 """The rest of a round while it runs; its result is the record of the round."""
@@ -96,7 +95,7 @@ class PendingRound:
             checkpoint = await self.save()
         record = replace(record, seconds=now.clock.seconds())
         if not self.overlaps:  # otherwise the next round has needed that before
-            note_round(ctx, record)
+            ctx.known.note(record)
         return record, checkpoint
 
     async def save(self) -> str | None:
@@ -114,7 +113,7 @@ class PendingRound:
 
     async def commit(self, record: RoundRecord, checkpoint: str | None) -> RoundRecord:
         """Store the results of `secure` in the ledger, and return the final record."""
-        record, _ = await off_loop(commit_round, self.ctx, record, None, checkpoint, with_receipts=False)
+        record, _ = await off_loop(self.ctx.recorder.commit, record, None, checkpoint, with_receipts=False)
         return record
 
 
@@ -159,6 +158,12 @@ class Mode(ABC):
         """Whether this is the mode of a run with these resolved settings."""
         return True
 
+    @property
+    def may_share_gpu(self) -> bool:
+        """Whether a miner that the operator starts beside the validator could use the same GPU."""
+        ctx = self.ctx
+        return ctx.timed and not ctx.policy.places_own_miners and may_share_gpu(ctx.config, ctx.training.weights.device)
+
     async def begin(self, done: int) -> EndCause | None:
         """Prepare for the round after `done`; return the cause if the run trains no further. Raises Stopped."""
         return await off_loop(cause_at_start, self.ctx, done)
@@ -175,7 +180,7 @@ class Mode(ABC):
         """
         ctx = self.ctx
         now = RoundState(turn.number, turn.attempt)
-        initial = await now.work("evaluate", initial_loss, ctx, ctx.stop) if now.number == 1 else None
+        initial = await now.work("evaluate", ctx.validation.initial, ctx.stop) if now.number == 1 else None
         await now.work("snapshot", ctx.training.versions.digest)
 
         before = ctx.workload.tokens
@@ -215,6 +220,26 @@ class Mode(ABC):
 
     async def release(self) -> None:  # noqa: B027
         """End the mode's own processes, and let go of `ctx.training`. It may be called twice."""
+
+
+async def evaluate_round(ctx: RunContext, now: RoundState, record: RoundRecord, at: Position) -> RoundRecord:
+    """If it is due, add the validation loss and a text by the model to `record`, and keep the best weights.
+
+    It is not due after a signal, nor after an early stop (see `ValidationLoss.at_end`). If the mode rations the texts,
+    the model still writes after the last round.
+    """
+    if ctx.stop.is_set() or ctx.ending.cause is EndCause.EARLY_STOP or not ctx.is_evaluated(at):
+        return record
+    validation = ctx.validation
+    try:
+        record = await validation.add_to(record, now, at, ctx.stop)
+    except Stopped:
+        return record
+    if ctx.policy.rations_samples and validation.has_recent_sample:
+        best = ctx.training.best.state if ctx.training.best and stops_early(ctx.config) else None
+        if not (is_over(ctx.lengthened, at) or has_stalled(best, ctx.config.run.patience)):
+            return record
+    return await validation.add_sample(record, now)
 
 
 def direct_record(ctx: RunContext, now: RoundState, parent: Digest, loss: float, tokens: int) -> RoundRecord:

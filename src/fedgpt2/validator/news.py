@@ -73,7 +73,11 @@ class Newsroom:
         return None
 
     def _final_model(self) -> tuple[FinalModel, dict[str, Blob]]:
-        return final_model(self._ctx, self.papers())
+        ctx = self._ctx
+        papers = self.papers()
+        return final_model(
+            ctx.config.model, ctx.training, ctx.directory.path, ctx.corpus.tokenizer, ctx.orders.tokenizer, papers
+        )
 
     async def keep_model(self) -> None:
         """Take the weights that `close` will send, if any, so that the run's other buffers can be freed before."""

@@ -21,7 +21,7 @@ from fedgpt2.reporting.observe.view import RunView
 from fedgpt2.reporting.observe.waiting import announced
 from fedgpt2.run.settings import change_notices, resolve_for_run
 from fedgpt2.validator.checked_rounds import CheckedRounds
-from fedgpt2.validator.direct_rounds import DirectRounds
+from fedgpt2.validator.direct_rounds import DirectRounds, DirectStart
 from fedgpt2.validator.leader_start import Leadership, LeaderStart
 from fedgpt2.validator.miners.invitation import public_place
 from fedgpt2.validator.miners.link_upkeep import with_port_of_links
@@ -66,7 +66,7 @@ async def lead(
         from fedgpt2.network.chain.subnet import open_subnet  # other runs load nothing of the chain
 
         subnet = await off_loop(open_subnet, config.chain)
-    kind = SitesStart if config.data.sites else LeaderStart
+    kind = _start_for(config, leadership)
     view = RunView()
     shown = observer
     observer = Both(view, shown)
@@ -113,6 +113,12 @@ async def lead(
             return False
         is_time_up = leadership.is_time_up
         return await run_rounds(ctx, done, observer, mode=mode, recipients=recipients, is_time_up=is_time_up) is None
+
+
+def _start_for(config: ValidatorConfig, leadership: Leadership) -> type[LeaderStart]:
+    if config.data.sites:
+        return SitesStart
+    return LeaderStart if leadership.machine is None else DirectStart
 
 
 class _ForFriends(Both):

@@ -1,6 +1,6 @@
 """A round, for a leader and for its followers: `train_round`, `take_step` and `JudgedRound` show all steps in order.
 
-The leader orders the work and decides on the step (`leading`); a follower fetches both from the leader, and checks them
+The leader orders the work and decides on the step (`leader_role`); a follower fetches both, and checks them
 (`followers.follower_round`). Everything else is the same for both. Followers get the rounds through a `RoundListener`.
 
 `train_round` leaves the weights as they are, so it may be cancelled at any await; the other two must not be.
@@ -19,16 +19,15 @@ from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.validator.audit.round_seed import RoundSeed
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.leader_role import Leading
-from fedgpt2.validator.mode import Judged, PendingRound
-from fedgpt2.validator.plan.schedule import Position
+from fedgpt2.validator.mode import Judged, PendingRound, evaluate_round
+from fedgpt2.validator.plan.schedule import Position, evaluation_tokens
 from fedgpt2.validator.round_audit import measure_round
-from fedgpt2.validator.round_commit import commit_round, note_chores, note_round
+from fedgpt2.validator.round_commit import note_chores
 from fedgpt2.validator.round_orders import prepare_round
 from fedgpt2.validator.round_roles import Role
 from fedgpt2.validator.round_state import Aggregated, Decided, RoundState, Stepped, admitted_in
 from fedgpt2.validator.step.update import aggregate
 from fedgpt2.validator.trust import trust_of
-from fedgpt2.validator.validation_loss import evaluate_round
 
 
 async def lead_round(
@@ -59,7 +58,7 @@ async def train_round(ctx: RunContext, role: Role) -> Decided:
     position = Position(now.number, ctx.workload.tokens, sum(each.issued.tokens for each in admitted))
 
     # weigh them by this validator's own audits, and tolerate f hostile miners
-    trust = trust_of(ctx, [each.issued.miner for each in admitted])
+    trust = trust_of(ctx.config, ctx.ranking.table, [each.issued.miner for each in admitted])
     rule = ctx.config.aggregation.rule
     optimizer = ctx.config.optimizer.name
     weigh = partial(aggregate, rule, out=role.aggregate, corpus=ctx.corpus, trust=trust, optimizer=optimizer)
@@ -75,9 +74,10 @@ async def take_step(ctx: RunContext, role: Role, decided: Decided) -> Stepped:
     """Take the optimizer step that `train_round` has `decided` on, if any. The next round may begin after this."""
     await role.now.work("step", ctx.training.keep_start)  # the audits need the weights that the miners had
     stepped = await role.take_step(decided)
-    ctx.training.history = decided.aggregated.combined.history
-    note_round(ctx, stepped.record)
-    note_chores(ctx, stepped)
+    ctx.training.remember(decided.aggregated.combined.history)
+    ctx.known.note(stepped.record)  # the next round needs the miners' conduct and times for its roster and its plan
+    evaluated = evaluation_tokens(ctx.config, len(ctx.report)) if ctx.is_evaluated(stepped.position) else 0
+    note_chores(ctx.workload, decided.checks, evaluated)
     return stepped
 
 
@@ -94,10 +94,12 @@ class JudgedRound(PendingRound):
 
     async def audit(self) -> RoundRecord:
         """Audit the answers, and recompute the local steps of earlier rounds whose states have arrived."""
+        ctx = self.ctx
         # followers get the round first: should this validator fail during its audits, they need not repeat it
-        self._delivered = self.ctx.directory.outbox.delivered()
-        self._published = await self.ctx.listener.publish(self._stepped, self._delivered)
-        evidence = await self.now.work("rank", measure_round, self.ctx, self._stepped.decided)
+        self._delivered = ctx.directory.outbox.delivered()
+        self._published = await ctx.listener.publish(self._stepped, self._delivered)
+        measure = partial(measure_round, ctx.config, ctx.ranking.table, ctx.training, ctx.corpus, ctx.checker)
+        evidence = await self.now.work("rank", measure, self._stepped.decided)
         return replace(self.record, evidence=evidence)
 
     async def conclude(self, record: RoundRecord) -> RoundRecord:
@@ -110,7 +112,7 @@ class JudgedRound(PendingRound):
         """Rank the miners, commit the round, and send its receipts."""
         ctx = self.ctx
         signed, settled = self._role.stated or (self._published, self._delivered)
-        record, receipts = await off_loop(commit_round, ctx, record, signed, checkpoint, settled)
+        record, receipts = await off_loop(ctx.recorder.commit, record, signed, checkpoint, settled)
         ctx.directory.outbox.forget(self._delivered)
         ctx.listener.committed(self.now.number, partial(self._role.deliver, receipts))
         return record

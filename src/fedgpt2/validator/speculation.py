@@ -3,7 +3,7 @@
 Hashing gradients and weights takes the host much longer than the optimizer step takes a GPU. So a round has a shortcut:
 
 1. While the miners compute, they get drafts of their next orders.
-2. When their gradients are in shared memory, the validator computes candidate weights from them (`leading`).
+2. When their gradients are in shared memory, the validator predicts the next weights (`candidate_weights`).
 3. The miners begin the drafts at these weights (`miner.speculation`).
 
 The round itself uses nothing of the candidate. It copies and hashes the signed gradients, admits and aggregates them,

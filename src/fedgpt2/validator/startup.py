@@ -13,7 +13,8 @@ import os
 from collections.abc import AsyncIterator
 from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
-from typing import NamedTuple
+from functools import partial
+from typing import ClassVar, NamedTuple
 
 import torch
 
@@ -46,6 +47,7 @@ from fedgpt2.validator.context import RunContext, build_context
 from fedgpt2.validator.initial_weights import fetch_base, fetch_initial_weights
 from fedgpt2.validator.machine_requirements import check_machine
 from fedgpt2.validator.miners.collector import Collector
+from fedgpt2.validator.mode_policy import Policy
 from fedgpt2.validator.plan.schedule import max_order_windows
 from fedgpt2.validator.settings_check import check_names, most_miners
 from fedgpt2.validator.settings_from_data import longest_sequence, steps_notice, with_epochs, with_length, with_steps
@@ -162,6 +164,7 @@ class Start:
     term: Term = NO_TERM
     follows: bool = False  # whether the weights will come from a leader
     timed: bool = True  # see `RunContext`
+    policy: ClassVar[Policy] = Policy()
 
     def directory(self, config: ValidatorConfig, data: DataSet) -> AbstractContextManager[RunDirectory]:
         """Create or open the run's directory. Blocking."""
@@ -174,7 +177,7 @@ class Start:
 
     def build(self, config: ValidatorConfig, directory: RunDirectory, weights: FlatState | None) -> Training:
         """Allocate the training state, with the initial `weights`; None: random ones. Blocking."""
-        return Training(config, self.device, weights, direct=directory.direct)
+        return Training(config, self.device, weights)
 
     async def connect(self, run: "LoadedRun", stack: AsyncExitStack) -> Collector:
         """Let the miners in, until `stack` is closed."""
@@ -239,8 +242,21 @@ async def _build(
     collector = await start.connect(run, stack)
     run = await until_stopped(stop, start.gather(run, collector))
 
-    parts = run.config, directory, run.buffers, run.data, start.signer, collector, report, stop, start.term
-    ctx = await until_stopped(stop, off_loop(build_context, *parts, timed=start.timed))
+    build = partial(
+        build_context,
+        run.config,
+        directory=directory,
+        buffers=run.buffers,
+        corpus=run.data,
+        signer=start.signer,
+        collector=collector,
+        report=report,
+        stop=stop,
+        term=start.term,
+        timed=start.timed,
+        policy=start.policy,
+    )
+    ctx = await until_stopped(stop, off_loop(build))
     return await start.complete(ctx), run.done
 
 

@@ -18,9 +18,10 @@ from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.run.checkpoint_state import Best
 from fedgpt2.run.ledger.stored_end import EndCause, StoredEnd
 from fedgpt2.validator.audit.short_answers import has_short_answers
-from fedgpt2.validator.checked_rounds import CheckedRounds, suggest_sharing
+from fedgpt2.validator.checked_rounds import CheckedRounds
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.ending import Recipients, end_run
+from fedgpt2.validator.gpu_sharing import suggest_sharing
 from fedgpt2.validator.miners.outage import FIRST_PAUSE, NoGradientError, NoQuorumError, Outage, attempt_after_refusal
 from fedgpt2.validator.mode import Judged, Mode, PendingRound, Turn, store_attempt
 from fedgpt2.validator.notices.best_weights import stalled_notice
@@ -31,7 +32,6 @@ from fedgpt2.validator.ranking.verified.account import PROBATION
 from fedgpt2.validator.run_summary import recall_names
 from fedgpt2.validator.step.best_weights import has_stalled
 from fedgpt2.validator.step.update import SkipReason
-from fedgpt2.validator.validation_loss import is_evaluated
 
 _MISSING = (CorpusError, NoGradientError, NoMinersError)  # a round lacks data, miners or gradients, and may be retried
 _POLL_SECONDS = 0.25
@@ -194,8 +194,10 @@ class _Loop:
         record = await pending.commit(*(secured or await pending.secure(self.mode.evaluate)))
         self.watch.round_done(record)
         await off_loop(trim_heap_if_due, record.round)
-        if record.round == PROBATION:  # by now, the miners that began with the run have taken their memory
-            await suggest_sharing(self.mode.ctx, len(record.miners), self.observer)
+        # by now, the miners that began with the run have taken their memory
+        if record.round == PROBATION and self.mode.may_share_gpu:
+            ctx = self.mode.ctx
+            await suggest_sharing(ctx.config, ctx.training.weights.device, len(record.miners), self.observer)
         return record
 
     async def await_commit(self) -> None:
@@ -257,7 +259,7 @@ def _best(ctx: RunContext) -> Best | None:
 def _may_stall(ctx: RunContext, at: Position) -> bool:
     """Whether the evaluation of a round could end the run, so that no further orders should leave before it."""
     best = _best(ctx)
-    return best is not None and best.later + 1 >= ctx.config.run.patience and is_evaluated(ctx, at)
+    return best is not None and best.later + 1 >= ctx.config.run.patience and ctx.is_evaluated(at)
 
 
 def announce_start(
@@ -283,6 +285,6 @@ def announce_start(
     earlier = ctx.directory.earlier_settings(config) if done else None
     if earlier:
         at = Position(done + 1, tokens, tokens // done)
-        for line in effect_notices(config, earlier, former, at, is_direct=ctx.directory.direct):
+        for line in effect_notices(config, earlier, former, at, is_direct=ctx.policy.trains_alone):
             observer.notice(line)
     observer.waiting(first_wait)

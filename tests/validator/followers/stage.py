@@ -156,7 +156,16 @@ async def leader(config, *, signer=VALIDATORS[0], port=0, term=0, miners=2, host
             miner = ConnectedMiner(each.signer.hotkey, f"miner-{number}", **abilities)
             collector.connect((Timed if miner.streams else MemoryLink)(each, miner, 1 << 20))
         report = corpus.report_batch(directory.key, config.run.eval_windows)
-        ctx = build_context(config, directory, Buffers(training), corpus, signer, collector, report, Stop())
+        ctx = build_context(
+            config,
+            directory=directory,
+            buffers=Buffers(training),
+            corpus=corpus,
+            signer=signer,
+            collector=collector,
+            report=report,
+            stop=Stop(),
+        )
         ctx = replace(ctx, orders=OrderBook(config, corpus, signer, directory.run_id, Term(term, ())), timed=False)
         try:
             async with listening(signer, port) as served, publishing(ctx, served, seen.notice) as publisher:

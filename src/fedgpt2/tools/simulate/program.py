@@ -195,7 +195,7 @@ async def _train(
     signer = validator_signer(config.run.seed)
     opening = _SimulationStart(signer=signer, device=miners.device, stop=stop, observer=observer, miners=miners)
     async with open_run(settings, corpus, opening) as (ctx, done):
-        ctx.workload.stated_pause = config.emulate.pause if config.emulate.speed else None
+        ctx.workload.assume_pause(config.emulate.pause if config.emulate.speed else None)
         start = await off_loop(run_start, ctx, [miner.axon for miner in ctx.collector.miners], done)
         start = msgspec.structs.replace(start, run_dir=shown)
         observer.started(start)

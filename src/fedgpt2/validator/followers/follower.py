@@ -28,7 +28,6 @@ from fedgpt2.validator.followers.witnesses import Witnesses
 from fedgpt2.validator.miner_knowledge import read_rounds
 from fedgpt2.validator.ranking.table import doubts_in
 from fedgpt2.validator.round import judge_round, take_step, train_round
-from fedgpt2.validator.round_commit import commit_round, note_round
 
 T = TypeVar("T")
 
@@ -128,9 +127,9 @@ class Follower:
         for past in rounds:
             record, unaudited, signed = next_past_round(past, ledger, ctx.config.ranking)
             ctx.checks.forget(ended_checks(record))  # the next round cancels them
-            note_round(ctx, record)
+            ctx.known.note(record)
             take_slots(ledger, record)
-            commit_round(ctx, unaudited, signed, with_receipts=False)
+            ctx.recorder.commit(unaudited, signed, with_receipts=False)
 
     async def _load(self, checkpoint: SignedCheckpoint) -> None:
         try:

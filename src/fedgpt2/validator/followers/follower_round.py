@@ -108,7 +108,7 @@ class Following:
         await self._before_saving()
         await off_loop(take_slots, self._ctx.directory.ledger, record)
         if _is_last(self._ctx.lengthened, record, Stepped(decided, record).position):
-            return with_openings(record, cancel_checks(self._ctx))
+            return with_openings(record, cancel_checks(self._ctx.checks))
         return record
 
     def deliver(self, receipts: Sequence[Receipt]) -> None:

@@ -72,6 +72,10 @@ class Workload:
     doubted: tuple[Hotkey, ...] = ()  # The last chores audit these miners for a cause, and not by chance.
     lengthening: Lengthening = field(default_factory=Lengthening)  # of the last plan that had one
 
+    def assume_pause(self, seconds: float | None) -> None:
+        """Plan with this pause between two rounds, as a simulation does; None: with the measured one."""
+        self.stated_pause = seconds
+
     def add_round(self, record: RoundRecord) -> None:
         """Add the tokens, times, failures and sampler state of a round.
 

@@ -102,7 +102,7 @@ class SiteRounds(Mode):
         kept = self._done
         if best and best.state:
             if best.state.is_tie and best.evaluated_tokens < ctx.workload.tokens:  # the weights that tied are gone
-                best.state = replace(best.state, is_tie=False)
+                best.end_tie()
                 await off_loop(ctx.directory.save_last, ctx.training, ctx.config.checkpoint.keep, again=True)
             kept = kept if best.state.is_tie else best.state.round
         before = await off_loop(self.sites.validation.initial_losses)
@@ -136,7 +136,7 @@ class SiteRounds(Mode):
                 await off_loop(store_stop_loss, ledger, at.round, evaluated.loss)
                 self.observer.evaluated_at_stop(at.round, evaluated.loss)
         elif sites.validation.replaces_best and ctx.training.best:  # nothing can be compared with them any more
-            ctx.training.best.state = None
+            ctx.training.best.forget()
             await off_loop(ctx.directory.save_last, ctx.training, ctx.config.checkpoint.keep, again=True)
         sites.initial_losses = await off_loop(sites.validation.initial_losses)
 

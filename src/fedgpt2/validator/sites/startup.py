@@ -76,8 +76,10 @@ class SitesStart(LeaderStart):
     _terms: Terms = field(init=False)
     _data: DataSet = field(init=False)  # before any site has spoken
 
-    @staticmethod
-    async def open_data(config: ValidatorConfig, stop: Stop, observer: Observer, leadership: Leadership) -> DataSet:
+    @classmethod
+    async def open_data(
+        cls, config: ValidatorConfig, stop: Stop, observer: Observer, leadership: Leadership
+    ) -> DataSet:
         """Return the data before any site has spoken, and check the host's own files."""
         await off_loop(check_protectable, config)
         await off_loop(check_model, config, resolve(config.device))
@@ -195,7 +197,15 @@ class SitesStart(LeaderStart):
         leadership = self.leadership
         last = await off_loop(lambda: next(ctx.directory.ledger.newest(), None))
         dealt = [each.dealt for each in last.sites] if last and last.sites and done > group.after else None
-        sites = Sites(group, self.asker, Validation(ctx, self.asker, group), dealt or [0] * len(group.sites))
+        validation = Validation(
+            self.asker,
+            group,
+            buffers=ctx.buffers,
+            ledger=ctx.directory.ledger,
+            seq_len=ctx.corpus.manifest.seq_len,
+            wanted=ctx.config.run.eval_windows,
+        )
+        sites = Sites(group, self.asker, validation, dealt or [0] * len(group.sites))
         keep_best = leadership.keep_best if sites.validation.replaces_best else None
         if keep_best and (kept := await off_loop(keep_best, ctx.directory.path)):
             observer.announce(f"the best weights so far stay in {kept}")

@@ -12,13 +12,14 @@ from fedgpt2.network.link.interface import OrderResult
 from fedgpt2.protocol.digests import blob_digest
 from fedgpt2.protocol.sites import Losses, SiteRequest, check_targets
 from fedgpt2.run.checkpoint_state import Best
+from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.run.ledger.site_groups import Group, read_site_losses, store_site_losses
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.plan.schedule import Position, evaluation_tokens, is_over
 from fedgpt2.validator.sites.asking import Asker
 from fedgpt2.validator.sites.orders import Task, document_of
 from fedgpt2.validator.step.best_weights import contest
+from fedgpt2.validator.step.training_state import Buffers
 
 WORK_SHARE = 0.05  # of the work of training
 
@@ -75,11 +76,16 @@ def is_due(config: ValidatorConfig, group: Group, seq_len: int, at: Position) ->
 class Validation:
     """The evaluations of one group."""
 
-    def __init__(self, ctx: RunContext, asker: Asker, group: Group) -> None:
-        self._ctx = ctx
+    def __init__(
+        self, asker: Asker, group: Group, *, buffers: Buffers, ledger: Ledger, seq_len: int, wanted: int
+    ) -> None:
+        """`seq_len`: of the run. `wanted`: about how many sequences all sites together measure."""
+        self._buffers = buffers
+        self._ledger = ledger
+        self._seq_len = seq_len
         self._asker = asker
         self._group = group
-        counts = held_out_counts(group, ctx.config.run.eval_windows)
+        counts = held_out_counts(group, wanted)
         self._tasks = {
             site.hotkey: Task(slot, SiteRequest("losses", site.size.fingerprint, counts[site.hotkey]))
             for slot, site in enumerate(group.sites)
@@ -96,23 +102,23 @@ class Validation:
     @property
     def replaces_best(self) -> bool:
         """Whether the run has best weights that were measured on other rows, and that the next evaluation replaces."""
-        best = self._ctx.training.best
+        best = self._buffers.training.best
         return bool(best and best.state and best.state.windows != self._digest)
 
     def is_due(self, config: ValidatorConfig, at: Position) -> bool:
         """Whether the weights after the round `at` are evaluated, in a run with the length of `config`."""
-        return is_due(config, self._group, self._ctx.corpus.manifest.seq_len, at)
+        return is_due(config, self._group, self._seq_len, at)
 
     async def measure(self, number: int) -> Evaluated:
         """Ask for the losses of the present weights, which are those after round `number`. It may be cancelled."""
         answers = await self._asker.ask(number, self._tasks, self._losses)
         evaluated = pooled_losses(self._group, answers)
-        await off_loop(store_site_losses, self._ctx.directory.ledger, number, evaluated.by_site)
+        await off_loop(store_site_losses, self._ledger, number, evaluated.by_site)
         return evaluated
 
     def compete(self, at: Position, evaluated: Evaluated) -> None:
         """Keep the present weights if they are the best, unless they have competed before. Blocking."""
-        best = self._ctx.training.best
+        best = self._buffers.training.best
         if best is None:
             return
         earlier = None if self.replaces_best else best.state
@@ -124,7 +130,7 @@ class Validation:
 
     def initial_losses(self) -> dict[Hotkey, float]:
         """Return each site's loss when it joined, as far as that was measured. Blocking."""
-        ledger = self._ctx.directory.ledger
+        ledger = self._ledger
         found = {site.hotkey: read_site_losses(ledger, site.joined).get(site.hotkey) for site in self._group.sites}
         return {hotkey: loss for hotkey, loss in found.items() if loss is not None}
 

@@ -7,5 +7,5 @@ training_state    the weights and the optimizer, and their checkpoint; `checkpoi
 weights_snapshot  the weights as miners get them
 evaluation        computes losses, gradients and samples
 best_weights      keeps the weights with the lowest validation loss, and decides on early stopping
-device_needs      the table of the buffers; `device_memory` shares out the rest, and `gpu_sharing` leaves a miner room
+device_needs      the table of the buffers; `device_memory` shares out the rest
 """

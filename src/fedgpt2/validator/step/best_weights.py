@@ -151,6 +151,15 @@ class BestWeights:
             self.weights.copy_(self._present(averaged=state.averaged))
         self.state = state
 
+    def end_tie(self) -> None:
+        """Note that the weights which have tied with the best ones are gone, so that the export takes the best."""
+        if self.state:
+            self.state = replace(self.state, is_tie=False)
+
+    def forget(self) -> None:
+        """Drop the best weights, because no later loss can be compared with theirs."""
+        self.state = None
+
     def _present(self, *, averaged: bool) -> FlatState:
         return self._average if self._average and averaged else self._versions.on_device()
 

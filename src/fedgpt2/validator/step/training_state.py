@@ -155,6 +155,10 @@ class Training:
         if self.meter.needs_weights:
             self.before.copy_(self.versions.on_device())
 
+    def remember(self, history: History) -> None:
+        """After a step, keep the running means of the miners' gradients that its aggregation has returned."""
+        self.history = history
+
     def gradient_before(self, windows: BatchLike) -> Tensor:
         """Compute the gradient on `windows` at the weights that `keep_start` copied; see `Evaluation.gradient`."""
         return self.evaluation.gradient(self.before, windows)
@@ -318,7 +322,10 @@ def _filled(state: FlatState, tensors: Mapping[str, Tensor]) -> FlatState:
 
 
 class Buffers:
-    """Holds the `Training`, whose memory is freed for another kind of round, and for the export."""
+    """Holds the `Training`, whose memory is freed for another kind of round, and for the export.
+
+    Whatever outlives a round holds this object, and never the training or one of its tensors.
+    """
 
     def __init__(self, training: Training) -> None:
         self.training = training
@@ -328,3 +335,7 @@ class Buffers:
         del self.training
         gc.collect()
         release_memory(device)
+
+    def refill(self, training: Training) -> None:
+        """Hold the `training` that was built after `free`."""
+        self.training = training

@@ -1,4 +1,4 @@
-"""Let a miner in another process share the validator's GPU. Blocking.
+"""Let a miner in another process share the validator's GPU.
 
 A miner halves its micro-batch only when the GPU is full, which would leave no memory for the validator's next step.
 So the validator takes its share before the first order. `train` divides its GPU by `api.own_machine` instead.
@@ -9,17 +9,37 @@ from contextlib import suppress
 import torch
 
 from fedgpt2.config import Gradient, ValidatorConfig
+from fedgpt2.event_loop import off_loop
 from fedgpt2.model.device.memory import usable_memory
+from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.training.codec import decoded_bytes
+from fedgpt2.validator.miners.ports import addresses_of
 from fedgpt2.validator.step.device_memory import free_bytes, working_bytes
 from fedgpt2.validator.step.device_needs import miner_bytes
 from fedgpt2.validator.step.training_state import Training
 
 _DRIVER = 500_000_000  # bytes for the kernels and libraries that CUDA loads later, which cannot use torch's cache
+_MAX_SHARING = 4  # miners; beside more, a shared GPU delays the validator by more than it adds (`make results`)
+
+
+def may_share_gpu(config: ValidatorConfig, device: torch.device) -> bool:
+    """Whether the validator has a GPU, and lists only miners on its machine, none of them as its own."""
+    if device.type != "cuda" or config.axons.own:
+        return False
+    return bool(config.axons.addresses) and all(address.loopback for address in addresses_of(config))
+
+
+async def suggest_sharing(config: ValidatorConfig, device: torch.device, miners: int, observer: Observer) -> None:
+    """Say so if a further miner would fit on the validator's GPU, and help a run with so many `miners`."""
+    if miners <= _MAX_SHARING and await off_loop(has_room_for_miner, config, device):
+        observer.notice(
+            f"{device} has room for a miner too: start a further one with --device {device}, on a port of --axons; "
+            "sharing a GPU is untested on a real card"
+        )
 
 
 def reserve_memory(training: Training, miners: int) -> None:
-    """Allocate the contributions of so many `miners`, and leave a round's temporary memory in torch's cache."""
+    """Allocate the contributions of the `miners`, and leave a round's temporary memory in torch's cache. Blocking."""
     config = training.config
     device = training.weights.device
     for index in range(miners):
