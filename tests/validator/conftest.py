@@ -230,13 +230,13 @@ def running(opened, corpus, short_samples):
             report = corpus.report_batch(directory.key, config.run.eval_windows)
             membership = Membership(Rules(deadline=config.round.deadline, adapts=may_stream(config)))
             yield RunContext(
-                config,
-                directory,
-                Buffers(training),
-                corpus,
-                orders,
-                collector,
-                report,
+                config=config,
+                directory=directory,
+                buffers=Buffers(training),
+                corpus=corpus,
+                orders=orders,
+                collector=collector,
+                report=report,
                 kept_checks=KeptChecks(directory),
                 membership=membership,
             )

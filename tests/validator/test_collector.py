@@ -117,9 +117,6 @@ def collect(corpus, config):
     return run
 
 
-# --- a round ---
-
-
 async def test_meanwhile_it_is_known_what_a_round_waits_for(collect):
     async with Miners(link(0, unsent, seconds=9.0), link(1, seconds=0.05), link(2, seconds=9.0)) as miners:
         assert miners.collector.phase() is None
@@ -382,9 +379,6 @@ async def test_a_stop_cancels_every_offer(collect):
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
-
-
-# --- receipts ---
 
 
 async def settle():

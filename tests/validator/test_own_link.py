@@ -152,13 +152,13 @@ async def test_it_takes_part_in_rounds_next_to_a_dialled_miner(opened, corpus, c
             orders = order_book(corpus, config, directory.run_id)
             report = corpus.report_batch(directory.key, config.run.eval_windows)
             ctx = RunContext(
-                config,
-                directory,
-                Buffers(training),
-                corpus,
-                orders,
-                collector,
-                report,
+                config=config,
+                directory=directory,
+                buffers=Buffers(training),
+                corpus=corpus,
+                orders=orders,
+                collector=collector,
+                report=report,
                 kept_checks=KeptChecks(directory),
             )
             records = [await run_whole_round(ctx, number, 0) for number in (1, 2)]

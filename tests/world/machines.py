@@ -295,8 +295,6 @@ class Machine(Observer):
         self.takes_signals = False  # those of this process, as a command does; one machine of a world at most
         self._stop = Stop()
 
-    # --- what its program reports ---
-
     def notice(self, line):
         self.lines.append(line)
         if (link := re.search(r"fedgpt2://\S+", line)) and not self.link.done():
@@ -326,8 +324,6 @@ class Machine(Observer):
     def _log(self, line):
         if self.world.log:
             self.world.log(f"{self.world.now:7.1f} {self.name}: {line}")
-
-    # --- programs ---
 
     def train(self, flags, *, exports=False):
         """Start `fedgpt2 train`; to save time, without the export at its end unless it `exports`."""
@@ -421,8 +417,6 @@ class Machine(Observer):
     def _note_end(self, task):
         if not task.cancelled() and task.exception():
             self.world.failures.append(f"{self.name} has failed: {task.exception()!r}")
-
-    # --- waiting, and faults ---
 
     @property
     def runs(self):

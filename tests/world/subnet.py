@@ -26,8 +26,6 @@ class WorldSubnet:
         world.patches.enter_context(mock.patch.object(client, "Subnet", partial(_OnTheLoop, substrate=self.chain)))
         world.patches.callback(setattr, self.chain, "speed", 0.0)  # or it would go on by the real clock
 
-    # --- programs ---
-
     def validate(self, machine, flags, stake=1000.0):
         """Start `fedgpt2 validator --chain.netuid`; its hotkey is registered with a permit, unless it is already."""
         self.register(machine, permit=True, stake=stake)
@@ -46,8 +44,6 @@ class WorldSubnet:
     def deregister(self, machine):
         """Give the machine's uid to a stranger; its program goes on."""
         self.chain.deregister(machine.hotkey)
-
-    # --- epochs ---
 
     @property
     def epoch_seconds(self):

@@ -102,9 +102,6 @@ def site_in(record, machine):
     return next(site for site in record.sites if site.hotkey == machine.hotkey)
 
 
-# --- waiting ---
-
-
 def test_the_run_waits_for_a_missing_site_and_a_signal_exports_the_best_weights_that_all_have_evaluated(run, library):
     async def scene(world):
         sites = Sites(world, library, {"run.eval_every": 3, "checkpoint.every": 1}).start()
@@ -189,9 +186,6 @@ def test_a_run_does_not_begin_with_an_impossible_size(run, library):
         await rounds(sites.host, 1)
 
     run(scene)
-
-
-# --- who takes part ---
 
 
 @pytest.mark.slow
@@ -336,9 +330,6 @@ def test_a_site_that_has_missed_the_end_gets_the_model_when_the_host_repeats_its
         assert not [*invariants.all_have_the_model([sites.ada])]
 
     run(scene)
-
-
-# --- changes of the group ---
 
 
 async def with_changed_file(sites):

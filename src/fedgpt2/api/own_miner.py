@@ -47,7 +47,7 @@ _POLL_SECONDS = 0.2  # between two looks at a miner that starts
 
 
 class LocalMachine:
-    """Implements `validator.direct.OwnMachine`."""
+    """Implements `validator.mode.OwnMachine`."""
 
     def __init__(
         self,

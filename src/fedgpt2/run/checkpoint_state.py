@@ -11,7 +11,7 @@ from fedgpt2.types import Digest
 
 
 class Best(Struct, frozen=True, kw_only=True):
-    """The weights with the lowest held-out loss so far (`validator.step.evaluation`)."""
+    """The weights with the lowest held-out loss so far (`validator.step.best_weights`)."""
 
     round: int  # after which the run had them
     tokens: int  # trained by then

@@ -67,7 +67,7 @@ async def end_run(
     await rounds.await_commit()
     await _save(ctx, recipients)
     end = await off_loop(record_end, ledger, cause, ctx.config.run.patience)
-    await off_loop(store_outcome, ledger, await off_loop(run_end, ctx, ctx.ending.true_cause(cause)))
+    await off_loop(store_outcome, ledger, await _outcome(ctx, ctx.ending.true_cause(cause)))
     if cause in (EndCause.OUTAGE, EndCause.TAKEOVER):
         return False
 
@@ -88,7 +88,7 @@ async def end_run(
         await ctx.validation.at_end(ctx.directory, ctx.workload.tokens, ctx.stop, observer)
     if ctx.stop.repeated.is_set():
         return False
-    outcome = await off_loop(run_end, ctx, end.cause if is_finished else ctx.ending.true_cause(EndCause.SIGNAL))
+    outcome = await _outcome(ctx, end.cause if is_finished else ctx.ending.true_cause(EndCause.SIGNAL))
     outcome = replace(outcome, model=await recipients.export(is_finished=is_finished))
     outcome = await off_loop(store_outcome, ledger, outcome)
     if is_finished:
@@ -100,6 +100,10 @@ async def end_run(
     # last, because the chain takes some epochs
     await recipients.pay(outcome, is_finished=is_finished)
     return is_finished
+
+
+async def _outcome(ctx: RunContext, cause: EndCause) -> RunEnd:
+    return await off_loop(run_end, ctx.directory, ctx.training, ctx.ranking.table, cause)
 
 
 async def _save(ctx: RunContext, recipients: Recipients) -> None:

@@ -34,6 +34,10 @@ class RankingState:
     table: Table = dataclasses.field(default_factory=Table)
     period: Period | None = None  # by the chain's epochs, on a subnet; each round copies it into its record
 
+    def go_back_to(self, table: Table) -> None:
+        """Take the `table` of an earlier round, after the later ones were discarded."""
+        self.table = table
+
 
 class Knowledge(NamedTuple):
     """The parts of a validator that follow from the records."""

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from fedgpt2.config import Optimizer, ValidatorConfig
 from fedgpt2.config.defaults import resolve
-from fedgpt2.validator.sites.batch_shares import batch_size, ranges_of, shares
+from fedgpt2.validator.sites.deck import batch_size, ranges_of, shares
 
 SEQ_LEN = 16
 SIZES = st.lists(st.integers(1, 12) | st.integers(1, 400) | st.integers(1, 10**12), min_size=1, max_size=8)

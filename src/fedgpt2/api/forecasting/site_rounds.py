@@ -12,7 +12,7 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.conditions import is_protected
 from fedgpt2.validator.plan.forecast import Machine, Run, gap
 from fedgpt2.validator.plan.run_sizes import body_bytes
-from fedgpt2.validator.sites.batch_shares import batch_size
+from fedgpt2.validator.sites.deck import batch_size
 from fedgpt2.validator.sites.validation_loss import WORK_SHARE
 
 _GROWTH = 200  # rounds are counted together while they add at most this part to the tokens

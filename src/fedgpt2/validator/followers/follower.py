@@ -114,7 +114,7 @@ class Follower:
         ctx = self.ctx
         ctx.directory.rewind(number, ctx.config)
         known = read_rounds(ctx.config, ctx.directory.ledger)
-        ctx.ranking.table = known.ranking.table
+        ctx.ranking.go_back_to(known.ranking.table)
         ctx.kept_checks.restore(doubts_in(ctx.ranking.table).open_checks, self._leader.hotkey)
         self.ctx = replace(ctx, membership=known.membership, workload=known.workload, gain=known.gain)
 

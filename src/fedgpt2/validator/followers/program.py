@@ -273,7 +273,9 @@ class _Program:
             await off_loop(directory.reveal_key)
             await off_loop(lambda: infer_end(directory.ledger, read_info(directory.path)))
         end = await off_loop(read_end, directory.ledger) if result.over else None
-        outcome = await off_loop(run_end, ctx, end.cause if end else EndCause.SIGNAL)
+        outcome = await off_loop(
+            run_end, ctx.directory, ctx.training, ctx.ranking.table, end.cause if end else EndCause.SIGNAL
+        )
         outcome = await off_loop(store_outcome, directory.ledger, outcome)
         if result.over:
             self.observer.finished(outcome)

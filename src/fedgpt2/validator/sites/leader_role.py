@@ -24,7 +24,7 @@ from fedgpt2.validator.ranking.table import no_evidence
 from fedgpt2.validator.round_roles import Stated
 from fedgpt2.validator.round_state import Aggregated, Decided, RoundState, Stepped, admitted_in
 from fedgpt2.validator.sites.asking import Asker
-from fedgpt2.validator.sites.batch_shares import batch_size, ranges_of, shares
+from fedgpt2.validator.sites.deck import batch_size, ranges_of, shares
 from fedgpt2.validator.sites.orders import Task, received_in
 from fedgpt2.validator.sites.validation_loss import Validation
 from fedgpt2.validator.step.admission import AdmissionResult, admit
