@@ -23,7 +23,7 @@ from fedgpt2.system.storage.buffer_pools import MemoryPool
 from fedgpt2.validator.step.admission import admit
 from tests.network.link.orders import issue
 from tests.protocol.test_work_log import HEADER, order
-from tests.validator import test_admission
+from tests.validator.step import test_admission
 
 BASE = "ba" * 32
 STATE = "5e" * 32

@@ -14,7 +14,7 @@ from pathlib import Path
 import coverage
 import pytest
 
-_TESTS = ("tests/protocol/", "tests/training/codec/", "tests/validator/test_admission.py")
+_TESTS = ("tests/protocol/", "tests/training/codec/", "tests/validator/step/test_admission.py")
 
 
 class GuardedCode:

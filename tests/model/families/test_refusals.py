@@ -16,7 +16,7 @@ from fedgpt2.types import ModelShape
 from fedgpt2.validator.miners.compatibility import unsupported
 from tests.miner.test_order_checks import check, model
 from tests.model.families.models import copy_of
-from tests.validator.test_agreement import info
+from tests.validator.miners.test_codec_agreement import info
 
 CODE = {"AutoConfig": "own.Config", "AutoModel": "own.Model", "AutoModelForCausalLM": "own.Model"}
 LLAMA_405B = {

@@ -9,8 +9,8 @@ from fedgpt2.errors import NetworkError, Reason
 from fedgpt2.validator.followers.replay import terms_of
 from tests.support.waiting import FOREVER
 from tests.validator.conftest import MINERS, answer, gone, noisy, with_settings
+from tests.validator.miners.test_collector import REFUSED, Miners, collect, fails, link  # noqa: F401
 from tests.validator.rounds import run_whole_round
-from tests.validator.test_collector import REFUSED, Miners, collect, fails, link  # noqa: F401
 
 LATE = fails(NetworkError(Reason.LATE, "no answer by the deadline"))
 
