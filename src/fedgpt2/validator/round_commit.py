@@ -53,7 +53,7 @@ class Recorder:
         return record, receipts
 
 
-def note_chores(workload: Workload, checks: Checks, evaluated: int) -> None:
+def note_chores(workload: Workload, checks: Checks, evaluated: float) -> None:
     """Tell the planner how much training a round's `checks` and its `evaluated` tokens cost the host."""
     if not checks.hosts or workload.stated_pause is not None:  # a simulation charges no chores
         return

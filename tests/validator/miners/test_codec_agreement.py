@@ -18,9 +18,8 @@ from fedgpt2.network.link.interface import SOFTWARE
 from fedgpt2.protocol.messages import Envelope, Info, encode
 from fedgpt2.training import codec
 from fedgpt2.validator.miners.compatibility import differences, substitutes, unsupported
+from tests.validator.conftest import MINERS, with_settings
 from tests.validator.rounds import run_whole_round
-
-from .conftest import MINERS, with_settings
 
 LAN = Codec(state="fp32", gradient="int4", update="int4")
 DENSE = ("fp32", "bf16")

@@ -18,8 +18,7 @@ from fedgpt2.validator.miners import time_limit
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.time_limit import WaitLimit
 from fedgpt2.validator.plan.quorum import Quorum
-
-from .conftest import MINERS, SIGNER, answer, order_book, receipt_for
+from tests.validator.conftest import MINERS, SIGNER, answer, order_book, receipt_for
 
 pytestmark = pytest.mark.usefixtures("virtual_clock")
 

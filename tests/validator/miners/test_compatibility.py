@@ -9,8 +9,7 @@ from fedgpt2.config import Codec, Data
 from fedgpt2.protocol.messages import Info
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.validator.miners.discovery import check_miner
-
-from .conftest import MINERS
+from tests.validator.conftest import MINERS
 
 INFO = Info(
     hotkey=MINERS[0],

@@ -18,8 +18,7 @@ from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.discovery import Discovery
 from fedgpt2.validator.miners.time_limit import WaitLimit
 from tests.support.waiting import TIMEOUT
-
-from .conftest import MINERS, SIGNER, order_book, receipt_for
+from tests.validator.conftest import MINERS, SIGNER, order_book, receipt_for
 
 pytestmark = pytest.mark.usefixtures("virtual_clock")
 

@@ -10,8 +10,7 @@ from fedgpt2.network.link.connected_miner import ConnectedMiner, Substitutes
 from fedgpt2.network.link.mirror import Mirror
 from fedgpt2.protocol.identity.signing import Signer, open_envelope
 from fedgpt2.protocol.messages import BlobRef, Order
-
-from .conftest import MINERS, order_book, with_settings
+from tests.validator.conftest import MINERS, order_book, with_settings
 
 PARENT = "2" * 64
 STATE = (BlobRef(digest="4" * 64, length=1000, codec="fp32"),)

@@ -14,8 +14,7 @@ from fedgpt2.validator import training_loop
 from fedgpt2.validator.audit.measuring import Meter
 from fedgpt2.validator.miners.outage import NoGradientError, Outage
 from tests.support.records import miner_record, round_record
-
-from .conftest import MINERS, FailingCorpus, answer, gone, nan, noisy, order_book, with_settings
+from tests.validator.conftest import MINERS, FailingCorpus, answer, gone, nan, noisy, order_book, with_settings
 
 ASLEEP = Refused(Reason.LATE, "no answer by the deadline")
 CLOCK = Refused(Reason.STALE_REQUEST, "request is 60.0 s old; check both clocks")

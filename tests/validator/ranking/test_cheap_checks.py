@@ -11,8 +11,8 @@ from fedgpt2.validator.ranking.table import Table, advance, doubts_in, no_eviden
 from tests.support.records import miner_record, round_record
 
 from .test_accounts import lines, trust
+from .test_drift import BLANK, GOOD, NARROW, THREE_QUARTERS, TRUSTED, WORTHLESS
 from .test_periods import DRAW, RULE, STREAMING, after, check
-from .test_sequential import BLANK, GOOD, NARROW, THREE_QUARTERS, TRUSTED, WORTHLESS
 
 FRIENDS = {"rule": replace(RULE, proof="cheap"), "weak": tuple("abcd")}
 STRANGERS = {"weak": ()}

@@ -11,7 +11,7 @@ from fedgpt2.validator.ranking.table import Table, advance, doubts_in, no_eviden
 from fedgpt2.validator.ranking.verified.suspicion import Finding, Suspicion
 
 from .test_accounts import RULE, after, audited, lines, trust
-from .test_checks import TOKENS, checked
+from .test_log_checks import TOKENS, checked
 
 STREAM = StreamRecord(fragment=0, fragments=6, answer_bits=1, update_bits=2, steps=1, momentum=0.5, seconds=1.0)
 GOOD = {"parts": (0, 1), "chance": 0.1, "steps": 6, "cosine": 0.9, "coverage": 0.99, "alignment": 0.04}

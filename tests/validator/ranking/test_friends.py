@@ -7,7 +7,7 @@ from fedgpt2.validator.ranking.table import Table, doubts_in
 
 from .test_accounts import lines, trust
 from .test_cheap_checks import FRIENDS, streamed
-from .test_sequential import BLANK, WORTHLESS
+from .test_drift import BLANK, WORTHLESS
 
 PASSING = {}
 

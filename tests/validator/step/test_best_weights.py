@@ -14,8 +14,7 @@ from fedgpt2.run.checkpoint_state import Best
 from fedgpt2.validator.plan.schedule import Position
 from fedgpt2.validator.step.best_weights import has_stalled, noise
 from fedgpt2.validator.step.training_state import Training
-
-from .conftest import with_settings
+from tests.validator.conftest import with_settings
 
 TURN = 2  # the last round in which the miner helps
 
