@@ -56,7 +56,7 @@ class Batch:
 
     @property
     def seq_len(self) -> int:
-        """The number t of tokens that a model reads of the longest sequence."""
+        """The number t of tokens that a model reads of the longest sequence. It decides on the memory."""
         return int(self.tokens.shape[1]) - 1
 
     @property

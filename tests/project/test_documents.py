@@ -39,11 +39,12 @@ def test_the_site_lists_every_page() -> None:
     assert sorted(listed) == [page.name for page in PAGES]
 
 
-def test_the_files_that_security_names_exist() -> None:
-    names = set(re.findall(r"`([\w/]+\.py)`", (ROOT / "SECURITY.md").read_text()))
+@pytest.mark.parametrize("page", ["SECURITY.md", "CONTRIBUTING.md"])
+def test_the_files_that_a_page_names_exist(page: str) -> None:
+    names = set(re.findall(r"`([\w/]+\.py|\w+/(?:\w+/)*)`", (ROOT / page).read_text()))
     folders = (ROOT / "src" / "fedgpt2", ROOT / "tests", ROOT)
     assert len(names) > 30
-    assert [name for name in names if not any((folder / name).is_file() for folder in folders)] == []
+    assert [name for name in names if not any((folder / name).exists() for folder in folders)] == []
 
 
 def test_every_metric_is_described() -> None:

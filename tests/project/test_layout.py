@@ -34,6 +34,11 @@ def test_nothing_lies_beside_the_package() -> None:
     assert names == {"miner.py", "validator.py", "fedgpt2"}
 
 
+def test_no_file_is_divided_by_banners() -> None:
+    """Parts that need a banner between them are two subjects, and belong in two files."""
+    assert [path for path in SOURCES if re.search(r"^\s*# ?[-=]{3}", path.read_text(), re.MULTILINE)] == []
+
+
 def test_no_large_file_is_tracked() -> None:
     large = {path for path in tracked() if (ROOT / path).is_file() and (ROOT / path).stat().st_size > 500_000}
     assert [path for path in large if not LARGE.fullmatch(path)] == []

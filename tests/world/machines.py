@@ -80,7 +80,8 @@ def play(scene, folder, seed=0, log=None):
 
     replaced = [
         (time, "monotonic", clock.monotonic),
-        (connector, "monotonic", clock.monotonic),  # it has imported the real clock, to close idle connections
+        # a module that imports `monotonic` by name would keep the real clock; this one closes idle connections by it
+        (connector, "monotonic", clock.monotonic),
         (Threads, "run", run_blocking),
         (axon_address, "is_loopback", _is_here),
         (conditions, "is_loopback", _is_here),

@@ -2,6 +2,9 @@
 
 The validator's orders name pages by number. With the same manifest, a number means the same tokens to validator and
 miner. docs/data-scheme.md defines it, and `new_manifest` chooses its values for a run.
+
+A new rule for reading or splitting data needs a field here, set wherever the rule makes a difference. Otherwise peers
+and resumed runs would read other pages unnoticed.
 """
 
 import json

@@ -1,6 +1,7 @@
 """The settings in config.json: how they are written, and which of them a resumed run keeps.
 
 A resumed run keeps its resolved settings, so a new automatic setting needs a value in `migration.settings`.
+After a restart with other training settings, config.json has the former ones until a round is committed.
 """
 
 from collections.abc import Mapping

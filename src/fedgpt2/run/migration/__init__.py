@@ -15,6 +15,9 @@ The other modules each convert one part of a run:
     rows         the rows of files that are now read otherwise; `readers` reads them as before
     manifest     the data's manifest, where no former reader gives the run's pages
 
+Open a run that may be of an earlier release only through `view.readable`, `releases.run_info` or `validator.upgrade`,
+and its data through `rows.data_as_read`.
+
 Two parts need the validator's code, and lie there. `validator.upgrade` checks that a run can go on before it calls
 `steps`, and `validator.migrated_accounts` converts the miners' totals, credit and debts.
 
