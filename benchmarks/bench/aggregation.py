@@ -22,7 +22,7 @@ from benchmarks.bench.worker import Worker
 from fedgpt2.config import Model
 from fedgpt2.errors import DiskFullError
 from fedgpt2.system.launch.start_and_exit import SPIN_COUNT
-from fedgpt2.validator.aggregation.base import byzantine
+from fedgpt2.validator.aggregation.interface import byzantine
 from fedgpt2.validator.aggregation.registry import RULES
 
 _MODULE = "benchmarks.bench.aggregation_worker"

@@ -19,8 +19,8 @@ from torch import Tensor
 from benchmarks.bench.byzfl_baseline import byzfl_rules
 from benchmarks.bench.worker import forget_peak, memory, release, serve
 from fedgpt2.model.device.selection import prepare, set_threads
-from fedgpt2.validator.aggregation.base import byzantine
 from fedgpt2.validator.aggregation.gram import norm
+from fedgpt2.validator.aggregation.interface import byzantine
 from fedgpt2.validator.aggregation.registry import RULES
 
 Candidate = Callable[[], object]

@@ -10,7 +10,7 @@ import pytest
 
 from fedgpt2.miner.answer_encoding import HonestEncoder
 from fedgpt2.validator import leader_role
-from fedgpt2.validator.aggregation.base import Dropped
+from fedgpt2.validator.aggregation.interface import Dropped
 from fedgpt2.validator.audit.friend_checks import draw_friend_checks, mean_check_share
 from fedgpt2.validator.ranking.rule import Doubts
 from tests.support.platforms import needs_world

@@ -47,7 +47,7 @@ from fedgpt2.training.gradient.strategy import Strategy
 from fedgpt2.training.gradient.work_log_writer import LogWriter
 from fedgpt2.types import Hotkey, ModelShape, WorkId
 from fedgpt2.validator.audit.audit_round import audit_round
-from fedgpt2.validator.audit.base import AuditedRound, Findings, Submission
+from fedgpt2.validator.audit.interface import AuditedRound, Findings, Submission
 from fedgpt2.validator.audit.log_request import asking_for_log
 from fedgpt2.validator.audit.work_logs import usual_chance
 from fedgpt2.validator.ranking.table import Table, advance, doubts_in, ranks

@@ -22,7 +22,7 @@ from fedgpt2.protocol.round_record import Bytes, RoundRecord
 from fedgpt2.run.ledger.ledger import Admission
 from fedgpt2.run.ledger.stored_end import EndCause
 from fedgpt2.types import Digest
-from fedgpt2.validator.aggregation.base import Terms
+from fedgpt2.validator.aggregation.interface import Terms
 from fedgpt2.validator.audit.budget import Checks, draw_checks
 from fedgpt2.validator.audit.friend_checks import are_friends, draw_friend_checks
 from fedgpt2.validator.audit.sequences import draw_scoring

@@ -10,7 +10,7 @@ from fedgpt2.protocol.messages import Receipt
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.run.ledger.statements import Signed
 from fedgpt2.types import WorkId
-from fedgpt2.validator.aggregation.base import Terms
+from fedgpt2.validator.aggregation.interface import Terms
 from fedgpt2.validator.round_state import Aggregated, Decided, RoundState, Stepped
 from fedgpt2.validator.step.admission import AdmissionResult
 

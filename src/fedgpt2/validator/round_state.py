@@ -20,7 +20,7 @@ from fedgpt2.protocol.round_record import Evidence, MinerRecord, PhaseSeconds, R
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.types import Digest
 from fedgpt2.validator.admitted_gradient import AdmittedGradient
-from fedgpt2.validator.aggregation.base import Dropped
+from fedgpt2.validator.aggregation.interface import Dropped
 from fedgpt2.validator.audit.budget import Checks
 from fedgpt2.validator.audit.round_seed import RoundSeed
 from fedgpt2.validator.audit.sequences import Scoring

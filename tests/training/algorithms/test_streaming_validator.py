@@ -17,7 +17,7 @@ from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.training import codec
 from fedgpt2.training.optim.server_optimizer import ServerOptimizer
 from fedgpt2.types import Trust
-from fedgpt2.validator.aggregation.base import Admitted
+from fedgpt2.validator.aggregation.interface import Admitted
 from fedgpt2.validator.aggregation.registry import combine, terms
 from fedgpt2.validator.audit.round_seed import RoundSeed
 from fedgpt2.validator.step.admission import admit

@@ -9,7 +9,7 @@ import torch
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from fedgpt2.validator.aggregation.base import Aggregate
+from fedgpt2.validator.aggregation.interface import Aggregate
 from fedgpt2.validator.aggregation.registry import RULES
 from fedgpt2.validator.aggregation.rules import CoordinatewiseRule
 from tests.validator.aggregation import dense

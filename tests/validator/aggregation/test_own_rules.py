@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from fedgpt2.errors import SetupError, UsageError
-from fedgpt2.validator.aggregation.base import Admitted
+from fedgpt2.validator.aggregation.interface import Admitted
 from fedgpt2.validator.aggregation.pipeline import Pipeline
 from fedgpt2.validator.aggregation.registry import RULES, combine, pipeline, rule_of, terms
 from fedgpt2.validator.aggregation.rules import Mean

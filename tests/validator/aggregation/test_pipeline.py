@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fedgpt2.validator.aggregation import pipeline, rules
-from fedgpt2.validator.aggregation.base import Terms, byzantine
+from fedgpt2.validator.aggregation.interface import Terms, byzantine
 from fedgpt2.validator.aggregation.registry import RULES, quorum, terms
 from fedgpt2.validator.aggregation.rules import network
 from tests.validator.aggregation import dense

@@ -7,8 +7,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fedgpt2.types import Trust
-from fedgpt2.validator.aggregation.base import Dropped
 from fedgpt2.validator.aggregation.gram import norm
+from fedgpt2.validator.aggregation.interface import Dropped
 from fedgpt2.validator.aggregation.verified_mean import verified_mean
 
 D = 2000

@@ -1,6 +1,6 @@
 """Aggregation: combine the miners' gradients that passed the validator's checks into one gradient.
 
-base, registry          the interface of a rule, and the rules by name
+interface, registry     the interface of a rule, and the rules by name
 token_mean              the rule `mean`, which trusts everybody
 default                 the default rule, with a list of attacks and what stops each
 verified_mean           its mean, weighted by the work that audits have verified

@@ -18,8 +18,8 @@ from torch import Tensor
 
 from fedgpt2.validator.aggregation.backdoor_in_fragments import uneven, unevenness
 from fedgpt2.validator.aggregation.backdoor_in_gradients import excesses, foreign
-from fedgpt2.validator.aggregation.base import SMALLEST, Admitted, Aggregate, Dropped, Terms
 from fedgpt2.validator.aggregation.history import History, deviating, quarantined, updated
+from fedgpt2.validator.aggregation.interface import SMALLEST, Admitted, Aggregate, Dropped, Terms
 from fedgpt2.validator.aggregation.pipeline import Pipeline
 from fedgpt2.validator.aggregation.verified_mean import verified_mean
 

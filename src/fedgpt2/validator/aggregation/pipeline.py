@@ -16,10 +16,10 @@ import torch
 from jaxtyping import Float32
 from torch import Tensor
 
-from fedgpt2.validator.aggregation.base import Admitted, Aggregate, Terms, byzantine
 from fedgpt2.validator.aggregation.clusters import clusters, one_vote
 from fedgpt2.validator.aggregation.gram import Float64, Mixtures, gram, norm
 from fedgpt2.validator.aggregation.history import History
+from fedgpt2.validator.aggregation.interface import Admitted, Aggregate, Terms, byzantine
 from fedgpt2.validator.aggregation.rules import (
     CoordinatewiseRule,
     Median,

@@ -8,9 +8,9 @@ from torch import Tensor
 
 from fedgpt2.errors import SetupError
 from fedgpt2.registry import Registry, plugin_errors
-from fedgpt2.validator.aggregation.base import Admitted, Aggregate, Rule, Terms
 from fedgpt2.validator.aggregation.default import VerifiedPipeline
 from fedgpt2.validator.aggregation.history import History
+from fedgpt2.validator.aggregation.interface import Admitted, Aggregate, Rule, Terms
 from fedgpt2.validator.aggregation.pipeline import Pipeline
 from fedgpt2.validator.aggregation.rules import (
     CenteredClipping,

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from jaxtyping import Float32
 from torch import Tensor
 
-from fedgpt2.validator.aggregation.base import Admitted, Aggregate, Terms
 from fedgpt2.validator.aggregation.history import History
+from fedgpt2.validator.aggregation.interface import Admitted, Aggregate, Terms
 from fedgpt2.validator.aggregation.rules import (
     token_weights,
     weighted_mean,

@@ -20,9 +20,9 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedgpt2.types import Trust
-from fedgpt2.validator.aggregation.base import Aggregate, Dropped
 from fedgpt2.validator.aggregation.clusters import clusters
 from fedgpt2.validator.aggregation.gram import Float64, Mixtures, gram, inner, median
+from fedgpt2.validator.aggregation.interface import Aggregate, Dropped
 from fedgpt2.validator.aggregation.rules import weighted_mean
 from fedgpt2.validator.aggregation.sparse import Row
 from fedgpt2.validator.aggregation.stages import shrink

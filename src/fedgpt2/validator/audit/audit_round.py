@@ -20,8 +20,8 @@ from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.protocol.round_record import Evidence
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.admitted_gradient import AdmittedGradient
-from fedgpt2.validator.audit.base import AuditedRound, AuditKind, Findings, Submission
 from fedgpt2.validator.audit.drift import DriftAudit
+from fedgpt2.validator.audit.interface import AuditedRound, AuditKind, Findings, Submission
 from fedgpt2.validator.audit.measuring import MeasuredRound, Meter
 from fedgpt2.validator.audit.sequences import assigned_batches, draw_held_out
 from fedgpt2.validator.audit.traces import TraceAudit

@@ -8,7 +8,7 @@ from torch import Tensor
 from fedgpt2.batch import Batch
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.aggregation.gram import inner
-from fedgpt2.validator.audit.base import Submission
+from fedgpt2.validator.audit.interface import Submission
 
 _SHARE = 0.005  # of the assigned tokens, for the gradient on held-out text
 _TOKENS = (64, 2048)  # fewest and most

@@ -15,7 +15,7 @@ from fedgpt2.protocol.round_record import Evidence
 from fedgpt2.training.optim.server_optimizer import ServerOptimizer
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.admitted_gradient import AdmittedGradient
-from fedgpt2.validator.audit.base import Chosen
+from fedgpt2.validator.audit.interface import Chosen
 from fedgpt2.validator.audit.round_seed import RoundSeed
 from fedgpt2.validator.ranking.table import Table, no_evidence
 

@@ -17,8 +17,8 @@ from fedgpt2.model.tokenizer.interface import Tokens
 from fedgpt2.network.link.interface import IssuedOrder
 from fedgpt2.protocol.messages import Order
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.audit.base import Picks
 from fedgpt2.validator.audit.budget import GATE_TARGETS
+from fedgpt2.validator.audit.interface import Picks
 from fedgpt2.validator.audit.round_seed import RoundSeed
 
 _LOGGER = logging.getLogger(__name__)

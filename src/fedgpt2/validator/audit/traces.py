@@ -18,7 +18,7 @@ from torch import Tensor
 from fedgpt2.batch import Batch
 from fedgpt2.model.gradient_factors import Factors
 from fedgpt2.protocol.round_record import Trace
-from fedgpt2.validator.audit.base import AuditedRound, Chosen, Findings, Submission
+from fedgpt2.validator.audit.interface import AuditedRound, Chosen, Findings, Submission
 from fedgpt2.validator.audit.loss_effects import effects
 from fedgpt2.validator.audit.trace_matching import Query, token_matches, token_squares, whiten
 from fedgpt2.validator.audit.trace_statistics import Audit, Manner, adapted, manner_of, plan_audit, read_trace, refined

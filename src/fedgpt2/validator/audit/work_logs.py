@@ -31,7 +31,7 @@ from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.training.gradient.sketch import Sketcher
 from fedgpt2.validator.admitted_gradient import AdmittedGradient
 from fedgpt2.validator.aggregation.gram import norm
-from fedgpt2.validator.audit.base import AuditedRound, Findings, Submission
+from fedgpt2.validator.audit.interface import AuditedRound, Findings, Submission
 from fedgpt2.validator.audit.loss_effects import cosines
 from fedgpt2.validator.audit.short_answers import varied_rows
 from fedgpt2.validator.audit.sketch_similarity import cosine, most_typical, without

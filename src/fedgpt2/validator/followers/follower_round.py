@@ -11,7 +11,7 @@ from fedgpt2.protocol.messages import Receipt
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.run.ledger.statements import Signed
 from fedgpt2.types import WorkId
-from fedgpt2.validator.aggregation.base import Terms
+from fedgpt2.validator.aggregation.interface import Terms
 from fedgpt2.validator.audit.sequences import assigned_targets
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.exact_checks import cancel_checks, with_openings

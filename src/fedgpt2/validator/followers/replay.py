@@ -35,7 +35,7 @@ from fedgpt2.training.optim.server_optimizer import ServerOptimizer
 from fedgpt2.training.optim.streaming_hyperparameters import is_moderate
 from fedgpt2.training.weights.rounding import may_round, round_weights
 from fedgpt2.validator.admitted_gradient import AdmittedGradient
-from fedgpt2.validator.aggregation.base import SMALLEST, Admitted, Terms
+from fedgpt2.validator.aggregation.interface import SMALLEST, Admitted, Terms
 from fedgpt2.validator.aggregation.registry import combine, is_plugin, rule_of, terms
 from fedgpt2.validator.aggregation.rules import token_weights, weighted_mean
 from fedgpt2.validator.followers.blob_folder import BlobFolder

@@ -9,7 +9,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, replace
 
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.aggregation.base import Terms, byzantine
+from fedgpt2.validator.aggregation.interface import Terms, byzantine
 from fedgpt2.validator.aggregation.registry import quorum, terms
 
 

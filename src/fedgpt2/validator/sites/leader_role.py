@@ -17,7 +17,7 @@ from fedgpt2.protocol.sites import SiteRequest, check_targets
 from fedgpt2.run.ledger.ledger import Admission
 from fedgpt2.run.ledger.site_groups import Group
 from fedgpt2.types import Digest, Hotkey
-from fedgpt2.validator.aggregation.base import Terms
+from fedgpt2.validator.aggregation.interface import Terms
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.plan.schedule import server_rate
 from fedgpt2.validator.ranking.table import no_evidence

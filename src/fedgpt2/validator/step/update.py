@@ -20,8 +20,8 @@ from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.admitted_gradient import AdmittedGradient
-from fedgpt2.validator.aggregation.base import Admitted, Dropped, Terms
 from fedgpt2.validator.aggregation.history import History
+from fedgpt2.validator.aggregation.interface import Admitted, Dropped, Terms
 from fedgpt2.validator.aggregation.registry import combine
 from fedgpt2.validator.aggregation.sparse import Matrix
 from fedgpt2.validator.audit.round_seed import RoundSeed

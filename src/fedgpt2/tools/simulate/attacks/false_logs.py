@@ -19,7 +19,15 @@ from fedgpt2.model.network import Network
 from fedgpt2.model.tokenizer.interface import Tokens
 from fedgpt2.model_spec import TensorRole
 from fedgpt2.protocol.work_log import log_request
-from fedgpt2.tools.simulate.attacks.base import Attack, Gradients, Logged, LoggedAttack, RoundView, Shortcut, with_marks
+from fedgpt2.tools.simulate.attacks.base import (
+    Attack,
+    Gradients,
+    Logged,
+    LoggedAttack,
+    RoundView,
+    Shortcut,
+    with_marks,
+)
 from fedgpt2.training.gradient.strategy import Result, Strategy
 
 _Cheat = Callable[[RoundView, Gradients, Tensor, Tokens], Tensor]  # a `Shortcut` that also sees the round

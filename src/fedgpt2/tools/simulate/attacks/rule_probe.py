@@ -18,9 +18,9 @@ from torch import Tensor
 
 from fedgpt2.tools.simulate.attacks.gradient_moments import Moments, moments
 from fedgpt2.tools.simulate.attacks.noise import DISTINCT
-from fedgpt2.validator.aggregation.base import byzantine
 from fedgpt2.validator.aggregation.clusters import clusters, one_vote
 from fedgpt2.validator.aggregation.gram import Float64
+from fedgpt2.validator.aggregation.interface import byzantine
 from fedgpt2.validator.aggregation.pipeline import Pipeline
 from fedgpt2.validator.aggregation.rules import CoordinatewiseRule
 
