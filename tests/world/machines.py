@@ -105,7 +105,7 @@ def play(scene, folder, seed=0, log=None):
     with world.patches as stack:
         for owner, name, value in replaced:
             stack.enter_context(mock.patch.object(owner, name, value))
-        for module in ("program", "leader"):
+        for module in ("program", "leader_start"):
             stack.enter_context(
                 mock.patch(f"fedgpt2.validator.{module}.open_store", side_effect=lambda *_: world.bucket)
             )

@@ -8,6 +8,7 @@ import torch
 
 from fedgpt2.config import Data, Gradient, Model, Ranking, SimulationConfig
 from fedgpt2.config import Run as RunConfig
+from fedgpt2.data.manifest import Manifest
 from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.tools.simulate import program
 
@@ -44,5 +45,9 @@ def small(text, preset, monkeypatch, short_samples):
 
 @pytest.fixture
 def by_slots(monkeypatch):
-    """Simulated miners get their data by slots, as minimal miners do."""
+    """Simulated miners get their data by slots, as minimal miners do.
+
+    Those read only parquet files with GPT-2's tokens, which would make these tests many times slower.
+    """
+    monkeypatch.setattr(Manifest, "by_slots", Manifest._in_slots)
     monkeypatch.setattr("fedgpt2.tools.simulate.miners.ConnectedMiner", partial(ConnectedMiner, knows_epochs=False))
