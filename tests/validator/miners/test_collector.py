@@ -322,6 +322,17 @@ async def test_a_miner_that_left_before_its_order_is_unreachable(collect, corpus
         assert results[1].received is not None
 
 
+async def test_the_order_of_a_miner_whose_link_was_withdrawn_meanwhile_is_cancelled(corpus, config):
+    async with Miners(link(0), link(1)) as miners:
+        present = await miners.collector.present(2)
+        book = order_book(corpus, config)
+        orders = book.write(1, 0, "2" * 64, (book.manifest.ref,), [(miner, slot) for slot, miner in enumerate(present)])
+        miners.collector.release(present[0].axon, "its link was withdrawn")
+        miners.collector.forget(present[0].axon)
+        results = await miners.collector.collect(orders, {}, WaitLimit(5.0, 2))
+        assert (results[0].failure.reason, miners.links[0].offers) == (Reason.CANCELLED, [])
+
+
 async def test_a_miner_that_comes_back_during_the_round_gets_its_order_again(collect):
     def leave(issued):
         miners.collector.disconnect(gone.miner.axon, "connection refused")

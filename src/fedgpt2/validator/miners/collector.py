@@ -314,8 +314,7 @@ class Collector:
         """Send an order; if the miner cannot be reached, send it again when it has come back."""
         try:
             if (link := self._link(issued.miner)) is None:
-                absence = self._absent.get(issued.miner.axon)
-                raise _RELEASED() if absence and absence.has_left else _LOST()
+                raise _RELEASED() if self._has_left(issued.miner.axon) else _LOST()
             received = await link.offer(issued, blobs, traffic, partial(self._lease, issued.buffer))
         except PeerError as failure:
             may_return = failure.reason in (Reason.UNREACHABLE, Reason.NO_BASE)
@@ -336,6 +335,11 @@ class Collector:
         traffic.away = None
         if not traffic.answered:
             traffic.sent = 0.0  # it may need the weights again
+
+    def _has_left(self, axon: str) -> bool:
+        """Whether the miner has taken leave, or is no longer wanted."""
+        absence = self._absent.get(axon)
+        return absence.has_left if absence else axon not in self._axons
 
     def _link(self, miner: ConnectedMiner) -> Link | None:
         state = self._axons.get(miner.axon)
