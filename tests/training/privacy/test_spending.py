@@ -72,6 +72,17 @@ def test_a_site_whose_rows_have_spent_their_budget_is_told_what_another_run_need
     assert advice in statement(Units(UNITS), Privacy(str(epsilon)))
 
 
+def test_a_site_in_the_last_epoch_of_its_run_is_not_advised_to_begin_another(home, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(home.folder / "state"))
+    record = home.start().site.record
+    home.site.count()
+    assert not record.is_under_way()
+    home.step(3)
+    assert "--privacy.epsilon" not in statement(Units(UNITS), Privacy("8"), in_run=record.is_under_way())
+    home.step(4)
+    assert "--privacy.epsilon" in statement(Units(UNITS), Privacy("8"), in_run=record.is_under_way())
+
+
 @pytest.mark.parametrize("own", [1.0, 8.0, 20.0])
 def test_no_sequence_of_runs_takes_a_row_beyond_its_sites_own_epsilon(home, own):
     home.epsilon = own

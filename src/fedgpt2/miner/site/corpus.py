@@ -148,7 +148,8 @@ class SiteFiles:
         seq_len = min(run.manifest.seq_len, longest_on(order.model, str(device)))
         review = Review.of(units, run, seq_len)
         time.sleep(pause_after_tokenising(row.bulk for rows in review.rows.values() for row in rows))
-        for subject, line in [*review.lines(), ("budget", statement(units, privacy))]:
+        budget = statement(units, privacy, in_run=record.is_under_way())
+        for subject, line in [*review.lines(), ("budget", budget)]:
             self._say(f"{subject}: {line}")
         clipper = Clipper.on(device, self._settings.gradient.precision)
         return ProtectedRun(run.terms, review, seq_len, record, clipper, self._say)
@@ -217,10 +218,11 @@ class SiteFiles:
         """Stop all reading in the background, close the account, and say what the rows have spent."""
         if self._reading:
             self._reading.close()
+        in_run = self._protected is not None and self._protected.record.is_under_way()
         if self._account:
             self._account.close()
         if "units" in vars(self):
-            self._say(statement(self.units, self._settings.privacy))
+            self._say(statement(self.units, self._settings.privacy, in_run=in_run))
 
     def _checked(self) -> _Reading:
         if self._reading is None:

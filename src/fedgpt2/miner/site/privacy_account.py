@@ -58,8 +58,11 @@ def discard_answers(miner_folder: Path, run_id: str) -> None:
             file.unlink()
 
 
-def statement(units: Units, privacy: Privacy) -> str:
-    """Tell a site's owner what the `units` have spent, and what is left within their `privacy`."""
+def statement(units: Units, privacy: Privacy, *, in_run: bool = False) -> str:
+    """Tell a site's owner what the `units` have spent, and what is left within their `privacy`.
+
+    `in_run`: whether they have begun a run that is not complete. They then need no new one.
+    """
     costs = []
     if account_file().exists():
         with closing(Account(account_file(), math.inf, units.all)) as account:
@@ -75,6 +78,8 @@ def statement(units: Units, privacy: Privacy) -> str:
     limit = cost_of(privacy.limit)
     if limit - spent > _LITTLE * limit:
         return f"{line}; what is left gives as much as a run at ε = {epsilon_of(limit - spent):.1f}"
+    if in_run:
+        return f"{line}, this unfinished run included"
     needed = epsilon_of(spent + min(spent, limit))
     line += ", and have next to nothing left"
     if needed < EPSILON_RANGE[1]:
@@ -250,6 +255,11 @@ class RunRecord:
         """Count the members that are not among the `units` as they were, and all members. No terms affect that."""
         members = self._members().keys()
         return len(members - {(unit.key, unit.digest) for unit in units}), len(members)
+
+    def is_under_way(self) -> bool:
+        """Whether the run has begun, and has steps left."""
+        begun = self.account.database.rows("SELECT 1 FROM runs WHERE key = ? AND schedule IS NOT NULL", self.key)
+        return bool(begun) and not self.is_complete()
 
     def is_complete(self) -> bool:
         """Whether the last step has been answered."""
