@@ -160,6 +160,7 @@ def corpora():
         closing(divide(source, data, 64, 1337)) as usual,
         closing(divide(source, data, 64, 1337, tokenizer=few_tokens)) as small,
     ):
+        small.slot_manifest = small.manifest._in_slots()  # it stands in for GPT-2's tokens, which minimal miners need
         yield {corpus.tokenizer.size: corpus for corpus in (usual, small)}
 
 
@@ -187,7 +188,7 @@ class FailingCorpus(Corpus):
 
     def __init__(self, corpus, check):
         super().__init__(corpus.source, corpus.manifest, corpus.tokenizer)
-        self.cache, self.check = corpus.cache, check
+        self.cache, self.slot_manifest, self.check = corpus.cache, corpus.slot_manifest, check
 
     def assign(self, round, *more):
         self.check(round)

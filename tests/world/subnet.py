@@ -1,7 +1,7 @@
 """A subnet in the world: the fake chain, with a block every 12 seconds of the virtual clock."""
 
 from collections import Counter
-from functools import partial
+from functools import partialmethod
 from unittest import mock
 
 from fedgpt2.network.chain import subnet as client
@@ -23,7 +23,11 @@ class WorldSubnet:
         if self.epoch_seconds < POLLS * 60:
             self.flags["chain.poll_seconds"] = self.epoch_seconds / POLLS
         world.patches.enter_context(offline_client(world.folder))
-        world.patches.enter_context(mock.patch.object(client, "Subnet", partial(_OnTheLoop, substrate=self.chain)))
+
+        class OnThisChain(_OnTheLoop):  # a class, because modules that are imported meanwhile name it in annotations
+            __init__ = partialmethod(_OnTheLoop.__init__, substrate=self.chain)
+
+        world.patches.enter_context(mock.patch.object(client, "Subnet", OnThisChain))
         world.patches.callback(setattr, self.chain, "speed", 0.0)  # or it would go on by the real clock
 
     def validate(self, machine, flags, stake=1000.0):
