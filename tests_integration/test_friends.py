@@ -20,7 +20,7 @@ import numpy as np
 import pytest
 from tests.support.waiting import TIMEOUT
 
-from fedgpt2.data.tokens import encode
+from fedgpt2.data.token_cache import encode
 from tests_integration.test_wheel import installed
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root may create network namespaces")

@@ -162,7 +162,7 @@ def test_the_card_gets_the_scores_of_its_own_weights(home, tmp_path):
 
 
 def test_every_form_of_a_file_gives_the_same_examples(tmp_path):
-    from fedgpt2.model.scores.harness import read_examples
+    from fedgpt2.model.scores.harness_run import read_examples
 
     rows, file = stories(), tmp_path / "examples"
     windows = lines(rows).replace("\n", "\r\n\r\n")
@@ -233,8 +233,8 @@ def test_a_group_counts_the_examples_of_its_tasks(home):
     from lm_eval.config.group import GroupConfig
     from lm_eval.tasks import TaskManager
 
-    from fedgpt2.model.scores.harness import read_examples, run_task
     from fedgpt2.model.scores.harness_model import HarnessModel
+    from fedgpt2.model.scores.harness_run import read_examples, run_task
     from fedgpt2.model.scores.task import Task
 
     source = {"custom_dataset": lambda **_: {"test": read_examples(home / "lambada.jsonl")}, "num_fewshot": 0}

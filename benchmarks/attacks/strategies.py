@@ -53,9 +53,9 @@ from fedgpt2.validator.audit.open_checks import DEADLINE
 from fedgpt2.validator.audit.work_logs import usual_chance
 from fedgpt2.validator.plan.speed import GROWTH
 from fedgpt2.validator.ranking.verified.account import Account
+from fedgpt2.validator.ranking.verified.account_updates import add_evidence
 from fedgpt2.validator.ranking.verified.credit import covered_chance, period_by_rounds
 from fedgpt2.validator.ranking.verified.earnings import add_earnings
-from fedgpt2.validator.ranking.verified.evidence import add_evidence
 from fedgpt2.validator.ranking.verified.log_checks import PENALTY
 from fedgpt2.validator.ranking.verified.rule import VERIFIED
 

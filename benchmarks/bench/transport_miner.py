@@ -12,7 +12,7 @@ import torch
 from fedgpt2.batch import Batch, takes_batch
 from fedgpt2.config import PRESETS, MinerConfig
 from fedgpt2.config.flags import flags_of, replace_values
-from fedgpt2.data.tokens import encode
+from fedgpt2.data.token_cache import encode
 from fedgpt2.event_loop import run
 from fedgpt2.miner.program import run_miner
 from fedgpt2.model.flat_state import FlatState

@@ -54,7 +54,7 @@ from fedgpt2.training.gradient.strategy import Result, check_stop
 from fedgpt2.training.optim.flat_optimizer import FlatOptimizer
 from fedgpt2.validator import context, round_planner, speculation
 from fedgpt2.validator.aggregation import gram, history, rules
-from fedgpt2.validator.audit import audit_round
+from fedgpt2.validator.audit import default_meter
 from fedgpt2.validator.candidate_weights import Predictor
 from fedgpt2.validator.plan import gradient_orders
 from fedgpt2.validator.plan.data_supply import Supply
@@ -88,7 +88,7 @@ def main() -> int:
     else:
         pass_audits()
         # it raises the chance of an audit only in the first 20 rounds of a run
-        audit_round.covered_chance = lambda *_: 0.0
+        default_meter.covered_chance = lambda *_: 0.0
         skip_through_schedule(setup.rounds)
         watch_validator(meter)
         if setup.is_sharing:

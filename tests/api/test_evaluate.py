@@ -15,7 +15,7 @@ from fedgpt2.cli.main import main
 from fedgpt2.config import DataSource
 from fedgpt2.data.evaluation_stream import Stream, read_whole
 from fedgpt2.data.preparation.user_files import Files
-from fedgpt2.data.tokens import TokenCache, pack
+from fedgpt2.data.token_cache import TokenCache, pack
 from fedgpt2.errors import CorpusError
 from fedgpt2.model.chat.template import PLAIN
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER

@@ -24,7 +24,7 @@ from fedgpt2.api.runs import open_run
 from fedgpt2.cli import main as entry
 from fedgpt2.cli.demo import _Watch
 from fedgpt2.cli.demo_report import EXPECTED_REFUSALS, faults, report, unseen
-from fedgpt2.data.tokens import encode
+from fedgpt2.data.token_cache import encode
 from fedgpt2.errors import CheckpointError, RunDirectoryError
 from fedgpt2.event_loop import Stop
 from fedgpt2.protocol.round_record import RoundRecord, decode_record

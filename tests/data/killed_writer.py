@@ -13,7 +13,7 @@ from pathlib import Path
 
 from fedgpt2.data.disk_cache import Store
 from fedgpt2.data.page_source import Pool, SourceFile
-from fedgpt2.data.tokens import TokenCache
+from fedgpt2.data.token_cache import TokenCache
 from fedgpt2.system.storage import files
 
 WATCHED = ("open", "write", "fsync", "replace", "unlink", "mkdir", "utime", "close")

@@ -13,7 +13,7 @@ from fedgpt2.data.ngrams import BigramModel, unigram_model
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.slot_assignment import verify
 from fedgpt2.data.sources import open_corpus
-from fedgpt2.data.tokens import page_windows
+from fedgpt2.data.token_cache import page_windows
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.model.tokenizer.gpt2 import EOT, VOCAB_SIZE
 from fedgpt2.types import Digest

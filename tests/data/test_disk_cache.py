@@ -17,15 +17,15 @@ import pytest
 
 from fedgpt2.config import Data
 from fedgpt2.data import disk_cache as store_module
-from fedgpt2.data import tokens as tokens_module
+from fedgpt2.data import token_cache as tokens_module
 from fedgpt2.data.disk_cache import Store
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import open_corpus
-from fedgpt2.data.tokens import TokenCache, identity
+from fedgpt2.data.token_cache import TokenCache, identity
 from fedgpt2.errors import CorpusError, Reason, Refused
 from fedgpt2.model.tokenizer.interface import Tokens
 from tests.data.files.test_listing import write_corpus
-from tests.data.test_tokens import CountingSource
+from tests.data.test_token_cache import CountingSource
 from tests.support.waiting import TIMEOUT
 
 HERE = Path(__file__).parent

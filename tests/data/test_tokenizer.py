@@ -13,7 +13,7 @@ import tokenizers
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fedgpt2.data.tokens import encode
+from fedgpt2.data.token_cache import encode
 from fedgpt2.errors import CorpusError
 from fedgpt2.model.pretrained.tokenizer import tokenizer_files
 from fedgpt2.model.tokenizer import gpt2 as tokenizer_module

@@ -9,7 +9,7 @@ import sys
 from itertools import count
 from pathlib import Path
 
-from fedgpt2.run.migration.steps import upgrade
+from fedgpt2.run.migration.in_place import upgrade
 from fedgpt2.system.storage import database
 from fedgpt2.validator.migrated_accounts import RANKING_CONVERSION
 

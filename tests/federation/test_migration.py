@@ -16,8 +16,8 @@ from fedgpt2.errors import DiskFullError, RunDirectoryError
 from fedgpt2.run import checkpoints
 from fedgpt2.run.ledger.hash_chain import conversions_digest, pack, unpack
 from fedgpt2.run.ledger.ledger import Ledger
-from fedgpt2.run.migration.steps import upgrade
-from fedgpt2.run.migration.view import readable
+from fedgpt2.run.migration.converted_copy import readable
+from fedgpt2.run.migration.in_place import upgrade
 from fedgpt2.run.run_info import read_info
 from fedgpt2.validator.migrated_accounts import RANKING_CONVERSION
 from tests.cli.test_stored_runs import read_only  # noqa: F401  (a fixture)
@@ -108,7 +108,7 @@ def test_other_folders_are_left_alone_without_loading_torch(tmp_path):
     upgrade(folders[0], print, RANKING_CONVERSION)
     before = content(tmp_path)
     program = (
-        "import sys, pathlib, fedgpt2.run.migration.steps as runs\n"
+        "import sys, pathlib, fedgpt2.run.migration.in_place as runs\n"
         "for name in sys.argv[1:]: runs.upgrade(pathlib.Path(name), sys.exit, None)\n"
         "assert not {'torch', 'numpy'} & sys.modules.keys()"
     )

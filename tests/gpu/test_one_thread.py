@@ -11,7 +11,7 @@ from fedgpt2.miner.trainer import Trainer
 from fedgpt2.miner.workspace import Workspace
 from fedgpt2.model.device.selection import prepare
 from fedgpt2.run import checkpoints
-from fedgpt2.system.storage.mps import one_at_a_time
+from fedgpt2.system.mps_lock import one_at_a_time
 from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.weights.replica import allocate
 from fedgpt2.validator.step.training_state import Training

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import torch
 
-from fedgpt2.api import device_choice
+from fedgpt2.api import train_devices
 from fedgpt2.config.defaults import resolve
 from fedgpt2.errors import DeviceError
 from fedgpt2.model.flat_state import FlatState
@@ -130,5 +130,5 @@ def test_fine_tuning_gpt2_fits(free, precision):
     model, text = build_network(seen.config.model.shape, weights), np.zeros((2 * windows, 1025), np.uint16)
     Exact(windows, precision)(model, text, out=weights.empty_like(), stop=threading.Event())
     miner = second_device.state.peak + 400_000_000  # with its context
-    assert miner <= device_choice.miner_bytes(seen.config, windows)
+    assert miner <= train_devices.miner_bytes(seen.config, windows)
     assert seen.result + miner <= 0.95 * free  # leaves room for fragmentation

@@ -10,7 +10,7 @@ from fedgpt2.config import Data, DataSource
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.new_manifest import build_manifest
 from fedgpt2.data.sources import corpus_for
-from fedgpt2.data.tokens import pack
+from fedgpt2.data.token_cache import pack
 from fedgpt2.errors import PeerError, Reason
 from fedgpt2.model.gpt2 import uniform_weights
 from fedgpt2.model.tokenizer.custom import CustomTokenizer

@@ -20,7 +20,7 @@ import msgspec
 import pytest
 from bittensor_core import Keypair
 
-from fedgpt2.data.tokens import encode as tokens_of
+from fedgpt2.data.token_cache import encode as tokens_of
 from fedgpt2.errors import PeerError
 from fedgpt2.network.link.axon_address import Address
 from fedgpt2.network.link.connected_miner import ConnectedMiner

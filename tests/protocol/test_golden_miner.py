@@ -15,7 +15,7 @@ import pytest
 import torch
 
 from fedgpt2.config import Gradient
-from fedgpt2.data.tokens import encode
+from fedgpt2.data.token_cache import encode
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.gpt2 import GPT2
 from fedgpt2.protocol.identity.signing import verify

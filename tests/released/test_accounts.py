@@ -12,7 +12,7 @@ import fedgpt2
 from fedgpt2.cli.main import main
 from fedgpt2.protocol.pay import Period
 from fedgpt2.run.ledger.ledger import Ledger
-from fedgpt2.run.migration.steps import upgrade
+from fedgpt2.run.migration.in_place import upgrade
 from fedgpt2.validator.migrated_accounts import RANKING_CONVERSION
 from fedgpt2.validator.ranking.replay import differences, replay
 from fedgpt2.validator.ranking.stored_ranking import opening_table

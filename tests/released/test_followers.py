@@ -9,8 +9,8 @@ from bittensor_core import Keypair
 from fedgpt2.config.flags import replace_values
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.protocol.identity.signing import Signer
+from fedgpt2.run.migration.in_place import upgrade
 from fedgpt2.run.migration.manifest import adopt_reading, replaced_manifest
-from fedgpt2.run.migration.steps import upgrade
 from fedgpt2.run.run_info import read_info
 from fedgpt2.run.settings import kept_settings, resolve_for_run
 from fedgpt2.validator.migrated_accounts import RANKING_CONVERSION

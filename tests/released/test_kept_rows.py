@@ -13,7 +13,7 @@ from fedgpt2.config import DataSource
 from fedgpt2.data.manifest import read_manifest
 from fedgpt2.data.sources import corpus_for
 from fedgpt2.errors import CorpusError, FedGPT2Error, RunDirectoryError
-from fedgpt2.run.migration.steps import upgrade
+from fedgpt2.run.migration.in_place import upgrade
 from fedgpt2.run.recipe import read_recipe
 from fedgpt2.run.tokenizer import stored_tokenizer
 from fedgpt2.validator.migrated_accounts import RANKING_CONVERSION

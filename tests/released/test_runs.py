@@ -24,7 +24,7 @@ from fedgpt2.data.sites.protected_rows import read_units
 from fedgpt2.errors import SetupError, UsageError
 from fedgpt2.miner.site.privacy_account import account_file, statement
 from fedgpt2.run.ledger.ledger import Ledger
-from fedgpt2.run.migration.steps import upgrade
+from fedgpt2.run.migration.in_place import upgrade
 from fedgpt2.validator.migrated_accounts import RANKING_CONVERSION
 from tests.federation.federation import Federation, free_port, write_corpus
 from tests.federation.program import start_server, wait_until

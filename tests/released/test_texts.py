@@ -9,7 +9,7 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.flags import replace_values
 from fedgpt2.data.manifest import Manifest, write_manifest
 from fedgpt2.data.sources import corpus_for, open_corpus
-from fedgpt2.run.migration.steps import upgrade
+from fedgpt2.run.migration.in_place import upgrade
 from fedgpt2.run.settings import resolve_for_run
 from fedgpt2.validator.migrated_accounts import RANKING_CONVERSION
 from fedgpt2.validator.startup import open_text

@@ -7,7 +7,7 @@ import pytest
 from fedgpt2.api.settings import from_python
 from fedgpt2.config import Optimizer, Run, ValidatorConfig
 from fedgpt2.errors import RunDirectoryError
-from fedgpt2.run.migration.steps import upgrade
+from fedgpt2.run.migration.in_place import upgrade
 from fedgpt2.run.run_info import read_info
 from fedgpt2.run.settings import former_values, resolve_for_run
 from fedgpt2.validator.migrated_accounts import RANKING_CONVERSION

@@ -31,7 +31,7 @@ from fedgpt2.batch import Batch
 from fedgpt2.config import Model, Ranking
 from fedgpt2.data.embedded_corpus import SampleSource
 from fedgpt2.data.page_source import Pool
-from fedgpt2.data.tokens import encode
+from fedgpt2.data.token_cache import encode
 from fedgpt2.model.device.selection import prepare
 from fedgpt2.model.network import Network, build_network
 from fedgpt2.model.pretrained.initial_model import initial_weights, sized
@@ -46,7 +46,7 @@ from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.gradient.strategy import Strategy
 from fedgpt2.training.gradient.work_log_writer import LogWriter
 from fedgpt2.types import Hotkey, ModelShape, WorkId
-from fedgpt2.validator.audit.audit_round import audit_round
+from fedgpt2.validator.audit.default_meter import audit_round
 from fedgpt2.validator.audit.interface import AuditedRound, Findings, Submission
 from fedgpt2.validator.audit.log_request import asking_for_log
 from fedgpt2.validator.audit.work_logs import usual_chance

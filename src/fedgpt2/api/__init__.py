@@ -1,6 +1,6 @@
 """The Python interface. `import fedgpt2` offers its names, and the commands call them.
 
-train               `fedgpt2.train`; `device_choice`, `gpu_share`, `own_miner` and `miner_thread` set up its devices
+train               `fedgpt2.train`; `train_devices`, `gpu_share`, `own_miner` and `miner_thread` set up its devices
 validator, miner    the two programs; `background_loop` runs them beside a caller's own event loop
 sample              generates text; `chat_prompts` applies the chat template
 evaluate            measures a model; its parts are in evaluation/

@@ -24,7 +24,7 @@ from fedgpt2.run import checkpoints
 from fedgpt2.run.checkpoint_state import read_state
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.run.ledger.stored_end import read_end
-from fedgpt2.run.migration.view import readable
+from fedgpt2.run.migration.converted_copy import readable
 from fedgpt2.run.recipe import read_recipe
 from fedgpt2.training import codec
 from fedgpt2.types import ModelShape

@@ -18,7 +18,6 @@ from fedgpt2.api.automatic_export import (
     with_exported_init,
 )
 from fedgpt2.api.background_loop import observing, run
-from fedgpt2.api.device_choice import Devices, choose_devices
 from fedgpt2.api.exporting.multimodal_form import misreading
 from fedgpt2.api.gpu_share import share_gpu
 from fedgpt2.api.miner_thread import MinerThread
@@ -26,6 +25,7 @@ from fedgpt2.api.own_miner import LocalMachine
 from fedgpt2.api.provenance import answers_advice
 from fedgpt2.api.runs import OWN_WALLET, StoredRun, holds_run, open_run
 from fedgpt2.api.settings import from_python
+from fedgpt2.api.train_devices import Devices, choose_devices
 from fedgpt2.api.validator import serve_validator, trained_run
 from fedgpt2.config import (
     Axon,

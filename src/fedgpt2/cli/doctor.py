@@ -10,7 +10,7 @@ from fedgpt2.api.train import devices_of, programs_of
 from fedgpt2.config.site_restrictions import with_sites
 from fedgpt2.model.device import nvidia
 from fedgpt2.protocol.identity.invitation_links import split_link
-from fedgpt2.run.migration.view import readable
+from fedgpt2.run.migration.converted_copy import readable
 from fedgpt2.tools.doctor import miner, train, validator
 from fedgpt2.tools.settings import DoctorJoinSettings, DoctorTrainSettings, DoctorValidatorSettings
 from fedgpt2.validator.migrated_accounts import RANKING_CONVERSION

@@ -13,7 +13,7 @@ from fedgpt2.reporting.observe.formatting import many
 from fedgpt2.run.invitations import FILE, Invitation, Invitations, changing, read_invitations
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.terminal import escaped
-from fedgpt2.validator.miners.link_notices import dead_links_line, invite_command, reach_line
+from fedgpt2.validator.miners.invitation_notices import dead_links_line, invite_command, reach_line
 from fedgpt2.validator.miners.relay import checked_relay, relay_for
 
 

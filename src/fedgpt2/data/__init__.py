@@ -5,7 +5,7 @@ From files to batches; the folders have maps of their own:
     sources              opens `--data.source`: the `embedded_corpus`, `row_groups/` of parquet, or a user's files
     files/, formats/     list these files, and read their documents by the `reading_rules`
     preparation/         holds some documents out (`held_out_rows`), and makes pages (`page_source`) of all
-    packing/             packs conversations into sequences with loss masks; `tokens` tokenises plain text
+    packing/             packs conversations into sequences with loss masks; `token_cache` tokenises plain text
     new_manifest         describes the result in a `manifest`, with the `sequence_length` that it suits
     manifest_version_1   is its encoding for minimal miners and for stored runs
     corpus               serves the sequences, with the interface of `dataset`; `prefetcher` reads ahead
@@ -16,6 +16,6 @@ Beside that:
     held_out_windows, validation     the sequences that score contributions, and those of the validation loss
     evaluation_stream, ngrams        a whole data set to evaluate a model on, and the baselines for its loss
     sites/                           the data of a site
-    document_counts                  the lines that tell a user what became of the documents
+    reading_report                   the lines that tell a user what became of the documents
     disk_cache, permutation          the cache of `--data.cache`, and the keyed shuffle
 """

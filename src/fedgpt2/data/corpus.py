@@ -29,7 +29,7 @@ from fedgpt2.data.prefetcher import Prefetcher
 from fedgpt2.data.preparation.prepared_file import PreparedSource
 from fedgpt2.data.reading_rules import NO_SPLIT
 from fedgpt2.data.slot_assignment import Assignment, assign
-from fedgpt2.data.tokens import TokenCache, page_windows
+from fedgpt2.data.token_cache import TokenCache, page_windows
 from fedgpt2.data.validation import WHOLE_SET, repeated_share, spread
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer

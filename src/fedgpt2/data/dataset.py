@@ -23,7 +23,7 @@ from fedgpt2.data.held_out_windows import Pick
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.page_source import PageSource, Pool, SourceFile
 from fedgpt2.data.slot_assignment import Assignment, gather_windows
-from fedgpt2.data.tokens import with_begin
+from fedgpt2.data.token_cache import with_begin
 from fedgpt2.errors import CorpusError, Reason, Refused
 from fedgpt2.model.tokenizer.interface import Tokenizer, Tokens
 from fedgpt2.protocol import messages

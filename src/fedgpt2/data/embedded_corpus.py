@@ -12,8 +12,8 @@ from functools import cache
 from importlib.resources import files
 
 from fedgpt2.data.disk_cache import Store
-from fedgpt2.data.document_counts import LAST, Account
 from fedgpt2.data.page_source import Pool, SourceFile, check_page, pool_of
+from fedgpt2.data.reading_report import LAST, Account
 from fedgpt2.errors import CorpusError
 
 SAMPLE_FILE = SourceFile("sotu.txt", 10_766_592, "df284feca0a0009a6fb753aaf0197dcd7dced331391fa3cc8003a8e14bbbea92")

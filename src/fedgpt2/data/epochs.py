@@ -22,7 +22,7 @@ from fedgpt2.batch import sequence_bounds
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.page_source import Pool, has_row_groups
 from fedgpt2.data.permutation import Permutation
-from fedgpt2.data.tokens import TokenCache, window_count
+from fedgpt2.data.token_cache import TokenCache, window_count
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.model.tokenizer.interface import Tokens
 from fedgpt2.protocol.deal import Range

@@ -16,7 +16,7 @@ from fedgpt2.data.preparation.division import in_one_stream
 from fedgpt2.data.preparation.prepared_file import RENDERED, PreparedSource, finish
 from fedgpt2.data.preparation.spool import Spool
 from fedgpt2.data.preparation.user_files import Files
-from fedgpt2.data.tokens import TokenCache, with_begin
+from fedgpt2.data.token_cache import TokenCache, with_begin
 from fedgpt2.errors import CorpusError, UnreadableTextError
 from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.tokenizer.interface import Tokens

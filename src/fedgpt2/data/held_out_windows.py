@@ -12,7 +12,7 @@ from typing import NamedTuple
 from fedgpt2.batch import sequence_bounds
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.page_source import Pool
-from fedgpt2.data.tokens import window_count
+from fedgpt2.data.token_cache import window_count
 from fedgpt2.errors import CorpusError
 from fedgpt2.model.tokenizer.interface import Tokens
 from fedgpt2.types import Digest

@@ -5,7 +5,7 @@ from fedgpt2.data.page_source import (
     Pool,
 )
 from fedgpt2.data.reading_rules import reading_of
-from fedgpt2.data.tokens import TokenCache, window_count
+from fedgpt2.data.token_cache import TokenCache, window_count
 from fedgpt2.errors import TooSmallError
 
 _SHORTEST = 32  # tokens

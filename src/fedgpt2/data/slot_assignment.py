@@ -19,7 +19,7 @@ from fedgpt2.data.held_out_windows import PageTokens
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.page_source import DOCUMENTS, Pool
 from fedgpt2.data.permutation import Permutation
-from fedgpt2.data.tokens import page_windows, window_count
+from fedgpt2.data.token_cache import page_windows, window_count
 from fedgpt2.errors import EmptyShareError, Reason, Refused, UsageError
 from fedgpt2.model.tokenizer.interface import Tokens
 from fedgpt2.types import Digest

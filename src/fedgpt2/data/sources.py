@@ -9,7 +9,6 @@ from fedgpt2.config import Data, DataSource
 from fedgpt2.config.data import NO_FILES, OFF
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.disk_cache import Store
-from fedgpt2.data.document_counts import Account
 from fedgpt2.data.embedded_corpus import SampleSource
 from fedgpt2.data.held_out_rows import SplitRule
 from fedgpt2.data.manifest import (
@@ -25,9 +24,10 @@ from fedgpt2.data.page_source import (
 from fedgpt2.data.preparation.prepared_file import RENDERED, PreparedSource
 from fedgpt2.data.preparation.spool import Progress
 from fedgpt2.data.preparation.user_files import Files
+from fedgpt2.data.reading_report import Account
 from fedgpt2.data.reading_rules import NO_SPLIT, SPLIT_BY_QUESTION, reading_of
 from fedgpt2.data.sequence_length import check_length, fitted_length, suits_slots
-from fedgpt2.data.tokens import TokenCache
+from fedgpt2.data.token_cache import TokenCache
 from fedgpt2.errors import ConversationsError, CorpusError, UsageError
 from fedgpt2.model.chat.template import ChatTemplate, plain_template
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER, GPT2Tokenizer

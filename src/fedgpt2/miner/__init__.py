@@ -5,7 +5,7 @@ An order passes through these files:
     axon             the HTTP server; `shared_memory` serves validators on this machine
     service          the answer to each request, independent of HTTP
     order_checks     what an order must satisfy before anything is allocated for it
-    scheduler        which order is worked on; `turns` shares the time among validators
+    scheduler        which order is worked on; `time_sharing` shares the time among validators
     job              the work on one order, from its inputs to the signed answer
     order_inputs     its manifest, data and weights while they arrive
     corpus           its sequences; `page_cache` keeps those that a validator has sent

@@ -16,7 +16,7 @@ from pathlib import Path
 import msgspec
 
 from fedgpt2.errors import DiskFullError, FedGPT2Error, ProtocolError, Reason, Refused, RunDirectoryError
-from fedgpt2.protocol.leader_terms import NO_TERM, Term
+from fedgpt2.protocol.leadership import NO_TERM, Term
 from fedgpt2.protocol.messages import NO_RUN, Envelope, Order, decode, encode
 from fedgpt2.system.storage.database import open_database
 from fedgpt2.system.storage.files import append_line, fsync_folder

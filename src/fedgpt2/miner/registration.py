@@ -8,7 +8,7 @@ from ipaddress import ip_address
 from fedgpt2.config import MinerConfig
 from fedgpt2.config.network import is_loopback
 from fedgpt2.errors import ChainError, UsageError
-from fedgpt2.miner.turns import Turns
+from fedgpt2.miner.time_sharing import Turns
 from fedgpt2.network.chain.neurons import BURNED, Neuron, above_floor, own_neuron, stake_shares
 from fedgpt2.network.chain.subnet import Subnet
 from fedgpt2.network.link.axon_address import Address, parse

@@ -1,7 +1,7 @@
 """Decide which order a miner works on.
 
 A miner works on one order at a time. A newer order of the same run replaces it. Orders of other runs are refused as
-`busy`, and keep a place in the queue while they are repeated; `turns` decides which is next. An answer is kept until
+`busy`, and keep a place in the queue while they are repeated; `time_sharing` picks the next. An answer is kept until
 the validator's receipt for it arrives, or until a newer order overwrites the gradient buffer.
 """
 
@@ -19,7 +19,7 @@ from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.metrics import MinerMetrics
 from fedgpt2.miner.order_checks import Plan
 from fedgpt2.miner.testimonies import Testimonies
-from fedgpt2.miner.turns import Run, Turns
+from fedgpt2.miner.time_sharing import Run, Turns
 from fedgpt2.miner.workspace import Workspace, Workspaces
 from fedgpt2.network.link.shared_memory.bodies import SharedBody
 from fedgpt2.protocol.messages import Order

@@ -14,7 +14,7 @@ from fedgpt2.model.device.selection import select
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.network import Network, build_network
 from fedgpt2.protocol.public_detail import PublicDetail
-from fedgpt2.system.storage.mps import one_at_a_time
+from fedgpt2.system.mps_lock import one_at_a_time
 from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.gradient.strategy import Strategy
 from fedgpt2.types import ModelShape

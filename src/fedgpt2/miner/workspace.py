@@ -15,7 +15,7 @@ import torch
 
 from fedgpt2.miner.eviction import Kept, surplus
 from fedgpt2.miner.order_checks import Plan, state_codec
-from fedgpt2.miner.turns import Run
+from fedgpt2.miner.time_sharing import Run
 from fedgpt2.model.device.host_limits import physical_memory
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.network.link.blobs import Incoming

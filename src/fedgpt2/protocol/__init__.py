@@ -19,7 +19,7 @@ Between validator and miner:
 Between validators:
 
     following       what a leader tells its followers
-    leader_terms    which of them leads
+    leadership      which of them leads
 
 What is stored:
 

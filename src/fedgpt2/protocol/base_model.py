@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 from blake3 import blake3
 from msgspec import Meta
 
-from fedgpt2.protocol.leader_terms import MOST_VALIDATORS
+from fedgpt2.protocol.leadership import MOST_VALIDATORS
 from fedgpt2.protocol.messages import Hex64, Line, Message, Natural, Word
 from fedgpt2.types import Digest, ModelShape
 

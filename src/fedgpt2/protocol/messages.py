@@ -12,7 +12,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from fedgpt2.errors import LINE_LENGTH, Culprit, ProtocolError, Reason
 from fedgpt2.protocol.deal import Range, count_sequences, joined, split
-from fedgpt2.protocol.leader_terms import NO_TERM, Term
+from fedgpt2.protocol.leadership import NO_TERM, Term
 from fedgpt2.types import ModelShape
 
 NO_WEIGHTS_YET = "the state was not there by the deadline"  # a receipt's detail, which the miner recognises

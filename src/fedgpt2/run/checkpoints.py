@@ -1,4 +1,4 @@
-"""Save and load checkpoints: the weights, optimizer state and progress of a run after one round, in one folder.
+"""Save, load and delete checkpoints: folders with the weights, optimizer state and progress of a run after a round.
 
     round-000123/  model.safetensors  optimizer.safetensors  state.json  manifest.json
 
@@ -27,8 +27,8 @@ from torch import Tensor
 from fedgpt2.errors import CheckpointError, OtherOptimizerError, ProtocolError, RunDirectoryError
 from fedgpt2.protocol.digests import blob_digest
 from fedgpt2.protocol.tensors import header_length, names, read_header, write_header
+from fedgpt2.system.mps_lock import one_at_a_time
 from fedgpt2.system.storage.files import disk_errors, fsync_folder, write_parts
-from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.system.storage.pinned import host_buffer
 from fedgpt2.types import Schema
 

@@ -14,7 +14,7 @@ from fedgpt2.data.dataset import DataSet
 from fedgpt2.event_loop import Stop
 from fedgpt2.network.link.mirror import Mirror
 from fedgpt2.protocol.identity.signing import Signer
-from fedgpt2.protocol.leader_terms import NO_TERM, Term
+from fedgpt2.protocol.leadership import NO_TERM, Term
 from fedgpt2.run.directory import RunDirectory
 from fedgpt2.validator.audit.open_checks import OpenChecks
 from fedgpt2.validator.audit.stored_checks import KeptChecks

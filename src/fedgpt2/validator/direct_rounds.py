@@ -39,7 +39,7 @@ from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.run.checkpoints import Checkpoint
 from fedgpt2.run.directory import RunDirectory
 from fedgpt2.run.ledger.stored_end import EndCause, StoredEnd
-from fedgpt2.system.storage.mps import one_at_a_time
+from fedgpt2.system.mps_lock import one_at_a_time
 from fedgpt2.training.algorithms.optimizer_steps import TakenStep
 from fedgpt2.types import Digest
 from fedgpt2.validator.checked_rounds import CheckedRounds

@@ -16,9 +16,10 @@ from fedgpt2.network.link.blobs import Blob
 from fedgpt2.protocol.messages import Envelope
 from fedgpt2.protocol.news import NEWS_SECONDS, FinalModel, News, RunState
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.reporting.observe.audience import concerns, is_among_friends
+from fedgpt2.reporting.observe.among_friends import is_among_friends
 from fedgpt2.reporting.observe.formatting import some_of
 from fedgpt2.reporting.observe.lines import stall_line
+from fedgpt2.reporting.observe.miner_concerns import concerns
 from fedgpt2.reporting.observe.miner_names import Names
 from fedgpt2.reporting.observe.view import RunView
 from fedgpt2.run.invitations import read_invitations

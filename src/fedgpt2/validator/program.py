@@ -15,7 +15,7 @@ from fedgpt2.network.link.mirror import open_store
 from fedgpt2.network.link.own_addresses import reachable
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.wallet import open_hotkey
-from fedgpt2.reporting.observe.audience import is_among_friends
+from fedgpt2.reporting.observe.among_friends import is_among_friends
 from fedgpt2.reporting.observe.observer import Both, Observer
 from fedgpt2.reporting.observe.view import RunView
 from fedgpt2.reporting.observe.waiting import announced
@@ -24,7 +24,7 @@ from fedgpt2.validator.checked_rounds import CheckedRounds
 from fedgpt2.validator.direct_rounds import DirectRounds, DirectStart
 from fedgpt2.validator.leader_start import Leadership, LeaderStart
 from fedgpt2.validator.miners.invitation import public_place
-from fedgpt2.validator.miners.link_upkeep import with_port_of_links
+from fedgpt2.validator.miners.invitation_upkeep import with_port_of_links
 from fedgpt2.validator.miners.ports import addresses_of
 from fedgpt2.validator.mode import Mode
 from fedgpt2.validator.settings_check import check_names, check_sequence

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.dataset import DataSet
 from fedgpt2.protocol.round_record import Evidence
-from fedgpt2.system.storage.mps import one_at_a_time
+from fedgpt2.system.mps_lock import one_at_a_time
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.audit.measuring import MeasuredRound
 from fedgpt2.validator.audit.meters import measure

@@ -8,7 +8,7 @@ from fedgpt2.data.dataset import DataSet
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.page_source import Pool, has_row_groups
 from fedgpt2.model.device.memory import peak_memory
-from fedgpt2.reporting.observe.audience import is_among_friends
+from fedgpt2.reporting.observe.among_friends import is_among_friends
 from fedgpt2.reporting.observe.observer import Observer, RunStart
 from fedgpt2.run.directory import RunDirectory
 from fedgpt2.run.ledger.stored_end import EndCause, RunEnd

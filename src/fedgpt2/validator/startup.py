@@ -29,8 +29,8 @@ from fedgpt2.event_loop import Stop, Stopped, entered_off_loop, off_loop, until_
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.pretrained.initial_model import with_size
 from fedgpt2.protocol.identity.signing import Signer
-from fedgpt2.protocol.leader_terms import NO_TERM, Term
-from fedgpt2.reporting.observe.audience import is_among_friends
+from fedgpt2.protocol.leadership import NO_TERM, Term
+from fedgpt2.reporting.observe.among_friends import is_among_friends
 from fedgpt2.reporting.observe.observer import Observer, RunStart
 from fedgpt2.reporting.observe.protected_run import with_protection
 from fedgpt2.reporting.observe.waiting import announced

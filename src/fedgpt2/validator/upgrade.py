@@ -13,11 +13,11 @@ from fedgpt2.data.manifest import read_manifest
 from fedgpt2.data.preparation.spool import Progress
 from fedgpt2.model.pretrained.initial_model import with_size
 from fedgpt2.run.directory import check_same_run
+from fedgpt2.run.migration.converted_copy import readable
+from fedgpt2.run.migration.in_place import upgrade
 from fedgpt2.run.migration.manifest import manifest_to_check
 from fedgpt2.run.migration.releases import is_earlier, run_info
 from fedgpt2.run.migration.rows import data_as_read, sides_in_todays_reading
-from fedgpt2.run.migration.steps import upgrade
-from fedgpt2.run.migration.view import readable
 from fedgpt2.run.recipe import read_recipe
 from fedgpt2.run.recipe_file import KEPT_ROWS, write_recipe
 from fedgpt2.run.settings import has_checkpoint, new_run_advice, resolve_for_run

@@ -13,11 +13,11 @@ import numpy as np
 import pytest
 
 from fedgpt2.config import DataSource
-from fedgpt2.data.document_counts import COPIES
 from fedgpt2.data.files.held_out_names import Split, splits_of
 from fedgpt2.data.formats.running_text import document_spans
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.page_source import Pool, pool_of
+from fedgpt2.data.reading_report import COPIES
 from fedgpt2.data.slot_assignment import verify
 from fedgpt2.data.sources import check_source, corpus_for, open_corpus, open_source
 from fedgpt2.errors import CorpusError, Refused

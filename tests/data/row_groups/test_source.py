@@ -235,7 +235,7 @@ def test_a_span_lasts_as_long_as_its_pages(hub: LoopbackHub, tmp_path: Path):
 
 
 def _tokens(source: ParquetSource):
-    from fedgpt2.data.tokens import pack
+    from fedgpt2.data.token_cache import pack
 
     return lambda page: pack(source.documents(Pool.ASSIGN, page))
 

@@ -16,7 +16,7 @@ from fedgpt2.config import Data, DataSource
 from fedgpt2.data.embedded_corpus import SampleSource
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import divide, open_source
-from fedgpt2.data.tokens import TokenCache, pack
+from fedgpt2.data.token_cache import TokenCache, pack
 from fedgpt2.model.pretrained.tokenizer import read_tokenizer
 from tests.model.families.chat_model import ADDS_BEGIN, BEGIN, END, save_chat_model
 from tests.model.families.models import in_transformers

@@ -12,7 +12,7 @@ from tokenizers import decoders, models, normalizers, pre_tokenizers, trainers
 import fedgpt2
 from fedgpt2.api.language_model import open_any
 from fedgpt2.config import Data, Model, Run, SimulationConfig
-from fedgpt2.data.tokens import pack, page_windows
+from fedgpt2.data.token_cache import pack, page_windows
 from fedgpt2.errors import UsageError
 from fedgpt2.model.loss import mean_loss
 from fedgpt2.model.pretrained.tokenizer import read_tokenizer

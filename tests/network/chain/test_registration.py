@@ -8,7 +8,7 @@ from fedgpt2.config import Axon, MinerChain, MinerConfig
 from fedgpt2.errors import ChainError, UsageError
 from fedgpt2.miner.program import check_network
 from fedgpt2.miner.registration import Registration, public_address
-from fedgpt2.miner.turns import Turns
+from fedgpt2.miner.time_sharing import Turns
 from fedgpt2.protocol.identity.signing import Authenticator
 from fedgpt2.validator.subnet.polling import too_little_stake
 

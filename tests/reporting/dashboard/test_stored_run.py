@@ -20,7 +20,7 @@ from fedgpt2.event_loop import Stop
 from fedgpt2.protocol.sites import Schedule, Size
 from fedgpt2.reporting.dashboard.history import History
 from fedgpt2.reporting.dashboard.live_run import LiveRun
-from fedgpt2.reporting.dashboard.presence import FILE, keeping_presence
+from fedgpt2.reporting.dashboard.live_status import FILE, keeping_presence
 from fedgpt2.reporting.dashboard.show_run import show_run, watched
 from fedgpt2.reporting.dashboard.stored_run import read_rounds, read_stored
 from fedgpt2.reporting.observe.observer import Absence, Observer, RunStart, Waiting

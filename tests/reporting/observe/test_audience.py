@@ -15,10 +15,11 @@ from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.pay import NOT_AUDITED
 from fedgpt2.protocol.round_record import PhaseSeconds, Work
 from fedgpt2.reporting.dashboard.live_run import LiveRun
-from fedgpt2.reporting.observe.audience import concerns, is_among_friends, was_among_friends
+from fedgpt2.reporting.observe.among_friends import is_among_friends, was_among_friends
 from fedgpt2.reporting.observe.console import Live
 from fedgpt2.reporting.observe.json_lines import JsonLines
 from fedgpt2.reporting.observe.lines import Lines
+from fedgpt2.reporting.observe.miner_concerns import concerns
 from fedgpt2.reporting.observe.miner_display import MinerDisplay
 from fedgpt2.reporting.observe.miner_lines import friendly_line, news_line
 from fedgpt2.reporting.observe.observer import Both, RunStart

@@ -11,7 +11,7 @@ from fedgpt2.config.defaults import resolve
 from fedgpt2.config.site_restrictions import fixed_by_sites, with_sites
 from fedgpt2.protocol.round_record import encode_record
 from fedgpt2.protocol.sites import Size
-from fedgpt2.reporting.observe.audience import is_among_friends, was_among_friends
+from fedgpt2.reporting.observe.among_friends import is_among_friends, was_among_friends
 from fedgpt2.reporting.observe.console import Live
 from fedgpt2.reporting.observe.lines import Lines
 from fedgpt2.reporting.observe.miner_display import MinerDisplay

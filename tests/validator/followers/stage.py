@@ -14,7 +14,7 @@ from fedgpt2.event_loop import Stop
 from fedgpt2.network.link.axon_address import Address
 from fedgpt2.network.link.connected_miner import ConnectedMiner
 from fedgpt2.protocol.identity.signing import Signer
-from fedgpt2.protocol.leader_terms import Term
+from fedgpt2.protocol.leadership import Term
 from fedgpt2.protocol.messages import Envelope, Receipt, decode, encode
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.run.directory import open_run_directory

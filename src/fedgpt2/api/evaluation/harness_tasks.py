@@ -45,8 +45,8 @@ def score_tasks(
     chat = _knows_conversations(found) if chat is None else chat
     if system and not chat:
         raise UsageError("--system is the first message of a conversation; add --chat")
-    from fedgpt2.model.scores.harness import load_tasks, run_task
     from fedgpt2.model.scores.harness_model import ChatPrompts, HarnessModel
+    from fedgpt2.model.scores.harness_run import load_tasks, run_task
 
     loaded, weights, scores = load_tasks(named), found.digest(), []
     tokenizer = found.tokenizer.for_prompts()

@@ -27,7 +27,7 @@ from fedgpt2.data.preparation.prepared_file import RENDERED, PreparedSource
 from fedgpt2.data.preparation.user_files import Files, read_chats
 from fedgpt2.data.sites.terms import usable_examples
 from fedgpt2.data.sources import divide, open_source
-from fedgpt2.data.tokens import TokenCache
+from fedgpt2.data.token_cache import TokenCache
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.model.chat.messages import Chat
 from fedgpt2.model.chat.template import PLAIN, ChatTemplate

@@ -6,7 +6,7 @@
     delimited, workbook  CSV and spreadsheets, through `headers`, `sheets/`, `sheet_tables` and `text_tables`
     parquet, arrow       through `typed_tables`; `arrow_batches` and `arrow_messages` bound the memory
     records              makes a document of each record, by its `columns` and the usual `layouts`
-    messages             reads a conversation's messages, with `tool_calls`; `turns` gathers single ones
+    messages             reads a conversation's messages, with `tool_calls`; `single_messages` gathers them
     unsuitable_files     refuses PDF, archives and the like
 
 If a reader comes to give other documents for a file that a release has taken, add its former rule to

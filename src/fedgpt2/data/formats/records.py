@@ -13,7 +13,7 @@ from fedgpt2.data.formats.layouts import Layout, Turns
 from fedgpt2.data.formats.messages import joined, role_of
 from fedgpt2.data.formats.open_file import Document, Numbered, OpenFile
 from fedgpt2.data.formats.record_values import Columns, Record, as_text, is_missing
-from fedgpt2.data.formats.turns import Conversations, Turn, position_of
+from fedgpt2.data.formats.single_messages import Conversations, Turn, position_of
 from fedgpt2.errors import UnreadableTextError
 from fedgpt2.model.chat.messages import ROLES, Chat, Conversation, Message
 from fedgpt2.terminal import shell_flags

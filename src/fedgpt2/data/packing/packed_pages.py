@@ -24,15 +24,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedgpt2.batch import MARKED, Batch
-from fedgpt2.data.document_counts import COPIES, CUT_AT_TURN, CUT_IN_TURN, NO_ANSWER, NO_ROOM, Account, Packing
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.packing.best_fit import SequenceLengths, sequence_lengths, shuffled_rows
 from fedgpt2.data.packing.examples import Example, examples_of, in_pieces, shortened
 from fedgpt2.data.page_source import CONVERSATIONS, Pool
 from fedgpt2.data.preparation.prepared_file import Header, PreparedSource, append_header, append_table
 from fedgpt2.data.preparation.spool import Progress
+from fedgpt2.data.reading_report import COPIES, CUT_AT_TURN, CUT_IN_TURN, NO_ANSWER, NO_ROOM, Account, Packing
 from fedgpt2.data.reading_rules import NO_SPLIT
-from fedgpt2.data.tokens import identity
+from fedgpt2.data.token_cache import identity
 from fedgpt2.errors import CorpusError, TooSmallError
 from fedgpt2.model.tokenizer.interface import Tokenizer
 

@@ -15,7 +15,6 @@ import numpy as np
 from msgspec import structs
 from numpy.typing import NDArray
 
-from fedgpt2.data.document_counts import COPIES, DRAWN, EMPTY, IN_COPIED_FILE, LAST, Account
 from fedgpt2.data.files.held_out_names import Split
 from fedgpt2.data.held_out_rows import HELD_OUT_SHARE, Keys, Seen, Sides, SplitRule, draw_of, text_key, to_bytes
 from fedgpt2.data.page_source import LEAST_DOCUMENTS, PAGE_DOCUMENTS, Pool, pool_of
@@ -32,6 +31,7 @@ from fedgpt2.data.preparation.held_out_conversations import (
     without_trained_relatives,
 )
 from fedgpt2.data.preparation.spool import ENTRY, SPANS, START, Entries, Spool
+from fedgpt2.data.reading_report import COPIES, DRAWN, EMPTY, IN_COPIED_FILE, LAST, Account
 from fedgpt2.data.reading_rules import NO_SPLIT, SPLIT_BY_QUESTION
 from fedgpt2.errors import TooSmallError
 

@@ -21,11 +21,11 @@ import msgspec
 
 from fedgpt2.batch import MARKED
 from fedgpt2.data.disk_cache import Store
-from fedgpt2.data.document_counts import Account
 from fedgpt2.data.held_out_rows import Sides
 from fedgpt2.data.page_source import CONVERSATIONS, PAGE_DOCUMENTS, Pool, SourceFile, check_page
 from fedgpt2.data.preparation.division import Division
 from fedgpt2.data.preparation.spool import START, Spool, decoded
+from fedgpt2.data.reading_report import Account
 from fedgpt2.data.reading_rules import Reading
 from fedgpt2.errors import CorpusError
 from fedgpt2.model.chat.template import ChatTemplate

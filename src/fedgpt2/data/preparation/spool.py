@@ -18,7 +18,6 @@ from numpy.typing import NDArray
 
 from fedgpt2.config import DataSource
 from fedgpt2.config.data import OFF
-from fedgpt2.data.document_counts import REJECTED
 from fedgpt2.data.files.held_out_files import splits_in, splits_with_sheets
 from fedgpt2.data.files.held_out_names import Split, splits_by_words
 from fedgpt2.data.files.listing import Listing
@@ -32,6 +31,7 @@ from fedgpt2.data.held_out_rows import Keys, SplitRule, text_key
 from fedgpt2.data.page_source import SourceFile
 from fedgpt2.data.preparation.relatives import Relatives
 from fedgpt2.data.preparation.rendering import Rendered, Renderer
+from fedgpt2.data.reading_report import REJECTED
 from fedgpt2.data.reading_rules import NO_SPLIT, SPLIT_BY_KIND, Rules
 from fedgpt2.model.chat.render import Worker
 from fedgpt2.model.chat.template import VariableCount

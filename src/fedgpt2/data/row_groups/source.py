@@ -12,10 +12,10 @@ import blake3
 
 from fedgpt2.config import DataSource
 from fedgpt2.data.disk_cache import Store
-from fedgpt2.data.document_counts import Account
 from fedgpt2.data.files.hub import Hub, hub_shards
 from fedgpt2.data.files.shards import Shards
 from fedgpt2.data.page_source import Pool, SourceFile, check_page, page_number, pool_sizes
+from fedgpt2.data.reading_report import Account
 from fedgpt2.data.reading_rules import Reading
 from fedgpt2.data.row_groups.decoding import TAIL_BYTES, Footer, decode_documents, footer_start, parse_footer
 from fedgpt2.errors import UnreadableTextError

@@ -19,7 +19,6 @@ from fedgpt2.batch import Batch
 from fedgpt2.config import Data, DataSource, Privacy
 from fedgpt2.config.data import NO_FILES, OFF
 from fedgpt2.data.dataset import DataSet
-from fedgpt2.data.document_counts import CUT_AT_TURN, CUT_IN_TURN, NO_ROOM
 from fedgpt2.data.epochs import sequence_order
 from fedgpt2.data.evaluation_stream import PackedRows, Stream, read_whole
 from fedgpt2.data.held_out_rows import SplitRule
@@ -31,10 +30,11 @@ from fedgpt2.data.preparation.held_out_conversations import HELD_OUT_PART
 from fedgpt2.data.preparation.prepared_file import RENDERED, PreparedSource
 from fedgpt2.data.preparation.spool import Progress
 from fedgpt2.data.preparation.user_files import Files
+from fedgpt2.data.reading_report import CUT_AT_TURN, CUT_IN_TURN, NO_ROOM
 from fedgpt2.data.reading_rules import NO_SPLIT, SPLIT_BY_DRAW, SPLIT_BY_QUESTION
 from fedgpt2.data.sites.learnt_rows import lesson_of, note
 from fedgpt2.data.sources import divide, notices, open_source
-from fedgpt2.data.tokens import TokenCache
+from fedgpt2.data.token_cache import TokenCache
 from fedgpt2.errors import TooSmallError
 from fedgpt2.model.chat.template import ChatTemplate, plain_template
 from fedgpt2.model.tokenizer.interface import Tokenizer, Tokens

@@ -23,7 +23,6 @@ import msgspec
 
 from fedgpt2.config import DataSource
 from fedgpt2.config.data import OFF
-from fedgpt2.data.document_counts import Account
 from fedgpt2.data.files.held_out_files import splits_in
 from fedgpt2.data.files.held_out_names import Split
 from fedgpt2.data.files.opening import check_files, how_read, opened_file, with_sheets
@@ -34,6 +33,7 @@ from fedgpt2.data.held_out_rows import draw_of, keys_of, text_key
 from fedgpt2.data.preparation.rendering import without_surrogates
 from fedgpt2.data.preparation.spool import parts_of
 from fedgpt2.data.preparation.user_files import Files
+from fedgpt2.data.reading_report import Account
 from fedgpt2.data.sites.persons import FurtherColumns, person_of
 from fedgpt2.errors import CorpusError
 from fedgpt2.model.chat.messages import Chat, Use

@@ -15,12 +15,12 @@ import msgspec
 import numpy as np
 from msgspec import structs
 
-from fedgpt2.data.document_counts import NO_ANSWER, NO_ROOM
 from fedgpt2.data.formats.layouts import knows_reasoning, thinking_aloud
 from fedgpt2.data.formats.open_file import Document
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.packing.examples import Example, examples_of, shortened
 from fedgpt2.data.preparation.rendering import BAD, is_bad, remarks_on, rendered
+from fedgpt2.data.reading_report import NO_ANSWER, NO_ROOM
 from fedgpt2.data.sites.protected_rows import Row
 from fedgpt2.errors import TokenizerError
 from fedgpt2.model.chat.messages import Chat, Message, SystemMessage, Use, system_of

@@ -7,7 +7,7 @@ import torch
 
 from fedgpt2.errors import DeviceError
 from fedgpt2.model.device.nvidia import why_no_kernels
-from fedgpt2.system.storage.mps import one_at_a_time
+from fedgpt2.system.mps_lock import one_at_a_time
 
 
 def first_line(error: BaseException) -> str:

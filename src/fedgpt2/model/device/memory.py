@@ -12,7 +12,7 @@ import torch
 
 from fedgpt2.model.cuda_graphs import pool_bytes
 from fedgpt2.model.device.host_limits import physical_memory
-from fedgpt2.system.storage.mps import one_at_a_time
+from fedgpt2.system.mps_lock import one_at_a_time
 
 INTERPRETER_BYTES = 700_000_000  # of Python with torch
 

@@ -15,7 +15,7 @@ from fedgpt2.model.device.host_limits import usable_cores
 from fedgpt2.model.device.memory import keep_freed_memory, total_memory, usable_memory
 from fedgpt2.model.device.nvidia import cuda_count, why_no_cuda
 from fedgpt2.model.device.precision import route_fp32
-from fedgpt2.system.storage.mps import serialise
+from fedgpt2.system.mps_lock import serialise
 
 NO_GPU = "this machine has no GPU"
 

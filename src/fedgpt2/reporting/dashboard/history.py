@@ -16,7 +16,7 @@ from msgspec.structs import asdict
 
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import MinerRecord, PhaseSeconds, RoundRecord
-from fedgpt2.reporting.dashboard.presence import PageView
+from fedgpt2.reporting.dashboard.live_status import PageView
 from fedgpt2.reporting.observe.observer import RunStart
 from fedgpt2.reporting.observe.site_rows import SiteRow
 from fedgpt2.reporting.observe.view import Status

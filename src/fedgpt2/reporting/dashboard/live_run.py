@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.dashboard.history import PHASES, History, MinerRow, Pace, RoundRow, Standing
-from fedgpt2.reporting.dashboard.presence import Presence
+from fedgpt2.reporting.dashboard.live_status import Presence
 from fedgpt2.reporting.observe.miner_names import Names
 from fedgpt2.reporting.observe.observer import Observer, RunStart
 from fedgpt2.reporting.observe.site_rows import SiteRow

@@ -14,7 +14,7 @@ from fedgpt2.event_loop import Stop, Stopped, cancel_all, off_loop, until_stoppe
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.dashboard.history import History
 from fedgpt2.reporting.dashboard.live_run import LiveRun
-from fedgpt2.reporting.dashboard.presence import Presence, Wait, keeping_presence
+from fedgpt2.reporting.dashboard.live_status import Presence, Wait, keeping_presence
 from fedgpt2.reporting.dashboard.server import serve
 from fedgpt2.reporting.dashboard.stored_run import Stored, read_rounds, read_stored
 from fedgpt2.reporting.observe.observer import Both, Observer, RunStart

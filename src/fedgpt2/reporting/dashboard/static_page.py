@@ -19,7 +19,7 @@ from fedgpt2.errors import UsageError
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
 from fedgpt2.reporting.dashboard.history import History
 from fedgpt2.reporting.dashboard.live_run import PageData
-from fedgpt2.reporting.dashboard.presence import is_running
+from fedgpt2.reporting.dashboard.live_status import is_running
 from fedgpt2.reporting.dashboard.server import LAST_ROUNDS, POLICY, PUBLIC_TEXTS, assets, explanations
 from fedgpt2.reporting.observe.miner_names import Names
 from fedgpt2.reporting.observe.observer import RunStart

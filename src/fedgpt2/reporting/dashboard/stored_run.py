@@ -14,8 +14,8 @@ from fedgpt2.errors import RunDirectoryError
 from fedgpt2.network.link.axon_address import parse
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.dashboard.history import History
-from fedgpt2.reporting.dashboard.presence import Presence, is_running, read_presence
-from fedgpt2.reporting.observe.audience import was_among_friends
+from fedgpt2.reporting.dashboard.live_status import Presence, is_running, read_presence
+from fedgpt2.reporting.observe.among_friends import was_among_friends
 from fedgpt2.reporting.observe.observer import RunStart
 from fedgpt2.reporting.observe.protected_run import with_protection
 from fedgpt2.run.ledger.ledger import Ledger

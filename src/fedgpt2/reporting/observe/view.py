@@ -9,7 +9,7 @@ from enum import StrEnum
 import msgspec
 
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.reporting.observe.audience import concerns
+from fedgpt2.reporting.observe.miner_concerns import concerns
 from fedgpt2.reporting.observe.miner_names import Names
 from fedgpt2.reporting.observe.observer import Observer, RunStart, Waiting
 from fedgpt2.reporting.observe.progress import RECENT, PhaseTimes, Progress

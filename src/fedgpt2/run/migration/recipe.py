@@ -13,8 +13,8 @@ from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.pretrained.extras import Extras
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.run.ledger.site_groups import read_groups
+from fedgpt2.run.migration.converted_copy import readable
 from fedgpt2.run.migration.releases import run_info
-from fedgpt2.run.migration.view import readable
 from fedgpt2.run.recipe_file import OwnFiles, Recipe
 from fedgpt2.system.storage.files import disk_errors
 

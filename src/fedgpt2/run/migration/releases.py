@@ -1,6 +1,6 @@
 """Tell from its config.json whether a run is of an earlier release, and read that file in today's form.
 
-Open a run that may be of an earlier release only through `run_info`, `readable` (`migration.view`) or
+Open a run that may be of an earlier release only through `run_info`, `readable` (`migration.converted_copy`) or
 `validator.upgrade`, and its data through `data_as_read` (`migration.rows`). Every start of a run calls this module
 before it has loaded torch, so the conversion is imported only when needed.
 """

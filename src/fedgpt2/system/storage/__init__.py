@@ -9,5 +9,4 @@ bases          finds a LoRA run's base model by its digest
 buffer_pools   large buffers that are mapped from files
 pinned         host memory for copies to and from a GPU
 shared_memory  segments that other processes read
-mps            the lock of a Mac's GPU
 """

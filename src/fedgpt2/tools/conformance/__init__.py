@@ -2,8 +2,8 @@
 
 program             runs all checks, whose results `report` prints
 gradient_checks     tokens, gradients, codecs and the work log
-state_checks        the states of local steps
-transfer_checks     broken connections, repeated orders, receipts and time limits
+local_step_checks   the states of local steps
+delivery_checks     broken connections, repeated orders, receipts and time limits
 request_cases       single wrong requests, which `request_writer` writes and `raw_http` sends
 miner_under_test    complete orders, and their answers
 """

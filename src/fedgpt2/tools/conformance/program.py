@@ -27,14 +27,14 @@ from fedgpt2.protocol.messages import (
     Info,
 )
 from fedgpt2.protocol.streaming import STREAMING
+from fedgpt2.tools.conformance.delivery_checks import check_answer, check_time_limit, check_upload
 from fedgpt2.tools.conformance.gradient_checks import check_codecs, check_epochs, check_log, check_tensors, check_tokens
+from fedgpt2.tools.conformance.local_step_checks import check_states
 from fedgpt2.tools.conformance.miner_under_test import MinerUnderTest
 from fedgpt2.tools.conformance.raw_http import reason_of
 from fedgpt2.tools.conformance.report import Report
 from fedgpt2.tools.conformance.request_cases import requests
 from fedgpt2.tools.conformance.request_writer import Case, RequestWriter
-from fedgpt2.tools.conformance.state_checks import check_states
-from fedgpt2.tools.conformance.transfer_checks import check_answer, check_time_limit, check_upload
 from fedgpt2.tools.settings import ConformanceSettings
 from fedgpt2.training import codec
 from fedgpt2.training.codec.interface import Role

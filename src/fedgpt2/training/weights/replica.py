@@ -17,7 +17,7 @@ from fedgpt2.model.flat_state import FlatState
 from fedgpt2.protocol.digests import model_digest
 from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.protocol.tensors import PREFIX, Layout
-from fedgpt2.system.storage.mps import one_at_a_time
+from fedgpt2.system.mps_lock import one_at_a_time
 from fedgpt2.system.storage.pinned import host_buffer
 from fedgpt2.training.codec import Codec, Scratch, decode, decoded_bytes
 from fedgpt2.training.weights.rounding import round_weights

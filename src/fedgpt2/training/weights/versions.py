@@ -26,7 +26,7 @@ from fedgpt2.protocol.digests import blob_digest, model_digest
 from fedgpt2.protocol.messages import MAX_UPDATES, REQUIRED_CODEC, ROUNDED_CODEC, BlobRef
 from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.protocol.tensors import PREFIX
-from fedgpt2.system.storage.mps import one_at_a_time
+from fedgpt2.system.mps_lock import one_at_a_time
 from fedgpt2.system.storage.pinned import host_buffer
 from fedgpt2.training import codec as codecs
 from fedgpt2.training.codec import Codec, Payload, Scratch

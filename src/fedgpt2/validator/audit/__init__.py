@@ -3,7 +3,7 @@
 After each step, the validator calls the *meter* of its ranking rule. The default meter audits:
 
     measuring, meters     the interface of a meter, and the meters by name
-    audit_round           the default meter: it draws miners, and gives each to a kind of audit
+    default_meter         the default meter: it draws miners, and gives each to a kind of audit
     interface             what an audit is given, and the interface of a kind of audit
     budget                how often a host checks strangers; `friend_checks` is for invited friends
     round_seed            the secret behind all random draws of a round

@@ -25,7 +25,7 @@ the host's training.
 from collections.abc import Mapping, Sequence
 
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.system.storage.mps import one_at_a_time
+from fedgpt2.system.mps_lock import one_at_a_time
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.admitted_gradient import AdmittedGradient
@@ -36,7 +36,7 @@ from fedgpt2.validator.audit.work_logs import check_tokens, usual_chance
 from fedgpt2.validator.ranking.rule import Doubts
 from fedgpt2.validator.ranking.table import pays_by_period
 from fedgpt2.validator.ranking.verified.account import CLEAR_AGREEMENT
-from fedgpt2.validator.ranking.verified.evidence import trusts_streaming
+from fedgpt2.validator.ranking.verified.account_updates import trusts_streaming
 
 # Shares of the budget. They add up to much less than all of it, so that an unlucky series of draws stays within it.
 _GATE = 0.05

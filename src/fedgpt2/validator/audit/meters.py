@@ -1,12 +1,12 @@
 """The meters by name, and how a round calls one. Blocking.
 
-A ranking rule names its meter in `RankingRule.meter`; `measuring` has the interface, and `audit_round` the default.
+A ranking rule names its meter in `RankingRule.meter`; `measuring` has the interface, and `default_meter` the default.
 """
 
 from fedgpt2.errors import SetupError
 from fedgpt2.protocol.round_record import Evidence
 from fedgpt2.registry import Registry, plugin_errors
-from fedgpt2.validator.audit.audit_round import AuditMeter
+from fedgpt2.validator.audit.default_meter import AuditMeter
 from fedgpt2.validator.audit.measuring import MeasuredRound, Meter
 from fedgpt2.validator.ranking.registry import FLAG, RULES, rule_named
 

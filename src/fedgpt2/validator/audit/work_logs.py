@@ -35,7 +35,7 @@ from fedgpt2.validator.audit.interface import AuditedRound, Findings, Submission
 from fedgpt2.validator.audit.loss_effects import cosines
 from fedgpt2.validator.audit.short_answers import varied_rows
 from fedgpt2.validator.audit.sketch_similarity import cosine, most_typical, without
-from fedgpt2.validator.ranking.verified.evidence import trusts_streaming
+from fedgpt2.validator.ranking.verified.account_updates import trusts_streaming
 
 _COST = 0.01  # share of a miner's tokens that checks recompute
 _MIN_CHANCE = 0.1  # of a check in a round, however few parts an order has

@@ -13,7 +13,7 @@ from fedgpt2.model.flat_state import FlatState
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.protocol.following import CheckpointStatement, RunStatement
 from fedgpt2.protocol.messages import BlobRef
-from fedgpt2.system.storage.mps import one_at_a_time
+from fedgpt2.system.mps_lock import one_at_a_time
 from fedgpt2.training import codec
 from fedgpt2.training.weights.versions import StateBlob
 from fedgpt2.types import Digest, Schema

@@ -18,7 +18,7 @@ from fedgpt2.network.link.reverse_listener import ReverseListener
 from fedgpt2.protocol.following import Progress
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.wallet import open_hotkey
-from fedgpt2.protocol.leader_terms import Term
+from fedgpt2.protocol.leadership import Term
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.observe.observer import Both, Observer
 from fedgpt2.run.ledger.ledger import Ledger

@@ -11,7 +11,7 @@ from fedgpt2.event_loop import off_loop
 from fedgpt2.model.pretrained.bases.transfer import read_piece
 from fedgpt2.network.link.axon_client import AxonClient
 from fedgpt2.protocol.base_model import BaseOffer, BaseStatus
-from fedgpt2.protocol.leader_terms import Term
+from fedgpt2.protocol.leadership import Term
 from fedgpt2.run.directory import RunDirectory
 from fedgpt2.units import volume
 

@@ -26,7 +26,7 @@ from fedgpt2.validator.miners.discovery import Discovery, check_miner
 from fedgpt2.validator.miners.invitation import (
     Door,
 )
-from fedgpt2.validator.miners.link_upkeep import keep_links, open_door
+from fedgpt2.validator.miners.invitation_upkeep import keep_links, open_door
 from fedgpt2.validator.miners.ports import RefusalLog, addresses_of
 from fedgpt2.validator.miners.tenure import Tenure
 from fedgpt2.validator.step.device_memory import Lease

@@ -24,7 +24,7 @@ from fedgpt2.network.link.mirror import Mirror
 from fedgpt2.protocol.deal import Deal, Range
 from fedgpt2.protocol.digests import work_id
 from fedgpt2.protocol.identity.signing import Signer
-from fedgpt2.protocol.leader_terms import NO_TERM, Term
+from fedgpt2.protocol.leadership import NO_TERM, Term
 from fedgpt2.protocol.messages import (
     MANIFEST_CODEC,
     PAGE_CODEC,

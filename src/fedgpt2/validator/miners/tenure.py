@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from fedgpt2.protocol.leader_terms import NO_TERM, Term
+from fedgpt2.protocol.leadership import NO_TERM, Term
 
 
 @dataclass(frozen=True)

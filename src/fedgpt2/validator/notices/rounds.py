@@ -6,7 +6,7 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.conditions import REMOTE, downloads_outlast_rounds, may_share_memory
 from fedgpt2.errors import Culprit
 from fedgpt2.protocol.round_record import Limit, PlanRecord, RoundRecord
-from fedgpt2.reporting.observe.audience import is_among_friends
+from fedgpt2.reporting.observe.among_friends import is_among_friends
 from fedgpt2.reporting.observe.exclusions import Exclusions
 from fedgpt2.reporting.observe.formatting import loss, many
 from fedgpt2.reporting.observe.lines import speedup_line

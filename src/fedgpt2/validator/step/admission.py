@@ -29,7 +29,7 @@ from fedgpt2.protocol.round_record import Status
 from fedgpt2.protocol.step_log import read_steps
 from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.protocol.work_log import read_log
-from fedgpt2.system.storage.mps import one_at_a_time
+from fedgpt2.system.mps_lock import one_at_a_time
 from fedgpt2.training import codec
 from fedgpt2.training.codec.fragments import FragmentCodec
 from fedgpt2.types import Digest, Hotkey, Schema

@@ -18,7 +18,7 @@ from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.loss import part_sizes
 from fedgpt2.protocol.digests import blob_digest
 from fedgpt2.run.checkpoint_state import Best
-from fedgpt2.system.storage.mps import one_at_a_time
+from fedgpt2.system.mps_lock import one_at_a_time
 from fedgpt2.system.storage.pinned import host_buffer
 from fedgpt2.training.weights.versions import WeightVersions
 from fedgpt2.validator.plan.schedule import Position

@@ -30,7 +30,7 @@ from fedgpt2.model.output_head import Check
 from fedgpt2.model.precision_check import CHECKED, measure_precision
 from fedgpt2.model.pretrained.tokenizer import added_ids
 from fedgpt2.model.tokenizer.interface import Tokenizer
-from fedgpt2.system.storage.mps import one_at_a_time
+from fedgpt2.system.mps_lock import one_at_a_time
 from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.weights.versions import WeightVersions
 from fedgpt2.types import ModelShape

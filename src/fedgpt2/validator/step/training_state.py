@@ -37,7 +37,7 @@ from fedgpt2.protocol.round_record import PlanRecord
 from fedgpt2.protocol.streaming import BITS, Fragment
 from fedgpt2.run.checkpoint_state import CheckpointState, read_state
 from fedgpt2.run.checkpoints import Checkpoint
-from fedgpt2.system.storage.mps import one_at_a_time
+from fedgpt2.system.mps_lock import one_at_a_time
 from fedgpt2.training import codec
 from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.training.algorithms.optimizer_steps import TakenStep, take_steps

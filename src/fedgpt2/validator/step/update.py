@@ -17,7 +17,7 @@ from fedgpt2.data.dataset import DataSet
 from fedgpt2.errors import MinerFault, Reason, Refused
 from fedgpt2.protocol.round_record import GateRecord
 from fedgpt2.protocol.streaming import Fragment
-from fedgpt2.system.storage.mps import one_at_a_time
+from fedgpt2.system.mps_lock import one_at_a_time
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.admitted_gradient import AdmittedGradient
 from fedgpt2.validator.aggregation.history import History

@@ -25,7 +25,7 @@ from fedgpt2.network.link.http_server import Server
 from fedgpt2.protocol.following import Mandate, Progress, Standing
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.wallet import wallet_flags
-from fedgpt2.protocol.leader_terms import MOST_VALIDATORS
+from fedgpt2.protocol.leadership import MOST_VALIDATORS
 from fedgpt2.system.storage.files import disk_errors, write_durably
 from fedgpt2.terminal import shell_command
 from fedgpt2.validator.followers.takeover.chain import ChainElection

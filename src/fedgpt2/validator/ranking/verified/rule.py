@@ -13,8 +13,8 @@ from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.ranking.rank import Rank, lines_by_score, placed
 from fedgpt2.validator.ranking.rule import Doubts, RankingRule
 from fedgpt2.validator.ranking.verified.account import Account, Loss
+from fedgpt2.validator.ranking.verified.account_updates import add_evidence, usual_signal
 from fedgpt2.validator.ranking.verified.earnings import accounts_at, add_earnings, discount_of
-from fedgpt2.validator.ranking.verified.evidence import add_evidence, usual_signal
 
 
 class Verified(RankingRule[Account]):

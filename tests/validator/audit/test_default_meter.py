@@ -8,7 +8,7 @@ import torch
 
 from fedgpt2.batch import Batch
 from fedgpt2.protocol.round_record import Trace
-from fedgpt2.validator.audit.audit_round import audit_round
+from fedgpt2.validator.audit.default_meter import audit_round
 from fedgpt2.validator.audit.interface import AuditedRound, Findings, Submission
 from fedgpt2.validator.audit.log_request import asking_for_log
 from tests.network.link.orders import issue

@@ -14,8 +14,8 @@ from fedgpt2.network.link.own_addresses import Interface
 from fedgpt2.run.invitations import Invitations, Relay, changing
 from fedgpt2.setting_fields import auto
 from fedgpt2.validator.miners.invitation import has_moved, move_invitations
-from fedgpt2.validator.miners.link_notices import dead_links_line, reach_line
-from fedgpt2.validator.miners.link_upkeep import with_port_of_links
+from fedgpt2.validator.miners.invitation_notices import dead_links_line, reach_line
+from fedgpt2.validator.miners.invitation_upkeep import with_port_of_links
 from fedgpt2.validator.miners.ports import RefusalLog
 from tests.network.link.test_own_addresses import have_cards
 

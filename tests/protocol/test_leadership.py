@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from fedgpt2.errors import ProtocolError
 from fedgpt2.protocol.following import Mandate, Progress, Standing
-from fedgpt2.protocol.leader_terms import NO_TERM, Term
+from fedgpt2.protocol.leadership import NO_TERM, Term
 from fedgpt2.protocol.messages import Info, Order, decode, encode
 from tests.miner.test_order_checks import ORDER
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from fedgpt2.data.disk_cache import Store
 from fedgpt2.data.formats.running_text import document_spans
 from fedgpt2.data.page_source import Pool, SourceFile
-from fedgpt2.data.tokens import TOKENS_VERSION, TokenCache, encode, pack, page_windows, window_count
+from fedgpt2.data.token_cache import TOKENS_VERSION, TokenCache, encode, pack, page_windows, window_count
 from fedgpt2.model.tokenizer.gpt2 import EOT
 
 

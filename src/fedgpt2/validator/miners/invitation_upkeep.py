@@ -26,7 +26,7 @@ from fedgpt2.validator.miners.invitation import (
     move_invitations,
     open_invitations,
 )
-from fedgpt2.validator.miners.link_notices import dead_links_line, invite_command, reach_line
+from fedgpt2.validator.miners.invitation_notices import dead_links_line, invite_command, reach_line
 from fedgpt2.validator.miners.ports import addresses_of
 from fedgpt2.validator.miners.relay import RelayKeeper, checked_relay, relay_for
 

@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 
 from fedgpt2.miner.eviction import Kept, surplus
-from fedgpt2.miner.turns import Turns
+from fedgpt2.miner.time_sharing import Turns
 
 TICK = 0.1
 

@@ -10,9 +10,9 @@ from fedgpt2.miner.trainer import Trainer
 from fedgpt2.network.link.http_bodies import bytes_response
 from fedgpt2.protocol.messages import Info
 from fedgpt2.protocol.step_log import StepLog
+from fedgpt2.tools.conformance.local_step_checks import check_states
 from fedgpt2.tools.conformance.miner_under_test import MinerUnderTest
 from fedgpt2.tools.conformance.report import Report
-from fedgpt2.tools.conformance.state_checks import check_states
 from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.gradient.work_log_writer import LogWriter
 from fedgpt2.training.optim.diloco import OwnWeights
