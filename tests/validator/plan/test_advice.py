@@ -54,9 +54,9 @@ def test_a_miner_alone_is_not_said_to_wait_for_slower_ones():
     assert "--aggregation.rule" not in said(flags(""), [Plan({"a": 2}, record)] * 30)
 
 
-def test_fewer_slots_have_more_of_a_small_text_for_a_miner_that_reads_no_epochs(words, tmp_path):
+def test_fewer_slots_have_more_of_a_small_text_for_a_miner_that_reads_no_epochs(tmp_path):
     def plan(more):
-        config = flags(f"--model.preset tiny --data.source {words} --data.cache {tmp_path} --data.windows 500 {more}")
+        config = flags(f"--model.preset tiny --data.source sample --data.cache {tmp_path} --data.windows 5000 {more}")
         corpus = open_text(config)
         try:
             return config, plan_for(config, Workload(), Supply(corpus, {"a": 0}), Request(1))
