@@ -98,13 +98,14 @@ def figures(record: Mapping[str, Any]) -> dict[str, str]:
 
 
 def table(contestants: Mapping[str, Sequence[Result]]) -> str:
-    """Return a line for each contestant that has run, with each seed's right answers and the mean costs."""
+    """Return a line for each contestant that has run: each seed's right answers, the mean costs and the commits."""
     lines = []
     for name, seeds in contestants.items():
         if seeds:
             right = ", ".join(f"{100 * share([each]):.1f}" for each in seeds)
             seconds, sent = (fmean(each[key] for each in seeds) for key in ("cpu_seconds", "bytes"))
-            lines.append(f"| {name} | {right} | {seconds:,.0f} | {sent / 1e6:,.0f} |")
+            commits = ", ".join(dict.fromkeys(each["commit"] for each in seeds))
+            lines.append(f"| {name} | {right} | {seconds:,.0f} | {sent / 1e6:,.0f} | {commits} |")
     return "\n".join(lines)
 
 

@@ -37,7 +37,6 @@ def figures(record: Mapping[str, Any]) -> dict[str, str]:
     ours, theirs, *_, unprotected, _ = seeds.values()
     return {
         "table": table(seeds),
-        "commits": ", ".join(dict.fromkeys(row["commit"] for each in seeds.values() for row in each)) or MISSING,
         "ours": percent(ours),
         "flower": percent(theirs),
         "unprotected": percent(unprotected),

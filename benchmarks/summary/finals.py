@@ -10,6 +10,7 @@ from benchmarks.race.table import Row, Run
 JOB_NAMES = {"nano": "pretraining a GPT-2 (7M)", "lora": "LoRA on distilgpt2 (82M)"}
 _RIVALS = {"ddp": "DDP", "torchft": "torchft"}
 _NO_HEAT = "No heat is recorded."
+_UNEQUAL = ("9b0057ba",)  # the commits of heats whose rival had slower matrix kernels than we did
 
 
 def figures(rows: Sequence[Row]) -> dict[str, str]:
@@ -64,14 +65,17 @@ def _duels(row: Row) -> Iterator[list[str]]:
             continue
         ours, theirs = outcome(run, row), outcome(rival, row)
         our_gain, their_gain = gain_of(run, row) or 0, gain_of(rival, row) or 0
-        if our_gain and is_tie(our_gain, their_gain):
-            ours += ", a tie"
-        elif our_gain > their_gain:
-            ours = f"**{ours}**"
-        elif their_gain > our_gain:
-            theirs = f"**{theirs}**"
-        machines = f"{run.contestant.machines}{_variations(run)}"
-        yield [JOB_NAMES[row.heat.job], machines, ours, f"{theirs} ({_name(rival, row)})"]
+        if row.commit in _UNEQUAL:
+            theirs = "not measured on equal terms"
+        else:
+            if our_gain and is_tie(our_gain, their_gain):
+                ours += ", a tie"
+            elif our_gain > their_gain:
+                ours = f"**{ours}**"
+            elif their_gain > our_gain:
+                theirs = f"**{theirs}**"
+            theirs += f" ({_name(rival, row)})"
+        yield [JOB_NAMES[row.heat.job], f"{run.contestant.machines}{_variations(run)}", ours, theirs]
 
 
 def _by_job(rows: Sequence[Row]) -> list[list[Row]]:
@@ -82,11 +86,11 @@ def _by_job(rows: Sequence[Row]) -> list[list[Row]]:
 def _section(rows: Sequence[Row]) -> str:
     """Return the conditions and the table of the heats of one job."""
     processors = _listed(row.hardware.split(",")[0] for row in rows)
-    text = f"This is **{JOB_NAMES[rows[0].heat.job]}**, at commit {rows[0].commit}, on {processors}."
+    text = f"This is **{JOB_NAMES[rows[0].heat.job]}**, on {processors}."
     repeats = (speedup(run, row) for row in rows for run in row.runs[1:] if run.contestant == ALONE)
     if errors := _listed(f"{abs(gain - 1):.1%}" for gain in repeats if gain is not None):
         text += f" The time of a second, equal run of `train` alone differed by {errors}."
-    headings = ("trained by", "speed-up", "time to the goal", "sent until the stop")
+    headings = ("trained by", "speed-up", "time to the goal", "sent until the stop", "commit")
     return f"{text}\n\n{_table(headings, (_cells(run, row) for row in rows for run in groups(row)))}".strip()
 
 
@@ -98,7 +102,7 @@ def _listed(values: Iterable[str]) -> str:
 def _cells(run: Run, row: Row) -> list[str]:
     seconds = arrival(run, row.alone.last_loss, row) if gain_of(run, row) else None
     time = "not in time" if seconds is None else f"{seconds:,.0f} s"
-    return [label(run, row), outcome(run, row), time, f"{sum(run.sent_bytes) / 1e6:,.0f} MB"]
+    return [label(run, row), outcome(run, row), time, f"{sum(run.sent_bytes) / 1e6:,.0f} MB", row.commit]
 
 
 def _table(headings: Sequence[str], lines: Iterable[Sequence[str]]) -> str:

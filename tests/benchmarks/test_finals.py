@@ -25,12 +25,11 @@ def test_the_tables_have_only_measured_runs_and_no_empty_cell():
     shown = finals.figures([row(run(PAIR, {450: 4.0}), run(RIVAL, {500: 4.0}), distant)])
     assert [line[2:] for line in cells(shown["headline"])] == [["**2.00**", "1.80 (DDP)"]]
     assert [line[1:] for line in cells(shown["heats"])] == [
-        ["2.00", "450 s", "2 MB"],
-        ["1.80", "500 s", "2 MB"],
-        ["1.50", "600 s", "2 MB"],
+        ["2.00", "450 s", "2 MB", "abc"],
+        ["1.80", "500 s", "2 MB", "abc"],
+        ["1.50", "600 s", "2 MB", "abc"],
     ]
     assert "40 ms" in cells(shown["heats"])[-1][0]
-    assert "abc" in shown["heats"]
 
 
 @pytest.mark.parametrize(("seconds", "bold", "is_tie"), [(300, ["3.00"], False), (445, [], True)])
@@ -38,6 +37,11 @@ def test_a_rival_that_has_won_is_stressed_and_a_tie_is_called_one(seconds, bold,
     headline = finals.figures([row(run(PAIR, {450: 4.0}), run(RIVAL, {seconds: 4.0}))])["headline"]
     assert re.findall(r"\*\*(.*?)\*\*", headline) == bold
     assert ("tie" in headline) == is_tie
+
+
+def test_a_rival_with_slower_kernels_is_not_in_the_headline():
+    heat = replace(row(run(PAIR, {450: 4.0}), run(RIVAL, {500: 4.0})), commit="9b0057ba")
+    assert "1.80" not in finals.figures([heat])["headline"]
 
 
 @pytest.mark.parametrize("losses", [{900: 4.5}, {930: 4.0}])
