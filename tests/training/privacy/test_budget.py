@@ -86,6 +86,46 @@ def test_a_stock_phrase_of_an_earlier_person_costs_new_ones_nothing(spend):
     assert spend(NOTES[1:] + thanks[1:], **BY_PERSON) == [0.0] * 5
 
 
+def test_a_stock_phrase_costs_new_persons_nothing_after_they_have_been_counted(spend):
+    thanks = [each | {"note": "Thank you."} for each in NOTES]
+    spend(NOTES[:1] + thanks[:1], 1.0, **BY_PERSON)
+    spend(NOTES[1:] + thanks[1:], 0.01, **BY_PERSON)
+    assert spend(NOTES[1:] + thanks[1:], **BY_PERSON) == [0.01] * 5
+
+
+def turns(bed, count):
+    roles = ("user", "assistant")
+    return [{"role": role, "content": f"{role} {turn} of bed {bed}"} for turn in range(count) for role in roles]
+
+
+def chats(count, beds=range(4), first=()):
+    return [{"messages": [*first, *turns(bed, count)]} for bed in beds]
+
+
+def test_a_conversation_keeps_what_it_has_spent_when_it_goes_on(spend):
+    spend(chats(3), 1.0, suffix="jsonl")
+    assert spend(chats(4), suffix="jsonl") == [1.0] * 4
+
+
+def test_the_exchanges_of_a_conversation_have_spent_with_it_and_it_with_them(spend):
+    pairs = [{"messages": each["messages"][at : at + 2]} for each in chats(2) for at in (0, 2)]
+    spend(chats(2), 1.0, suffix="jsonl")
+    assert spend(pairs, 0.25, suffix="jsonl") == [1.0] * 8
+    assert spend(chats(2), suffix="jsonl") == [1.0 + (2 * 0.5) ** 2] * 4
+
+
+def test_a_table_of_messages_keeps_what_it_has_spent_as_plain_text(spend):
+    table = [{"conversation_id": bed, **message} for bed in range(4) for message in turns(bed, 2)]
+    spend(table, 1.0)
+    assert spend(table, column="content", person="none") == [1.0] * 16
+
+
+def test_a_greeting_of_an_earlier_row_costs_new_conversations_nothing(spend):
+    hello = [{"role": "user", "content": "Hello!"}, {"role": "assistant", "content": "Hi."}]
+    spend([{"messages": hello}, *chats(1, [9], hello)], 1.0, suffix="jsonl")
+    assert spend(chats(1, first=hello), suffix="jsonl") == [0.0] * 4
+
+
 def test_a_new_piece_of_a_long_record_has_spent_no_more_than_another(tmp_path):
     long = [NOTES[0] | {"note": "\n".join(letter * 900 for letter in "abc")}]
     held_out, *trained = units_of(tmp_path / "a.csv", long, column="note")

@@ -6,13 +6,17 @@ import numpy as np
 import pytest
 import torch
 
-from fedgpt2.data.sites.terms import Bulk, Prepared
+from fedgpt2.data.sites.terms import Bulk, Prepared, conform
 from fedgpt2.miner.site import privacy_account, protected
+from fedgpt2.model.chat.messages import Chat, Message
+from fedgpt2.model.chat.placeholders import transcribe_blind
+from fedgpt2.model.chat.template import ChatTemplate, plain_template
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
 from fedgpt2.model.tokenizer.safe_kinds import unknown_part
 from fedgpt2.protocol.sites import SiteRequest, Terms
 from fedgpt2.training.privacy import clipping
 from fedgpt2.training.privacy.decoys import decoys
+from fedgpt2.types import AddedToken
 from tests.training.privacy import timing
 from tests.training.privacy.site import Served, adapted, random_rows
 from tests.training.privacy.test_rows import PAIRS, SCHEDULE, write
@@ -83,6 +87,34 @@ def test_decoys_leave_the_cheapest_and_the_dearest_row_alike_in_three_of_four_ca
     assert np.histogram(tokens, 4)[0].min() > 75
     again = decoys([[row]], bytes(32), "step", seq_len=256, vocab_size=9)
     assert [len(each) for each in again] == [len(each) for each in drawn[0]]
+
+
+def test_text_beyond_the_cut_does_not_lower_the_targets_of_the_decoys():
+    row = Bulk(whole=12_000, learnt=250)
+    drawn = [decoys([[row]], key.to_bytes(32), "step", seq_len=256, vocab_size=9) for key in range(20)]
+    assert max(sum(each.learnt.sum() for each in rows) for rows in drawn) > 2 * row.learnt
+
+
+def test_an_added_token_may_take_the_white_space_beside_it_unless_it_is_white_space():
+    assert not unknown_part(tokenizer_with(["<|end|>"], rstrip=True))
+    assert not unknown_part(tokenizer_with(["\t"]))
+    assert unknown_part(tokenizer_with(["\t"], rstrip=True))
+    assert unknown_part(GPT2Tokenizer([AddedToken(50257, "\t", lstrip=True)]))
+
+
+@pytest.mark.parametrize(("listed", "learnt"), [("Positive", "Positive"), ("po\u017fitive", "positive")])
+def test_the_list_of_answers_cannot_change_the_length_of_a_row(listed, learnt):
+    chat = Chat([Message("user", "How is Zoe?"), Message("assistant", "positive")])
+    conformed, _ = conform(chat, Terms(answers=(listed,)))
+    assert conformed.messages[-1].content == learnt
+
+
+def test_the_limit_on_a_template_s_copies_is_the_same_for_words_of_equal_length():
+    plain = plain_template()
+    copies = "{% if messages[-1].role == 'assistant' %}{{ (messages[-1].content | tojson(true)) * 40 }}{% endif %}"
+    chats = [Chat([Message("user", "Who?"), Message("assistant", word * 1000)]) for word in ("ab", "é")]
+    results = list(transcribe_blind(ChatTemplate(plain.source + copies, plain.tokens), chats))
+    assert type(results[0]) is type(results[1])
 
 
 def test_a_row_never_has_many_more_tokens_than_the_bytes_that_the_decoys_cover():

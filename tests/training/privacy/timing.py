@@ -42,10 +42,10 @@ VOCABULARY = 257 + len(NAMES)
 SCHEDULE = Schedule(steps_per_epoch=1, fresh=(1.0,) * 2, tied=(0.5,) * 2, batch=1.0)
 
 
-def tokenizer_with(added=(), **parts):
+def tokenizer_with(added=(), rstrip=False, **parts):
     """Return a tokeniser of bytes with these `added` tokens, and further `parts` of its file."""
     file = json.loads(train_bpe([], 257)) | parts
-    options = dict.fromkeys(("single_word", "lstrip", "rstrip", "normalized", "special"), False)
+    options = dict.fromkeys(("single_word", "lstrip", "normalized", "special"), False) | {"rstrip": rstrip}
     file["added_tokens"] += [{"id": 257 + place, "content": text, **options} for place, text in enumerate(added)]
     return CustomTokenizer(json.dumps(file).encode(), END_OF_TEXT)
 

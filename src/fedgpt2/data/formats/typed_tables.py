@@ -94,7 +94,13 @@ def _counted(
     For a protected site, the others follow, but for those with pictures and other files.
     """
     others = [name for name in kinds if name not in read]
-    further = [name for name in others if file.rules.rows_apart and "binary" not in kinds[name]]
+    person = file.config.person_column.strip().casefold()
+
+    def has_files(name: str) -> bool:
+        is_id = kinds[name].startswith("fixed_size_binary") or name.strip().casefold() == person
+        return "binary" in kinds[name] and not is_id
+
+    further = [name for name in others if file.rules.rows_apart and not has_files(name)]
     for batch in small_parts(file, batches([*read, *further])):
         file.unread.update(dict.fromkeys(others, batch.num_rows))
         yield batch

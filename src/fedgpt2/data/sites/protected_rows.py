@@ -57,10 +57,12 @@ class Row:
     @property
     def written(self) -> str:
         """Its text, or its questions. Answers, system messages and further keys have no part."""
+        return " ".join(self._texts)
+
+    @property
+    def _texts(self) -> list[str]:
         content = self.content
-        return (
-            content if isinstance(content, str) else " ".join(m.content for m in content.messages if m.role == "user")
-        )
+        return [content] if isinstance(content, str) else [m.content for m in content.messages if m.role == "user"]
 
     @cached_property
     def key(self) -> bytes:
@@ -78,8 +80,17 @@ class Row:
     @cached_property
     def record_key(self) -> bytes:
         """A hash of all values of its records, which is the same whichever of them are read."""
-        values = (value for record in self.records for value in record.values() if not is_missing(value))
-        return _hash("record", sorted(map(str, values))) if self.records else self.digest
+        return _record_key(self.records) if self.records else self.digest
+
+    @cached_property
+    def text_lengths(self) -> dict[bytes, int]:
+        """The characters of its text or of each of its questions, by the `key` that this would have alone."""
+        return {_hash("text", _folded(text)): len(text) for text in self._texts}
+
+    @cached_property
+    def part_keys(self) -> set[bytes]:
+        """The keys of its single questions and records, if it has several. Another reading may make rows of these."""
+        return {*self.text_lengths, *(_record_key([each]) for each in self.records)} - {self.key, self.record_key}
 
 
 @dataclass(frozen=True)
@@ -238,6 +249,11 @@ def _pieces(text: bytes, breaks: Sequence[bytes]) -> Iterator[bytes]:
             cuts.insert(index, place)
     for start, stop in pairwise(cuts):
         yield from _pieces(text[start:stop], breaks[1:])
+
+
+def _record_key(records: Sequence[Record]) -> bytes:
+    values = (value for record in records for value in record.values() if not is_missing(value))
+    return _hash("record", sorted(map(str, values)))
 
 
 def _folded(text: str) -> str:

@@ -187,7 +187,12 @@ def conform(content: Document, terms: Terms) -> tuple[Document, list[str]]:
         return message.role == "assistant" and message.use is Use.LEARNT and bool(listed and message.content)
 
     def spelt(message: Message) -> Message:
-        return structs.replace(message, content=listed.get(Terms.folded(message.content), message.content))
+        own = " ".join(message.content.split())
+        spelling = listed.get(Terms.folded(own))
+        # By letters of other lengths, such as the long s, a host could make the time of a row tell its answer.
+        if spelling is None or len(spelling.encode()) != len(own.encode(errors="replace")):
+            return message
+        return structs.replace(message, content=spelling)
 
     messages = [spelt(each) if is_answer(each) else each for each in content.messages]
     differs = {

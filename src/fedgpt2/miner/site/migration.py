@@ -42,6 +42,7 @@ def adopt_entries(db: sqlite3.Connection, units: Sequence[Unit]) -> None:
     for row in rows:
         for entry in unknown.intersection([*_readings(row), *_answered(row, numbers)]):
             link(db, (row.key, row.record_key), _ITS_RUNS, entry)
+            link(db, row.part_keys, _ITS_RUNS, entry, is_part=True)
 
 
 def _readings(row: Row) -> Iterator[bytes]:

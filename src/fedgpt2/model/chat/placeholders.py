@@ -37,7 +37,7 @@ _FORM = frozenset({
 })
 # fmt: on
 _MAX_COPIES = 8  # of a row's texts, on average
-_SPARE_CHARACTERS = 1 << 16
+_SPARE_BYTES = 1 << 16
 # All that a host's template can cause, also by an output on which our own code trips
 _FAILURES = (
     *(ChatTemplateError, MemoryError, RuntimeError, re.error),
@@ -108,7 +108,9 @@ class _Form:
     def filled(self, transcript: Transcript) -> Result:
         """Put the values into what the template has made of `chat`."""
         text = transcript.text
-        most = _MAX_COPIES * sum(len(str(each)) for each in self._values) + _SPARE_CHARACTERS
+        # The limit counts the values' own bytes. With their escapes, it would tell words of equal length apart.
+        sizes = [len(str(each).encode(errors="replace")) for each in self._values]
+        most = _MAX_COPIES * sum(sizes) + _SPARE_BYTES
         parts = []
         ends = [0]  # of the placeholders in `text`
         growth = [0]  # of the text at each of these
@@ -117,7 +119,7 @@ class _Form:
             if found[2] not in _SPELLINGS:
                 return Omission("a text, which it changes")
             start, stop, value = self._value_at(found)
-            filled += len(value)
+            filled += sizes[int(found[1])]
             if filled > most:
                 return Failure("the template makes too much text")
             parts += [text[ends[-1] : start], value]

@@ -5,7 +5,7 @@ it. So a protected site takes only the steps that the known families of models h
 """
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
@@ -42,10 +42,12 @@ _Step = Mapping[str, Any]
 def unknown_part(tokenizer: Tokenizer) -> str:
     """Name the part of a tokeniser whose time is not known, such as "the step Precompiled"; empty if it has none."""
     if not isinstance(tokenizer, CustomTokenizer):
-        return "its added tokens" if sum(len(each.content) for each in tokenizer.added) > _ADDED_CHARACTERS else ""
-    if max(map(len, tokenizer.added_ids), default=0) > _ADDED_CHARACTERS:
-        return "its added tokens"
+        characters = sum(len(each.content) for each in tokenizer.added)
+        stripping = [each.content for each in tokenizer.added if each.lstrip or each.rstrip]
+        return "" if _are_plain(characters, stripping) else "its added tokens"
     model, *parts = map(json.loads, tokenizer.parts)
+    if not _are_plain(max(map(len, tokenizer.added_ids), default=0), model["stripping"]):
+        return "its added tokens"
     if model["type"] not in ("BPE", "WordLevel") or model["has_affixes"] or model["lacks_unknown"]:
         return f"its {model['type']} model"
     before_model = [step for part in parts[:2] for step in _steps(part)]
@@ -58,6 +60,14 @@ def unknown_part(tokenizer: Tokenizer) -> str:
     if "ByteLevel" in kinds and (model["byte_fallback"] or kinds & _OF_SENTENCEPIECE):
         return "its two spellings of bytes"  # they multiply the tokens of a byte
     return ""
+
+
+def _are_plain(characters: int, stripping: Iterable[str]) -> bool:
+    """Whether added tokens take a known time. `stripping`: those that include the white space beside them.
+
+    If one of these is white space itself, it takes quadratic time, or makes the library fail after another.
+    """
+    return characters <= _ADDED_CHARACTERS and all(map(str.strip, stripping))
 
 
 def _steps(part: _Step | None) -> Iterator[_Step]:

@@ -93,6 +93,9 @@ class _Worker:
             ),
             "lacks_unknown": unknown is not None and model.token_to_id(unknown) is None,
             "byte_fallback": getattr(model, "byte_fallback", False),
+            "stripping": [
+                each.content for each in tokenizer.get_added_tokens_decoder().values() if each.lstrip or each.rstrip
+            ],
         }
         steps = (tokenizer.normalizer, tokenizer.pre_tokenizer, tokenizer.post_processor)
         return [msgspec.json.encode(facts), *(b"null" if each is None else each.__getstate__() for each in steps)]

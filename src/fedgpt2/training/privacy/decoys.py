@@ -47,8 +47,9 @@ def decoys(units: Sequence[Sequence[Bulk]], key: bytes, label: str, *, seq_len: 
     made = []
     while left > 0:
         like = draw.choice(rows)
-        length = min(left, draw.randint(1, min(seq_len, like.whole)))
-        targets = max(1, math.ceil(length * like.learnt / like.whole))
+        whole = min(seq_len, like.whole)  # text beyond the cut must not lower the share of the targets
+        length = min(left, draw.randint(1, whole))
+        targets = max(1, math.ceil(length * min(whole, like.learnt) / whole))
         tokens = np.array([draw.randrange(vocab_size) for _ in range(length + 1)], np.uint32)
         made.append(Example(tokens, np.arange(length + 1) > length - min(length, targets)))
         left -= length
