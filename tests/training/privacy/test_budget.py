@@ -4,6 +4,7 @@ import json
 import math
 import sqlite3
 from contextlib import closing
+from functools import partial
 
 import blake3
 import pytest
@@ -124,6 +125,22 @@ def test_a_greeting_of_an_earlier_row_costs_new_conversations_nothing(spend):
     hello = [{"role": "user", "content": "Hello!"}, {"role": "assistant", "content": "Hi."}]
     spend([{"messages": hello}, *chats(1, [9], hello)], 1.0, suffix="jsonl")
     assert spend(chats(1, first=hello), suffix="jsonl") == [0.0] * 4
+
+
+def test_a_long_instruction_of_an_earlier_conversation_costs_new_ones_nothing(spend):
+    task = [{"role": "user", "content": "Name the team for my next ticket."}, {"role": "assistant", "content": "Yes."}]
+    spend(chats(1, [9], task), 1.0, suffix="jsonl")
+    assert spend(chats(1, first=task), suffix="jsonl") == [0.0] * 4
+
+
+@pytest.mark.parametrize("is_text_first", [True, False])
+def test_a_long_note_keeps_what_it_has_spent_between_plain_text_and_a_question(spend, is_text_first):
+    note = " ".join(f"word{number}" for number in range(200))
+    as_text = partial(spend, [{"text": note}], column="text")
+    as_question = partial(spend, [{"note": note, "diagnosis": "flu"}], **ASKED)
+    first, second = (as_text, as_question) if is_text_first else (as_question, as_text)
+    first(1.0)
+    assert min(second().expected) >= 1.0
 
 
 def test_a_new_piece_of_a_long_record_has_spent_no_more_than_another(tmp_path):

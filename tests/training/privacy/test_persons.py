@@ -129,3 +129,5 @@ def test_a_hidden_column_of_a_workbook_may_name_persons_too(tmp_path):
 def test_ids_may_be_bytes(tmp_path):
     visits = [each | {"patient": each["patient"].encode().ljust(16, b"\xff")} for each in VISITS]
     assert len(units_of(tmp_path / "visits.parquet", visits, person="patient")) == 100
+    with pytest.raises(CorpusError, match="person patient"):
+        units_of(tmp_path / "visits.parquet", visits)

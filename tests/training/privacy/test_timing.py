@@ -95,6 +95,12 @@ def test_text_beyond_the_cut_does_not_lower_the_targets_of_the_decoys():
     assert max(sum(each.learnt.sum() for each in rows) for rows in drawn) > 2 * row.learnt
 
 
+def test_the_decoys_cover_the_targets_of_one_long_answer_among_short_ones():
+    units = [[Bulk(whole=200, learnt=5)]] * 99 + [[Bulk(whole=1000, learnt=900)]]
+    drawn = [decoys(units, key.to_bytes(32), "step", seq_len=1024, vocab_size=9) for key in range(100)]
+    assert np.mean([sum(each.learnt.sum() for each in rows) > 900 for rows in drawn]) > 0.4
+
+
 def test_an_added_token_may_take_the_white_space_beside_it_unless_it_is_white_space():
     assert not unknown_part(tokenizer_with(["<|end|>"], rstrip=True))
     assert not unknown_part(tokenizer_with(["\t"]))
@@ -102,9 +108,12 @@ def test_an_added_token_may_take_the_white_space_beside_it_unless_it_is_white_sp
     assert unknown_part(GPT2Tokenizer([AddedToken(50257, "\t", lstrip=True)]))
 
 
-@pytest.mark.parametrize(("listed", "learnt"), [("Positive", "Positive"), ("po\u017fitive", "positive")])
-def test_the_list_of_answers_cannot_change_the_length_of_a_row(listed, learnt):
-    chat = Chat([Message("user", "How is Zoe?"), Message("assistant", "positive")])
+@pytest.mark.parametrize(
+    ("listed", "learnt"),
+    [("Stress", "Stress"), ("\u017ftress", "stress"), ("streß", "stress"), ("flu", "stress")],
+)
+def test_the_list_of_answers_cannot_change_the_length_or_the_form_of_a_row(listed, learnt):
+    chat = Chat([Message("user", "How is Zoe?"), Message("assistant", " stress")])
     conformed, _ = conform(chat, Terms(answers=(listed,)))
     assert conformed.messages[-1].content == learnt
 

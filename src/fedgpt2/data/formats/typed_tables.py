@@ -16,6 +16,8 @@ from fedgpt2.data.formats.open_file import Document, OpenFile
 from fedgpt2.data.formats.record_values import Columns
 from fedgpt2.data.formats.records import conversations_of
 
+_ID_BYTES = 64  # of the longest hashes; a picture has more
+
 
 def table_documents(
     file: OpenFile,
@@ -35,6 +37,10 @@ def table_documents(
         columns = sample_of(file, beginning(names))
         return {name: [classes.named(name, value) for value in values] for name, values in columns.items()}
 
+    def has_ids(name: str) -> bool:
+        values = () if _is_nested(kinds[name]) else sample([name]).get(name, ())
+        return 0 < max((len(value) for value in values if value), default=0) <= _ID_BYTES
+
     kinds = {field.name: str(field.type) for field in schema}
     strings = [name for name, kind in kinds.items() if "string" in kind and not _is_nested(kind)]
     wanted = [file.config.column] if file.config.column else USUAL_NAMES  # of two with usual names, `content`
@@ -47,14 +53,14 @@ def table_documents(
         file.layouts.clear()
         layout = find_layout(file, sample(list(kinds)))
     if layout:
-        rows = (_with_doubles(batch).to_pylist() for batch in _counted(file, kinds, layout.columns, batches))
+        rows = (_with_doubles(batch).to_pylist() for batch in _counted(file, kinds, layout.columns, batches, has_ids))
         yield from conversations_of(file, layout, map(_without_nulls, map(classes.in_rows, rows)))
         return
     shown = {name if name in strings else f"{name} ({kinds[name]})": values for name, values in first.items()}
     if not file.config.column:
         check_one_reading(file, first)
     column = choose_column(file, {named[0]: []} if named else shown, binary=True)
-    for batch in _counted(file, kinds, [column], batches):
+    for batch in _counted(file, kinds, [column], batches, has_ids):
         texts = [text or "" for text in batch.column(0).cast(pyarrow.large_string()).to_pylist()]
         if file.rules.rows_apart:
             yield [*map(file.with_records, texts, _with_doubles(batch).to_pylist())]
@@ -87,20 +93,19 @@ def _is_nested(kind: str) -> bool:
 
 
 def _counted(
-    file: OpenFile, kinds: Mapping[str, str], read: Sequence[str], batches: Callable[[Sequence[str]], Iterable[Any]]
+    file: OpenFile,
+    kinds: Mapping[str, str],
+    read: Sequence[str],
+    batches: Callable[[Sequence[str]], Iterable[Any]],
+    has_ids: Callable[[str], bool],
 ) -> Iterator[Any]:
     """Yield the batches of the columns `read`, and count the rows of the others as left out.
 
-    For a protected site, the others follow, but for those with pictures and other files.
+    For a protected site, the others follow, but for those with pictures and other files. `has_ids` tells which
+    columns of bytes are not such.
     """
     others = [name for name in kinds if name not in read]
-    person = file.config.person_column.strip().casefold()
-
-    def has_files(name: str) -> bool:
-        is_id = kinds[name].startswith("fixed_size_binary") or name.strip().casefold() == person
-        return "binary" in kinds[name] and not is_id
-
-    further = [name for name in others if file.rules.rows_apart and not has_files(name)]
+    further = [name for name in others if file.rules.rows_apart and ("binary" not in kinds[name] or has_ids(name))]
     for batch in small_parts(file, batches([*read, *further])):
         file.unread.update(dict.fromkeys(others, batch.num_rows))
         yield batch

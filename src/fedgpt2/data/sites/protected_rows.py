@@ -16,7 +16,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from itertools import pairwise
+from itertools import accumulate, pairwise
 
 import blake3
 import msgspec
@@ -84,13 +84,21 @@ class Row:
 
     @cached_property
     def text_lengths(self) -> dict[bytes, int]:
-        """The characters of its text or of each of its questions, by the `key` that this would have alone."""
-        return {_hash("text", _folded(text)): len(text) for text in self._texts}
+        """The characters of its text, or of each piece of its questions, by the `key` that this would have alone."""
+        return {_hash("text", _folded(piece)): len(piece) for text in self._texts for piece in pieces_of(text)}
 
     @cached_property
     def part_keys(self) -> set[bytes]:
-        """The keys of its single questions and records, if it has several. Another reading may make rows of these."""
-        return {*self.text_lengths, *(_record_key([each]) for each in self.records)} - {self.key, self.record_key}
+        """The keys of its single questions, pieces and records. Another reading may make rows of these."""
+        questions = (_hash("text", _folded(text)) for text in self._texts)
+        records = (_record_key([each]) for each in self.records)
+        return {*questions, *self.text_lengths, *records} - {self.key, self.record_key}
+
+    @cached_property
+    def earlier_keys(self) -> set[bytes]:
+        """The keys that a conversation had before its last turns, back to half of its length."""
+        beginnings = list(accumulate(self._texts, "{} {}".format))
+        return {_hash("text", _folded(each)) for each in beginnings[:-1] if 2 * len(each) > len(beginnings[-1])}
 
 
 @dataclass(frozen=True)

@@ -187,12 +187,10 @@ def conform(content: Document, terms: Terms) -> tuple[Document, list[str]]:
         return message.role == "assistant" and message.use is Use.LEARNT and bool(listed and message.content)
 
     def spelt(message: Message) -> Message:
+        # Listed or not, an answer gets the same spaces and bytes, or the time of a row could tell it.
         own = " ".join(message.content.split())
-        spelling = listed.get(Terms.folded(own))
-        # By letters of other lengths, such as the long s, a host could make the time of a row tell its answer.
-        if spelling is None or len(spelling.encode()) != len(own.encode(errors="replace")):
-            return message
-        return structs.replace(message, content=spelling)
+        spelling = listed.get(Terms.folded(own), own)
+        return structs.replace(message, content=spelling if _widths(spelling) == _widths(own) else own)
 
     messages = [spelt(each) if is_answer(each) else each for each in content.messages]
     differs = {
@@ -204,6 +202,11 @@ def conform(content: Document, terms: Terms) -> tuple[Document, list[str]]:
     if terms.system:
         chat = SystemMessage(terms.system, replaces=True).added_to(chat)
     return chat, [what for what, applies in differs.items() if applies]
+
+
+def _widths(text: str) -> list[int]:
+    """Return the bytes of each character. Some letters, such as the long s, are wider than others that they equal."""
+    return [len(character.encode(errors="replace")) for character in text]
 
 
 def counted(findings: Iterable[tuple[Document, str]]) -> dict[str, str]:

@@ -12,8 +12,9 @@ The functions take an open transaction of the account.
 import math
 import sqlite3
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Iterable, Mapping, Set
+from dataclasses import dataclass, field
+from functools import cache
 
 import blake3
 
@@ -29,45 +30,62 @@ _FIND = "SELECT run, entry, cost, is_part FROM keys JOIN spent ON row = entry WH
 _Costs = dict[bytes, float]  # by entry
 
 
-def spent_by(db: sqlite3.Connection, unit: Unit) -> float:
-    """Return the cost that a unit has had in all runs."""
-    # A run that goes on with a unit for each different row does not join them by their texts; see `migration.as_begun`.
-    by_texts = () if unit.key == unit.digest else unit.read
-    texts = {row.key for row in by_texts}
-    certain = {unit.key, *(row.record_key for row in unit.read)}
-    parts = {key for row in by_texts for key in row.part_keys} - texts - certain
-    runs: defaultdict[str, list[_Find]] = defaultdict(list)
-    for key in certain | texts | parts:
+@dataclass
+class _Links:
+    """The entries of one run that a key leads to."""
+
+    all: _Costs = field(default_factory=dict)
+    whole: _Costs = field(default_factory=dict)  # those of which the key stands for the whole text
+
+
+def spent_by(db: sqlite3.Connection, units: Iterable[Unit]) -> dict[bytes, float]:
+    """Return the cost that each of the `units` has had in all runs, by its key."""
+
+    @cache  # thousands of units may share a phrase
+    def links_of(key: bytes) -> dict[str, _Links]:
+        runs: defaultdict[str, _Links] = defaultdict(_Links)
         for run, entry, cost, is_part in db.execute(_FIND, (key,)):
-            may_be_phrase = key in parts or (key not in certain and is_part)
-            runs[run].append(_Find(key, entry, cost, may_be_phrase))
+            runs[run].all[entry] = cost
+            if not is_part:
+                runs[run].whole[entry] = cost
+        return runs
+
+    return {unit.key: _in_all_runs(unit, links_of) for unit in units}
+
+
+def _in_all_runs(unit: Unit, links_of: Callable[[bytes], dict[str, _Links]]) -> float:
+    # A run that goes on with a unit for each different row does not join them by their texts; see `migration.as_begun`.
+    rows = () if unit.key == unit.digest else unit.read
+    own = {unit.key, *(row.record_key for row in unit.read)} - {row.key for row in rows}
+    texts = {key for row in rows for key in (row.key, *row.earlier_keys)}
+    runs: defaultdict[str, dict[bytes, _Links]] = defaultdict(dict)
+    for key in own.union(texts, *(row.part_keys for row in rows)):
+        for run, links in links_of(key).items():
+            runs[run][key] = links
     whole = {row.record_key for row in unit.read if not isinstance(row.content, str)}
-    return math.fsum(_in_one_run(_its_own(found, unit), _entry(run, unit), whole) for run, found in runs.items())
+    costs = []
+    for run, found in runs.items():
+        is_known = _is_known(unit, found)
+        entries = {key: links.all for key, links in found.items() if is_known or key in own}
+        entries = {key: links.whole for key, links in found.items() if links.whole and key in texts} | entries
+        costs.append(_in_one_run(entries, _entry(run, unit), whole))
+    return math.fsum(costs)
 
 
-class _Find(NamedTuple):
-    """An entry that one of a unit's keys has led to."""
+def _is_known(unit: Unit, found: Mapping[bytes, _Links]) -> bool:
+    """Whether a run has had so much of a unit's text that each single part of it counts.
 
-    key: bytes
-    entry: bytes
-    cost: float
-    may_be_phrase: bool  # whether the key is that of only a part of what was written, such as "Thank you"
-
-
-def _its_own(found: Sequence[_Find], unit: Unit) -> dict[bytes, _Costs]:
-    """Return by key those entries of one run that are the unit's.
-
-    Strangers share stock phrases. So single texts count only if that run has had most of what the unit has written.
+    Strangers share greetings and instructions. So it must have had all of it, or most of it as rows or, for a person,
+    in any way.
     """
-    keys = {each.key for each in found}
     lengths = {key: length for row in unit.read for key, length in row.text_lengths.items()}
-    known = keys.union(*(row.text_lengths for row in unit.read if row.key in keys))
-    is_known = 2 * sum(length for key, length in lengths.items() if key in known) > sum(lengths.values())
-    costs: defaultdict[bytes, _Costs] = defaultdict(dict)
-    for each in found:
-        if is_known or not each.may_be_phrase:
-            costs[each.key][each.entry] = each.cost
-    return costs
+
+    def share(keys: Set[bytes]) -> float:
+        covered = {key for row in unit.read for key in row.text_lengths if key in keys or row.key in keys}
+        return sum(lengths[key] for key in covered) / max(1, sum(lengths.values()))
+
+    as_rows = {key for key, links in found.items() if links.whole}
+    return share(found.keys()) == 1 or share(found.keys() if unit.is_person else as_rows) > 0.5
 
 
 def _in_one_run(found: dict[bytes, _Costs], own: bytes, whole: set[bytes]) -> float:
@@ -75,10 +93,10 @@ def _in_one_run(found: dict[bytes, _Costs], own: bytes, whole: set[bytes]) -> fl
 
     `whole`: the keys of records that the unit has whole, and that may have been several pieces.
     """
-    counted = {entry: cost for costs in found.values() for entry, cost in costs.items() if entry == own}
+    counted = next(({own: costs[own]} for costs in found.values() if own in costs), {})
     for key in sorted(found, key=lambda each: (each not in whole, len(found[each]), each)):
         costs = found[key]
-        if counted.keys().isdisjoint(costs):
+        if not any(entry in costs for entry in counted):
             dearest = max(costs, key=lambda entry: (costs[entry], entry))
             counted |= costs if key in whole else {dearest: costs[dearest]}
     return math.fsum(map(math.sqrt, counted.values())) ** 2

@@ -113,7 +113,7 @@ class Account:
     def spent(self, units: Iterable[Unit]) -> dict[bytes, float]:
         """Return the cost that each of the `units` has had so far, by its key."""
         with self.database.transaction() as db:
-            return {unit.key: budget.spent_by(db, unit) for unit in units}
+            return budget.spent_by(db, units)
 
     def affordable(self, units: Iterable[Unit], cost: float) -> dict[bytes, float]:
         """Return the weight, 0 to 1, with which each unit can afford `cost`.

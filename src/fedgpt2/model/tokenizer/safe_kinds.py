@@ -59,6 +59,8 @@ def unknown_part(tokenizer: Tokenizer) -> str:
     kinds = {step["type"] for step in before_model}
     if "ByteLevel" in kinds and (model["byte_fallback"] or kinds & _OF_SENTENCEPIECE):
         return "its two spellings of bytes"  # they multiply the tokens of a byte
+    if "NFC" in kinds and kinds & _OF_SENTENCEPIECE:
+        return "its step NFC"  # with these, a character can have more tokens than the worker allows
     return ""
 
 

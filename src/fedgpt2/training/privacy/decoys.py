@@ -3,7 +3,8 @@
 The host chooses the vocabulary, so it can make one word cost a token or its whole row cost one for each byte. That
 changes the work by at most the *reach* of the word's unit, which is the bytes of its texts. The decoys have a
 uniform number of tokens, up to c times the reach. So the times with any two words differ in at most one of c cases, and
-a guess of one among many words is right at most 1 + 1 / c times as often as by chance.
+a guess of one among many words is right at most 1 + 1 / c times as often as by chance. Their targets, which cost a
+pass through the output layer, cover those of the units in the same way.
 
 Decoys are real work, in the same passes as the rows. A pause would show by how fast the site answers other requests.
 """
@@ -40,17 +41,20 @@ def decoys(units: Sequence[Sequence[Bulk]], key: bytes, label: str, *, seq_len: 
     rows = [row for unit in units for row in unit]
     if not rows:
         return []
-    reaches = [sum(min(seq_len, row.whole) for row in unit) for unit in units]
-    most = max(_USUAL_COVER * fmean(reaches), _LEAST_COVER * max(reaches))
+    most = _cover([sum(min(seq_len, row.whole) for row in unit) for unit in units])
+    most_targets = _cover([sum(min(seq_len, row.learnt) for row in unit) for unit in units])
     draw = random.Random(blake3.blake3(f"decoys {label}".encode(), key=key).digest())  # noqa: S311  (no value leaves)
     left = round(draw.uniform(0, most))
     made = []
     while left > 0:
-        like = draw.choice(rows)
-        whole = min(seq_len, like.whole)  # text beyond the cut must not lower the share of the targets
-        length = min(left, draw.randint(1, whole))
-        targets = max(1, math.ceil(length * min(whole, like.learnt) / whole))
+        length = min(left, draw.randint(1, min(seq_len, draw.choice(rows).whole)))
+        targets = max(1, math.ceil(length * most_targets / most))
         tokens = np.array([draw.randrange(vocab_size) for _ in range(length + 1)], np.uint32)
         made.append(Example(tokens, np.arange(length + 1) > length - min(length, targets)))
         left -= length
     return made
+
+
+def _cover(reaches: Sequence[int]) -> float:
+    """Return the most that the decoys may have of what the units have these `reaches` of: tokens, or targets."""
+    return max(_USUAL_COVER * fmean(reaches), _LEAST_COVER * max(reaches))
