@@ -35,6 +35,14 @@ def test_a_low_agreement_is_audited_at_once_unless_it_is_usual_for_the_friend(ag
     assert doubts_in(hosted(Table(), agreement, rounds)).agreement_limits["a"] == pytest.approx(limit)
 
 
+@pytest.mark.parametrize(("agreements", "limit"), [((0.1, 0.14), 0.02), ((0.0, 0.4), 0.2 / 3)])
+def test_a_friend_whose_agreement_varies_may_dip_further_but_cannot_hide_by_that(agreements, limit):
+    table = Table()
+    for agreement in 10 * agreements:
+        table = hosted(table, agreement)
+    assert doubts_in(table).agreement_limits["a"] == pytest.approx(limit)
+
+
 def test_a_lucky_pass_does_not_excuse_a_sudden_fall_of_the_agreement():
     table = hosted(hosted(Table(), 0.3, rounds=10), 0.0, rounds=3, check=PASSING)
     assert doubts_in(table).agreement_limits["a"] == pytest.approx(0.1)

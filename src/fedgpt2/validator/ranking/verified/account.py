@@ -9,6 +9,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
+from itertools import pairwise
 from statistics import median
 
 from fedgpt2.protocol.pay import NOT_AUDITED
@@ -21,7 +22,7 @@ from fedgpt2.validator.ranking.verified.trace_history import Estimate, TraceHist
 
 PROBATION = 5  # `Account.streak` that ends a miner's probation
 _ESTABLISHED = 10  # and that lifts its bound on tokens
-CLEAR_AGREEMENT = 0.06  # three standard deviations of honest agreements from round to round; noise stays below it
+CLEAR_AGREEMENT = 0.06  # three standard deviations of the steadiest honest agreements; noise stays below it
 _HARM_ROUNDS, _HARM = 5, -3.0  # fewest rounds, and the z-score of the effects below which a miner harms the model
 
 
@@ -128,11 +129,13 @@ class Account:
     def agreement_limit(self) -> float:
         """The agreement below which a friend's next contribution is audited at once.
 
-        It must be low, and 0.06 below the friend's recent median, because honest contributions hardly agree once the
-        model has stopped learning.
+        It must be low, and three standard deviations (0.06 to 0.12) below the friend's recent median, because honest
+        contributions hardly agree once the model has stopped learning.
         """
         usual = median([1.0, *self._agreements])  # with the 1, a newcomer's first two contributions must agree
-        return min(self._low_agreement, usual - CLEAR_AGREEMENT)
+        # The median change is about one standard deviation. The cap keeps a friend that is often noise from hiding.
+        spread = median([abs(after - before) for before, after in pairwise(self._agreements)] or [0.0])
+        return min(self._low_agreement, usual - min(max(CLEAR_AGREEMENT, 3 * spread), 2 * CLEAR_AGREEMENT))
 
     @property
     def has_fallen(self) -> bool:
