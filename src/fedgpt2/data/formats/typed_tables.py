@@ -39,7 +39,7 @@ def table_documents(
 
     def has_ids(name: str) -> bool:
         values = () if _is_nested(kinds[name]) else sample([name]).get(name, ())
-        return 0 < max((len(value) for value in values if value), default=0) <= _ID_BYTES
+        return 0 < max((len(value) for value in values if isinstance(value, bytes)), default=0) <= _ID_BYTES
 
     kinds = {field.name: str(field.type) for field in schema}
     strings = [name for name, kind in kinds.items() if "string" in kind and not _is_nested(kind)]
