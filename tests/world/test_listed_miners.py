@@ -4,8 +4,10 @@ import pytest
 
 from fedgpt2.config import Model
 from tests.support.platforms import needs_world
+from tests.world import invariants
 from tests.world.machines import kind_of
-from tests.world.test_groups import why_idle, works
+from tests.world.test_exact_checks import start
+from tests.world.test_groups import together, why_idle, works
 
 pytestmark = needs_world
 
@@ -40,6 +42,24 @@ def test_home_links_stream_from_round_2_on_and_no_round_waits_for_a_download(run
     assert slow.hotkey in {miner.hotkey for miner in first.miners if miner.sent is None}
     weights = 4 * Model(flags["model.preset"]).shape.spec().parameters  # bytes in fp32
     assert max(miner.bytes_down for miner in first.miners) < 0.7 * weights
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("away", [0, 10], ids=["at once", "later"])
+def test_a_miner_that_has_handed_in_its_steps_and_left_works_again_when_it_is_started_again(run, streaming, away):
+    async def scene(world):
+        validator, miner, _, own = start(world, streaming | {"round.min_miners": 1})
+        await together(validator, miner, 3)
+        await miner.end()
+        assert not invariants.unsent_tokens(validator.records)[miner.hotkey]
+        await validator.wait(away)
+        assert not away or any("has left" in line for line in validator.lines)
+        first = len(validator.records) + 1
+        miner.mine(own)
+        assert await validator.until(lambda: any(works(miner, record) for record in validator.records[first:]), 30)
+        return validator
+
+    assert all(miner.admitted for record in run(scene).records for miner in record.miners)
 
 
 UNLOGGED = {"gradient.log": "off"}

@@ -89,6 +89,8 @@ class CheckedRounds(Mode):
             await finish(await self._take_step(self._lead(turn), unless=turn.time_up))
 
     def _lead(self, turn: Turn, *, everyone: bool = False) -> _Leading:
+        if self.discovery:
+            self.discovery.probe_leaving()
         now = RoundState(turn.number, turn.attempt)
         self._leading = asyncio.create_task(lead_round(self.ctx, now, turn.judged, everyone=everyone))
         return self._leading

@@ -71,6 +71,7 @@ async def prepare_round(ctx: RunContext, now: RoundState, *, everyone: bool) -> 
     if now.number == 1:
         present = first_miners(ctx.config, present)
     connected = {miner.hotkey: miner for miner in present}
+    leaving = collector.leaving()  # now, because one of them may be released during the selection
     now.clock = Clock()  # the wait for miners is no part of the round
 
     planner = ctx.planner
@@ -80,7 +81,7 @@ async def prepare_round(ctx: RunContext, now: RoundState, *, everyone: bool) -> 
     # each selected miner gets a slot and the next sequences of the epoch; its speed and link decide how many
     selection = await now.work("snapshot", planner.selector.select, now, connected, downloading, everyone=everyone)
     if not ctx.config.chain.netuid:  # a stranger could ask for a closing round again and again
-        selection = dataclasses.replace(selection, leaving=collector.leaving())
+        selection = dataclasses.replace(selection, leaving=leaving)
     plan = await now.work("snapshot", planner.plan, selection)
     deal = await now.work("snapshot", planner.deal, selection, workload.deck, plan)
 

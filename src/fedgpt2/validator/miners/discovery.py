@@ -189,6 +189,26 @@ class Discovery:
             if isinstance(error, NetworkError) and is_same and self._is_idle(axon):
                 self._lost(axon, str(error))
 
+    def probe_leaving(self) -> None:
+        """Release, in the background, the miners that have said that they are leaving, and have done so.
+
+        They get no further order, whose response would show that they are gone or have been started again.
+        """
+        leaving = self._collector.leaving()
+        for axon in self._axons:
+            if axon.client.receiver in leaving:
+                self._collector.spawn(self._release_if_gone(axon))
+
+    async def _release_if_gone(self, axon: _Axon) -> None:
+        client = copy.copy(axon.client)
+        hotkey = Hotkey(client.receiver or "")
+        with suppress(PeerError):  # then it is gone
+            await client.introduce()
+            if client.is_leaving:
+                return
+        if self._is_idle(axon) and hotkey in self._collector.leaving():
+            self.release(axon.name, "has left")
+
     def _is_idle(self, axon: _Axon) -> bool:
         return not axon.missing.is_set() and not self._collector.has_order(Hotkey(axon.client.receiver or ""))
 
