@@ -62,6 +62,21 @@ def test_a_miner_that_has_handed_in_its_steps_and_left_works_again_when_it_is_st
     assert all(miner.admitted for record in run(scene).records for miner in record.miners)
 
 
+@pytest.mark.slow
+def test_rounds_do_not_grow_for_one_of_two_miners_that_has_stopped_answering(run, streaming):
+    async def scene(world):
+        validator, miner, other, _ = start(world, streaming | {"round.min_miners": 1})
+        await together(validator, miner, 6)
+        miner.device.rate /= 10_000
+        assert await validator.until(lambda: why_idle(miner), 60)
+        await validator.wait(10)
+        return validator, other
+
+    validator, other = run(scene)
+    assert all(record.applied and works(other, record) for record in validator.records)
+    assert not [*invariants.steady_steps(validator)]
+
+
 UNLOGGED = {"gradient.log": "off"}
 
 

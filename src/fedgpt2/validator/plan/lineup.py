@@ -132,12 +132,14 @@ def _allows(
     """Whether the run may go on with only the `kept` ones of its `n_miners` with a slot, of which some are `known`.
 
     Without a host, only about a quarter of all miners may be left out: a stranger that answers at once with junk looks
-    infinitely fast, and must not get the run to itself.
+    infinitely fast, and must not get the run to itself. That does not concern miners that have stopped answering, for
+    which the rounds would grow up to their deadline.
     """
     roster = group.roster
     n_miners += 0 if roster.crowded else len(roster.having(MinerStatus.LEFT_OUT))
     keeps_most = _has_host(known) or n_miners - len(kept) <= max_outliers(n_miners)
-    return len(kept) >= config.round.min_miners and keeps_most and roster.is_safe(kept)
+    keeps_working = all(hotkey in kept or roster.members[hotkey].has_stopped for hotkey in known)
+    return len(kept) >= config.round.min_miners and (keeps_most or keeps_working) and roster.is_safe(kept)
 
 
 def _has_host(candidates: Mapping[Hotkey, Candidate]) -> bool:

@@ -148,6 +148,11 @@ class Member:
         """Whether it has had an order in its present status."""
         return self.stay.last >= max(1, self.since[0])
 
+    @property
+    def has_stopped(self) -> bool:
+        """Whether it has worked, but has missed an order and also the next, which was sized for a slower miner."""
+        return self.stay.admitted > 0 and self.missed >= _TOO_OFTEN
+
     def on(self, event: Event, number: int, seconds: float) -> "Member":
         """Return the member with the status to which `event` leads.
 
