@@ -12,7 +12,7 @@ Letters: d parameters, b blocks of the fragment, n its values.
 """
 
 import math
-from collections.abc import Mapping, Set
+from collections.abc import Iterator, Mapping, Set
 from dataclasses import dataclass
 
 import torch
@@ -25,6 +25,18 @@ from fedgpt2.training.codec.interface import Packed, Role, Traits
 from fedgpt2.types import Schema
 
 _SPACING = {1: 1.596, 2: 0.996, 4: 0.335}  # by bits
+_BLOCKS_AT_A_TIME = 1 << 18  # 64 MiB in fp32; a whole fragment and its temporary values would not fit a full GPU
+
+
+def pieces(size: int, fragment: Fragment) -> Iterator[tuple[slice, slice]]:
+    """Cut a vector of `size` values into ranges; yield each, and the numbers of the fragment's blocks in it.
+
+    The fragment of a range is that part of the whole vector's fragment, so `blocks_of` and `add_blocks` take a range.
+    """
+    stride = fragment.count * BLOCK
+    for first in range(0, fragment.blocks(size), _BLOCKS_AT_A_TIME):
+        end = first + _BLOCKS_AT_A_TIME
+        yield slice(first * stride, end * stride), slice(first, end)
 
 
 def blocks_of(values: Float32[Tensor, " d"], fragment: Fragment) -> Float32[Tensor, "b 64"]:
@@ -83,16 +95,19 @@ class FragmentCodec(Packed):
         bits = self.fragment.bits
         parts = self.fragment.parts
         for index, part in enumerate(parts):
-            rows = slice(index, None, len(parts))
-            codes, scales = _quantised(blocks_of(values, part), bits)
-            tensors["scales"].view(torch.bfloat16)[rows] = scales
-            packed = tensors["codes"].view(-1, self._code_bytes)[rows].zero_()
-            for place, columns in enumerate(torch.split(codes, self._code_bytes, 1)):
-                packed |= columns << (place * bits)
+            all_codes, all_scales = (each[index :: len(parts)] for each in self._by_block(tensors))
+            for span, rows in pieces(len(values), part):
+                codes, all_scales[rows] = _quantised(blocks_of(values[span], part), bits)
+                packed = all_codes[rows].zero_()
+                for place, columns in enumerate(torch.split(codes, self._code_bytes, 1)):
+                    packed |= columns << (place * bits)
 
     def unpack(self, tensors: Mapping[str, Tensor], out: Float32[Tensor, " d"]) -> None:
         """See `Packed`."""
-        add_blocks(out.zero_(), self.fragment, self._blocks(tensors))
+        codes, scales = self._by_block(tensors)
+        out.zero_()
+        for span, rows in pieces(len(out), self.fragment):
+            add_blocks(out[span], self.fragment, self._blocks(codes[rows], scales[rows]))
 
     def entries(
         self, schema: Schema, layout: Layout, data: memoryview, device: torch.device
@@ -107,14 +122,17 @@ class FragmentCodec(Packed):
         count = len(starts) * BLOCK - padding
         blocks = torch.arange(len(starts), dtype=torch.int32, device=device) * starts.step + starts.start
         positions = blocks[:, None] + torch.arange(BLOCK, dtype=torch.int32, device=device)
-        values = self._blocks(self.received(layout, data, device))
+        values = self._blocks(*self._by_block(self.received(layout, data, device)))
         return positions.view(-1)[:count], values.view(-1)[:count]
 
-    def _blocks(self, tensors: Mapping[str, Tensor]) -> Float32[Tensor, "b 64"]:
+    def _by_block(self, tensors: Mapping[str, Tensor]) -> tuple[Tensor, Tensor]:
+        """Return views of a body's packed codes, uint8 [b, k], and of its scales, bf16 [b]."""
+        return tensors["codes"].view(-1, self._code_bytes), tensors["scales"].view(torch.bfloat16)
+
+    def _blocks(self, packed: Tensor, scales: Tensor) -> Float32[Tensor, "b 64"]:
         bits = self.fragment.bits
-        packed = tensors["codes"].view(-1, self._code_bytes)
         codes = torch.cat([(packed >> shift) & ((1 << bits) - 1) for shift in range(0, 8, bits)], 1)
-        return _decoded(codes, tensors["scales"].view(torch.bfloat16), bits)
+        return _decoded(codes, scales, bits)
 
     @property
     def _code_bytes(self) -> int:

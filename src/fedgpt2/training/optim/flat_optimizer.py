@@ -95,11 +95,17 @@ class FlatOptimizer:
     """
 
     def __init__(
-        self, config: Optimizer, weights: FlatState, spec: ModelSpec, home: torch.device | None = None
+        self,
+        config: Optimizer,
+        weights: FlatState,
+        spec: ModelSpec,
+        home: torch.device | None = None,
+        gpu: torch.device | None = None,
     ) -> None:
         """Set up the state before the first step. Raises UsageError for an unknown optimizer.
 
         `home`: the device that holds the state between steps, if not that of the weights.
+        `gpu`: computes Muon's matrix products for weights on the host.
         """
         self.config = config
         self.weights = weights
@@ -107,6 +113,7 @@ class FlatOptimizer:
         self._rule = OPTIMIZERS.get(config.name, "--optimizer.name")(config)
         self._groups = divide(spec)
         self._home = home or weights.device
+        self._gpu = gpu
         self._state = self._initial_state(self._home)
         self.precision: str | None = None  # of Muon's Newton-Schulz iteration, bf16 or fp32; the first step chooses it
         self._queue: StepQueue | None = None  # its graph has the addresses of the state, and the rule's settings
@@ -230,11 +237,13 @@ class FlatOptimizer:
     def _choose_precision(self) -> None:
         if isinstance(self._rule, Muon):
             self._rule.precision = self.precision = self.precision or self._faster_precision()
+            self._rule.device = self._gpu
 
     def _faster_precision(self) -> str:
         """Return the faster precision. On a CPU, small matrices get fp32, so that all CPUs train small models alike."""
         small = all(min(group.shape) < WIDE for group in self._groups if group.role == "matrix")
-        return "fp32" if small and self.weights.device.type == "cpu" else native_precision(self.weights.device)
+        device = self._gpu or self.weights.device
+        return "fp32" if small and device.type == "cpu" else native_precision(device)
 
     def preview(self, lr: float, out: FlatState) -> None:
         """Write to `out` the weights that `step(lr)` would give, bit for bit; nothing else changes."""

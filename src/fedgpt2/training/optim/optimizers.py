@@ -182,6 +182,7 @@ class SGD:
 _NEWTON_SCHULZ = (3.4445, -4.7750, 2.0315)
 _ITERATIONS = 5
 WIDE = 256  # from so many rows and columns on, the iteration takes a large part of a round on a CPU
+ORTHOGONALISED = 1 << 25  # values at a time on a GPU, or one matrix; the iteration takes several times their memory
 _RMS = 0.2  # root mean square of a step's entries at learning rate 1, as with AdamW, so that one rate suits all tensors
 
 
@@ -198,6 +199,7 @@ class Muon:
         self._settings = settings
         self._adamw = AdamW(settings)
         self.precision: str | None = None  # see `orthogonalise`
+        self.device: torch.device | None = None  # that orthogonalises, if not that of the weights
 
     def init(self, weights: Stack, role: Role) -> dict[str, Stack]:
         """Return the momentum of matrices, set to zero; for other tensors, the initial state of AdamW."""
@@ -244,8 +246,14 @@ class Muon:
                 part.weights.add_(direction, alpha=-lr)
 
     def _sized(self, momenta: Stack) -> Stack:
-        """Return the orthogonalised `momenta`, with entries whose root mean square is 0.2."""
-        return orthogonalise(momenta, self.precision).mul_(_RMS * math.sqrt(max(momenta.shape[1:])))
+        """Return the orthogonalised `momenta`, with entries whose root mean square is 0.2; it may overwrite them."""
+        device = self.device or momenta.device
+        factor = _RMS * math.sqrt(max(momenta.shape[1:]))
+        if device == momenta.device and (device.type == "cpu" or momenta.numel() <= ORTHOGONALISED):
+            return orthogonalise(momenta, self.precision).mul_(factor)
+        for some in torch.split(momenta, max(1, ORTHOGONALISED // momenta[0].numel())):
+            some.copy_(orthogonalise(some.to(device), self.precision).mul_(factor))
+        return momenta
 
 
 _TALL = 16  # an embedding with so many times more rows than columns is that of the tokens
