@@ -8,6 +8,7 @@ shapes    the emulated GPU computes only shapes, so that a large model takes lit
 fast      the emulated GPU passes the trial of the fast step, though not that of compiled layers
 broken    the round in which a miner's GPU fails for good; 0: before the first order
 wrong     the emulated GPU computes wrong numbers
+layout    the name of a miner's `MinerLayout`, whatever its memory
 drawing   a validator draws a step of every streaming answer for an exact check
 report    file for the emulator's counts, by round, and for the GPUs that were used
 """
@@ -24,9 +25,11 @@ import torch
 from benchmarks.gpus import busy_device
 from benchmarks.gpus.paced import pass_audits
 from fedgpt2.cli.main import main as fedgpt2
+from fedgpt2.miner import workspace
 from fedgpt2.miner.job import Job
 from fedgpt2.model import gpt2
 from fedgpt2.system.launch.start_and_exit import prepare_streams
+from fedgpt2.training.memory_table import MinerLayout
 from fedgpt2.validator.audit import exact as exact_audit
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.step import evaluation
@@ -59,6 +62,8 @@ def main(argv):
     if gpu.get("wrong"):
         attend = gpt2.Attention.forward
         gpt2.Attention.forward = lambda self, x, *how: attend(self, x, *how) * (1.0 if x.device.type == "cpu" else 1.5)
+    if "layout" in gpu:
+        workspace.miner_layout = lambda *_: MinerLayout[gpu["layout"]]
     if gpu.get("drawing"):
         exact_audit.covered_chance = lambda *_: 1.0
     try:

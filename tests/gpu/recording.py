@@ -92,7 +92,14 @@ def install(count, synchronise):
         def synchronize(self):
             count(events=1)
 
+    class Stream(Event):
+        def wait_stream(self, _other):
+            pass
+
+        def synchronize(self):
+            synchronise()
+
     cuda = torch.cuda
     cuda.CUDAGraph, cuda.graph, cuda.graph_pool_handle = Graph, capture, object
-    cuda.Event, cuda.Stream, cuda.stream = Event, type("Stream", (Event,), {}), contextlib.nullcontext
+    cuda.Event, cuda.Stream, cuda.stream = Event, Stream, contextlib.nullcontext
     cuda.is_current_stream_capturing = is_capturing

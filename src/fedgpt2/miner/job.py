@@ -347,6 +347,7 @@ class Job:
         encoder = self._context.encoder
         held = self.inputs.overtaken.ref.base if self.inputs.overtaken else None
         with self._context.trainer.using_device():
+            self._workspace.arrange(algorithm_of_order(plan.order))
             weights = nullcontext(self._workspace.latest) if held else self._weights(stop)
             answer = self._core.answer(plan.order, plan.work_id, weights, windows, encoder, stop, done, held)
         trim_heap_if_due(plan.order.round)

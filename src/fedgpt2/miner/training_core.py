@@ -203,13 +203,15 @@ class TrainingCore:
         """
         start = time.monotonic()
         trainer = self.trainer
-        model = trainer.model_with(order.model, weights)
+        borrowed = self.own.borrowed if algorithm_of_order(order).offloads else None
+        model = trainer.model_with(order.model, borrowed or weights)
         batch = Batch.of(windows)
         strategy = for_batches(trainer.strategy)
         if head.log:
             strategy = head.log.logging(strategy)
         name_weights = head.log.name_weights if head.log and head.log.needs_states else None
-        work = Work(model, batch, strategy, self.out, stop, self.own, head.early, head.held, name_weights)
+        on_host = weights if borrowed else None
+        work = Work(model, batch, strategy, self.out, stop, self.own, head.early, head.held, name_weights, on_host)
         try:
             loss = compute(order, work)
         except Refused as refusal:

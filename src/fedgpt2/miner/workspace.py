@@ -17,14 +17,16 @@ from fedgpt2.miner.eviction import Kept, surplus
 from fedgpt2.miner.order_checks import Plan, state_codec
 from fedgpt2.miner.time_sharing import Run
 from fedgpt2.model.device.host_limits import physical_memory
+from fedgpt2.model.device.memory import has_own_memory, held_memory, usable_memory
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.network.link.blobs import Incoming
 from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef
-from fedgpt2.training.memory_table import miner_buffers, on_device
+from fedgpt2.training.algorithms.interface import MinerHalf
+from fedgpt2.training.memory_table import MinerLayout, miner_buffers, miner_layout, on_device
 from fedgpt2.training.optim.diloco import OwnWeights
 from fedgpt2.training.weights.replica import Replica, StagedState, allocate
 from fedgpt2.training.weights.rounding import rounding_update
-from fedgpt2.types import Digest, Schema
+from fedgpt2.types import Digest, ModelShape, Schema
 
 _CPU = torch.device("cpu")
 
@@ -41,16 +43,23 @@ class Workspace:
     latest: FlatState  # what `weights`, `add_update` or `checked_beside` has loaded last
 
     def __init__(
-        self, schema: Schema, header_limit: int, device: torch.device = _CPU, gradient: FlatState | None = None
+        self,
+        schema: Schema,
+        header_limit: int,
+        device: torch.device = _CPU,
+        gradient: FlatState | None = None,
+        layout: MinerLayout = MinerLayout.ROOMY,
     ) -> None:
         """`header_limit`: maximum size of the weights' JSON header in bytes; `device`: that of weights and gradient.
 
         `gradient`: the buffer of another workspace, to be shared.
+        `layout`: what stays on the host while the miner streams on CUDA.
         Raises Refused(unsupported_model) if there is not enough memory, DeviceError if the device no longer computes.
         """
         self.replica = Replica(schema, device)
         self.gradient = allocate(schema, device) if gradient is None else gradient
-        self.own = OwnWeights()
+        self.own = OwnWeights(offloads=layout is not MinerLayout.ROOMY)
+        self._layout = layout
         self.updating = asyncio.Lock()  # to be held for `add_update` and `expect`, which must not overlap
         self._header_limit = header_limit
         self._checking = ThreadPoolExecutor(1, "digest")
@@ -72,6 +81,17 @@ class Workspace:
         for ref, staged in self._staged.items():
             staged.rounds = ref == rounding
         return tuple(blobs.values())
+
+    def arrange(self, algorithm: MinerHalf) -> None:
+        """Before an order's weights are applied, give their memory on the device to whom it is due. Blocking."""
+        lends = algorithm.offloads and self._layout is MinerLayout.LEAN
+        if lends and not self.own.borrowed:
+            self.own.borrowed = self.replica.lend()
+        elif self.own.borrowed and not lends:
+            self.own.forget()
+            self.own.borrowed = None
+        if not lends:
+            self.replica.reclaim()
 
     def weights(self, parent: Digest) -> FlatState:
         """Apply the received weights or updates; return the weights. Blocking. Raises the errors of `Replica.swap`."""
@@ -150,9 +170,18 @@ class Workspaces:
         workspace, gradient = alike.get(own), next((each.gradient for each in alike.values()), None)
         del alike  # what is dropped must be free before new buffers are allocated
         self._drop_surplus({own, run}, order.sender, now)
-        workspace = workspace or Workspace(plan.schema, self._header_limit, self._device, gradient)
+        if workspace is None:
+            layout = self._layout(order.model, gradient)
+            workspace = Workspace(plan.schema, self._header_limit, self._device, gradient, layout)
         self._entries[run] = _Entry(workspace, plan, now)
         return workspace
+
+    def _layout(self, shape: ModelShape, gradient: FlatState | None) -> MinerLayout:
+        """Return the layout of a new workspace, for which a `gradient` may exist already."""
+        if not has_own_memory(self._device):
+            return MinerLayout.ROOMY
+        shared = gradient.flat.nbytes if gradient else 0
+        return miner_layout(shape, usable_memory(self._device) - held_memory(self._device) + shared)
 
     def _drop_surplus(self, own: set[Run], validator: str, now: float) -> None:
         """Remove the entries of the runs `own`, and of those others for which there is no room."""

@@ -26,12 +26,16 @@ def peak_memory() -> int:
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
 
 
+def has_own_memory(device: torch.device) -> bool:
+    """Whether `device` is a card whose memory is not the host's, so that moving a buffer to the host makes room."""
+    return device.type == "cuda" and not getattr(torch.cuda.get_device_properties(device), "is_integrated", False)
+
+
 def usable_memory(device: torch.device) -> int:
     """Return the bytes that this process can use on `device`: on a GPU, those that other programs leave at present."""
     if device.type == "cuda":
         # for a GPU that shares the host's memory, CUDA counts the cache of files as used
-        is_integrated = getattr(torch.cuda.get_device_properties(device), "is_integrated", False)
-        free = psutil.virtual_memory().available if is_integrated else torch.cuda.mem_get_info(device)[0]
+        free = torch.cuda.mem_get_info(device)[0] if has_own_memory(device) else psutil.virtual_memory().available
         return int(free + torch.cuda.memory_reserved(device))
     return int(torch.mps.recommended_max_memory()) if device.type == "mps" else physical_memory()
 

@@ -2,6 +2,7 @@
 
 import ctypes
 import logging
+import mmap
 import os
 import threading
 import weakref
@@ -41,8 +42,25 @@ def _pin_exact_sizes() -> None:
     torch._C._accelerator_setAllocatorSettings(",".join(filter(None, ("pinned_max_cached_size_mb:256", own))))
 
 
+def lasting_zeros(size: int, device: torch.device) -> Tensor:
+    """Like `host_buffer`, for a CUDA `device`, but the bytes are zeros, and return to the system when they are freed.
+
+    Before 2.13, torch rounds a pinned buffer up to a power of two, and keeps it for good.
+    """
+    memory = (ctypes.c_uint8 * size).from_buffer(mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE))
+    if _register(memory, device, _PORTABLE):
+        _LOGGER.info("the driver pins no further %d bytes; copies to and from %s take longer", size, device)
+    return torch.frombuffer(memory, dtype=torch.uint8)
+
+
 def pin_in_place(memory: "ctypes.Array[ctypes.c_uint8]", device: torch.device, *, writable: bool) -> None:
     """Pin mapped memory for a CUDA `device`, until `memory` is freed. If the driver refuses, copies are slower."""
+    if error := _register(memory, device, _PORTABLE if writable else _PORTABLE | _READ_ONLY):
+        _LOGGER.warning("%s cannot pin shared memory (CUDA error %d), so its copies take longer", device, error)
+
+
+def _register(memory: "ctypes.Array[ctypes.c_uint8]", device: torch.device, flags: int) -> int:
+    """Pin `memory` until it is freed; return 0, or CUDA's code of the error."""
     runtime = torch.cuda.cudart()  # type: ignore[no-untyped-call]
     address = ctypes.addressof(memory)
 
@@ -51,13 +69,22 @@ def pin_in_place(memory: "ctypes.Array[ctypes.c_uint8]", device: torch.device, *
             runtime.cudaHostUnregister(address)
 
     with torch.cuda.device(device):
-        error = int(runtime.cudaHostRegister(address, len(memory), _PORTABLE if writable else _PORTABLE | _READ_ONLY))
+        error = int(runtime.cudaHostRegister(address, len(memory), flags))
     if not error:
         weakref.finalize(memory, unpin).atexit = False
-        return
-    _LOGGER.warning("%s cannot pin shared memory (CUDA error %d), so its copies take longer", device, error)
+        return 0
     with suppress(RuntimeError):  # CUDA reports the same error once more, at this thread's next kernel
         torch.ones(1, device=device)
+    return error
+
+
+@cache
+def copy_stream(device: torch.device) -> torch.cuda.Stream:
+    """Return the stream for copies that run beside other work.
+
+    It is kept, because torch has only a few, and the next one might be that of a graph's capture.
+    """
+    return torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
 
 
 class PinnedPool:

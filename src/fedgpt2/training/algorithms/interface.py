@@ -59,6 +59,8 @@ class Work:
     held: str | None = None  # digest of the model's weights while they are still those of the round before
     # `LogWriter.name_weights`, to be called before each call of `strategy`; None unless the order asks for states
     name_weights: Callable[[str, bytes | memoryview | None, float], None] | None = None
+    # The order's weights, if they are on the host, and the model is bound to `own.borrowed`; see `MinerHalf.offloads`.
+    on_host: "FlatState | None" = None
 
 
 class MinerHalf(ABC):
@@ -69,6 +71,7 @@ class MinerHalf(ABC):
     stateless: ClassVar[bool] = False  # whether computing changes no state, so that a speculation can be dropped
     takes_steps: ClassVar[bool] = False  # whether a miner steps an optimizer
     buffers: ClassVar[int] = 0  # the miner's memory besides weights and answer, in copies of the model
+    offloads: ClassVar[bool] = False  # whether a miner's buffers on a GPU are those of a `MinerLayout`
     # Whether miners compute through the ends of rounds. A round then waits for no newcomer's weights, and the
     # validator's clock does not show how long an order took.
     continuous: ClassVar[bool] = False

@@ -33,6 +33,7 @@ If the order asks for the states of the steps, each gradient is taken at rounded
 
 import math
 import struct
+import threading
 from collections.abc import Hashable, Iterator
 from dataclasses import replace
 from functools import lru_cache
@@ -56,6 +57,8 @@ from fedgpt2.training.optim.streaming_hyperparameters import DECAYS, weight_deca
 if TYPE_CHECKING:
     from fedgpt2.batch import Batch
     from fedgpt2.model.flat_state import FlatState
+    from fedgpt2.model.network import Network
+    from fedgpt2.training.gradient.strategy import Result
     from fedgpt2.training.optim.diloco import OwnWeights
     from fedgpt2.training.optim.server_optimizer import ServerOptimizer
 
@@ -74,6 +77,7 @@ class Streaming(Algorithm):
     is_gradient = False
     takes_steps = True
     buffers = 6  # own weights, their origin, the residual, Adam's two moments, and temporary values of a step
+    offloads = True
     continuous = True
 
     def fits(self, config: RunConfig, plan: PlanRecord | None) -> bool:
@@ -156,7 +160,8 @@ class Streaming(Algorithm):
         Sequences that have had their step are only computed again for the work log. Returns the mean loss of all.
         """
         own = _own(work)
-        own.follow(work.model.weights, work.held or order.parent, self.miner_optimizer(order), order.model.spec())
+        broadcast = work.on_host or work.model.weights
+        own.follow(broadcast, work.held or order.parent, self.miner_optimizer(order), order.model.spec())
         # The miner may have been late, or have dropped a head start that did not fit the order. The work log then needs
         # the gradients of these windows again, at weights that an audit knows, but the weights have had their steps.
         done = work.early
@@ -167,7 +172,8 @@ class Streaming(Algorithm):
         if len(repeated):
             if work.name_weights:
                 work.name_weights(own.parent, None, 0.0)
-            losses += repeated.weight * work.strategy(work.model, repeated, out=work.out, stop=work.stop).loss
+            with own.giving_way(broadcast, work.out):
+                losses += repeated.weight * work.strategy(work.model, repeated, out=work.out, stop=work.stop).loss
         if len(repeated) < len(work.windows):
             losses += self._train(order, work, skipped=len(repeated))
         return losses / (work.windows.weight or 1.0)
@@ -176,8 +182,9 @@ class Streaming(Algorithm):
         """Take the inner steps on `work.windows[skipped:]`; return the sum of each step's loss times `Batch.weight`."""
         own = _own(work)
         model = work.model
-        broadcast = model.weights
-        gradient = work.out if work.out.device == broadcast.device else broadcast.empty_like()
+        bound = model.weights
+        broadcast = work.on_host or bound
+        gradient = work.out if work.out.device == bound.device else bound.empty_like()
         windows = work.windows[skipped:]
         done = work.early + skipped
         parts = windows.split([end - done for end in self.part_ends(order) if done < end < done + len(windows)])
@@ -188,22 +195,31 @@ class Streaming(Algorithm):
             """Yield each step's sequences once the model has the weights at which their gradient is taken."""
             for part in parts:
                 if work.name_weights:
-                    work.name_weights(own.parent, own.round_off(broadcast, reach), reach)
+                    state = own.round_off(own.make_room(broadcast, gradient), reach)
+                    work.name_weights(own.parent, state, reach)
                 yield part, lr
+
+        def at_rounded(model: "Network", batch: "Batch", *, out: "FlatState", stop: threading.Event) -> "Result":
+            """Compute a gradient, and give the optimizer its weights back."""
+            result = work.strategy(model, batch, out=out, stop=stop)
+            own.restore()
+            return result
 
         sequences = _sequences(order.assignment, order.round)
         losses = 0.0
         model.bind(own.rounded if work.name_weights else own.optimizer.weights)
+        strategy = at_rounded if work.name_weights else work.strategy
         try:
             steps = take_steps(
-                model, batches(), strategy=work.strategy, optimizer=own.optimizer, gradient=gradient, stop=work.stop
+                model, batches(), strategy=strategy, optimizer=own.optimizer, gradient=gradient, stop=work.stop
             )
             for part, step in zip(parts, steps, strict=True):
                 losses += part.weight * step.loss
                 own.trained.update(sequences[done : done + len(part)])
                 done += len(part)
         finally:
-            model.bind(broadcast)
+            own.restore()
+            model.bind(bound)
         return losses
 
     def miner_optimizer(self, order: Order) -> Optimizer:

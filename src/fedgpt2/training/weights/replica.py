@@ -3,7 +3,7 @@
 If the tensors come as fp32, sorted by name, they are received directly into the memory of the old weights; otherwise
 into a buffer, from which they are decoded. If the miner computes on a GPU, the received bytes go there as they are,
 and are decoded there. The copy on the host then serves only for the digest, which can be checked while the GPU
-computes.
+computes. While a streaming miner has borrowed the memory on a full GPU, that copy is the only one.
 """
 
 from collections.abc import Iterator, Sequence
@@ -20,6 +20,7 @@ from fedgpt2.protocol.tensors import PREFIX, Layout
 from fedgpt2.system.mps_lock import one_at_a_time
 from fedgpt2.system.storage.pinned import host_buffer
 from fedgpt2.training.codec import Codec, Scratch, decode, decoded_bytes
+from fedgpt2.training.on_host import spans, writing_back
 from fedgpt2.training.weights.rounding import round_weights
 from fedgpt2.types import Digest, Schema
 
@@ -73,11 +74,21 @@ class Replica:
         self.schema = schema
         self.held: Digest | None = None  # digest of the weights; None while they are incomplete or not yet checked
         self._buffer = Scratch()
-        self._weights = self._host = allocate(schema, device)
+        self._weights = self._host = self._on_device = allocate(schema, device)
         self._for_host: StagedState | None = None  # weights that are on the device, and not yet decoded on the host
         if device != _CPU:
             with _memory(device):
                 self._host = FlatState(schema, host_buffer(decoded_bytes(schema), device).view(torch.float32).zero_())
+
+    def lend(self) -> FlatState:
+        """Keep the weights only on the host until `reclaim`, and return their memory on the device."""
+        self._weights = self._host
+        return self._on_device
+
+    def reclaim(self) -> None:
+        """Bring the weights back to the device, if their memory there is lent. Blocking."""
+        if self._weights is not self._on_device:
+            self._weights = self._on_device.copy_(self._host)
 
     def room(self, codec: Codec, layout: Layout) -> memoryview:
         """Return memory to receive new weights: that of the old ones, or a buffer if the new ones must be decoded."""
@@ -86,7 +97,7 @@ class Replica:
             self.held = None
             return own
         with _memory():
-            return self._buffer.take(layout.data_bytes, self._weights.device).numpy().data
+            return self._buffer.take(layout.data_bytes, self._on_device.device).numpy().data
 
     def swap(self, parent: Digest, staged: Sequence[StagedState], spare: FlatState) -> FlatState:
         """Call `load`, then `check`; return the weights."""
@@ -104,7 +115,7 @@ class Replica:
         for each in staged:
             each.decode_into(spare if each.update else weights)
             if each.update:
-                weights.flat.add_(spare.flat)
+                _add(weights, spare)
             if each.rounds:
                 round_weights(weights)
         if weights is not self._host and staged and not staged[-1].update:
@@ -138,6 +149,16 @@ class Replica:
         if digest != parent:
             raise Refused(Reason.WRONG_STATE, f"the state is model {digest[:16]}…, the order's parent {parent[:16]}…")
         self.held = digest
+
+
+def _add(weights: FlatState, change: FlatState) -> None:
+    """Add a `change` to `weights`, which may be on the host. Its zeros count too, because they turn -0 into 0."""
+    if weights.device == change.device:
+        weights.flat.add_(change.flat)
+        return
+    with writing_back(change.device) as write:
+        for span in spans(weights):
+            write(weights.flat[span], weights.flat[span].to(change.device).add_(change.flat[span]))
 
 
 @one_at_a_time()

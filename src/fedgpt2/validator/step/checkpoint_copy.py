@@ -3,7 +3,6 @@
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from dataclasses import replace
-from functools import cache
 
 import psutil
 import torch
@@ -11,6 +10,7 @@ from torch import Tensor
 
 from fedgpt2.model.device.host_limits import physical_memory
 from fedgpt2.run.checkpoints import Checkpoint
+from fedgpt2.system.storage.pinned import copy_stream
 from fedgpt2.validator.step.device_memory import free_bytes
 
 _PART = 4  # a copy takes at most this part of the free memory, since the next steps need theirs
@@ -43,10 +43,4 @@ def set_aside(checkpoint: Checkpoint, device: torch.device) -> Checkpoint | None
 
 def beside_the_steps(device: torch.device) -> AbstractContextManager[object]:
     """Return the context in which a thread reads such a copy, so that no tensor waits for the launched steps."""
-    return torch.cuda.stream(_stream(device))
-
-
-@cache
-def _stream(device: torch.device) -> torch.cuda.Stream:
-    """Keep one stream, because torch has only a few, and the next one might be that of a graph's capture."""
-    return torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
+    return torch.cuda.stream(copy_stream(device))
