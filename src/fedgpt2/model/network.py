@@ -6,7 +6,7 @@ Letters in shapes: b windows of t tokens, n tokens, c width, v vocabulary, w the
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -231,6 +231,26 @@ class Network(nn.Module, ABC):
         for owner in self._owners.values():
             if isinstance(owner, nn.Embedding):  # a dense gradient is a second table; a GPU would add rows in any order
                 owner.sparse = grads is not None and grads.device.type == "cpu"
+
+    @contextmanager
+    def draining(self, grads: FlatState) -> Iterator[None]:
+        """Context for one pass, which adds each tensor's gradient to `grads`, on any device, and frees it at once."""
+
+        def drain(name: str, parameter: Tensor) -> None:
+            if parameter.grad is not None:
+                grads.views[name].add_(parameter.grad.to(grads.device))
+            parameter.grad = None
+
+        with ExitStack() as stack:
+            self.bind_grads(None)
+            stack.callback(self.bind_grads, None)
+            for name, parameter in self._bound.items():
+                parameter.requires_grad = True
+                hook = parameter.register_post_accumulate_grad_hook(partial(drain, name))  # type: ignore[no-untyped-call]
+                stack.callback(hook.remove)
+            self.head.grad = torch.zeros_like(self.head)  # `head_loss` adds to it, without a copy and without a hook
+            yield
+            drain(self.shape.spec().head, self.head)
 
     @contextmanager
     def reading(self, tensors: Mapping[str, Tensor]) -> Iterator[None]:

@@ -58,6 +58,9 @@ class Exact:
     say: Callable[[str], None] = _LOGGER.info  # prints a line for the operator
     if_coarse: Literal["keep", "warn", "refine"] = "keep"  # for a model that needs more bits than `precision` has
     least_cosine: float = CHECKED  # with the gradient in fp32, below which `precision` is too coarse
+    # Whether the gradient goes to `out` on the host tensor by tensor, after each pass, and activations are recomputed.
+    # A GPU then needs little memory beside the weights.
+    drains: bool = False
     _halved: dict[tuple[ModelShape, int], int] = field(default_factory=dict, init=False)  # by model and window length
     _recomputed: set[tuple[ModelShape, int]] = field(default_factory=set, init=False)
     _said: set[str] = field(default_factory=set, init=False)
@@ -124,10 +127,10 @@ class Exact:
         tokens_left: float = math.inf,
     ) -> tuple[Float[Tensor, ""], bool]:
         """Write the mean gradient to `out`; return the mean loss on the device, and whether it went the fast way."""
-        grads = out if out.device == model.device else model.weights.empty_like()
+        grads = out if out.device == model.device or self.drains else model.weights.empty_like()
         if grads.schema != model.weights.schema:
             raise ValueError("the state is of another model")
-        model.bind_grads(grads)
+        model.bind_grads(grads if grads.device == model.device else None)
         try:
             result = self._retrying(model, pieces, precision, note, grads, partial(check_stop, stop), tokens_left)
         finally:
@@ -197,7 +200,7 @@ class Exact:
         size, recomputing = model.fit(length, self.windows_at_once(model, length))
         if recomputing:
             self._say_once(f"to fit the memory of {model.device}, activations are recomputed in a second forward pass")
-        return size, recomputing or (model.shape, length) in self._recomputed
+        return size, recomputing or self.drains or (model.shape, length) in self._recomputed
 
     def _say_once(self, line: str) -> None:
         if line not in self._said:
@@ -267,11 +270,19 @@ def _plain_passes(
     kernels = Kernels.recomputing() if recomputing else None
 
     def prepared(batch: DeviceBatch) -> _Pass:
-        add = partial(add_gradient, model, batch, grads, precision=precision, kernels=kernels)
+        add: AddPass = partial(add_gradient, model, batch, grads, precision=precision, kernels=kernels)
+        if grads.device != model.device:
+            add = partial(_drained, model, grads, add)
         return _Pass(add if batch.n_targets else None, len(batch))
 
     on_device = DeviceBatch.of(Batch.join(pieces), model.device).split([len(piece) for piece in pieces])
     return [[*map(prepared, piece.passes(size, model))] for piece in on_device]
+
+
+def _drained(model: Network, grads: FlatState, add: AddPass, **options: object) -> Tensor:
+    """Run a pass whose gradient goes to `grads` on the host."""
+    with model.draining(grads):
+        return add(**options)
 
 
 def _accumulate(
