@@ -38,7 +38,7 @@ from benchmarks.data.speeches import speeches
 from benchmarks.fine_tuning.recipes_gpu import CONTEXT
 from benchmarks.gpus import busy_device
 from benchmarks.recipes import timed
-from fedgpt2.api.gpu_share import host_bytes, share_gpu
+from fedgpt2.api.gpu_share import share_gpu
 from fedgpt2.api.runs import open_run
 from fedgpt2.cli.parsing import parse
 from fedgpt2.config import Gradient, Lora, Model, ReversePort, TrainConfig, ValidatorConfig
@@ -61,7 +61,7 @@ from fedgpt2.types import ModelShape
 from fedgpt2.validator.machine_requirements import check_device, host_memory
 from fedgpt2.validator.startup import resolved
 from fedgpt2.validator.step.device_memory import leaving
-from fedgpt2.validator.step.device_needs import miner_bytes
+from fedgpt2.validator.step.device_needs import host_bytes, miner_bytes
 from fedgpt2.validator.step.training_state import Training
 
 MODELS = {

@@ -15,6 +15,7 @@ from fedgpt2.validator.step.training_state import Training
 from tests.gpu import second_device
 from tests.gpu.federation import EMULATED, kinds
 from tests.gpu.isolated import isolated
+from tests.gpu.test_streaming_memory import STREAMING
 
 CONFIG = resolve(ValidatorConfig(model=Model("1x2x16x16")))
 WINDOWS = np.random.default_rng(0).integers(0, 50257, (2, 17), np.uint16)
@@ -69,9 +70,9 @@ def test_a_lean_run_takes_the_same_steps_and_audits_alike():
     full, wanted = two_steps(device_bytes(CONFIG))
     gc.collect()
     lean, found = two_steps(device_bytes(CONFIG, lean=True))
-    assert lean <= full - 3 * wanted[0].nbytes
+    assert lean <= full - 5 * wanted[0].nbytes
     assert all(map(torch.equal, found[:-1], wanted[:-1]))
-    assert (found[-1] - wanted[-1]).norm() < 0.03 * wanted[-1].norm()  # the CPU may be faster in bf16
+    torch.testing.assert_close(found[-1], wanted[-1])
 
 
 @pytest.mark.slow(ci=False)
@@ -83,7 +84,20 @@ def test_a_lean_validator_audits_pays_and_resumes(gpus):
     for rounds in (2, 3):
         validator = gpus.validator(miners, rounds=rounds, memory=memory)
         validator.ended(0)
-        assert validator.lines("audits are on the CPU")
+        assert validator.lines("the CPU aggregates and steps")
     evidence = gpus.rows()[0]["evidence"]
     assert (len(evidence["checks"]), len(evidence["traces"])) == (1, 1)
     assert [miner["pay"] for miner in gpus.rows()[-1]["miners"]] == [0.5, 0.5]
+
+
+@pytest.mark.slow
+@EMULATED
+@kinds("cuda")
+def test_a_lean_validator_streams_and_checks_exactly(gpus):
+    memory = device_bytes(resolve(ValidatorConfig(model=Model("1x1x8x16"))), lean=True) + 1_000_000
+    validator = gpus.validator([gpus.miner("M0")], *STREAMING, rounds=4, drawing=True, memory=memory)
+    validator.ended(0)
+    assert validator.lines("the CPU aggregates and steps")
+    openings = [each for row in gpus.rows() for each in row["evidence"].get("openings", ())]
+    assert openings
+    assert all(each["cosine"] > 0.995 for each in openings), openings

@@ -83,14 +83,14 @@ def test_auto_says_why_it_leaves_a_gpu_unused():
 def test_only_the_miner_beside_the_validator_gets_less():
     second_device.install(memory=FREE_OF_8_GB)
     seen = started(lambda config: check_device(config, torch.device("cuda:0"), 2), **GPT2)
-    assert "audits are on the CPU" in seen.result
-    assert [flag(miner, "--gradient.micro_batch") for miner in seen.miners] == ["1", None]
+    assert "the CPU aggregates and steps" in seen.result
+    assert [flag(miner, "--gradient.micro_batch") for miner in seen.miners] == ["4", None]
     assert [flag(miner, "--gradient.compile") for miner in seen.miners] == ["off", None]
 
 
 @isolated
 def test_the_validator_leaves_a_small_gpu_to_the_miner():
-    second_device.install(capabilities=[(8, 6)], memory=5_500_000_000)
+    second_device.install(capabilities=[(8, 6)], memory=3_800_000_000)
     seen = started(**GPT2)
     assert (seen.config.device, flag(seen.miners[0], "--device")) == ("cpu", "cuda:0")
     assert seen.config.data.seq_len == 0

@@ -142,6 +142,13 @@ def test_a_model_beyond_memory_or_limit_is_refused():
         check(ORDER, limits=MinerLimits(model_parameters=1000))
 
 
+def test_what_a_card_holds_needs_no_room_in_the_main_memory():
+    here = {"me": "M", "limits": MinerLimits(), "has_card": True}
+    check_order(ORDER, "e" * 64, **here, memory=codec.decoded_bytes(SCHEMA))
+    with pytest.raises(Refused, match="this machine has"):
+        check_order(ORDER, "e" * 64, **here, memory=codec.decoded_bytes(SCHEMA) - 1)
+
+
 def test_a_bf16_state_needs_room_beside_the_weights():
     bf16 = codec.get("bf16", "gradient")
     order = state(codec="bf16", length=bf16.longest_body(SCHEMA))

@@ -37,7 +37,8 @@ def row(name: str, folder: Path) -> str:
     cells = [name, f"{shape.spec().parameters / 1e9:.2f}B"]
     for lora in ({}, {"rank": 16}, {"rank": 16, "bits": 4}):
         found = fedgpt2.forecast(speeds=["8000", "8000"], tokens=20_000_000, model={"init": str(folder)}, lora=lora)
-        cells.append(f"{found.gpu_bytes['host'] / 1e9:.1f} / {found.gpu_bytes['miner'] / 1e9:.1f}")
+        for sizes in (found.gpu_bytes,) if lora else (found.gpu_bytes, found.memory_bytes):
+            cells.append(f"{sizes['host'] / 1e9:.1f} / {sizes['miner'] / 1e9:.1f}")
     return f"| {' | '.join(cells)} |"
 
 
@@ -45,3 +46,11 @@ def row(name: str, folder: Path) -> str:
 @pytest.mark.parametrize("name", MODELS)
 def test_the_table_has_the_figures_of_plan(name: str, tmp_path: Path) -> None:
     assert row(name, tmp_path) in (ROOT / "docs" / "gpus.md").read_text(encoding="utf-8").splitlines()
+
+
+@pytest.mark.parametrize("preset", ["small", 'small+lora{"rank":16}'])
+def test_the_host_needs_what_a_friend_does_and_more(preset: str) -> None:
+    found = fedgpt2.forecast(speeds=["8000", "8000"], tokens=20_000_000, model={"preset": preset})
+    weights = 4 * fedgpt2.config.Model(preset).shape.spec().parameters
+    for sizes in (found.gpu_bytes, found.memory_bytes):
+        assert sizes["host"] > sizes["miner"] + weights

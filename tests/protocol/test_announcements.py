@@ -20,6 +20,7 @@ def info(ext=UNSET):
     [
         ("parameters", 7, "largest_model", math.inf),
         ("memory", 7, "memory", math.inf),
+        ("host_memory", 7, "host_memory", None),
         ("rule_fields", True, "reads_rule_fields", False),
         ("cpu", True, "is_on_cpu", False),
         ("optimizer", True, "reads_optimizer", False),

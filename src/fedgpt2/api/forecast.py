@@ -11,7 +11,6 @@ from typing import Any
 from fedgpt2.api.automatic_export import exported_init
 from fedgpt2.api.forecasting.check_costs import audited_tokens, exact_check_seconds, local_estimate
 from fedgpt2.api.forecasting.site_rounds import PlannedSite, SiteRounds
-from fedgpt2.api.gpu_share import host_bytes
 from fedgpt2.api.settings import from_python, warn
 from fedgpt2.config import Codec, Data, Emulation, Model, Privacy, Ranking, ReversePort, Round, ValidatorConfig
 from fedgpt2.config import Run as RunSettings
@@ -24,13 +23,13 @@ from fedgpt2.config.training import EXACT, positive_numbers
 from fedgpt2.errors import UsageError
 from fedgpt2.model.pretrained.initial_model import sized
 from fedgpt2.protocol.messages import ROUNDED_CODEC
-from fedgpt2.protocol.streaming import STREAMING
 from fedgpt2.setting_fields import Auto
-from fedgpt2.training.algorithms import algorithm_of_strategy
+from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.training.privacy.hyperparameters import USUAL_STEPS
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.audit.budget import gate_tokens
 from fedgpt2.validator.audit.friend_checks import mean_check_share
+from fedgpt2.validator.machine_requirements import host_needs
 from fedgpt2.validator.plan.best_group import best_group, why_not, without_stragglers
 from fedgpt2.validator.plan.forecast import Candidate, Forecaster, Machine, Run, shared_link
 from fedgpt2.validator.plan.lineup import Lineup
@@ -38,11 +37,11 @@ from fedgpt2.validator.plan.link_speed import ROUND_TRIPS
 from fedgpt2.validator.plan.quorum import is_safe
 from fedgpt2.validator.plan.run_sizes import body_bytes, run_of
 from fedgpt2.validator.plan.schedule import evaluation_tokens
-from fedgpt2.validator.ranking.table import check_ranking
+from fedgpt2.validator.ranking.table import check_ranking, checks_exactly
 from fedgpt2.validator.ranking.verified.account import PROBATION
 from fedgpt2.validator.sites.estimates import with_pooled_data
 from fedgpt2.validator.startup import fit_to_data, open_text
-from fedgpt2.validator.step.device_needs import miner_bytes
+from fedgpt2.validator.step.device_needs import Memories, card_miner_needs, largest_way
 
 GRADIENTS = "a gradient a round"  # `Forecast.way` of a run that does not stream
 _PASSES = 8
@@ -63,6 +62,7 @@ class Forecast:
     hours_with_mirror: float
     hours_with_fast_validator: float  # if its link had no limit
     gpu_bytes: dict[str, int]  # at least, of the "host" and of a "miner"
+    memory_bytes: dict[str, int]  # of their main memory, beside such GPUs
     tokens: int
     group_tokens: int  # that the group needs for the same loss: its `--tokens`
     way: str  # of training
@@ -118,6 +118,7 @@ def forecast(
         training = _group_seconds(chosen, weights, step_tokens) + distrust
         return (_fixed_seconds(on_host, speeds[0]) + training) / 3600 + of_checks(chosen)
 
+    needs = _group_needs(resolved, given)
     found = Forecast(
         hours=hours_of(choice),
         hours_of_checks=of_checks(choice),
@@ -125,7 +126,8 @@ def forecast(
         hours_with_mirror=hours_of(mirrored),
         hours_with_fast_validator=hours_of(unlimited),
         tokens=run.tokens,
-        gpu_bytes=gpu_bytes(resolved),
+        gpu_bytes={name: each.gpu for name, each in needs.items()},
+        memory_bytes={name: each.main for name, each in needs.items()},
         group_tokens=round(run.tokens * choice.estimate.token_factor),
         way=str(choice.estimate.exchange or GRADIENTS),
         left_out={int(place): why for place, why in choice.left_out.items()},
@@ -173,12 +175,14 @@ def _of_sites(given: ForecastSettings, speeds: list[float]) -> Forecast:
 
     sites = sites_behind(given.validator)
     alone = _fixed_seconds(resolved, max(speeds)) + (run.tokens + rounds.count * step_tokens) / max(speeds)
+    needs = {"host": host_needs(resolved), "miner": card_miner_needs(resolved, algorithm_of(resolved))}
     return Forecast(
         hours=hours_of(sites),
         hours_alone=alone / 3600,
         hours_with_mirror=hours_of(sites),  # sites use none
         hours_with_fast_validator=hours_of(sites_behind(ValidatorLink(0.0, 0.0))),
-        gpu_bytes={"host": host_bytes(resolved), "miner": miner_bytes(resolved, 1)},
+        gpu_bytes={name: each.gpu for name, each in needs.items()},
+        memory_bytes={name: each.main for name, each in needs.items()},
         tokens=run.tokens,
         group_tokens=run.tokens,
         way=GRADIENTS,
@@ -386,7 +390,13 @@ def _reads_data(given: ForecastSettings) -> bool:
     return bool(given.epochs) or given.data.source != Data().source
 
 
-def gpu_bytes(run: ValidatorConfig) -> dict[str, int]:
-    """Return the least memory on the GPU of the "host" of a resolved run, and on that of each other "miner"."""
-    with_friends = replace(run, validator=ReversePort(invite=True))
-    return {"host": host_bytes(with_friends), "miner": miner_bytes(run, 1, algorithm_of_strategy(STREAMING))}
+def _group_needs(run: ValidatorConfig, given: ForecastSettings) -> dict[str, Memories]:
+    """Return the least memory of the "host" of a resolved run, and of each other "miner"."""
+    with_friends = replace(
+        run,
+        validator=ReversePort(invite=True),
+        round=replace(run.round, streaming=given.round.streaming),
+        ranking=replace(run.ranking, proof=given.ranking.proof),
+    )
+    miner = card_miner_needs(run, largest_way(with_friends), shows_states=checks_exactly(with_friends.ranking))
+    return {"host": host_needs(with_friends), "miner": miner}

@@ -1,7 +1,8 @@
 """Divide a GPU between the validator of `train` and the miners on it.
 
 A miner halves its micro-batch only when the GPU is full, and the validator would then fail at its next step. So each
-gets its share before they start. If there is no room for both, the validator computes on the CPU.
+gets its share before they start. If the card is too small for all their buffers, the validator's go to the host
+first, and then the miners'. If even that is not enough, the validator computes on the CPU.
 With adapters they are in one process and share the base, which a CPU would be too slow to audit.
 """
 
@@ -10,17 +11,23 @@ from dataclasses import dataclass, replace
 import torch
 
 from fedgpt2.config import Gradient, ValidatorConfig
-from fedgpt2.config.conditions import may_stream
 from fedgpt2.errors import DeviceError
-from fedgpt2.protocol.streaming import STREAMING
+from fedgpt2.model.device.memory import has_own_memory
 from fedgpt2.reporting.observe.formatting import many
-from fedgpt2.training.algorithms import algorithm_of, algorithm_of_strategy
 from fedgpt2.training.algorithms.interface import Algorithm
 from fedgpt2.training.codec import decoded_bytes
+from fedgpt2.training.memory_table import MinerLayout, miner_layout
 from fedgpt2.units import volume
 from fedgpt2.validator.notices.lora_advice import memory_advice
 from fedgpt2.validator.step.device_memory import free_bytes
-from fedgpt2.validator.step.device_needs import adapter_bytes, device_bytes, fitting_bytes, miner_bytes
+from fedgpt2.validator.step.device_needs import (
+    adapter_bytes,
+    card_miner_needs,
+    device_bytes,
+    host_bytes,
+    largest_way,
+    miner_bytes,
+)
 
 
 @dataclass(frozen=True)
@@ -30,20 +37,6 @@ class MinerShare:
     gradient: Gradient  # their settings, with a micro-batch that fits
     size: int  # bytes of all together
     validator: torch.device  # that GPU, or the CPU
-
-
-def host_bytes(config: ValidatorConfig, miners: int = 1) -> int:
-    """Return the least bytes on a GPU for the validator of a resolved run and its `miners`, beside the driver's."""
-    way = _largest_way(config)
-    each = adapter_bytes(config, way) if config.model.shape.lora else miner_bytes(config, 1, way)
-    return device_bytes(config, lean=True) + miners * each
-
-
-def _largest_way(config: ValidatorConfig) -> Algorithm:
-    """Another machine may make the run stream at any time, and the miners then keep weights and an optimizer."""
-    has_others = config.validator.invite or len(config.axons.addresses) > len(config.axons.own)
-    streams = may_stream(config) and (has_others or config.round.streaming == "on")
-    return algorithm_of_strategy(STREAMING) if streams else algorithm_of(config)
 
 
 def share_gpu(config: ValidatorConfig, gradient: Gradient, device: torch.device, miners: int) -> MinerShare:
@@ -59,19 +52,35 @@ def share_gpu(config: ValidatorConfig, gradient: Gradient, device: torch.device,
             f"or for a new run a smaller model or --data.seq_len{advice}"
         )
 
-    way = _largest_way(config)
+    way = largest_way(config)
     if shape.lora:  # each pass fits itself into what is free at the time
         return MinerShare(gradient, miners * adapter_bytes(config, way), device)
-    least = miners * miner_bytes(config, 1, way)
-    validator = fitting_bytes(config, free - least)
-    if validator + least > free:
-        return MinerShare(gradient, free, torch.device("cpu"))
+    full = device_bytes(config)
+    if full + miners * miner_bytes(config, 1, way) <= free:
+        contributions = len(config.axons.own) * decoded_bytes(shape.schema())
+        gradient = _within(config, gradient, way, (free - full - contributions) // miners)
+        return MinerShare(gradient, miners * miner_bytes(config, gradient.micro_batch, way), device)
 
-    contributions = len(config.axons.own) * decoded_bytes(config.model.shape.schema())
-    each = (free - validator - contributions) // miners
+    lean = device_bytes(config, lean=True)
+    has_card = has_own_memory(device)
+    least = card_miner_needs(config, way).gpu if has_card else miner_bytes(config, 1, way)
+    each = (free - lean) // miners
+    if each < least:
+        return MinerShare(gradient, free, torch.device("cpu"))
+    layout = miner_layout(shape, each) if has_card else None
+    gradient = _within(config, gradient, way, each, layout)
+    # Half of the rest lets the validator check faster. It must stay lean, or the miners would find less than `each`.
+    rest = max(0, min(full, free - miners * miner_bytes(config, gradient.micro_batch, way, layout)) - lean)
+    return MinerShare(gradient, free - lean - rest // 2, device)
+
+
+def _within(
+    config: ValidatorConfig, gradient: Gradient, way: Algorithm, size: int, layout: MinerLayout | None = None
+) -> Gradient:
+    """Return the settings of a miner that has `size` bytes, with the largest micro-batch that fits, or else 1."""
     windows = gradient.micro_batch
-    while windows > 1 and miner_bytes(config, windows, way) > each:
+    while windows > 1 and miner_bytes(config, windows, way, layout) > size:
         windows //= 2
     if windows < gradient.micro_batch and gradient.compile == "auto":  # its trial has no room either
         gradient = replace(gradient, compile="off")
-    return MinerShare(replace(gradient, micro_batch=windows), miners * miner_bytes(config, windows, way), device)
+    return replace(gradient, micro_batch=windows)

@@ -47,6 +47,11 @@ def _memory(found: Forecast) -> str:
     )
 
 
+def _main_memory(found: Forecast) -> str:
+    host, miner = (volume(found.memory_bytes[each]) for each in ("host", "miner"))
+    return f"beside such GPUs, the host needs {host} of main memory, and each other machine {miner}"
+
+
 def _site_lines(settings: ForecastSettings, found: Forecast, adapted: Forecast | None) -> Iterator[str]:
     yield f"about {_time(found.hours)}; on the pooled files, the fastest machine takes {_time(found.hours_alone)}"
     yield (
@@ -60,6 +65,7 @@ def _site_lines(settings: ForecastSettings, found: Forecast, adapted: Forecast |
     if found.hours_with_fast_validator <= _WORTH * found.hours:
         yield f"the host's bandwidth is the bottleneck: {_time(found.hours_with_fast_validator)} with a fast connection"
     yield f"the sites need at least {_memory(found)}"
+    yield _main_memory(found)
     if adapted:
         yield _with_lora(adapted)
     yield "This is an estimate from the speeds and the bytes of each round, without the download of a base model."
@@ -97,8 +103,9 @@ def _lines(found: Forecast, adapted: Forecast | None) -> Iterator[str]:
             f"connection{mirror}"
         )
     yield f"a group needs at least {_memory(found)}"
+    yield _main_memory(found)
     if speedup <= 1:
-        yield "without LoRA, one machine alone needs much less memory than a group (docs/gpus.md#training-alone)"
+        yield "without LoRA, one machine alone needs less memory than a group (docs/gpus.md#training-alone)"
     if adapted:
         yield _with_lora(adapted)
     yield "This is an estimate from scaling laws that were fitted to much smaller models (docs/join.md)."

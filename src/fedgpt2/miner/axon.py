@@ -172,6 +172,8 @@ class Axon:
         }
         if miner.is_on_cpu:
             ext["cpu"] = True
+        if miner.host_memory is not None:
+            ext["host_memory"] = miner.host_memory
         if miner.takes_masks:
             ext["masks"] = True
         if miner.shares_memory:

@@ -21,7 +21,7 @@ from fedgpt2.protocol.work_log import log_request
 from fedgpt2.training import codec
 from fedgpt2.training.algorithms import algorithm_of_order, check_algorithm
 from fedgpt2.training.codec import Codec
-from fedgpt2.training.memory_table import miner_buffers, on_device
+from fedgpt2.training.memory_table import card_buffers, miner_buffers, on_device, on_host
 from fedgpt2.types import ARCHITECTURES, MOST_LAYERS, MOST_WIDTH, Hotkey, ModelShape, Schema, WorkId
 
 _MOST_SEQUENCES = 1 << 20  # of an order
@@ -48,13 +48,20 @@ class Plan:
 
 
 def check_order(
-    order: Order, work_id: WorkId, *, me: Hotkey, limits: MinerLimits, memory: int, only: ModelShape | None = None
+    order: Order,
+    work_id: WorkId,
+    *,
+    me: Hotkey,
+    limits: MinerLimits,
+    memory: int,
+    only: ModelShape | None = None,
+    has_card: bool = False,
 ) -> Plan:
     """Check that an order is for `me`, well-formed and within the limits of this machine; returns the plan for it.
 
-    `memory`: that of this machine, in bytes; `only`: the one model size that the miner accepts, None for any. Raises
-    Refused: wrong_receiver, unsupported_strategy, unsupported_model, unsupported_codec, wrong_state, wrong_assignment,
-    bad_message or too_large.
+    `memory`: that of this machine, in bytes; `only`: the one model size that the miner accepts, None for any;
+    `has_card`: whether its device has further memory. Raises Refused: wrong_receiver, unsupported_strategy,
+    unsupported_model, unsupported_codec, wrong_state, wrong_assignment, bad_message or too_large.
     """
     if order.receiver != me:
         raise Refused(Reason.WRONG_RECEIVER, f"the order is for {order.receiver[:60]}")
@@ -66,7 +73,7 @@ def check_order(
     check_shape(order.model, limits, only)
     schema = order.model.schema()
     _check_state(order, schema, limits)
-    _check_memory(order, schema, memory)
+    _check_memory(order, schema, memory, has_card=has_card)
     if order.is_question:  # it assigns no sequences, and its answer has no codec
         return Plan(order, work_id, schema)
     for part in order.parts:
@@ -144,11 +151,15 @@ def check_shape(shape: ModelShape, limits: MinerLimits, only: ModelShape | None)
         raise _unsupported(f"a model of {parameters} parameters, --model.preset has {only.spec().parameters}")
 
 
-def _check_memory(order: Order, schema: Schema, memory: int) -> None:
+def _check_memory(order: Order, schema: Schema, memory: int, *, has_card: bool) -> None:
     """Check that the buffers for an order fit into memory. fp32 weights are received in place, without a buffer."""
-    buffers = miner_buffers(schema, algorithm_of_order(order))
+    algorithm = algorithm_of_order(order)
     encoded = sum(ref.length for ref in order.state if not codec.traits(ref.codec).raw)
-    needed = on_device(buffers) + encoded
+    if has_card:
+        buffers = card_buffers(order.model, algorithm)
+        needed = on_host(buffers) - buffers["encoded"].size + encoded
+    else:
+        needed = on_device(miner_buffers(schema, algorithm)) + encoded
     if needed > memory:
         detail = f"{needed} bytes for weights and gradient, this machine has {memory}"
         raise _unsupported(detail, PublicDetail.MODEL_TOO_LARGE)

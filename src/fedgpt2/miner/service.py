@@ -17,6 +17,7 @@ from fedgpt2.miner.order_checks import Plan, check_order, check_shape, largest_m
 from fedgpt2.miner.scheduler import Scheduler
 from fedgpt2.miner.testimonies import Testimonies
 from fedgpt2.model.device.host_limits import physical_memory
+from fedgpt2.model.device.memory import has_own_memory
 from fedgpt2.network.link.blobs import Blob, Incoming
 from fedgpt2.network.link.shared_memory.bodies import SharedBody
 from fedgpt2.protocol.digests import work_id
@@ -78,8 +79,11 @@ class Miner:
         self._routine = routine or say
         self._metrics = metrics
         self._memory = physical_memory()
-        # what it announces; `check_order` also compares the buffers of a GPU with the host's memory
-        self.usable_memory = self._memory if device_memory is None else min(self._memory, device_memory)
+        self._has_card = has_own_memory(context.trainer.device)
+        # what it announces
+        self.host_memory = self._memory if self._has_card else None
+        on_device = self._memory if device_memory is None else device_memory
+        self.usable_memory = on_device if self._has_card else min(self._memory, on_device)
         of_jobs = (lambda _line: None) if self.site else self._routine  # a site's answers are listed in its log
         self._scheduler = Scheduler(
             context, journal, limits, metrics=metrics, testimonies=self.testimonies, say=say, routine=of_jobs
@@ -313,7 +317,15 @@ class Miner:
         elif site_request(order):
             detail = "this run has sites, which train on data of their own; name yours with --data.own"
             raise Refused(Reason.WRONG_MANIFEST, detail, public=PublicDetail.NO_OWN_DATA)
-        plan = check_order(order, name, me=self.hotkey, limits=self._limits, memory=self._memory, only=self._only)
+        plan = check_order(
+            order,
+            name,
+            me=self.hotkey,
+            limits=self._limits,
+            memory=self._memory,
+            only=self._only,
+            has_card=self._has_card,
+        )
         if order.model.lora and not (self.bases and self.bases.is_ready(order)):
             raise Refused(Reason.NO_BASE, "the base model must be offered first")
         return plan

@@ -289,6 +289,12 @@ class Info(Message, frozen=True, kw_only=True):
         return stated if isinstance(stated, int) and 0 <= stated < 2**63 else math.inf
 
     @property
+    def host_memory(self) -> int | None:
+        """Bytes beside `memory`, for what only the exchange needs: `host_memory` of `ext`; None if it does not say."""
+        stated = _entry(self.ext, "host_memory")
+        return stated if isinstance(stated, int) and 0 <= stated < 2**63 else None
+
+    @property
     def is_on_cpu(self) -> bool:
         """Whether the miner computes on a CPU, where it would not survive a lack of memory: `cpu` of `ext`."""
         return _entry(self.ext, "cpu") is True

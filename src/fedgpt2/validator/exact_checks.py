@@ -19,7 +19,6 @@ from msgspec.structs import replace
 
 from fedgpt2.data.dataset import DataSet
 from fedgpt2.errors import CorpusError, ProtocolError, Refused
-from fedgpt2.model.precision_check import forgetting
 from fedgpt2.protocol.pay import Opening
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.protocol.work_log import log_request
@@ -123,7 +122,7 @@ class ExactChecker:
         except ProtocolError:  # the miner has committed to bytes that are no state
             return replace(opening, cosine=0.0)
         evaluation = self.training.evaluation
-        with forgetting(evaluation.network(weights)):
+        with evaluation.forgetting():
             found = recompute(
                 check.drawn,
                 text,

@@ -1,10 +1,8 @@
 """Let a miner in another process share the validator's GPU.
 
 A miner halves its micro-batch only when the GPU is full, which would leave no memory for the validator's next step.
-So the validator takes its share before the first order. `train` divides its GPU by `api.own_machine` instead.
+So the validator takes its share before the first order. `train` divides its GPU by `api.gpu_share` instead.
 """
-
-from contextlib import suppress
 
 import torch
 
@@ -14,11 +12,10 @@ from fedgpt2.model.device.memory import usable_memory
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.training.codec import decoded_bytes
 from fedgpt2.validator.miners.ports import addresses_of
-from fedgpt2.validator.step.device_memory import free_bytes, working_bytes
+from fedgpt2.validator.step.device_memory import claim, working_bytes
 from fedgpt2.validator.step.device_needs import miner_bytes
 from fedgpt2.validator.step.training_state import Training
 
-_DRIVER = 500_000_000  # bytes for the kernels and libraries that CUDA loads later, which cannot use torch's cache
 _MAX_SHARING = 4  # miners; beside more, a shared GPU delays the validator by more than it adds (`make results`)
 
 
@@ -44,9 +41,7 @@ def reserve_memory(training: Training, miners: int) -> None:
     device = training.weights.device
     for index in range(miners):
         training.contributions.row(index)
-    size = min(working_bytes(config.model.shape, config.data.widest), max(0, free_bytes(device) - _DRIVER))
-    with suppress(torch.OutOfMemoryError):  # what is free need not be in one piece, and a round needs no such piece
-        torch.empty(size, dtype=torch.uint8, device=device)
+    claim(device, working_bytes(config.model.shape, config.data.widest))
 
 
 def has_room_for_miner(config: ValidatorConfig, device: torch.device) -> bool:

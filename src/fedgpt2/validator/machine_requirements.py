@@ -33,20 +33,27 @@ from fedgpt2.types import Schema
 from fedgpt2.units import volume
 from fedgpt2.validator.notices.lora_advice import memory_advice
 from fedgpt2.validator.plan.schedule import decays, max_order_windows
+from fedgpt2.validator.ranking.table import checks_exactly
 from fedgpt2.validator.step.device_memory import PINNED_BODIES, free_bytes
 from fedgpt2.validator.step.device_needs import (
+    CONTEXT,
+    Memories,
+    card_miner_needs,
     checked_buffers,
     device_bytes,
     direct_buffers,
     direct_layout,
     fitting_bytes,
+    host_bytes,
     is_lean,
+    largest_way,
 )
 
 _PROGRAM = 700_000_000  # bytes of the interpreter with torch, and of the logits of an evaluation
 # Bodies for temporary values on a CPU: those of the optimizer, the activations of the ranking's gradients, and the free
 # blocks between them. tests_integration/stress/validator_memory.py prints the estimate and the measured peak.
 _TEMPORARY = 5
+_LEAN_TEMPORARY = 3  # the same beside a GPU, which has the activations
 # Bytes that a round adds to rounds.jsonl and the ledger. Measured: 7.6 kB with two streaming miners, 18 kB with 8.
 _ROUND_BYTES = 4000
 _MINER_BYTES = 1900
@@ -86,16 +93,17 @@ def needs(buffers: Buffers, *, state: int, gradient: int, miners: int, checkpoin
     `on_cpu`: whether the validator has no GPU.
     """
     body = buffers["weights"].size
-    if on_cpu:
+    steps_on_host = on_cpu or buffers["weights"].on_host
+    if steps_on_host:
         # The base has another type there (`_base_on_host`), and the audits' gradients are among the temporary values.
-        counted_elsewhere = {"frozen base", "audit gradients"}
+        counted_elsewhere = {"frozen base", "audit gradients", "weights of a pass"}
         if not buffers["broadcast"].is_saved:  # it only decodes the state, which is added below
             counted_elsewhere.add("broadcast")
         lasting = sum(each.size for name, each in buffers.items() if name not in counted_elsewhere)
-        memory = lasting + _TEMPORARY * body
+        memory = lasting + (_TEMPORARY if on_cpu else _LEAN_TEMPORARY) * body
     else:  # with the initial weights, and the buffers in which contributions are received
         memory = on_host(buffers) + (1 + PINNED_BODIES) * body
-    encoded = body + state if state or not on_cpu else 0  # the weights sent to miners, decoded and encoded
+    encoded = body + state if state or not steps_on_host else 0  # the weights sent to miners, decoded and encoded
     # the bodies of two rounds, which are decoded in their place and through one copy
     contributions = 2 * miners * body + gradient
     return Needs(
@@ -206,10 +214,21 @@ def check_model(config: ValidatorConfig, device: torch.device, *, direct: bool =
         raise _too_little_memory(needed, physical_memory(), memory_advice(config, estimate))
 
 
+def host_needs(config: ValidatorConfig) -> Memories:
+    """Estimate the smallest GPU for the validator of a resolved run and one miner, and the main memory beside it."""
+    validator = _needs_on(config, torch.device("cuda"), miners=1, lean=True)
+    miner = card_miner_needs(config, largest_way(config), shows_states=checks_exactly(config.ranking))
+    return Memories(CONTEXT + host_bytes(config), validator.memory + miner.main)
+
+
 def _run_needs(config: ValidatorConfig, device: torch.device, miners: int) -> Needs:
+    lean = device.type != "cpu" and is_lean(config, free_bytes(device, config.model.shape))
+    return _needs_on(config, device, miners=miners, lean=lean)
+
+
+def _needs_on(config: ValidatorConfig, device: torch.device, *, miners: int, lean: bool) -> Needs:
     schema = config.model.shape.schema()
     updates = config.codec.sends_updates
-    lean = device.type != "cpu" and is_lean(config, free_bytes(device, config.model.shape))
     buffers = checked_buffers(config, lean=lean)
     body = buffers["weights"].size
     needed = needs(
@@ -223,7 +242,8 @@ def _run_needs(config: ValidatorConfig, device: torch.device, miners: int) -> Ne
     )
     if miners and may_share_memory(config):  # a segment for the weights, and with a GPU one for the candidate
         segment = codec.get(config.codec.state, "state").longest_body(schema)
-        needed = replace(needed, memory=needed.memory + segment * (2 if device.type == "cuda" else 1))
+        has_candidate = device.type == "cuda" and not buffers["weights"].on_host
+        needed = replace(needed, memory=needed.memory + segment * (2 if has_candidate else 1))
     if updates:  # also on disk: the updates, and complete weights for new miners, at times two versions of them
         needed = replace(needed, checkpoints=needed.checkpoints + 3 * body)
     return replace(needed, memory=needed.memory + _base_on_host(config, device))
@@ -247,8 +267,12 @@ def check_device(config: ValidatorConfig, device: torch.device, miners: int) -> 
     held = min(miners, (free - needed) // body)
     others = f", and has room there for {held} of the contributions (the others are slower)" if held < miners else ""
     if is_lean(config, free):
-        aside = "is" if config.model.shape.lora else "and audits are"
-        others += f"; with less than {volume(device_bytes(config))}, the optimizer's state {aside} on the CPU"
+        with_less = f"; with less than {volume(device_bytes(config))}"
+        if config.model.shape.lora:
+            others += f"{with_less}, the optimizer's state is on the CPU"
+        else:
+            held = 0
+            others = f"{with_less}, the CPU aggregates and steps, and the GPU computes losses and checks"
     return f"on {device} it needs {volume(needed + held * body)} of {volume(free)} free{others}"
 
 

@@ -4,7 +4,6 @@ import numpy as np
 import pytest
 import torch
 
-from fedgpt2.api.gpu_share import host_bytes
 from fedgpt2.config import Model, ReversePort, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.errors import SetupError
@@ -13,6 +12,7 @@ from fedgpt2.model.network import build_network
 from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.validator.machine_requirements import check_model
 from fedgpt2.validator.notices.lora_advice import link_advice
+from fedgpt2.validator.step.device_needs import host_bytes
 from tests.model.lora.bases import WINDOWS, adapted, gradient_of, save_base, trained_weights
 
 ONE = 'llama:16x32x2048x8192x128256{"num_key_value_heads":8}'

@@ -11,7 +11,7 @@ from fedgpt2.protocol.identity.trusted_keys import KeyBook
 from fedgpt2.run.ledger.receipts import Outbox
 from fedgpt2.system.storage.buffer_pools import MemoryPool
 from fedgpt2.validator.miners.collector import Collector
-from fedgpt2.validator.miners.compatibility import limits_of_steps, unsupported
+from fedgpt2.validator.miners.compatibility import can_log_states, can_stream, limits_of_steps, unsupported
 from fedgpt2.validator.miners.discovery import Discovery
 from tests.miner.conftest import corpus, rig, signers, source  # noqa: F401
 from tests.support.waiting import TIMEOUT
@@ -50,6 +50,26 @@ async def test_gpt2_small_streams_only_on_a_device_with_room(rig, signers, monke
     assert miner.streams == streams
     assert miner.reads_optimizer
     assert any("only gradients" in line for line in notices) != streams
+
+
+@pytest.mark.parametrize(
+    ("card", "host", "streams", "shows_states"),
+    [
+        (3.5, 8, True, True),
+        (3.5, 3.4, True, False),
+        (3.5, 3, False, False),
+        (2.5, 8, False, False),
+        (3.5, 0, False, False),
+    ],
+)
+async def test_a_miner_with_a_card_needs_room_in_both_memories(rig, card, host, streams, shows_states):  # noqa: F811
+    config = resolve(ValidatorConfig())
+    async with rig() as running:
+        info = await running.validator().client.introduce()
+    memories = {"memory": int(card * 1e9), "host_memory": int(host * 1e9) or None, "states": True}
+    info = structs.replace(info, ext=info.ext | memories)
+    assert (can_stream(config, info), can_log_states(config, info)) == (streams, shows_states)
+    assert any("only gradients" in line for line in limits_of_steps(config, info)) != streams
 
 
 @pytest.mark.parametrize(

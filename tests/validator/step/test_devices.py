@@ -218,7 +218,7 @@ def test_a_device_with_too_little_memory_is_refused_in_one_line(kind):
     assert machine_requirements.check_device(config, device, 2).endswith("free")
     assert "room there for 2 of the contributions" in machine_requirements.check_device(config, device, 3)
     second_device.state.memory = needed - 1
-    assert "audits are on the CPU" in machine_requirements.check_device(config, device, 1)
+    assert "the CPU aggregates and steps" in machine_requirements.check_device(config, device, 1)
     second_device.state.memory = machine_requirements.device_bytes(config, lean=True) - 1
     with pytest.raises(
         DeviceError, match=rf"^this run needs .* on {device}, .* are free: .*with more, --device cpu.*$"

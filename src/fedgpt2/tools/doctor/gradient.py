@@ -15,15 +15,17 @@ from fedgpt2.errors import SetupError
 from fedgpt2.event_loop import off_loop
 from fedgpt2.model.device.failures import check_alive, first_line, out_of_memory
 from fedgpt2.model.device.host_limits import physical_memory
-from fedgpt2.model.device.memory import INTERPRETER_BYTES, usable_memory
+from fedgpt2.model.device.memory import INTERPRETER_BYTES, has_own_memory, usable_memory
 from fedgpt2.model.device.selection import select
 from fedgpt2.model.lora.frozen_base import base_dtype, random_base
 from fedgpt2.model.lora.memory import base_bytes
 from fedgpt2.model.lora.spec import require_libraries
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.model.tokenizer.interface import Tokens, token_dtype
+from fedgpt2.protocol.streaming import STREAMING
 from fedgpt2.reporting.observe.formatting import count, many
 from fedgpt2.tools.doctor.report import Report, Severity
+from fedgpt2.training.algorithms import algorithm_of, algorithm_of_strategy
 from fedgpt2.training.codec import decoded_bytes
 from fedgpt2.training.gradient.exact import CPU_TOKENS, Exact
 from fedgpt2.training.gradient.fast_way_trial import difference
@@ -32,7 +34,7 @@ from fedgpt2.training.gradient.registry import build
 from fedgpt2.types import ModelShape
 from fedgpt2.units import volume
 from fedgpt2.validator.notices.lora_advice import memory_advice
-from fedgpt2.validator.step.device_needs import miner_bytes
+from fedgpt2.validator.step.device_needs import card_miner_needs, miner_bytes
 
 _MODEL_COPIES = 6  # memory of a miner in fp32 models: weights, gradient, the next weights, …
 _COMPARED_TOKENS = 128  # of the one window on which device and CPU are compared; few, because the CPU is slow
@@ -180,6 +182,8 @@ def _memory(run: ValidatorConfig, device: torch.device) -> str:
     """Describe what a miner needs. Raises SetupError if the device has less, or a package is missing."""
 
     def needs(config: ValidatorConfig) -> int:
+        if has_own_memory(device):
+            return card_miner_needs(config, algorithm_of(config)).gpu
         shape = config.model.shape
         wider = base_bytes(shape, base_dtype(device).itemsize) - base_bytes(shape)  # many CPUs hold a base in fp32
         return miner_bytes(config, 1) + wider
@@ -190,4 +194,10 @@ def _memory(run: ValidatorConfig, device: torch.device) -> str:
     line = f"a miner needs at least {volume(needs(run))} on {device}, which has {volume(usable)}"
     if needs(run) > usable:
         raise SetupError(f"{line}: choose another --device or a smaller model{memory_advice(run, needs)}")
-    return line
+    if not has_own_memory(device):
+        return line
+    gpu, main = card_miner_needs(run, algorithm_of_strategy(STREAMING))
+    return (
+        f"{line}; for streaming, it needs {volume(gpu)} there and {volume(main)} of main memory, "
+        f"of which this machine has {volume(physical_memory())}"
+    )

@@ -7,13 +7,15 @@ from functools import partial
 from fedgpt2 import event_loop
 from fedgpt2.config import Gradient, ValidatorConfig, path_of
 from fedgpt2.event_loop import off_loop
+from fedgpt2.model.device.memory import has_own_memory
 from fedgpt2.reporting.observe.formatting import count
 from fedgpt2.run.directory import check_same_run
 from fedgpt2.run.settings import has_checkpoint
 from fedgpt2.tools.doctor.gradient import check_pretrained
 from fedgpt2.tools.doctor.machine import check_device, check_folder
 from fedgpt2.tools.doctor.report import Report, run_checks
-from fedgpt2.validator.machine_requirements import check_direct, check_machine
+from fedgpt2.units import volume
+from fedgpt2.validator.machine_requirements import check_direct, check_machine, host_needs
 from fedgpt2.validator.settings_check import check_sequence, most_miners
 from fedgpt2.validator.sites.estimates import with_pooled_data
 from fedgpt2.validator.sites.settings_check import check_kind
@@ -43,8 +45,16 @@ async def _check_train(typed: ValidatorConfig, gradient: Gradient, report: Repor
     if config is None:
         return
     check = check_direct if direct else partial(check_machine, miners=config.data.sites or most_miners(config))
-    if await report.check("memory and disk", off_loop(check, config, device), str):
-        await check_pretrained(report, config, gradient, device)
+    if not await report.check("memory and disk", off_loop(check, config, device), str):
+        return
+    if direct and config.validator.invite and has_own_memory(device):
+        await report.check("with friends", off_loop(_with_friends, config), str)
+    await check_pretrained(report, config, gradient, device)
+
+
+def _with_friends(config: ValidatorConfig) -> str:
+    gpu, main = host_needs(config)
+    return f"the host needs at least {volume(gpu)} on its GPU, and then {volume(main)} of main memory"
 
 
 def _with_data(config: ValidatorConfig, typed: ValidatorConfig) -> ValidatorConfig:

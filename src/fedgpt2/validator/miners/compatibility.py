@@ -32,7 +32,7 @@ from fedgpt2.training.algorithms import algorithm_of, algorithm_of_strategy, all
 from fedgpt2.types import ModelShape
 from fedgpt2.units import volume
 from fedgpt2.validator.ranking.table import checks_exactly
-from fedgpt2.validator.step.device_needs import miner_bytes
+from fedgpt2.validator.step.device_needs import CONTEXT, card_miner_needs, miner_bytes
 
 
 def why_left_out(config: ValidatorConfig, info: Info, manifest: Manifest | None) -> str | None:
@@ -149,13 +149,12 @@ def _lacks_architecture(shape: ModelShape, info: Info) -> str | None:
 
 def can_stream(config: ValidatorConfig, info: Info) -> bool:
     """Whether the miner offers streaming, and has the memory for it in this run."""
-    return STREAMING in info.strategies and _streaming_bytes(config) <= info.memory
+    return STREAMING in info.strategies and not _lack_for_streaming(config, info)
 
 
 def can_log_states(config: ValidatorConfig, info: Info) -> bool:
     """Whether a streaming miner offers the states of its steps, and has the memory for its rounded weights too."""
-    rounded = codec.decoded_bytes(config.model.shape.schema())
-    return info.logs_states and _streaming_bytes(config) + rounded <= info.memory
+    return info.logs_states and not _lack_for_streaming(config, info, shows_states=True)
 
 
 def weaker_proof(config: ValidatorConfig, info: Info, *, is_invited: bool = False) -> str | None:
@@ -173,16 +172,24 @@ def weaker_proof(config: ValidatorConfig, info: Info, *, is_invited: bool = Fals
     return f"while streaming, its proof of work is a weaker one{earns}: {remedy}"
 
 
-def _streaming_bytes(config: ValidatorConfig) -> int:
-    return miner_bytes(config, 1, algorithm_of_strategy(STREAMING))  # a miner halves its micro-batch until it fits
+def _lack_for_streaming(config: ValidatorConfig, info: Info, *, shows_states: bool = False) -> str | None:
+    """Say which memory is too small for streaming; None if none is. A miner halves its micro-batch until it fits."""
+    way = algorithm_of_strategy(STREAMING)
+    if info.host_memory is None or config.model.shape.lora:
+        needed = miner_bytes(config, 1, way) + shows_states * codec.decoded_bytes(config.model.shape.schema())
+    else:
+        needed, on_host = card_miner_needs(config, way, shows_states=shows_states)
+        needed -= CONTEXT  # the miner states what its driver leaves
+        if on_host > info.host_memory:
+            return f"streaming needs {volume(on_host)} of main memory and it has {volume(info.host_memory)}"
+    return f"streaming needs {volume(needed)} and it has {volume(info.memory)}" if needed > info.memory else None
 
 
 def limits_of_steps(config: ValidatorConfig, info: Info) -> list[str]:
     """Describe what keeps a miner from taking local steps as the run may order them. It takes part nonetheless."""
     remarks = []
-    if may_stream(config) and STREAMING in info.strategies and not can_stream(config, info):
-        needed = volume(_streaming_bytes(config))
-        remarks.append(f"sends only gradients, because streaming needs {needed} and it has {volume(info.memory)}")
+    if may_stream(config) and STREAMING in info.strategies and (lack := _lack_for_streaming(config, info)):
+        remarks.append(f"sends only gradients, because {lack}")
     offered = [way for way in all_algorithms() if way.strategy in info.strategies]
     flags = [f"--optimizer.{name}" for way in offered for name in way.miner_settings(config)]
     if flags and not info.reads_optimizer:

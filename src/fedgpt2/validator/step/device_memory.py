@@ -7,7 +7,7 @@ Here, `body` is the size in bytes of all model parameters in fp32. Letters: d pa
 """
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import torch
 from torch import Tensor
@@ -19,17 +19,19 @@ from fedgpt2.model.lora.frozen_base import is_loaded
 from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.system.storage.pinned import PinnedPool
 from fedgpt2.training import codec
+from fedgpt2.training.memory_table import logits_bytes
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.aggregation.sparse import Row, Sparse
 
 Lease = Callable[[str, int], memoryview]  # the buffer's name and size in bytes -> the buffer
 
+LOSS_TOKENS = 4096  # tokens per forward pass; more on CUDA, if the run leaves memory for them
 PINNED_BODIES = 4  # host memory for receiving: two rounds of two miners in fp32, of four in bf16, of 15 in int4
 _PINNED_SHARE = 0.2  # of the host's memory, if that is more. Files cost eight miners of `small` seconds in a round.
 
+_DRIVER = 500_000_000  # bytes for the kernels and libraries that CUDA loads later, which cannot use torch's cache
 _WITH_HEADERS = 1.01
 _TEMPORARY = 2.8  # bodies for the optimizer's temporary values or, at other times, the activations of a gradient
-_LOGITS = 9_950  # bytes per token of the vocabulary
 _LIMITS: dict[torch.device, int] = {}  # most bytes of this process's tensors, see `leaving`
 
 
@@ -55,9 +57,11 @@ def leaving(device: torch.device, size: int) -> Iterator[None]:
         del _LIMITS[device]
 
 
-def logits_bytes(shape: ModelShape) -> int:
-    """Return the bytes on a GPU for the logits of one chunk of text, and for their softmax."""
-    return lora.logits_bytes(shape) if shape.lora else _LOGITS * shape.vocab_size
+def claim(device: torch.device, size: int) -> None:
+    """Leave up to `size` bytes in torch's cache, so that another process on the GPU does not take them. Blocking."""
+    size = min(size, max(0, usable_memory(device) - held_memory(device) - _DRIVER))
+    with suppress(torch.OutOfMemoryError):  # what is free need not be in one piece, and a round needs no such piece
+        torch.empty(size, dtype=torch.uint8, device=device)
 
 
 def working_bytes(shape: ModelShape, seq_len: int = 0) -> int:

@@ -51,8 +51,8 @@ from fedgpt2.validator.aggregation.history import History
 from fedgpt2.validator.audit.measuring import Meter
 from fedgpt2.validator.audit.meters import meter_of
 from fedgpt2.validator.step.best_weights import BestWeights
-from fedgpt2.validator.step.device_memory import Contributions, free_bytes
-from fedgpt2.validator.step.device_needs import fitting_buffers
+from fedgpt2.validator.step.device_memory import Contributions, claim, free_bytes
+from fedgpt2.validator.step.device_needs import fitting_buffers, lean_working_bytes
 from fedgpt2.validator.step.evaluation import Evaluation
 from fedgpt2.validator.step.weights_snapshot import Snapshot, substitute_for
 
@@ -60,7 +60,7 @@ from fedgpt2.validator.step.weights_snapshot import Snapshot, substitute_for
 class Training:
     """Weights, aggregate and optimizer state, in buffers on the device that are allocated once.
 
-    `device_needs` has their table, which puts some on the host if the device has too little memory.
+    `device_needs` has their table, which puts some or all on the host if the device has too little memory.
     Order of use in a round: write the aggregate of the contributions to `aggregate`, then call `prepare`, `trial`
     and `step`. A direct round calls `take_steps`, then `end_steps`.
     """
@@ -75,15 +75,18 @@ class Training:
         self.config = config
         self.is_direct = direct
         shape = config.model.shape
-        weights = (start or random_weights(shape, config.run.seed)).to(device)
-        if start is None and streams_after_updates(config):
-            round_weights(weights)  # as random as before, and half the bytes for the first miners
-        free = math.inf if device.type == "cpu" else free_bytes(device, shape) + weights.flat.nbytes
+        self._device = device
+        held = start.flat.nbytes if start and start.device.type != "cpu" else 0
+        free = math.inf if device.type == "cpu" else free_bytes(device, shape) + held
         buffers = fitting_buffers(config, free, direct=direct)
         places = {name: torch.device("cpu") if each.on_host else device for name, each in buffers.items()}
         needed = {name for name, each in buffers.items() if each.size}
+        gpu = places.get("weights of a pass")
 
-        self.optimizer = ServerOptimizer(config.optimizer, weights, shape.spec(), places["optimizer"])
+        weights = (start or random_weights(shape, config.run.seed)).to(places["weights"])
+        if start is None and streams_after_updates(config):
+            round_weights(weights)  # as random as before, and half the bytes for the first miners
+        self.optimizer = ServerOptimizer(config.optimizer, weights, shape.spec(), places["optimizer"], gpu)
         if "direction" in needed:
             self.optimizer.reserve()
         self.average = weights.clone() if "average" in needed else None
@@ -91,17 +94,17 @@ class Training:
         whole = codec.get(config.codec.state, "state")
         self.versions = WeightVersions(weights, whole, self._update_codec(), compact=may_stream(config))
         precision = loss_precision(shape, device)
-        self.evaluation = Evaluation(self.versions, shape, precision, UNCHECKED if direct else CHECKED)
+        self.evaluation = Evaluation(self.versions, shape, precision, UNCHECKED if direct else CHECKED, gpu)
         self.best = BestWeights(self.versions, self.average, self.evaluation) if "best" in needed else None
         self.aggregate = weights.empty_like() if "aggregate" in needed else self.evaluation.scratch
         meter = Meter if direct else meter_of(config.ranking.rule)
         self.meter = meter(config, weights, self.optimizer)
         # copy of the broadcast weights before the last step; the ranking computes gradients at these weights
-        self.before = weights
-        if self.meter.needs_weights:
-            self.before = FlatState(weights.schema, torch.zeros(weights.flat.shape, device=places["audited weights"]))
+        self.before = weights.empty_like() if self.meter.needs_weights else weights
         self.history: History = {}
-        self.contributions = Contributions(shape, device, config.data.widest)
+        self.contributions = Contributions(shape, weights.device, config.data.widest)
+        if gpu:  # a miner that shares it takes what it finds
+            claim(gpu, lean_working_bytes(config))
 
     @one_at_a_time()
     def snapshot(self, miners: Iterable[ConnectedMiner] = ()) -> Snapshot:
@@ -115,7 +118,7 @@ class Training:
 
     @property
     def weights(self) -> FlatState:
-        """The weights that the optimizer updates, on the device."""
+        """The weights that the optimizer updates: on the device, or in a lean run on the host."""
         return self.versions.weights
 
     @one_at_a_time()
@@ -289,8 +292,8 @@ class Training:
         self.optimizer.load(moments, state.optimizer_steps)
         self.optimizer.outer_steps = state.outer_steps
         self.history = {Hotkey(name): values.clone() for name, values in checkpoint.history.items()}
-        self.evaluation.precision = _usable(state.precision, self.before.device)
-        self.optimizer.precision = _usable(state.optimizer_precision, self.weights.device)
+        self.evaluation.precision = _usable(state.precision, self._device)
+        self.optimizer.precision = _usable(state.optimizer_precision, self._device)
         self.versions.restore(broadcast, kept)
         if self.versions.digest() != state.model:
             self._restore_rounded(state.model)
