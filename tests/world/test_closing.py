@@ -42,6 +42,17 @@ def test_the_last_round_of_a_run_exchanges_all_fragments(run, flags, end):
 
 
 @pytest.mark.slow
+def test_all_miners_hand_in_their_steps_even_if_the_last_round_has_a_sequence_for_only_one(run, flags, library):
+    """Each earlier round takes a whole epoch of these few sequences."""
+    short = {"data.source": library.text(500), "tokens": 0, "epochs": 4.05}
+    validator, _ = pair_until_the_end(run, flags | short | {"optimizer.batch": 1024, "optimizer.first_batch": 1024})
+    assert len(validator.records[-1].miners) == 1
+    assert 6 in map(fragments_of, validator.records)
+    assert not invariants.unsent_tokens(validator.records).total()
+    assert not list(invariants.safety(validator, epochs=None))
+
+
+@pytest.mark.slow
 def test_a_run_ends_even_if_no_miner_can_send_all_fragments(run, flags, monkeypatch):
     hand_in = OwnWeights.hand_in
 

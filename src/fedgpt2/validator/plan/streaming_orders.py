@@ -170,7 +170,9 @@ def _steps(
         patience=round(patience(run, inside, exchange, period), 3) if exchange.duplex else UNSET,
         lr=streaming_rate(config, usual, usual_steps, equal_miners(working or [1])),
     )
-    if terms.closes or (terms.may_close and not left):
+    # Only an order collects a miner's steps, and the rest of the last epoch may not have a sequence for each miner.
+    runs_short = config.epochs and config.tokens - at.after < len(lineup.machines) * run.seq_len
+    if terms.closes or (terms.may_close and (runs_short or not left)):
         return _closing(stream, run, inside, is_last=not left)
     return stream
 
