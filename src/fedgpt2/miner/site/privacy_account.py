@@ -258,8 +258,8 @@ class RunRecord:
 
     def is_under_way(self) -> bool:
         """Whether the run has begun, and has steps left."""
-        begun = self.account.database.rows("SELECT 1 FROM runs WHERE key = ? AND schedule IS NOT NULL", self.key)
-        return bool(begun) and not self.is_complete()
+        begun = "SELECT 1 FROM runs WHERE run = ? AND key = ? AND schedule IS NOT NULL"
+        return bool(self.account.database.rows(begun, self.name, self.key)) and not self.is_complete()
 
     def is_complete(self) -> bool:
         """Whether the last step has been answered."""
