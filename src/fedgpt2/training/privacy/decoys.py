@@ -22,6 +22,9 @@ from fedgpt2.data.sites.terms import Bulk
 
 _USUAL_COVER = 4  # c for a unit of the mean reach
 _LEAST_COVER = 2  # and for the largest; with 4, the decoys would add a quarter to the work on short messages
+# Rows are padded to a few lengths, whose sums leave gaps. Without some very short decoys to fill these, an exact count
+# of the work tells one of 50 names in 5.2 % of cases, and with them in 3.1 %.
+_MOST_SHORT = 15
 _SECONDS_PER_BYTE = 20e-6  # the known kinds of tokeniser take less than a tenth of this
 _LONGEST_PAUSE = 10.0  # seconds
 
@@ -45,13 +48,15 @@ def decoys(units: Sequence[Sequence[Bulk]], key: bytes, label: str, *, seq_len: 
     most_targets = _cover([sum(min(seq_len, row.learnt) for row in unit) for unit in units])
     draw = random.Random(blake3.blake3(f"decoys {label}".encode(), key=key).digest())  # noqa: S311  (no value leaves)
     left = round(draw.uniform(0, most))
-    made = []
+    lengths = [1] * draw.randint(0, _MOST_SHORT)
     while left > 0:
-        length = min(left, draw.randint(1, min(seq_len, draw.choice(rows).whole)))
+        lengths.append(min(left, draw.randint(1, min(seq_len, draw.choice(rows).whole))))
+        left -= lengths[-1]
+    made = []
+    for length in lengths:
         targets = max(1, math.ceil(length * most_targets / most))
         tokens = np.array([draw.randrange(vocab_size) for _ in range(length + 1)], np.uint32)
         made.append(Example(tokens, np.arange(length + 1) > length - min(length, targets)))
-        left -= length
     return made
 
 
