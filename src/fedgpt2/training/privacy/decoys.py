@@ -3,8 +3,9 @@
 The host chooses the vocabulary, so it can make one word cost a token or its whole row cost one for each byte. That
 changes the work by at most the *reach* of the word's unit, which is the bytes of its texts. The decoys have a
 uniform number of tokens, up to c times the reach. So the times with any two words differ in at most one of c cases, and
-a guess of one among many words is right at most 1 + 1 / c times as often as by chance. Their targets, which cost a
-pass through the output layer, cover those of the units in the same way.
+a guess of one among many words is right at most 1 + 1 / c times as often as by chance. Padding weakens that bound;
+studies/privacy.md has the simulated rates. The decoys' targets, which each cost a pass through the output layer, cover
+those of the units in the same way.
 
 Decoys are real work, in the same passes as the rows. A pause would show by how fast the site answers other requests.
 """
@@ -22,9 +23,9 @@ from fedgpt2.data.sites.terms import Bulk
 
 _USUAL_COVER = 4  # c for a unit of the mean reach
 _LEAST_COVER = 2  # and for the largest; with 4, the decoys would add a quarter to the work on short messages
-# Rows are padded to a few lengths, whose sums leave gaps. Without some very short decoys to fill these, an exact count
-# of the work tells one of 50 names in 5.2 % of cases, and with them in 3.1 %.
-_MOST_SHORT = 15
+# Rows are padded to a few lengths, so some totals of work would arise only with one word. A random number of decoys
+# with a single token makes these totals arise with the others too.
+_MOST_SHORT_DECOYS = 15
 _SECONDS_PER_BYTE = 20e-6  # the known kinds of tokeniser take less than a tenth of this
 _LONGEST_PAUSE = 10.0  # seconds
 
@@ -48,7 +49,7 @@ def decoys(units: Sequence[Sequence[Bulk]], key: bytes, label: str, *, seq_len: 
     most_targets = _cover([sum(min(seq_len, row.learnt) for row in unit) for unit in units])
     draw = random.Random(blake3.blake3(f"decoys {label}".encode(), key=key).digest())  # noqa: S311  (no value leaves)
     left = round(draw.uniform(0, most))
-    lengths = [1] * draw.randint(0, _MOST_SHORT)
+    lengths = [1] * draw.randint(0, _MOST_SHORT_DECOYS)
     while left > 0:
         lengths.append(min(left, draw.randint(1, min(seq_len, draw.choice(rows).whole))))
         left -= lengths[-1]
