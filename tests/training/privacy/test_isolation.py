@@ -88,11 +88,7 @@ def test_narrow_and_subnormal_products_do_not_depend_on_the_pass(dtype, size):
             with RowsApart(rows=len(some) // 17, length=17, full=30):
                 return some @ right
 
-        try:
-            whole = product(left)
-        except NotApart:  # such rows are computed one by one
-            assert min(terms, outputs) >= 64
-            continue
+        whole = product(left)
         assert torch.equal(product(left.roll(17, 0)), whole.roll(17, 0))
         assert torch.equal(product(left[-34:]), whole[-34:])
 
@@ -106,23 +102,30 @@ def backwards(left, right):
 class TestKernels:
     @pytest.fixture
     def multiply_with(self, monkeypatch, dtype):
-        def multiply(kernel, lines):
+        def multiply(kernel, lines, change=lambda left: left):
             isolation._rounding.cache_clear()
             monkeypatch.setattr(isolation, "_multiply", lambda left, right, *_: kernel(left, right))
             left, right = torch.randn(2, 64, 64, generator=torch.Generator().manual_seed(0)).to(dtype)
+            left = change(left[:lines])
             with RowsApart(rows=lines // 8, length=8, full=8):
-                return left[:lines] @ right
+                return left @ right
 
         yield multiply
         isolation._rounding.cache_clear()
 
     def test_a_kernel_that_treats_its_last_line_otherwise_is_not_shared(self, multiply_with):
-        with pytest.raises(NotApart):
-            multiply_with(lambda left, right: torch.cat([(left @ right)[:-1], backwards(left, right)[-1:]]), 64)
+        def uneven(left, right):
+            return torch.cat([(left @ right)[:-1], (left @ right)[-1:] + 2.0**-4])
+
+        moved = multiply_with(uneven, 64, lambda left: left.roll(8, 0))
+        assert torch.equal(moved, multiply_with(uneven, 64).roll(8, 0))
 
     def test_a_kernel_that_reads_into_the_next_line_is_not_shared(self, multiply_with):
-        with pytest.raises(NotApart):
-            multiply_with(lambda left, right: left @ right + 0 * left.roll(-1, 0)[:, :1], 64)
+        def overreaching(left, right):
+            return left @ right + 0 * left.roll(-1, 0)[:, :1]
+
+        beside_nan = multiply_with(overreaching, 64, lambda left: left.index_fill(0, torch.arange(8, 16), torch.nan))
+        assert torch.equal(beside_nan[:8], multiply_with(overreaching, 64)[:8])
 
     def test_a_small_pass_gets_the_kernel_of_a_full_one(self, multiply_with):
         sizes = []

@@ -6,7 +6,7 @@ model proves nothing, because it can hide the effect from any trial. So each ope
 
     exact      copies, and arithmetic with one rounding, give the same bits anywhere, and run on all rows at once
     products   if wide, share their kernel once values of our own show that it rounds alike in every place and size
-    others     run on one row at a time, or raise `NotApart` if it is not known where their rows are
+    the rest   runs on one row at a time, or raises `NotApart` if it is not known where its rows are
 
 Fused attention is refused too. CUDA's kernels add in a varying order, and one of them assumes the layout in which it
 wrote its output: once the rows are joined, its backward pass would read the next row.
@@ -92,15 +92,12 @@ class RowsApart(Unfused):
         if len(left) != self._rows * self._length:
             raise NotApart(f"a product has {len(left)} lines, which are not those of the rows")
         left = left.contiguous()
-        if min(right.shape) < _WIDE:
-            rows = _aligned(torch.split(left, self._length))
-            return torch.cat([_multiply(row, right, bias) for row in rows], out=out)
-
         kernel = _Kernel(right.shape, right.stride(), right.dtype, right.device, bias is not None)
         threads = torch.get_num_threads()
-        standard = _rounding(kernel, self._lines, threads)
-        if standard is None:
-            raise NotApart(f"a product of {self._lines} lines with {list(right.shape)} rounds them in different ways")
+        standard = _rounding(kernel, self._lines, threads) if min(right.shape) >= _WIDE else None
+        if standard is None:  # a copy is aligned, and a kernel that reads beyond its end does not find the next row
+            rows = torch.split(left, self._length)
+            return torch.cat([_multiply(row.clone(), right, bias) for row in rows], out=out)
         if _rounding(kernel, len(left), threads) == standard:
             return _multiply(left, right, bias, out)
         product = _multiply(F.pad(left, (0, 0, 0, self._lines - len(left))), right, bias)[: len(left)]
