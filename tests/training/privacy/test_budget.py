@@ -7,6 +7,7 @@ from contextlib import closing
 from functools import partial
 
 import blake3
+import numpy as np
 import pytest
 
 from fedgpt2.miner.site.privacy_account import Account
@@ -106,6 +107,28 @@ def chats(count, beds=range(4), first=()):
 def test_a_conversation_keeps_what_it_has_spent_when_it_goes_on(spend):
     spend(chats(3), 1.0, suffix="jsonl")
     assert spend(chats(4), suffix="jsonl") == [1.0] * 4
+
+
+def asking(*questions, **further):
+    turns = [turn for each in questions for turn in (("user", each), ("assistant", "Yes."))]
+    return {"messages": [{"role": role, "content": text} for role, text in turns], **further}
+
+
+@pytest.mark.parametrize("person", ["none", "patient"])
+@pytest.mark.parametrize("seed", range(4))
+def test_no_unit_adds_to_what_another_has_spent_in_the_same_run(spend, seed, person):
+    draw = np.random.default_rng(seed)
+    phrases = ["Hello", "I need a repeat prescription", "Thanks"]
+    records = [asking(*draw.choice(phrases, draw.integers(1, 5)), patient=f"P{number % 40}") for number in range(60)]
+    units = len(spend(records, 1.0, suffix="jsonl", person=person).expected)
+    assert spend(records, suffix="jsonl", person=person) == [1.0] * units
+
+
+@pytest.mark.parametrize(("first", "last", "more"), [(1, 7, []), (3, 6, ["Thanks"])])
+def test_a_part_of_a_conversation_keeps_what_it_has_spent_when_it_goes_on(spend, first, last, more):
+    questions = [f"What about day {day}?" for day in range(7)]
+    spend([asking(*questions[:6])], 1.0, suffix="jsonl")
+    assert spend([asking(*questions[first:last], *more)], suffix="jsonl") == [1.0]
 
 
 def test_the_exchanges_of_a_conversation_have_spent_with_it_and_it_with_them(spend):

@@ -88,11 +88,15 @@ class Row:
         return {_hash("text", _folded(piece)): len(piece) for text in self._texts for piece in pieces_of(text)}
 
     @cached_property
+    def question_keys(self) -> set[bytes]:
+        """The `key` that each of its questions would have alone."""
+        return {_hash("text", _folded(text)) for text in self._texts}
+
+    @cached_property
     def part_keys(self) -> set[bytes]:
         """The keys of its single questions, pieces and records. Another reading may make rows of these."""
-        questions = (_hash("text", _folded(text)) for text in self._texts)
         records = (_record_key([each]) for each in self.records)
-        return {*questions, *self.text_lengths, *records} - {self.key, self.record_key}
+        return {*self.question_keys, *self.text_lengths, *records} - {self.key, self.record_key}
 
     @cached_property
     def earlier_keys(self) -> set[bytes]:

@@ -26,6 +26,7 @@ TABLES = (
     "PRIMARY KEY (key, run, entry)) WITHOUT ROWID",
 )
 _FIND = "SELECT run, entry, cost, is_part FROM keys JOIN spent ON row = entry WHERE key = ?"
+_SEVERAL_QUESTIONS = 3  # strangers may share a greeting and an instruction
 
 _Costs = dict[bytes, float]  # by entry
 
@@ -75,8 +76,8 @@ def _in_all_runs(unit: Unit, links_of: Callable[[bytes], dict[str, _Links]]) -> 
 def _is_known(unit: Unit, found: Mapping[bytes, _Links]) -> bool:
     """Whether a run has had so much of a unit's text that each single part of it counts.
 
-    Strangers share greetings and instructions. So it must have had all of it, or most of it as rows or, for a person,
-    in any way.
+    Strangers share greetings and instructions. So it must have had all of it, or most of it: as rows, in several
+    questions, or, for a person, in any way.
     """
     lengths = {key: length for row in unit.read for key, length in row.text_lengths.items()}
 
@@ -85,7 +86,9 @@ def _is_known(unit: Unit, found: Mapping[bytes, _Links]) -> bool:
         return sum(lengths[key] for key in covered) / max(1, sum(lengths.values()))
 
     as_rows = {key for key, links in found.items() if links.whole}
-    return share(found.keys()) == 1 or share(found.keys() if unit.is_person else as_rows) > 0.5
+    questions = {key for row in unit.read for key in row.question_keys if key in found}
+    counts_parts = unit.is_person or len(questions) >= _SEVERAL_QUESTIONS
+    return share(found.keys()) == 1 or share(found.keys() if counts_parts else as_rows) > 0.5
 
 
 def _in_one_run(found: dict[bytes, _Costs], own: bytes, whole: set[bytes]) -> float:
@@ -108,7 +111,9 @@ def charge(db: sqlite3.Connection, run: str, unit: Unit, cost: float) -> None:
     db.execute("INSERT INTO spent VALUES (?, ?) ON CONFLICT DO UPDATE SET cost = cost + excluded.cost", (entry, cost))
     keys = {unit.key, *(key for row in unit.read for key in (row.key, row.record_key))}
     link(db, keys, run, entry, is_part=unit.is_person)
-    link(db, {key for row in unit.read for key in row.part_keys}, run, entry, is_part=True)
+    # Each key that `spent_by` asks for must lead to the unit's own entry. Otherwise another unit of the same run, such
+    # as a conversation that ended earlier, would add to its cost, and one row could switch many others off.
+    link(db, {key for row in unit.read for key in (*row.part_keys, *row.earlier_keys)}, run, entry, is_part=True)
 
 
 def link(db: sqlite3.Connection, keys: Iterable[bytes], run: str, entry: bytes, *, is_part: bool = False) -> None:
