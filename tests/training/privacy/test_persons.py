@@ -1,16 +1,20 @@
 """All rows of a person are one unit, and a table that may have persons is not protected row by row unasked."""
 
 import csv
+import gc
 import json
 
 import openpyxl
 import pyarrow
 import pyarrow.parquet
 import pytest
+import torch
 
 from fedgpt2.config import DataSource
 from fedgpt2.data.sites.protected_rows import read_units
 from fedgpt2.errors import CorpusError
+from fedgpt2.training.privacy.clipping import Clipper
+from tests.training.privacy.site import adapted, random_rows
 
 VISITS = [
     {"patient": f"{person:03}", "question": f"Visit {visit} in bed {person}?", "answer": "rest"}
@@ -131,3 +135,27 @@ def test_ids_may_be_bytes(tmp_path):
     assert len(units_of(tmp_path / "visits.parquet", visits, person="patient")) == 100
     with pytest.raises(CorpusError, match="person patient"):
         units_of(tmp_path / "visits.parquet", visits)
+    encrypted = [each | {"patient": each["patient"] * 16} for each in visits]
+    assert len(units_of(tmp_path / "visits.parquet", encrypted, person="patient")) == 100
+
+
+def test_the_sums_of_persons_are_freed_without_the_garbage_collector(bases):
+    model = adapted(bases["gpt2"])
+    clipper = Clipper("fp32")
+    clipper.try_out(model, 32)
+
+    def tensors():
+        return sum(type(each) is torch.Tensor for each in gc.get_objects())
+
+    def step():
+        clipper.sum(model, [random_rows(3)], [1.0], lambda: None)
+
+    step()
+    gc.collect()
+    gc.disable()
+    try:
+        before = tensors()
+        step()
+        assert tensors() <= before
+    finally:
+        gc.enable()

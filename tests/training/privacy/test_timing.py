@@ -89,6 +89,12 @@ def test_decoys_leave_the_cheapest_and_the_dearest_row_alike_in_three_of_four_ca
     assert [len(each) for each in again] == [len(each) for each in drawn[0]]
 
 
+def test_one_long_row_among_short_ones_gets_long_decoys():
+    units = [[Bulk(whole=60, learnt=5)]] * 300 + [[Bulk(whole=1000, learnt=5)]]
+    drawn = [decoys(units, key.to_bytes(32), "step", seq_len=1024, vocab_size=9) for key in range(50)]
+    assert np.mean([max(map(len, rows)) > 500 for rows in drawn]) > 0.4
+
+
 def test_text_beyond_the_cut_does_not_lower_the_targets_of_the_decoys():
     row = Bulk(whole=12_000, learnt=250)
     drawn = [decoys([[row]], key.to_bytes(32), "step", seq_len=256, vocab_size=9) for key in range(20)]
@@ -171,6 +177,7 @@ def test_rows_are_computed_without_subnormal_numbers_in_every_thread(bases):
             clipper = clipping.Clipper("fp32")
             clipper.sum(model, [random_rows(1)], [1.0], lambda: None)
             clipper.mean_loss(model, random_rows(1), [], lambda: None)
+            clipper.try_out(model, 20)
         assert (least * 1e-10).min() > 0  # other work is as before
     finally:
         torch.set_num_threads(threads)

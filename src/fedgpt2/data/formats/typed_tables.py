@@ -38,6 +38,8 @@ def table_documents(
         return {name: [classes.named(name, value) for value in values] for name, values in columns.items()}
 
     def has_ids(name: str) -> bool:
+        if name.strip().casefold() == file.config.person_column.strip().casefold():
+            return True
         values = () if _is_nested(kinds[name]) else sample([name]).get(name, ())
         return 0 < max((len(value) for value in values if isinstance(value, bytes)), default=0) <= _ID_BYTES
 

@@ -70,6 +70,11 @@ class Bulk(NamedTuple):
     whole: int = 0
     learnt: int = 0
 
+    @property
+    def most_tokens(self) -> int:
+        """The length at which the row is cut, whatever the tokeniser makes of it. The decoys cover no more."""
+        return self.whole + _SPARE_TOKENS
+
 
 @dataclass(frozen=True)
 class Prepared:
@@ -89,7 +94,7 @@ class Prepared:
         example = self.example
         if example is None or len(example) < 2:
             return replace(self, example=None, left_out=self.left_out or f"are {NO_ANSWER}")
-        seq_len = min(seq_len, self.bulk.whole + _SPARE_TOKENS)  # the decoys cover no more
+        seq_len = min(seq_len, self.bulk.most_tokens)
         remarks = self.remarks
         why = f"are {NO_ANSWER}"
         if len(example) > seq_len + 1:

@@ -119,7 +119,7 @@ class ProtectedRun:
 
     def try_out(self, model: Network) -> None:
         """Prepare the device for every length that the rows' bytes allow. Raises its error if it fails on any row."""
-        longest = max((row.bulk.whole for rows in self.review.rows.values() for row in rows), default=1)
+        longest = max((row.bulk.most_tokens for rows in self.review.rows.values() for row in rows), default=1)
         self.clipper.try_out(model, min(self.seq_len, longest))
 
     def place(self, key: bytes, schedule: Schedule) -> int:

@@ -217,24 +217,25 @@ class Clipper:
     def _each_pass(self, model: Network, rows: Sequence[tuple[int, Example]], take: _Take, check: Check) -> None:
         """Give `take` the gradients of the `rows` pass by pass, with their numbers. A row that fails is left out."""
 
-        def compute(some: Sequence[tuple[int, Example]], length: int) -> None:
-            """Compute the rows of one pass; after an error, each by itself."""
-            is_taken = False
+        def compute(some: Sequence[tuple[int, Example]], length: int) -> bool:
+            """Compute the rows of one pass, and return whether that has worked."""
             with _at_home(model.device):
                 full, recomputing = self._fit(model, length)
                 batch = padded([row for _, row in some], length, _padded_rows(len(some), full))
                 gradients = row_gradients(model, batch, self.precision, recomputing=recomputing, full=full, check=check)
                 take([number for number, _ in some], gradients)
-                is_taken = True
-            if not is_taken and len(some) > 1:
-                for each in some:
-                    compute([each], length)
+                return True
+            return False
 
         for length, places in _by_length([row for _, row in rows], model.shape.block_size).items():
             with _at_home(model.device):
                 size, _ = self._fit(model, length)
                 for first in range(0, len(places), size):
-                    compute([rows[place] for place in places[first : first + size]], length)
+                    some = [rows[place] for place in places[first : first + size]]
+                    # not by recursion: a closure that names itself would keep the sums until the collector runs
+                    if not compute(some, length) and len(some) > 1:
+                        for each in some:
+                            compute([each], length)
 
     def mean_squares(self, model: Network, rows: Sequence[Example]) -> Float64[Tensor, " tensors"]:
         """Return the mean squared norm of a row's gradient for each of `second_factors`. Only for public rows."""
@@ -272,10 +273,14 @@ class Clipper:
         Raises the error of a device on which `sum` would fail for all rows.
         """
         first, *others = sorted({_padded_length(tokens, model.shape.block_size) for tokens in range(longest + 1)})
-        self._fit(model, first)
-        with _at_home(model.device):
-            for length in others:
-                self._fit(model, length)
+
+        def fit_all() -> None:
+            self._fit(model, first)
+            with _at_home(model.device):
+                for length in others:
+                    self._fit(model, length)
+
+        self._without_subnormals(model.device, fit_all)  # as in `sum`, or the kernels would seem to round otherwise
 
     def _without_subnormals(self, device: torch.device, work: Callable[[], T]) -> T:
         """Return what `work` does. A CPU takes subnormal numbers for zero, since some are a hundred times as slow."""

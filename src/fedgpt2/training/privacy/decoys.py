@@ -50,8 +50,10 @@ def decoys(units: Sequence[Sequence[Bulk]], key: bytes, label: str, *, seq_len: 
     draw = random.Random(blake3.blake3(f"decoys {label}".encode(), key=key).digest())  # noqa: S311  (no value leaves)
     left = round(draw.uniform(0, most))
     lengths = [1] * draw.randint(0, _MOST_SHORT_DECOYS)
+    # Attention takes a time that grows with the square of a length, so short decoys would not cover a long row.
+    longest = min(seq_len, max(row.whole for row in rows))
     while left > 0:
-        lengths.append(min(left, draw.randint(1, min(seq_len, draw.choice(rows).whole))))
+        lengths.append(min(left, draw.randint(1, longest)))
         left -= lengths[-1]
     made = []
     for length in lengths:
