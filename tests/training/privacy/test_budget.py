@@ -131,6 +131,40 @@ def test_a_part_of_a_conversation_keeps_what_it_has_spent_when_it_goes_on(spend,
     assert spend([asking(*questions[first:last], *more)], suffix="jsonl") == [1.0]
 
 
+def test_a_conversation_of_a_person_keeps_what_it_has_spent_when_it_goes_on_as_a_row(spend):
+    questions = ["I have had a cough for weeks.", "My test was positive."]
+    spend([asking(*questions, patient="A")], 1.0, suffix="jsonl", person="patient")
+    assert spend([asking(*questions, "Thanks")], suffix="jsonl") == [1.0]
+
+
+def test_a_returning_person_does_not_pay_for_a_strangers_phrase(spend):
+    earlier = [asking("My knee has hurt for many weeks.", patient="A"), asking("Thank you.", patient="B")]
+    spend(earlier, 1.0, suffix="jsonl", person="patient")
+    later = [earlier[0], asking("Thank you.", patient="A"), asking("Now it is my elbow.", patient="A")]
+    assert spend(later, suffix="jsonl", person="patient") == [1.0]
+    merged = [each | {"patient": "A"} for each in earlier]
+    assert spend(merged, suffix="jsonl", person="patient") == [4.0]
+
+
+def test_a_count_under_another_reading_does_not_hide_what_the_steps_have_cost(tmp_path):
+    rows = units_of(tmp_path / "rows.csv", PATIENTS, **ASKED)
+    persons = units_of(tmp_path / "rows.csv", PATIENTS, **BY_PERSON)
+    with closing(Account(tmp_path / "account.sqlite", math.inf, rows)) as account:
+        record = account.record(tmp_path, "run", "terms")
+        record.pay_for_count(rows, {unit.key for unit in rows}, 1.0, 0.01)
+        record.pay(b"schedule", persons, {unit.key for unit in persons}, 1.0, 1.0)
+        assert list(account.spent(rows).values()) == pytest.approx([1.01] * 6)
+        assert list(account.spent(persons).values()) == pytest.approx([1 + (3 * 0.1) ** 2] * 2)
+
+
+def test_a_person_whom_a_count_leaves_out_does_not_pay_for_others_with_the_same_phrase(tmp_path):
+    records = [asking("Cough", patient=name) for name in "AB"]
+    counted, left_out = units = units_of(tmp_path / "rows.jsonl", records, person="patient")
+    with closing(Account(tmp_path / "account.sqlite", math.inf, units)) as account:
+        account.record(tmp_path, "run", "terms").pay_for_count(units, {counted.key}, 1.0, 0.01)
+        assert account.spent(units) == pytest.approx({counted.key: 0.01, left_out.key: 0.0})
+
+
 def test_the_exchanges_of_a_conversation_have_spent_with_it_and_it_with_them(spend):
     pairs = [{"messages": each["messages"][at : at + 2]} for each in chats(2) for at in (0, 2)]
     spend(chats(2), 1.0, suffix="jsonl")

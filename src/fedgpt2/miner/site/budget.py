@@ -66,20 +66,22 @@ def _in_all_runs(unit: Unit, links_of: Callable[[bytes], dict[str, _Links]]) -> 
     whole = {row.record_key for row in unit.read if not isinstance(row.content, str)}
     costs = []
     for run, found in runs.items():
-        is_known = _is_known(unit, found)
-        entries = {key: links.all for key, links in found.items() if is_known or key in own}
+        entry = _entry(run, unit)
+        as_own = {key for key, links in found.items() if entry in links.all}
+        is_known = _is_known(unit, found, as_own)
+        entries = {key: links.all for key, links in found.items() if is_known or key in own or key in as_own}
         entries = {key: links.whole for key, links in found.items() if links.whole and key in texts} | entries
-        costs.append(_in_one_run(entries, _entry(run, unit), whole))
+        costs.append(_in_one_run(entries, entry, whole))
     return math.fsum(costs)
 
 
-def _is_known(unit: Unit, found: Mapping[bytes, _Links]) -> bool:
+def _is_known(unit: Unit, found: Mapping[bytes, _Links], as_own: Set[bytes]) -> bool:
     """Whether a run has had so much of a unit's text that each single part of it counts.
 
     Strangers share greetings and instructions. So it must have had all of it, or most of it: as rows, in several
-    questions, or, for a person, in any way.
+    questions, or, for a person, in any way. What it has had `as_own`, in the unit's own entry, is left aside.
     """
-    lengths = {key: length for row in unit.read for key, length in row.text_lengths.items()}
+    lengths = {key: length * (key not in as_own) for row in unit.read for key, length in row.text_lengths.items()}
 
     def share(keys: Set[bytes]) -> float:
         covered = {key for row in unit.read for key in row.text_lengths if key in keys or row.key in keys}
@@ -110,6 +112,8 @@ def charge(db: sqlite3.Connection, run: str, unit: Unit, cost: float) -> None:
     entry = _entry(run, unit)
     db.execute("INSERT INTO spent VALUES (?, ?) ON CONFLICT DO UPDATE SET cost = cost + excluded.cost", (entry, cost))
     keys = {unit.key, *(key for row in unit.read for key in (row.key, row.record_key))}
+    # Strangers share single phrases, but hardly a whole conversation of several questions.
+    link(db, {row.key for row in unit.read if len(row.question_keys) > 1}, run, entry)
     link(db, keys, run, entry, is_part=unit.is_person)
     # Each key that `spent_by` asks for must lead to the unit's own entry. Otherwise another unit of the same run, such
     # as a conversation that ended earlier, would add to its cost, and one row could switch many others off.

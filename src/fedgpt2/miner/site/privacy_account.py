@@ -125,13 +125,15 @@ class Account:
         return {key: weight if weight >= _LEAST_WEIGHT else 0.0 for key, weight in weights.items()}
 
     def charge(self, run: str, costs: Sequence[tuple[Unit, float]]) -> set[bytes]:
-        """Charge each unit its cost in a `run`; return the keys of those that cannot afford it, and pay nothing."""
+        """Charge each unit its cost in a `run`; return the keys of those that cannot afford it, and pay nothing.
+
+        A unit that pays nothing gets an entry too, or it would be taken for the others with which it shares a text.
+        """
         with self.database.transaction() as db:
             spent = self.spent(unit for unit, _ in costs)
             short = {unit.key for unit, cost in costs if spent[unit.key] + cost > self.limit * (1 + _ROUNDING)}
             for unit, cost in costs:
-                if cost and unit.key not in short:
-                    budget.charge(db, run, unit, cost)
+                budget.charge(db, run, unit, 0.0 if unit.key in short else cost)
         return short
 
     def record(self, miner_folder: Path, run: str, terms: str) -> "RunRecord":
@@ -199,11 +201,18 @@ class RunRecord:
             first: float | None = self._field("first_loss")
         return loss if first is None else first
 
-    def pay_for_count(self, units: Sequence[Unit], cost: float, share: float) -> dict[bytes, float]:
-        """Charge the `units` this `share` of a run's `cost`, at the weights that they can afford; return these."""
+    def pay_for_count(
+        self, units: Sequence[Unit], usable: Container[bytes], cost: float, share: float
+    ) -> dict[bytes, float]:
+        """Charge the `units` this `share` of a run's `cost`, at the weights that they can afford; return these.
+
+        Those that are not `usable` get the weight 0. Each count is booked as a run of its own: the rows may be grouped
+        otherwise before the steps begin, and within a run, a unit's own entry hides all others.
+        """
         with self.account.database.transaction():
-            weights = self.account.affordable(units, cost)
-            self.account.charge(self.name, [(unit, weights[unit.key] ** 2 * share * cost) for unit in units])
+            weights = {key: weight * (key in usable) for key, weight in self.account.affordable(units, cost).items()}
+            costs = [(unit, weights[unit.key] ** 2 * share * cost) for unit in units]
+            self.account.charge(f"{self.name} count {secrets.token_hex(8)}", costs)
         return weights
 
     def pay(

@@ -64,8 +64,9 @@ class ProtectedRun:
         return msgspec.json.decode(self.record.count(files, self._new_count), type=Count)
 
     def _new_count(self) -> bytes:
-        units = self.review.usable()
-        weights = self.record.pay_for_count(units, cost_of(self._epsilon), COUNT_SHARE)
+        units = self.review.units.all  # the same work, whichever of them the terms leave out
+        usable = {unit.key for unit in self.review.usable()}
+        weights = self.record.pay_for_count(units, usable, cost_of(self._epsilon), COUNT_SHARE)
         # Each unit is in one of two counts, so both together cost as much as one.
         chats = math.fsum(weights[unit.key] for unit in units if _has_chat(unit))
         plain = math.fsum(weights[unit.key] for unit in units if not _has_chat(unit))
