@@ -1,6 +1,7 @@
 """Race groups of ours against `train` alone and a rival, all at the same time. Needs Linux and root.
 
     python -m benchmarks.race run lora ours:2 rival:2     run a heat, score it, and report
+    python -m benchmarks.race run small ours:2 --gpu      let the machines take turns on one GPU
     python -m benchmarks.race score FOLDER                add the missing losses of a heat, and report
     python -m benchmarks.race record FOLDER               put a heat into results/race.jsonl
 
@@ -13,6 +14,8 @@ import argparse
 import signal
 import sys
 from pathlib import Path
+
+import torch
 
 from benchmarks.race import RaceError
 from benchmarks.race.commands import print_report, record, run_heat, score
@@ -28,6 +31,7 @@ def parse_arguments() -> argparse.Namespace:
     run = commands.add_parser("run")
     run.add_argument("job", choices=JOBS)
     run.add_argument("contestants", nargs="+", metavar="contestant")
+    run.add_argument("--gpu", action="store_true", help="share the first visible GPU and all cores, in place of one")
     run.add_argument("--share", type=float, help="of a core for each machine; by default the most that fits")
     run.add_argument("--minutes", type=float, default=GOAL_MINUTES, help="of a whole core, after which all stop")
     run.add_argument("--group-minutes", type=float, help="stop the groups sooner, to save processor time")
@@ -42,13 +46,15 @@ def parse_arguments() -> argparse.Namespace:
 def heat_of(given: argparse.Namespace) -> Heat:
     """Return the heat that the flags of `run` describe. Raises RaceError."""
     contestants = (ALONE, *map(Contestant.parse, given.contestants))
-    most = largest_share(sum(each.machines for each in contestants))
+    most = largest_share(sum(each.machines for each in contestants), on_gpu=given.gpu)
     share = most if given.share is None else given.share
     if not 0 < share <= most:
         raise RaceError(f"--share must be above 0, and at most {most:g} for so many machines on this computer")
+    if given.gpu and not torch.cuda.is_available():
+        raise RaceError("torch finds no GPU; without --gpu, the machines share the cores")
     if given.minutes <= 0 or (given.group_minutes is not None and given.group_minutes <= 0):
         raise RaceError("--minutes and --group-minutes must be above 0")
-    return Heat(given.job, contestants, share, given.minutes, given.group_minutes)
+    return Heat(given.job, contestants, share, given.minutes, given.group_minutes, on_gpu=given.gpu)
 
 
 def main(given: argparse.Namespace) -> None:

@@ -37,11 +37,15 @@ class ControlGroup:
 
     def kill(self) -> None:
         """End all processes, and wait until they are gone."""
-        while pids := self._pids():
-            for pid in pids:
-                with suppress(ProcessLookupError):
-                    os.kill(pid, signal.SIGKILL)
+        while self._pids():
+            self.send(signal.SIGKILL)
             time.sleep(0.1)
+
+    def send(self, number: signal.Signals) -> None:
+        """Send a signal to all processes."""
+        for pid in self._pids():
+            with suppress(ProcessLookupError):
+                os.kill(pid, number)
 
     def _pids(self) -> list[int]:
         return [int(word) for word in self.members.read_text().split()]

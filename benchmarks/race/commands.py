@@ -121,8 +121,8 @@ def _planned_speedup(run: Run, row: Row, folder: Path) -> float | None:
 def record(folder: Path, table: Path = TABLE) -> None:
     """Put a scored heat into the table from which the pages are written. Raises RaceError unless it kept the rules."""
     row = _row_in(folder)
-    if row.text != DICTIONARY or row.heat.minutes != GOAL_MINUTES:
-        raise RaceError("the pages show only heats without --text and --minutes")
+    if row.text != DICTIONARY or row.heat.minutes != GOAL_MINUTES or row.heat.on_gpu:
+        raise RaceError("the pages show only heats without --text, --minutes and --gpu")
     if row.commit.endswith("-dirty") or any(each.is_changed for each in row.heat.contestants):
         raise RaceError("the pages show only heats of one committed checkout, with its default settings")
     tokens = row.alone.curve[-1].tokens

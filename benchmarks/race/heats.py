@@ -5,10 +5,10 @@ from pathlib import Path
 
 from benchmarks.race import RaceError
 
-JOBS = ("nano", "lora")
+JOBS = ("nano", "lora", "small")
 SEED = 1337  # the default of `train`
 GOAL_MINUTES = 15.0
-TUNABLE = ("lr", "batch", "power_rank", "sync_every", "delay")  # fields of a rival's recipe
+TUNABLE = ("rival", "lr", "batch", "power_rank", "sync_every", "delay")  # fields of a rival's recipe
 
 
 @dataclass(frozen=True)
@@ -77,6 +77,7 @@ class Heat:
     share: float  # of a core, for each machine
     minutes: float = GOAL_MINUTES  # of a whole core
     group_minutes: float | None = None  # after which groups are stopped, if that is sooner
+    on_gpu: bool = False  # the machines take turns on the whole computer, and `share` and `minutes` are of that
 
     def seconds_of(self, contestant: Contestant) -> float:
         """Return the time after which a contestant is stopped."""

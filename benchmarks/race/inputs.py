@@ -13,7 +13,7 @@ from benchmarks.race import RaceError
 from benchmarks.race.rivals.recipes import BASE
 
 DICTIONARY = "dictionary"  # the name of the default text
-_TRAIN_CHARACTERS = 12_000_000
+_TRAIN_CHARACTERS = 12_000_000  # of the dictionary
 _TEST_CHARACTERS = 128_000  # eight for each scored token; English has four or five
 _BASE_FILES = (
     "config.json",
@@ -64,7 +64,7 @@ def prepare_text(source: Path | None, folder: Path) -> Text:
     random.Random(0).shuffle(paragraphs)  # noqa: S311  (no secret)
     shuffled = "\n\n".join(paragraphs)
     text.folder.mkdir(parents=True, exist_ok=True)
-    _write_atomically(text.train, shuffled[:-_TEST_CHARACTERS][:_TRAIN_CHARACTERS])
+    _write_atomically(text.train, shuffled[:-_TEST_CHARACTERS][: None if source else _TRAIN_CHARACTERS])
     _write_atomically(text.test, shuffled[-_TEST_CHARACTERS:])
     return text
 

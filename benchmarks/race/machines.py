@@ -1,6 +1,7 @@
 """The machines of a heat. Each has a home link, a share of one core, and an empty home folder.
 
-Links are slowed by the same share. So a heat is the race of whole cores on full links, in slow motion.
+Links are slowed by the same share. So a heat is the race of whole cores on full links, in slow motion. On a GPU, each
+machine has the card and all cores for its share of the time.
 """
 
 import math
@@ -22,6 +23,7 @@ from benchmarks.race import RaceError
 from benchmarks.race.cgroups import ControlGroup, control_group
 from benchmarks.race.heats import Heat
 from benchmarks.race.table import run_folder
+from benchmarks.race.turns import taking_turns
 
 DOWN = 100  # Mbit/s
 UP = 20
@@ -36,7 +38,8 @@ class Machine:
 
     network: namespaces.Machine
     group: ControlGroup
-    core: int
+    cores: Sequence[int]
+    gpu: str  # as in CUDA_VISIBLE_DEVICES; empty: none
     core_share: float
     home: Path
     checkout: Path
@@ -50,12 +53,12 @@ class Program:
         self._machine = machine
         self._began = time.monotonic()
         # The control group comes first, because a network namespace has another /sys.
-        place = [*machine.group.inside, *machine.network.inside, "taskset", "-c", str(machine.core)]
+        place = [*machine.group.inside, *machine.network.inside, "taskset", "-c", ",".join(map(str, machine.cores))]
         with self.log.open("w") as log:
             self.process = subprocess.Popen(
                 [*place, sys.executable, "-m", *words],
                 cwd=machine.home,
-                env={**environment(machine.home, machine.checkout), **variables},
+                env={**environment(machine.home, machine.checkout), "CUDA_VISIBLE_DEVICES": machine.gpu, **variables},
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -96,8 +99,10 @@ def usable_cores() -> list[int]:
     return sorted(os.sched_getaffinity(0))
 
 
-def largest_share(machines: int) -> float:
-    """Return the largest share of a core that so many machines can have at once."""
+def largest_share(machines: int, *, on_gpu: bool = False) -> float:
+    """Return the largest share of a core, or of the GPU, that so many machines can have at once."""
+    if on_gpu:
+        return 1 / machines
     return round(_MOST_LOAD / math.ceil(machines / len(usable_cores())), 3)
 
 
@@ -106,7 +111,8 @@ def machines_for(heat: Heat, folder: Path) -> Iterator[list[list[Machine]]]:
     """Yield the machines of each contestant, its host first, with their homes below `folder`. Raises RaceError."""
     if os.geteuid():
         raise RaceError("the race needs root, for its network namespaces and control groups")
-    cores = cycle(usable_cores())
+    places = cycle([usable_cores()] if heat.on_gpu else [[core] for core in usable_cores()])
+    gpu = os.environ.get("CUDA_VISIBLE_DEVICES", "0").partition(",")[0] if heat.on_gpu else ""
     share = heat.share
     with ExitStack() as stack:
         groups = []
@@ -118,7 +124,10 @@ def machines_for(heat: Heat, folder: Path) -> Iterator[list[list[Machine]]]:
             for index, network in enumerate(networks):
                 home = run_folder(folder, number) / (f"friend{index}" if index else "host")
                 home.mkdir(parents=True)
-                group = stack.enter_context(control_group(network.name, share))
-                machines.append(Machine(network, group, next(cores), share, home, checkout))
+                cores = next(places)
+                group = stack.enter_context(control_group(network.name, len(cores) if heat.on_gpu else share))
+                machines.append(Machine(network, group, cores, gpu, share, home, checkout))
             groups.append(machines)
+        if heat.on_gpu:
+            stack.enter_context(taking_turns([machine.group for machines in groups for machine in machines], share))
         yield groups

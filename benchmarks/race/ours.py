@@ -24,10 +24,13 @@ from benchmarks.race.table import Run, weights_file
 from benchmarks.race.watching import Watcher
 from fedgpt2.protocol.round_record import RoundRecord
 
-MODEL_FLAGS = {"nano": ("--model.preset", "nano"), "lora": ("--model.init", BASE, "--lora.rank", str(LORA_RANK))}
+MODEL_FLAGS = {
+    "nano": ("--model.preset", "nano"),
+    "small": ("--model.preset", "small"),
+    "lora": ("--model.init", BASE, "--lora.rank", str(LORA_RANK)),
+}
 RUN = Path("host/runs/friends")  # in the folder of a contestant
 _GROUP_FLAGS = ("--run.dir", "runs/friends", "--data.share")
-_COPY_FLAGS = {"nano": (), "lora": ("--validator.share_model",)}
 _LINK = re.compile(rb"fedgpt2://\S+(?=\s)")
 _CONSENT = {"FEDGPT2_BASE__ALLOW": BASE}  # a friend cannot ask the hub whether its cached base is public
 
@@ -38,7 +41,7 @@ def run_ours(heat: Heat, contestant: Contestant, machines: Sequence[Machine], te
     seed = {} if contestant.seed == SEED else {"FEDGPT2_RUN__SEED": str(contestant.seed)}
     watcher = Watcher(folder / RUN, folder / "checkpoints", seconds / POINTS)
     words = ["fedgpt2", "train", "--data.source", str(text), *MODEL_FLAGS[heat.job], *_GROUP_FLAGS]
-    words += _COPY_FLAGS[heat.job]
+    words += ["--validator.share_model"] if heat.job == "lora" else []
     host = Program(machines[0], words, contestant.settings | seed)
     friends = [_join(machine, host) for machine in machines[1:]]
 

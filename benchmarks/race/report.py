@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Sequence
 
 from benchmarks.race.curves import time_to
-from benchmarks.race.rules import TARGETS, arrival, goal_of, is_tie, rival_of, speedup
+from benchmarks.race.rules import LEAD_ON_GPU, TARGETS, arrival, goal_of, is_tie, rival_of, speedup
 from benchmarks.race.table import Row, Run
 
 _MAX_CHECKS = 0.03  # of the rounds' time
@@ -17,7 +17,8 @@ def report(row: Row, planned: Sequence[float | None]) -> str:
     """Return all tables. `planned`: the speed-up that `fedgpt2 plan` expects of each run."""
     groups = [(run, plan) for run, plan in zip(row.runs, planned, strict=True) if _is_our_group(run)]
     heat = row.heat
-    title = f"{heat.job} on {row.text} at {row.commit}, {heat.minutes:g} minutes on {heat.share:g} of a core"
+    machine = f"{heat.share:.3g} of a {'GPU' if heat.on_gpu else 'core'}"
+    title = f"{heat.job} on {row.text} at {row.commit}, {heat.minutes:g} minutes on {machine}"
     tables = [
         _table(title, (_result(run, row) for run in row.runs)),
         _table("Our speed-ups", (_claims(run, row, plan) for run, plan in groups)),
@@ -63,7 +64,9 @@ def _claims(run: Run, row: Row, planned: float | None) -> _Cells:
     }
     if rival := rival_of(run, row):
         theirs = speedup(rival, row)
-        cells["rival"] = f"{_speedup(theirs)}{_against(gain, theirs)}"
+        # a rival that did not arrive may have been just behind `train` alone
+        needed = LEAD_ON_GPU * (theirs or 1.0) if row.heat.on_gpu else theirs
+        cells["rival"] = f"{_speedup(theirs)}{_against(gain, needed)}"
     if planned is not None and gain is not None:
         error = planned / gain - 1
         cells["plan"] += f" ({error:+.0%}){_verdict(abs(error) <= _MAX_PLAN_ERROR)}"

@@ -4,7 +4,15 @@ from benchmarks.race.curves import time_to
 from benchmarks.race.drift import corrected
 from benchmarks.race.table import Row, Run
 
-TARGETS = {("nano", 2): 1.7, ("lora", 2): 1.7, ("nano", 4): 2.2, ("lora", 4): 2.7}  # by job and machines
+TARGETS = {  # by job and machines
+    ("nano", 2): 1.7,
+    ("nano", 4): 2.2,
+    ("small", 2): 1.7,
+    ("small", 4): 2.2,
+    ("lora", 2): 1.7,
+    ("lora", 4): 2.7,
+}
+LEAD_ON_GPU = 2.0  # times as soon as the best rival
 TIE = 0.03  # speed-ups that differ by at most this share are equal
 
 
@@ -32,13 +40,10 @@ def speedup(run: Run, row: Row) -> float | None:
 
 
 def rival_of(run: Run, row: Row) -> Run | None:
-    """Return the rival that had the same machines, seed and links in the heat, if there was one."""
-    ours = run.contestant
-    for other in row.runs:
-        theirs = other.contestant
-        if not theirs.is_ours and theirs.conditions == ours.conditions:
-            return other
-    return None
+    """Return the best rival that had the same machines, seed and links in the heat, if there was one."""
+    rivals = [other for other in row.runs if not other.contestant.is_ours]
+    alike = [other for other in rivals if other.contestant.conditions == run.contestant.conditions]
+    return max(alike, key=lambda other: speedup(other, row) or 0.0, default=None)
 
 
 def is_tie(first: float, second: float) -> bool:

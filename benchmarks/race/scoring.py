@@ -41,7 +41,7 @@ def score_point(job: str, contestant: Contestant, folder: Path, index: int, test
 def _exported_model(job: str, folder: Path) -> nn.Module:
     """Return a model with the configuration of our export."""
     export = str(folder / RUN / "export")
-    if job == "nano":
+    if job != "lora":
         return load_gpt2(export)
     adapted: nn.Module = PeftModel.from_pretrained(load_gpt2(BASE), export, is_trainable=True)
     return adapted

@@ -21,8 +21,8 @@ _VARIABLES = {"GLOO_SOCKET_IFNAME": "eth0", **MALLOC}
 
 def check_installed(heat: Heat) -> None:
     """Raise RaceError if the heat has a rival whose package is missing."""
-    has_rival = not all(each.is_ours for each in heat.contestants)
-    if has_rival and RECIPES[heat.job].rival == "torchft" and importlib.util.find_spec("torchft") is None:
+    rivals = {each.settings.get("rival", RECIPES[heat.job].rival) for each in heat.contestants if not each.is_ours}
+    if "torchft" in rivals and importlib.util.find_spec("torchft") is None:
         raise RaceError("torchft is missing: install benchmarks/requirements.txt")
 
 

@@ -3,6 +3,8 @@
 import json
 import re
 import shutil
+import signal
+import time
 from dataclasses import replace
 
 import pytest
@@ -20,6 +22,7 @@ from benchmarks.race.rivals.muon import Muon
 from benchmarks.race.rounds import Profile, Span, profile_of, spans_of, stop_cost, stretches_of, tokens_by_minute
 from benchmarks.race.rules import speedup
 from benchmarks.race.table import read_rows, store_row
+from benchmarks.race.turns import TURN, taking_turns
 from benchmarks.race.watching import Watcher
 from fedgpt2.protocol.round_record import Gain, PhaseSeconds
 from tests.support.race import PAIR, RIVAL, row, run
@@ -90,6 +93,33 @@ def test_the_report_judges_a_group_that_arrived():
 @pytest.mark.parametrize(("losses", "verdict"), [({900: 4.5}, "MISSED"), ({540: 4.0}, "tie"), ({560: 4.0}, "MISSED")])
 def test_a_target_is_missed_by_more_than_a_tie(losses, verdict):
     assert f"1.7: {verdict}" in report(row(run(PAIR, losses)), [None, None])
+
+
+def test_on_a_gpu_we_must_be_twice_as_soon_as_the_best_rival():
+    ddp = replace(RIVAL, settings={"rival": "ddp"})
+    heat = row(run(PAIR, {450: 4.0}), run(RIVAL, {900: 4.5}), run(ddp, {720: 4.0}))
+    assert "1.250: holds" in report(heat, [None] * 4)
+    assert "1.250: MISSED" in report(replace(heat, heat=replace(heat.heat, on_gpu=True)), [None] * 4)
+
+
+def test_machines_take_turns_and_get_no_more_than_their_share():
+    class Group:
+        def send(self, number):
+            if number == signal.SIGCONT:
+                starts.append((self, time.monotonic(), set(running)))
+                running.add(self)
+            else:
+                running.discard(self)
+
+    starts, running = [], set()
+    groups = [Group(), Group()]
+    began = time.monotonic()
+    with taking_turns(groups, share=0.25):
+        while len(starts) < 4:
+            time.sleep(0.01)
+    assert [group for group, _, _ in starts[:4]] == groups * 2
+    assert not any(others for _, _, others in starts)
+    assert starts[2][1] - began >= TURN / 0.25
 
 
 def test_single_machines_are_compared_at_the_higher_of_their_last_losses():

@@ -1,4 +1,4 @@
-"""The models of the two jobs, from transformers and peft."""
+"""The models of the jobs, from transformers and peft."""
 
 import torch
 from torch import Tensor, nn
@@ -14,6 +14,7 @@ _FAST = {
     "resid_pdrop": 0.0,
     "use_cache": False,
 }
+_PADDED_VOCABULARY = 50_304  # a multiple of 64, which a GPU's fastest kernels need
 
 
 def load_gpt2(name: str, dtype: torch.dtype = torch.float32) -> nn.Module:
@@ -27,6 +28,8 @@ def build_model(job: str, dtype: torch.dtype = torch.float32) -> nn.Module:
     model: nn.Module
     if job == "nano":
         model = GPT2LMHeadModel(GPT2Config(n_layer=4, n_head=4, n_embd=128, n_positions=LENGTH, **_FAST))
+    elif job == "small":
+        model = GPT2LMHeadModel(GPT2Config(vocab_size=_PADDED_VOCABULARY, **_FAST))
     else:
         from peft import LoraConfig, get_peft_model  # pretraining should not pay for this import
 

@@ -1,11 +1,14 @@
-"""The rival of each job and its settings: the best of DDP and torchft, with three recipes each, in short trials."""
+"""The rival of each job and its settings: the best of DDP and torchft, with three recipes each, in short trials.
+
+The recipe of `small` has had no trial, because that needs a GPU.
+"""
 
 from dataclasses import dataclass
 from typing import Literal
 
 BASE = "distilbert/distilgpt2"
 LORA_RANK = 16
-LENGTH = 128  # tokens of a sequence
+LENGTH = 128  # tokens of a sequence, unless a recipe has more
 
 
 @dataclass(frozen=True)
@@ -15,6 +18,7 @@ class Recipe:
     rival: Literal["ddp", "torchft"]
     lr: float
     batch: int  # sequences in a step of one machine
+    length: int = LENGTH
     power_rank: int = 0  # of DDP's PowerSGD; 0: gradients in fp16
     # torchft
     sync_every: int = 0  # steps between two exchanges
@@ -40,4 +44,6 @@ class Task:
 RECIPES = {
     "nano": Recipe("torchft", 5e-3, batch=4, sync_every=48, delay=16, outer_lr=1.0, outer_momentum=0.6),
     "lora": Recipe("ddp", 6e-3, batch=4),  # ahead of 8 and of PowerSGD on a Zen 3; with bf16, 8 is better
+    # 498 MB take 200 s on a home link, in which the fastest cards take 6,000 steps
+    "small": Recipe("torchft", 2e-3, 16, length=1024, sync_every=6400, delay=6000, outer_lr=1.0, outer_momentum=0.6),
 }
