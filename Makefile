@@ -1,4 +1,4 @@
-# make install | demo | test | test-slow | test-long | test-gpu | check | bench | bench-gpu | recipes | results | docs | site
+# make install | demo | test | test-slow | test-long | test-gpu | check | bench | bench-gpu | results | docs | site
 #     PYTHON names the interpreter to start from (3.11 to 3.13); ARGS go to the program; JOBS: tests at a time
 
 PYTHON ?= python3
@@ -15,7 +15,7 @@ LONG_STAMP := $(VENV)/.installed-long
 # the tests start hundreds of processes, and each would compile the package anew
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: install demo test test-slow test-long test-gpu check unit bench bench-gpu recipes results docs site clean
+.PHONY: install demo test test-slow test-long test-gpu check unit bench bench-gpu results docs site clean
 
 install: $(RUN_STAMP)
 
@@ -61,13 +61,10 @@ bench: $(TEST_STAMP)
 bench-gpu: $(TEST_STAMP)
 	$(BIN)/python -m benchmarks.gpu $(ARGS)
 
-# the README's commands on emulated GPUs, beside a plain PyTorch loop
-recipes: $(TEST_STAMP)
-	$(BIN)/python -m benchmarks.recipes $(ARGS)
-
-# projects the runs on several GPUs; stop it at any time, and call it again to go on
+# all that we aim at on a GPU, in a few hours; the race needs root
 results: $(TEST_STAMP)
-	$(BIN)/python -m benchmarks.summary $(ARGS)
+	$(BIN)/python -m pip install --quiet $$(grep -E '^(torchft|opentelemetry)' benchmarks/requirements.txt)
+	$(BIN)/python -m benchmarks.gpu.everything $(ARGS)
 
 docs: $(RUN_STAMP)
 	$(BIN)/python scripts/write_reference.py

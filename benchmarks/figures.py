@@ -16,7 +16,7 @@ from benchmarks.groups import figures as group_figures
 from benchmarks.race.table import read_rows
 from benchmarks.sites import figures as site_figures
 from benchmarks.sites import protected_figures
-from benchmarks.summary import RECORD, finals, tables
+from benchmarks.summary import finals, tables
 
 __all__ = ["figures", "filled", "main", "pages"]
 
@@ -38,7 +38,6 @@ def main() -> None:
 def pages(results: Path) -> dict[Path, str]:
     """Return the text of each page with figures, for the records in the folder `results`."""
     values = figures(results)
-    values["gpus"] = tables.gpus(json.loads((results / RECORD.name).read_text()))
     values["alone"] = tables.alone(json.loads((results / "alone.json").read_text()))
     values["same_length"]["table"] = tables.same_length(values["same_length"])
     values["race"] = finals.figures(read_rows(results / "race.jsonl"))

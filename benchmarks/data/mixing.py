@@ -18,8 +18,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from benchmarks.bench.report import commit, hardware
-from benchmarks.recipes import timed
 from benchmarks.record import cpu_seconds
+from benchmarks.timing import timed
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.data.disk_cache import Store

@@ -21,7 +21,7 @@ from safetensors.torch import save_file
 
 from benchmarks.bench.report import commit, hardware
 from benchmarks.data import dictionary
-from benchmarks.recipes import timed
+from benchmarks.timing import timed
 from fedgpt2.api.runs import open_run
 from fedgpt2.config import DataSource
 from fedgpt2.data.manifest import read_manifest

@@ -4,7 +4,7 @@
     python -m benchmarks.fine_tuning.lora_memory gpu 8B --card 24 [--bits 4]
     python -m benchmarks.fine_tuning.lora_memory cpu 1.0B
 
-`gpu` plays a host with three friends, in sequences of 1,024 tokens, on the emulated GPU of `busy_device.py`. That has
+`gpu` plays a host with three friends, in sequences of 1,024 tokens, on the emulated GPU of `shapes_only.py`. That has
 no numbers, but counts every tensor, and fails beyond the card's size. The base is read from a file of zeros. The host's
 miner answers a streaming order; the validator holds four contributions, tries and takes a step, and audits. These run
 one after the other, and fragmentation is not emulated. A pass uses what the card leaves, so the peak follows --card.
@@ -29,15 +29,13 @@ from typing import Any
 import numpy as np
 import torch
 from msgspec import structs
-from tests.gpu import second_device
+from tests.gpu import second_device, shapes_only
 from tests.gpu.test_streaming_memory import streaming_order
 
 import fedgpt2
 from benchmarks.bench.report import commit, hardware
 from benchmarks.data.speeches import speeches
-from benchmarks.fine_tuning.recipes_gpu import CONTEXT
-from benchmarks.gpus import busy_device
-from benchmarks.recipes import timed
+from benchmarks.timing import timed
 from fedgpt2.api.gpu_share import share_gpu
 from fedgpt2.api.runs import open_run
 from fedgpt2.cli.parsing import parse
@@ -64,6 +62,7 @@ from fedgpt2.validator.step.device_memory import leaving
 from fedgpt2.validator.step.device_needs import host_bytes, miner_bytes
 from fedgpt2.validator.step.training_state import Training
 
+CONTEXT = 500_000_000  # bytes of the card that the driver takes
 MODELS = {
     "tiny": "llama:2x2x64x1024x512",
     "1.0B": 'llama:16x32x2048x8192x16384{"num_key_value_heads":8}',  # the next one with a smaller vocabulary
@@ -98,7 +97,7 @@ def on_gpu(folder: Path, bits: int, card: float) -> dict[str, Any]:
     """Do a round's work of the host's miner and validator."""
     import bitsandbytes  # noqa: F401  (before the emulator, or it would look for the libraries of CUDA)
 
-    busy_device.install()
+    shapes_only.install()
     second_device.state.memory = int(card * 1e9) - CONTEXT
     device = torch.device("cuda:0")
     model = Model(init=str(folder / "base"))
@@ -142,7 +141,7 @@ def sampling(folder: Path, bits: int, card: float) -> dict[str, Any]:
 
     model = with_base(sized(Model(init=str(folder / "base")), Lora(16, bits)))
     write_model(folder / "adapter", model, initial_tokenizer(model), FlatState(model.shape.schema()), adapter=True)
-    busy_device.install()
+    shapes_only.install()
     second_device.state.memory = int(card * 1e9) - CONTEXT
     peaks = {}
     for name in ("adapter", "base") if bits == 16 else ("adapter",):

@@ -18,26 +18,20 @@ likewise for the others. The exit code is 1 if a target is missed.
 import argparse
 import signal
 import sys
-import time
 from collections.abc import Sequence
 from dataclasses import replace
-from pathlib import Path
 
 import msgspec
 
-from benchmarks import ROOT
 from benchmarks.gpu import ours, theirs
-from benchmarks.gpu.bench import Bench
-from benchmarks.gpu.inputs import FEW, USUAL, Inputs
-from benchmarks.gpu.programs import Card
-from benchmarks.gpu.results import OURS, Results
+from benchmarks.gpu.bench import Bench, bench_parser
+from benchmarks.gpu.results import OURS
 from benchmarks.gpu.rivals.order import FLAT, LIBRARIES, PADDED
 from benchmarks.gpu.rows import ROWS, Row, tiny
 from benchmarks.gpu.table import page
 from benchmarks.gpu.theirs import Entry, Trial
 from benchmarks.gpu.verdicts import best_speed, verdicts
 
-_FOLDER = ROOT / "runs" / "bench-gpu"
 _RIVALS = "rivals"  # all of them
 
 
@@ -56,7 +50,7 @@ def count(word: str) -> int:
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = bench_parser(__doc__)
     add = parser.add_argument
     add("rows", nargs="*", metavar="ROW", default=list(ROWS)[:2])
     add("--only", nargs="+", choices=[OURS, _RIVALS, *LIBRARIES], default=[OURS, _RIVALS], help="the programs to run")
@@ -70,10 +64,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--layouts", nargs="+", choices=[PADDED, FLAT], default=[PADDED, FLAT], help="the batches that a trial tries")
     add("--timed-seconds", type=positive, default=1.5, help="the length of each measurement in a trial")
     add("--ready-seconds", type=positive, default=240.0, help="the time that a rival has to get ready for a trial")
-    add("--work", type=Path, default=_FOLDER / "work", help="the folder that keeps the inputs; lora-8b needs 16 GB")
-    add("--out", type=Path, help="the folder for results and logs; results that it has already are added to")
     add("--json", action="store_true", help="print JSON in place of the table")
-    add("--tiny", action="store_true", help="try the benchmark with tiny models, also on a CPU")
     return parser
 
 
@@ -129,16 +120,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     given = parser.parse_args(arguments)
     if unknown := [name for name in given.rows if name not in ROWS]:
         parser.error(f"there is no row {unknown[0]}; choose from {', '.join(ROWS)}")
-    card = Card()
-    if not card.gb and not given.tiny:
-        parser.error("torch finds no GPU; --tiny tries the benchmark on the CPU")
-
-    out = (given.out or _FOLDER / time.strftime("%Y-%m-%d-%H%M%S")).resolve()
-    out.mkdir(parents=True, exist_ok=True)
-    work = given.work.resolve()
-    inputs = Inputs(work / "tiny-inputs", FEW) if given.tiny else Inputs(work / "inputs", USUAL)
-    results = Results.read(out, f"{card.name}, tiny models" if given.tiny else card.name)
-    bench = Bench(card=card, inputs=inputs, work=work, out=out, results=results)
+    bench = Bench.of(given)
+    results = bench.results
     is_complete = True
     try:
         _measure(bench, [_chosen_row(name, given) for name in dict.fromkeys(given.rows)], given)

@@ -1,15 +1,29 @@
 """What all measurements of one call share."""
 
+import argparse
 import sys
 import time
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from benchmarks.gpu.inputs import Inputs
+from benchmarks import ROOT
+from benchmarks.gpu.inputs import FEW, USUAL, Inputs
 from benchmarks.gpu.programs import Card
 from benchmarks.gpu.results import OURS, Result, Results
 from benchmarks.gpu.rows import Row
 from benchmarks.gpu.table import page, summary
+
+_FOLDER = ROOT / "runs" / "bench-gpu"
+
+
+def bench_parser(description: str | None) -> argparse.ArgumentParser:
+    """Return a parser with the flags that `Bench.of` reads."""
+    parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
+    add = parser.add_argument
+    add("--work", type=Path, default=_FOLDER / "work", help="the folder that keeps the inputs; lora-8b needs 16 GB")
+    add("--out", type=Path, help="the folder for results and logs; results that it has already are added to")
+    add("--tiny", action="store_true", help="try the benchmark with tiny models, also on a CPU")
+    return parser
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -22,6 +36,19 @@ class Bench:
     out: Path  # for logs and results
     results: Results
     began: float = field(default_factory=time.monotonic)
+
+    @classmethod
+    def of(cls, given: argparse.Namespace) -> "Bench":
+        """Find the card, and make the folder for the results. Raises SystemExit."""
+        card = Card()
+        if not card.gb and not given.tiny:
+            raise SystemExit("torch finds no GPU; --tiny tries the benchmark on the CPU")
+        out = (given.out or _FOLDER / time.strftime("%Y-%m-%d-%H%M%S")).resolve()
+        out.mkdir(parents=True, exist_ok=True)
+        work = given.work.resolve()
+        inputs = Inputs(work / "tiny-inputs", FEW) if given.tiny else Inputs(work / "inputs", USUAL)
+        results = Results.read(out, f"{card.name}, tiny models" if given.tiny else card.name)
+        return cls(card=card, inputs=inputs, work=work, out=out, results=results)
 
     def say(self, news: str) -> None:
         """Show progress, apart from the table."""

@@ -31,13 +31,17 @@ class Amounts:
     text_characters: int
     passage: int  # characters that a held-out file gives to the held-out text
     passages: int
+    question: int  # characters, at most
 
 
-USUAL = Amounts(32_768, 5_000_000, 10_000, 3000, 64, 25_000_000, 1000, 110)
-FEW = Amounts(512, 50_000, 120, 500, 12, 100_000, 200, 24)
+USUAL = Amounts(32_768, 5_000_000, 10_000, 3000, 64, 25_000_000, 1000, 110, 160)
+FEW = Amounts(512, 50_000, 120, 500, 12, 100_000, 200, 24, 30)
 
 _CHARACTERS_PER_TOKEN = 2.4  # of Python in GPT-2's tokens, with a margin
 _FILES_IN_A_TASK = 25
+_SITE_ROWS = 1000
+_ANSWERS = 24
+_ANY_LENGTH = 1 << 30
 
 
 class Inputs:
@@ -79,6 +83,8 @@ class Inputs:
     def _writer(self, row: Row) -> Callable[[Path], None]:
         if row.data == "conversations":
             return self._write_conversations
+        if row.data == "questions":
+            return self._write_questions
         if row.data == "text":
             return partial(self._write_text, characters=self._amounts.text_characters)
         return partial(self._write_corpus, tokens=row.tokens)
@@ -94,6 +100,18 @@ class Inputs:
         )
         _write_lines(folder / "test.jsonl", held_out)
         _write_lines(folder / "train.jsonl", dict.fromkeys(islice(unseen, amounts.conversations)))
+
+    def _write_questions(self, folder: Path) -> None:
+        """Write the rows of a site: short questions, each with one of a few answers. None is held out."""
+        conversations = chain.from_iterable(conversations_of(text, _ANY_LENGTH) for text in texts_of(self._files))
+        questions: set[str] = set()
+        while len(questions) < _SITE_ROWS:
+            questions.add(next(conversations)[0]["content"][: self._amounts.question])
+        answered = (
+            [{"role": "user", "content": each}, {"role": "assistant", "content": f"kind {number % _ANSWERS}"}]
+            for number, each in enumerate(sorted(questions))
+        )
+        _write_lines(folder / "train.jsonl", (json.dumps({"messages": each}) for each in answered))
 
     def _write_text(self, folder: Path, characters: float) -> None:
         texts = texts_of(self._files)

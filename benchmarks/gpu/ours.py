@@ -5,7 +5,7 @@ import os
 import re
 import shlex
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -23,10 +23,10 @@ _STOP_SECONDS = 60.0  # from a Ctrl-C to the kill
 _LONGEST = 6 * 3600.0  # seconds, for a row without a limit
 _LOSS_AFTER_STOP = re.compile(r"weights after round [\d,]+ have a validation loss of (\d+\.\d+)")  # it is in no record
 _STEADY_SHARE = 0.15  # of the time of all rounds: the last ones, which give the steady rate
-_STEADY_SECONDS = 8.0  # are enough
+_STEADY_SECONDS = 8.0
 
 
-class _Records:
+class Records:
     """Follows rounds.jsonl, notes when each line comes, and keeps a copy."""
 
     def __init__(self, program: Program, copy: Path) -> None:
@@ -38,6 +38,7 @@ class _Records:
         self.seconds: list[float] = []
 
     def look(self) -> None:
+        """Read the lines that are new."""
         if self._path.exists() and (size := self._path.stat().st_size) != self._size:
             self._size = size
             text = self._path.read_text()
@@ -50,16 +51,10 @@ class _Records:
 def train(bench: Bench, row: Row) -> Result:
     """Run our command with an empty cache, and stop it after the row's seconds."""
     name = f"{row.name}.{OURS}"
-    folder = empty_folder(bench.work / name)
-    arguments = _arguments(bench, row)
-    variables = {
-        "PYTHONPATH": search_path(os.environ.get("PYTHONPATH", ""), ROOT / "src"),
-        "FEDGPT2_WALLET__PATH": str(folder / "wallets"),
-        "FEDGPT2_DATA__CACHE": str(folder / "cache"),
-    }
+    arguments = ["fedgpt2", "train", *words_of(train_flags(bench, row))]
     memory = PeakMemory(bench.card)
-    with Program([sys.executable, "-m", *arguments], folder, bench.out / f"{name}.log", variables) as program:
-        records = _Records(program, bench.out / f"{name}.rounds.jsonl")
+    with start(bench, name, ["-m", *arguments]) as program:
+        records = Records(program, bench.out / f"{name}.rounds.jsonl")
 
         def watch() -> None:
             memory.look()
@@ -72,7 +67,7 @@ def train(bench: Bench, row: Row) -> Result:
         result = Result(command=shlex.join(arguments), peak_gb=memory.gb, error=program.error())
         result.whole_seconds = None if result.error else program.seconds
         records.look()
-        real_share = _real_share(folder / "cache") if row.data == "conversations" else 1.0
+        real_share = _real_share(program.folder / "cache") if row.data == "conversations" else 1.0
 
     if records.rounds:
         result.real_share = real_share or 1.0
@@ -87,17 +82,30 @@ def train(bench: Bench, row: Row) -> Result:
     return result
 
 
-def steady_speed(rounds: Sequence[Record], real_share: float) -> Speed:
+def start(bench: Bench, name: str, words: Sequence[str]) -> Program:
+    """Start Python with these `words` in an empty folder, which also has the wallets, cache and privacy account."""
+    folder = empty_folder(bench.work / name)
+    variables = {
+        "PYTHONPATH": search_path(search_path(os.environ.get("PYTHONPATH", ""), ROOT / "src"), ROOT),
+        "FEDGPT2_WALLET__PATH": str(folder / "wallets"),
+        "FEDGPT2_DATA__CACHE": str(folder / "cache"),
+        "XDG_STATE_HOME": str(folder / "state"),
+    }
+    return Program([sys.executable, *words], folder, bench.out / f"{name}.log", variables)
+
+
+def steady_speed(rounds: Sequence[Record], real_share: float = 1.0, enough: float = _STEADY_SECONDS) -> Speed:
     """Return the rate and the step size of the last rounds, in which a run has reached its fastest way.
 
     Like a rival's, the rate leaves out evaluations and checkpoints, but nothing else between two rounds.
+    `real_share`: the tokens without padding, for each token of the records. `enough`: the most seconds that are used.
     """
-    wanted = min(_STEADY_SECONDS, _STEADY_SHARE * sum(map(_training_seconds, rounds)))
+    wanted = min(enough, _STEADY_SHARE * sum(map(training_seconds, rounds)))
     seconds = 0.0
     tokens = 0
     steps = 0
     for record in reversed(rounds):
-        seconds += _training_seconds(record)
+        seconds += training_seconds(record)
         tokens += record["tokens"]
         steps += _steps(record)
         if seconds >= wanted:
@@ -105,9 +113,12 @@ def steady_speed(rounds: Sequence[Record], real_share: float) -> Speed:
     return Speed(tokens_per_second=real_share * tokens / seconds, step=round(real_share * tokens / steps))
 
 
-def _arguments(bench: Bench, row: Row) -> list[str]:
+def train_flags(bench: Bench, row: Row) -> dict[str, object]:
+    """Return the settings of our command for a row, by the names of their flags."""
     data = bench.inputs.data(row)
-    flags: dict[str, object] = {"data.source": data / "train.jsonl", "data.held_out": data / "test.jsonl"}
+    flags: dict[str, object] = {"data.source": data / "train.jsonl"}
+    if (data / "test.jsonl").exists():
+        flags["data.held_out"] = data / "test.jsonl"
     if row.shape:
         flags["model.init"] = bench.inputs.model(row.shape)
     if row.rank:
@@ -116,8 +127,12 @@ def _arguments(bench: Bench, row: Row) -> list[str]:
         flags["model.preset"] = "x".join(map(str, [*row.gpt2, row.sequence]))
     if row.sequence != SEQUENCE and row.data == "text":
         flags["data.seq_len"] = row.sequence
-    flags |= {"tokens": row.tokens, "device": bench.card.device, "run.dir": "run"}
-    return ["fedgpt2", "train", *(word for name, value in flags.items() for word in (f"--{name}", str(value)))]
+    return flags | {"tokens": row.tokens, "device": bench.card.device, "run.dir": "run", "validator.host": "127.0.0.1"}
+
+
+def words_of(flags: Mapping[str, object]) -> list[str]:
+    """Return flags as the words of a command."""
+    return [word for name, value in flags.items() for word in (f"--{name}", str(value))]
 
 
 def _add_records(result: Result, rounds: Sequence[Record], seconds: Sequence[float]) -> None:
@@ -132,7 +147,8 @@ def _add_records(result: Result, rounds: Sequence[Record], seconds: Sequence[flo
     result.loss_after = result.curve[-1][1] if result.curve else None
 
 
-def _training_seconds(record: Record) -> float:
+def training_seconds(record: Record) -> float:
+    """Return the time of a round without its evaluation and checkpoint."""
     phases = record["seconds"]
     # an evaluation that ran beside the next round is not within the total
     return float(max(phases["total"] - phases["evaluate"] - phases["checkpoint"], phases["wait"] + phases["snapshot"]))

@@ -31,7 +31,7 @@ class Row:
     """A job that all programs do."""
 
     name: str
-    data: Literal["conversations", "text", "corpus"]
+    data: Literal["conversations", "questions", "text", "corpus"]
     shape: Shape | None  # None: GPT-2 from scratch
     rank: int = 0  # of LoRA; 0: all weights are trained
     tokens: int  # the length of the run

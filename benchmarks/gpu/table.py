@@ -18,8 +18,8 @@ def page(results: Results) -> str:
     lines = [f"# {results.card}", "", _LEGEND]
     for name, row in ROWS.items():
         if programs := results.rows.get(name):
-            lines += ["", f"## {name}", "", *_aligned([_COLUMNS, *_cells(programs)]), ""]
-            lines += [f"- {'holds' if holds else 'MISSED'}: {text}" for holds, text in verdicts(row, programs)]
+            lines += ["", f"## {name}", "", *aligned([_COLUMNS, *_cells(programs)]), ""]
+            lines += map(str, verdicts(row, programs))
             lines += _notes(programs)
     return "\n".join(lines) + "\n"
 
@@ -73,7 +73,8 @@ def _notes(programs: Mapping[str, Result]) -> Iterator[str]:
             yield f"- {name} has failed:\n\n{indent(result.error, ' ' * 6)}\n"
 
 
-def _aligned(rows: Sequence[Sequence[str]]) -> list[str]:
+def aligned(rows: Sequence[Sequence[str]]) -> list[str]:
+    """Return the lines of a table, whose first row is its head."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     head, *body = (" | ".join(map(str.ljust, row, widths)) for row in rows)
     rule = " | ".join("-" * width for width in widths)

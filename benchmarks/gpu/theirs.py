@@ -52,7 +52,7 @@ def try_out(bench: Bench, entries: Sequence[Entry], trial: Trial) -> None:
         bench.say(f"{len(group)} of the rivals load and compile")
         with ExitStack() as running:
             orders = {entry: _trial_order(bench, entry, trial) for entry in group}
-            programs = {entry: running.enter_context(_start(bench, entry, orders[entry])) for entry in group}
+            programs = {entry: running.enter_context(start(bench, entry, orders[entry])) for entry in group}
             for entry, program in list(programs.items()):
                 if not _gets_ready(program, trial.ready_seconds):
                     bench.keep(entry.row, entry.name, _result(program))
@@ -87,13 +87,13 @@ def train(bench: Bench, entry: Entry) -> Result:
     # In fine-tuning, a rival ends where our run was stopped. In pretraining, it sets the goal for ours.
     follows_ours = bool(row.shape and ours.tokens)
     order = replace(
-        _order(bench, entry),
+        order_for(bench, entry),
         layouts=[layout],
         steps=steps_like(ours.rounds, ours.tokens if follows_ours else row.tokens, row.step),
         planned_tokens=ours.planned_tokens if follows_ours else row.tokens,
     )
     memory = PeakMemory(bench.card)
-    with _start(bench, entry, order) as program:
+    with start(bench, entry, order) as program:
         program.wait(_LONGEST, memory.look)
         result = _result(program)
         result.whole_seconds = None if result.error or result.absent else program.seconds
@@ -117,7 +117,8 @@ def steps_like(rounds: Sequence[tuple[int, int]], tokens: int, usual: int) -> li
     return sizes
 
 
-def _order(bench: Bench, entry: Entry) -> Order:
+def order_for(bench: Bench, entry: Entry) -> Order:
+    """Return the order for a whole job, without its steps."""
     row = entry.row
     return Order(
         rival=entry.rival,
@@ -138,7 +139,7 @@ def _trial_order(bench: Bench, entry: Entry, trial: Trial) -> Order:
     row = entry.row
     layouts = list(trial.layouts) if row.data == "conversations" else [PADDED]
     return replace(
-        _order(bench, entry),
+        order_for(bench, entry),
         is_trial=True,
         layouts=layouts,
         steps=list(trial.steps) or [speed.step for speed in bench.result(row).speeds] or [row.step],
@@ -147,7 +148,8 @@ def _trial_order(bench: Bench, entry: Entry, trial: Trial) -> Order:
     )
 
 
-def _start(bench: Bench, entry: Entry, order: Order) -> Program:
+def start(bench: Bench, entry: Entry, order: Order, module: str = "benchmarks.gpu.rivals") -> Program:
+    """Start a rival's `module` in an empty folder, with its own interpreter and libraries."""
     name = f"{entry.row.name}.{entry.name}{'.trial' if order.is_trial else ''}"
     folder = empty_folder(bench.work / name)
     order.write(folder)
@@ -157,7 +159,7 @@ def _start(bench: Bench, entry: Entry, order: Order) -> Program:
     if order.is_trial:
         variables["TORCHINDUCTOR_COMPILE_THREADS"] = "4"  # each would otherwise start a process for every core
     python = os.environ.get(f"{prefix}_PYTHON", sys.executable)
-    return Program([python, "-m", "benchmarks.gpu.rivals"], folder, bench.out / f"{name}.log", variables)
+    return Program([python, "-m", module], folder, bench.out / f"{name}.log", variables)
 
 
 def _gets_ready(program: Program, seconds: float) -> bool:

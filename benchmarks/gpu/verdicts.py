@@ -19,6 +19,9 @@ class Verdict(NamedTuple):
     holds: bool
     text: str
 
+    def __str__(self) -> str:
+        return f"- {'holds' if self.holds else 'MISSED'}: {self.text}"
+
 
 def verdicts(row: Row, programs: Mapping[str, Result]) -> list[Verdict]:
     """Return all comparisons for which there are figures."""

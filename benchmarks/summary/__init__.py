@@ -1,5 +1,1 @@
-"""`make results`: the projections for several GPUs; and the tables of the pages."""
-
-from benchmarks import RESULTS
-
-RECORD = RESULTS / "summary.json"
+"""The tables of the pages, from the records."""

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import figures, recipes
+from benchmarks import figures
 from benchmarks.figures import FURTHER, PAGE, README
 from benchmarks.race.table import store_row
 from tests.support.race import PAIR, RIVAL, row, run
@@ -60,10 +60,6 @@ def test_new_records_change_the_pages(results):
     pages = figures.pages(results)
     for page in (README, PAGE):
         assert "7.77" in pages[page]
-
-
-def test_the_readme_has_the_line_that_the_recipes_run():
-    assert recipes.readme_line("MODEL") == ["train", "--data.source", "my.txt", "--model.init", "MODEL"]
 
 
 def test_a_superseded_record_is_refused(results):

@@ -11,6 +11,8 @@ import pytest
 import torch
 
 from benchmarks import ROOT
+from benchmarks.gpu import founding
+from benchmarks.gpu.everything import run_part
 from benchmarks.gpu.inputs import FEW, Inputs
 from benchmarks.gpu.ours import steady_speed
 from benchmarks.gpu.programs import Program, empty_folder
@@ -121,6 +123,26 @@ def test_the_page_names_absent_and_failed_rivals() -> None:
     assert "why" in text
 
 
+def test_a_whole_run_of_checked_rounds_pays_a_fixed_pause_in_each_step() -> None:
+    batches = founding.scheduled_batches()
+    sampled = (batches[0], batches[len(batches) // 2], batches[-1])
+    samples = [Speed(tokens_per_second=batch / (batch / 500_000 + 0.1), step=batch) for batch in sampled]
+    seconds = np.mean([1 / 500_000 + 0.1 / batch for batch in batches])
+    assert batches[0] < batches[-1] / 5
+    assert founding.whole_rate(samples, batches) == pytest.approx(1 / seconds)
+
+
+@pytest.mark.parametrize(
+    ("program", "shown", "has_result"),
+    [("print('noise\\n## row\\n- MISSED'); exit(1)", "## row\n- MISSED", True), ("exit(2)", "has failed", False)],
+)
+def test_a_missed_target_is_a_result_but_a_failure_is_not(program: str, shown: str, has_result: bool) -> None:
+    section, is_kept = run_part("part", [sys.executable, "-c", program])
+    assert shown in section
+    assert "noise" not in section
+    assert is_kept == has_result
+
+
 def test_a_program_that_outlasts_its_limit_is_reported_and_ended(tmp_path: Path) -> None:
     command = [sys.executable, "-c", "print('compiling'); input()"]
     with Program(command, empty_folder(tmp_path / "work"), tmp_path / "log", {}) as program:
@@ -201,3 +223,16 @@ def test_pretraining_from_end_to_end_in_two_calls(tmp_path: Path) -> None:
     assert rival["loss_before"] == pytest.approx(ours["loss_before"], abs=0.2)
     assert rival["loss_after"] < rival["loss_before"]
     assert "the loss" in found["verdicts"]["pretrain"][-1]["text"]
+
+
+@pytest.mark.slow(ci=False)
+@pytest.mark.timeout(3600)
+def test_the_founding_commands_and_a_site_from_end_to_end_on_the_emulator(tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "benchmarks.gpu.everything", "--tiny", "--only", "founding", "site"]
+    command += ["--work", str(tmp_path / "work"), "--out", str(tmp_path / "out")]
+    variables = {"PYTHONPATH": os.pathsep.join([str(ROOT / "tests" / "gpu" / "everywhere"), str(ROOT / "src")])}
+    ran = subprocess.run(command, cwd=ROOT, env=os.environ | variables, capture_output=True, text=True, check=False)
+    assert "Emulated GPU" in ran.stdout, ran.stderr
+    assert "has failed" not in ran.stdout, ran.stderr
+    assert "speculation gives" in ran.stdout
+    assert "times the rate of Opacus" in ran.stdout

@@ -22,8 +22,6 @@ from pathlib import Path
 
 import torch
 
-from benchmarks.gpus import busy_device
-from benchmarks.gpus.paced import pass_audits
 from fedgpt2.cli.main import main as fedgpt2
 from fedgpt2.miner import workspace
 from fedgpt2.miner.job import Job
@@ -33,7 +31,7 @@ from fedgpt2.training.memory_table import MinerLayout
 from fedgpt2.validator.audit import exact as exact_audit
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.step import evaluation
-from tests.gpu import second_device
+from tests.gpu import second_device, shapes_only
 from tests.support.trials import decide_trials
 
 _NO_TRITON = "RuntimeError: Cannot find a working triton installation. (emulated)"
@@ -47,8 +45,8 @@ def main(argv):
             prepare_streams()  # as the command does before that import
             importlib.import_module("bitsandbytes")
         if gpu.get("shapes"):
-            busy_device.install()
-            pass_audits()
+            shapes_only.install()
+            shapes_only.pass_audits()
         second_device.install(kind=gpu["kind"], memory=gpu.get("memory"), numbers=not gpu.get("shapes"))
         second_device.state.card = gpu.get("card") and Path(gpu["card"])
         _label_rounds()

@@ -60,8 +60,7 @@ class Loop:
 
     def _create(self) -> None:
         order = self.order
-        with self.device:
-            self.model = GPT2(*order.gpt2, order.sequence)
+        self.model = GPT2(*order.gpt2, order.sequence).to(self.device)
         self.model.compile(dynamic=False)
         self.documents, self._held_out = (
             sequences_of(np.fromfile(Path(order.data, name), "<u2"), order.sequence)

@@ -16,7 +16,7 @@ from fedgpt2.validator.step.device_memory import claim, working_bytes
 from fedgpt2.validator.step.device_needs import miner_bytes
 from fedgpt2.validator.step.training_state import Training
 
-_MAX_SHARING = 4  # miners; beside more, a shared GPU delays the validator by more than it adds (`make results`)
+_MAX_SHARING = 4  # miners; beside more, a shared GPU would delay the validator by more than it adds
 
 
 def may_share_gpu(config: ValidatorConfig, device: torch.device) -> bool:

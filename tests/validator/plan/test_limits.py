@@ -1,12 +1,10 @@
 """`fedgpt2 plan` knows miners on the validator's machine, the slots, and the time of the audits."""
 
-import json
 import sys
 
 import pytest
 
 import fedgpt2
-from benchmarks.summary import RECORD
 from fedgpt2.errors import UsageError
 
 pytestmark = pytest.mark.slow
@@ -21,12 +19,8 @@ def test_local_miners_need_no_link():
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="miners speculate only there")
-@pytest.mark.parametrize(("gpus", "miners"), [("three", "two"), ("five", "four"), ("eight", "seven")])
-def test_local_miners_take_as_long_as_in_the_projection(gpus, miners):
-    projected = json.loads(RECORD.read_text())
-    count = projected[f"{gpus}-gpus"]["gpus"]
-    shared = projected[f"{gpus}-gpus"]["cpu"]["hours"]
-    unshared = projected[f"{miners}-miners"]["cpu"]["hours"]
+@pytest.mark.parametrize(("count", "shared", "unshared"), [(3, 2.4, 3.04), (5, 1.79, 1.83), (8, 1.5, 1.4)])
+def test_local_miners_take_the_hours_of_emulated_a100s(count, shared, unshared):
     found = fedgpt2.forecast(speeds=["135000"] * count, local=count, tokens=2_500_000_000)
     assert found.hours == pytest.approx(shared, rel=0.05)
     assert found.hours_unshared == pytest.approx(unshared, rel=0.05)

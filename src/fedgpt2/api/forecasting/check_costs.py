@@ -1,6 +1,6 @@
 """Estimate what audits, exact checks and the validator's other work cost a run.
 
-A running validator measures its times. Those here are from the projection for A100s (benchmarks/gpus/busy.py).
+A running validator measures its times. Those here are estimates for A100s, from the work that an emulator counted.
 """
 
 import math
@@ -22,7 +22,7 @@ _BESIDE = (0.5, 0.13)  # the validator's work on its GPU while the miners comput
 _AUDIT = 2.5  # the time of an audited token, in tokens of training
 _COMPUTING = 0.93  # the share of a miner's speed that its work log and the evaluations leave
 _STAGES = 50  # of the run, each with one batch size
-_ROUNDING_TOKENS = 2700  # take as long as rounding and hashing the weights of a step (benchmarks/gpus/states.py)
+_ROUNDING_TOKENS = 2700  # take as long as rounding and hashing the weights of a step (benchmarks/attacks/states.py)
 
 
 def audited_tokens(run: Run, tokens: float, estimate: Estimate | None = None) -> float:

@@ -1,6 +1,6 @@
-"""What the states of the exact check cost a streaming miner of `small`: python -m benchmarks.gpus.states [--json]
+"""What the states of the exact check cost a streaming miner of `small`: python -m benchmarks.attacks.states [--json]
 
-The miner's own code computes an order with states and one without, on the emulated GPU of `busy_device.py`. The
+The miner's own code computes an order with states and one without, on the emulated GPU of `shapes_only.py`. The
 difference of the counted work is timed at an A100's rates. The host's work for a state, one copy and one hash, is
 measured on this machine with one thread. It runs beside the step's gradient, and delays only one that is shorter.
 
@@ -20,10 +20,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from tests.gpu import second_device
+from tests.gpu import second_device, shapes_only
 
 from benchmarks.bench.report import commit, hardware
-from benchmarks.gpus import busy_device
 from fedgpt2.config import PRESETS
 from fedgpt2.miner.trainer import Trainer
 from fedgpt2.miner.training_core import TrainingCore
@@ -34,6 +33,17 @@ from fedgpt2.training.codec.distance import state_bytes
 from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.optim.diloco import OwnWeights
 
+# Counts a second: 85 % of an A100's 1,555 GB/s, 60 % of its 312 TFLOP/s in bf16, 80 % of its 19.5 in fp32; PCIe 4.0
+_A100 = {
+    "kernel_bytes": 1320e9,
+    "flop_bfloat16": 187e12,
+    "flop_float32": 15.6e12,
+    "kernels": 200e3,  # launches
+    "syncs": 50e3,
+    "h2d_bytes": 24e9,
+    "d2h_bytes": 24e9,
+    "pageable_bytes": 12e9,  # in addition, so 8 GB/s without pinned memory
+}
 _SHAPE = PRESETS["small"]
 _STEPS = 2  # of the measured order
 _STEP_WINDOWS = 4
@@ -68,12 +78,12 @@ def figures() -> dict[str, Any]:
     """Return the further time of a local step, and the further memory."""
     size = state_bytes(_SHAPE.schema())
     host = _host_seconds(size)
-    busy_device.install()
+    shapes_only.install()
     without = _measure(states=False)
     with_states = _measure(states=True)
     further = with_states.counts - without.counts
-    work = {name: count / _STEPS for name, count in sorted(further.items()) if name != "overhead"}
-    device = busy_device.seconds_on_a100(work)
+    work = {name: count / _STEPS for name, count in sorted(further.items())}
+    device = sum(work.get(name, 0.0) / rate for name, rate in _A100.items())  # nothing overlaps
     pinned = with_states.pinned - without.pinned
     return {
         "step": {
@@ -118,9 +128,9 @@ def _measure(*, states: bool) -> _Measured:
     windows = np.zeros((_STEPS * _STEP_WINDOWS, _SHAPE.block_size + 1), np.uint16)
     counts = []
     for number in (1, 2):
-        with busy_device.label("order"):
+        with second_device.label("order"):
             core.compute(_order(number, states=states), weights, windows, threading.Event())
-        counts.append(busy_device.take_counts("order"))
+        counts.append(shapes_only.take_counts("order"))
     return _Measured(counts[1], second_device.state.peak - before, sum(each["pinned_bytes"] for each in counts))
 
 
