@@ -4,6 +4,7 @@ The end of the run is unknown, so the learning rate stays level, and a running a
 of a decay. The first machine saves that average in its working directory, as TOKENS.safetensors.
 """
 
+import os
 import sys
 import time
 from collections.abc import Mapping, Sequence
@@ -26,7 +27,7 @@ from benchmarks.race.rivals.recipes import Recipe, Task
 _WARMUP_STEPS = 4
 _AVERAGE_POWER = 16  # a step counts in the average by about this power of its number
 _PRINT_EVERY = 16  # steps; the host waits for the GPU to print a loss
-_GPU_READERS = 4
+_GPU_READERS = min(4, os.cpu_count() or 1)
 _DEVICE = "cuda" if torch.cuda.is_available() else "cpu"
 
 

@@ -1,11 +1,11 @@
-"""With this folder in PYTHONPATH, each Python program has one emulated GPU. The benchmarks are tried in this way."""
+"""With this folder in PYTHONPATH, each program of ours and each rival has one emulated GPU."""
 
 import sys
 import time
 from pathlib import Path
 
 
-def install():
+def install(*, is_rival):
     sys.path.append(str(Path(__file__).parents[3]))
     import bitsandbytes  # noqa: F401  (later, it would look for CUDA's libraries)
     import safetensors.torch
@@ -15,8 +15,9 @@ def install():
 
     second_device.install(capabilities=[(8, 0)], memory=24 << 30)
     decide_trials(graphs="", compiled="RuntimeError: the emulator compiles nothing")
+    if not is_rival:
+        return
 
-    # only the rivals need the rest
     class TimingEvent(torch.cuda.Event):
         def record(self, _stream=None):
             self.moment = time.perf_counter()
@@ -36,6 +37,7 @@ def install():
     safetensors.torch.save_file = save_file
     safetensors.torch.storage_ptr = id
     torch.accelerator.is_available = lambda: False  # so torchft takes no streams
+    torch.__future__.set_swap_module_params_on_conversion(True)  # keeps tied weights tied
     torch.cuda.Event = TimingEvent
     torch.cuda.max_memory_allocated = lambda _device=None: second_device.state.peak
     torch.cuda.reset_peak_memory_stats = lambda _device=None: None
@@ -44,5 +46,7 @@ def install():
     torch.empty_like = empty_like
 
 
-if not {"-c", "-P"} & set(sys.orig_argv[1:4]):  # the helpers of multiprocessing and of the product compute nothing
-    install()
+# the helpers of multiprocessing and of the product compute nothing
+program = next((word for word in sys.orig_argv[1:] if not word.startswith("-")), "")
+if program == "fedgpt2" or program.startswith("benchmarks.") or Path(program).name in ("miner.py", "validator.py"):
+    install(is_rival=".rivals" in program)
