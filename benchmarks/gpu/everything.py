@@ -26,7 +26,6 @@ from benchmarks.gpu.bench import Bench, bench_parser
 from benchmarks.gpu.rows import ROWS
 
 _PARTS = ("tests", "alone", "founding", "site", "race")
-_CONTESTANTS = ("ours:2", "rival:2", "rival:2,rival=ddp,power_rank=4")
 _TINY_TEXT = 200_000  # tokens
 
 
@@ -42,9 +41,10 @@ def command_of(part: str, bench: Bench, *, is_tiny: bool, text: Path | None) -> 
         return [*module, "benchmarks.gpu.founding", *["--seconds", "3"] * is_tiny, *common]
     if part == "site":
         return [*module, "benchmarks.gpu.protected", *common]
-    job, minutes = ("nano", "1") if is_tiny else ("small", "5")
+    job, minutes, power_rank = ("nano", "1", 0) if is_tiny else ("small", "5", 4)  # the emulator lacks PowerSGD
+    contestants = ["ours:2", "rival:2", f"rival:2,rival=ddp,power_rank={power_rank}"]
     files = ["--text", str(text or _sources_as_text(bench, is_tiny=is_tiny)), "--folder", str(bench.work / "race")]
-    return [*module, "benchmarks.race", "run", job, *_CONTESTANTS, "--gpu", "--minutes", minutes, *files]
+    return [*module, "benchmarks.race", "run", job, *contestants, "--gpu", "--minutes", minutes, *files]
 
 
 def _sources_as_text(bench: Bench, *, is_tiny: bool) -> Path:

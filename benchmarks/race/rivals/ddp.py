@@ -20,7 +20,7 @@ def distributed(model: nn.Module, task: Task) -> nn.Module:
     # PowerSGD's hook takes only one bucket over gloo.
     rank = task.recipe.power_rank
     wrapped = DistributedDataParallel(
-        model, bucket_cap_mb=25 if rank else 1, init_sync=False, forward_sync_buffers=False
+        model, bucket_cap_mb=4096 if rank else 1, init_sync=False, forward_sync_buffers=False
     )
     if rank:
         state = PowerSGDState(None, matrix_approximation_rank=rank, start_powerSGD_iter=2, min_compression_rate=1)
