@@ -4,6 +4,7 @@ import json
 import math
 import sqlite3
 from contextlib import closing
+from dataclasses import replace
 from functools import partial
 
 import blake3
@@ -163,6 +164,16 @@ def test_a_person_whom_a_count_leaves_out_does_not_pay_for_others_with_the_same_
     with closing(Account(tmp_path / "account.sqlite", math.inf, units)) as account:
         account.record(tmp_path, "run", "terms").pay_for_count(units, {counted.key}, 1.0, 0.01)
         assert account.spent(units) == pytest.approx({counted.key: 0.01, left_out.key: 0.0})
+
+
+def test_a_held_out_person_has_spent_nothing_though_others_have_trained_on_the_same_phrases(tmp_path):
+    phrases = {"A": ["Cough"], "B": ["Fever"], "C": ["Cough", "Fever"]}
+    records = [asking(phrase, patient=name) for name, said in phrases.items() for phrase in said]
+    read = units_of(tmp_path / "rows.jsonl", records, person="patient")
+    units = [replace(unit, is_held_out=len(unit.rows) == 2) for unit in read]
+    with closing(Account(tmp_path / "account.sqlite", math.inf, units)) as account:
+        account.record(tmp_path, "run", "terms").pay(b"schedule", units, {unit.key for unit in units}, 1.0, 1.0)
+        assert account.spent(units) == {unit.key: 0.0 if unit.is_held_out else 1.0 for unit in units}
 
 
 def test_the_exchanges_of_a_conversation_have_spent_with_it_and_it_with_them(spend):

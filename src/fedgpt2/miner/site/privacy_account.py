@@ -220,13 +220,15 @@ class RunRecord:
     ) -> dict[bytes, float]:
         """Let the members among the `units` have paid this `share` of all steps' `cost`; return their weights.
 
-        The first call begins the run, and makes members of all `units`; those that are not `usable` get the weight 0.
+        The first call begins the run, and makes members of all `units` that are not held out; those that are not
+        `usable` get the weight 0.
         Also raises Refused if that had another `schedule`, or a higher limit, without which units would drop out.
         """
         with self.account.database.transaction() as db:
             self._begin(db, schedule, units, usable, cost)
             members = self._members()
-            present = [(unit, *members[unit.key, unit.digest]) for unit in units if (unit.key, unit.digest) in members]
+            keys = ((unit, (unit.key, unit.digest)) for unit in units if not unit.is_held_out)
+            present = [(unit, *members[key]) for unit, key in keys if key in members]
             due = [(unit, weight**2 * (share - paid) * cost) for unit, weight, paid in present if share > paid]
             short = self.account.charge(self.name, due)
             weights = {unit.key: 0.0 if unit.key in short else weight for unit, weight, _ in present}
@@ -242,6 +244,8 @@ class RunRecord:
     ) -> None:
         begun = self._field("schedule")
         if begun is None:
+            self.account.charge(self.name, [(unit, 0.0) for unit in units if unit.is_held_out])
+            units = [unit for unit in units if not unit.is_held_out]
             weights = self.account.affordable(units, cost)
             members = [(self.name, unit.key, unit.digest, weights[unit.key] * (unit.key in usable)) for unit in units]
             db.executemany("INSERT INTO members VALUES (?, ?, ?, ?, 0)", members)

@@ -168,7 +168,7 @@ class ProtectedRun:
         units = self.review.units
         usable = {unit.key for unit in self.review.usable()}
         share = spent_share(schedule, epochs)
-        weights = self.record.pay(msgspec.json.encode(schedule), units.training, usable, cost, share)
+        weights = self.record.pay(msgspec.json.encode(schedule), units.all, usable, cost, share)
         if self._paid is None:
             self.say(f"the run has {many(schedule.epochs, 'epoch')} in {many(schedule.steps, 'round')}")
             if changed := max(self.record.missing(units.training)[0], len(usable - weights.keys())):
