@@ -219,13 +219,14 @@ class Clipper:
 
         def compute(some: Sequence[tuple[int, Example]], length: int) -> bool:
             """Compute the rows of one pass, and return whether that has worked."""
+            is_taken = False
             with _at_home(model.device):
                 full, recomputing = self._fit(model, length)
                 batch = padded([row for _, row in some], length, _padded_rows(len(some), full))
                 gradients = row_gradients(model, batch, self.precision, recomputing=recomputing, full=full, check=check)
                 take([number for number, _ in some], gradients)
-                return True
-            return False
+                is_taken = True
+            return is_taken  # noqa: RET504  (an error ends the block early)
 
         for length, places in _by_length([row for _, row in rows], model.shape.block_size).items():
             with _at_home(model.device):
