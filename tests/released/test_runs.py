@@ -374,10 +374,14 @@ def test_a_protected_run_ends_with_the_noise_and_the_spent_budgets_of_its_releas
     for file in make_tenth.SITE_FILES[tenth].values():
         said_of_it = statement(read_units(DataSource(file)), Privacy(str(make_tenth.EPSILON)))
         assert "next to nothing" in said_of_it
-    (weights,) = Path("protected/checkpoints").glob("*/model.safetensors")
-    files = weights, "protected.finished.safetensors"
-    found, wanted = (torch.cat([each.flatten() for _, each in sorted(load_file(file).items())]) for file in files)
-    assert (found - wanted).norm() < 1e-3 * wanted.norm()  # a site's answer has 16 bits
+
+    # Another processor's rounding grows tenfold in each round, so only the first new gradient can be compared. But a
+    # step without rows is nothing but noise, which is the same everywhere.
+    records = federation.rows(tenth), read("protected.resumed.jsonl")
+    found, wanted = ({row["round"]: row["norm"] for row in rows} for rows in records)
+    assert found[13] == pytest.approx(wanted[13], rel=2e-3)  # a site's answer has 16 bits
+    for empty in (17, 44):
+        assert found[empty] == pytest.approx(wanted[empty], rel=1e-5)
 
 
 @needs_world
