@@ -117,3 +117,12 @@ def test_sites_that_have_trained_a_model_without_protection_do_not_get_it(run, l
     assert all("40 of the rows" in line for line in lines)
     assert said(stranger.host, "this site's rows without protection")
     assert not stranger.host.records
+
+
+def test_a_base_that_another_run_has_kept_has_not_learnt_that_runs_rows(run, library):
+    async def scene(world):
+        other = await alone(world, library, "other", 0)
+        shutil.rmtree(account_file().parent / "learnt")  # all seeded runs have one id, and so the base has their notes
+        return await protected(world, library, other / "base").start().finish()
+
+    assert run(scene).stored()

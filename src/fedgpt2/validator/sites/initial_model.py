@@ -68,8 +68,9 @@ def _of_model(folder: Path, visited: set[Path]) -> Iterator[Lesson]:
     facts = _facts_of(folder)
     if facts.run_id:
         yield from noted(facts.run_id)
-        is_copy = folder.resolve().parent in visited  # which a later run has kept
-        yield from _of_run(facts, None if is_copy else run_around(folder), visited)
+        run = run_around(folder)
+        copies = [(run / name).resolve() for name in (INITIAL, KEPT)] if run else []  # that run has not trained them
+        yield from _of_run(facts, None if folder.resolve() in copies else run, visited)
 
 
 def _of_run(facts: _Facts, run: Path | None, visited: set[Path]) -> Iterator[Lesson]:
