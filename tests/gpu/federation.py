@@ -48,7 +48,8 @@ class OnGpus(Federation):
         file = self.folder / f"report-{len(self._programs)}.json"
         environment = {"GPU": json.dumps({"kind": self.kind, "real": bool(REAL), "report": str(file), **gpu})}
         if REAL:
-            paths = {"HOME": str(self.folder), "PYTHONPATH": f"{SRC}{os.pathsep}{SRC.parent}"}
+            search_path = filter(None, [str(SRC), str(SRC.parent), os.environ.get("PYTHONPATH")])
+            paths = {"HOME": str(self.folder), "PYTHONPATH": os.pathsep.join(search_path)}
             how = {"kind": _Fresh, "program": MAIN, "environment": os.environ | paths | environment}
         else:
             how = {"kind": Forked, "program": "tests.gpu.program:main", "environment": environment}
