@@ -48,7 +48,7 @@ test-long: $(LONG_STAMP)
 # the scenarios that `make test` runs on emulated GPUs, on the real one of this machine
 test-gpu: $(TEST_STAMP)
 	REAL_GPU=$(GPU) $(BIN)/python -m pytest tests/gpu/test_scenarios.py tests/gpu/test_faults.py \
-		tests/gpu/test_protected_rows.py::test_one_more_person_moves_the_sum_by_at_most_the_bound $(ARGS)
+		tests/gpu/test_protected_rows.py -k "not test_protected_rows or one_more_person or a_replayed_row" $(ARGS)
 
 bench: $(TEST_STAMP)
 	$(BIN)/python -m benchmarks.bench transport $(ARGS)

@@ -3,6 +3,7 @@
 import tempfile
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
@@ -11,7 +12,8 @@ import transformers
 from fedgpt2.data.packing.examples import padded
 from fedgpt2.model.network import build_network
 from fedgpt2.training.privacy import clipping
-from fedgpt2.training.privacy.clipping import Clipper, row_gradients
+from fedgpt2.training.privacy.clipping import Clipper
+from fedgpt2.training.privacy.row_gradients import ReplayedRows, joined, row_gradients
 from tests.gpu import second_device
 from tests.gpu.federation import REAL
 from tests.gpu.isolated import isolated
@@ -79,7 +81,7 @@ def test_a_row_that_fills_a_sliding_window_reads_no_other_row(family):
     rows = random_rows(13, lengths=(18, 22))
     clipper = Clipper("fp32")
     with_row, without = (summed(clipper, model, some) for some in (rows, rows[1:]))
-    assert clipper._fit(model, 20)[0] > len(rows)  # they have shared a pass
+    assert clipper._fit(model, 32)[0] > len(rows)  # they have shared a pass
     assert 0.99 < (with_row - without).norm() <= 1
     assert torch.cosine_similarity(with_row, summed(Clipper("fp32"), here, rows), 0) > 0.999
 
@@ -94,13 +96,13 @@ def test_a_row_has_the_same_bits_in_every_place_although_fused_attention_adds_in
     rows = random_rows(4, lengths=(17, 22))
 
     def gradients(some, **options):
-        tensors = row_gradients(model, padded(some, 20), "bf16", full=len(rows), **options)
+        tensors = row_gradients(model, padded(some, 20, len(rows)), "bf16", full=len(rows), **options)
         return torch.cat([each.flatten(1) for each in tensors], 1).cpu()
 
     wanted = gradients(rows)
     assert wanted.any(1).all()
     assert torch.equal(gradients(rows[::-1]), wanted.flip(0))
-    assert torch.equal(gradients(rows[1:3]), wanted[1:3])
+    assert torch.equal(gradients(rows[1:3])[:2], wanted[1:3])
     assert torch.equal(gradients(rows, recomputing=True), wanted)
 
 
@@ -126,11 +128,45 @@ def test_one_more_person_moves_the_sum_by_at_most_the_bound(family, precision):
     assert torch.cosine_similarity(*exact, 0) > 0.99
 
 
+@pytest.mark.parametrize("precision", ["bf16", "fp32"])
+@pytest.mark.parametrize("family", ["gpt2", "llama", "gemma3"])
+@isolated
+def test_a_replayed_row_has_the_same_bits_in_every_place_and_follows_the_weights(family, precision):
+    """`make test-gpu` runs this on a real card, with the width of a real model."""
+    sizes = {"hidden_size": 576, "intermediate_size": 1536} if REAL and family != "gpt2" else {}
+    with tempfile.TemporaryDirectory() as folder:
+        _, model = models(folder, family, REAL or "cuda:1", **sizes)
+    rows = random_rows(64 if REAL else 4, lengths=(18, 30))
+    replayed = ReplayedRows(model, precision)
+
+    def batch(order):
+        return padded([rows[number] for number in order], 32)
+
+    places = np.arange(len(rows))
+    replayed.add(model, batch(places), row_gradients(model, batch(places), precision, full=len(rows)))
+    model.weights.flat.mul_(1.5)
+    wanted = joined(row_gradients(model, batch(places), precision, full=len(rows))).cpu()
+    assert wanted.any(1).all()
+    for shift in (0, 1, len(rows) // 2):
+        order = np.roll(places, shift)
+        assert torch.equal(joined(replayed.gradients(model, batch(order))).cpu(), wanted[order])
+
+
+@isolated
+def test_rows_are_computed_one_at_a_time_if_a_replay_changes_them():
+    with tempfile.TemporaryDirectory() as folder:
+        _, model = models(folder, "gpt2")
+    rows = random_rows(3, lengths=(10, 17))
+    wanted = summed(Clipper("fp32"), model, rows)
+    torch.cuda.CUDAGraph.replay = lambda _: None
+    assert (summed(Clipper("fp32"), model, rows) - wanted).norm() < 1e-3 * wanted.norm()
+
+
 @isolated
 def test_the_host_waits_once_in_a_step():
     with tempfile.TemporaryDirectory() as folder:
         _, model = models(folder, "gpt2")
-    clipping._GPU_TOKENS = 4 * 16
+    clipping._GPU_TOKENS = 4 * 32
     rows = random_rows(12, lengths=(10, 17))
     clipper = Clipper("bf16")
     summed(clipper, model, rows)  # tries the kernels
@@ -138,7 +174,7 @@ def test_the_host_waits_once_in_a_step():
         with second_device.label(f"{passes} passes"):
             summed(clipper, model, rows[: 4 * passes])
         counts = second_device.counts[f"{passes} passes"]
-        assert (counts["syncs"], counts["d2h"]) == (1, 1)
+        assert (counts["syncs"], counts["d2h"], counts["replays"]) == (1, 1, 2 * passes)
 
 
 @pytest.mark.parametrize("device", ["cuda:1", "mps"])
@@ -148,14 +184,14 @@ def test_rows_are_clipped_and_weighed_as_on_a_cpu_and_one_that_overflows_counts_
         both = models(folder, "gpt2", device)
     rows = random_rows(5, lengths=(10, 17))
 
-    def spoilt(*args, **options):
-        gradients = row_gradients(*args, **options)
-        if len(gradients[0]) >= len(rows):
-            gradients[0][1].fill_(torch.nan)
-            gradients[-1][3].fill_(1e30)
-        return gradients
+    clipped_sum = clipping._clipped_sum
 
-    clipping.row_gradients = spoilt
+    def spoilt(gradients, weights):
+        gradients[0][1].fill_(torch.nan)
+        gradients[-1][3].fill_(1e30)
+        return clipped_sum(gradients, weights)
+
+    clipping._clipped_sum = spoilt
     units = [[row] for row in rows]
     wanted, found = (Clipper("fp32").sum(model, units, [1.0, 1.0, 0.25, 1.0, 0.5], lambda: None) for model in both)
     assert found.failed == wanted.failed == 2

@@ -30,9 +30,9 @@ from fedgpt2.model.lora.adapters import factor_names
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
 from fedgpt2.protocol.deal import Range
 from fedgpt2.protocol.sites import Schedule, SiteRequest, Size, Terms
-from fedgpt2.training.privacy.clipping import row_gradients, second_factors
 from fedgpt2.training.privacy.hyperparameters import shaped_schedule
 from fedgpt2.training.privacy.noise import mixing
+from fedgpt2.training.privacy.row_gradients import row_gradients, second_factors
 from fedgpt2.validator.sites.manifest import manifest_for
 from tests.training.privacy.site import CONTEXT, Served, adapted, flat
 

@@ -7,8 +7,9 @@ from fedgpt2.miner.site.privacy_account import Account
 from fedgpt2.miner.site.protected import ProtectedRun
 from fedgpt2.protocol.sites import Schedule, Terms
 from fedgpt2.training.privacy.accounting import cost_of
-from fedgpt2.training.privacy.clipping import Clipper, second_factors
+from fedgpt2.training.privacy.clipping import Clipper
 from fedgpt2.training.privacy.noise import spent_share
+from fedgpt2.training.privacy.row_gradients import second_factors
 from tests.training.privacy.site import CONTEXT, flat, made_up, random_rows
 
 TERMS = Terms(epsilon=8.0, epochs=2.0)

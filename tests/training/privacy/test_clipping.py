@@ -10,7 +10,8 @@ from transformers import AutoModelForCausalLM
 from fedgpt2.data.packing.examples import Example, padded
 from fedgpt2.model.pretrained.adapter_weights import adapter_files
 from fedgpt2.training.privacy import clipping
-from fedgpt2.training.privacy.clipping import SMALLEST_NORM, Clipper, row_gradients, second_factors
+from fedgpt2.training.privacy.clipping import SMALLEST_NORM, Clipper
+from fedgpt2.training.privacy.row_gradients import row_gradients, second_factors
 from tests.training.privacy.site import adapted, flat, random_rows
 
 FAMILIES = ["gpt2", "llama"]

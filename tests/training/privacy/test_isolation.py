@@ -13,8 +13,9 @@ from fedgpt2.model.tokenizer.bpe_training import train_bpe
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.interface import END_OF_TEXT
 from fedgpt2.training.privacy import isolation
-from fedgpt2.training.privacy.clipping import Clipper, row_gradients
+from fedgpt2.training.privacy.clipping import Clipper
 from fedgpt2.training.privacy.isolation import NotApart, RowsApart
+from fedgpt2.training.privacy.row_gradients import row_gradients
 from tests.model.families.models import MODELS, save_model
 from tests.training.privacy.site import adapted, flat, random_rows
 

@@ -8,12 +8,14 @@ cannot be used is computed and counts as zero, and only the site's owner is told
 import math
 import secrets
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import cached_property
 
 import blake3
 import msgspec
 import torch
+from torch import Tensor
 
 from fedgpt2.data.packing.examples import Example
 from fedgpt2.data.sites.protected_rows import Unit
@@ -28,10 +30,13 @@ from fedgpt2.protocol.sites import Count, Schedule, Terms
 from fedgpt2.reporting.observe.formatting import loss, many
 from fedgpt2.reporting.observe.observer import OwnLoss
 from fedgpt2.training.privacy.accounting import COUNT_SHARE, cost_of, count_noise
-from fedgpt2.training.privacy.clipping import ClippedSum, Clipper, second_factors
+from fedgpt2.training.privacy.clipping import ClippedSum, Clipper
 from fedgpt2.training.privacy.decoys import decoys
 from fedgpt2.training.privacy.hyperparameters import is_next_to_none
 from fedgpt2.training.privacy.noise import gaussian, noised, spent_share, standard_deviation
+from fedgpt2.training.privacy.row_gradients import second_factors
+
+_NOISE_THREADS = 8  # torch starts further ones for each
 
 
 @dataclass
@@ -96,11 +101,7 @@ class ProtectedRun:
             units = [unit for unit in self.review.units.training if self.place(unit.key, schedule) == place]
             summed = self._sum(model, units, f"place {place}", check)
             self._tell_of_failures(summed.failed, step)
-            parts = (
-                noised(total, self.record.key, name, step=step, schedule=schedule, deviation=deviation) / schedule.batch
-                for name, total in summed.tensors.items()
-            )
-            content = b"".join(part.bfloat16().view(torch.int16).numpy().tobytes() for part in parts)
+            content = _noised_mean(summed.tensors, self.record.key, step, schedule, deviation)
             self.record.keep_answer(step, content)
 
         views = [out.views[name] for name in second_factors(model.shape)]
@@ -185,6 +186,17 @@ class ProtectedRun:
             self._has_told_of_failures = True
             noun = self.review.units.noun
             self.say(f"round {step}: {failed:,} of your {noun}s count as zero: they overflow, or exceed the memory")
+
+
+def _noised_mean(sums: Mapping[str, Tensor], key: bytes, step: int, schedule: Schedule, deviation: float) -> bytes:
+    """Return the answer for a step, in bf16. The noise of a million values takes a core 60 ms, so several draw it."""
+
+    def part(name: str) -> bytes:
+        mean = noised(sums[name], key, name, step=step, schedule=schedule, deviation=deviation) / schedule.batch
+        return mean.bfloat16().view(torch.int16).numpy().tobytes()
+
+    with ThreadPoolExecutor(min(_NOISE_THREADS, torch.get_num_threads()), "noise") as threads:
+        return b"".join(threads.map(part, sums))
 
 
 def _has_chat(unit: Unit) -> bool:

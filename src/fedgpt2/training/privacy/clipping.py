@@ -17,29 +17,28 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from typing import NamedTuple, TypeVar
+from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
-import torch.nn.functional as F
 from jaxtyping import Float, Float64
-from torch import Tensor, nn
+from torch import Tensor
 
 from fedgpt2.batch import Batch, mean_over_targets
 from fedgpt2.data.packing.examples import Example, padded
 from fedgpt2.model.device.failures import check_alive
-from fedgpt2.model.device.memory import release_after
-from fedgpt2.model.device.precision import arithmetic, dtype_of, gradient_precision
-from fedgpt2.model.device_batch import DeviceBatch, upload
+from fedgpt2.model.device.memory import held_memory, release_after, usable_memory
+from fedgpt2.model.device.precision import gradient_precision
+from fedgpt2.model.device_batch import upload
 from fedgpt2.model.families.known.options import FAMILIES
-from fedgpt2.model.lora.adapters import factor_names
 from fedgpt2.model.loss import mean_loss
-from fedgpt2.model.network import Kernels, Network
+from fedgpt2.model.network import Network
 from fedgpt2.model.output_head import Check
-from fedgpt2.training.privacy.isolation import RowsApart
+from fedgpt2.training.privacy.row_gradients import ReplayedRows, joined, row_gradients, second_factors
 from fedgpt2.types import ModelShape
 
 # A longer gradient is scaled to the norm 1, so rows that the model knows well still outweigh the noise
@@ -49,7 +48,8 @@ _MARGIN = 1 - 1e-4  # for the rounding of a row's norm in fp32
 _MAX_NORM = 1e18  # a longer gradient counts as an overflow, because its scale would lose digits in fp32
 _PASS_TOKENS = {"cpu": 512}
 _GPU_TOKENS = 2048
-_HEAD_SHARE = 16  # a product with the output head has a sixteenth as many targets as a pass has tokens
+_LEAST_GPU_LENGTH = 32
+_MEMORY_PART = 4  # graphs keep their activations for good, so these may take only this part of the free memory
 _PARTS = 6  # the last pass of a length may have so many different sizes, whose kernels are tried once each
 _MAX_VALUES = 1 << 29  # of the gradients of one pass
 _MAX_HELD = 1 << 27  # values of the units with several rows, whose sums are held until they are whole
@@ -76,50 +76,6 @@ def keeps_rows_apart(shape: ModelShape) -> bool:
     return is_known and not (shape.lora and shape.lora.tokens)
 
 
-def second_factors(shape: ModelShape) -> list[str]:
-    """Return the names of the tensors that a protected run trains: the B of each adapter."""
-    return [factor_names(matrix)[1] for matrix in shape.without_lora().spec().names("matrix")]
-
-
-def row_gradients(
-    model: Network,
-    batch: Batch,
-    precision: str,
-    *,
-    recomputing: bool = False,
-    full: int = 1,
-    check: Check | None = None,
-) -> list[Float[Tensor, "b o r"]]:
-    """Return the gradient of each row's summed loss, for each of `second_factors`.
-
-    `model`: with adapters, and bound without gradients.
-    `batch`: from `padded`.
-    `recomputing`: see `Kernels.recomputing`.
-    `full`: if above 1, each row gets the bits that it has in any pass of 2 to `full` rows. Raises NotApart.
-    """
-    names = second_factors(model.shape)
-    gradients: dict[str, Tensor] = {}
-
-    def form(name: str, inputs: Tensor, d_outputs: Tensor) -> None:
-        d_rows = d_outputs.reshape(len(batch), batch.seq_len, -1)
-        product = d_rows.mT @ inputs.to(d_rows.dtype).reshape(len(batch), batch.seq_len, -1)
-        gradients[name] = gradients[name] + product if name in gradients else product
-
-    def watch(name: str, _module: nn.Module, inputs: tuple[Tensor], output: Tensor) -> Tensor:
-        output = output if output.requires_grad else output.detach().requires_grad_()
-        output.register_hook(partial(form, name, inputs[0].detach()))  # type: ignore[no-untyped-call]
-        return output
-
-    with model.turn(), ExitStack() as hooks, torch.enable_grad():
-        for name in names:
-            module = model.get_submodule(name.rpartition(".")[0])
-            hooks.enter_context(module.register_forward_hook(partial(watch, name)))
-        loss = _summed_loss(model, batch, precision, Kernels.recomputing() if recomputing else None, full, check)
-        with _apart(len(batch), batch.seq_len, full):
-            loss.backward()  # type: ignore[no-untyped-call]
-    return [gradients[name] for name in names]
-
-
 def squared_norms(gradients: Sequence[Float[Tensor, "b o r"]]) -> Float64[Tensor, "b tensors"]:
     """Return the squared norm of each row's part of each tensor, on `_sums_device`; it may overflow."""
     return torch.stack([_squared_norms(each) for each in gradients], 1)
@@ -134,25 +90,6 @@ def _squared_norms(gradient: Float[Tensor, "b o r"]) -> Float64[Tensor, " b"]:
     return lines.cpu().double().square().sum(1)
 
 
-def _summed_loss(
-    model: Network, batch: Batch, precision: str, kernels: Kernels | None, full: int, check: Check | None
-) -> Tensor:
-    rows = DeviceBatch.of(batch, model.device, waits=False)
-    read = rows.tokens[:, :-1]
-    with arithmetic(model.device, precision), _apart(len(batch), batch.seq_len, full):
-        hidden = rows.at_targets(model(read, check, kernels))
-    scores = model.scores(dtype_of(precision))
-    chunk = min(len(scores), _pass_tokens(model) // _HEAD_SHARE)
-    gap = -rows.n_targets % chunk
-    targets = F.pad(rows.at_targets(rows.tokens[:, 1:]), (0, gap))
-    with _apart(chunk, 1, chunk if full > 1 else 1):  # for the head, each target is a row
-        return model.loss(F.pad(hidden, (0, 0, 0, gap)), targets, divisor=1, scores=scores, chunk=chunk, check=check)
-
-
-def _apart(rows: int, length: int, full: int) -> AbstractContextManager[object]:
-    return RowsApart(rows, length, full) if full > 1 else nullcontext()
-
-
 def _pass_tokens(model: Network) -> int:
     return _PASS_TOKENS.get(model.device.type, _GPU_TOKENS)
 
@@ -163,6 +100,7 @@ class Clipper:
 
     precision: str  # bf16 or fp32
     _passes: dict[int, tuple[int, bool]] = field(default_factory=dict)  # length -> rows, and whether to recompute
+    _replayed: WeakKeyDictionary[Network, ReplayedRows] = field(default_factory=WeakKeyDictionary)
 
     @classmethod
     def on(cls, device: torch.device, precision: str = "auto") -> "Clipper":
@@ -207,8 +145,7 @@ class Clipper:
         sums = torch.zeros(len(units), values, device=model.device)
 
         def add(numbers: Sequence[int], gradients: Sequence[Tensor]) -> None:
-            rows = torch.cat([each.flatten(1) for each in gradients], 1)
-            for number, row in zip(numbers, rows, strict=False):
+            for number, row in zip(numbers, joined(gradients), strict=False):
                 sums[number].add_(row)
 
         self._each_pass(model, [(number, row) for number, rows in enumerate(units) for row in rows], add, check)
@@ -222,13 +159,12 @@ class Clipper:
             is_taken = False
             with _at_home(model.device):
                 full, recomputing = self._fit(model, length)
-                batch = padded([row for _, row in some], length, _padded_rows(len(some), full))
-                gradients = row_gradients(model, batch, self.precision, recomputing=recomputing, full=full, check=check)
-                take([number for number, _ in some], gradients)
+                batch = padded([row for _, row in some], length, _padded_rows(len(some), full, model.device))
+                take([number for number, _ in some], self._gradients(model, batch, full, recomputing, check))
                 is_taken = True
             return is_taken  # noqa: RET504  (an error ends the block early)
 
-        for length, places in _by_length([row for _, row in rows], model.shape.block_size).items():
+        for length, places in _by_length([row for _, row in rows], model).items():
             with _at_home(model.device):
                 size, _ = self._fit(model, length)
                 for first in range(0, len(places), size):
@@ -238,10 +174,15 @@ class Clipper:
                         for each in some:
                             compute([each], length)
 
+    def _gradients(self, model: Network, batch: Batch, full: int, recomputing: bool, check: Check) -> list[Tensor]:
+        if (replayed := self._replayed.get(model)) and batch.seq_len in replayed:
+            return replayed.gradients(model, batch, check)
+        return row_gradients(model, batch, self.precision, recomputing=recomputing, full=full, check=check)
+
     def mean_squares(self, model: Network, rows: Sequence[Example]) -> Float64[Tensor, " tensors"]:
         """Return the mean squared norm of a row's gradient for each of `second_factors`. Only for public rows."""
         squares = []
-        for length, members in _by_length(rows, model.shape.block_size).items():
+        for length, members in _by_length(rows, model).items():
             size, recomputing = model.fit(length, max(1, _pass_tokens(model) // length))
             for first in range(0, len(members), size):
                 batch = padded([rows[number] for number in members[first : first + size]], length)
@@ -256,7 +197,7 @@ class Clipper:
 
         def of(some: Sequence[Example]) -> float:
             losses = []
-            groups = _by_length(some, model.shape.block_size)
+            groups = _by_length(some, model)
             with _at_home(model.device):
                 for length, members in groups.items():
                     batch = padded([some[number] for number in members], length)
@@ -273,7 +214,7 @@ class Clipper:
 
         Raises the error of a device on which `sum` would fail for all rows.
         """
-        first, *others = sorted({_padded_length(tokens, model.shape.block_size) for tokens in range(longest + 1)})
+        first, *others = sorted({_padded_length(tokens, model) for tokens in range(longest + 1)})
 
         def fit_all() -> None:
             self._fit(model, first)
@@ -307,9 +248,22 @@ class Clipper:
         return self._passes[length]
 
     def _try_pass(self, model: Network, length: int, full: int, *, recomputing: bool) -> None:
-        made_up = Example(np.zeros(length + 1, np.uint32), np.arange(length + 1) == length)
-        batch = padded([made_up], length, _padded_rows(1, full))
-        row_gradients(model, batch, self.precision, recomputing=recomputing, full=full)
+        """Compute made-up rows, and record their pass if that pays. Raises RuntimeError."""
+        size = _padded_rows(1, full, model.device), length + 1
+        tokens = np.random.default_rng(0).integers(model.shape.vocab_size, size=size, dtype=np.uint32)
+        batch = padded([Example(each, np.arange(length + 1) == length) for each in tokens], length)
+        gradients = row_gradients(model, batch, self.precision, recomputing=recomputing, full=full)
+        if full > 1 and not recomputing and _has_room_for_graphs(model, full * length):
+            if model not in self._replayed:
+                self._replayed[model] = ReplayedRows(model, self.precision)
+            self._replayed[model].add(model, batch, gradients)
+
+
+def _has_room_for_graphs(model: Network, tokens: int) -> bool:
+    if model.device.type != "cuda":
+        return False
+    spare = (usable_memory(model.device) - held_memory(model.device)) // _MEMORY_PART
+    return tokens * model.shape.spec().activation_bytes <= spare
 
 
 @contextmanager
@@ -322,21 +276,29 @@ def _at_home(device: torch.device) -> Iterator[None]:
         release_after(error, device)
 
 
-def _padded_rows(rows: int, full: int) -> int:
+def _padded_rows(rows: int, full: int, device: torch.device) -> int:
     """Return the size of a pass that holds so many `rows`, where a full one has `full`."""
+    if device.type == "cuda":
+        return full
     sizes = (math.ceil(full * part / _PARTS) for part in range(1, _PARTS + 1))
     return next(size for size in sizes if size >= max(rows, min(2, full)))
 
 
-def _by_length(rows: Sequence[Example], context: int) -> dict[int, list[int]]:
+def _by_length(rows: Sequence[Example], model: Network) -> dict[int, list[int]]:
     numbers = defaultdict(list)
     for number, row in enumerate(rows):
-        numbers[_padded_length(len(row) - 1, context)].append(number)
+        numbers[_padded_length(len(row) - 1, model)].append(number)
     return dict(sorted(numbers.items()))
 
 
-def _padded_length(tokens: int, context: int) -> int:
-    """Return the next of 16, 20, 24, 28, 32, 40, 48, 56, 64, 80 and so on, but at most `context`."""
+def _padded_length(tokens: int, model: Network) -> int:
+    """Return the next of 16, 20, 24, 28, 32, 40, 48, 56, 64, 80 and so on, but at most the model's context.
+
+    On CUDA, a pass takes as long for one row as for all. So rows that share their passes get the next power of two.
+    """
+    context = model.shape.block_size
+    if model.device.type == "cuda" and tokens <= _GPU_TOKENS // 2:
+        return min(context, max(_LEAST_GPU_LENGTH, 1 << (tokens - 1).bit_length()))
     step = max(4, 1 << max(0, tokens.bit_length() - 3))
     return min(context, max(16, -(-tokens // step) * step))
 

@@ -8,6 +8,10 @@ model proves nothing, because it can hide the effect from any trial. So each ope
     products   if wide, share their kernel once values of our own show that it rounds alike in every place and size
     the rest   runs on one row at a time, or raises `NotApart` if it is not known where its rows are
 
+On CUDA, all passes of a length have the same size, and so the same kernels. A card runs the same instructions for each
+value of a pointwise operation, and for each line of a reduction if all rows are aligned alike. So these run on all rows
+at once there, and so do narrow and batched products after a trial.
+
 Fused attention is refused too. CUDA's kernels add in a varying order, and one of them assumes the layout in which it
 wrote its output: once the rows are joined, its backward pass would read the next row.
 
@@ -30,6 +34,7 @@ from fedgpt2.model.attention import Unfused
 
 _ALIGNMENT = 64  # bytes; some kernels treat the values before an aligned address otherwise
 _GPU_ALIGNMENT = 256  # cuBLAS chooses its kernel by the addresses, and tells them apart up to this
+_VECTOR_BYTES = 64  # no kernel of a GPU reads more with one instruction
 _WIDE = 64  # terms and outputs; narrower products get special kernels, and have too few values for a trial
 _SAMPLES = 61  # different columns of a made-up matrix
 _TILE = 16  # outputs; if some are left over, they may get a kernel of their own, which needs as many trials
@@ -57,6 +62,7 @@ class RowsApart(Unfused):
     """A context in which each row is computed as in any other pass of up to `full` rows. Raises NotApart.
 
     `rows`: along the first dimension of the tensors; at least 2, because torch lays a single row out otherwise.
+    On CUDA, they must be `full`.
     `length`: the lines that each row has in a matrix product.
     """
 
@@ -78,9 +84,31 @@ class RowsApart(Unfused):
             return self._product(*args, **kwargs)
         if name == "addmm" and args[0].ndim == 1 and not kwargs:
             return self._product(args[1], args[2], bias=args[0])
-        if _has_rows_first(func, name, args):
+        if not _has_rows_first(func, name, args):
+            raise NotApart(f"{func} is not known to keep rows apart")
+        tensors = [each for each in (*args, *kwargs.values()) if isinstance(each, Tensor)]
+        if not any(each.is_cuda for each in tensors):
             return self._row_by_row(func, args, kwargs)
-        raise NotApart(f"{func} is not known to keep rows apart")
+        if self._rows * self._length != self._lines:
+            raise NotApart("a pass on CUDA is not full")
+        if func is torch.ops.aten.bmm.default:
+            return self._products(*args)
+        if torch.Tag.pointwise in func.tags or (name != "bmm" and all(map(self._is_aligned_alike, tensors))):
+            return func(*args, **kwargs)
+        return self._row_by_row(func, args, kwargs)
+
+    def _is_aligned_alike(self, tensor: Tensor) -> bool:
+        """Whether all rows of a tensor begin at the same place within a vector."""
+        entries = len(tensor) // self._rows if tensor.ndim > 1 else 0
+        return not (entries and entries * tensor.stride(0) * tensor.itemsize % _VECTOR_BYTES)
+
+    def _products(self, left: Float[Tensor, "b m k"], right: Float[Tensor, "b k n"]) -> Float[Tensor, "b m n"]:
+        """Multiply pairs of matrices on CUDA."""
+        (left,), (right,) = _aligned([left]), _aligned([right])
+        if _pairs_round_alike(_Layout.of(left), _Layout.of(right)):
+            return torch.bmm(left, right)
+        products: Tensor = self._row_by_row(torch.ops.aten.bmm.default, (left, right), {})
+        return products
 
     def _product(
         self,
@@ -92,6 +120,11 @@ class RowsApart(Unfused):
         if len(left) != self._rows * self._length:
             raise NotApart(f"a product has {len(left)} lines, which are not those of the rows")
         left = left.contiguous()
+        if left.is_cuda and min(right.shape) < _WIDE and len(left) == self._lines:
+            pairs = left.view(self._rows, self._length, -1), right.expand(self._rows, -1, -1)
+            product = self._products(*pairs).flatten(0, 1)
+            product = product if bias is None else product + bias
+            return product if out is None else out.copy_(product)
         kernel = _Kernel(right.shape, right.stride(), right.dtype, right.device, bias is not None)
         threads = torch.get_num_threads()
         standard = _rounding(kernel, self._lines, threads) if min(right.shape) >= _WIDE else None
@@ -188,6 +221,36 @@ def _rounding(kernel: _Kernel, lines: int, _threads: int) -> bytes | None:
         if not all(bool((result == wanted[-1]).all()) for result in results):
             return None
     return blake3.blake3(torch.cat(wanted).float().cpu().numpy().tobytes()).digest()
+
+
+class _Layout(NamedTuple):
+    """A tensor without its values."""
+
+    shape: torch.Size
+    strides: tuple[int, ...]
+    dtype: torch.dtype
+    device: torch.device
+
+    @classmethod
+    def of(cls, tensor: Tensor) -> "_Layout":
+        return cls(tensor.shape, tensor.stride(), tensor.dtype, tensor.device)
+
+    def of_nan(self) -> Tensor:
+        return torch.empty_strided(self.shape, self.strides, dtype=self.dtype, device=self.device).fill_(math.nan)
+
+
+@cache
+def _pairs_round_alike(left: _Layout, right: _Layout) -> bool:
+    """Whether a batched product makes the same of cancelling terms in each place, between pairs of NaN."""
+    kernel = _Kernel(right.shape[1:], (right.shape[2], 1), right.dtype, right.device, has_bias=False)
+    lines, matrix, _ = _cancelling(kernel, count=left.shape[1])
+    results = []
+    for parity in range(2):
+        lefts, rights = left.of_nan(), right.of_nan()
+        lefts[parity::2] = lines
+        rights[parity::2] = matrix
+        results.append(torch.bmm(lefts, rights)[parity::2])
+    return bool((torch.cat(results) == results[0][0]).all())
 
 
 def _cancelling(
